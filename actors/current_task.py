@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from contextvars import ContextVar
 
-from zray.client.core_worker import Runtime
+from zray.client.core_worker import CoreWorker
 from zray.client.task_context import Execution
 
-_CHILDREN_KEPT = 4096
+_PRUNE_INTERVAL = 4096
 """The interval, in submitted children, at which the finished ones are pruned."""
 
 
@@ -26,30 +26,30 @@ def current() -> Execution | None:
     return local.get() or main
 
 
-def note_child(runtime: Runtime, number: int) -> None:
+def record_child(runtime: CoreWorker, number: int) -> None:
     """Record a task that the running one has submitted. A map is its negated batch number."""
     execution = current()
     if execution is None:
         return
     if execution.values is not None:
-        runtime.lineage.submitted(execution, number)
+        runtime.lineage.record_map_child(execution, number)
     children = execution.children
     if children is None:
         execution.children = children = [number]
         if execution.values is None:
-            runtime.lineage.submits(execution, children)
+            runtime.lineage.track_parent(execution, children)
         return
     children.append(number)
-    if len(children) % _CHILDREN_KEPT == 0:
+    if len(children) % _PRUNE_INTERVAL == 0:
         # Keep only numbers, and only those of pending tasks: a long task that submits endlessly
         # must not pin every result or remember every number.
         with runtime.lock:
-            execution.children = [each for each in children if _runs(runtime, each)]
+            execution.children = [each for each in children if _is_pending(runtime, each)]
         if execution.values is None:
-            runtime.lineage.submits(execution, execution.children)
+            runtime.lineage.track_parent(execution, execution.children)
 
 
-def _runs(runtime: Runtime, number: int) -> bool:
+def _is_pending(runtime: CoreWorker, number: int) -> bool:
     session = runtime.session
     if number < 0:
         return -number in session.tasks.batches
@@ -58,7 +58,7 @@ def _runs(runtime: Runtime, number: int) -> bool:
     return number in session.actors.by_number or session.tasks.is_outstanding(number)
 
 
-def cancel_children(runtime: Runtime, children: list[int] | None) -> None:
+def cancel_children(runtime: CoreWorker, children: list[int] | None) -> None:
     """Cancel the pending children of a cancelled task."""
     for number in list(children or ()):
         if number < 0:

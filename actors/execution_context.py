@@ -12,17 +12,17 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from typing import Any, Protocol
 
-from zray.client.core_worker import Runtime
-from zray.protocol.limits import EDGE_BACKLOG_BYTES_MAX, RESULT_LINGER_US
-from zray.store.started_calls import Notes
+from zray.client.core_worker import CoreWorker
+from zray.protocol.limits import DIRECT_BACKLOG_BYTES_MAX, RESULT_DELAY_US
+from zray.store.started_calls import StartedCallsWriter
 
-from .generators import Streams
-from .result_batcher import Outbound
-from .telemetry.events import Events, Stretch
-from .values import Values
+from .generators import GeneratorRunner
+from .result_batcher import ResultBatcher
+from .telemetry.events import CoalescedSpan, EventReporter
+from .values import ValueIO
 from .work_queue import WorkQueue
 
-LINGER_S = RESULT_LINGER_US / 1e6
+RESULT_DELAY_S = RESULT_DELAY_US / 1e6
 """The time for which a result waits to be batched with others."""
 
 
@@ -30,35 +30,35 @@ class Journaled(Protocol):
     """The view of a journaled actor that its outgoing calls need."""
 
     @property
-    def refusal(self) -> str:
+    def checkpoint_failure(self) -> str:
         """The reason why a checkpoint has failed, so that finished calls replay; or ""."""
 
     @property
-    def maker(self) -> bytes:
+    def parent_id(self) -> bytes:
         """The id of the running call in idempotency keys. It is the same after a restart."""
 
-    def before_telling(self) -> None:
+    def before_outgoing_call(self) -> None:
         """Prepare for a call to another actor, which cannot be undone."""
 
 
-class Workplace(ABC):
+class ExecutionContext(ABC):
     """A process that runs actors. It must be created in the thread that dequeues their calls.
 
     Args:
         started_calls: records the calls that have started, in memory that outlives the process.
     """
 
-    def __init__(self, runtime: Runtime, started_calls: Notes) -> None:
+    def __init__(self, runtime: CoreWorker, started_calls: StartedCallsWriter) -> None:
         self.runtime = runtime
-        self.notes = started_calls
+        self.started_calls = started_calls
         self.queue = WorkQueue()
-        self.order = threading.Lock()
+        self.dequeue_lock = threading.Lock()
         """Held while a thread dequeues a call and claims its actor, in a shared worker."""
-        self.outbound = Outbound(runtime)
-        self.events = Events(runtime)
-        self.values = Values(runtime)
-        self.values.raised = self.events.raised
-        self.streams = Streams(self.values, self.outbound)
+        self.outbound = ResultBatcher(runtime)
+        self.events = EventReporter(runtime)
+        self.values = ValueIO(runtime)
+        self.values.on_error = self.events.record_error
+        self.streams = GeneratorRunner(self.values, self.outbound)
         self.main_thread = threading.get_ident()
         self.exiting: str | None = None
         """The reason why this process is exiting, or None."""
@@ -68,9 +68,9 @@ class Workplace(ABC):
         """The current actor, if it has a journal."""
 
     @property
-    def is_full(self) -> bool:
+    def is_congested(self) -> bool:
         """Whether so many results are unread that no new work may start (backpressure)."""
-        return self.runtime.connection.transport.backlog_bytes > EDGE_BACKLOG_BYTES_MAX
+        return self.runtime.connection.transport.backlog_bytes > DIRECT_BACKLOG_BYTES_MAX
 
     @property
     def has_sent_all(self) -> bool:
@@ -78,10 +78,10 @@ class Workplace(ABC):
         outbox, transport = self.runtime.session.outbox, self.runtime.connection.transport
         return not (self.outbound.unsent or outbox.messages or transport.backlog_bytes)
 
-    def may_wait_until(self) -> float:
+    def flush_deadline(self) -> float:
         """Return the deadline for flushing the unsent results, and arm the fallback timer."""
         self.runtime.timers.arm_late()  # The next call may take long.
-        return self.outbound.since + LINGER_S if self.outbound.unsent else 0.0
+        return self.outbound.since + RESULT_DELAY_S if self.outbound.unsent else 0.0
 
     def wake_main(self) -> None:
         """Wake the main thread with a message to this process's own transport."""
@@ -92,15 +92,15 @@ class Workplace(ABC):
         """Return the function or class with this id."""
 
     @abstractmethod
-    def tell_failure(self, label: str, error: BaseException) -> None:
+    def report_failure(self, label: str, error: BaseException) -> None:
         """Report an exception from user code whose result has no receiver."""
 
     @abstractmethod
-    def show_held(self, resources: Mapping[str, int], gpus: list[str]) -> None:
+    def expose_resources(self, resources: Mapping[str, int], gpus: list[str]) -> None:
         """Make the CPUs and GPUs that a task or actor holds visible to user code."""
 
     @abstractmethod
-    def linger(self, span: Stretch | None = None, *, more: bool = False) -> None:
+    def flush_if_due(self, span: CoalescedSpan | None = None, *, more: bool = False) -> None:
         """Flush the results after a call if they have waited long enough.
 
         Args:
@@ -113,7 +113,7 @@ class Workplace(ABC):
         """Run the user's atexit functions, if the process is really exiting."""
 
     @abstractmethod
-    def passes_on(self, error: BaseException) -> bool:
+    def propagates(self, error: BaseException) -> bool:
         """Return whether a method's non-Exception error is meant for the whole process."""
 
     @abstractmethod
@@ -121,5 +121,5 @@ class Workplace(ABC):
         """Exit as if crashed, because user code has called sys.exit() (any thread)."""
 
     @abstractmethod
-    def leave(self, reason: str) -> None:
+    def request_exit(self, reason: str) -> None:
         """Exit in order, because the process's only actor has ended (any thread)."""

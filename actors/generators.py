@@ -17,14 +17,14 @@ from zray.protocol.ids import return_number
 from .tasks.cancellation import END, advance
 
 if TYPE_CHECKING:
-    from .result_batcher import Outbound
-    from .values import Values
+    from .result_batcher import ResultBatcher
+    from .values import ValueIO
 
 
-class Streams:
+class GeneratorRunner:
     """Runs the generators of one worker."""
 
-    def __init__(self, values: Values, outbound: Outbound) -> None:
+    def __init__(self, values: ValueIO, outbound: ResultBatcher) -> None:
         self.values = values
         self.outbound = outbound
 
@@ -50,7 +50,7 @@ class Streams:
                 close()
         return index
 
-    def run_again(self, generator: Any, client: bytes, number: int, last: int) -> int:
+    def reconstruct(self, generator: Any, client: bytes, number: int, last: int) -> int:
         """Reconstruct the items up to the last lost one, without sending them to the consumer."""
         iterator = iterator_of(generator)
         index = 0
@@ -70,12 +70,12 @@ class Streams:
         outbound.begin_stream(client, number)
         index = 0
         try:
-            async for value in each_of(generator):
+            async for value in iterate_async(generator):
                 result = self.values.make_outcome(value, client, return_number(number, index + 1))
                 index += 1
                 outbound.send_item(client, number, index - 1, result)
-                if not outbound.has_room(client, number, index, backlog):
-                    await self._room(client, number, index, backlog)
+                if not outbound.has_credit(client, number, index, backlog):
+                    await self._wait_for_credit(client, number, index, backlog)
                 if outbound.is_abandoned(client, number):
                     break
         finally:
@@ -86,7 +86,7 @@ class Streams:
                 generator.close()
         return index
 
-    async def _room(self, client: bytes, number: int, index: int, backlog: int) -> None:
+    async def _wait_for_credit(self, client: bytes, number: int, index: int, backlog: int) -> None:
         outbound, loop = self.outbound, asyncio.get_running_loop()
         consumed = asyncio.Event()
 
@@ -96,19 +96,19 @@ class Streams:
 
         outbound.on_consumed(client, number, wake)
         outbound.runtime.sender.flush()
-        while not outbound.has_room(client, number, index, backlog):
+        while not outbound.has_credit(client, number, index, backlog):
             consumed.clear()
-            if not outbound.has_room(client, number, index, backlog):
+            if not outbound.has_credit(client, number, index, backlog):
                 await consumed.wait()
 
 
 def iterator_of(generator: Any) -> Iterator[Any]:
     """Return an iterator over a generator. An async generator gets a private event loop."""
-    return _Driven(generator) if hasattr(generator, "__anext__") else iter(generator)
+    return _SyncIterator(generator) if hasattr(generator, "__anext__") else iter(generator)
 
 
 @calls_user_code
-async def each_of(generator: Any) -> AsyncIterator[Any]:
+async def iterate_async(generator: Any) -> AsyncIterator[Any]:
     """Yield the items of a sync or async generator."""
     if hasattr(generator, "__anext__") or hasattr(generator, "__aiter__"):
         async for value in generator:
@@ -119,11 +119,11 @@ async def each_of(generator: Any) -> AsyncIterator[Any]:
             await asyncio.sleep(0)  # Let other coroutines run between items.
 
 
-class _Driven(Iterator[Any]):
+class _SyncIterator(Iterator[Any]):
     """Iterates an async generator on a private event loop, because tasks have none."""
 
     def __init__(self, generator: AsyncIterator[Any]) -> None:
-        self._produced = generator
+        self._generator = generator
         self._loop = asyncio.new_event_loop()
 
     @calls_user_code
@@ -135,11 +135,11 @@ class _Driven(Iterator[Any]):
 
     @calls_user_code
     async def _next(self) -> Any:
-        return await self._produced.__anext__()
+        return await self._generator.__anext__()
 
     @calls_user_code
     def close(self) -> None:
-        close = getattr(self._produced, "aclose", None)
+        close = getattr(self._generator, "aclose", None)
         try:
             if close is not None:
                 self._loop.run_until_complete(close())

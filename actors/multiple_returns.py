@@ -8,9 +8,9 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from zray.serialization.blob import PLAIN, Snapshot
+from zray.serialization.blob import PLAIN, EncodedSnapshot
 
-from .generators import each_of, iterator_of
+from .generators import iterate_async, iterator_of
 from .tasks.cancellation import END, advance, gather
 
 
@@ -18,7 +18,7 @@ def is_generator(value: Any) -> bool:
     return hasattr(value, "__next__") or hasattr(value, "__anext__")
 
 
-def parts_of(value: Any, returns: int, label: str, *, yielded: list[Any]) -> list[Any]:
+def split_returns(value: Any, returns: int, label: str, *, yielded: list[Any]) -> list[Any]:
     """Return the `returns` separate values of a result.
 
     Args:
@@ -38,7 +38,7 @@ def parts_of(value: Any, returns: int, label: str, *, yielded: list[Any]) -> lis
     if is_generator(value):
         while len(yielded) <= returns and (each := advance(iterator)) is not END:
             yielded.append(_snapshot(each))
-        _leave_out(yielded, returns, label)
+        _drop_surplus(yielded, returns, label)
         return yielded
     values: list[Any] = []
     gather(iterator, values)
@@ -46,22 +46,24 @@ def parts_of(value: Any, returns: int, label: str, *, yielded: list[Any]) -> lis
     return values
 
 
-async def parts_of_async(value: Any, returns: int, label: str, *, yielded: list[Any]) -> list[Any]:
+async def split_returns_async(
+    value: Any, returns: int, label: str, *, yielded: list[Any]
+) -> list[Any]:
     """Do as split_returns() does for an async generator, on the running loop."""
-    async for each in each_of(value):
+    async for each in iterate_async(value):
         yielded.append(_snapshot(each))
         if len(yielded) > returns:
             break
-    _leave_out(yielded, returns, label)
+    _drop_surplus(yielded, returns, label)
     return yielded
 
 
 def _snapshot(value: Any) -> Any:
     """Encode a yielded value before the generator resumes and can change it."""
-    return value if type(value) in PLAIN else Snapshot(value)
+    return value if type(value) in PLAIN else EncodedSnapshot(value)
 
 
-def _leave_out(yielded: list[Any], returns: int, label: str) -> None:
+def _drop_surplus(yielded: list[Any], returns: int, label: str) -> None:
     """Warn if a generator continues after its last return value. It may be infinite."""
     if len(yielded) > returns:
         yielded.pop()

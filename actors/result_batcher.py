@@ -11,15 +11,15 @@ from functools import partial
 from operator import itemgetter
 from typing import Any
 
-from zray.client.core_worker import Runtime
-from zray.interrupts.atomic import at_once, called, run_all
+from zray.client.core_worker import CoreWorker
+from zray.interrupts.atomic import atomically, called, run_all
 from zray.protocol import messages, outcome
 from zray.protocol.ids import node_of, object_id
-from zray.protocol.limits import CALLS_MAX, PROTOCOL_VERSION, RESULT_LINGER_MAX_US, RESULT_LINGER_US
+from zray.protocol.limits import CALLS_MAX, PROTOCOL_VERSION, RESULT_DELAY_MAX_US, RESULT_DELAY_US
 from zray.protocol.packing import pack_bytes, packb
-from zray.session.outbox import MailboxMessage, packed
+from zray.session.outbox import QueuedMessage, pack_message
 
-from .methods.reply_cache import Answers
+from .methods.reply_cache import ReplyCache
 from .work_queue import TaskRange
 
 _Reply = tuple[bytes, int, bytes, bool]
@@ -28,12 +28,12 @@ _Results = tuple[TaskRange, int, int, list[bytes] | bytes, bool, int]
 """The range, first item, count, outcomes (or a map's values), `special` and microseconds."""
 _Started = tuple[()]
 """A marker for an ACTOR_STARTED that is in the outbox."""
-_LINGER_S, _LINGER_MAX_S = RESULT_LINGER_US / 1e6, RESULT_LINGER_MAX_US / 1e6
+_DELAY_S, _DELAY_MAX_S = RESULT_DELAY_US / 1e6, RESULT_DELAY_MAX_US / 1e6
 _first_of = itemgetter(0)
-_APART_BYTES_MIN = 4 * 1024
-_APART_MAX = 512
+_SEPARATE_BYTES_MIN = 4 * 1024
+_SEPARATE_MAX = 512
 """The most outcomes that get separate frames. A message may have twice as many frames."""
-_STREAM_MIN, _NEAR_STREAM_MIN = 8, 24
+_REMOTE_STREAM_MIN, _LOCAL_STREAM_MIN = 8, 24
 """The results in one flush, for remote and for local callers, that count as a stream.
 
 A caller with fewer tasks in flight waits for each of them. One that has submitted this many at a
@@ -41,29 +41,29 @@ time does not, however few of them finish together.
 """
 
 
-class Outbound:
+class ResultBatcher:
     """The unsent results of one worker, and the flow control of its generators."""
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: CoreWorker) -> None:
         self.runtime = runtime
         self.unsent: list[_Reply | _Results | _Started] = []
         """The results in order. Any thread may append."""
         self.since = 0.0
         """The time at which the first of them was added."""
-        self.linger_s = _LINGER_S
+        self.delay_s = _DELAY_S
         """The time for which results wait to be batched. Each message wakes the caller and the
         node, or six threads if the caller is remote, so the delay grows while a stream of quick
         results lasts. An idle worker flushes at once."""
         self._node = runtime.connection.node
-        self.answers = Answers(self._node)
-        self._far = self.answers.running
-        self._first = (*runtime.sender.unsent, runtime.rpc.queue.prefetches)
+        self.reply_cache = ReplyCache(self._node)
+        self._remote_calls = self.reply_cache.running
+        self._send_first = (*runtime.sender.unsent, runtime.rpc.queue.prefetches)
         """The queues that must be sent before any reply."""
         self._credit: dict[tuple[bytes, int], int] = {}
         """The number of consumed items of each generator, or -1 if its consumer has gone."""
         self._limits: dict[tuple[bytes, int], int] = {}
         """For each generator that has had to wait: the credit that it last needed to exceed."""
-        self._movers: dict[tuple[bytes, int], Callable[[], None]] = {}
+        self._credit_callbacks: dict[tuple[bytes, int], Callable[[], None]] = {}
 
     def results(
         self,
@@ -83,7 +83,7 @@ class Outbound:
         """Queue the values of the items [low, low + count) of a map, pickled as one list."""
         self._add((work, low, count, values, False, busy_us))
 
-    def ended_unheard(self, work: TaskRange, item: int, busy_us: int) -> None:
+    def superseded(self, work: TaskRange, item: int, busy_us: int) -> None:
         """Report a superseded item to the node as finished, without an outcome for its caller."""
         self._add((work, item, 1, b"", False, busy_us))
 
@@ -94,7 +94,7 @@ class Outbound:
             self.since = time.monotonic()
         unsent.append((client, number, outcome, special))
 
-    def started(self) -> None:
+    def actor_started(self) -> None:
         """Have the ACTOR_STARTED in the outbox flushed like a result."""
         self._add(())
 
@@ -107,21 +107,21 @@ class Outbound:
         """Send the unsent results, with a fast path for a single reply."""
         runtime, unsent = self.runtime, self.unsent
         lock = runtime.connection.send_lock
-        if any(self._first) or lock._is_owned() or not lock.acquire(False):
+        if any(self._send_first) or lock._is_owned() or not lock.acquire(False):
             runtime.sender.flush()
             return
         try:
             if len(unsent) == 1 and len(unsent[0]) == 4:
                 client, number, result, special = unsent[0]
                 payloads: tuple[bytes, ...] = ()
-                if len(result) < _APART_BYTES_MIN:
+                if len(result) < _SEPARATE_BYTES_MIN:
                     fields = ([number], [result], special)
                     header = packb((PROTOCOL_VERSION, messages.REPLIES, 0, *fields))
                 else:
-                    row = _replies(client, [number], [result], special, node=self._node)
+                    row = _replies_message(client, [number], [result], special, node=self._node)
                     _client, header, payloads = row
-                if client in self._far:
-                    self.answers.left(client, (number,), (result,))
+                if client in self._remote_calls:
+                    self.reply_cache.record_sent(client, (number,), (result,))
                 runtime.connection.transport.send(client, header, payloads, unsent.pop)
                 if runtime.sender.forwarded:
                     runtime.sender.send_forwarded()
@@ -132,7 +132,7 @@ class Outbound:
             lock.release()
         runtime.sender.flush()
 
-    def gather(self) -> None:
+    def move_to_outbox(self) -> None:
         """Move the unsent results into the outbox. The caller holds the session's lock.
 
         The move is atomic, so an asynchronous exception neither loses nor repeats a result.
@@ -142,18 +142,18 @@ class Outbound:
             return
         if len(unsent) == 1 and len(unsent[0]) == 4:
             client, number, result, special = unsent[0]
-            self.linger_s = _LINGER_S
-            if self._far:
-                self.answers.left(client, (number,), (result,))
-            row = _replies(client, [number], [result], special, node=self._node)
+            self.delay_s = _DELAY_S
+            if self._remote_calls:
+                self.reply_cache.record_sent(client, (number,), (result,))
+            row = _replies_message(client, [number], [result], special, node=self._node)
             run_all(map(called, (outbox.messages.append, unsent.__delitem__), (row, 0)))
             return
         results = unsent[:]
         rows = list(self._messages(results))
         dequeue = partial(unsent.__delitem__, slice(0, len(results)))
-        at_once(partial(outbox.messages.extend, rows), dequeue)
+        atomically(partial(outbox.messages.extend, rows), dequeue)
 
-    def _messages(self, gathered: list[_Reply | _Results | _Started]) -> Iterator[MailboxMessage]:
+    def _messages(self, gathered: list[_Reply | _Results | _Started]) -> Iterator[QueuedMessage]:
         """Yield one message for each range and each caller, and a progress report for the node."""
         replies: dict[bytes, tuple[Any, Any]] = {}
         special_clients: set[bytes] = set()
@@ -164,7 +164,7 @@ class Outbound:
             replies[client], gathered = (numbers, outcomes), []
             if any(specials):
                 special_clients.add(client)
-        for row in _joined(gathered):
+        for row in _merge_consecutive(gathered):
             if len(row) == 4:
                 client, number, result, special = row
                 numbers, outcomes = replies.setdefault(client, ([], []))
@@ -176,20 +176,26 @@ class Outbound:
                 work, low, count, values, special, busy_us = row
                 fields = (work.first, low, count)
                 if node_of(work.client) == node:
-                    local += count if work.direct or work.count < _NEAR_STREAM_MIN else work.count
+                    local += count if work.direct or work.count < _LOCAL_STREAM_MIN else work.count
                 else:
                     remote += count
-                if work.again:
+                if work.reconstruct:
                     reconstructed = (work.client, *fields, values)
-                    yield packed(self._node, messages.MADE_AGAIN, *reconstructed)
+                    yield pack_message(self._node, messages.RECONSTRUCTED, *reconstructed)
                 elif isinstance(values, bytes):
                     if values:
-                        yield packed(work.client, messages.MAP_RESULTS, *fields, payloads=(values,))
+                        yield pack_message(
+                            work.client, messages.MAP_RESULTS, *fields, payloads=(values,)
+                        )
                 else:
-                    is_separate = len(values) > 1 and _are_apart(values, work.client, node)
+                    is_separate = len(values) > 1 and _use_separate_frames(
+                        values, work.client, node
+                    )
                     payloads = tuple(values) if is_separate else (pack_bytes(values),)
                     header_fields = (*fields, special, busy_us)
-                    yield packed(work.client, messages.RESULTS, *header_fields, payloads=payloads)
+                    yield pack_message(
+                        work.client, messages.RESULTS, *header_fields, payloads=payloads
+                    )
                 if not work.direct:
                     report: list[Any] = [work.client, work.first, low, low + count, busy_us]
                     if special or work.used is not None:
@@ -200,19 +206,19 @@ class Outbound:
                     reports.append(report)
         for client, (numbers, outcomes) in replies.items():
             is_special = client in special_clients
-            if self._far:
-                self.answers.left(client, numbers, outcomes)
-            if client in self._far:
+            if self._remote_calls:
+                self.reply_cache.record_sent(client, numbers, outcomes)
+            if client in self._remote_calls:
                 remote += len(numbers)
             else:
                 local += len(numbers)
             for at in range(0, len(numbers), CALLS_MAX):
                 part = slice(at, at + CALLS_MAX)
-                yield _replies(client, numbers[part], outcomes[part], is_special, node=node)
+                yield _replies_message(client, numbers[part], outcomes[part], is_special, node=node)
         if reports:
-            yield packed(self._node, messages.FINISHED, reports)
-        is_stream = remote >= _STREAM_MIN or local >= _NEAR_STREAM_MIN
-        self.linger_s = min(2 * self.linger_s, _LINGER_MAX_S) if is_stream else _LINGER_S
+            yield pack_message(self._node, messages.FINISHED, reports)
+        is_stream = remote >= _REMOTE_STREAM_MIN or local >= _LOCAL_STREAM_MIN
+        self.delay_s = min(2 * self.delay_s, _DELAY_MAX_S) if is_stream else _DELAY_S
 
     def cancelled(self, work: TaskRange, item: int, outcome: bytes) -> None:
         """Send the outcome of a cancelled item ahead of its turn, without notifying the node."""
@@ -247,13 +253,13 @@ class Outbound:
     ) -> bool:
         """Send an item and wait for credit; return False if the consumer has gone."""
         self.send_item(client, number, index, outcome)
-        if not self.has_room(client, number, index + 1, backlog):
+        if not self.has_credit(client, number, index + 1, backlog):
             self.runtime.receiver.wait_until(
-                lambda: self.has_room(client, number, index + 1, backlog)
+                lambda: self.has_credit(client, number, index + 1, backlog)
             )
         return not self.is_abandoned(client, number)
 
-    def has_room(self, client: bytes, number: int, sent: int, backlog: int) -> bool:
+    def has_credit(self, client: bytes, number: int, sent: int, backlog: int) -> bool:
         """Return whether a generator that has sent `sent` items may continue, or must stop."""
         credit = self._credit.get((client, number), -1)
         if credit < 0 or sent - credit < backlog:
@@ -271,21 +277,21 @@ class Outbound:
 
     def on_consumed(self, client: bytes, number: int, callback: Callable[[], None]) -> None:
         """Register a callback for the consumer's progress. It may run in any thread."""
-        self._movers[(client, number)] = callback
+        self._credit_callbacks[(client, number)] = callback
 
     def consumed(self, client: bytes, number: int, index: int) -> None:
         """Handle CONSUMED: the consumer has reached `index`, or has gone if that is -1."""
         key = (client, number)
         if key in self._credit:
             self._credit[key] = -1 if index < 0 else max(self._credit[key], index)
-            callback = self._movers.get(key)
+            callback = self._credit_callbacks.get(key)
             if callback is not None:
                 callback()
 
     def end_stream(self, client: bytes, number: int) -> None:
         self._credit.pop((client, number), None)
         self._limits.pop((client, number), None)
-        self._movers.pop((client, number), None)
+        self._credit_callbacks.pop((client, number), None)
 
 
 def _are_replies_to_one(gathered: list[Any]) -> bool:
@@ -293,7 +299,7 @@ def _are_replies_to_one(gathered: list[Any]) -> bool:
     return set(map(len, gathered)) == {4} and len(set(map(_first_of, gathered))) == 1
 
 
-def _joined(
+def _merge_consecutive(
     gathered: list[_Reply | _Results | _Started],
 ) -> Iterator[_Reply | _Results | _Started]:
     """Yield the rows, merging results of consecutive items.
@@ -323,22 +329,22 @@ def _joined(
         yield last
 
 
-def _are_apart(outcomes: list[bytes], client: bytes, node: bytes) -> bool:
+def _use_separate_frames(outcomes: list[bytes], client: bytes, node: bytes) -> bool:
     """Return whether outcomes are sent as separate frames, as long ones are to local processes.
 
     Packing them in a list would copy each once or twice more on either side.
     """
-    is_long = len(outcomes[0]) >= _APART_BYTES_MIN and len(outcomes) <= _APART_MAX
+    is_long = len(outcomes[0]) >= _SEPARATE_BYTES_MIN and len(outcomes) <= _SEPARATE_MAX
     return is_long and node_of(client) == node
 
 
-def _replies(
+def _replies_message(
     client: bytes, numbers: list[int], outcomes: list[bytes], special: bool, *, node: bytes
-) -> MailboxMessage:
-    if _are_apart(outcomes, client, node):
+) -> QueuedMessage:
+    if _use_separate_frames(outcomes, client, node):
         payloads = tuple(outcomes)
-        return packed(client, messages.REPLIES, numbers, [], special, payloads=payloads)
-    return packed(client, messages.REPLIES, numbers, outcomes, special)
+        return pack_message(client, messages.REPLIES, numbers, [], special, payloads=payloads)
+    return pack_message(client, messages.REPLIES, numbers, outcomes, special)
 
 
 def failed_items(outcomes: list[bytes] | bytes, low: int, count: int) -> list[int]:

@@ -16,7 +16,7 @@ from threading import get_ident
 from typing import Any
 
 from zray import errors
-from zray.client.core_worker import Runtime
+from zray.client.core_worker import CoreWorker
 from zray.protocol import legacy_arguments, messages, outcome
 from zray.protocol.arguments import ArgumentRecord, StoredValues, stored_inputs, unpack_record
 from zray.protocol.ids import node_of, object_id, task_number_of
@@ -33,22 +33,22 @@ from .work_queue import TaskRange
 _loads = pickle.loads
 _dumps = pickle.dumps
 _PICKLE, _STORED = outcome.PICKLE, outcome.STORED
-_IN_MEMORY = (outcome.STORED, outcome.ELSEWHERE)
+_IN_MEMORY = (outcome.STORED, outcome.REMOTE)
 _AHEAD_BYTES_MAX = 4 << 20
 _SEEN_MAX = 4096
-_REFS_KEPT_MAX = 16
+_PINNED_REFS_MAX = 16
 """The most nested refs that are pinned. A call with more is an aggregation, and won't repeat."""
-_LOCKED = (
+_READ_ONLY_HINT = (
     "Arguments may be written to, except arrays that were read-only when they were sent"
     " (array.flags.writeable is False): copy the array here, or give the task or actor"
     " writable=True."
 )
 
 
-def _unreadable(data: bytes, error: Exception) -> errors.ZrayError:
-    from zray.serialization.unreadable import unreadable
+def _unpickling_error(data: bytes, error: Exception) -> errors.ZrayError:
+    from zray.serialization.unreadable import unpickling_error
 
-    return unreadable(data, error, "args")
+    return unpickling_error(data, error, "args")
 
 
 def _args_and_kwargs(call: list[Any], writable: bool) -> tuple[tuple[Any, ...], dict[str, Any]]:
@@ -58,12 +58,12 @@ def _args_and_kwargs(call: list[Any], writable: bool) -> tuple[tuple[Any, ...], 
     return tuple(args), kwargs
 
 
-class Values:
+class ValueIO:
     """The argument loader and result encoder of one worker."""
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: CoreWorker) -> None:
         self.runtime = runtime
-        self.raised: Callable[[BaseException, str], None] = lambda _error, _where: None
+        self.on_error: Callable[[BaseException, str], None] = lambda _error, _where: None
         """Called with each exception from user code and the name of its function."""
         self.before_fetch: Callable[[], None] = lambda: None
         """Called before the worker waits for arguments from another node."""
@@ -75,15 +75,15 @@ class Values:
         """The running range, in a worker that runs tasks."""
         self.waited_s = 0.0
         """The time spent waiting for remote arguments since the executor last reset it."""
-        self.keeper = 0
+        self.pin_thread = 0
         """The thread that calls evict_pins() regularly. Other threads pin nothing by default."""
-        self.wake_keeper: Callable[[], None] | None = None
+        self.wake_pin_thread: Callable[[], None] | None = None
         """Wakes that thread. If it is set, other threads may pin objects too."""
         self._seen: dict[bytes, None] = {}
         """Recent arguments. One that appears again is pinned."""
-        self.kept: dict[bytes, bool] = {}
+        self.pinned: dict[bytes, bool] = {}
         """The pinned objects, each with whether it was used since the last evict_pins()."""
-        self.has_more = False
+        self.has_new_pins = False
         """An object was pinned since then. It may replace another, as new weights do."""
 
     def load_arguments(
@@ -94,7 +94,7 @@ class Values:
             try:
                 call = _loads(data)
             except Exception as error:
-                raise _unreadable(data, error) from error
+                raise _unpickling_error(data, error) from error
             return (call, {}) if type(call) is tuple else _args_and_kwargs(call, writable)
         record = unpack_record(data)
         call = self._load_values(record, writable)
@@ -103,7 +103,7 @@ class Values:
         if not entries:
             return args, kwargs
         positional = list(args)
-        acquired = self._bring_missing(record) if len(entries) > 1 else None
+        acquired = self._acquire_missing(record) if len(entries) > 1 else None
         try:
             for position, (stored_id, result) in entries.items():
                 target: Any = kwargs if type(position) is str else positional
@@ -134,7 +134,7 @@ class Values:
             try:
                 call = _loads(values)
             except Exception as error:
-                raise _unreadable(values, error) from error
+                raise _unpickling_error(values, error) from error
         else:
             call = blob.decode(values, writable=writable)
         if record.nested:
@@ -149,23 +149,23 @@ class Values:
         """Keep the values that came with nested references, and pin references that repeat."""
         runtime = self.runtime
         references = runtime.session.references
-        may_pin = len(nested) <= _REFS_KEPT_MAX and get_ident() == self.keeper
+        may_pin = len(nested) <= _PINNED_REFS_MAX and get_ident() == self.pin_thread
         with runtime.lock:
             for stored_id, result in nested.items():
                 key = references.key_of(stored_id)
                 if not references.is_shared(key):
                     continue
                 if result is not None:
-                    references.came_along(key, result)
-                if may_pin and (stored_id in self.kept or self._came_before(stored_id)):
-                    if stored_id not in self.kept:
+                    references.accept_piggybacked(key, result)
+                if may_pin and (stored_id in self.pinned or self._was_seen(stored_id)):
+                    if stored_id not in self.pinned:
                         references.add(key)
-                        self.has_more = True
-                    self.kept[stored_id] = True
+                        self.has_new_pins = True
+                    self.pinned[stored_id] = True
 
-    def _bring_missing(self, record: ArgumentRecord) -> list[Key]:
-        stored, pinned = record.stored(), self.kept if get_ident() == self.keeper else {}
-        return [] if stored.keys() <= pinned.keys() else list(self.bring(stored).values())
+    def _acquire_missing(self, record: ArgumentRecord) -> list[Key]:
+        stored, pinned = record.stored(), self.pinned if get_ident() == self.pin_thread else {}
+        return [] if stored.keys() <= pinned.keys() else list(self.acquire(stored).values())
 
     def fetch(
         self,
@@ -181,66 +181,71 @@ class Values:
         references = runtime.session.references
         key = references.key_of(stored_id)
         known = runtime.results.get(key)
-        if stored_id in self.kept and get_ident() == self.keeper and known and known[0] == _STORED:
+        if (
+            stored_id in self.pinned
+            and get_ident() == self.pin_thread
+            and known
+            and known[0] == _STORED
+        ):
             # Only this thread unpins, so it needs neither a reference nor a lock.
-            self.kept[stored_id] = True
+            self.pinned[stored_id] = True
             if part is None:
-                return runtime.objects.value_again(key, known, writable)
+                return runtime.objects.value_cached(key, known, writable)
             return self._read(key, known, writable, part)
         with runtime.lock:
             known = runtime.results.get(key) if references.is_shared(key) else None
             if known is not None:
                 references.add(key)
-            if stored_id in self.kept:
-                self.kept[stored_id] = True
+            if stored_id in self.pinned:
+                self.pinned[stored_id] = True
         if self.ahead and (ahead := self.ahead.pop(stored_id, None)) is not None:
             runtime.garbage.append(ahead)
         if known is None:
-            known = self._hold(key, stored_id)
+            known = self._add_ref(key, stored_id)
         try:
-            if known[0] == outcome.ELSEWHERE:
+            if known[0] == outcome.REMOTE:
                 started = time.monotonic()
                 runtime.waiter.locate([key], Purpose.ARGUMENT)
                 self.before_fetch()
                 runtime.waiter.await_keys([key], None, Purpose.ARGUMENT)
                 known = runtime.results[key]
                 self.waited_s += time.monotonic() - started
-            if part is None and known[0] == _STORED and stored_id in self.kept:
-                return self._read_kept(stored_id, key, known, writable)
+            if part is None and known[0] == _STORED and stored_id in self.pinned:
+                return self._read_pinned(stored_id, key, known, writable)
             return self._read(key, known, writable, part)
         finally:
-            may_pin = get_ident() == self.keeper or self.wake_keeper is not None
-            if not (may_pin and self._keep(stored_id)):
+            may_pin = get_ident() == self.pin_thread or self.wake_pin_thread is not None
+            if not (may_pin and self._pin(stored_id)):
                 runtime.garbage.append(key)
 
-    def _read_kept(self, stored_id: bytes, key: Key, known: bytes, writable: bool) -> Any:
+    def _read_pinned(self, stored_id: bytes, key: Key, known: bytes, writable: bool) -> Any:
         """Read through the shared cached view, in a thread that has its own reference."""
         objects = self.runtime.objects
         try:
-            return objects.value_again(key, known, writable)
+            return objects.value_cached(key, known, writable)
         finally:
-            if stored_id not in self.kept:  # Unpinned meanwhile, so the view would leak.
-                objects.kept_views.pop(key, None)
+            if stored_id not in self.pinned:  # Unpinned meanwhile, so the view would leak.
+                objects.cached_views.pop(key, None)
 
     def _read(self, key: Key, known: bytes, writable: bool, part: StoredValues | None) -> Any:
         objects = self.runtime.objects
         if part is not None:
-            return objects.part(key, known, part.start, part.nbytes, writable=writable)
+            return objects.read_part(key, known, part.start, part.nbytes, writable=writable)
         return objects.value(key, known, writable=writable)
 
-    def _keep(self, stored_id: bytes) -> bool:
+    def _pin(self, stored_id: bytes) -> bool:
         """Pin an object if it has been seen before; return whether the pin took the reference."""
-        if not self._came_before(stored_id):
+        if not self._was_seen(stored_id):
             return False
         with self.runtime.lock:
-            if stored_id in self.kept:
+            if stored_id in self.pinned:
                 return False  # It is already pinned.
-            self.kept[stored_id] = self.has_more = True
-        if self.wake_keeper is not None and get_ident() != self.keeper:
-            self.wake_keeper()
+            self.pinned[stored_id] = self.has_new_pins = True
+        if self.wake_pin_thread is not None and get_ident() != self.pin_thread:
+            self.wake_pin_thread()
         return True
 
-    def _came_before(self, stored_id: bytes) -> bool:
+    def _was_seen(self, stored_id: bytes) -> bool:
         if stored_id in self._seen:
             return True
         if len(self._seen) >= _SEEN_MAX:
@@ -248,36 +253,36 @@ class Values:
         self._seen[stored_id] = None
         return False
 
-    def look_through(self, *, idle: bool = False) -> None:
+    def evict_pins(self, *, idle: bool = False) -> None:
         """Unpin the objects that no call has used since the last eviction, or all if `idle`."""
         self._seen.clear()
-        self.has_more = False
+        self.has_new_pins = False
         runtime = self.runtime
         with runtime.lock:
-            for stored_id, was_used in list(self.kept.items()):
+            for stored_id, was_used in list(self.pinned.items()):
                 if was_used and not idle:
-                    self.kept[stored_id] = False
+                    self.pinned[stored_id] = False
                 else:
                     key = runtime.session.references.key_of(stored_id)
-                    del self.kept[stored_id]
-                    runtime.objects.kept_views.pop(key, None)
+                    del self.pinned[stored_id]
+                    runtime.objects.cached_views.pop(key, None)
                     runtime.garbage.append(key)
 
-    def _hold(self, key: Any, stored_id: bytes) -> bytes:
+    def _add_ref(self, key: Any, stored_id: bytes) -> bytes:
         """Take a reference to another process's object and return its outcome, possibly REMOTE."""
         runtime = self.runtime
         references = runtime.session.references
         if self.work is None:
-            self.let_go_ahead()  # Left by cancelled calls. An actor may never be idle.
+            self.release_ahead()  # Left by cancelled calls. An actor may never be idle.
         replies = runtime.rpc.request(
-            messages.HOLD, [stored_id, *self._next_unknown(stored_id)], True
+            messages.ADD_REF, [stored_id, *self._upcoming_objects(stored_id)], True
         )
         ((_stored_id, location), *others) = replies
         if others:
             with runtime.lock:
                 for other, other_location in others:
                     if other_location is not None:
-                        references.fetched(references.key_of(other), other_location)
+                        references.ref_granted(references.key_of(other), other_location)
                         self.ahead[other] = references.key_of(other)
             if self.work is None:  # Tasks may still move to other nodes; see tasks/prefetch.py.
                 runtime.waiter.locate(list(self.ahead.values()), Purpose.PREFETCH)
@@ -286,9 +291,9 @@ class Values:
                 f"object {stored_id.hex()} is gone: its owner ended while the call was under way"
             )
         with runtime.lock:
-            return references.fetched(key, location)
+            return references.ref_granted(key, location)
 
-    def _next_unknown(self, stored_id: bytes) -> list[bytes]:
+    def _upcoming_objects(self, stored_id: bytes) -> list[bytes]:
         """Return the small objects that the next calls take, to request them in the same RPC."""
         references = self.runtime.session.references
         object_ids: dict[bytes, None] = {}
@@ -305,25 +310,25 @@ class Values:
                     object_ids[other] = None
         return list(object_ids)
 
-    def accept(self, transferred: list[list[bytes]]) -> None:
+    def accept_transfer(self, transferred: list[list[bytes]]) -> None:
         """Accept the references that a caller has transferred for a call that is about to run."""
         runtime = self.runtime
         with runtime.lock:
-            keys = runtime.session.references.accept(transferred)
+            keys = runtime.session.references.accept_transfer(transferred)
             for key, (stored_id, _result) in zip(keys, transferred, strict=True):
                 if stored_id in self.ahead:
                     runtime.garbage.append(key)
                 else:
                     self.ahead[stored_id] = key
 
-    def let_go_ahead(self) -> None:
+    def release_ahead(self) -> None:
         """Release the references taken for upcoming calls, which have run or were stolen."""
         for stored_id in list(self.ahead):
             key = self.ahead.pop(stored_id, None)  # Another thread may have taken it.
             if key is not None:
                 self.runtime.garbage.append(key)
 
-    def bring(self, object_ids: Iterable[bytes]) -> dict[bytes, Key]:
+    def acquire(self, object_ids: Iterable[bytes]) -> dict[bytes, Key]:
         """Take references to all these objects in one RPC, and start fetching the remote ones.
 
         Returns a key for each object that exists, which is a local reference that the caller must
@@ -342,12 +347,12 @@ class Values:
                 else:
                     unknown.append(stored_id)
         if unknown:
-            replies = runtime.rpc.request(messages.HOLD, unknown, True)
+            replies = runtime.rpc.request(messages.ADD_REF, unknown, True)
             with runtime.lock:
                 for stored_id, location in replies:
                     if location is not None:
                         key = references.key_of(stored_id)
-                        references.fetched(key, location)
+                        references.ref_granted(key, location)
                         keys[stored_id] = key
         runtime.waiter.locate(list(keys.values()), Purpose.ARGUMENT)
         return keys
@@ -370,7 +375,7 @@ class Values:
                     nested_ids.append(ref.id)
         result_id, work = object_id(client, number), self.work
         # The submitter of a reconstructed task would never release the new result.
-        holder = node_of(client) if work is not None and work.again else client
+        holder = node_of(client) if work is not None and work.reconstruct else client
         if encoded.nbytes > INLINE_BYTES_MAX:
             result = runtime.objects.write_result(encoded, result_id, holder, nested_ids)
             if work is not None and work.direct and runtime.connection.welcome["in_cluster"]:
@@ -383,15 +388,15 @@ class Values:
         data = blob.to_bytes(encoded)
         if nested_ids:
             with runtime.lock:
-                runtime.session.outbox.call(messages.HOLD_FOR, result_id, nested_ids, holder)
-            return outcome.holding(nested_ids, data)
+                runtime.session.outbox.call(messages.ADD_NESTED_REFS, result_id, nested_ids, holder)
+            return outcome.with_refs(nested_ids, data)
         return data
 
     def make_error(self, error: BaseException, where: str) -> bytes:
         """Encode an exception from user code as an outcome."""
-        self.raised(error, where)
+        self.on_error(error, where)
         if isinstance(error, ValueError) and "read-only" in str(error):
-            error.add_note(_LOCKED)
+            error.add_note(_READ_ONLY_HINT)
         return outcome.error(
             encode_exception(
                 error, where=where, pid=os.getpid(), node_id=self.runtime.connection.node.hex()

@@ -11,11 +11,11 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Any, cast
 
-from zray.client.task_context import Place
+from zray.client.task_context import ExecutionInfo
 from zray.protocol.arguments import calls_in, task_name
 from zray.protocol.specs import TaskSpec
 
-_LOOKS = 8
+_MEASURED_RUNS = 8
 
 
 def group_of(placement: Any) -> list[Any] | None:
@@ -26,7 +26,7 @@ def group_of(placement: Any) -> list[Any] | None:
     return cast("list[Any] | None", group)
 
 
-def captured(group: list[Any] | None) -> list[Any] | None:
+def captured_group_of(group: list[Any] | None) -> list[Any] | None:
     """Return the placement group that child tasks inherit (with any bundle), or None."""
     if group is None:
         return None
@@ -34,17 +34,17 @@ def captured(group: list[Any] | None) -> list[Any] | None:
     return [group_id, -1, True] if captures_children else None
 
 
-class TaskClass:
+class LoadedTaskClass:
     """A task class as this worker runs it."""
 
     __slots__ = (
         "backlog",
-        "captured",
+        "captured_group",
         "function",
         "function_id",
         "group",
         "has_names",
-        "looks_left",
+        "measurements_left",
         "name",
         "number",
         "place",
@@ -76,15 +76,15 @@ class TaskClass:
         self.retry_types: bytes | tuple[type[BaseException], ...] | None = spec.retry_types
         self.backlog = spec.generator_backlog
         self.group = group_of(spec.where)
-        self.captured = captured(self.group)
+        self.captured_group = captured_group_of(self.group)
         self.writable = spec.writable
         """Whether array arguments are copied eagerly."""
-        self.looks_left = _LOOKS if spec.auto_resources else 0
+        self.measurements_left = _MEASURED_RUNS if spec.auto_resources else 0
         """The runs that are still measured for automatic sizing, however short they are."""
         self.has_names = spec.has_task_names
         """Each of its tasks has its own name."""
         self.function: Any = None
-        self.place: Place | None = None
+        self.place: ExecutionInfo | None = None
         """The Place of the last task, which the next one can usually reuse."""
 
 
@@ -92,7 +92,6 @@ class TaskRange:
     """The items [next, high) of a batch, which this worker must run."""
 
     __slots__ = (
-        "again",
         "calls",
         "cancelled",
         "client",
@@ -100,20 +99,21 @@ class TaskRange:
         "direct",
         "first",
         "gpus",
-        "held",
         "high",
         "mode",
         "next",
         "payload",
+        "reconstruct",
         "superseded",
         "task_class",
+        "transferred",
         "used",
     )
 
     def __init__(
         self,
         client: bytes,
-        task_class: TaskClass,
+        task_class: LoadedTaskClass,
         first: int,
         count: int,
         low: int,
@@ -131,7 +131,7 @@ class TaskRange:
         self.next = low
         self.high = high
         self.mode = mode & 1
-        self.again = mode >> 1
+        self.reconstruct = mode >> 1
         """Positive for lineage reconstruction: the outcomes go to the owner node and not to the
         submitter. For a generator, it is also the number of returns to reconstruct."""
         self.payload = payload
@@ -143,15 +143,15 @@ class TaskRange:
         """Items that another attempt has finished. Their interruption here is not reported."""
         self.used: list[int] | None = None
         """The usage of its last long task, for the next report (telemetry/resource_usage.py)."""
-        self.held: list[Any] = []
+        self.transferred: list[Any] = []
         """Argument references from the lease holder, which are released at the end."""
         self.calls: list[bytes] | None = None
         """The arguments of all items, unpacked on first use."""
 
     @property
-    def is_told_by_worker(self) -> bool:
+    def worker_records_events(self) -> bool:
         """Whether the worker records its tasks' events. Otherwise the node derives them."""
-        return self.direct or (self.task_class.has_names and not self.again)
+        return self.direct or (self.task_class.has_names and not self.reconstruct)
 
     def name_of(self, item: int) -> str:
         if not self.task_class.has_names:
@@ -239,7 +239,7 @@ class WorkQueue:
             work.next = min(work.next, item)
             return item
 
-    def take_back(self, count: int | None) -> list[list[Any]]:
+    def steal(self, count: int | None) -> list[list[Any]]:
         """Remove up to `count` unstarted tasks from the tail and return their ranges."""
         rows: list[list[Any]] = []
         remaining = count if count is not None else 1 << 60
@@ -259,7 +259,7 @@ class WorkQueue:
         rows.reverse()
         return rows
 
-    def give_back(self, work: TaskRange) -> tuple[int, int]:
+    def requeue_unstarted(self, work: TaskRange) -> tuple[int, int]:
         """Remove the unstarted items of a lease holder's range, and return [low, high).
 
         The first item stays, even while its function is loading, because its number names the
@@ -270,7 +270,7 @@ class WorkQueue:
             work.high = min(low, high)
             return low, high
 
-    def give_back_queued(self) -> list[TaskRange]:
+    def requeue_queued(self) -> list[TaskRange]:
         """Remove and return the lease holder's batches that are queued after the running one."""
         with self.lock:
             queued = [work for work in self.ranges() if work.direct and work.next < work.high]
@@ -278,7 +278,7 @@ class WorkQueue:
                 work.next = work.high
             return queued
 
-    def cancel(self, client: bytes, first: int, item: int, begun: int) -> TaskRange | None:
+    def cancel(self, client: bytes, first: int, item: int, last_started: int) -> TaskRange | None:
         """Mark an unstarted task as cancelled and return its range, or None if it is not waiting.
 
         The running range has started its items up to `last_started`. Later ones may be claimed, but
@@ -291,7 +291,7 @@ class WorkQueue:
             for work in ranges:
                 if work.client != client or work.first != first:
                     continue
-                low = min(work.next, begun + 1) if work is self.running else work.next
+                low = min(work.next, last_started + 1) if work is self.running else work.next
                 if low <= item < work.high:
                     if work.cancelled is None:
                         work.cancelled = set()

@@ -18,103 +18,110 @@ from typing import Any
 
 from zray import _global_state
 from zray.client import debug_state
-from zray.client.core_worker import Runtime
+from zray.client.core_worker import CoreWorker
 from zray.client.hooks import Hooks
 from zray.interrupts.atomic import called, run_all
-from zray.net.retry import patiently, start_thread
+from zray.net.retry import retry_on_resource_error, start_thread
 from zray.options.table import JOURNALED
 from zray.protocol import messages
 from zray.protocol.ids import node_of
 from zray.protocol.limits import BLOCKED_AFTER_S
 from zray.protocol.packing import unpackb
 from zray.serialization import main_module, sources
-from zray.store.started_calls import Notes
+from zray.store.started_calls import StartedCallsWriter
 
 from . import current_task
 from .methods import exit_requests
-from .methods.actor_executor import ActorRunner
+from .methods.actor_executor import ActorExecutor
 from .process import forked_children
-from .process.worker_process import DRAIN_S, Worker
-from .replay.context_switch import Floor
-from .replay.idempotent_calls import RepeatableCalls
-from .runtime_env.activation import Around
-from .tasks.blocked_detection import Lender
-from .tasks.cancellation import Interrupts
-from .tasks.task_executor import TaskRunner
+from .process.worker_process import DRAIN_S, WorkerProcess
+from .replay.context_switch import ContextSwitcher
+from .replay.idempotent_calls import IdempotentCalls
+from .runtime_env.activation import ActiveRuntimeEnv
+from .tasks.blocked_detection import BlockedNotifier
+from .tasks.cancellation import TaskInterrupter
+from .tasks.task_executor import TaskExecutor
 from .telemetry import breakpoint_hook, log_prefix
-from .telemetry.events import Stretch
-from .telemetry.stack_dump import Running
-from .work_queue import ActorCall, ActorEnd, ActorStart, TaskClass, TaskRange
+from .telemetry.events import CoalescedSpan
+from .telemetry.stack_dump import WorkerInspector
+from .work_queue import ActorCall, ActorEnd, ActorStart, LoadedTaskClass, TaskRange
 
 _EARLY_MAX = 10_000
 _NEXT_MAX = 64
-_WHEN_DONE = ("", "max_calls")
+_GRACEFUL_REASONS = ("", "max_calls")
 """The reasons for an EXIT that may wait until the worker's own tasks have finished."""
 _ITEMS_IDLE_S = 0.05
 """The idle time after which a worker drops its cached map items and pinned arguments."""
 
 
-class Host:
+class WorkerLoop:
     """Connects a worker's CoreWorker, its work queue and its executors."""
 
     def __init__(
-        self, directory: str, process: bytes, started_region: tuple[int, int], *, around: Around
+        self,
+        directory: str,
+        process: bytes,
+        started_region: tuple[int, int],
+        *,
+        runtime_env: ActiveRuntimeEnv,
     ) -> None:
-        self.lender = Lender(self._is_awaited, self._lend)
-        self.runtime = runtime = Runtime(directory, process, "worker", hooks=self._hooks())
-        self.workplace = context = Worker(
-            runtime, patiently(partial(Notes, *started_region)), around
+        self.blocked_notifier = BlockedNotifier(self._is_awaited, self._update_blocked)
+        self.runtime = runtime = CoreWorker(directory, process, "worker", hooks=self._hooks())
+        self.context = context = WorkerProcess(
+            runtime,
+            retry_on_resource_error(partial(StartedCallsWriter, *started_region)),
+            runtime_env,
         )
         self.queue = context.queue
-        self.classes: dict[tuple[bytes, int], TaskClass] = {}
-        self.interrupts = Interrupts(runtime, context.wake_main)
-        self.tasks = TaskRunner(context, self.interrupts, self.lender)
-        self.actors = ActorRunner(context)
-        self.repeatable = RepeatableCalls(context)
+        self.classes: dict[tuple[bytes, int], LoadedTaskClass] = {}
+        self.interrupts = TaskInterrupter(runtime, context.wake_main)
+        self.tasks = TaskExecutor(context, self.interrupts, self.blocked_notifier)
+        self.actors = ActorExecutor(context)
+        self.idempotent_calls = IdempotentCalls(context)
         context.values.next_calls = self._next_calls
-        self._early: OrderedDict[tuple[bytes, int, int], None] = OrderedDict()
+        self._early_cancels: OrderedDict[tuple[bytes, int, int], None] = OrderedDict()
         """Tasks that were cancelled before they arrived: the control channel overtook them."""
-        self._awaited: list[int] = []
+        self._expected_tasks: list[int] = []
         """Cancelled tasks that may arrive soon. The I/O thread reads until the main thread does."""
-        runtime.session.served += (self._awaited,)
+        runtime.session.needs_reader += (self._expected_tasks,)
         self._servers = 1
         self._blocked = 0
-        self._told_blocked = False
-        self._blocking = threading.Lock()
-        self._may_stay = False
+        self._reported_blocked = False
+        self._blocked_lock = threading.Lock()
+        self._is_graceful_exit = False
         """Whether the exit waits until no other process depends on this one."""
         self._waiting_threads = 0
         """The number of the user's own threads that are blocked in get()."""
         sources.set_fetch(runtime.functions.fetch)
-        main_module.answer()
+        main_module.install()
         runtime.connection.control_handlers.update(
             {
-                messages.RECLAIM: self._on_reclaim,
+                messages.STEAL_REQUEST: self._on_steal_request,
                 messages.INTERRUPT: self._on_interrupt,
                 messages.SUPERSEDED: self._on_superseded,
                 messages.EXIT: self._on_exit,
                 messages.END_ACTOR: self._on_end_actor,
-                messages.EVENTS_WANTED: context.events.send,
+                messages.EVENTS_REQUEST: context.events.send,
             }
         )
-        debug_state.install(runtime, Running(context, self.actors).details)
+        debug_state.install(runtime, WorkerInspector(context, self.actors).details)
 
     def _hooks(self) -> Hooks:
         # The lambdas look up parts that are built on the runtime, and so do not exist yet.
         return Hooks(
             on_work=self._on_message,
-            before_flush=lambda: self.workplace.outbound.gather(),
+            before_flush=lambda: self.context.outbound.move_to_outbox(),
             on_blocked=self.report_blocked,
-            blocked_after_s=self.patience_s,
-            on_awaited=self.lender.awaits,
-            on_resumed=self.lender.resumes,
-            on_results_delayed=lambda: self.tasks.held_up(),
-            on_tick=lambda: self.tasks.long_tasks.look(),
-            send_reports=lambda: self.workplace.events.send(),
+            blocked_after_s=self.blocked_after_s,
+            on_awaited=self.blocked_notifier.on_awaited,
+            on_resumed=self.blocked_notifier.on_resumed,
+            on_results_delayed=lambda: self.tasks.on_long_task(),
+            on_tick=lambda: self.tasks.long_tasks.tick(),
+            send_reports=lambda: self.context.events.send(),
             execution=current_task.current,
-            on_submitted=lambda number: current_task.note_child(self.runtime, number),
-            call_idempotent=lambda *call: self.repeatable.call(*call),
-            on_job=lambda job: self.workplace.join_job(job),
+            on_submitted=lambda number: current_task.record_child(self.runtime, number),
+            call_idempotent=lambda *call: self.idempotent_calls.call(*call),
+            on_job=lambda job: self.context.join_job(job),
         )
 
     # -- the main loop ---------------------------------------------------------------------------
@@ -126,33 +133,33 @@ class Host:
         self.interrupts.install()
         log_prefix.install()
         breakpoint_hook.install(self.runtime)
-        forked_children.watch(self.workplace, self.tasks)
-        self.tasks.surroundings.watch()
+        forked_children.install(self.context, self.tasks)
+        self.tasks.process_state.install()
         self.runtime.start()
-        self.workplace.furnish()
-        context, runtime, actors = self.workplace, self.runtime, self.actors
-        items, span, values = self.queue.items, context.events.stretch, context.values
-        values.keeper, values.wake_keeper = context.main_thread, context.stir
+        self.context.set_up_runtime_env()
+        context, runtime, actors = self.context, self.runtime, self.actors
+        items, span, values = self.queue.items, context.events.span, context.values
+        values.pin_thread, values.wake_pin_thread = context.main_thread, context.wake_loop
         unread, has_work, unfinished = (
-            runtime.connection.transport.kept,
+            runtime.connection.transport.unsent_bytes,
             partial(bool, items),
             log_prefix.unfinished,
         )
         while context.exiting is None:
-            if unread and context.is_full:
-                context.await_room()
+            if unread and context.is_congested:
+                context.wait_for_readers()
                 continue
             if actors.loop is not None and not context.shared:
-                values.wake_keeper = None
+                values.wake_pin_thread = None
                 actors.loop.serve(self.perform)
                 break
             if context.shared:
-                values.wake_keeper = None
+                values.wake_pin_thread = None
                 self._serve_shared(substitute=False)
                 break
             if not items:
                 if values.ahead:
-                    values.let_go_ahead()
+                    values.release_ahead()
                 if unfinished:
                     log_prefix.finish_lines()
                 if span.count:
@@ -160,14 +167,18 @@ class Host:
                 if context.outbound.unsent or runtime.session.outbox:
                     context.outbound.flush()
                     self.tasks.forget_sent()
-                if values.has_more:  # Otherwise a worker that is never idle would pin them all.
-                    values.look_through()
+                if values.has_new_pins:  # Otherwise a worker that is never idle would pin them all.
+                    values.evict_pins()
                     runtime.sender.flush()
-                has_cached = self.tasks.keeps_items or bool(values.kept) or self.repeatable.has_news
+                has_cached = (
+                    self.tasks.has_cached_items
+                    or bool(values.pinned)
+                    or self.idempotent_calls.has_unreported
+                )
                 if has_cached and not runtime.receiver.wait_for_work(has_work, _ITEMS_IDLE_S):
-                    self.repeatable.tell()
-                    self.tasks.let_go()
-                    values.look_through(idle=True)
+                    self.idempotent_calls.report_finished()
+                    self.tasks.drop_cached_items()
+                    values.evict_pins(idle=True)
                     runtime.sender.flush()
                 runtime.receiver.wait_for_work(has_work)
                 continue
@@ -175,17 +186,17 @@ class Host:
                 item = items.popleft()
             except IndexError:
                 continue
-            if self._awaited:
-                self._awaited.clear()
+            if self._expected_tasks:
+                self._expected_tasks.clear()
             self.perform(item)
             if items and type(item) is ActorCall:
                 actors.run_following(item, span)
-            context.linger(span)
+            context.flush_if_due(span)
         return self._finish()
 
     def _next_calls(self) -> list[bytes]:
         """Return the arguments of the calls that the calling thread will run next."""
-        context = self.workplace
+        context = self.context
         if threading.get_ident() != context.main_thread:
             return []
         if self.queue.running is not None:
@@ -197,14 +208,16 @@ class Host:
         return [item.arguments for item in following if type(item) is ActorCall]
 
     def _has_work(self) -> bool:
-        return bool(self.queue.items) or self.workplace.exiting is not None
+        return bool(self.queue.items) or self.context.exiting is not None
 
     def _finish(self) -> int:
-        runtime, events = self.runtime, self.workplace.events
+        runtime, events = self.runtime, self.context.events
         runtime.sender.flush()
         # Tasks submitted from here would die with this process, though others may hold their refs.
-        runtime.receiver.wait_until(lambda: not (self._may_stay and runtime.session.is_needed))
-        events.stretch.close(time.monotonic())
+        runtime.receiver.wait_until(
+            lambda: not (self._is_graceful_exit and runtime.session.is_needed)
+        )
+        events.span.close(time.monotonic())
         events.send()  # Before ACTOR_EXIT, after which the node kills this process.
         self.actors.close()
         runtime.sender.flush()
@@ -224,21 +237,21 @@ class Host:
             self.actors.end(item)
 
     def _start_actor(self, start: ActorStart) -> None:
-        exit_requests.watch()
+        exit_requests.install()
         self.runtime.allow_pipelining()
         if start.details["isolation"] == "shared":
-            if not self.workplace.shared:
-                self.workplace.shared = True
-                self.workplace.values.let_go_ahead()  # See _accept_transfer().
-                self.actors.stretch = None
+            if not self.context.shared:
+                self.context.shared = True
+                self.context.values.release_ahead()  # See _accept_transfer().
+                self.actors.span = None
                 self.queue.items.appendleft(start)  # _serve_shared() will take it.
                 return
-            if self.actors.floor is None and start.details["recovery"] in JOURNALED:
-                self.actors.floor = Floor(self.workplace, self.repeatable)
+            if self.actors.switcher is None and start.details["recovery"] in JOURNALED:
+                self.actors.switcher = ContextSwitcher(self.context, self.idempotent_calls)
         elif start.details["async"] and not (start.details["groups"] or self.actors.loop):
             # The actor's event loop becomes the worker's main loop, and runs __init__ too.
             self.actors.make_loop()
-            self.workplace.values.let_go_ahead()
+            self.context.values.release_ahead()
             self.queue.items.appendleft(start)
             return
         self.actors.start(start)
@@ -247,46 +260,46 @@ class Host:
 
     def _serve_shared(self, *, substitute: bool) -> None:
         """Serve sync actors. A substitute returns after the thread that it replaced resumes."""
-        items, runtime, context = self.queue.items, self.runtime, self.workplace
-        span = None if substitute else context.events.stretch
+        items, runtime, context = self.queue.items, self.runtime, self.context
+        span = None if substitute else context.events.span
 
         def is_awaited() -> bool:
             return self._has_work() or (substitute and self._servers > 1)
 
         while context.exiting is None:
-            if context.is_full:
-                context.await_room()
+            if context.is_congested:
+                context.wait_for_readers()
                 continue
-            if substitute and self._resigns():
+            if substitute and self._retire_substitute():
                 runtime.sender.flush()
                 return
             if not items:
                 if span is not None and span.count:
                     span.close(time.monotonic())
-                if context.values.kept:
-                    context.values.look_through(idle=True)
+                if context.values.pinned:
+                    context.values.evict_pins(idle=True)
                 if context.outbound.unsent or runtime.session.outbox:
                     context.outbound.flush()
-                switcher = self.actors.floor
-                if switcher is not None and switcher.has_news:
+                switcher = self.actors.switcher
+                if switcher is not None and switcher.has_unreported:
                     if not runtime.receiver.wait_for_work(is_awaited, _ITEMS_IDLE_S):
-                        switcher.tell()
+                        switcher.report_finished()
                     continue
                 runtime.receiver.wait_for_work(is_awaited)
                 continue
             self._perform_shared(span)
-            context.linger()
+            context.flush_if_due()
 
-    def _resigns(self) -> bool:
-        with self._blocking:
+    def _retire_substitute(self) -> bool:
+        with self._blocked_lock:
             if self._servers == 1:
                 return False
             self._servers -= 1
             return True
 
-    def _perform_shared(self, span: Stretch | None) -> None:
+    def _perform_shared(self, span: CoalescedSpan | None) -> None:
         # Dequeuing a call and claiming its actor must be atomic, because two threads may serve.
-        with self.workplace.order:
+        with self.context.dequeue_lock:
             try:
                 item = self.queue.items.popleft()
             except IndexError:
@@ -299,58 +312,58 @@ class Host:
         elif claimed is not None:
             self.actors.run_claimed(claimed, item, span)
 
-    def patience_s(self, queued: bool) -> float | None:
+    def blocked_after_s(self, queued: bool) -> float | None:
         """Return how long a thread may block before that is reported, or None for never.
 
         If all of a node's CPUs are held by blocked tasks, a queued task starts only after one is
         released, so a wait for a queued task is reported at once. An actor call or a leased task
         takes 0.1 ms, and must not cost the two extra messages.
         """
-        if not self.workplace.shared and self.queue.running is None and not self.actors.holds_cpu:
+        if not self.context.shared and self.queue.running is None and not self.actors.holds_cpu:
             return None
-        return 0.0 if queued and not self.workplace.shared else BLOCKED_AFTER_S
+        return 0.0 if queued and not self.context.shared else BLOCKED_AFTER_S
 
     def report_blocked(self, blocked: bool) -> None:
         """Record that a thread blocks or resumes, and notify the node if all are blocked."""
         if current_task.current() is None:
             # A thread that the user started holds no CPU, but the task may be waiting for it.
-            with self._blocking:
+            with self._blocked_lock:
                 self._waiting_threads += 1 if blocked else -1
             if blocked:
-                self.lender.awaits()
+                self.blocked_notifier.on_awaited()
             else:
-                self.lender.resumes()
+                self.blocked_notifier.on_resumed()
             return
-        if self.workplace.shared:
+        if self.context.shared:
             self._report_blocked_shared(blocked)
             return
-        with self._blocking:
+        with self._blocked_lock:
             self._blocked += 1 if blocked else -1
         if not blocked:
-            self.lender.resumes()
-        self._lend()
+            self.blocked_notifier.on_resumed()
+        self._update_blocked()
 
     def _is_awaited(self) -> bool:
         """Return whether a result is awaited although no task thread is known to be blocked."""
-        if self.workplace.exiting is not None:
+        if self.context.exiting is not None:
             return False
         return bool(self.runtime.session.callbacks or self._waiting_threads)
 
-    def _lend(self) -> None:
+    def _update_blocked(self) -> None:
         """Send BLOCKED or UNBLOCKED to the node if the worker's state has changed."""
-        with self._blocking:
+        with self._blocked_lock:
             running = max(1, self.actors.busy_threads())
             is_blocked = self._blocked >= running or (
-                self.lender.is_idle and not self.workplace.shared
+                self.blocked_notifier.is_idle and not self.context.shared
             )
-            if is_blocked == self._told_blocked or not (
-                is_blocked is False or self._has_something_to_lend()
+            if is_blocked == self._reported_blocked or not (
+                is_blocked is False or self._is_worth_reporting()
             ):
                 return
-            self._told_blocked = is_blocked
+            self._reported_blocked = is_blocked
             self.runtime.sender.notify(messages.BLOCKED if is_blocked else messages.UNBLOCKED)
 
-    def _has_something_to_lend(self) -> bool:
+    def _is_worth_reporting(self) -> bool:
         """Return whether blocking frees anything: a CPU, or tasks queued after the blocked one.
 
         For an actor that holds no CPU, two messages for every wait would be most of its cost.
@@ -365,20 +378,22 @@ class Host:
     def _report_blocked_shared(self, blocked: bool) -> None:
         if not _serves_shared.here:
             return  # An event loop or a pool thread blocks no other actor.
-        switcher = self.actors.floor
+        switcher = self.actors.switcher
         if switcher is not None and blocked:
-            switcher.waits()
-        with self._blocking:
+            switcher.on_blocked()
+        with self._blocked_lock:
             self._servers += -1 if blocked else 1
             alone = self._servers == 0
             if alone:
                 self._servers = 1
         if alone:
-            start_thread(threading.Thread(target=self._stand_in, name="zray-server", daemon=True))
+            start_thread(
+                threading.Thread(target=self._run_substitute, name="zray-server", daemon=True)
+            )
         if switcher is not None and not blocked:
-            switcher.goes_on()
+            switcher.on_resumed()
 
-    def _stand_in(self) -> None:
+    def _run_substitute(self) -> None:
         _serves_shared.here = True
         self._serve_shared(substitute=True)
 
@@ -389,24 +404,24 @@ class Host:
         if kind == messages.CALL:
             (rows, incarnation), now = fields, time.monotonic()
             if payloads and node_of(sender) == self.runtime.connection.node:
-                self._accept(unpackb(payloads[0]))
-            self._queue([ActorCall(sender, row, incarnation, now) for row in rows])
+                self._accept_transfer(unpackb(payloads[0]))
+            self._enqueue([ActorCall(sender, row, incarnation, now) for row in rows])
         elif kind == messages.RUN:
             self._on_run(sender, fields, payloads)
         elif kind == messages.START_ACTOR:
             (actors,) = fields
-            self._queue([ActorStart(row) for row in actors])
+            self._enqueue([ActorStart(row) for row in actors])
         elif kind == messages.CONSUMED:
-            self.workplace.outbound.consumed(sender, *fields)
+            self.context.outbound.consumed(sender, *fields)
 
-    def _accept(self, transferred: list[list[bytes]]) -> None:
+    def _accept_transfer(self, transferred: list[list[bytes]]) -> None:
         """Accept transferred references. Only serve()'s own loop can use them; others drop them."""
-        context = self.workplace
-        context.values.accept(transferred)
+        context = self.context
+        context.values.accept_transfer(transferred)
         if context.shared or self.actors.loop is not None:
-            context.values.let_go_ahead()
+            context.values.release_ahead()
 
-    def _queue(self, items: list[Any]) -> None:
+    def _enqueue(self, items: list[Any]) -> None:
         """Queue a message's work and consume the message, in one atomic step.
 
         An interrupted message is handled again, and this ensures that nothing runs twice.
@@ -419,7 +434,7 @@ class Host:
         key = (client, number)
         task_class = self.classes.get(key)
         if task_class is None:
-            task_class = self.classes[key] = TaskClass(spec, number)
+            task_class = self.classes[key] = LoadedTaskClass(spec, number)
         runtime = self.runtime
         if not runtime.connection.transport.knows(client) and mode < 2:
             # A lease holder is on this node, so its socket is in the same directory.
@@ -432,19 +447,19 @@ class Host:
         )
         if transferred:
             with runtime.lock:
-                work.held = runtime.session.references.accept(transferred)
-        early = self._cancelled_early(client, first, low, high) if self._early else ()
+                work.transferred = runtime.session.references.accept_transfer(transferred)
+        early = self._cancelled_early(client, first, low, high) if self._early_cancels else ()
         if early:
             work.cancelled = {item for _, _, item in early}
-        self._queue([work])
+        self._enqueue([work])
         for _, _, item in early:
             self.tasks.cancel_waiting(work, item)
-            self._early.pop((client, first, item), None)
+            self._early_cancels.pop((client, first, item), None)
 
     def _cancelled_early(
         self, client: bytes, first: int, low: int, high: int
     ) -> list[tuple[bytes, int, int]]:
-        known = list(self._early)  # An atomic copy: another thread may add entries.
+        known = list(self._early_cancels)  # An atomic copy: another thread may add entries.
         return [
             (owner, batch, item)
             for owner, batch, item in known
@@ -453,35 +468,35 @@ class Host:
 
     # -- The control channel (I/O thread) --------------------------------------------------------
 
-    def _on_reclaim(self, count: int | None) -> None:
+    def _on_steal_request(self, count: int | None) -> None:
         self.runtime.receiver.read_pending()
-        self.tasks.held_up()  # The node may be asking only because results are unsent.
-        rows = self.queue.take_back(count)
-        self.runtime.sender.notify(messages.RECLAIMED, rows)
+        self.tasks.on_long_task()  # The node may be asking only because results are unsent.
+        rows = self.queue.steal(count)
+        self.runtime.sender.notify(messages.STEAL_REPLY, rows)
 
     def _on_interrupt(self, client: bytes, first: int, item: int, recursive: bool) -> None:
         runtime = self.runtime
         runtime.receiver.read_pending()
-        work = self.queue.cancel(client, first, item, self._begun(first))
+        work = self.queue.cancel(client, first, item, self._running_item(first))
         if work is not None:
             self.tasks.cancel_waiting(work, item)
             return
         execution = self.interrupts.request(client, first + item)
         if execution is not None:
             if recursive:
-                current_task.cancel_children(runtime, execution.unwanted)
+                current_task.cancel_children(runtime, execution.children_to_cancel)
             return
         self.actors.cancel(client, first + item, recursive)
-        self._early[(client, first, item)] = None
+        self._early_cancels[(client, first, item)] = None
         # The task may be in the transport, which is otherwise not read while user code runs.
-        self._awaited.append(item)
-        if len(self._early) > _EARLY_MAX:
-            self._early.popitem(last=False)
+        self._expected_tasks.append(item)
+        if len(self._early_cancels) > _EARLY_MAX:
+            self._early_cancels.popitem(last=False)
 
-    def _begun(self, first: int) -> int:
+    def _running_item(self, first: int) -> int:
         """Return the index of the running task, relative to the batch that starts at `first`."""
         running = self.interrupts.running
-        return running.at() - first if running is not None else -1
+        return running.current_number() - first if running is not None else -1
 
     def _on_superseded(self, client: bytes, first: int, item: int) -> None:
         """Stop a task that another attempt has finished.
@@ -491,10 +506,10 @@ class Host:
         """
         self.runtime.receiver.read_pending()
         self.queue.supersede(client, first, item)
-        if self.queue.cancel(client, first, item, self._begun(first)) is None:
+        if self.queue.cancel(client, first, item, self._running_item(first)) is None:
             execution = self.interrupts.request(client, first + item)
             if execution is not None:
-                current_task.cancel_children(self.runtime, execution.unwanted)
+                current_task.cancel_children(self.runtime, execution.children_to_cancel)
 
     def _on_end_actor(self, actor: bytes, incarnation: int, killed: bool) -> None:
         self.runtime.receiver.read_pending()
@@ -504,18 +519,18 @@ class Host:
             self.runtime.sender.notify(messages.ACTOR_KILLED, end.actor, end.incarnation)
         else:
             self.queue.items.append(end)
-        self.workplace.wake_main()
+        self.context.wake_main()
 
     def _on_exit(self, reason: str) -> None:
         # A task's result is sent before current_task.main is cleared, so a graceful EXIT may arrive
         # while the last task still appears to be running.
-        self._may_stay = reason in _WHEN_DONE
+        self._is_graceful_exit = reason in _GRACEFUL_REASONS
         if self.runtime.connection.node_died is not None or not (
-            self._may_stay or current_task.main is None
+            self._is_graceful_exit or current_task.main is None
         ):
             # The node is dead or user code is running, so exit immediately.
-            self.workplace.leave_now(0 if self.runtime.connection.node_died is None else 1)
-        self.workplace.leave(reason or "the node asked")
+            self.context.exit_now(0 if self.runtime.connection.node_died is None else 1)
+        self.context.request_exit(reason or "the node asked")
 
 
 class _ServesShared(threading.local):
@@ -527,11 +542,17 @@ class _ServesShared(threading.local):
 _serves_shared = _ServesShared()
 
 
-def run(directory: str, process: bytes, started_region: tuple[int, int], *, around: Around) -> int:
+def run(
+    directory: str,
+    process: bytes,
+    started_region: tuple[int, int],
+    *,
+    runtime_env: ActiveRuntimeEnv,
+) -> int:
     """Run as the worker `process` of the node in `directory`, and return the exit status.
 
     Args:
         started_region: the descriptor and region of the memory that records started calls.
     """
     _serves_shared.here = True
-    return Host(directory, process, started_region, around=around).serve()
+    return WorkerLoop(directory, process, started_region, runtime_env=runtime_env).serve()

@@ -17,10 +17,10 @@ import sys
 
 from zray import errors
 from zray.host import log_stream, node_directory
-from zray.host.malloc_tuning import keep_freed_memory
-from zray.host.thread_excepthook import guard_threads
+from zray.host.malloc_tuning import retain_freed_memory
+from zray.host.thread_excepthook import install_thread_excepthook
 
-from .restart import begin, let_signals_in
+from .restart import exec_restart, unblock_signals
 
 
 def main() -> int:
@@ -38,8 +38,8 @@ def main() -> int:
     parser.add_argument("--begin", action="store_true")
     arguments = parser.parse_args()
     log_stream.install()
-    guard_threads()
-    keep_freed_memory()
+    install_thread_excepthook()
+    retain_freed_memory()
     faulthandler.enable()
     faulthandler.register(signal.SIGUSR1, all_threads=True)
     if arguments.what == "gcs":
@@ -49,20 +49,21 @@ def main() -> int:
             arguments.dir,
             arguments.bind,
             arguments.ready_fd,
-            life_fd=arguments.life_fd,
+            parent_fd=arguments.life_fd,
             address=arguments.address,
             local_node=arguments.node,
-            begins=arguments.begin or not arguments.address,  # Without an address it cannot join.
+            # Without an address it cannot join.
+            bootstrap=arguments.begin or not arguments.address,
         )
-    let_signals_in()
+    unblock_signals()
     from .processes.hash_seed import zygote_environment
     from .processes.worker_pool import NoZygote, Zygote
 
     cluster = arguments.settings.get("cluster") or {}
     runs_work = cluster.get("role", "node") == "node"
     try:
-        lock = _hold(arguments.dir, arguments.lock_fd)
-        for path in node_directory.dead_files(arguments.dir):
+        lock = _lock_directory(arguments.dir, arguments.lock_fd)
+        for path in node_directory.stale_files(arguments.dir):
             os.unlink(path)  # Left by a node that was killed.
         # Start the zygote first, so that its 0.2 s of imports overlap with the node's.
         environment = zygote_environment(arguments.dir, cluster)
@@ -76,16 +77,16 @@ def main() -> int:
     sys.stdout.flush()
     sys.stderr.flush()
     if restart_settings is not None:
-        begin(arguments.dir, restart_settings, lock)
+        exec_restart(arguments.dir, restart_settings, lock)
     os.close(lock)  # Last, so that the next holder of the lock finds everything else finished.
     # Skip interpreter cleanup. Freeing ten thousand records one by one would take 0.15 s.
     os._exit(status)
 
 
-def _hold(directory: str, lock: int | None) -> int:
+def _lock_directory(directory: str, lock: int | None) -> int:
     """Lock the directory, unless the lock was inherited across a restart."""
     if lock is None:
-        return node_directory.hold(directory)
+        return node_directory.lock(directory)
     os.set_inheritable(lock, False)
     return lock
 

@@ -25,31 +25,31 @@ from zray.protocol.limits import LINEAGE_COPIES
 from zray.protocol.roles import Role
 
 from .actor_manager.journal_gc import JournalCollector
-from .actor_manager.journal_replication import Journals
-from .actor_manager.lease_enforcement import Hosting
-from .actor_manager.remote_actors import ActorsElsewhere
-from .actor_manager.subscriptions import ActorWatchers
+from .actor_manager.journal_replication import JournalReplication
+from .actor_manager.lease_enforcement import LeaseEnforcement
+from .actor_manager.remote_actors import RemoteActors
+from .actor_manager.subscriptions import ActorSubscriptions
 from .draining import Draining
-from .failover.actors import InheritedActors
-from .failover.lineage import InheritedLineage
-from .gcs_client.function_table import CodeElsewhere
-from .gcs_service import ClusterGcs
+from .failover.actors import ActorFailover
+from .failover.lineage import LineageFailover
+from .gcs_client.function_table import RemoteFunctions
+from .gcs_service import GcsService
 from .handlers import process_death
 from .handlers.commands import kill_worker, perform_objects
-from .handlers.peer_messages import handle, link_rules, open_rules
+from .handlers.peer_messages import handle, member_handlers, open_handlers
 from .handlers.process_rpc import code_arrived
-from .lineage.replicas import LineageCopies
-from .objects.remote_objects import ObjectsElsewhere
-from .peers.acl_sync import RosterSharing
-from .peers.deferred_messages import EarlyWords
+from .lineage.replicas import LineageReplicas
+from .objects.remote_objects import RemoteObjects
+from .peers.acl_sync import KeyListSharing
+from .peers.deferred_messages import DeferredMessages
 from .peers.members import LostNode, Member, Members
-from .peers.membership import Dial, End, Forget, Inherit, Lost, Membership
-from .peers.rejections import Refusals
+from .peers.membership import Dial, DropMember, EndIncarnation, Membership, StopDialling, TakeOver
+from .peers.rejections import Rejections
 from .peers.relay import Relays
 from .peers.successors import Successors
 from .processes.loop import Loop
-from .restart import end_life
-from .scheduling.spillback_handlers import Loans
+from .restart import end_incarnation
+from .scheduling.spillback_handlers import SpillbackHandlers
 
 if TYPE_CHECKING:
     from zray.net.curve import ClusterKeys
@@ -57,9 +57,9 @@ if TYPE_CHECKING:
     from zray.store.lease_table import LeaseTable
 
     from .gcs_client.connection import GcsConnection
-    from .gcs_client.proxy import GcsRelay
-    from .interfaces import NodeParts
-    from .io_ports import Ways
+    from .gcs_client.proxy import GcsProxy
+    from .interfaces import NodeInterface
+    from .io_ports import ClusterIO
 
 _BATCH_BYTES = 4 << 20
 _MESSAGE_BYTES = 4096
@@ -67,9 +67,9 @@ _MESSAGE_BYTES = 4096
 _LOST_NODES_MAX = 16
 _ENDED_JOBS_MAX = 256
 """The number of this node's ended jobs that are announced to a joining node."""
-_PAUSED_S = 0.002
+_PAUSED_POLL_S = 0.002
 """The polling interval while a sender is paused. No event signals that a link has drained."""
-_BEHIND_S = 0.02  # The polling interval while a local process is behind.
+_BACKLOG_POLL_S = 0.02  # The polling interval while a local process is behind.
 
 
 class Cluster:
@@ -84,8 +84,8 @@ class Cluster:
 
     def __init__(
         self,
-        node: NodeParts,
-        io: Ways,
+        node: NodeInterface,
+        io: ClusterIO,
         leases: LeaseTable,
         *,
         keys: ClusterKeys | None = None,
@@ -94,11 +94,11 @@ class Cluster:
         self.node = node
         self.keys = keys
         self.role = node.role
-        self.membership = Membership(node.process)
-        node.scheduler.borrowing.is_cut_off = self.membership.is_on_its_way
+        self.membership = Membership(node.node_id)
+        node.scheduler.spillback.is_partitioned = self.membership.is_partitioned
         self.gcs: GcsConnection | None = None
         """None if the cluster has no GCS, or this node does not know of it yet."""
-        self.gcs_relay: GcsRelay | None = None
+        self.gcs_proxy: GcsProxy | None = None
         """Set if this node runs a GCS process: on the head and on other voters."""
         self._ended_jobs: deque[str] = deque(maxlen=_ENDED_JOBS_MAX)
         self.losses: Counter[bytes] = Counter()
@@ -108,15 +108,15 @@ class Cluster:
         self.context = io.context
         self.inbox, self.links, self.deliveries = io.inbox, io.links, io.deliveries
         self.members = Members(self.links, node.loop)
-        self.cluster_gcs = ClusterGcs(self)
-        self.successors = Successors(self.membership, self.members, self.cluster_gcs.head)
+        self.gcs_service = GcsService(self)
+        self.successors = Successors(self.membership, self.members, self.gcs_service.head)
         self._watch_all(node.loop)
         self._set_up_relays()
-        self.roster = RosterSharing(
+        self.key_list_sharing = KeyListSharing(
             self.members, self.inbox, keys, role=self.role, key_role=key_role
         )
-        self.objects_elsewhere = ObjectsElsewhere(
-            node.process,
+        self.remote_objects = RemoteObjects(
+            node.node_id,
             self.members,
             self.membership,
             loop=node.loop,
@@ -127,29 +127,31 @@ class Cluster:
             address=io.bulk_address,
             role=self.role,
         )
-        self.members.fence = self.objects_elsewhere
-        self.inherited_actors = InheritedActors(self, self.members, self.membership)
+        self.members.barrier = self.remote_objects
+        self.actor_failover = ActorFailover(self, self.members, self.membership)
         self._set_up_work(leases)
-        ownership_transfer = self.objects_elsewhere.takeovers
-        self.inherited = InheritedLineage(node, self.lineage, ownership_transfer.open)
-        ownership_transfer.on_gathered = self.inherited.gathered
-        ownership_transfer.head = self.cluster_gcs.head
-        node.objects.copies.keeper = self.inherited_actors.keeper
-        ownership_transfer.successor = self.inherited_actors.successor
+        ownership_transfer = self.remote_objects.ownership_transfer
+        self.lineage_failover = LineageFailover(
+            node, self.lineage, ownership_transfer.finish_failover
+        )
+        ownership_transfer.on_reports_collected = self.lineage_failover.on_reports_complete
+        ownership_transfer.head = self.gcs_service.head
+        node.objects.replication.successor = self.actor_failover.replica_node
+        ownership_transfer.successor = self.actor_failover.successor
         self.draining = Draining(
-            node.process,
+            node.node_id,
             self.members,
-            self.objects_elsewhere,
+            self.remote_objects,
             loop=node.loop,
             scheduler=node.scheduler,
-            dispatcher=node.dispatcher,
+            actor_manager=node.actor_manager,
             processes=node.processes,
-            lives_on=self.inherited_actors.lives_on,
+            would_survive=self.actor_failover.would_survive,
         )
-        self.open_rules = open_rules(self)
-        self.link_rules = link_rules(self)
+        self.open_handlers = open_handlers(self)
+        self.member_handlers = member_handlers(self)
         self.refused = 0
-        node.post.elsewhere = self
+        node.sender.remote = self
         self.has_more = True
         """Whether the inbox may have a message, or other work waits for serve()."""
 
@@ -157,7 +159,7 @@ class Cluster:
         """Create the components that authorize and relay messages."""
         node = self.node
         self.relays = Relays(
-            node.process,
+            node.node_id,
             self.members,
             self.deliveries,
             processes=node.processes,
@@ -165,103 +167,108 @@ class Cluster:
             refuse=node.refuse,
             end=self._end_unread,
         )
-        self.early_words = EarlyWords(self._catch_up)
-        self.refusals = Refusals(
-            self.members, self.inbox, node.loop, role=self.role, lost=self.lost, say=self.relays.say
+        self.deferred_messages = DeferredMessages(self._catch_up)
+        self.rejections = Rejections(
+            self.members,
+            self.inbox,
+            node.loop,
+            role=self.role,
+            lost=self.node_lost,
+            send_to_process=self.relays.send,
         )
 
     def _set_up_work(self, leases: LeaseTable) -> None:
         """Create the components for running work across nodes."""
         node, is_node = self.node, self.role is Role.NODE
-        self.hosting = Hosting(
-            node.process,
+        self.lease_enforcement = LeaseEnforcement(
+            node.node_id,
             self.members,
             self.membership,
             loop=node.loop,
-            dispatcher=node.dispatcher,
+            actor_manager=node.actor_manager,
             workers=node.workers,
             peers=node.peers,
             table=leases,
             free_name=lambda actor: node.shared_tables.free_name(actor),
         )
-        self.loans = Loans(
-            node.process,
+        self.spillback_handlers = SpillbackHandlers(
+            node.node_id,
             self.members,
             self.membership,
             loop=node.loop,
             scheduler=node.scheduler,
             processes=node.processes,
             report=self.relays.report,
-            on_host=self.hosting.lent,
-            on_death=partial(process_death.tell_of_death, node),
+            on_actor_worker=self.lease_enforcement.worker_granted,
+            on_death=partial(process_death.announce_death, node),
         )
-        self.borrowed = self.loans.borrowed
-        self.lineage: LineageCopies = LineageCopies(
-            node.process,
+        self.remote_workers = self.spillback_handlers.remote_workers
+        self.lineage: LineageReplicas = LineageReplicas(
+            node.node_id,
             self.members,
             self.membership,
-            node.catalog,
+            node.local_tables,
             relays=self.relays,
             loop=node.loop,
             path=os.path.join(node.directory, "copies"),
             # The lineage of a remote driver's node is useless once that node is gone.
             copies=node.settings.get("lineage_copies", LINEAGE_COPIES) if is_node else 0,
         )
-        self.code = CodeElsewhere(
-            node.process,
+        self.remote_functions = RemoteFunctions(
+            node.node_id,
             self.members,
             self.membership,
             loop=node.loop,
-            post=node.post,
+            sender=node.sender,
             processes=node.processes,
-            catalog=node.catalog,
+            local_tables=node.local_tables,
             job_of=node.job_of,
             has_ended=lambda job: job in node.scheduler.ended_jobs,
             has_gcs=lambda: self.gcs is not None,
             find=lambda function, job, done: node.shared_tables.get_function(function, job, done),
-            arrived=partial(code_arrived, node),
+            on_code=partial(code_arrived, node),
         )
-        self.actors_elsewhere = ActorsElsewhere(self.members, self.successors.home)
-        self.watchers = ActorWatchers(
+        self.remote_actors = RemoteActors(self.members, self.successors.owner_node_of)
+        self.actor_subscriptions = ActorSubscriptions(
             self.members,
-            node.post,
+            node.sender,
             node.processes,
-            home=self.successors.home,
-            watch_here=node.dispatcher.watch,
+            owner_node=self.successors.owner_node_of,
+            watch_here=node.actor_manager.watch,
         )
         self._set_up_journals()
 
     def _set_up_journals(self) -> None:
         """Create the components that replicate journals and delete those of dead actors."""
         node = self.node
-        self.journals = Journals(
-            node.process,
+        self.journals = JournalReplication(
+            node.node_id,
             node.directory,
             self.members,
-            node.post,
-            host=node.dispatcher.journal_of,
-            home=self.successors.home,
-            successor=self.inherited_actors.successor_of,
-            is_leaving=lambda member: member in self.draining.others,
+            node.sender,
+            journal_node_of=node.actor_manager.journal_node_of,
+            owner_node_of=self.successors.owner_node_of,
+            successor=self.actor_failover.successor_of,
+            is_draining=lambda member: member in self.draining.others,
         )
-        node.dispatcher.is_there = self.journals.is_there
+        node.actor_manager.is_node_available = self.journals.is_available
         self._journal_collector = JournalCollector(
             self.membership,
             stored=self.journals.stored,
-            home=self.successors.home,
-            is_own=lambda actor: actor in node.dispatcher.actors,
-            ask=self.actors_elsewhere.ask,
-            remove=partial(self.journals.over, node.process),
+            owner_node_of=self.successors.owner_node_of,
+            is_alive_here=lambda actor: actor in node.actor_manager.actors,
+            query=self.remote_actors.query,
+            remove=partial(self.journals.on_actor_died, node.node_id),
         )
 
     # -- polling ---------------------------------------------------------------------------------
 
     def _watch_all(self, loop: Loop) -> None:
         arrivals, control = self.inbox.descriptors
-        loop.watch(arrivals, self._readable, carries=True)
+        loop.watch(arrivals, self._readable, may_only_relay=True)
         for descriptor in (control, self.links.descriptor):
             loop.watch(descriptor, self._readable)
-        loop.watch(self.deliveries.descriptor, self.deliveries.serve, carries=True)
+        loop.watch(self.deliveries.descriptor, self.deliveries.serve, may_only_relay=True)
 
     def _readable(self) -> None:
         self.has_more = True
@@ -269,45 +276,49 @@ class Cluster:
     @property
     def due_s(self) -> float:
         """The number of seconds until serve() is due, even if nothing becomes readable."""
-        if self.has_more or self.members.overflowed or self.inherited.has_more:
+        if self.has_more or self.members.overflowed or self.lineage_failover.has_work:
             return 0.0
-        due = _PAUSED_S if self.relays.paused else min(self.loans.due_s, self.hosting.due_s)
-        if self.relays.backlogs.behind:
-            due = min(due, _BEHIND_S)
+        due = (
+            _PAUSED_POLL_S
+            if self.relays.paused
+            else min(self.spillback_handlers.due_s, self.lease_enforcement.due_s)
+        )
+        if self.relays.backpressure.behind:
+            due = min(due, _BACKLOG_POLL_S)
         due = min(due, self.lineage.due_s)
         if self.gcs is not None:
             due = min(due, self.gcs.due_s)
-        return due if self.gcs_relay is None else min(due, self.gcs_relay.due_s)
+        return due if self.gcs_proxy is None else min(due, self.gcs_proxy.due_s)
 
     def serve(self) -> None:
         """Handle link events and the messages of other nodes."""
-        self.hosting.serve()
-        self.objects_elsewhere.serve()
-        self.inherited.serve()
+        self.lease_enforcement.serve()
+        self.remote_objects.handle_transfer_events()
+        self.lineage_failover.serve()
         for event in self.links.events():
             if event.state is LinkState.DISCONNECTED:
                 self._disconnected(event.peer)
             elif event.state is LinkState.REFUSED:
-                self.refusals.refused_us(event.peer, event.reason)
+                self.rejections.rejected_by_peer(event.peer, event.reason)
             elif event.peer in self.members.joining:
-                self.refusals.let_us_in(event.peer)
+                self.rejections.accepted_by_peer(event.peer)
         if self.relays.paused:
             self.relays.resume()
-        if self.relays.backlogs.behind:
-            self.relays.backlogs.look()
-        if self.gcs_relay is not None:
-            self.gcs_relay.serve()
+        if self.relays.backpressure.behind:
+            self.relays.backpressure.tick()
+        if self.gcs_proxy is not None:
+            self.gcs_proxy.serve()
         if self.gcs is not None:
             self.gcs.serve()
-        self.roster.serve()
+        self.key_list_sharing.serve()
         if self.has_more:
             self._take_messages()
-        if self.early_words.ready:
-            self.early_words.hear(partial(handle, self))
+        if self.deferred_messages.ready:
+            self.deferred_messages.replay(partial(handle, self))
         while self.members.overflowed:
             peer = self.members.overflowed.pop()
             if peer in self.members:
-                self.lost(peer, "it does not read what it is sent")
+                self.node_lost(peer, "it does not read what it is sent")
 
     def _take_messages(self) -> None:
         nbytes = 0
@@ -322,47 +333,47 @@ class Cluster:
         while self.inbox.departed:
             self._departed(self.inbox.departed.popleft())
 
-    def carry(self) -> None:
+    def relay_only(self) -> None:
         """Handle incoming messages for as long as they only need relaying.
 
         Any other work marks the loop as dirty, which makes the node run a full iteration.
         """
         node, inbox, nbytes = self.node, self.inbox, 0
         while self.has_more and nbytes < _BATCH_BYTES:
-            received = inbox.arrived()
+            received = inbox.receive_data()
             if received is None:
                 self.has_more = False
                 break
             sender, header, payloads = received
             handle(self, sender, header, payloads)
-            if node.loop.stirred:
+            if node.loop.is_dirty:
                 return
             nbytes += _MESSAGE_BYTES + sum(map(len, payloads))
-        if self.has_more or inbox.has_ended:
-            self.has_more = node.loop.stirred = True
+        if self.has_more or inbox.has_departures:
+            self.has_more = node.loop.is_dirty = True
 
-    def after_wake(self) -> None:
+    def after_iteration(self) -> None:
         """Run spillback, report the load, and flush the messages that this iteration has queued."""
-        load = self.loans.after_wake()
+        load = self.spillback_handlers.after_iteration()
         if self.gcs is not None:
             if load is not None:
                 self.gcs.session.set_load(load)
             self.gcs.flush()
-        self.objects_elsewhere.after_wake()
+        self.remote_objects.flush_acks()
         self.lineage.serve()
 
-    def sweep(self) -> None:
+    def tick(self) -> None:
         """Do the periodic work. Called twice a second."""
-        self.roster.sweep()
-        self.cluster_gcs.sweep()
+        self.key_list_sharing.tick()
+        self.gcs_service.tick()
         self.deliveries.retry()
-        self.code.sweep()
-        self.objects_elsewhere.sweep()
-        self.lineage.sweep()
-        self.inherited_actors.sweep()
-        self.refusals.sweep()
-        self.draining.sweep()
-        self._journal_collector.sweep(self.node.loop.now)
+        self.remote_functions.tick()
+        self.remote_objects.tick()
+        self.lineage.tick()
+        self.actor_failover.tick()
+        self.rejections.tick()
+        self.draining.tick()
+        self._journal_collector.tick(self.node.loop.now)
         # Remote drivers come and go as nodes, so drop the counts of dead ones, which never
         # reconnect.
         for lost in [each for each in self.losses if self.membership.is_dead(each)]:
@@ -370,40 +381,40 @@ class Cluster:
 
     # -- membership ------------------------------------------------------------------------------
 
-    def obey_membership(self) -> None:
+    def perform_membership(self) -> None:
         """Carry out the commands of the membership state machine."""
         membership = self.membership
         dead_nodes: list[bytes] = []
         while membership.commands:
             command = membership.commands.pop(0)
             if isinstance(command, Dial):
-                if not self.refusals.is_shut_out(command.node):
-                    self.dial_again(command.address)
-            elif isinstance(command, Forget):
+                if not self.rejections.is_banned(command.node):
+                    self.ensure_dialling(command.address)
+            elif isinstance(command, StopDialling):
                 self.stop_dialling(command.address)
-            elif isinstance(command, Lost):
-                self.lost(command.node, command.reason)
-            elif isinstance(command, Inherit):
+            elif isinstance(command, DropMember):
+                self.node_lost(command.node, command.reason)
+            elif isinstance(command, TakeOver):
                 dead_nodes.append(command.node)
-            elif isinstance(command, End):
+            elif isinstance(command, EndIncarnation):
                 # An embedded node just ends.
-                will_restart = self.node.begins_anew = not self.node.embedded
-                end_life(self.node.loop, command.reason, begins_anew=will_restart)
-        if membership.own in membership.living and membership.is_whole:
-            self.lineage.met_all()
+                will_restart = self.node.will_restart = not self.node.embedded
+                end_incarnation(self.node.loop, command.reason, will_restart=will_restart)
+        if membership.own in membership.living and membership.is_fully_linked:
+            self.lineage.on_all_linked()
         if dead_nodes:
-            self._inherit(dead_nodes)
-        self.objects_elsewhere.takeovers.look()
+            self._take_over(dead_nodes)
+        self.remote_objects.ownership_transfer.tick()
 
-    def _inherit(self, dead_nodes: list[bytes]) -> None:
+    def _take_over(self, dead_nodes: list[bytes]) -> None:
         """Start the failover of dead nodes whose successor this node is."""
         for dead_node in dead_nodes:
             print(
                 f"this node is the successor of node {dead_node.hex()}, which is dead", flush=True
             )
-            self.inherited_actors.inherit(dead_node)
-        self.inherited_actors.open()  # Not earlier, or a query would miss some actors.
-        self.objects_elsewhere.takeovers.inherit()
+            self.actor_failover.take_over(dead_node)
+        self.actor_failover.finish_takeover()  # Not earlier, or a query would miss some actors.
+        self.remote_objects.ownership_transfer.begin_failover()
 
     def _catch_up(self, done: Callable[[], None]) -> bool:
         """Call back once the node table is up to date. Return False if there is no GCS."""
@@ -414,24 +425,26 @@ class Cluster:
     @property
     def is_settled(self) -> bool:
         """Whether joining has finished, either successfully or with a rejection."""
-        if self.refusals.by_address:
+        if self.rejections.by_address:
             return True
-        registration = self.cluster_gcs.enrolment
+        registration = self.gcs_service.registration
         if registration is not None and registration.is_pending:
             return False  # The operator may rely on this node's vote as soon as it has started.
         if self.gcs is not None:
             # A client runs nothing itself, so it waits until it has links to all nodes.
-            return self.gcs.is_joined and (self.role is Role.NODE or self.membership.is_whole)
+            return self.gcs.is_joined and (
+                self.role is Role.NODE or self.membership.is_fully_linked
+            )
         return not self.members.joining
 
     def dial(self, address: str) -> None:
         """Connect to the node at an address and start the handshake."""
         link = address.encode()
         self.members.joining[link] = address
-        self.links.connect(link, address, self.roster.expected_at(address))
-        self.greet(link)
+        self.links.connect(link, address, self.key_list_sharing.expected_at(address))
+        self.send_hello(link)
 
-    def dial_again(self, address: str) -> None:
+    def ensure_dialling(self, address: str) -> None:
         """Dial an address unless that is already in progress. A revoked key counts as a
         rejection."""
         link = address.encode()
@@ -441,28 +454,28 @@ class Cluster:
             self.dial(address)
         except errors.SecurityError as error:
             self.members.joining.pop(link, None)
-            self.refusals.refused_us(link, str(error))
+            self.rejections.rejected_by_peer(link, str(error))
 
     def stop_dialling(self, address: str) -> None:
         link = address.encode()
         if self.members.joining.pop(link, None) is not None:
             self.links.drop(link)
 
-    def greet(self, peer: bytes, answers: str = "") -> None:
+    def send_hello(self, peer: bytes, answers: str = "") -> None:
         """Send LINK_HELLO on a link."""
         node = self.node
         details = {
-            "node": node.process,
+            "node": node.node_id,
             "address": self.inbox.address,
             "to": peer.decode(),
             "answers": answers,
-            "gcs": None if self.gcs is None else self.gcs.whereabouts.fields,
+            "gcs": None if self.gcs is None else self.gcs.leader_tracker.fields,
             "role": self.role,
             "incarnation": self.membership.incarnation,
             "losses": [list(each) for each in self.losses.items()],
-            "bulk": self.objects_elsewhere.greeting,
+            "bulk": self.remote_objects.bulk_info,
             "total": node.resources.total,
-            "load": node.scheduler.borrowing.report(node.loop.now).fields(),
+            "load": node.scheduler.spillback.load_report(node.loop.now).fields(),
             "directory": node.directory,
             "hostname": os.uname().nodename,
             "labels": node.settings.get("labels", {}),
@@ -470,39 +483,39 @@ class Cluster:
         }
         self.links.send(peer, frames.pack(peer_messages.LINK_HELLO, details))
 
-    def welcome(self, sender: Sender, details: dict[str, Any]) -> None:
+    def on_hello(self, sender: Sender, details: dict[str, Any]) -> None:
         """Handle LINK_HELLO: admit the peer as a member, and reply unless this node dialled it.
 
         Without a GCS, also dial the nodes that the peer knows.
         """
         if "refused" in details:
-            self.refusals.heard(details)
+            self.rejections.on_rejection(details)
             return
         peer, address = details["node"], details["address"]
-        if peer == self.node.process:
+        if peer == self.node.node_id:
             self.stop_dialling(details["to"])
-            self.refusals.silent.discard(details["to"])
+            self.rejections.silent.discard(details["to"])
             return
         incarnation = details["incarnation"]
         if peer != sender.peer:
             raise errors.RemoteProtocolError("LINK_HELLO of another node")
-        role = self.refusals.check_role(sender, details)
+        role = self.rejections.check_role(sender, details)
         if not self.membership.admits(peer, incarnation):
-            if self.gcs_relay is not None:
-                self.gcs_relay.visited(sender, address, role)
+            if self.gcs_proxy is not None:
+                self.gcs_proxy.add_guest(sender, address, role)
             raise errors.RemoteProtocolError(
                 f"LINK_HELLO of incarnation {incarnation} of a node that is dead"
             )
         if details["gcs"] is not None and role is Role.NODE:
-            self.cluster_gcs.greeted(address, details["gcs"])
+            self.gcs_service.on_hello(address, details["gcs"])
         if self.gcs is not None:
-            self.gcs.met(peer, address)
+            self.gcs.on_peer_connected(peer, address)
         known = self.members.get(peer)
         if known is not None and self._losses_in(details) <= self._losses_in(known.details):
             known.stream = sender.stream
             return
         if known is not None:
-            self.lost(peer, "it had lost this node, and is there again")
+            self.node_lost(peer, "it had lost this node, and is there again")
         # This node may have dialled the peer by another address than it advertises.
         dialled = details["answers"].encode()
         link = dialled if dialled in self.members.joining else address.encode()
@@ -510,48 +523,48 @@ class Cluster:
             self.stop_dialling(link.decode())  # The link was expecting a full node's key.
         if self.members.joining.pop(link, None) is None:
             self.links.connect(link, address, [sender.key] if sender.key else [])
-            self.greet(link, details["to"])
-        self.refusals.silent.discard(link.decode())
+            self.send_hello(link, details["to"])
+        self.rejections.silent.discard(link.decode())
         self.membership.linked_to(peer, incarnation, address)
         self.members[peer] = member = Member(
             peer, address, details, link, sender.stream, role, sender.key
         )
-        self.roster.joined(member)
-        if self.gcs_relay is not None:
-            self.gcs_relay.welcomed(peer)
-        self.objects_elsewhere.node_joined(peer, details["bulk"], sender.key, role)
+        self.key_list_sharing.send_to(member)
+        if self.gcs_proxy is not None:
+            self.gcs_proxy.on_member_added(peer)
+        self.remote_objects.node_joined(peer, details["bulk"], sender.key, role)
         if role is Role.NODE:
-            self.watchers.node_joined(peer)
-            self.loans.node_joined(peer, details["load"])
+            self.actor_subscriptions.node_joined(peer)
+            self.spillback_handlers.node_joined(peer, details["load"])
             self.lineage.node_joined(peer)
             self.journals.node_joined(peer)
-            self.inherited_actors.node_joined(peer)
+            self.actor_failover.node_joined(peer)
             for job in self._ended_jobs:  # A third node may have leased its workers for the job.
                 self.members.send(peer, peer_messages.JOB_ENDED, job)
         print(f"{role} {peer.hex()} at {address} is there", flush=True)
         for other, other_address in details["members"] if self.gcs is None else ():
-            if other != self.node.process and other not in self.members:
-                self.dial_again(other_address)
+            if other != self.node.node_id and other not in self.members:
+                self.ensure_dialling(other_address)
 
     def _losses_in(self, details: dict[str, Any]) -> int:
         """Return how often the sender of a LINK_HELLO has lost this node."""
-        return int(dict(details["losses"]).get(self.node.process, 0))
+        return int(dict(details["losses"]).get(self.node.node_id, 0))
 
     def _disconnected(self, link: bytes) -> None:
         for member in list(self.members.values()):
             if member.link == link:
-                self.lost(member.node, "its connection ended")
+                self.node_lost(member.node, "its connection ended")
         if link in self.members.joining:
-            self.greet(link)  # A different node may listen at that address next.
+            self.send_hello(link)  # A different node may listen at that address next.
 
     def _departed(self, sender: Sender) -> None:
         member = self.members.get(sender.peer)
         if member is not None and member.stream == sender.stream:
-            self.lost(sender.peer, "its connection ended")
-        elif self.gcs_relay is not None:
-            self.gcs_relay.departed(sender)
+            self.node_lost(sender.peer, "its connection ended")
+        elif self.gcs_proxy is not None:
+            self.gcs_proxy.on_stream_closed(sender)
 
-    def lost(self, peer: bytes, reason: str) -> None:
+    def node_lost(self, peer: bytes, reason: str) -> None:
         """Drop a member, and notify every component that the node and its processes are gone."""
         if peer not in self.members:
             return
@@ -563,66 +576,66 @@ class Cluster:
             row = LostNode(node.clock(), peer, reason, member.address, member.details)
             self.lost_nodes.append(row)
         node.queries.node_lost(peer, reason)
-        if self.gcs_relay is not None:
-            self.gcs_relay.link_ended(peer, member.address)
+        if self.gcs_proxy is not None:
+            self.gcs_proxy.on_link_closed(peer, member.address)
         self.membership.link_lost(peer, node.loop.now)
         print(f"{member.role} {peer.hex()} is gone: {reason}", flush=True)
         cause = f"its node {peer.hex()} is gone: {reason}"
-        for worker in node.scheduler.borrowing.node_lost(peer):
-            self.loans.worker_lost(worker, cause)
-            self.hosting.borrowed_lost(worker)
-        self.inherited_actors.adoptions.home_lost(member)
-        node.scheduler.pump()  # Work that only preferred that node may now start here.
-        self.objects_elsewhere.node_lost(peer)
+        for worker in node.scheduler.spillback.node_lost(peer):
+            self.spillback_handlers.worker_lost(worker, cause)
+            self.lease_enforcement.remote_worker_lost(worker)
+        self.actor_failover.worker_failover.on_owner_node_lost(member)
+        node.scheduler.schedule()  # Work that only preferred that node may now start here.
+        self.remote_objects.node_lost(peer)
         self.lineage.node_lost(peer)
-        self.refusals.gateways.forget(peer)
-        self.early_words.node_lost(peer)
+        self.rejections.gateways.forget(peer)
+        self.deferred_messages.node_lost(peer)
         self.draining.node_lost(peer)
-        self.watchers.node_lost(peer, cause)
-        self.actors_elsewhere.node_lost(peer)
-        self.inherited_actors.look()
-        process_death.jobs_left(node, peer)
+        self.actor_subscriptions.node_lost(peer, cause)
+        self.remote_actors.node_lost(peer)
+        self.actor_failover.refresh_owners()
+        process_death.end_jobs_of_node(node, peer)
 
     # -- sending ---------------------------------------------------------------------------------
 
     def _end_unread(self, process: bytes) -> None:
         """End a local process that does not read while remote processes keep sending to it."""
         kill_worker(self.node, process)
-        self.node.process_gone(process, "it does not read what others send it")
+        self.node.process_died(process, "it does not read what others send it")
 
     def to_process(self, peer: bytes, header: bytes, payloads: tuple[bytes, ...]) -> bool:
         """Send a message to another node, or to one of its processes."""
         destination_node = node_of(peer)
         if peer == destination_node:
             return self.members.send_header(destination_node, header, payloads)
-        if peer in self.borrowed:
+        if peer in self.remote_workers:
             return self.members.send(
                 destination_node, peer_messages.TO_WORKER, peer, payloads=(header, *payloads)
             )
-        return self.relays.say(peer, (header, *payloads))
+        return self.relays.send(peer, (header, *payloads))
 
-    def driver_left(self, job: str) -> None:
+    def job_ended(self, job: str) -> None:
         """Announce the end of a local job to the other nodes, whose workers may have served it."""
         self._ended_jobs.append(job)
         for member in self.members.nodes:
             self.members.send(member.node, peer_messages.JOB_ENDED, job)
 
-    def process_left(self, process_id: bytes) -> None:
+    def process_died(self, process_id: bytes) -> None:
         """Clean up after a dead local process."""
         self.deliveries.drop(process_id)
-        self.hosting.worker_gone(process_id)
-        self.watchers.process_left(process_id)
+        self.lease_enforcement.remove_worker(process_id)
+        self.actor_subscriptions.process_left(process_id)
 
     def close(self, *, all_ended: bool) -> None:
         """Leave the cluster and stop a local GCS process. `all_ended` means that no worker is
         alive.
         """
-        self.hosting.close(all_ended=all_ended and self.role is Role.NODE)
+        self.lease_enforcement.close(all_ended=all_ended and self.role is Role.NODE)
         if self.gcs is not None:
             self.gcs.close()
-        if self.gcs_relay is not None:
-            self.gcs_relay.close()
-        self.objects_elsewhere.close()
+        if self.gcs_proxy is not None:
+            self.gcs_proxy.close()
+        self.remote_objects.close()
         self.lineage.close()
         self.deliveries.close()
         self.links.close(50)

@@ -12,196 +12,198 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
     from zray.net.curve import ClusterKeys
-    from zray.net.node_sockets import Peers
-    from zray.net.peer_router import LinkInbox, Sender
+    from zray.net.node_sockets import ProcessDealers
+    from zray.net.peer_router import PeerRouter, Sender
     from zray.protocol.ids import ActorId, NodeId, ProcessId
     from zray.protocol.roles import Role
 
-    from .actor_manager.journal_replication import Journals
-    from .actor_manager.lease_enforcement import Hosting
-    from .actor_manager.manager import Dispatcher
-    from .actor_manager.remote_actors import ActorsElsewhere
-    from .actor_manager.subscriptions import ActorWatchers
-    from .actor_manager.termination import ActorEnds
+    from .actor_manager.journal_replication import JournalReplication
+    from .actor_manager.lease_enforcement import LeaseEnforcement
+    from .actor_manager.manager import ActorManager
+    from .actor_manager.remote_actors import RemoteActors
+    from .actor_manager.subscriptions import ActorSubscriptions
+    from .actor_manager.termination import ActorTerminations
     from .draining import Draining
-    from .gcs_client.admin import VoterQuestions
+    from .gcs_client.admin import VoterAdmin
     from .gcs_client.connection import GcsConnection
-    from .gcs_client.function_table import CodeElsewhere
-    from .gcs_client.proxy import GcsRelay
-    from .gcs_client.shared_tables import OwnTables, SharedTables
-    from .handlers.fate_sharing import Owners
-    from .lineage.local_tables import Catalog
-    from .lineage.replicas import LineageCopies
+    from .gcs_client.function_table import RemoteFunctions
+    from .gcs_client.proxy import GcsProxy
+    from .gcs_client.shared_tables import SharedTables, StandaloneTables
+    from .handlers.fate_sharing import FateSharing
+    from .lineage.local_tables import LocalTables
+    from .lineage.replicas import LineageReplicas
     from .objects.directory import ObjectDirectory
-    from .objects.remote_objects import ObjectsElsewhere
-    from .objects.restart_pins import Estates
+    from .objects.remote_objects import RemoteObjects
+    from .objects.restart_pins import RestartPins
     from .objects.store import Store
-    from .peers.acl_sync import RosterSharing
-    from .peers.deferred_messages import EarlyWords
+    from .peers.acl_sync import KeyListSharing
+    from .peers.deferred_messages import DeferredMessages
     from .peers.members import Members
     from .peers.membership import Membership
-    from .peers.rejections import Refusals
+    from .peers.rejections import Rejections
     from .peers.relay import Relays
     from .peers.successors import Successors
-    from .placement_groups.manager import PlacementGroups
-    from .processes.deferred_calls import EarlyCalls
-    from .processes.exit_status import Exits
-    from .processes.log_forwarding import PrintedLines
+    from .placement_groups.manager import PlacementGroupManager
+    from .processes.deferred_calls import DeferredRpcs
+    from .processes.exit_status import DriverExits
+    from .processes.log_forwarding import LogForwarder
     from .processes.loop import Loop
     from .processes.registry import Process, Processes
-    from .processes.sender import Post
-    from .processes.worker_pool import Workers
-    from .resources.bundles import Accounts
+    from .processes.sender import ProcessSender
+    from .processes.worker_pool import WorkerPool
+    from .resources.bundles import ResourcePools
     from .scheduling.scheduler import Scheduler
-    from .scheduling.spillback_handlers import Loans
+    from .scheduling.spillback_handlers import SpillbackHandlers
     from .scheduling.types import Fork
-    from .state_api.interfaces import Parts
-    from .state_api.peer_queries import Queries
-    from .state_api.process_queries import ProcessQuestions
+    from .state_api.interfaces import NodeComponents
+    from .state_api.peer_queries import PeerQueries
+    from .state_api.process_queries import ProcessQueries
 
-Rules = dict[int, Callable[..., None]]
+Handlers = dict[int, Callable[..., None]]
 """The handler of each message kind."""
 
 
-class NodeParts(Protocol):
+class NodeInterface(Protocol):
     """The members of Node that handlers use."""
 
-    process: NodeId
+    node_id: NodeId
     directory: str
     role: Role
     settings: dict[str, Any]
     embedded: bool
-    begins_anew: bool
+    will_restart: bool
     random_bytes: Callable[[int], bytes]
     clock: Callable[[], float]
     loop: Loop
-    post: Post
-    peers: Peers
+    sender: ProcessSender
+    peers: ProcessDealers
     processes: Processes
-    exits: Exits
-    workers: Workers
-    printed: PrintedLines
+    driver_exits: DriverExits
+    workers: WorkerPool
+    log_forwarder: LogForwarder
     scheduler: Scheduler
-    resources: Accounts
-    dispatcher: Dispatcher
-    actor_ends: ActorEnds
+    resources: ResourcePools
+    actor_manager: ActorManager
+    actor_terminations: ActorTerminations
     objects: ObjectDirectory
-    estates: Estates
-    owners: Owners
+    restart_pins: RestartPins
+    fate_sharing: FateSharing
     store: Store
-    catalog: Catalog
-    own_tables: OwnTables
+    local_tables: LocalTables
+    standalone_tables: StandaloneTables
     shared_tables: SharedTables
-    placement_groups: PlacementGroups
-    process_questions: ProcessQuestions
-    queries: Queries
-    parts: Parts
+    placement_groups: PlacementGroupManager
+    process_queries: ProcessQueries
+    queries: PeerQueries
+    parts: NodeComponents
     """The components that the state API gets."""
-    told_rules: Rules
-    early: EarlyCalls
+    notification_handlers: Handlers
+    deferred_calls: DeferredRpcs
     releases: list[tuple[bytes, list[Any], list[bytes]]]
 
     @property
-    def cluster(self) -> ClusterParts | None:
+    def cluster(self) -> ClusterInterface | None:
         """None on a standalone node."""
 
     def job_of(self, process: Process) -> str: ...
 
     def routing_id(self, process_id: bytes) -> bytes: ...
 
-    def own_calls(self, process: Process, received: list[bytes]) -> Iterable[bytes]: ...
+    def filter_forwards(self, process: Process, received: list[bytes]) -> Iterable[bytes]: ...
 
-    def handle_call(self, process: Process, packed: bytes) -> None: ...
+    def handle_rpc(self, process: Process, packed: bytes) -> None: ...
 
-    def not_yet(self, process: Process, kind: int, *fields: Any) -> bool: ...
+    def defer_rpc(self, process: Process, kind: int, *fields: Any) -> bool: ...
 
     def refuse(self, process: Process, error: Exception) -> None: ...
 
-    def put_off(self, command: Fork, error: OSError) -> None: ...
+    def defer_fork(self, command: Fork, error: OSError) -> None: ...
 
-    def process_gone(self, process_id: bytes, reason: str) -> None: ...
+    def process_died(self, process_id: bytes, reason: str) -> None: ...
 
 
-class ClusterGcs(Protocol):
+class GcsService(Protocol):
     """The members of gcs_service.GcsService that handlers use."""
 
-    voters: VoterQuestions
+    voters: VoterAdmin
 
-    def told(self, sender: Sender, term: int, leader: str, voters: list[str]) -> None: ...
+    def on_leader(self, sender: Sender, term: int, leader: str, voters: list[str]) -> None: ...
 
-    def keep(self, by: NodeId, is_wanted: bool) -> None: ...
+    def on_replica_request(self, by: NodeId, is_wanted: bool) -> None: ...
 
     def head(self) -> NodeId: ...
 
 
-class InheritedActors(Protocol):
+class ActorFailover(Protocol):
     """The members of ActorFailover (brokers/failover/actors.py) that handlers use."""
 
-    def named(self, successor: NodeId) -> None: ...
+    def on_successor_changed(self, successor: NodeId) -> None: ...
 
-    def is_named(self) -> bool: ...
+    def is_successor_registered(self) -> bool: ...
 
-    def changed(self, actor_id: ActorId) -> None: ...
+    def on_actor_changed(self, actor_id: ActorId) -> None: ...
 
-    def look(self) -> None: ...
+    def refresh_owners(self) -> None: ...
 
-    def keep(self, owner_node: NodeId, actor: ActorId, *fields: Any) -> None: ...
+    def handle_actor_spec(self, owner_node: NodeId, actor: ActorId, *fields: Any) -> None: ...
 
-    def over(self, owner_node: NodeId, actor: ActorId) -> None: ...
+    def handle_actor_ended(self, owner_node: NodeId, actor: ActorId) -> None: ...
 
-    def adopted(self, peer: NodeId, owner_node: NodeId, workers: list[ProcessId]) -> None: ...
+    def handle_failover_workers(
+        self, peer: NodeId, owner_node: NodeId, workers: list[ProcessId]
+    ) -> None: ...
 
 
-class ClusterParts(Protocol):
+class ClusterInterface(Protocol):
     """The members of Cluster that handlers use."""
 
-    node: NodeParts
+    node: NodeInterface
     members: Members
     membership: Membership
     successors: Successors
-    roster: RosterSharing
-    refusals: Refusals
-    early_words: EarlyWords
+    key_list_sharing: KeyListSharing
+    rejections: Rejections
+    deferred_messages: DeferredMessages
     refused: int
     """The number of rejected messages from other nodes."""
-    inbox: LinkInbox
+    inbox: PeerRouter
     keys: ClusterKeys | None
     relays: Relays
     gcs: GcsConnection | None
-    gcs_relay: GcsRelay | None
-    objects_elsewhere: ObjectsElsewhere
-    actors_elsewhere: ActorsElsewhere
-    watchers: ActorWatchers
-    hosting: Hosting
-    journals: Journals
-    loans: Loans
-    borrowed: dict[bytes, Process]
-    code: CodeElsewhere
-    lineage: LineageCopies
+    gcs_proxy: GcsProxy | None
+    remote_objects: RemoteObjects
+    remote_actors: RemoteActors
+    actor_subscriptions: ActorSubscriptions
+    lease_enforcement: LeaseEnforcement
+    journals: JournalReplication
+    spillback_handlers: SpillbackHandlers
+    remote_workers: dict[bytes, Process]
+    remote_functions: RemoteFunctions
+    lineage: LineageReplicas
     draining: Draining
-    open_rules: Rules
-    link_rules: Rules
+    open_handlers: Handlers
+    member_handlers: Handlers
 
     @property
-    def cluster_gcs(self) -> ClusterGcs: ...
+    def gcs_service(self) -> GcsService: ...
 
     @property
-    def inherited_actors(self) -> InheritedActors: ...
+    def actor_failover(self) -> ActorFailover: ...
 
-    def welcome(self, sender: Sender, details: dict[str, Any]) -> None: ...
+    def on_hello(self, sender: Sender, details: dict[str, Any]) -> None: ...
 
-    def greet(self, peer: bytes, answers: str = "") -> None: ...
+    def send_hello(self, peer: bytes, answers: str = "") -> None: ...
 
     def dial(self, address: str) -> None: ...
 
-    def dial_again(self, address: str) -> None: ...
+    def ensure_dialling(self, address: str) -> None: ...
 
     def stop_dialling(self, address: str) -> None: ...
 
-    def obey_membership(self) -> None: ...
+    def perform_membership(self) -> None: ...
 
-    def driver_left(self, job: str) -> None: ...
+    def job_ended(self, job: str) -> None: ...
 
-    def process_left(self, process_id: bytes) -> None: ...
+    def process_died(self, process_id: bytes) -> None: ...
 
-    def lost(self, peer: bytes, reason: str) -> None: ...
+    def node_lost(self, peer: bytes, reason: str) -> None: ...

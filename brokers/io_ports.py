@@ -12,28 +12,28 @@ from zray._records import define
 
 if TYPE_CHECKING:
     from zray.host.resources import NodeResources
-    from zray.net.node_sockets import Context, Inbox, Peers
-    from zray.net.peer_dealers import Links
-    from zray.net.peer_router import LinkInbox
-    from zray.net.relay_sender import Deliveries
+    from zray.net.node_sockets import Context, NodeRouter, ProcessDealers
+    from zray.net.peer_dealers import PeerDealers
+    from zray.net.peer_router import PeerRouter
+    from zray.net.relay_sender import RelaySender
     from zray.net.unix_stream import Listener
     from zray.protocol.ids import NodeId
     from zray.store.segment import Segment
 
-    from .lineage.local_tables import Catalog
+    from .lineage.local_tables import LocalTables
     from .objects.spill import SpillStore
     from .objects.spill_thread import SpillThread
     from .processes.log_rotation import OutputLog
     from .processes.loop import Loop
-    from .processes.worker_pool import Workers
-    from .transfer.io_thread import Bulk
+    from .processes.worker_pool import WorkerPool
+    from .transfer.io_thread import TransferThread
 
 
 @define
-class Outside:
+class NodeIO:
     """The sockets, memory, files and clocks of one node. Node closes them."""
 
-    process: NodeId
+    node_id: NodeId
     secret: bytes
     """The key with which this node's processes authenticate each other. Only they know it."""
     random_bytes: Callable[[int], bytes]
@@ -43,30 +43,30 @@ class Outside:
     loop: Loop
     context: Context
     """The ZeroMQ context of `inbox` and `peers`."""
-    inbox: Inbox
-    peers: Peers
+    inbox: NodeRouter
+    peers: ProcessDealers
     """The sockets to the transports of this node's processes."""
     listener: Listener
     """The unix socket that processes connect to."""
-    workers: Workers
+    workers: WorkerPool
     segment: Segment
     spill: SpillStore
     spill_thread: SpillThread
-    catalog: Catalog
+    local_tables: LocalTables
     output_log: OutputLog | None
     """None on an embedded node, whose files are deleted when it ends."""
 
 
 @define
-class Ways:
+class ClusterIO:
     """The sockets and threads for talking to other nodes. Cluster closes them."""
 
     context: Context
     """The ZeroMQ context of `inbox` and `links`."""
-    inbox: LinkInbox
-    links: Links
-    deliveries: Deliveries
+    inbox: PeerRouter
+    links: PeerDealers
+    deliveries: RelaySender
     """The streams that deliver relayed messages to local processes."""
-    bulk: Bulk
+    bulk: TransferThread
     bulk_address: str
     """The address at which other nodes reach the object transfer port."""

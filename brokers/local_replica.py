@@ -12,22 +12,22 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from .cluster import Cluster
 
-_WISH = "node.voter"
-_WISHES = {"yes": True, "no": False}
+_SETTING_FILE = "node.voter"
+_SETTING_VALUES = {"yes": True, "no": False}
 
 
-class TablesKeeper:
+class LocalReplica:
     """The GCS replica of one node."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._path = os.path.join(cluster.node.directory, _WISH)
+        self._path = os.path.join(cluster.node.directory, _SETTING_FILE)
 
     def is_wanted(self, *, default: bool) -> bool:
         """Return the operator's saved choice, or `default` if there is none."""
         try:
             with open(self._path) as file:
-                return _WISHES.get(file.read().strip(), default)
+                return _SETTING_VALUES.get(file.read().strip(), default)
         except OSError:
             return default
 
@@ -42,7 +42,7 @@ class TablesKeeper:
                 f"{self._path} can't be written, the next start will not know: {error}", flush=True
             )
 
-    def start(self, *, begins: bool = False, awaits: bool = False) -> None:
+    def start(self, *, bootstraps: bool = False, wait: bool = False) -> None:
         """Start the GCS process.
 
         Args:
@@ -55,7 +55,7 @@ class TablesKeeper:
         """
         # Imported lazily, because most nodes never need these modules.
         from zray.net.gcs_stream import GcsPeer
-        from zray.net.peer_dealers import Links
+        from zray.net.peer_dealers import PeerDealers
         from zray.net.tcp_probe import Prober
 
         from .gcs.wire import is_soft
@@ -66,19 +66,21 @@ class TablesKeeper:
         address = cluster.inbox.address
         process = GcsProcess(
             os.path.join(node.directory, "cluster-gcs"),
-            node=node.process,
+            node=node.node_id,
             address=address,
-            begins=begins,
-            awaits=awaits,
+            bootstrap=bootstraps,
+            wait=wait,
             watch=loop.watch,
             unwatch=loop.unwatch,
         )
-        peer = GcsPeer(process.endpoint, node.process, goes_first=is_soft)
-        links = Links(
+        peer = GcsPeer(process.endpoint, node.node_id, is_priority=is_soft)
+        links = PeerDealers(
             cluster.context,
-            voter_name(node.process),
+            voter_name(node.node_id),
             cluster.keys,
             ipv6_names=address.startswith("tcp://["),
         )
-        prober = Prober(loop.wake.set)
-        cluster.cluster_gcs.process_started(process, peer, prober, links=links, begins=begins)
+        prober = Prober(loop.wakeup.set)
+        cluster.gcs_service.process_started(
+            process, peer, prober, links=links, bootstraps=bootstraps
+        )

@@ -13,15 +13,15 @@ from .scheduling.oom_policy import reserve_of
 from .scheduling.scheduler import Scheduler
 
 if TYPE_CHECKING:
-    from zray.store.available_memory import MemoryRoom
+    from zray.store.available_memory import AvailableMemory
 
-    from .processes.worker_pool import Workers
+    from .processes.worker_pool import WorkerPool
 
-SWEPT_S = 0.5
+SWEEP_S = 0.5
 """The interval of the node's sweep, which takes a sample anyway."""
 
 
-class WorkersMemory:
+class MemoryMonitor:
     """The memory monitor of one node.
 
     Args:
@@ -32,34 +32,36 @@ class WorkersMemory:
     def __init__(
         self,
         scheduler: Scheduler,
-        workers: Workers,
-        available_memory: MemoryRoom,
+        workers: WorkerPool,
+        available_memory: AvailableMemory,
         *,
         limit_bytes: int = 0,
     ) -> None:
         self._scheduler = scheduler
         self._workers = workers
-        self._room = available_memory
+        self._available_memory = available_memory
         self._limit_bytes = limit_bytes
         self.due = inf
         """The time of the next sample. Infinity means the next sweep."""
 
-    def look(self, now: float) -> None:
+    def sample(self, now: float) -> None:
         """Measure the memory and pass the result to the OOM policy."""
         scheduler, self.due = self._scheduler, inf
-        limits = [(each.left_bytes, each.limit_bytes) for each in self._room.rooms()]
+        limits = [
+            (each.left_bytes, each.limit_bytes) for each in self._available_memory.headrooms()
+        ]
         if self._limit_bytes:
             used = sum(self._sizes(self._workers.by_process).values())
             limits.append((self._limit_bytes - used, self._limit_bytes))
         if not limits:
             return
         left, limit = min(limits, key=lambda each: each[0] - reserve_of(each[1]))
-        watched = scheduler.shortage.watched(left, limit)
-        was_holding_back = scheduler.books.is_short or scheduler.shortage.is_held
-        interval_s = scheduler.shortage.looked(left, limit, self._sizes(watched), now)
-        self.due = now + interval_s if interval_s < SWEPT_S else inf
-        if was_holding_back and not scheduler.books.is_short:
-            scheduler.pump()
+        watched = scheduler.oom_policy.workers_to_measure(left, limit)
+        was_holding_back = scheduler.state.memory_is_low or scheduler.oom_policy.has_held_back
+        interval_s = scheduler.oom_policy.on_sample(left, limit, self._sizes(watched), now)
+        self.due = now + interval_s if interval_s < SWEEP_S else inf
+        if was_holding_back and not scheduler.state.memory_is_low:
+            scheduler.schedule()
 
     def _sizes(self, processes: Iterable[bytes]) -> dict[bytes, int]:
         return {each: self._workers.memory_bytes(each) for each in list(processes)}

@@ -45,64 +45,64 @@ from typing import TYPE_CHECKING, Any
 from zray import errors
 from zray.host import node_directory
 from zray.net import node_sockets, tokens, unix_stream
-from zray.net.endpoints import EDGE_SUFFIX
+from zray.net.endpoints import LISTENER_SUFFIX
 from zray.net.poller import READABLE
 from zray.protocol import frames, messages
 from zray.protocol.ids import PROCESS_ID_BYTES, ProcessId
 from zray.protocol.labels import NODE_ID_LABEL
 from zray.protocol.limits import (
-    ANSWERS_BYTES_MAX,
+    REPLY_BACKLOG_BYTES_MAX,
     SHUTDOWN_GRACE_S,
     WORKER_IDLE_S,
     WORKER_START_TIMEOUT_S,
 )
 from zray.protocol.roles import Role
 
-from .actor_manager.manager import Dispatcher
-from .actor_manager.termination import ActorEnds
-from .failover.object_recovery import keep_lineage, why_lost
-from .gcs_client.shared_tables import OwnTables, SharedTables
+from .actor_manager.manager import ActorManager
+from .actor_manager.termination import ActorTerminations
+from .failover.object_recovery import lost_object_outcome, maintain_lineage
+from .gcs_client.shared_tables import SharedTables, StandaloneTables
 from .handlers.commands import perform_all
-from .handlers.fate_sharing import Owners
-from .handlers.process_death import owner_left, process_gone
-from .handlers.process_messages import MAIL_RULES
-from .handlers.process_rpc import call_rules, told_rules
-from .memory_monitor import WorkersMemory
+from .handlers.fate_sharing import FateSharing
+from .handlers.process_death import end_owned_work, process_died
+from .handlers.process_messages import MESSAGE_HANDLERS
+from .handlers.process_rpc import notification_handlers, request_handlers
+from .memory_monitor import MemoryMonitor
 from .objects.directory import ObjectDirectory
-from .objects.restart_pins import Estates
+from .objects.restart_pins import RestartPins
 from .objects.store import Store
-from .placement_groups.manager import PlacementGroups
-from .processes.deferred_calls import EarlyCalls
-from .processes.exit_status import Exits
-from .processes.handshake import Reception
+from .placement_groups.manager import PlacementGroupManager
+from .processes.deferred_calls import DeferredRpcs
+from .processes.exit_status import DriverExits
+from .processes.handshake import Handshakes
 from .processes.jobs import JOB_VARIABLE, job_of
-from .processes.log_forwarding import PrintedLines
-from .processes.log_rotation import bound_log
+from .processes.log_forwarding import LogForwarder
+from .processes.log_rotation import rotate_log
 from .processes.outcomes import error_outcome
 from .processes.registry import Process, Processes
-from .processes.sender import Post
+from .processes.sender import ProcessSender
 from .processes.validation import check_fields
 from .processes.worker_pool import describe_exit
-from .resources.bundles import Accounts
+from .resources.bundles import ResourcePools
 from .scheduling.scheduler import Scheduler
 from .scheduling.types import Fork
-from .state_api.deadlock_monitor import EndlessWaits
-from .state_api.interfaces import Others, Parts
-from .state_api.peer_queries import Answer, Queries
-from .state_api.process_queries import ProcessQuestions
+from .state_api.deadlock_monitor import DeadlockMonitor
+from .state_api.interfaces import ClusterComponents, NodeComponents
+from .state_api.peer_queries import PeerQueries, QueryHandler
+from .state_api.process_queries import ProcessQueries
 
 if TYPE_CHECKING:
     from .cluster import Cluster
-    from .io_ports import Outside
+    from .io_ports import NodeIO
 
 _TICK_S = 0.01
-_TICKS_APART_S = 0.002
+_TICK_MIN_S = 0.002
 """The shortest interval between two scheduler ticks, which only detect delays longer than this. A
 tick in every iteration would take a sixth of the iteration's time."""
 _SWEEP_S = 0.5
 _BATCH_MESSAGES = 1000
 """The limit on inbox messages per iteration, so that the unix streams get their turn."""
-_TELL_S = 10.0
+_FORK_WARNING_S = 10.0
 _READY_S = 1.0
 _JOIN_S = 8.0
 """The longest that a joining node waits for the cluster before it reports that it is ready."""
@@ -118,56 +118,56 @@ class Node:
         io: the node's sockets, memory, files and clocks.
     """
 
-    def __init__(self, directory: str, settings: dict[str, Any], io: Outside) -> None:
+    def __init__(self, directory: str, settings: dict[str, Any], io: NodeIO) -> None:
         self.directory = directory
-        labels = {**(settings.get("labels") or {}), NODE_ID_LABEL: io.process.hex()}
+        labels = {**(settings.get("labels") or {}), NODE_ID_LABEL: io.node_id.hex()}
         self.settings = {**settings, "labels": labels}
         self.embedded = bool(settings.get("embedded"))
-        self.process, self.secret = io.process, io.secret
+        self.node_id, self.secret = io.node_id, io.secret
         self.random_bytes, self.clock = io.random_bytes, io.clock
         self.started_at = self.clock()
-        self.begins_anew = False
+        self.will_restart = False
         """Whether this process restarts the node after the loop has ended."""
         self.loop, self.output_log = io.loop, io.output_log
         self._set_up_tables(io)
         self._set_up_processes(io)
         self._malformed = 0
-        self.early = EarlyCalls(lambda process, packed: self.handle_call(process, packed))
+        self.deferred_calls = DeferredRpcs(lambda process, packed: self.handle_rpc(process, packed))
         self.releases: list[tuple[bytes, list[Any], list[bytes]]] = []
         """The REMOVE_REF calls to apply after the streams have been read once more."""
-        self.process_questions = ProcessQuestions(self.processes, self.post, self.loop)
-        self.queries = Queries(self.process, self.loop, self._answer_to)
-        self.own_tables = OwnTables(
-            self.catalog,
+        self.process_queries = ProcessQueries(self.processes, self.sender, self.loop)
+        self.queries = PeerQueries(self.node_id, self.loop, self._query_handler)
+        self.standalone_tables = StandaloneTables(
+            self.local_tables,
             self.loop,
-            actors=self.dispatcher.actors,
-            is_ending=self.dispatcher.is_ending,
-            when_settled=self.actor_ends.when_settled,
-            name_is_free=self.actor_ends.name_is_free,
+            actors=self.actor_manager.actors,
+            is_ending=self.actor_manager.is_ending,
+            when_settled=self.actor_terminations.when_settled,
+            on_name_freed=self.actor_terminations.name_released,
         )
-        self.shared_tables: SharedTables = self.own_tables
+        self.shared_tables: SharedTables = self.standalone_tables
         """The GCS tables if the cluster has a GCS, and otherwise the standalone tables."""
-        self.owners = Owners(
-            self.process, self.scheduler, self.dispatcher, partial(owner_left, self)
+        self.fate_sharing = FateSharing(
+            self.node_id, self.scheduler, self.actor_manager, partial(end_owned_work, self)
         )
-        self.placement_groups = PlacementGroups(
-            self.process,
+        self.placement_groups = PlacementGroupManager(
+            self.node_id,
             self.resources,
             loop=self.loop,
-            post=self.post,
+            sender=self.sender,
             processes=self.processes,
             scheduler=self.scheduler,
-            dispatcher=self.dispatcher,
-            printed=self.printed,
+            actor_manager=self.actor_manager,
+            log_forwarder=self.log_forwarder,
             job_of=self.job_of,
-            owner_of=self.owners.of,
-            watch_owner=self.owners.watch,
+            owner_of=self.fate_sharing.owner_of,
+            watch_owner=self.fate_sharing.watch,
             random_bytes=self.random_bytes,
         )
-        self.parts = self._name_parts()
-        self.endless_waits = EndlessWaits(self.parts)
-        self.told_rules = told_rules(self)
-        self.call_rules = call_rules(self)
+        self.parts = self._state_api_parts()
+        self.deadlock_detector = DeadlockMonitor(self.parts)
+        self.notification_handlers = notification_handlers(self)
+        self.request_handlers = request_handlers(self)
         self.cluster: Cluster | None = None
         """Set by join(); None on a standalone node."""
         self.on_ready: Callable[[], None] | None = None
@@ -176,37 +176,37 @@ class Node:
         self._join_by = self.loop.now + _JOIN_S
         self._next_sweep = self.loop.now + _SWEEP_S
         self._next_tick = 0.0
-        self._put_off: list[Fork] = []
+        self._deferred_forks: list[Fork] = []
         """The forks that have failed. The next sweep retries them."""
-        self._told_of_forks = float("-inf")
+        self._fork_warned_at = float("-inf")
         self.scheduler.start_pool()
         perform_all(self)
 
-    def _set_up_tables(self, io: Outside) -> None:
+    def _set_up_tables(self, io: NodeIO) -> None:
         settings, resources = self.settings, io.resources
-        self.resources = Accounts(resources.total, resources.gpu_ids)
+        self.resources = ResourcePools(resources.total, resources.gpu_ids)
         self.role = Role((settings.get("cluster") or {}).get("role", Role.NODE))
         cpus = max(1, resources.total.get("CPU", 0) // 10000)
         self.scheduler = Scheduler(
             self.resources,
             pool_size=min(cpus, 64) if self.role is Role.NODE else 0,
-            node=self.process,
+            node=self.node_id,
             labels=settings.get("labels"),
             runs_work=self.role is Role.NODE,
         )
-        self.objects = ObjectDirectory(b"" if settings.get("cluster") is None else self.process)
-        self.scheduler.places.room.awaits_object = self.objects.is_awaited_by
-        self.estates = Estates(self.objects)
-        self.dispatcher = Dispatcher(
-            shared_hosts=cpus, is_held=lambda actor: actor in self.objects.entries
+        self.objects = ObjectDirectory(b"" if settings.get("cluster") is None else self.node_id)
+        self.scheduler.feasibility.admission.awaits_object = self.objects.is_waiting
+        self.restart_pins = RestartPins(self.objects)
+        self.actor_manager = ActorManager(
+            shared_workers_max=cpus, is_referenced=lambda actor: actor in self.objects.entries
         )
-        self.actor_ends = ActorEnds(self.dispatcher)
+        self.actor_terminations = ActorTerminations(self.actor_manager)
         self.objects.owner_died_outcome = error_outcome(
             errors.OwnerDiedError(
                 "the process that was to make this object died before it had a value"
             )
         )
-        self.objects.reconstruction.explain = why_lost
+        self.objects.reconstruction.lost_error = lost_object_outcome
         self.objects.lost_outcome = error_outcome(
             errors.ObjectLostError(
                 "the node does not have this object: its last reference was given up"
@@ -217,42 +217,42 @@ class Node:
             io.spill,
             io.spill_thread,
             directory=self.objects,
-            ask_clients=self._ask_clients,
+            request_reclaim=self._reclaim_from_clients,
             unpin=self._unpin,
-            wake=self.loop.wake.set,
+            wake=self.loop.wakeup.set,
         )
-        self.scheduler.places.room.awaits_memory = self.store.is_awaited_by
-        self.catalog = io.catalog
+        self.scheduler.feasibility.admission.awaits_memory = self.store.is_waiting_for_space
+        self.local_tables = io.local_tables
 
-    def _set_up_processes(self, io: Outside) -> None:
+    def _set_up_processes(self, io: NodeIO) -> None:
         self.context, self.inbox, self.peers = io.context, io.inbox, io.peers
         self.processes = Processes()
-        self.post = Post(
-            self.process,
+        self.sender = ProcessSender(
+            self.node_id,
             self.loop,
             self.peers,
             self.processes,
-            read_lifeline=self._read_lifeline,
-            read_calls=self._read_calls,
+            read_control_channel=self._read_control_channel,
+            read_rpc_stream=self._read_rpc_stream,
         )
-        self.printed = PrintedLines(
-            self.process,
-            self.post,
+        self.log_forwarder = LogForwarder(
+            self.node_id,
+            self.sender,
             self.processes.drivers,
             job_of=self._job_of_worker,
             log=self.output_log,
         )
-        self.exits = Exits(self.loop)
+        self.driver_exits = DriverExits(self.loop)
         self.workers = io.workers
-        self.workers.on_lines = self.printed.add
-        self.workers_memory = WorkersMemory(
+        self.workers.on_lines = self.log_forwarder.add
+        self.memory_monitor = MemoryMonitor(
             self.scheduler,
             self.workers,
-            io.segment.room,
+            io.segment.available_memory,
             limit_bytes=self.settings.get("worker_memory") or 0,
         )
-        self.reception = Reception(
-            self.process,
+        self.handshakes = Handshakes(
+            self.node_id,
             self.directory,
             self._joined,
             loop=self.loop,
@@ -262,63 +262,63 @@ class Node:
         )
         self.loop.register(self.inbox.descriptor, READABLE)
 
-    def _name_parts(self) -> Parts:
-        return Parts(
-            process=self.process,
+    def _state_api_parts(self) -> NodeComponents:
+        return NodeComponents(
+            process=self.node_id,
             directory=self.directory,
             role=self.role,
             settings=self.settings,
             started_at=self.started_at,
             embedded=self.embedded,
             loop=self.loop,
-            post=self.post,
+            sender=self.sender,
             processes=self.processes,
             workers=self.workers,
-            printed=self.printed,
+            log_forwarder=self.log_forwarder,
             scheduler=self.scheduler,
-            dispatcher=self.dispatcher,
+            actor_manager=self.actor_manager,
             objects=self.objects,
             store=self.store,
-            catalog=self.catalog,
+            tables=self.local_tables,
             resources=self.resources,
             placement_groups=self.placement_groups,
-            process_questions=self.process_questions,
+            process_queries=self.process_queries,
             queries=self.queries,
             job_of=self.job_of,
             malformed=self.malformed,
         )
 
-    def _answer_to(self, query: str) -> Answer | None:
+    def _query_handler(self, query: str) -> QueryHandler | None:
         # Imported lazily, because every import at startup delays the node's readiness.
-        from .state_api.local_handlers import ANSWERS
+        from .state_api.local_handlers import LOCAL_HANDLERS
 
-        handler = ANSWERS.get(query)
+        handler = LOCAL_HANDLERS.get(query)
         return None if handler is None else partial(handler, self.parts)
 
     def join(self, cluster: Cluster) -> None:
         """Switch to cluster mode."""
         self.cluster = cluster
         self.queries.members = cluster.members
-        self.owners.watchers = cluster.watchers
+        self.fate_sharing.subscriptions = cluster.actor_subscriptions
         self.placement_groups.join(cluster.members, cluster.membership)
-        self.parts.others = Others(
+        self.parts.cluster = ClusterComponents(
             members=cluster.members,
             lost_nodes=cluster.lost_nodes,
             membership=cluster.membership,
-            inbox=cluster.inbox,
+            router=cluster.inbox,
             keys=cluster.keys,
-            roster=cluster.roster,
-            refusals=cluster.refusals,
-            objects_elsewhere=cluster.objects_elsewhere,
+            acl_sync=cluster.key_list_sharing,
+            rejections=cluster.rejections,
+            remote_objects=cluster.remote_objects,
             lineage=cluster.lineage,
             journals=cluster.journals,
             gcs=lambda: cluster.gcs,
-            key_list=lambda: cluster.cluster_gcs.key_list,
-            gcs_relay=lambda: cluster.gcs_relay,
+            acl=lambda: cluster.gcs_service.key_list,
+            gcs_proxy=lambda: cluster.gcs_proxy,
             is_settled=lambda: cluster.is_settled,
-            refused=lambda: cluster.refused,
-            waits_for=lambda: cluster.draining.waits_for,
-            leaving=cluster.draining.others,
+            rejected_messages=lambda: cluster.refused,
+            drain_blockers=lambda: cluster.draining.waits_for,
+            draining_nodes=cluster.draining.others,
         )
 
     # -- polling ---------------------------------------------------------------------------------
@@ -327,10 +327,10 @@ class Node:
         """Run the event loop until the node is stopped, then shut down."""
         inbox_fd = self.inbox.descriptor
         more, due_at = True, 0.0
-        while self.loop.stopping is None or self._hands_over():
+        while self.loop.stopping is None or self._is_handing_over():
             ready = self.loop.poll(max(0.0, due_at - time.monotonic()))
             self.loop.now = time.monotonic()
-            if self.loop.now < due_at and self._only_carries(ready):
+            if self.loop.now < due_at and self._try_relay_only(ready):
                 continue
             received: list[node_sockets.Message] = []
             if more or any(descriptor == inbox_fd for descriptor, _events in ready):
@@ -341,33 +341,35 @@ class Node:
                 # Data that was written to a stream before one of these messages was sent is
                 # readable now, although it may not have been when the first poll returned.
                 ready = self.loop.poll(0)
-            self._serve(ready, received)
+            self._run_iteration(ready, received)
             now = time.monotonic()
             due_at = 0.0 if more else now + self._timeout_s(now)
         self._shut_down()
 
-    def _hands_over(self) -> bool:
+    def _is_handing_over(self) -> bool:
         """Return whether a stopping node must keep running to hand over its part in the GCS."""
         cluster = self.cluster
-        return cluster is not None and cluster.cluster_gcs.hands_over(
-            for_good=cluster.draining.is_under_way
+        return cluster is not None and cluster.gcs_service.is_handing_over(
+            permanently=cluster.draining.is_draining
         )
 
-    def _serve(self, ready: list[tuple[int, int]], received: list[node_sockets.Message]) -> None:
+    def _run_iteration(
+        self, ready: list[tuple[int, int]], received: list[node_sockets.Message]
+    ) -> None:
         """Run steps 2 to 8 of an iteration (see the module docstring)."""
-        self.loop.call_back(ready)
-        if self.early.waiting or self.releases:
-            self._second_look()
+        self.loop.run_callbacks(ready)
+        if self.deferred_calls.waiting or self.releases:
+            self._handle_deferred()
         if self.cluster is not None:
             self.cluster.serve()
         for sender, header, payloads in received:
             self._handle_message(sender, header, payloads)
-        self._duties()
+        self._run_timers()
         if self.cluster is not None:
-            self.cluster.after_wake()
+            self.cluster.after_iteration()
         perform_all(self)
 
-    def _only_carries(self, ready: list[tuple[int, int]]) -> bool:
+    def _try_relay_only(self, ready: list[tuple[int, int]]) -> bool:
         """Try the fast path for an iteration that only relays messages.
 
         Returns False if a full iteration is needed.
@@ -375,32 +377,32 @@ class Node:
         if self.cluster is None or not ready:
             return False
         for descriptor, _events in ready:
-            if descriptor not in self.loop.carriers:
+            if descriptor not in self.loop.relay_descriptors:
                 return False
-        self.loop.stirred = False
-        self.loop.call_back(ready)
-        if self.cluster.has_more and not self.loop.stirred:
-            self.cluster.carry()
-        return not self.loop.stirred
+        self.loop.is_dirty = False
+        self.loop.run_callbacks(ready)
+        if self.cluster.has_more and not self.loop.is_dirty:
+            self.cluster.relay_only()
+        return not self.loop.is_dirty
 
-    def _second_look(self) -> None:
+    def _handle_deferred(self) -> None:
         """Read all streams again, then handle the deferred RPCs and the released references."""
         releases, self.releases = self.releases, []
-        self.early.look_again(lambda: self.loop.call_back(self.loop.poll(0)))
+        self.deferred_calls.retry(lambda: self.loop.run_callbacks(self.loop.poll(0)))
         for process_id, deltas, results in releases:
             self.objects.release(process_id, deltas, results)
 
-    def not_yet(self, process: Process, kind: int, *fields: Any) -> bool:
+    def defer_rpc(self, process: Process, kind: int, *fields: Any) -> bool:
         """Defer an RPC whose object or actor is unknown. Return False if it was deferred before."""
-        return self.early.put_off(process, frames.pack(kind, *fields))
+        return self.deferred_calls.defer(process, frames.pack(kind, *fields))
 
     def _timeout_s(self, now: float) -> float:
-        if self.early.waiting or self.releases:
+        if self.deferred_calls.waiting or self.releases:
             return 0.0  # They were deferred during the second read of the streams.
-        if self.queries.slices:
+        if self.queries.slicer:
             return 0.0
-        due = min(self._next_sweep, self.workers_memory.due) - now
-        if self.scheduler.needs_tick() or self.store.waiting or self._is_asked:
+        due = min(self._next_sweep, self.memory_monitor.due) - now
+        if self.scheduler.needs_tick() or self.store.waiting or self._has_pending_queries:
             due = min(due, _TICK_S)
         if self.cluster is not None:
             due = min(due, self.cluster.due_s)
@@ -419,21 +421,23 @@ class Node:
     def _handle_message(self, sender: bytes, header: bytes, payloads: list[bytes]) -> None:
         process = self.processes.by_routing_id.get(sender)
         if process is None:
-            if not self.processes.has_left(sender[:PROCESS_ID_BYTES]):
+            if not self.processes.died_recently(sender[:PROCESS_ID_BYTES]):
                 self._malformed += 1  # The sender never completed a handshake.
             return
         try:
             message = frames.unpack(header)
             _version, kind, payload_count, *fields = message
-            handler = MAIL_RULES.get(kind)
+            handler = MESSAGE_HANDLERS.get(kind)
             if handler is None or payload_count != len(payloads):
                 raise errors.RemoteProtocolError("not a message for a node")
             check_fields(message)
             cluster = self.cluster
-            if cluster is not None and cluster.loans.take_mail(process, kind, header):
+            if cluster is not None and cluster.spillback_handlers.forward_message(
+                process, kind, header
+            ):
                 if kind == messages.ACTOR_STARTED:
                     # The actor's references are counted on this node.
-                    self.estates.started(*fields)
+                    self.restart_pins.on_actors_started(*fields)
                 return
             handler(self, process, payloads, *fields)
         except Exception as error:  # A broken client must not take the node down.
@@ -447,7 +451,7 @@ class Node:
             if not isinstance(error, errors.ZrayError):
                 traceback.print_exception(error)  # A bug in the node, unless the sender is hostile.
 
-    def _duties(self) -> None:
+    def _run_timers(self) -> None:
         now = self.loop.now
         if self.on_ready is not None and self._is_ready(now):
             on_ready, self.on_ready = self.on_ready, None
@@ -456,49 +460,49 @@ class Node:
             worker = self.workers.exited.popleft()
             if worker.process in self.processes.starting:
                 # The worker died before its HELLO, so no control channel reports the death.
-                self.process_gone(worker.process, describe_exit(worker.status))
+                self.process_died(worker.process, describe_exit(worker.status))
         self.placement_groups.serve()
-        self.store.settle()
+        self.store.apply_completed()
         if self.store.waiting:
-            self.store.serve(now)
+            self.store.serve_waiting(now)
         if now >= self._next_tick and self.scheduler.needs_tick():
-            self._next_tick = now + _TICKS_APART_S
+            self._next_tick = now + _TICK_MIN_S
             self.scheduler.tick(now)
-        if self.printed.gathered:
-            self.printed.send()
-        if self._is_asked:
-            self.process_questions.settle(now)
-            self.queries.settle(now)
-        if now >= self.workers_memory.due:
-            self.workers_memory.look(now)
+        if self.log_forwarder.unsent:
+            self.log_forwarder.flush()
+        if self._has_pending_queries:
+            self.process_queries.tick(now)
+            self.queries.tick(now)
+        if now >= self.memory_monitor.due:
+            self.memory_monitor.sample(now)
         if now >= self._next_sweep:
             self._next_sweep = now + _SWEEP_S
-            self.scheduler.retire(now, WORKER_IDLE_S)
-            self.workers_memory.look(now)
-            self.catalog.flush(self.clock())
-            keep_lineage(self)
+            self.scheduler.sweep(now, WORKER_IDLE_S)
+            self.memory_monitor.sample(now)
+            self.local_tables.flush(self.clock())
+            maintain_lineage(self)
             self._sweep_starting(now)
-            if self._put_off:
-                forks, self._put_off = self._put_off, []
+            if self._deferred_forks:
+                forks, self._deferred_forks = self._deferred_forks, []
                 self.scheduler.commands.extend(forks)
-            self.reception.sweep(now)
-            self.owners.sweep()
+            self.handshakes.tick(now)
+            self.fate_sharing.tick()
             self._sweep_jobs()
-            self.actor_ends.sweep(now)
-            self.endless_waits.look()
-            self.printed.count()
+            self.actor_terminations.tick(now)
+            self.deadlock_detector.tick()
+            self.log_forwarder.flush_repeats()
             if self.cluster is not None:
-                self.cluster.sweep()
-            if self.workers.zygote_gone and self.loop.stopping is None:
+                self.cluster.tick()
+            if self.workers.zygote_died and self.loop.stopping is None:
                 self.loop.stop("the zygote died")
             if os.getppid() != self.settings.get("parent", os.getppid()):
                 # The parent died before it connected, or its child keeps its control channel open.
                 self.loop.stop("the process that started it has died")
 
     @property
-    def _is_asked(self) -> bool:
+    def _has_pending_queries(self) -> bool:
         """Whether any state query is still collecting replies."""
-        return bool(self.queries or self.process_questions)
+        return bool(self.queries or self.process_queries)
 
     def _is_ready(self, now: float) -> bool:
         """Return whether the node has a worker and has joined its cluster, or has timed out."""
@@ -510,29 +514,29 @@ class Node:
 
     def _sweep_jobs(self) -> None:
         if self.output_log is not None:
-            bound_log(os.path.join(self.directory, "node.log"))
-        if self.dispatcher.hosts.kinds:
-            self.dispatcher.retire_hosts(
+            rotate_log(os.path.join(self.directory, "node.log"))
+        if self.actor_manager.shared_workers.kinds:
+            self.actor_manager.retire_shared_workers(
                 {process_id.hex() for process_id in self.processes.drivers}
             )
         if len(self.processes.jobs) > len(self.processes.drivers):
             living = {job_of(worker.env) for worker in self.scheduler.workers.values()}
-            living.update(job_of(claim.env) for claim in self.scheduler.claims)
+            living.update(job_of(claim.env) for claim in self.scheduler.worker_requests)
             living.update(
-                actor.details["env"][JOB_VARIABLE] for actor in self.dispatcher.actors.values()
+                actor.details["env"][JOB_VARIABLE] for actor in self.actor_manager.actors.values()
             )
             self.processes.forget_jobs(living)
         # In a cluster, deleted code is fetched again from the job's node or from the GCS.
         has_other_copy = self.cluster is None or self.cluster.gcs is not None
-        if has_other_copy and not (self.processes.drivers or self.dispatcher.actors):
-            self.catalog.collect_code()
+        if has_other_copy and not (self.processes.drivers or self.actor_manager.actors):
+            self.local_tables.collect_code()
 
     def job_of(self, process: Process) -> str:
         """Return a process's job in hex: a driver's own id, or the job that a worker serves."""
         if process.role == "driver":
             # The driver that downloads a worker's packages acts for that worker's job.
-            return str(process.details.get("for_job") or process.identity.hex())
-        return self._job_of_worker(process.identity)
+            return str(process.details.get("for_job") or process.process_id.hex())
+        return self._job_of_worker(process.process_id)
 
     def _job_of_worker(self, process_id: bytes) -> str:
         worker = self.scheduler.workers.get(process_id)
@@ -540,7 +544,7 @@ class Node:
 
     def malformed(self) -> int:
         """Return the number of rejected messages and connections."""
-        return self._malformed + self.reception.refused
+        return self._malformed + self.handshakes.refused
 
     def routing_id(self, process_id: bytes) -> bytes:
         """Return the unforgeable routing id that identifies a process's messages in the inbox."""
@@ -549,7 +553,7 @@ class Node:
     def _sweep_starting(self, now: float) -> None:
         for process in self.processes.starting_before(now - WORKER_START_TIMEOUT_S):
             self.workers.kill(process)
-            self.process_gone(process, "it did not start in time")
+            self.process_died(process, "it did not start in time")
 
     # -- processes -------------------------------------------------------------------------------
 
@@ -567,22 +571,24 @@ class Node:
         """
         if role == "calls":
             process = self.processes.by_id[process_id]
-            process.calls = stream
-            self.loop.watch(stream.fileno(), partial(self._read_calls, process), carries=True)
+            process.rpc_stream = stream
+            self.loop.watch(
+                stream.fileno(), partial(self._read_rpc_stream, process), may_only_relay=True
+            )
             return
         if role != "observer":
             # First, because it may fail.
-            self.peers.connect(process_id, details["endpoint"] + EDGE_SUFFIX)
+            self.peers.connect(process_id, details["endpoint"] + LISTENER_SUFFIX)
         process = self.processes.join(process_id, role, pid, stream, details)
         if role == "observer":
-            stream.queue(frames.pack(messages.WELCOME, {"node": self.process}))
-            self.loop.watch(stream.fileno(), lambda: self._read_lifeline(process))
+            stream.queue(frames.pack(messages.WELCOME, {"node": self.node_id}))
+            self.loop.watch(stream.fileno(), lambda: self._read_control_channel(process))
             return
         self.processes.by_routing_id[self.routing_id(process_id)] = process
         self.objects.process_joined(process_id)
         descriptors = self.store.segment.fds()
         welcome = {
-            "node": self.process,
+            "node": self.node_id,
             "secret": self.secret,
             "endpoint": self.inbox.endpoint,
             "capacity": self.store.segment.capacity_bytes,
@@ -590,29 +596,29 @@ class Node:
             "resources": self.resources.total,
             "directory": self.directory,
             "role": self.role,
-            "in_cluster": bool(self.objects.home),
+            "in_cluster": bool(self.objects.node_id),
         }
         stream.queue(frames.pack(messages.WELCOME, welcome), descriptors)
-        self.loop.watch(stream.fileno(), lambda: self._read_lifeline(process))
+        self.loop.watch(stream.fileno(), lambda: self._read_control_channel(process))
         if role == "driver":
             now = self.clock()
-            self.catalog.job_started(process_id, pid, details, now)
+            self.local_tables.job_started(process_id, pid, details, now)
             self.processes.driver_joined(process)
             self.shared_tables.job_started(process_id, pid, str(details.get("entrypoint", "")), now)
         else:
             self.scheduler.worker_ready(process_id)
 
-    def _read_lifeline(self, process: Process) -> None:
+    def _read_control_channel(self, process: Process) -> None:
         try:
-            _received, alive = process.lifeline.drain()
+            _received, alive = process.control_channel.drain()
         except errors.RemoteProtocolError as error:
             self.refuse(process, error)
             alive = False
         if not alive:
-            self.process_gone(process.identity, "")
+            self.process_died(process.process_id, "")
 
-    def _read_calls(self, process: Process) -> None:
-        calls = process.calls
+    def _read_rpc_stream(self, process: Process) -> None:
+        calls = process.rpc_stream
         if calls is None:
             return
         try:
@@ -620,92 +626,98 @@ class Node:
         except errors.RemoteProtocolError as error:
             self.refuse(process, error)
             received, alive = [], False
-        for packed in self.own_calls(process, received):
-            self.loop.stirred = True
-            self.handle_call(process, packed)
-            if calls.outbound_bytes > ANSWERS_BYTES_MAX:
+        for packed in self.filter_forwards(process, received):
+            self.loop.is_dirty = True
+            self.handle_rpc(process, packed)
+            if calls.outbound_bytes > REPLY_BACKLOG_BYTES_MAX:
                 fault = errors.RemoteProtocolError("it asks and does not read the answers")
                 self.refuse(process, fault)
                 alive = False
                 break
         if not alive:
-            self.process_gone(process.identity, "")
+            self.process_died(process.process_id, "")
 
-    def own_calls(self, process: Process, received: list[bytes]) -> Iterable[bytes]:
+    def filter_forwards(self, process: Process, received: list[bytes]) -> Iterable[bytes]:
         """Relay a process's messages for other nodes, and return its remaining RPCs in order."""
-        return received if self.cluster is None else self.cluster.relays.passed(process, received)
+        return (
+            received
+            if self.cluster is None
+            else self.cluster.relays.filter_forwards(process, received)
+        )
 
-    def handle_call(self, process: Process, packed: bytes) -> None:
+    def handle_rpc(self, process: Process, packed: bytes) -> None:
         """Handle one RPC of a process. A malformed RPC is counted and is never fatal."""
         try:
             message = frames.unpack(packed)
             kind = message[frames.KIND]
-            caller: ProcessId | Process = process.identity
-            handler = self.told_rules.get(kind)
+            caller: ProcessId | Process = process.process_id
+            handler = self.notification_handlers.get(kind)
             if handler is None:
                 caller = process
-                handler = self.call_rules.get(kind)
+                handler = self.request_handlers.get(kind)
                 if handler is None:
                     raise errors.RemoteProtocolError("not a call to a node")
             check_fields(message)
             cluster = self.cluster
-            if cluster is not None and cluster.loans.take_call(process, kind, packed):
+            if cluster is not None and cluster.spillback_handlers.forward_rpc(
+                process, kind, packed
+            ):
                 return
             handler(caller, *message[frames.FIELDS])
         except Exception as error:  # A broken client must not take the node down.
             self.refuse(process, error)
             if frames.packed_kind(packed) in messages.REQUESTS:
-                self.post.answer(process, None, error)
+                self.sender.reply(process, None, error)
 
-    def put_off(self, command: Fork, error: OSError) -> None:
+    def defer_fork(self, command: Fork, error: OSError) -> None:
         """Retry a fork later that has failed for lack of descriptors or memory."""
-        if self.loop.now > self._told_of_forks + _TELL_S:
-            self._told_of_forks = self.loop.now
+        if self.loop.now > self._fork_warned_at + _FORK_WARNING_S:
+            self._fork_warned_at = self.loop.now
             print(f"a worker can't be started now: {error}", flush=True)
-        self._put_off.append(command)
+        self._deferred_forks.append(command)
 
-    def process_gone(self, process_id: bytes, reason: str) -> None:
+    def process_died(self, process_id: bytes, reason: str) -> None:
         """Handle the death of a driver or worker. All cleanup starts here."""
-        self.loop.stirred = True
-        process_gone(self, process_id, reason)
+        self.loop.is_dirty = True
+        process_died(self, process_id, reason)
 
     # -- sending ---------------------------------------------------------------------------------
 
-    def _ask_clients(self) -> None:
+    def _reclaim_from_clients(self) -> None:
         for process_id in self.processes.by_id:
-            self.post.remind(process_id, messages.RECLAIM_STORE)
+            self.sender.notify_best_effort(process_id, messages.RECLAIM_STORE)
 
     def _unpin(self, objects_by_process: dict[bytes, list[bytes]]) -> None:
         for process_id, objects in objects_by_process.items():
-            self.post.remind(process_id, messages.UNPIN, objects)
+            self.sender.notify_best_effort(process_id, messages.UNPIN, objects)
 
     # -- shutdown --------------------------------------------------------------------------------
 
     def _shut_down(self) -> None:
         self.scheduler.stop_forking()  # Otherwise every exiting worker would be replaced.
         for process_id in list(self.processes.by_id):
-            self.post.tell(process_id, messages.EXIT, f"the node stops: {self.loop.stopping}")
+            self.sender.notify(process_id, messages.EXIT, f"the node stops: {self.loop.stopping}")
         self._await_workers()
         all_ended = self.workers.close()
-        self.reception.close()
-        if self.printed.gathered:
-            self.printed.send()
+        self.handshakes.close()
+        if self.log_forwarder.unsent:
+            self.log_forwarder.flush()
         if self.output_log is not None:
             self.output_log.close()
-        self.exits.close()
-        self.catalog.close(self.clock())
+        self.driver_exits.close()
+        self.local_tables.close(self.clock())
         if self.cluster is not None:
             self.cluster.close(all_ended=all_ended)
         self.store.close()
         for process in self.processes.by_id.values():
-            process.lifeline.close()
-            if process.calls is not None:
-                process.calls.close()
+            process.control_channel.close()
+            if process.rpc_stream is not None:
+                process.rpc_stream.close()
         self.peers.close()
         self.inbox.close()
         self.context.destroy(0)
         self.loop.close()
-        for path in node_directory.dead_files(self.directory):
+        for path in node_directory.stale_files(self.directory):
             # A driver that is still alive may remove its own files at the same time.
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(path)
@@ -714,4 +726,4 @@ class Node:
         deadline = time.monotonic() + SHUTDOWN_GRACE_S
         grace = min(deadline, time.monotonic() + 0.2)
         while self.workers.by_process and time.monotonic() < grace:
-            self.loop.call_back(self.loop.poll(0.02))
+            self.loop.run_callbacks(self.loop.poll(0.02))

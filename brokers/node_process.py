@@ -21,7 +21,7 @@ from zray.host import node_directory, node_port, resources
 from zray.net import node_sockets, tokens, unix_stream
 from zray.net.fds import ACCEPT_RESERVE
 from zray.net.poller import new_poller
-from zray.net.wakeup_fd import Wake
+from zray.net.wakeup_fd import WakeupFd
 from zray.protocol import frames, messages
 from zray.protocol.ids import NODE_PREFIX_BYTES, node_id
 from zray.protocol.limits import LINEAGE_BYTES_MAX, PROTOCOL_VERSION
@@ -30,21 +30,21 @@ from zray.protocol.units import STORE
 from zray.protocol.version import release_name
 from zray.store.segment import Segment, default_capacity_bytes
 
-from .io_ports import Outside, Ways
-from .lineage.local_tables import Catalog
+from .io_ports import ClusterIO, NodeIO
+from .lineage.local_tables import LocalTables
 from .node import Node
 from .objects.spill import SpillStore
 from .objects.spill_thread import SpillThread
 from .processes.log_rotation import OutputLog
 from .processes.loop import Loop
-from .processes.worker_pool import NoZygote, Workers, Zygote
-from .restart import ENDING_SIGNALS, settings_of
+from .processes.worker_pool import NoZygote, WorkerPool, Zygote
+from .restart import ENDING_SIGNALS, settings_for_restart
 
 if TYPE_CHECKING:
     from zray.net.curve import ClusterKeys
 
 
-_COLLECTION_EVERY = 20_000
+_GC_THRESHOLD = 20_000
 """The threshold of the youngest garbage collector generation, in net allocations."""
 _OWN_LINE = re.compile(r"\S+ node [0-9a-f]+ (runs in|has ended)")
 
@@ -57,29 +57,29 @@ def serve(
     Returns the exit status, and the settings for a restart or None.
     """
     try:
-        node = Node(directory, settings, _open_outside(directory, settings, zygote))
+        node = Node(directory, settings, _open_node_io(directory, settings, zygote))
         if settings.get("cluster") is not None:
             _enter_cluster(node, settings["cluster"])
         report = _write_report(node, settings)
     except (errors.ZrayError, OSError, ValueError) as error:
         text = f"{type(error).__name__}: {error}"
         print(f"the node did not start: {text}")
-        _tell(ready_fd, {"error": text})
+        _send_report(ready_fd, {"error": text})
         return 1, None
     for signum in ENDING_SIGNALS:
-        signal.signal(signum, lambda number, _frame: _signalled(node, number))
+        signal.signal(signum, lambda number, _frame: _on_signal(node, number))
     node.on_ready = lambda: _report_ready(node, report, ready_fd)
-    print(f"node {node.process.hex()} runs in {directory}, pid {os.getpid()}")
-    _collect_rarely()
+    print(f"node {node.node_id.hex()} runs in {directory}, pid {os.getpid()}")
+    _tune_gc()
     crashed = True
     try:
         node.run()
         crashed = False
-        print(f"node {node.process.hex()} has ended: {node.loop.stopping}")
+        print(f"node {node.node_id.hex()} has ended: {node.loop.stopping}")
         if node.on_ready is not None:
-            last_output = node_directory.last_words(directory) or _last_line(directory)
+            last_output = node_directory.crash_traceback(directory) or _last_line(directory)
             why = f"the node ended before it was ready: {node.loop.stopping}{last_output}"
-            _tell(ready_fd, {"error": why})
+            _send_report(ready_fd, {"error": why})
     finally:
         # A driver also removes the directory, unless it was killed. After a crash of the node it
         # first reads the log to report the cause. Any other live parent may want to read the log
@@ -92,13 +92,13 @@ def serve(
             shutil.rmtree(settings["cluster"]["keys"], ignore_errors=True)
     # A signal from now on stays pending and ends the restarted node. See restart.exec_restart().
     signal.pthread_sigmask(signal.SIG_BLOCK, ENDING_SIGNALS)
-    if node.cluster is not None and node.begins_anew:
-        own, known = node.cluster.inbox.address, node.cluster.cluster_gcs.known_addresses
-        return 0, settings_of(settings, own, known)
+    if node.cluster is not None and node.will_restart:
+        own, known = node.cluster.inbox.address, node.cluster.gcs_service.known_addresses
+        return 0, settings_for_restart(settings, own, known)
     return 0, None
 
 
-def _open_outside(directory: str, settings: dict[str, Any], zygote: Zygote | NoZygote) -> Outside:
+def _open_node_io(directory: str, settings: dict[str, Any], zygote: Zygote | NoZygote) -> NodeIO:
     """Open the node's sockets, shared memory and files.
 
     Args:
@@ -119,16 +119,16 @@ def _open_outside(directory: str, settings: dict[str, Any], zygote: Zygote | NoZ
         memory=settings.get("memory"),
         resources={
             **custom,
-            **_named_by_ray(settings.get("cluster"), capacity),
+            **_implicit_resources(settings.get("cluster"), capacity),
         },
         object_store_bytes=capacity,
     )
-    loop = Loop(new_poller(), Wake(), time.monotonic())
+    loop = Loop(new_poller(), WakeupFd(), time.monotonic())
     spill = settings.get("spill_directory")
     context = node_sockets.new_context()
     spilled = SpillStore(spill or os.path.join(directory, "spill"), shared=bool(spill))
-    return Outside(
-        process=process,
+    return NodeIO(
+        node_id=process,
         secret=secret,
         random_bytes=os.urandom,
         clock=time.time,
@@ -138,7 +138,7 @@ def _open_outside(directory: str, settings: dict[str, Any], zygote: Zygote | NoZ
         segment=Segment.create(capacity, spilled.extents_path),
         spill=spilled,
         spill_thread=SpillThread(),
-        catalog=Catalog(
+        local_tables=LocalTables(
             os.path.join(directory, "gcs"),
             node=process,
             durable=not is_embedded,
@@ -147,25 +147,25 @@ def _open_outside(directory: str, settings: dict[str, Any], zygote: Zygote | NoZ
             in_cluster=settings.get("cluster") is not None,
         ),
         context=context,
-        inbox=node_sockets.Inbox(context, node_sockets.ipc_endpoint(directory, "node")),
-        peers=node_sockets.Peers(context, tokens.routing_id(secret, process)),
-        workers=Workers(zygote, node=process, watch=loop.watch, unwatch=loop.unwatch),
+        inbox=node_sockets.NodeRouter(context, node_sockets.ipc_endpoint(directory, "node")),
+        peers=node_sockets.ProcessDealers(context, tokens.routing_id(secret, process)),
+        workers=WorkerPool(zygote, node=process, watch=loop.watch, unwatch=loop.unwatch),
         listener=unix_stream.Listener(
-            os.path.join(directory, "node.sock"), descriptors_left=ACCEPT_RESERVE
+            os.path.join(directory, "node.sock"), descriptor_reserve=ACCEPT_RESERVE
         ),
     )
 
 
-def _named_by_ray(cluster: dict[str, Any] | None, capacity: int) -> dict[str, float]:
+def _implicit_resources(cluster: dict[str, Any] | None, capacity: int) -> dict[str, float]:
     """Return the implicit resources of a Ray node: "node:ADDRESS", the head marker and the
     store."""
     if cluster is not None and Role(cluster.get("role", Role.NODE)) is not Role.NODE:
         return {}  # A remote driver's node runs no work.
     if cluster is None:
         return {STORE: capacity, "node:127.0.0.1": 1.0, "node:__internal_head__": 1.0}
-    from zray.net.addresses import advertised, numeric
+    from zray.net.addresses import advertised, resolve_ip
 
-    host = numeric(cluster.get("host", "127.0.0.1"))
+    host = resolve_ip(cluster.get("host", "127.0.0.1"))
     address = advertised(host, 0, cluster.get("advertise"))
     node_resource = f"node:{address.removeprefix('tcp://').rpartition(':')[0].strip('[]')}"
     implicit = {STORE: capacity, node_resource: 1.0}
@@ -177,7 +177,7 @@ def _write_report(node: Node, settings: dict[str, Any]) -> dict[str, Any]:
     report = {
         "directory": node.directory,
         "pid": os.getpid(),
-        "node": node.process.hex(),
+        "node": node.node_id.hex(),
         "started_at": node.started_at,
         "temporary": node.embedded or "parent" in settings,
         "role": node.role,
@@ -190,23 +190,23 @@ def _write_report(node: Node, settings: dict[str, Any]) -> dict[str, Any]:
     return report
 
 
-def _collect_rarely() -> None:
+def _tune_gc() -> None:
     """Run the cyclic garbage collector about a tenth as often as Python's default.
 
     The node's data is a tree, which reference counting frees. Scanning it took a third of the time
     to create 100,000 actors, and paused the node for half a second.
     """
     gc.freeze()  # Exclude the modules and everything else that is loaded so far.
-    gc.set_threshold(_COLLECTION_EVERY, 10, 10)
+    gc.set_threshold(_GC_THRESHOLD, 10, 10)
 
 
 def _enter_cluster(node: Node, settings: dict[str, Any]) -> None:
-    from zray.net.addresses import is_free
+    from zray.net.addresses import is_port_free
     from zray.net.curve import ClusterKeys
     from zray.store.lease_table import LeaseTable
 
     from .cluster import Cluster
-    from .local_replica import TablesKeeper
+    from .local_replica import LocalReplica
 
     keys = None if settings.get("keys") is None else ClusterKeys.load(settings["keys"])
     host = settings.get("host", "127.0.0.1")
@@ -214,27 +214,27 @@ def _enter_cluster(node: Node, settings: dict[str, Any]) -> None:
     if not port:
         # Reuse the last port, because other nodes look for a restarted node there, above all a
         # head.
-        before = node_port.last(node.directory)
-        port = before if is_free(host, before) else 0
+        before = node_port.load(node.directory)
+        port = before if is_port_free(host, before) else 0
     key_role = Role(settings.get("key_role", node.role))
-    io = _open_ways(node, {**settings, "host": host, "port": port}, keys, key_role=key_role)
+    io = _open_cluster_io(node, {**settings, "host": host, "port": port}, keys, key_role=key_role)
     cluster = Cluster(node, io, LeaseTable.create(), keys=keys, key_role=key_role)
     node.join(cluster)
     try:
-        node_port.remember(node.directory, cluster.inbox.port)
+        node_port.save(node.directory, cluster.inbox.port)
     except OSError as error:
         print(f"started again, this node will have another port: {error}")
     if node.role is Role.NODE:
-        cluster.cluster_gcs.keeper = replica = TablesKeeper(cluster)
+        cluster.gcs_service.local_replica = replica = LocalReplica(cluster)
         if settings.get("head") or replica.is_wanted(default=bool(settings.get("voter"))):
-            replica.start(begins=bool(settings.get("head")), awaits=True)
+            replica.start(bootstraps=bool(settings.get("head")), wait=True)
     for address in settings.get("join", ()):
         cluster.dial(address)
 
 
-def _open_ways(
+def _open_cluster_io(
     node: Node, settings: dict[str, Any], keys: ClusterKeys | None, *, key_role: Role
-) -> Ways:
+) -> ClusterIO:
     """Open the sockets and the transfer thread for talking to other nodes.
 
     Args:
@@ -245,14 +245,14 @@ def _open_ways(
         key_role: the role of the key that this node presents.
     """
     from zray.net import addresses
-    from zray.net.peer_dealers import Links
-    from zray.net.peer_router import LinkInbox
-    from zray.net.relay_sender import Deliveries
+    from zray.net.peer_dealers import PeerDealers
+    from zray.net.peer_router import PeerRouter
+    from zray.net.relay_sender import RelaySender
 
-    from .transfer.io_thread import Bulk
+    from .transfer.io_thread import TransferThread
 
     host, context = settings["host"], node_sockets.new_context()
-    inbox = LinkInbox(
+    inbox = PeerRouter(
         context,
         keys,
         host=host,
@@ -260,23 +260,23 @@ def _open_ways(
         advertise=settings.get("advertise"),
         role=key_role,
     )
-    bulk = Bulk(
+    bulk = TransferThread(
         node.store.segment,
-        node.process + os.urandom(8),  # A new name for each incarnation.
+        node.node_id + os.urandom(8),  # A new name for each incarnation.
         keys,
         budget_bytes=node.store.pulled_bytes_max,
-        wake=node.loop.wake.set,
+        wake=node.loop.wakeup.set,
         host=host,
         port=settings.get("bulk_port", 0),
         role=key_role,
     )
     own_host = inbox.address.removeprefix("tcp://").rpartition(":")[0]
-    return Ways(
+    return ClusterIO(
         context=context,
         inbox=inbox,
-        links=Links(context, node.process, keys, key_role, ipv6_names=":" in host),
-        deliveries=Deliveries(
-            node.process, node.secret, frames.pack(messages.FORWARDED, payloads=1)
+        links=PeerDealers(context, node.node_id, keys, key_role, ipv6_names=":" in host),
+        deliveries=RelaySender(
+            node.node_id, node.secret, frames.pack(messages.FORWARDED, payloads=1)
         ),
         bulk=bulk,
         bulk_address=addresses.advertised(own_host, bulk.port, settings.get("bulk_advertise")),
@@ -284,11 +284,11 @@ def _open_ways(
 
 
 def _report_ready(node: Node, report: dict[str, Any], ready_fd: int) -> None:
-    if not _tell(ready_fd, report):
+    if not _send_report(ready_fd, report):
         node.loop.stop("its driver has died")  # An embedded node is useless without its driver.
 
 
-def _tell(ready_fd: int, report: dict[str, Any]) -> bool:
+def _send_report(ready_fd: int, report: dict[str, Any]) -> bool:
     """Send the startup report to the parent. Return False if it no longer reads the pipe."""
     try:
         os.write(ready_fd, json.dumps(report).encode() + b"\n")
@@ -308,7 +308,7 @@ def _last_line(directory: str) -> str:
     return f", and its log ends with: {lines[-1]}" if lines else ""
 
 
-def _signalled(node: Node, number: int) -> None:
-    node.begins_anew = False
+def _on_signal(node: Node, number: int) -> None:
+    node.will_restart = False
     node.loop.stop(f"signal {signal.Signals(number).name}")
-    node.loop.wake.set()
+    node.loop.wakeup.set()

@@ -24,9 +24,9 @@ _ADDRESSES_MAX = 16
 """The number of former members that a restarted node dials. At least one should be alive."""
 
 
-def end_life(loop: Loop, reason: str, *, begins_anew: bool) -> None:
+def end_incarnation(loop: Loop, reason: str, *, will_restart: bool) -> None:
     """Stop a node that the cluster has given up on, and log whether it will restart."""
-    action = "restarts as a new node" if begins_anew else "ends"
+    action = "restarts as a new node" if will_restart else "ends"
     print(
         f"this node {action}, all its actors and workers end: {reason}; to the rest of the"
         " cluster it is dead",
@@ -35,7 +35,9 @@ def end_life(loop: Loop, reason: str, *, begins_anew: bool) -> None:
     loop.stop(f"fenced: {reason}")
 
 
-def settings_of(settings: dict[str, Any], own: str, known: Iterable[str]) -> dict[str, Any]:
+def settings_for_restart(
+    settings: dict[str, Any], own: str, known: Iterable[str]
+) -> dict[str, Any]:
     """Return the settings for the restarted node.
 
     Args:
@@ -54,7 +56,7 @@ def settings_of(settings: dict[str, Any], own: str, known: Iterable[str]) -> dic
     return {**settings, "cluster": cluster}
 
 
-def begin(directory: str, settings: dict[str, Any], lock: int) -> NoReturn:
+def exec_restart(directory: str, settings: dict[str, Any], lock: int) -> NoReturn:
     """Replace this process with a new node. The kernel closes everything but the log and the lock.
 
     Args:
@@ -74,6 +76,6 @@ def begin(directory: str, settings: dict[str, Any], lock: int) -> NoReturn:
     os.execv(sys.executable, command)
 
 
-def let_signals_in() -> None:
+def unblock_signals() -> None:
     """Let a signal that arrived during a restart end the process before it has any state."""
     signal.pthread_sigmask(signal.SIG_UNBLOCK, ENDING_SIGNALS)

@@ -76,7 +76,7 @@ def protocol_page() -> str:
     )
 
     first, what = about(messages)
-    every = (*messages.MESSAGES, *peer_messages.LINK_MESSAGES)
+    every = (*messages.MESSAGES, *peer_messages.PEER_MESSAGES)
     named = list(dict.fromkeys(row.channel for row in every))
     intro = what.partition("mailbox ")[0].strip()
     body = [
@@ -318,7 +318,7 @@ def state_page() -> str:
         " than `limit`.",
         "",
     ]
-    for each in state_schema.CLASSES.values():
+    for each in state_schema.STATE_TABLES.values():
         body += [f"## {each.name}", "", each.covers, ""]
         rows = [(f"`{name}`", text) for name, text in each.columns.items()]
         rows += [(f"`{name}` (detail)", text) for name, text in each.detail.items()]

@@ -34,7 +34,7 @@ class LeaseCluster:
         self.tasks, self.leases = self.session.tasks, self.session.tasks.leases
         self.leases.capacity = {"CPU": CPUS * 10_000}
         self.classes = [
-            self.tasks.declare(TaskSpec(b"f", "f", {"CPU": units}, 1, retries))
+            self.tasks.register_class(TaskSpec(b"f", "f", {"CPU": units}, 1, retries))
             for units, retries in ((10_000, -1), (10_000, -1), (10_000, 0), (5_000, -1))
         ]
         self.requests, self.node_queue, self.workers = [], [], {}
@@ -54,7 +54,7 @@ class LeaseCluster:
             for step in (self.answer, self.finish_leased, self.finish_queued):
                 step()
         for _ in range(2):
-            self.act("sweep", self.leases.sweep)
+            self.act("sweep", self.leases.release_idle)
         for number in self.arguments:
             found = self.session.results.get(number)
             if found in (CANCELLED, CRASHED):
@@ -75,7 +75,7 @@ class LeaseCluster:
         elif self.interruption and self.interruption[0] == self.steps:
             _step, place, occurrence, by_profiler = self.interruption
             interrupted_at(place, occurrence, call, by_profiler=by_profiler)
-            self.session.mend()
+            self.session.repair_after_interrupt()
             call()
         else:
             call()
@@ -92,7 +92,7 @@ class LeaseCluster:
         for _version, kind, _count, *fields in map(frames.unpack, outbox.calls):
             if kind == messages.LEASE:
                 self.requests.append(fields[0])
-            elif kind == messages.UNLEASE:
+            elif kind == messages.RETURN_LEASE:
                 assert not self.workers.pop(fields[0]), "a busy worker was returned"
         for peer, header, payloads in outbox.messages:
             _version, kind, _count, *fields = frames.unpack(header)
@@ -144,7 +144,7 @@ class LeaseCluster:
             worker = b"work%04d" % self.started_workers
             self.workers[worker] = []
             if self.rng.random() < 0.1:
-                self.act("revoke", partial(self.leases.revoked, worker, busy=False))
+                self.act("revoke", partial(self.leases.on_revoked, worker, busy=False))
         is_revoked = worker is not None and self.rng.random() < 0.15
         self.tell(NODE, messages.LEASED, self.requests.pop(0), worker, "", is_revoked)
 
@@ -169,14 +169,16 @@ class LeaseCluster:
             requeued = [[first, item + 1, high]] * (item + 1 < high) + behind
             queue[:] = [[first, item, item + 1]]
             for row in requeued:
-                self.tell(worker, messages.GIVEN_BACK, *row)
+                self.tell(worker, messages.TASKS_RETURNED, *row)
 
     def revoke(self):
         if worker := self._some_worker():
-            self.act("revoke", partial(self.leases.revoked, worker, busy=self.rng.random() < 0.5))
+            self.act(
+                "revoke", partial(self.leases.on_revoked, worker, busy=self.rng.random() < 0.5)
+            )
 
     def timer(self):
-        timer = self.rng.choice((self.leases.end_turn, self.leases.sweep))
+        timer = self.rng.choice((self.leases.end_turn, self.leases.release_idle))
         self.act(timer.__name__, timer)
 
     def kill(self):

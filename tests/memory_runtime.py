@@ -4,9 +4,9 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 from tests.offline import AllParts
-from zray.actors.values import Values
+from zray.actors.values import ValueIO
 from zray.client.slab import Slab
-from zray.interrupts.locks import StateLock
+from zray.interrupts.locks import RepairingLock
 from zray.protocol import outcome
 from zray.refs import ObjectRef
 from zray.serialization import arrays, blob
@@ -21,9 +21,9 @@ class MemoryRuntime(AllParts):
     closed = False
 
     def __init__(self):
-        arrays.learn()
+        arrays.install_reducers()
         self.session = Session(b"a-client", b"the-node", Mock())
-        self.results, self.lock = self.session.results, StateLock()
+        self.results, self.lock = self.session.results, RepairingLock()
         self.garbage = self.session.references.garbage
         self.session.references.register_private = lambda _number, _held: None
         self.memory = {}
@@ -38,9 +38,9 @@ class MemoryRuntime(AllParts):
             segment=SimpleNamespace(writable=lambda offset, _nbytes: self.memory[offset]),
         )
         self.slab = Slab(self)
-        self.values = Values(self)
+        self.values = ValueIO(self)
         self.values.fetch = self.fetch
-        self.values.bring = lambda _object_ids: {}
+        self.values.acquire = lambda _object_ids: {}
 
     def ref(self):
         return ObjectRef(self, self.session.tasks.take_numbers())

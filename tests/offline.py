@@ -10,7 +10,7 @@ from zray.client.receiver import Receiver
 from zray.client.requests import RequestQueue
 from zray.client.sender import Sender
 from zray.client.timers import Timers
-from zray.client.unhandled_errors import UnheardErrors
+from zray.client.unhandled_errors import UnhandledErrorLog
 
 ME, NODE = b"a-client", b"the-node"
 
@@ -25,7 +25,9 @@ class OfflineConnection(Connection):
         self.node, self.welcome = NODE, {"capacity": 1 << 30}
         self.woken = []
         self.wakeup = SimpleNamespace(set=lambda: self.woken.append(None))
-        self.transport = SimpleNamespace(is_short=False, is_mine=False, was_cut_off=False, stuck=0)
+        self.transport = SimpleNamespace(
+            needs_retry=False, is_held=False, was_cut_off=False, stuck=0
+        )
         self.rpc_stream = SimpleNamespace(unsent=[])
 
 
@@ -35,7 +37,7 @@ class OfflineClient:
         self.session = connection.session
         self.hooks, self.timers, requests = Hooks(), Timers(connection), RequestQueue()
         parts = connection, self.timers
-        self.sender = Sender(*parts, requests, hooks=self.hooks, error_log=UnheardErrors())
+        self.sender = Sender(*parts, requests, hooks=self.hooks, error_log=UnhandledErrorLog())
         self.receiver = Receiver(*parts, self.sender, requests=requests, hooks=self.hooks)
         self.periodic = Periodic(
             *parts, self.sender, hooks=self.hooks, on_run=bool, send_reports=bool

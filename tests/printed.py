@@ -1,6 +1,6 @@
 """What this program prints while its threads do, for tests that look at it again and again.
 
-What    printed() yields what was written to stdout and stderr so far.
+What    log_forwarder() yields what was written to stdout and stderr so far.
 Never   loses a line: capfd and capsys lose what another thread prints while they are read.
 """
 

@@ -13,14 +13,14 @@ from typing import Any
 
 from zray import _global_state
 from zray.errors import ObjectStoreFullError
-from zray.launch.admin_client import Observer
+from zray.launch.admin_client import AdminClient
 from zray.protocol import messages
 from zray.testing import TestNode
 
 
 def voters(directory: str) -> list[dict[str, Any]]:
     """Return the GCS voters that a node knows. Raises ClusterError if it does not answer."""
-    with Observer(directory) as observer:
+    with AdminClient(directory) as observer:
         return observer.voters()
 
 
@@ -63,7 +63,7 @@ def has_actor_references() -> bool:
 
 def release_cached_memory() -> None:
     """Return the store memory that this process caches for reuse."""
-    _global_state.runtime().objects.give_back()
+    _global_state.runtime().objects.release_memory()
 
 
 def apply_memory_pressure(size_bytes: int) -> None:

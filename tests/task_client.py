@@ -12,8 +12,8 @@ from tests.outbox import sent
 from zray.protocol.specs import TaskSpec
 from zray.session.batches import MODE_MAP, TaskBatch, TaskClass
 from zray.session.outbox import Outbox
-from zray.session.reference_counter import Key, References
-from zray.session.task_submitter import Tasks
+from zray.session.reference_counter import Key, ReferenceCounter
+from zray.session.task_submitter import TaskSubmitter
 
 ME, NODE, WORKER = b"a-client", b"the-node", b"worker-1"
 ONE, TWO, ERROR = b"\x80one", b"\x80two", b"\x02boom"
@@ -25,15 +25,15 @@ class Client:
     def __init__(self) -> None:
         self.outbox = Outbox()
         self.results: dict[Key, bytes] = {}
-        self.references = References(ME, NODE, self.results, self.outbox)
-        self.tasks = Tasks(NODE, self.results, self.references, self.outbox)
+        self.references = ReferenceCounter(ME, NODE, self.results, self.outbox)
+        self.tasks = TaskSubmitter(NODE, self.results, self.references, self.outbox)
         self.tasks.split_values = lambda values, item: values[item : item + 1]
         self.plain = self.declare(retries=1)
         self.double = self.declare(retries=0, returns=2)
 
     def declare(self, *, retries: int, returns: int = 1) -> TaskClass:
         spec = [b"f", "f", {}, returns, retries, None, 0, {}, 0]
-        return self.tasks.declare(TaskSpec(*spec))
+        return self.tasks.register_class(TaskSpec(*spec))
 
     def submit(self, count: int = 1, task_class: TaskClass | None = None) -> TaskBatch:
         """Submit tasks in one batch."""

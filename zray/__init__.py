@@ -82,7 +82,7 @@ from typing import TYPE_CHECKING, Any
 from zray import _import_hooks
 from zray.protocol.version import VERSION as __version__
 
-_HOME = {
+_MODULE_OF = {
     **dict.fromkeys(("cancel", "get", "get_actor", "kill", "put", "wait"), "zray.api"),
     **dict.fromkeys(("init", "is_initialized", "shutdown"), "zray._global_state"),
     **dict.fromkeys(("method", "remote"), "zray._decorators"),
@@ -105,7 +105,7 @@ _HOME = {
     "get_runtime_context": "zray.context",
     "timeline": "zray._timeline",
 }
-_RAYS_NAMES = {"ObjectID": "ObjectRef"}
+_RAY_ALIASES = {"ObjectID": "ObjectRef"}
 _PYTHON_ONLY = "zray runs only Python; other languages can call actors through `zray-node gateway`"
 _NOT_HERE = {
     "ClientBuilder": "zray.init('zray://HOST:PORT') connects from another machine",
@@ -168,7 +168,7 @@ __all__ = [
 
 def __getattr__(name: str) -> Any:
     """Import a public name, or a module of zray, when it is first used."""
-    module_name = _HOME.get(name)
+    module_name = _MODULE_OF.get(name)
     if module_name is None:
         if name in _NOT_HERE:
             raise AttributeError(f"module 'zray' has no {name}: {_NOT_HERE[name]}")
@@ -179,11 +179,11 @@ def __getattr__(name: str) -> Any:
                 raise
         raise AttributeError(f"module 'zray' has no attribute {name!r}")
     module = importlib.import_module(module_name)
-    for public_name, defined_in in _HOME.items():
+    for public_name, defined_in in _MODULE_OF.items():
         # Bind all names now: a __del__ cannot import at interpreter exit.
         if defined_in == module_name:
             globals().setdefault(
-                public_name, getattr(module, _RAYS_NAMES.get(public_name, public_name))
+                public_name, getattr(module, _RAY_ALIASES.get(public_name, public_name))
             )
     return globals()[name]
 

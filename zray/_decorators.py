@@ -40,17 +40,17 @@ def remote(*args: Any, **options: Any) -> Any:
         OptionError: an option is unknown, invalid, or not supported by this release.
     """
     if len(args) == 1 and not options and callable(args[0]):
-        return _make(args[0], {})
+        return _decorate(args[0], {})
     if args:
         raise TypeError("use @zray.remote or @zray.remote(option=value)")
 
     def decorate(target: Any) -> Any:
-        return _make(target, options)
+        return _decorate(target, options)
 
     return decorate
 
 
-def _make(target: Any, options: dict[str, Any]) -> Any:
+def _decorate(target: Any, options: dict[str, Any]) -> Any:
     if inspect.isclass(target):
         if issubclass(target, Actor):
             # Return the class itself, so that it remains usable in annotations and as a base class.

@@ -20,7 +20,7 @@ from zray.remote_function import RemoteFunction
 T = TypeVar("T")
 
 
-def call_on_a_node(name: str, function: Callable[..., T], *args: Any) -> T:
+def call_in_cluster(name: str, function: Callable[..., T], *args: Any) -> T:
     """Run `function` as a task, without retries, and raise zray's own errors unwrapped."""
     try:
         result: T = _task(name, function).remote(*args).result()
@@ -41,7 +41,7 @@ def refs_in(*args: Any, **kwargs: Any) -> list[ObjectRef[Any]]:
     """Return the distinct object references in these arguments, at any depth."""
     runtime = _global_state.runtime()
     arguments = encode_arguments(runtime, args, kwargs)
-    refs = {id(ref): ref for ref in (*arguments.keep, *arguments.encoded.refs)}
+    refs = {id(ref): ref for ref in (*arguments.keepalive, *arguments.encoded.refs)}
     return [ref for ref in refs.values() if ref.id not in runtime.session.actors.routes]
 
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 _HEAP_TYPE = 1 << 9
 """The flag of a class created at run time, whose __new__ may be user code."""
-_LINKS = tuple(
+_CHAIN_DESCRIPTORS = tuple(
     vars(BaseException)[name] for name in ("__cause__", "__context__", "__suppress_context__")
 )
 _PACKAGE = os.path.dirname(os.path.abspath(__file__)) + os.sep
@@ -85,7 +85,9 @@ def link(
 ) -> None:
     """Set the cause and context of an exception."""
     # Use the base class's descriptors, because a frozen dataclass rejects all assignments.
-    for descriptor, value in zip(_LINKS, (cause, context, suppress_context), strict=True):
+    for descriptor, value in zip(
+        _CHAIN_DESCRIPTORS, (cause, context, suppress_context), strict=True
+    ):
         descriptor.__set__(error, value)
 
 
@@ -106,20 +108,20 @@ def _members(cls: Any) -> dict[str, Any]:
 
 # -- Ray's attribute names -----------------------------------------------------------------------
 
-_RAYS_NAMES = {
+_RAY_FIELD_NAMES = {
     "traceback_str": "traceback_text",
     "proctitle": "function_name",
     "object_ref_hex": "object_id",
     "owner_address": "node_id",
 }
-_MESSAGES = ("error_msg", "error_message", "base_error_msg")
+_RAY_MESSAGE_FIELDS = ("error_msg", "error_message", "base_error_msg")
 
 
-def by_rays_name(error: BaseException, name: str) -> Any:
+def get_ray_field(error: BaseException, name: str) -> Any:
     """Return a field of a zray error by the name that Ray uses for it."""
-    if name in _MESSAGES:
+    if name in _RAY_MESSAGE_FIELDS:
         return str(error.args[0]) if error.args else ""
-    field_name = _RAYS_NAMES.get(name)
+    field_name = _RAY_FIELD_NAMES.get(name)
     if field_name is None or field_name not in vars(error):
         raise AttributeError(f"{type(error).__name__} has no {name!r}", name=name, obj=error)
     return vars(error)[field_name]
@@ -128,7 +130,7 @@ def by_rays_name(error: BaseException, name: str) -> Any:
 # -- exceptions with two base classes ------------------------------------------------------------
 
 
-class _Unannounced:
+class _SubclassHookBlocker:
     """The first base of a mixed class. It hides that class from a user's __init_subclass__."""
 
     __slots__ = ()
@@ -177,7 +179,7 @@ def _mixed_class(report_class: Any, cause_class: Any) -> type[Any]:
         except KeyError:
             raise AttributeError(f"{cause_class.__name__} has no {name!r} here") from None
         except AttributeError:
-            return by_rays_name(self, name)
+            return get_ray_field(self, name)
 
     body = {
         "__module__": report_class.__module__,
@@ -187,7 +189,7 @@ def _mixed_class(report_class: Any, cause_class: Any) -> type[Any]:
         "__str__": lambda self: str(self.task_error),
     }
     name = f"{report_class.__name__}({cause_class.__name__})"
-    return type(name, (_Unannounced, report_class, cause_class), body)
+    return type(name, (_SubclassHookBlocker, report_class, cause_class), body)
 
 
 def one_line(error: BaseException) -> str:
@@ -204,22 +206,22 @@ def user_traceback(error: BaseException) -> str:
 
     A traceback that has only frames of zray, as for a signature mismatch, is kept whole.
     """
-    links = _links_of(error)
+    links = _exception_chain(error)
     if links is None:
         try:
-            return _all_told_by_python(error)
+            return _format_chain_with_stdlib(error)
         except Exception:
             # The traceback module reads attributes, and a user's __getattr__ may fail on them.
             links = [("", error)]
     parts = [
         part
         for separator, link in reversed(links)
-        for part in (separator, _way_to(link), _end(link))
+        for part in (separator, _format_stack(link), _format_message(link))
     ]
     return "".join(parts).rstrip()
 
 
-def _all_told_by_python(error: BaseException) -> str:
+def _format_chain_with_stdlib(error: BaseException) -> str:
     import traceback
 
     formatted = traceback.TracebackException.from_exception(error, compact=True)
@@ -227,17 +229,17 @@ def _all_told_by_python(error: BaseException) -> str:
     while chain:
         current = chain.pop()
         if current is not None:
-            _leave_out_ours(current.stack)
+            _drop_zray_frames(current.stack)
             chain += [current.__cause__, current.__context__, *(current.exceptions or ())]
     return "".join(formatted.format()).rstrip()
 
 
 _CAUSE = "\nThe above exception was the direct cause of the following exception:\n\n"
 _CONTEXT = "\nDuring handling of the above exception, another exception occurred:\n\n"
-_LINKS_MAX = 16
+_CHAIN_MAX = 16
 
 
-def _links_of(error: BaseException) -> list[tuple[str, BaseException]] | None:
+def _exception_chain(error: BaseException) -> list[tuple[str, BaseException]] | None:
     """Return the exception chain, each exception with the line that links it to the next one.
 
     Return None for an exception group or a long chain, which the traceback module must format.
@@ -245,7 +247,7 @@ def _links_of(error: BaseException) -> list[tuple[str, BaseException]] | None:
     links: list[tuple[str, BaseException]] = []
     link: BaseException | None = error
     while link is not None:
-        if len(links) == _LINKS_MAX or isinstance(link, BaseExceptionGroup):
+        if len(links) == _CHAIN_MAX or isinstance(link, BaseExceptionGroup):
             return None
         origin, separator = link.__cause__, _CAUSE
         if origin is None and not link.__suppress_context__:
@@ -255,7 +257,7 @@ def _links_of(error: BaseException) -> list[tuple[str, BaseException]] | None:
     return links
 
 
-def _way_to(error: BaseException) -> str:
+def _format_stack(error: BaseException) -> str:
     """Return the formatted stack of an exception's traceback."""
     codes: list[CodeType] = []
     instructions: list[int] = []
@@ -265,32 +267,32 @@ def _way_to(error: BaseException) -> str:
         instructions += (id(codes[-1]), tb.tb_lasti)
         tb = tb.tb_next
     key = tuple(instructions)
-    entry = _ways.get(key)
+    entry = _stack_cache.get(key)
     if entry is None:
         import traceback
 
         # Substitute a plain Exception: the stack is the same, and no user code runs.
         stack = traceback.TracebackException(Exception, Exception(), error.__traceback__).stack
-        _leave_out_ours(stack)
+        _drop_zray_frames(stack)
         lines = ["Traceback (most recent call last):\n", *stack.format()] if stack else []
         entry = "".join(lines), codes
-        if len(codes) <= _WAY_LEN_MAX:
-            if len(_ways) >= _WAYS_MAX:
-                _ways.clear()
-            _ways[key] = entry
+        if len(codes) <= _CACHED_DEPTH_MAX:
+            if len(_stack_cache) >= _STACK_CACHE_MAX:
+                _stack_cache.clear()
+            _stack_cache[key] = entry
     return entry[0]
 
 
-_SAY_MORE = (SyntaxError, ImportError, NameError, AttributeError)
+_ERRORS_WITH_HINTS = (SyntaxError, ImportError, NameError, AttributeError)
 """Exceptions for which Python adds a source location or a "Did you mean" suggestion."""
 
 
-def _end(error: BaseException) -> str:
+def _format_message(error: BaseException) -> str:
     """Return the last lines of a traceback: the exception's type and message."""
     cls = type(error)
-    if isinstance(error, _SAY_MORE) or vars(error).get("__notes__") is not None:
+    if isinstance(error, _ERRORS_WITH_HINTS) or vars(error).get("__notes__") is not None:
         try:
-            formatted = _told_by_python(error)
+            formatted = _format_message_with_stdlib(error)
         except Exception:
             formatted = ""  # A user's __getattr__ failed. Fall back to the type and message.
         if formatted:
@@ -305,7 +307,7 @@ def _end(error: BaseException) -> str:
     return f"{name}: {text}\n" if text else f"{name}\n"
 
 
-def _told_by_python(error: BaseException) -> str:
+def _format_message_with_stdlib(error: BaseException) -> str:
     import traceback
 
     tb = error.__traceback__
@@ -313,15 +315,15 @@ def _told_by_python(error: BaseException) -> str:
     return "".join(last.format_exception_only())
 
 
-_WAYS_MAX = 64
-_WAY_LEN_MAX = 32
-_ways: dict[tuple[int, ...], tuple[str, list[CodeType]]] = {}
+_STACK_CACHE_MAX = 64
+_CACHED_DEPTH_MAX = 32
+_stack_cache: dict[tuple[int, ...], tuple[str, list[CodeType]]] = {}
 """Formatted stacks, by the instructions that they pass through. Finding and underlining those in
 the source takes ten times as long as everything else. An entry keeps its code objects alive, so
 that their ids are not reused."""
 
 
-def _leave_out_ours(stack: traceback.StackSummary) -> None:
+def _drop_zray_frames(stack: traceback.StackSummary) -> None:
     user_frames = [frame for frame in stack if not frame.filename.startswith(_PACKAGE)]
     if user_frames:
         stack[:] = user_frames

@@ -20,26 +20,26 @@ from zray import errors
 from zray.protocol.version import VERSION
 
 if TYPE_CHECKING:
-    from zray.client.core_worker import Runtime
+    from zray.client.core_worker import CoreWorker
     from zray.client.task_context import Execution
 
 _lock = threading.RLock()
-_runtime: Runtime | None = None
-_forked: Runtime | None = None
+_runtime: CoreWorker | None = None
+_forked: CoreWorker | None = None
 """In a forked child, the parent's core worker, which the child cannot use."""
 _node: subprocess.Popen[bytes] | None = None
 _directory: str | None = None
-_HELLO_REST_BYTES = 64 * 1024
+_HELLO_OVERHEAD_BYTES = 64 * 1024
 """The space that the handshake needs in addition to the arguments of init()."""
 in_worker = False
 
 
-def runtime_if_ready() -> Runtime | None:
+def runtime_if_ready() -> CoreWorker | None:
     """Return the core worker, or None before init()."""
     return _runtime
 
 
-def runtime() -> Runtime:
+def runtime() -> CoreWorker:
     """Return the core worker, calling init() if there is none."""
     current = _runtime
     if current is None:
@@ -60,7 +60,7 @@ def execution() -> Execution | None:
     return _runtime.hooks.execution()
 
 
-def set_runtime(current: Runtime | None) -> None:
+def set_runtime(current: CoreWorker | None) -> None:
     """Install the core worker of this process."""
     global _runtime
     _runtime = current
@@ -72,7 +72,7 @@ def set_runtime(current: Runtime | None) -> None:
         sources.set_current(runtime_if_ready)
 
 
-def _forget_in_child() -> None:
+def _after_fork_in_child() -> None:
     """Drop the parent's session in a forked child, above all its control channel."""
     global _runtime, _forked, _node, _directory, _lock
     _lock = threading.RLock()
@@ -82,7 +82,7 @@ def _forget_in_child() -> None:
         _forked.after_fork()
 
 
-os.register_at_fork(after_in_child=_forget_in_child)
+os.register_at_fork(after_in_child=_after_fork_in_child)
 
 
 def is_initialized() -> bool:
@@ -104,16 +104,16 @@ def connect(
     env_vars: dict[str, str] | None = None,
     details: dict[str, Any] | None = None,
     has_thread: bool = True,
-) -> Runtime:
+) -> CoreWorker:
     """Connect this process as a driver to the node in ``directory``.
 
     If ``has_thread`` is false, no I/O thread starts and the caller drives the session
     (zray/embedding).
     """
-    from zray.client.core_worker import Runtime as Runtime_
-    from zray.host.node_directory import new_process, report
+    from zray.client.core_worker import CoreWorker as Runtime_
+    from zray.host.node_directory import new_process_id, read_report
     from zray.host.node_release import refuse_other_release
-    from zray.host.paths import shown
+    from zray.host.paths import printable
     from zray.launch.preflight import require_gil
     from zray.protocol.limits import HELLO_BYTES_MAX
     from zray.protocol.sizes import check_size
@@ -121,10 +121,10 @@ def connect(
 
     require_gil()
     refuse_other_release(directory)
-    process = new_process(directory)
-    if report(directory).get("role") == "gateway":
-        from zray.client.gateway import GatewayRuntime as Runtime_
-    entrypoint = shown(" ".join(getattr(sys, "argv", ()))[:500])
+    process = new_process_id(directory)
+    if read_report(directory).get("role") == "gateway":
+        from zray.client.gateway import GatewayCoreWorker as Runtime_
+    entrypoint = printable(" ".join(getattr(sys, "argv", ()))[:500])
     # An embedding program serves other jobs, which could not guess a per-job namespace.
     namespace = namespace or (f"job-{process.hex()}" if has_thread else "default")
     hello_fields = [namespace, env_vars or {}, sys.path]
@@ -132,7 +132,7 @@ def connect(
     check_size(
         description,
         hello_fields,
-        HELLO_BYTES_MAX - _HELLO_REST_BYTES,
+        HELLO_BYTES_MAX - _HELLO_OVERHEAD_BYTES,
         instead="put() the data instead",
     )
     core_worker = Runtime_(
@@ -144,38 +144,38 @@ def connect(
             "namespace": namespace,
             "log": log_to_driver,
             "errors": errors_to_driver,
-            **_places(),
+            **_import_paths(),
             "env_vars": env_vars or {},
             "drives_itself": not has_thread,
             **(details or {}),
         },
     )
-    sys_path.begin()
+    sys_path.record_initial()
     core_worker.job.namespace = namespace
     core_worker.job.env_vars = env_vars or {}
-    core_worker.error_log.is_on = errors_to_driver
+    core_worker.error_log.is_enabled = errors_to_driver
     from zray.client import driver_logs
     from zray.client.debug_state import install
 
     install(core_worker)
-    core_worker.connection.control_handlers.update(driver_logs.driver_rules())
+    core_worker.connection.control_handlers.update(driver_logs.control_handlers())
     if has_thread:
         core_worker.start()
     return core_worker
 
 
-def _places() -> dict[str, Any]:
+def _import_paths() -> dict[str, Any]:
     """Return the import path and working directory that this program's workers should use."""
-    from zray.host.paths import portable
+    from zray.host.paths import to_portable
 
     try:
         cwd = os.getcwd()
     except FileNotFoundError:  # The directory was removed, so relative entries cannot work.
         absolute = [entry for entry in sys.path if os.path.isabs(entry)]
-        return {"path": list(map(portable, absolute)), "cwd": None}
+        return {"path": list(map(to_portable, absolute)), "cwd": None}
     # Like the interpreter, resolve "" and relative entries against the working directory.
-    path = [portable(os.path.join(cwd, entry)) for entry in sys.path]
-    return {"path": path, "cwd": portable(cwd)}
+    path = [to_portable(os.path.join(cwd, entry)) for entry in sys.path]
+    return {"path": path, "cwd": to_portable(cwd)}
 
 
 class Context:
@@ -208,7 +208,7 @@ class Context:
         return self
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
-        _note_failure(error)
+        _record_failure(error)
         shutdown()
 
     def disconnect(self) -> None:
@@ -296,35 +296,35 @@ def init(
     }
     driver_args = {"address": address, "namespace": namespace, "log_to_driver": log_to_driver}
     with _lock:
-        if not _has_living_session():
+        if not _has_live_session():
             driver_args |= {"keys": keys, "errors_to_driver": errors_to_driver}
             return _init(node_args, driver_args, runtime_env, logging_level, _temp_dir, others)
         if ignore_reinit_error or in_worker:
             return _context()
-    raise _was_called_before()
+    raise _session_exists_error()
 
 
-def _has_living_session() -> bool:
+def _has_live_session() -> bool:
     """Return whether this process has a usable session, and clean up one whose node has died.
 
     The death is recorded first, so that threads waiting in the old session get NodeDiedError.
     """
-    if _runtime is not None and not in_worker and not _node_lives(_runtime):
+    if _runtime is not None and not in_worker and not _is_node_alive(_runtime):
         _runtime.connection.node_died = _runtime.connection.node_died or "its process ended"
         shutdown()
     return is_initialized()
 
 
-def _node_lives(current: Runtime) -> bool:
+def _is_node_alive(current: CoreWorker) -> bool:
     """Return whether the node is running, even if the connection has not yet noticed its exit."""
     if not is_initialized() or (_node is not None and _node.poll() is not None):
         return False
     from zray.launch import nodes
 
-    return nodes.node_lives(current.connection.directory)
+    return nodes.is_node_alive(current.connection.directory)
 
 
-def _was_called_before() -> errors.SessionExistsError:
+def _session_exists_error() -> errors.SessionExistsError:
     return errors.SessionExistsError(
         "this process has a session already, of zray.init() or zray.embed(): call zray.shutdown()"
         " first, or pass ignore_reinit_error=True to zray.init()",
@@ -346,15 +346,17 @@ def _init(
     from zray.launch import config, discovery, preflight
     from zray.protocol.runtime_env import LOGGING
 
-    others = config.as_named_here(others)
-    runtime_env, namespace = config.of_job(others, runtime_env, driver_settings["namespace"])
+    others = config.translate_ray_names(others)
+    runtime_env, namespace = config.apply_job_config(
+        others, runtime_env, driver_settings["namespace"]
+    )
     driver_settings["namespace"] = namespace
     logging_config = others.pop("logging_config", None)
     # zray.embed() passes False: its caller drives the session and closes it.
     has_thread = others.pop("_has_thread", True)
     preflight.prepare(threads=has_thread)
     node_settings |= {name: others.pop(name) for name in config.NODE_SETTINGS if name in others}
-    driver_settings |= {name: others.pop(name, None) for name in config.OF_DRIVER_ELSEWHERE}
+    driver_settings |= {name: others.pop(name, None) for name in config.REMOTE_DRIVER_SETTINGS}
     config.refuse_unsupported(others)
     job_env = config.session_env(runtime_env)
     settings = config.resolve({**driver_settings, **node_settings})
@@ -364,11 +366,11 @@ def _init(
     if logging_config is not None:
         job_env = {**job_env, LOGGING: logging_config.apply()}
     _forked = None
-    choice = discovery.find(settings, {**node_settings, "_temp_dir": temp_dir})
-    log.info("this driver uses %s", choice.why)
+    choice = discovery.choose_node(settings, {**node_settings, "_temp_dir": temp_dir})
+    log.info("this driver uses %s", choice.reason)
     directory = choice.directory or _start_node(choice.settings, temp_dir)
     try:
-        with preflight.refusals_told():
+        with preflight.explain_os_errors():
             core_worker = connect(
                 directory,
                 namespace=settings.values.get("namespace"),
@@ -380,22 +382,22 @@ def _init(
     except BaseException:
         if _node is not None:
             _node.terminate()  # The node would keep waiting for its driver.
-        _end_node()
+        _stop_embedded_node()
         raise
     set_runtime(core_worker)
     if job_env.keys() - {"env_vars"}:
-        _send(core_worker, job_env)
+        _upload_runtime_env(core_worker, job_env)
     if has_thread:
-        atexit.register(_program_ends)
+        atexit.register(_at_exit)
     return _context()
 
 
-def _send(core_worker: Runtime, job_env: dict[str, Any]) -> None:
+def _upload_runtime_env(core_worker: CoreWorker, job_env: dict[str, Any]) -> None:
     """Upload the job's runtime_env, and shut down if that fails."""
-    from zray.client.runtime_env import variables_of
+    from zray.client.runtime_env import env_vars_for
 
     try:
-        core_worker.job.env_vars = variables_of(core_worker, job_env)
+        core_worker.job.env_vars = env_vars_for(core_worker, job_env)
     except BaseException:
         shutdown()
         raise
@@ -429,19 +431,19 @@ def _context() -> Context:
     return Context(current.connection.directory, current.connection.node.hex(), totals)
 
 
-def _program_ends() -> None:
+def _at_exit() -> None:
     from zray.client import thread_futures
 
     if not hasattr(sys, "ps1"):  # At an interactive prompt, the last error did not end the program.
-        _note_failure(getattr(sys, "last_value", None))
+        _record_failure(getattr(sys, "last_value", None))
         if _runtime is not None and not _runtime.job.failed:
             # Unknown: after sys.exit(), only the exit status shows a failure.
             _runtime.job.failed = None
-    thread_futures.program_ends()
+    thread_futures.on_program_exit()
     shutdown()
 
 
-def _note_failure(error: BaseException | None) -> None:
+def _record_failure(error: BaseException | None) -> None:
     """Mark the job as failed if the program is exiting with this error."""
     if _runtime is not None and error is not None:
         _runtime.job.failed = not isinstance(error, SystemExit) or error.code not in (None, 0)
@@ -462,11 +464,11 @@ def shutdown() -> None:
             from zray.client import thread_futures
 
             thread_futures.close()
-        _end_node()
-        atexit.unregister(_program_ends)
+        _stop_embedded_node()
+        atexit.unregister(_at_exit)
 
 
-def _end_node() -> None:
+def _stop_embedded_node() -> None:
     global _node, _directory
     process, directory = _node, _directory
     _node, _directory = None, None

@@ -46,10 +46,10 @@ def parameters_of(cls: type, name: str) -> str:
         and parameters[0].kind is not parameters[0].VAR_POSITIONAL
     ):
         del parameters[0]  # self
-    return " ".join(map(_text_of, parameters))
+    return " ".join(map(_encode_parameter, parameters))
 
 
-def _text_of(parameter: inspect.Parameter) -> str:
+def _encode_parameter(parameter: inspect.Parameter) -> str:
     prefix = next(text for text, kind in _KINDS if kind is parameter.kind)
     return prefix + parameter.name + "=" * (parameter.default is not parameter.empty)
 
@@ -64,7 +64,7 @@ def _signature(parameters: str) -> inspect.Signature:
     return inspect.Signature(parsed)
 
 
-def fitting(parameters: Iterable[inspect.Parameter]) -> tuple[float, float]:
+def positional_bounds(parameters: Iterable[inspect.Parameter]) -> tuple[float, float]:
     """Return the minimum and maximum number of positional arguments.
 
     Checking this range takes 50 ns, against 5 us for Signature.bind(). The minimum is infinite if a
@@ -86,7 +86,7 @@ def fitting(parameters: Iterable[inspect.Parameter]) -> tuple[float, float]:
 @lru_cache(maxsize=1024)
 def positional_range(parameters: str) -> tuple[float, float]:
     """Return the minimum and maximum number of positional arguments of a compact signature."""
-    return fitting(_signature(parameters).parameters.values())
+    return positional_bounds(_signature(parameters).parameters.values())
 
 
 @lru_cache(maxsize=1024)

@@ -15,26 +15,28 @@ T = TypeVar("T")
 @dataclass_transform()
 def define(cls: type[T]) -> type[T]:
     """Create an unhashable record class, like dataclass(slots=True)."""
-    record_class: type[T] = _made(cls, {"__hash__": None})
+    record_class: type[T] = _build_class(cls, {"__hash__": None})
     return record_class
 
 
 @dataclass_transform(frozen_default=True)
 def frozen(cls: type[T]) -> type[T]:
     """Create a hashable record class. Only the type checker enforces that it is immutable."""
-    record_class: type[T] = _made(cls, {"__hash__": _hash})
+    record_class: type[T] = _build_class(cls, {"__hash__": _hash})
     return record_class
 
 
-def _made(cls: Any, methods: dict[str, Any]) -> Any:
+def _build_class(cls: Any, methods: dict[str, Any]) -> Any:
     fields = tuple(cls.__annotations__)
-    attributes = {name: value for name, value in vars(cls).items() if name not in _OF_CLASSES}
+    attributes = {
+        name: value for name, value in vars(cls).items() if name not in _CLASS_DESCRIPTORS
+    }
     defaults = {name: attributes.pop(name) for name in fields if name in attributes}
-    generated = {"__repr__": _show, "__eq__": _equals, **methods}
+    generated = {"__repr__": _repr, "__eq__": _equals, **methods}
     generated |= {
         "__slots__": fields,
         "__match_args__": fields,
-        "__init__": _setter(fields, defaults),
+        "__init__": _compile_init(fields, defaults),
     }
     # Slots cannot be added to an existing class.
     record_class = type(cls)(cls.__name__, cls.__bases__, {**generated, **attributes})
@@ -42,10 +44,10 @@ def _made(cls: Any, methods: dict[str, Any]) -> Any:
     return record_class
 
 
-_OF_CLASSES = frozenset(("__dict__", "__weakref__"))
+_CLASS_DESCRIPTORS = frozenset(("__dict__", "__weakref__"))
 
 
-def _setter(fields: tuple[str, ...], defaults: dict[str, Any]) -> Any:
+def _compile_init(fields: tuple[str, ...], defaults: dict[str, Any]) -> Any:
     """Compile __init__. Setting the fields in a loop would take three times as long."""
     names = [f"{name}=_{name}" if name in defaults else name for name in fields]
     steps = [f" self.{name} = {name}" for name in fields] or [" pass"]
@@ -69,6 +71,6 @@ def _hash(self: Any) -> int:
     return hash(_values(self))
 
 
-def _show(self: Any) -> str:
+def _repr(self: Any) -> str:
     fields = zip(self.__match_args__, _values(self), strict=True)
     return f"{type(self).__qualname__}({', '.join(f'{name}={value!r}' for name, value in fields)})"

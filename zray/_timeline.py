@@ -22,7 +22,7 @@ _EVENTS_MAX = 100_000
 _CALL = "call_executed"
 _SPANS = {"task_executed": "task", _CALL: "call"}
 """The trace category of each kind of event that has a duration."""
-_SHOWN_US_MIN = 0.001
+_DURATION_US_MIN = 0.001
 _ROUNDING_S = 2e-6
 """The tolerance for overlaps. A double resolves wall-clock time to 0.25 us, a clock to 1 us."""
 
@@ -51,8 +51,8 @@ def timeline(filename: str | None = None) -> list[Span] | None:
             return None.
     """
     reply = ask("state", of="events", limit=_EVENTS_MAX)
-    spans = trace_events(_set_right(reply["rows"], reply["clocks"]))
-    spans += [_gap(node, reason) for node, reason in reply["missing"].items()]
+    spans = trace_events(_correct_skew(reply["rows"], reply["clocks"]))
+    spans += [_missing_node_event(node, reason) for node, reason in reply["missing"].items()]
     if filename is None:
         return spans
     with open(filename, "w", encoding="utf-8") as file:
@@ -60,7 +60,7 @@ def timeline(filename: str | None = None) -> list[Span] | None:
     return None
 
 
-def _set_right(rows: list[dict[str, Any]], clocks: dict[str, float]) -> Iterator[list[Any]]:
+def _correct_skew(rows: list[dict[str, Any]], clocks: dict[str, float]) -> Iterator[list[Any]]:
     """Yield the events for trace_events(), oldest first, corrected for clock skew."""
     for row in reversed(rows):
         skew_s = clocks.get(row["node_id"], 0.0)
@@ -70,7 +70,7 @@ def _set_right(rows: list[dict[str, Any]], clocks: dict[str, float]) -> Iterator
         yield [row["kind"], row["time"] - skew_s, fields, row["node_id"]]
 
 
-def _gap(node: str, reason: str) -> Span:
+def _missing_node_event(node: str, reason: str) -> Span:
     """Return an instant event that reports a node whose events are missing."""
     return {
         "ph": "i",
@@ -100,14 +100,14 @@ def trace_events(events: Iterable[list[Any]]) -> list[Span]:
             if kind == _CALL:
                 calls.append((kind, fields))
             else:
-                spans.append(_span(kind, fields, lanes, lanes.of(fields)))
+                spans.append(_span(kind, fields, lanes, lanes.tid_of(fields)))
         else:
             spans.append(_instant(kind, at_s, fields, lanes))
     # Calls of one actor may run concurrently, and the spans of one lane must not overlap.
     for kind, fields in sorted(calls, key=lambda call: call[1]["started_at"]):
-        spans.append(_span(kind, fields, lanes, lanes.free(fields)))
+        spans.append(_span(kind, fields, lanes, lanes.free_tid(fields)))
     spans.sort(key=lambda span: span["ts"])
-    return [*lanes.names(), *spans]
+    return [*lanes.metadata_events(), *spans]
 
 
 def _is_span(fields: dict[str, Any]) -> bool:
@@ -122,9 +122,9 @@ def _span(kind: str, fields: dict[str, Any], lanes: _Lanes, tid: int) -> Span:
         "pid": lanes.pid_of(fields),
         "tid": tid,
         "ts": fields["started_at"] * 1e6,
-        "dur": max(fields["duration_s"] * 1e6, _SHOWN_US_MIN),
+        "dur": max(fields["duration_s"] * 1e6, _DURATION_US_MIN),
         "args": {
-            "task": _shown(fields["task"]),
+            "task": _to_json(fields["task"]),
             "tasks": fields.get("count", 1),
             "failed": fields.get("failed"),
             "pid": fields.get("pid"),
@@ -137,12 +137,12 @@ def _instant(kind: str, at_s: float, fields: dict[str, Any], lanes: _Lanes) -> S
     return {
         "ph": "i",
         "cat": kind,
-        "name": _moment(kind, fields),
+        "name": _instant_name(kind, fields),
         "pid": lanes.pid_of(fields),
-        "tid": lanes.of(fields) if has_lane else _NODE_TID,
+        "tid": lanes.tid_of(fields) if has_lane else _NODE_TID,
         "ts": at_s * 1e6,
         "s": "t" if has_lane else "p",
-        "args": {name: _shown(value) for name, value in fields.items()},
+        "args": {name: _to_json(value) for name, value in fields.items()},
     }
 
 
@@ -164,27 +164,27 @@ class _Lanes:
     def pid_of(self, fields: dict[str, Any]) -> int:
         """Return the process id for an event. After spillback, it is that of the worker's node."""
         worker = fields.get("worker")
-        node = self._home(str(_shown(worker))) if worker else self.node
+        node = self._node_of_worker(str(_to_json(worker))) if worker else self.node
         return self._nodes.setdefault(node, len(self._nodes) + 1)
 
-    def _home(self, worker: str) -> str:
+    def _node_of_worker(self, worker: str) -> str:
         if len(worker) == _ID_DIGITS:
             return worker[: _ID_DIGITS // 2].ljust(_ID_DIGITS, "0")
         return self._node_of.setdefault(worker, self.node)
 
-    def of(self, fields: dict[str, Any], lane: int = 0) -> int:
+    def tid_of(self, fields: dict[str, Any], lane: int = 0) -> int:
         """Return the thread id of a lane of the event's worker."""
-        worker = str(_shown(fields.get("worker")))
+        worker = str(_to_json(fields.get("worker")))
         if fields.get("pid"):
             self._pids[worker] = fields["pid"]
         return self._tids.setdefault((worker, lane), len(self._tids) + 1)
 
-    def free(self, fields: dict[str, Any]) -> int:
+    def free_tid(self, fields: dict[str, Any]) -> int:
         """Return the first lane of the worker that is free when this call starts.
 
         Calls must be passed in order of their start times.
         """
-        worker = str(_shown(fields.get("worker")))
+        worker = str(_to_json(fields.get("worker")))
         busy = self._busy.setdefault(worker, [])
         idle = self._idle.setdefault(worker, [])
         started_at = fields["started_at"]
@@ -192,30 +192,32 @@ class _Lanes:
             heapq.heappush(idle, heapq.heappop(busy)[1])
         lane = heapq.heappop(idle) if idle else len(busy)
         heapq.heappush(busy, (started_at + fields["duration_s"], lane))
-        return self.of(fields, lane)
+        return self.tid_of(fields, lane)
 
-    def names(self) -> list[Span]:
+    def metadata_events(self) -> list[Span]:
         """Return the metadata events that name the nodes and lanes."""
         rows: list[Span] = []
         nodes = self._nodes or {"": 1}
         for node, pid in nodes.items():
-            rows.append(_name("process_name", pid, _NODE_TID, f"node {node}".strip()))
-            rows.append(_name("thread_name", pid, _NODE_TID, "scheduler"))
+            rows.append(_metadata_event("process_name", pid, _NODE_TID, f"node {node}".strip()))
+            rows.append(_metadata_event("thread_name", pid, _NODE_TID, "scheduler"))
         for (worker, lane), tid in self._tids.items():
             pid_suffix = f" (pid {self._pids[worker]})" if worker in self._pids else ""
             name = f"worker {worker}{pid_suffix}" + (f" #{lane + 1}" if lane else "")
-            rows.append(_name("thread_name", nodes[self._home(worker)], tid, name))
+            rows.append(
+                _metadata_event("thread_name", nodes[self._node_of_worker(worker)], tid, name)
+            )
         return rows
 
 
-def _name(kind: str, pid: int, tid: int, name: str) -> Span:
+def _metadata_event(kind: str, pid: int, tid: int, name: str) -> Span:
     return {"ph": "M", "name": kind, "pid": pid, "tid": tid, "args": {"name": name}}
 
 
-def _moment(kind: str, fields: dict[str, Any]) -> str:
+def _instant_name(kind: str, fields: dict[str, Any]) -> str:
     state = fields.get("state") or fields.get("reason") or fields.get("count") or ""
     return f"{kind}: {state}" if state else kind
 
 
-def _shown(value: Any) -> Any:
+def _to_json(value: Any) -> Any:
     return value.hex() if isinstance(value, bytes) else value

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from zray import _global_state, errors
 from zray._method_signature import ANY, check_arguments, parameters_of, positional_range
 from zray._ray_ids import ActorID
-from zray.client.core_worker import Runtime
-from zray.client.placement_groups import check_request, where_of
-from zray.client.runtime_env import for_everywhere, variables_of
+from zray.client.core_worker import CoreWorker
+from zray.client.placement_groups import check_request, placement_of
+from zray.client.runtime_env import env_vars_for, portable_options
 from zray.errors import ActorExit
 from zray.options.table import JOURNALED, ActorOptions, MethodOptions
 from zray.protocol import messages
@@ -34,7 +34,7 @@ from zray.remote_function import (
     returns_of,
 )
 from zray.serialization.annotations import signature_of
-from zray.serialization.reducers import reducers_of_refs, twin_of
+from zray.serialization.reducers import copy_function, reducers_of_refs
 from zray.session.routes import ActorRoute
 
 if TYPE_CHECKING:
@@ -52,14 +52,14 @@ ActorClassInheritanceException = TypeError
 """The name under which Ray programs catch an attempt to subclass an actor class."""
 
 
-class ClassFacts:
+class ClassInfo:
     """The results of inspecting an actor class, shared by all its .options() variants."""
 
     __slots__ = ("args_max", "args_min", "asynchronous", "exported", "methods")
 
     def __init__(self, cls: type) -> None:
         self.args_min, self.args_max = positional(cls)
-        self.exported: tuple[Runtime, bytes, list[Any]] | None = None
+        self.exported: tuple[CoreWorker, bytes, list[Any]] | None = None
         self.asynchronous = False
         self.methods: dict[str, tuple[int, int | None, str, str]] = {}
         """Each method's number of returns, retries (None for the actor's default), concurrency
@@ -97,12 +97,12 @@ class ActorClass(CalledWithOptions):
 
     __class_getitem__: Any = classmethod(GenericAlias)
 
-    def __init__(self, cls: type, options: ActorOptions, facts: ClassFacts | None = None) -> None:
+    def __init__(self, cls: type, options: ActorOptions, facts: ClassInfo | None = None) -> None:
         self._cls = cls
         self._options = options
         if facts is not None:
             self._facts = facts
-        if options.recovery in JOURNALED and (facts or ClassFacts(cls)).asynchronous:
+        if options.recovery in JOURNALED and (facts or ClassInfo(cls)).asynchronous:
             raise errors.OptionError(
                 f'recovery="{options.recovery}" replays calls one after the other, and'
                 f" {cls.__name__} has async methods",
@@ -110,7 +110,7 @@ class ActorClass(CalledWithOptions):
             )
         self._variants: dict[Any, ActorClass] = {}
         self._details: ActorSpec
-        self._runtime: Runtime | None = None
+        self._runtime: CoreWorker | None = None
         self._group: list[Any] | None = None
         """The placement group that the job had captured when _prepare() ran."""
         self.__doc__ = cls.__doc__
@@ -120,9 +120,9 @@ class ActorClass(CalledWithOptions):
         self.__wrapped__ = cls
 
     @cached_property
-    def _facts(self) -> ClassFacts:
+    def _facts(self) -> ClassInfo:
         """Inspect the class lazily: a self-referential class has no methods yet when unpickled."""
-        return ClassFacts(self._cls)
+        return ClassInfo(self._cls)
 
     def __getattr__(self, name: str) -> Any:
         cls = self.__dict__.get("_cls")
@@ -133,7 +133,7 @@ class ActorClass(CalledWithOptions):
             return value
         if name.startswith("__"):
             raise AttributeError(f"{name} is for instances of {self.__name__}")
-        return twin_of(value)
+        return copy_function(value)
 
     def __setattr__(self, name: str, value: Any) -> None:
         """Forward other attributes to the wrapped class, whose methods may keep state there."""
@@ -204,7 +204,7 @@ class ActorClass(CalledWithOptions):
             runtime = self._prepare()
         options, details = self._options, self._details
         if details["detached"] and runtime.is_remote_driver:
-            return self._remote_at_a_node(args, kwargs)
+            return self._create_in_cluster(args, kwargs)
         if options.get_if_exists:
             return self._get_or_create(runtime, args, kwargs)
         return self._create(runtime, args, kwargs)
@@ -221,7 +221,7 @@ class ActorClass(CalledWithOptions):
         return SimpleNamespace(modified_class=self._cls, class_name=self.__name__)
 
     def _get_or_create(
-        self, runtime: Runtime, args: tuple[Any, ...], kwargs: dict[str, Any]
+        self, runtime: CoreWorker, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> ActorHandle:
         name, deadline = self._options.name or "", float("inf")
         for _ in range(_NAME_ATTEMPTS_MAX):
@@ -243,7 +243,7 @@ class ActorClass(CalledWithOptions):
         )
 
     def _create(
-        self, runtime: Runtime, args: tuple[Any, ...], kwargs: dict[str, Any]
+        self, runtime: CoreWorker, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> ActorHandle:
         facts, details = self._facts, self._details
         if kwargs or not facts.args_min <= len(args) <= facts.args_max:
@@ -254,22 +254,22 @@ class ActorClass(CalledWithOptions):
             runtime.sender.flush()  # Earlier tasks go first: the actor may take their resources.
         ref, route = runtime.actors.create(class_id, details, args, kwargs, keepalive=refs)
         route.is_journaled = details.get("recovery") in JOURNALED
-        route.has_order = _has_order(details)
+        route.has_order = _is_ordered(details)
         return ActorHandle(runtime, ref, self.__name__, details["methods"], route)
 
-    def _remote_at_a_node(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ActorHandle:
+    def _create_in_cluster(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ActorHandle:
         """Create a detached actor from a task, because a remote driver's node exits with it."""
-        from zray._delegation import call_on_a_node, refs_in
+        from zray._delegation import call_in_cluster, refs_in
 
         pending = {ref.id for ref in refs_in(*args, **kwargs) if not ref.done()}
         source = _global_state.runtime().connection.node
-        return call_on_a_node("create_detached", _create, self, args, kwargs, source, pending)
+        return call_in_cluster("create_detached", _create, self, args, kwargs, source, pending)
 
-    def _prepare(self) -> Runtime:
+    def _prepare(self) -> CoreWorker:
         runtime = _global_state.runtime()
         options = self._options
         # A shared actor runs in a worker with other actors, so it has no placement of its own.
-        where = None if options.isolation == "shared" else where_of(options, runtime)
+        where = None if options.isolation == "shared" else placement_of(options, runtime)
         check_request(runtime, where, options.placement_request(), self.__name__, actor=True)
         facts = self._facts
         if facts.exported is None or facts.exported[0] is not runtime:
@@ -291,19 +291,19 @@ class ActorClass(CalledWithOptions):
             "name": options.name,
             "namespace": options.namespace or runtime.job.namespace,
             "detached": detached,
-            "env": variables_of(
-                runtime, options.runtime_env, gpus=options.num_gpus, lasts=detached
+            "env": env_vars_for(
+                runtime, options.runtime_env, gpus=options.num_gpus, outlives_job=detached
             ),
             "methods": facts.method_specs(options),
             "pending": options.max_pending_calls,
             "writable": options.writable,
-            "learns": options.learns,
+            "learns": options.auto_resources,
         }
         self._runtime, self._group = runtime, runtime.job.captured_group
         return runtime
 
     def __reduce__(self) -> tuple[Any, ...]:
-        options = for_everywhere(_global_state.runtime_if_ready(), self._options)
+        options = portable_options(_global_state.runtime_if_ready(), self._options)
         return ActorClass, (self._cls, options)
 
     def __repr__(self) -> str:
@@ -388,7 +388,7 @@ class ActorMethod(CalledWithOptions):
 
     def __init__(
         self,
-        runtime: Runtime,
+        runtime: CoreWorker,
         ref: ObjectRef[Any],
         route: ActorRoute,
         name: str,
@@ -460,10 +460,10 @@ class ActorMethod(CalledWithOptions):
         """Return a copy of this method whose calls use other options."""
         key, latest = key_of(options), self._latest
         if key is None or latest is None or latest[0] != key:
-            latest = self._latest = key, self._with(options)
+            latest = self._latest = key, self._with_options(options)
         return latest[1]
 
-    def _with(self, options: dict[str, Any]) -> ActorMethod:
+    def _with_options(self, options: dict[str, Any]) -> ActorMethod:
         parsed = MethodOptions.parse(options)
         returns = (
             self._returns if parsed.num_returns is None else returns_of(parsed.num_returns, None)
@@ -514,12 +514,12 @@ class ActorMethod(CalledWithOptions):
 
     def __reduce__(self) -> tuple[Any, ...]:
         self._ref.escape()
-        return self._parts()
+        return self._reduce()
 
-    def _parts(self) -> tuple[Any, ...]:
+    def _reduce(self) -> tuple[Any, ...]:
         """Return the __reduce__ value, which preserves the method's options."""
         route = self._route
-        route_fields = [route.actor, route.pending_calls_max, *_told_of(route)]
+        route_fields = [route.actor, route.pending_calls_max, *_route_flags(route)]
         spec = [self._name, self._returns, self._retries, self._group, self._parameters]
         return _restore_method, (route_fields, spec, self._call_name)
 
@@ -533,7 +533,7 @@ class ActorHandle:
 
     __class_getitem__: Any = classmethod(GenericAlias)
 
-    _runtime: Runtime
+    _runtime: CoreWorker
     _ref: ObjectRef[Any]
     """Actors use the reference counting of objects: a handle holds a ref to the actor's id."""
     _class_name: str
@@ -543,7 +543,7 @@ class ActorHandle:
 
     def __init__(
         self,
-        runtime: Runtime,
+        runtime: CoreWorker,
         ref: ObjectRef[Any],
         class_name: str,
         specs: Mapping[str, Sequence[Any]],
@@ -567,13 +567,15 @@ class ActorHandle:
         spec: Any = self.__dict__.get("_specs", {}).get(name) or _SYSTEM_METHODS.get(name)
         if spec is None:
             text = f"actor class {self.__dict__.get('_class_name')} has no method {name!r}"
-            raise AttributeError(text if name[:1] == "_" else f"{text}: {self._advice(name)}")
+            raise AttributeError(
+                text if name[:1] == "_" else f"{text}: {self._missing_method_hint(name)}"
+            )
         # Later lookups find the method in __dict__, which saves 1 us per call.
         method = ActorMethod(self._runtime, self._ref, self._route, name, *spec)
         self.__dict__[name] = method
         return method
 
-    def _advice(self, name: str) -> str:
+    def _missing_method_hint(self, name: str) -> str:
         from difflib import get_close_matches
 
         if similar := get_close_matches(name, self._specs, n=1):
@@ -591,15 +593,15 @@ class ActorHandle:
 
     def __reduce__(self) -> tuple[Any, ...]:
         self._ref.escape()
-        return self._parts()
+        return self._reduce()
 
-    def _parts(self) -> tuple[Any, ...]:
+    def _reduce(self) -> tuple[Any, ...]:
         """Return the __reduce__ value. The description of the class is packed only once."""
         route = self._route
         if self._packed is None:
             parts: tuple[Any, ...] = (self._class_name, self._specs, route.pending_calls_max)
             if route.data_only or route.is_journaled or not route.has_order:
-                parts = (*parts, *_told_of(route))
+                parts = (*parts, *_route_flags(route))
             self._packed = packb(parts)
         return restore_packed, (route.actor, self._packed)
 
@@ -652,23 +654,23 @@ def _restore_method(
     return method
 
 
-def _send(value: ActorHandle | ActorMethod, refs: list[Any]) -> tuple[Any, ...]:
+def _reduce_in_value(value: ActorHandle | ActorMethod, refs: list[Any]) -> tuple[Any, ...]:
     """Pickle a handle or method inside a value, which keeps the actor alive in transit."""
     value._ref.travel_in(refs)
-    return value._parts()
+    return value._reduce()
 
 
-reducers_of_refs[ActorHandle] = _send
-reducers_of_refs[ActorMethod] = _send
+reducers_of_refs[ActorHandle] = _reduce_in_value
+reducers_of_refs[ActorMethod] = _reduce_in_value
 
 
 def restore_packed(actor: bytes, packed: bytes) -> ActorHandle:
     """Unpickle an ActorHandle."""
-    return restore_handle(actor, *_unpacked(packed))
+    return restore_handle(actor, *_unpack_class_fields(packed))
 
 
 @functools.lru_cache(maxsize=256)
-def _unpacked(packed: bytes) -> tuple[Any, ...]:
+def _unpack_class_fields(packed: bytes) -> tuple[Any, ...]:
     """Return the arguments of restore_handle() that describe the class and its options."""
     return tuple(unpackb(packed))
 
@@ -683,7 +685,7 @@ def named_handle(name: str, namespace: str | None) -> ActorHandle | None:
     strings = [name, namespace]
     check_size("an actor's name and namespace", strings, OPTION_BYTES_MAX, instead="shorten them")
     effective_namespace = runtime.job.namespace if namespace is None else namespace
-    with runtime.actors.held_answer() as reply_ref:
+    with runtime.actors.reply_holder() as reply_ref:
         reply = runtime.rpc.request(messages.NAMED_ACTOR, name, effective_namespace, reply_ref)
         if reply is None:
             return None
@@ -691,15 +693,15 @@ def named_handle(name: str, namespace: str | None) -> ActorHandle | None:
         class_fields = (details["class"], details["methods"], details["pending"])
         is_journaled = details.get("recovery") in JOURNALED
         data_only = details.get("data_only", False)
-        return restore_handle(actor, *class_fields, data_only, is_journaled, _has_order(details))
+        return restore_handle(actor, *class_fields, data_only, is_journaled, _is_ordered(details))
 
 
-def _told_of(route: ActorRoute) -> tuple[bool, bool, bool]:
+def _route_flags(route: ActorRoute) -> tuple[bool, bool, bool]:
     """Return the flags of a route that are pickled with a handle."""
     return route.data_only, route.is_journaled, route.has_order
 
 
-def _has_order(details: ActorSpec) -> bool:
+def _is_ordered(details: ActorSpec) -> bool:
     """Return whether the actor runs each caller's calls in order, within each concurrency group."""
     return not details.get("async") and details.get("concurrency", 1) == 1
 
@@ -711,9 +713,9 @@ def exit_actor() -> NoReturn:
         TypeError: the caller is not an actor method.
     """
     execution = _global_state.execution()
-    if execution is None or not execution.place.actor_id:
+    if execution is None or not execution.info.actor_id:
         raise TypeError("exit_actor() can only be called from an actor's method")
-    raise execution.must_exit(ActorExit("exit_actor() was called"))
+    raise execution.request_exit(ActorExit("exit_actor() was called"))
 
 
 __all__ = [

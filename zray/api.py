@@ -10,15 +10,15 @@ from zray import errors
 from zray._global_state import init, is_initialized, runtime, runtime_if_ready, shutdown
 from zray.options.timeout import seconds
 from zray.protocol import messages
-from zray.protocol.outcome import ELSEWHERE
+from zray.protocol.outcome import REMOTE
 from zray.refs import ObjectRef, ObjectRefGenerator, RefSequence
-from zray.serialization.blob import Snapshot
+from zray.serialization.blob import EncodedSnapshot
 
 if TYPE_CHECKING:
     from zray.actor import ActorHandle
-    from zray.client.core_worker import Runtime
+    from zray.client.core_worker import CoreWorker
 
-_FEW = 64
+_FAST_WAIT_REFS_MAX = 64
 """The maximum number of refs for the fast path of wait()."""
 
 
@@ -50,7 +50,7 @@ def get(refs: Any, *, timeout: float | None = None, writable: bool = False) -> A
         client = runtime_if_ready()
         for ref in refs:
             if type(ref) is not ObjectRef or ref.client is not client:
-                _refuse_member(ref, "get")
+                _reject_item(ref, "get")
         return refs[0].client.getter.get_many(refs, timeout, writable=writable)
     if isinstance(refs, ObjectRefGenerator):
         return refs  # As in Ray, because its items are refs.
@@ -63,7 +63,7 @@ def _check_bool(name: str, value: Any) -> None:
         raise TypeError(f"{name}={value!r}: it must be True or False")
 
 
-def _refuse_member(ref: Any, function: str) -> None:
+def _reject_item(ref: Any, function: str) -> None:
     """Raise for a list item that is not a ref or that belongs to a closed session."""
     if isinstance(ref, ObjectRefGenerator) and function == "wait":
         ref._client.connection.check_usable()
@@ -87,7 +87,7 @@ def put(value: Any) -> Any:
             return current.objects.put(value, partial(ObjectRef, current))
     except errors.ReentrantWaitError:
         pass  # A signal handler needs store memory, but has interrupted a request of its thread.
-    snapshot = Snapshot(value)
+    snapshot = EncodedSnapshot(value)
     snapshot.encoded()  # The caller gets the error if the value cannot be pickled.
     return current.deferred.add(partial(put, snapshot))
 
@@ -127,7 +127,7 @@ def wait(
     if not ref_list:
         return [], []
     current = runtime_if_ready()
-    is_short = len(ref_list) <= _FEW and fetch_local
+    is_short = len(ref_list) <= _FAST_WAIT_REFS_MAX and fetch_local
     if is_short and current is not None and current.connection.node_died is None:
         result = _split_ready(current, ref_list, num_returns)
         if result is not None:
@@ -153,13 +153,13 @@ def check_refs(refs: list[Any], function: str) -> tuple[list[Any], list[Any]]:
         return keys, []
     for ref in refs:
         if type(ref) is not ObjectRef or ref.client is not client:
-            _refuse_member(ref, function)
+            _reject_item(ref, function)
     keys = [ref.key if type(ref) is ObjectRef else ref for ref in refs]
     return keys, [ref for ref in refs if type(ref) is not ObjectRef]
 
 
 def _split_ready(
-    client: Runtime, refs: list[Any], num_returns: int
+    client: CoreWorker, refs: list[Any], num_returns: int
 ) -> tuple[list[Any], list[Any]] | None:
     """Return the result of wait() if enough refs are already ready, and None otherwise.
 
@@ -172,7 +172,7 @@ def _split_ready(
         return None  # The list contains a generator or an invalid item.
     results, positions = client.results, list[int]()
     for position, key in enumerate(keys):
-        if key in results and results[key][0] != ELSEWHERE:
+        if key in results and results[key][0] != REMOTE:
             positions.append(position)
             if len(positions) == num_returns:
                 break
@@ -216,7 +216,7 @@ def cancel(
         raise TypeError(
             f"zray.cancel() takes an ObjectRef, not {ref!r}: use zray.kill() for actors"
         )
-    client = cast("Runtime", single.client)  # A ref declares only a narrower protocol.
+    client = cast("CoreWorker", single.client)  # A ref declares only a narrower protocol.
     client.connection.check_usable()
     stop = partial(client.tasks.cancel, single, force=force, recursive=recursive)
     if client.lock._is_owned() and client.connection.is_reentered():

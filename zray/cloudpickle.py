@@ -24,7 +24,7 @@ from zray import api
 from zray.refs import ObjectRef
 from zray.serialization import contained_refs
 
-_kept: list[ObjectRef[Any]] = []
+_pinned: list[ObjectRef[Any]] = []
 """Refs to stored lists of the refs that were pickled here."""
 
 
@@ -41,7 +41,7 @@ def dump(
         cloudpickle.dump(obj, file, protocol, buffer_callback)
     finally:
         contained_refs.stop(refs)
-    _keep(refs)
+    _pin(refs)
 
 
 def dumps(
@@ -55,17 +55,17 @@ def dumps(
         data: bytes = cloudpickle.dumps(obj, protocol, buffer_callback)
     finally:
         contained_refs.stop(refs)
-    _keep(refs)
+    _pin(refs)
     return data
 
 
-def _keep(refs: list[ObjectRef[Any]]) -> None:
+def _pin(refs: list[ObjectRef[Any]]) -> None:
     if refs:
         # Storing the refs in a value also makes their objects visible to other processes.
         list_ref = api.put(refs)
-        if _kept and _kept[-1].client is not list_ref.client:
-            _kept.clear()  # The earlier refs belong to a closed session.
-        _kept.append(list_ref)
+        if _pinned and _pinned[-1].client is not list_ref.client:
+            _pinned.clear()  # The earlier refs belong to a closed session.
+        _pinned.append(list_ref)
 
 
 def __getattr__(name: str) -> NoReturn:

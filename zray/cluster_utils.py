@@ -6,13 +6,13 @@ from typing import Any, NoReturn
 
 from zray import _global_state, testing
 from zray.launch import node_address
-from zray.launch.config import without_what_only_tunes
+from zray.launch.config import drop_ignored_options
 from zray.testing import TestNode
 
 cluster_not_supported = False
 """Ray's tests check this flag. zray supports local clusters on all its platforms."""
 
-_ONLY_TUNES = (
+_IGNORED_NODE_ARGS = (
     *("dashboard_agent_listen_port", "metrics_export_port", "node_manager_port"),
     *("max_worker_port", "min_worker_port", "worker_port_list", "ray_client_server_port"),
     *("enable_object_reconstruction", "node_name", "runtime_env_dir_name", "temp_dir"),
@@ -41,7 +41,7 @@ class Cluster:
     ) -> None:
         del shutdown_at_exit
         self._cluster = testing.Cluster()
-        self._found: list[str] = []
+        self._registered: list[str] = []
         """The node directories that this cluster has registered for the address "auto"."""
         if initialize_head:
             self.add_node(**(head_node_args or {}))
@@ -67,18 +67,18 @@ class Cluster:
             node_args: the arguments of zray.testing.Cluster.add_node().
         """
         del wait
-        supported = without_what_only_tunes(
-            node_args, "Cluster.add_node()", callers=1, others=_ONLY_TUNES
+        supported = drop_ignored_options(
+            node_args, "Cluster.add_node()", callers=1, others=_IGNORED_NODE_ARGS
         )
         node = self._cluster.add_node(**supported)
         if node is self.head_node:
-            node_address.of_this_process.append(node.directory)
-            self._found.append(node.directory)
+            node_address.process_local_nodes.append(node.directory)
+            self._registered.append(node.directory)
         return node
 
     def remove_node(self, node: TestNode, allow_graceful: bool = True) -> None:
         """Stop a node. If ``allow_graceful`` is false, kill it as if its machine had failed."""
-        self._forget(node.directory)
+        self._unregister(node.directory)
         if allow_graceful:
             self._cluster.stop_node(node)
         else:
@@ -112,14 +112,14 @@ class Cluster:
 
     def shutdown(self) -> None:
         """Stop all nodes, and disconnect this process if it is connected to one of them."""
-        for directory in list(self._found):  # This includes dead nodes.
-            self._forget(directory)
+        for directory in list(self._registered):  # This includes dead nodes.
+            self._unregister(directory)
         self._cluster.shutdown()
 
-    def _forget(self, directory: str) -> None:
-        if directory in self._found:
-            self._found.remove(directory)
-            node_address.of_this_process.remove(directory)
+    def _unregister(self, directory: str) -> None:
+        if directory in self._registered:
+            self._registered.remove(directory)
+            node_address.process_local_nodes.remove(directory)
 
 
 def __getattr__(name: str) -> NoReturn:

@@ -20,25 +20,25 @@ from zray.protocol.runtime_env import ENVIRONMENT_VARIABLE, GPU_VARIABLE, LOGGIN
 from zray.protocol.units import device_kind, devices_of
 
 if TYPE_CHECKING:
-    from zray.client.core_worker import Runtime
+    from zray.client.core_worker import CoreWorker
     from zray.client.task_context import Execution
 
 
-def _runtime() -> Runtime:
+def _runtime() -> CoreWorker:
     runtime = _global_state.runtime_if_ready()
     if runtime is None:
         raise errors.NotInitializedError("there is no runtime context before zray.init()")
     return runtime
 
 
-def _runtime_of_life() -> Runtime:
+def _runtime_unreplayable() -> CoreWorker:
     """Return the core worker, and record that the caller reads a value that replay may change."""
     runtime = _runtime()
     runtime.hooks.on_unreplayable()
     return runtime
 
 
-def _warn(replacement: str) -> None:
+def _warn_deprecated(replacement: str) -> None:
     warnings.warn(f"Use {replacement}() instead", DeprecationWarning, stacklevel=3)
 
 
@@ -56,15 +56,15 @@ class RuntimeContext:
 
     def get_node_id(self) -> str:
         """Return the id of the node that this process runs on."""
-        return _runtime_of_life().connection.node.hex()
+        return _runtime_unreplayable().connection.node.hex()
 
     def get_temp_dir(self) -> str:
         """Return the parent of the node's directory."""
-        return os.path.dirname(_runtime_of_life().connection.directory)
+        return os.path.dirname(_runtime_unreplayable().connection.directory)
 
     def get_worker_id(self) -> str:
         """Return the id of this worker or driver process."""
-        return _runtime_of_life().connection.process.hex()
+        return _runtime_unreplayable().connection.process.hex()
 
     def get_task_id(self) -> str | None:
         """Return the id of the current task or actor call, or None in a driver."""
@@ -74,9 +74,9 @@ class RuntimeContext:
     def get_actor_id(self) -> str | None:
         """Return the id of the current actor, or None outside an actor."""
         execution = _global_state.execution()
-        if execution is None or not execution.place.actor_id:
+        if execution is None or not execution.info.actor_id:
             return None
-        return execution.place.actor_id.hex()
+        return execution.info.actor_id.hex()
 
     def get_session_name(self) -> str:
         """Return the cluster's session name, which is the same for all jobs."""
@@ -89,32 +89,32 @@ class RuntimeContext:
     @property
     def job_id(self) -> JobID:
         """Deprecated. Use get_job_id()."""
-        _warn("get_job_id")
+        _warn_deprecated("get_job_id")
         return JobID(self.get_job_id())
 
     @property
     def node_id(self) -> NodeID:
         """Deprecated. Use get_node_id()."""
-        _warn("get_node_id")
+        _warn_deprecated("get_node_id")
         return NodeID(self.get_node_id())
 
     @property
     def worker_id(self) -> WorkerID:
         """Deprecated. Use get_worker_id()."""
-        _warn("get_worker_id")
+        _warn_deprecated("get_worker_id")
         return WorkerID(self.get_worker_id())
 
     @property
     def task_id(self) -> TaskID | None:
         """Deprecated. Use get_task_id()."""
-        _warn("get_task_id")
+        _warn_deprecated("get_task_id")
         task_id = self.get_task_id()
         return None if task_id is None else TaskID(task_id)
 
     @property
     def actor_id(self) -> ActorID | None:
         """Deprecated. Use get_actor_id()."""
-        _warn("get_actor_id")
+        _warn_deprecated("get_actor_id")
         actor_id = self.get_actor_id()
         return None if actor_id is None else ActorID(actor_id)
 
@@ -143,9 +143,9 @@ class RuntimeContext:
     def get_actor_name(self) -> str | None:
         """Return the current actor's name, "" if it is unnamed, or None outside an actor."""
         execution = _global_state.execution()
-        if execution is None or not execution.place.actor_id:
+        if execution is None or not execution.info.actor_id:
             return None
-        return execution.place.actor_name
+        return execution.info.actor_name
 
     @property
     def namespace(self) -> str:
@@ -159,20 +159,20 @@ class RuntimeContext:
         execution = _global_state.execution()
         if execution is None:
             return {}
-        return {name: units / 10000 for name, units in execution.place.resources.items()}
+        return {name: units / 10000 for name, units in execution.info.resources.items()}
 
     def get_placement_group_id(self) -> str | None:
         """Return the id of the placement group of the current task or actor, or None."""
         execution = _global_state.execution()
-        if execution is None or execution.place.group is None:
+        if execution is None or execution.info.group is None:
             return None
-        group: bytes = execution.place.group[0]
+        group: bytes = execution.info.group[0]
         return group.hex()
 
     @property
     def current_placement_group_id(self) -> PlacementGroupID | None:
         """Deprecated. Use get_placement_group_id()."""
-        _warn("get_placement_group_id")
+        _warn_deprecated("get_placement_group_id")
         group_id = self.get_placement_group_id()
         return None if group_id is None else PlacementGroupID(group_id)
 
@@ -180,9 +180,9 @@ class RuntimeContext:
     def should_capture_child_tasks_in_placement_group(self) -> bool:
         """Whether child tasks and actors run in the current placement group by default."""
         execution = _global_state.execution()
-        if execution is None or execution.place.group is None:
+        if execution is None or execution.info.group is None:
             return False
-        _group_id, _bundle_index, capture_child_tasks = execution.place.group
+        _group_id, _bundle_index, capture_child_tasks = execution.info.group
         return bool(capture_child_tasks)
 
     def get_resource_ids(self) -> dict[str, list[str]]:
@@ -197,12 +197,12 @@ class RuntimeContext:
         """
         execution = _global_state.execution()
         ids: defaultdict[str, list[str]] = defaultdict(list, {"GPU": []})
-        if execution is None or not execution.place.gpus:
+        if execution is None or not execution.info.gpus:
             return ids
-        _runtime_of_life()
-        for device in execution.place.gpus:
+        _runtime_unreplayable()
+        for device in execution.info.gpus:
             kind = device_kind(device)
-            ids[kind] = devices_of(kind, execution.place.gpus)
+            ids[kind] = devices_of(kind, execution.info.gpus)
         return ids
 
     @property
@@ -224,14 +224,14 @@ class RuntimeContext:
     @property
     def was_current_actor_reconstructed(self) -> bool:
         """Whether the current actor has been restarted. Raises UserError outside an actor."""
-        place = self._actor("was_current_actor_reconstructed").place
-        _runtime_of_life()
+        place = self._require_actor("was_current_actor_reconstructed").info
+        _runtime_unreplayable()
         return place.incarnation > 0
 
     @property
     def current_actor(self) -> ActorHandle:
         """A handle to the current actor. Raises UserError outside an actor."""
-        place = self._actor("current_actor").place
+        place = self._require_actor("current_actor").info
         return restore_handle(
             place.actor_id, place.class_name, place.methods, place.pending_calls_max
         )
@@ -241,7 +241,7 @@ class RuntimeContext:
         execution = _global_state.execution()
         if execution is None or not execution.is_cancelled:
             return False
-        _runtime_of_life()
+        _runtime_unreplayable()
         return True
 
     def get(self) -> dict[str, Any]:
@@ -257,9 +257,9 @@ class RuntimeContext:
         }
         return {name: value for name, value in values.items() if value is not None}
 
-    def _actor(self, feature: str) -> Execution:
+    def _require_actor(self, feature: str) -> Execution:
         execution = _global_state.execution()
-        if execution is None or not execution.place.actor_id:
+        if execution is None or not execution.info.actor_id:
             raise errors.UserError(f"{feature} is available only inside an actor's methods")
         return execution
 
@@ -283,8 +283,8 @@ def fencing_token() -> int:
     Raises:
         UserError: the calling thread is not running an actor method.
     """
-    place = _context._actor("fencing_token()").place
-    _runtime_of_life()
+    place = _context._require_actor("fencing_token()").info
+    _runtime_unreplayable()
     return place.incarnation + 1
 
 

@@ -45,8 +45,8 @@ class DAGNode(ABC):
         """Submit this node and return its result."""
 
     def _call(self, remote: Callable[..., Any], run: _Run) -> Any:
-        args = [_filled(arg, run) for arg in self._args]
-        return remote(*args, **{name: _filled(arg, run) for name, arg in self._kwargs.items()})
+        args = [_resolve(arg, run) for arg in self._args]
+        return remote(*args, **{name: _resolve(arg, run) for name, arg in self._kwargs.items()})
 
 
 class CompiledDAG:
@@ -85,14 +85,14 @@ def _result(node: DAGNode, run: _Run) -> Any:
     return run[id(node)]
 
 
-def _filled(value: Any, run: _Run) -> Any:
+def _resolve(value: Any, run: _Run) -> Any:
     """Replace the nodes in an argument with their results, also inside lists, tuples and dicts."""
     if isinstance(value, DAGNode):
         return _result(value, run)
     if type(value) in (list, tuple):
-        return type(value)(_filled(item, run) for item in value)
+        return type(value)(_resolve(item, run) for item in value)
     if type(value) is dict:
-        return {key: _filled(item, run) for key, item in value.items()}
+        return {key: _resolve(item, run) for key, item in value.items()}
     return value
 
 

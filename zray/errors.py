@@ -56,7 +56,7 @@ from __future__ import annotations
 
 from typing import Any, ClassVar
 
-from ._exception_fields import by_rays_name, mix, one_line, user_traceback
+from ._exception_fields import get_ray_field, mix, one_line, user_traceback
 
 
 class ZrayError(Exception):
@@ -73,7 +73,7 @@ class ZrayError(Exception):
         """
         super().__init__(message)
 
-    __getattr__ = by_rays_name
+    __getattr__ = get_ray_field
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Rebuild the error from its message, and then restore every field.

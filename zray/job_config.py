@@ -7,7 +7,7 @@ from typing import Any
 
 from zray.errors import OptionError
 
-_INSTEAD = {
+_UNSUPPORTED_HINTS = {
     "code_search_path": "workers find a program's modules as the program does",
     "default_actor_lifetime": "set lifetime='detached' on each actor that should outlive the job",
     "jvm_options": "zray runs Python only",
@@ -39,7 +39,7 @@ class JobConfig:
         self.runtime_env = runtime_env
         self.ray_namespace = ray_namespace
         for name, value in others.items():
-            self._refuse(name, value)
+            self._check_unsupported(name, value)
 
     def set_runtime_env(self, runtime_env: Mapping[str, Any] | None, validate: bool = True) -> None:
         """Set the runtime environment. ``validate`` is ignored: init() always validates it."""
@@ -52,17 +52,17 @@ class JobConfig:
 
     def set_default_actor_lifetime(self, default_actor_lifetime: str) -> None:
         """Accept only "non_detached", which is the default, and raise OptionError otherwise."""
-        self._refuse("default_actor_lifetime", default_actor_lifetime)
+        self._check_unsupported("default_actor_lifetime", default_actor_lifetime)
 
     def set_metadata(self, key: str, value: str) -> None:
         """Raise OptionError: jobs have no metadata in zray."""
-        self._refuse("metadata", {key: value})
+        self._check_unsupported("metadata", {key: value})
 
     @staticmethod
-    def _refuse(name: str, value: Any) -> None:
-        if name in _INSTEAD and (not value or value == "non_detached"):
+    def _check_unsupported(name: str, value: Any) -> None:
+        if name in _UNSUPPORTED_HINTS and (not value or value == "non_detached"):
             return
-        hint = _INSTEAD.get(name, "it takes runtime_env and ray_namespace")
+        hint = _UNSUPPORTED_HINTS.get(name, "it takes runtime_env and ray_namespace")
         raise OptionError(f"JobConfig does not honour {name}={value!r}: {hint}", option=name)
 
 

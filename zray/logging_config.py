@@ -14,8 +14,8 @@ from zray import _global_state
 from zray.context import get_runtime_context
 from zray.errors import OptionError
 
-_OF_RECORD = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime"}
-_ALWAYS = ("asctime", "levelname", "message", "filename", "lineno", "exc_text")
+_STANDARD_ATTRS = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime"}
+_JSON_ATTRS = ("asctime", "levelname", "message", "filename", "lineno", "exc_text")
 
 
 @dataclass
@@ -38,10 +38,10 @@ class LoggingConfig:
 
     def __post_init__(self) -> None:
         if self.encoding not in ("TEXT", "JSON"):
-            raise _refused(f'encoding={self.encoding!r}: it must be "TEXT" or "JSON"')
+            raise _option_error(f'encoding={self.encoding!r}: it must be "TEXT" or "JSON"')
         for name in self.additional_log_standard_attrs:
-            if name not in _OF_RECORD:
-                raise _refused(f"additional_log_standard_attrs: a LogRecord has no {name!r}")
+            if name not in _STANDARD_ATTRS:
+                raise _option_error(f"additional_log_standard_attrs: a LogRecord has no {name!r}")
 
     def apply(self) -> dict[str, Any]:
         """Configure logging in this process, and return the dict for apply_here() in workers."""
@@ -49,7 +49,7 @@ class LoggingConfig:
         return asdict(self)
 
 
-def _refused(text: str) -> OptionError:
+def _option_error(text: str) -> OptionError:
     return OptionError(f"LoggingConfig: {text}", option="logging_config")
 
 
@@ -84,10 +84,12 @@ class _Formatter(logging.Formatter):
         fields = {name: getattr(record, name, None) for name in self._names}
         fields |= _context()
         # Add the program's own fields, as in log.info("...", extra={"user": 7}).
-        fields |= {name: value for name, value in vars(record).items() if name not in _OF_RECORD}
+        fields |= {
+            name: value for name, value in vars(record).items() if name not in _STANDARD_ATTRS
+        }
         fields["timestamp_ns"] = int(record.created * 1e9)
         if self._is_json:
-            always = {name: getattr(record, name) for name in _ALWAYS if getattr(record, name)}
+            always = {name: getattr(record, name) for name in _JSON_ATTRS if getattr(record, name)}
             return json.dumps({**always, **fields}, default=str)
         line = f"{record.asctime}\t{record.levelname} {record.filename}:{record.lineno} --"
         pairs = " ".join(f"{name}={value}" for name, value in fields.items())

@@ -15,9 +15,9 @@ from itertools import accumulate
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from zray import errors
-from zray.client.asyncio_futures import awaited
+from zray.client.asyncio_futures import asyncio_future_of
 from zray.client.thread_futures import future_of
-from zray.protocol.ids import OBJECT_ID_BYTES, is_guest, owner_of, return_number, task_of
+from zray.protocol.ids import OBJECT_ID_BYTES, is_external_process, owner_of, return_number, task_of
 from zray.serialization import contained_refs
 from zray.serialization.reducers import reducers_of_refs
 
@@ -79,7 +79,7 @@ class ObjectRef(Generic[T_co]):
     def job_id(self) -> bytes:
         """Return the id of the job that the ref belongs to."""
         owner = owner_of(self.id)
-        return owner if is_guest(owner) else self.client.connection.job
+        return owner if is_external_process(owner) else self.client.connection.job
 
     def is_nil(self) -> bool:
         """Return False. zray has no nil refs."""
@@ -126,7 +126,7 @@ class ObjectRef(Generic[T_co]):
         """Record that the ref is being pickled, so that its object stays alive in transit."""
         if self.client.connection.closed:
             self.client.connection.check_usable()
-        contained_refs.note(self)
+        contained_refs.record(self)
 
     def __copy__(self) -> ObjectRef[T_co]:
         return self
@@ -137,11 +137,11 @@ class ObjectRef(Generic[T_co]):
     # -- asyncio -----------------------------------------------------------------------------
 
     def __await__(self) -> Generator[Any, None, T_co]:
-        return awaited(self).__await__()
+        return asyncio_future_of(self).__await__()
 
     def as_future(self) -> asyncio.Future[T_co]:
         """Return an asyncio future for the value, on this thread's event loop, running or not."""
-        return awaited(self, asyncio.get_event_loop())
+        return asyncio_future_of(self, asyncio.get_event_loop())
 
     # asyncio.wait() needs the following methods of Future. gather() and similar functions wrap any
     # awaitable in a task. A ref does not pose as a Future, which would save that task, because one
@@ -163,7 +163,7 @@ class ObjectRef(Generic[T_co]):
         """Wait for the task, and return its error, or None if it succeeded."""
         client = self.client
         if client.hooks.reader_loop is not None and self.key not in client.results:
-            client.hooks.reader_loop.before_endless()  # An error here is not the task's.
+            client.hooks.reader_loop.before_untimed_wait()  # An error here is not the task's.
         try:
             client.getter.get_one(self, None)
         except errors.GetTimeoutError:
@@ -182,7 +182,7 @@ class ObjectRef(Generic[T_co]):
             RuntimeError: there is neither a running asyncio loop nor an embedded session.
         """
         embedding_loop = self.client.hooks.embedding_loop
-        if embedding_loop is not None and embedding_loop.is_for(asyncio._get_running_loop()):
+        if embedding_loop is not None and embedding_loop.serves_loop(asyncio._get_running_loop()):
             loop: CallbackLoop = embedding_loop
         elif (running := asyncio._get_running_loop()) is not None:
             loop = running
@@ -216,7 +216,7 @@ class ObjectRef(Generic[T_co]):
         return future_of(self)
 
 
-def _refuse_operator(_ref: ObjectRef[Any], other: object) -> Any:
+def _reject_operator(_ref: ObjectRef[Any], other: object) -> Any:
     if not isinstance(other, numbers.Number | str | bytes | ObjectRef):
         return NotImplemented  # The other operand may know what to do with a ref.
     raise TypeError("an ObjectRef is not its value: call zray.get(ref) first, or `await ref`")
@@ -224,10 +224,10 @@ def _refuse_operator(_ref: ObjectRef[Any], other: object) -> Any:
 
 # The operators are added here so that type checkers go on rejecting them.
 for _name in ("add", "sub", "mul", "truediv", "floordiv", "mod", "pow"):
-    setattr(ObjectRef, f"__{_name}__", _refuse_operator)
-    setattr(ObjectRef, f"__r{_name}__", _refuse_operator)
+    setattr(ObjectRef, f"__{_name}__", _reject_operator)
+    setattr(ObjectRef, f"__r{_name}__", _reject_operator)
 for _name in ("lt", "le", "gt", "ge"):
-    setattr(ObjectRef, f"__{_name}__", _refuse_operator)
+    setattr(ObjectRef, f"__{_name}__", _reject_operator)
 
 
 class _DoneCallback:
@@ -271,18 +271,18 @@ def restore(object_id: bytes, inlined: bytes | None = None) -> ObjectRef[Any]:
     with client.lock:
         references.restore(key)
         if inlined is not None:
-            references.came_along(key, inlined)
+            references.accept_piggybacked(key, inlined)
     return ObjectRef(client, key)
 
 
-def _send(ref: ObjectRef[Any], refs: list[Any]) -> tuple[Any, ...]:
+def _reduce_in_value(ref: ObjectRef[Any], refs: list[Any]) -> tuple[Any, ...]:
     """Pickle a ref inside a value, which keeps its object alive in transit."""
     ref.travel_in(refs)
-    inlined = ref.client.session.references.along(ref.key, len(refs))
+    inlined = ref.client.session.references.piggyback_value(ref.key, len(refs))
     return restore, (ref.id,) if inlined is None else (ref.id, inlined)
 
 
-reducers_of_refs[ObjectRef] = _send
+reducers_of_refs[ObjectRef] = _reduce_in_value
 
 
 class ObjectRefGenerator(Generic[T]):
@@ -377,7 +377,7 @@ class ObjectRefGenerator(Generic[T]):
 
             self._client.waiter.when_item(self._stream, self._completion.key, wake)
             await woken.wait()
-            self._client.waiter.goes_on()
+            self._client.waiter.notify_resumed()
         try:
             return self._take()
         except StopIteration:
@@ -416,7 +416,7 @@ class RefSequence(Sequence[ObjectRef[T]]):
         self.client = client
         self.batches = batches
         *self._starts, self._count = accumulate((batch.count for batch in batches), initial=0)
-        self._made: dict[int, ObjectRef[T]] = {}
+        self._refs: dict[int, ObjectRef[T]] = {}
 
     def __len__(self) -> int:
         return self._count
@@ -432,22 +432,22 @@ class RefSequence(Sequence[ObjectRef[T]]):
             index += self._count
         if not 0 <= index < self._count:
             raise IndexError(f"map has {self._count} refs")
-        ref = self._made.get(index)
+        ref = self._refs.get(index)
         if ref is None:
             batch_index = bisect_right(self._starts, index) - 1
-            number = self.client.getter.watch_item(
+            number = self.client.getter.materialize_item(
                 self.batches[batch_index], index - self._starts[batch_index]
             )
-            ref = self._made[index] = ObjectRef(self.client, number)
+            ref = self._refs[index] = ObjectRef(self.client, number)
         return ref
 
     def __await__(self) -> Generator[Any, None, list[T]]:
         """Wait for all values, like zray.get()."""
-        return self._all().__await__()
+        return self._get_all().__await__()
 
-    async def _all(self) -> list[T]:
+    async def _get_all(self) -> list[T]:
         if self.client.hooks.embedding_loop is not None:
-            return await self._all_in_turns(self.client.hooks.embedding_loop)
+            return await self._get_all_embedded(self.client.hooks.embedding_loop)
         loop = asyncio.get_running_loop()
         future: asyncio.Future[list[T]] = loop.create_future()
 
@@ -470,7 +470,7 @@ class RefSequence(Sequence[ObjectRef[T]]):
         threading.Thread(target=run, args=(wait,), name="zray-map", daemon=True).start()
         return await future
 
-    async def _all_in_turns(self, embedding_loop: EmbeddingLoop) -> list[T]:
+    async def _get_all_embedded(self, embedding_loop: EmbeddingLoop) -> list[T]:
         """Wait for all values without a thread, if the program's loop drives the session."""
         client, loop = self.client, asyncio.get_running_loop()
         finished: asyncio.Future[None] = loop.create_future()
@@ -483,14 +483,14 @@ class RefSequence(Sequence[ObjectRef[T]]):
             with contextlib.suppress(RuntimeError):  # The loop may be closed.
                 loop.call_soon_threadsafe(settle)
 
-        with client.getter.map_watched(self.batches) as is_complete:
+        with client.getter.watch_map(self.batches) as is_complete:
             embedding_loop.call_when(lambda: finished.done() or is_complete(), notify)
             await finished
         return client.getter.get_map(self.batches, 0.0)
 
     def __del__(self) -> None:
         try:
-            self.client.sender.dropped_maps.append((self.batches, frozenset(self._made)))
+            self.client.sender.dropped_maps.append((self.batches, frozenset(self._refs)))
         except AttributeError:
             return  # __init__ was interrupted.
 

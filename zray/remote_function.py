@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgpack
 
 from zray import _global_state, errors
-from zray._method_signature import fitting
+from zray._method_signature import positional_bounds
 from zray.client.actor_client import STREAMING
 from zray.client.arguments import encode_arguments
-from zray.client.core_worker import Runtime
-from zray.client.placement_groups import check_request, where_of
-from zray.client.runtime_env import for_everywhere, variables_of
+from zray.client.core_worker import CoreWorker
+from zray.client.placement_groups import check_request, placement_of
+from zray.client.runtime_env import env_vars_for, portable_options
 from zray.options.table import TaskOptions
 from zray.protocol.specs import TaskSpec
 from zray.refs import ObjectRef
@@ -32,7 +32,7 @@ from zray.session.batches import TaskClass
 if TYPE_CHECKING:
     from zray.client.arguments import Arguments
     from zray.dag import FunctionNode
-    from zray.serialization.closure_tasks import Family
+    from zray.serialization.closure_tasks import ClosureFamily
 
 _VARIANTS_MAX = 256
 _NAMES_MAX = 32
@@ -82,7 +82,7 @@ def returns_of(given: Any, function: Any) -> int:
     return STREAMING if given == "streaming" else int(given)
 
 
-def _spreading(function: Callable[..., Any]) -> Callable[..., Any]:
+def _unpacking(function: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap `function` for a map over several iterables, whose bulk items arrive as one tuple."""
 
     def call(*args: Any) -> Any:
@@ -106,7 +106,7 @@ def packed_spec(parts: Any) -> bytes:
     return bytes(packed)
 
 
-def refs_of(runtime: Runtime, number: int, returns: int) -> Any:
+def refs_of(runtime: CoreWorker, number: int, returns: int) -> Any:
     """Return the result of ``.remote()`` for a task with this many returns."""
     if returns == 1:
         return ObjectRef(runtime, number)
@@ -118,10 +118,10 @@ def refs_of(runtime: Runtime, number: int, returns: int) -> Any:
     return [ObjectRef(runtime, index << 40 | number) for index in range(returns)]
 
 
-class _Sent(NamedTuple):
+class _Export(NamedTuple):
     """A function's code as exported to the GCS. Concurrent exports may give different records."""
 
-    runtime: Runtime
+    runtime: CoreWorker
     function_id: bytes
     refs: list[Any]
     classes: dict[bytes, TaskClass]
@@ -130,34 +130,34 @@ class _Sent(NamedTuple):
     """The inputs of the last _prepare() with this code, followed by the resulting task class."""
     values: tuple[Any, ...] = ()
     """The closure values that are passed before the arguments, if the code is shared."""
-    family: Family | None = None
+    family: ClosureFamily | None = None
     """The closures that share the code."""
 
 
 class _Code:
     """The state that a function shares with its .options() variants, to export the code once."""
 
-    __slots__ = ("names", "sent")
+    __slots__ = ("export", "name_count")
 
     def __init__(self) -> None:
-        self.sent: _Sent | None = None
-        self.names = 0
+        self.export: _Export | None = None
+        self.name_count = 0
         """The number of variants with a `name` option."""
 
 
-def _sent(runtime: Runtime, function: Callable[..., Any], *, alone: bool) -> _Sent:
+def _export(runtime: CoreWorker, function: Callable[..., Any], *, alone: bool) -> _Export:
     """Export a function's code. Unless `alone`, closures of one code object share an export."""
     match = None if alone else runtime.functions.families.find(function)
     if match is None:
-        return _Sent(runtime, *runtime.functions.export(function), {}, [])
+        return _Export(runtime, *runtime.functions.export(function), {}, [])
     family, values = match
-    if family.sent is None:
-        family.sent = _sent(runtime, family.function, alone=True)
-    shared: _Sent = family.sent
-    return _Sent(*shared[:5], values, family)
+    if family.exported is None:
+        family.exported = _export(runtime, family.function, alone=True)
+    shared: _Export = family.exported
+    return _Export(*shared[:5], values, family)
 
 
-def _whole(family: Family, values: tuple[Any, ...]) -> Any:
+def _bind_closure_values(family: ClosureFamily, values: tuple[Any, ...]) -> Any:
     """Bind closure values to their shared code, for map(), whose tasks take only an item."""
     bound: Any = partial(family.function, *values)
     bound.__name__, bound.__qualname__ = family.qualname.rpartition(".")[2], family.qualname
@@ -191,9 +191,9 @@ class RemoteFunction(CalledWithOptions):
                 f" {getattr(function, '__name__', function)} is not one",
                 option="num_returns",
             )
-        self._has_one_ref = self._is_dynamic or (options.num_returns == 1 and generates)
+        self._is_wrapped_generator = self._is_dynamic or (options.num_returns == 1 and generates)
         """The worker runs a wrapper from _dynamic_returns.py instead of the generator."""
-        self._code = code if code is not None and not self._has_one_ref else _Code()
+        self._code = code if code is not None and not self._is_wrapped_generator else _Code()
         self._name = options.name or str(getattr(function, "__name__", function))
         self._has_names = False
         """This variant submits only on behalf of _NamedFunction, with a name for each task."""
@@ -201,16 +201,16 @@ class RemoteFunction(CalledWithOptions):
         if options.speculate and self._returns == STREAMING:
             options.refuse_speculation()
         self._args_min, self._args_max = positional(function)
-        self._runtime: Runtime | None = None
+        self._runtime: CoreWorker | None = None
         self._group: list[Any] | None = None
         """The placement group that the job had captured when _prepare() ran."""
-        self._task: tuple[TaskClass, tuple[Any, ...], Family | None] | None = None
+        self._task: tuple[TaskClass, tuple[Any, ...], ClosureFamily | None] | None = None
         """The task class, and the closure values and family as in _Export."""
-        self._fitting: set[tuple[object, ...]] = set()
+        self._valid_call_patterns: set[tuple[object, ...]] = set()
         """The argument count and keywords of earlier calls that matched the signature."""
-        self._spread_alone: tuple[tuple[Any, ...], RemoteFunction] | None = None
+        self._bound_variant: tuple[tuple[Any, ...], RemoteFunction] | None = None
         """The closure values, and a function that has them bound, for map()."""
-        self._spread: RemoteFunction | None = None
+        self._unpacking_variant: RemoteFunction | None = None
         """The variant for a map() over several iterables, which takes one tuple per task."""
         self._variants: dict[Any, RemoteFunction] = {}
         """Cached results of options(), which programs call in loops."""
@@ -235,8 +235,11 @@ class RemoteFunction(CalledWithOptions):
         if variant is not None:
             return variant
         if "name" in options:
-            self._code.names += 1
-            if self._code.names > _NAMES_MAX and (named := self._named(options)) is not None:
+            self._code.name_count += 1
+            if (
+                self._code.name_count > _NAMES_MAX
+                and (named := self._named_variant(options)) is not None
+            ):
                 return named
         return self._variant(key, self._options.merged(options))
 
@@ -244,7 +247,7 @@ class RemoteFunction(CalledWithOptions):
         self, key: Any, options: TaskOptions, *, has_names: bool = False
     ) -> RemoteFunction:
         """Create a variant with other options, and cache it unless `key` is None."""
-        code = None if self._has_one_ref else self._code
+        code = None if self._is_wrapped_generator else self._code
         variant = RemoteFunction(self._function, options, code)
         variant._has_names = has_names
         if key is not None:
@@ -253,7 +256,7 @@ class RemoteFunction(CalledWithOptions):
             self._variants[key] = variant
         return variant
 
-    def _named(self, options: dict[str, Any]) -> RemoteFunction | None:
+    def _named_variant(self, options: dict[str, Any]) -> RemoteFunction | None:
         """Return a variant that sends its name with each task, or None if it needs a task class."""
         others = options.copy()
         name = others.pop("name")
@@ -267,8 +270,8 @@ class RemoteFunction(CalledWithOptions):
         if unnamed is None:
             unnamed = self._variant(("unnamed", key), self._options.merged(others), has_names=True)
         # Automatic resource sizing and speculative execution keep their statistics by name.
-        needs_own_class = unnamed._options.speculate or unnamed._options.learns
-        return None if needs_own_class else _Named(unnamed, name)
+        needs_own_class = unnamed._options.speculate or unnamed._options.auto_resources
+        return None if needs_own_class else _NamedFunction(unnamed, name)
 
     def remote(self, /, *args: Any, **kwargs: Any) -> Any:
         """Submit a task and return its ObjectRef.
@@ -286,10 +289,11 @@ class RemoteFunction(CalledWithOptions):
     def _submit(self, args: tuple[Any, ...], kwargs: dict[str, Any], name: str) -> Any:
         if kwargs:
             call_pattern = (len(args), *kwargs)
-            if call_pattern not in self._fitting:
+            if call_pattern not in self._valid_call_patterns:
                 signature_of(self._function).bind(*args, **kwargs)
-                if len(self._fitting) < _VARIANTS_MAX:  # **kwargs allows any number of names.
-                    self._fitting.add(call_pattern)
+                # **kwargs allows any number of names.
+                if len(self._valid_call_patterns) < _VARIANTS_MAX:
+                    self._valid_call_patterns.add(call_pattern)
         elif not self._args_min <= len(args) <= self._args_max:
             signature_of(self._function).bind(*args)
         runtime, returns = _global_state.runtime_if_ready(), self._returns
@@ -326,7 +330,7 @@ class RemoteFunction(CalledWithOptions):
             runtime.hooks.on_submitted(number)
         return refs_of(runtime, number, self._returns)
 
-    def _without_values(self) -> tuple[Runtime, TaskClass]:
+    def _without_values(self) -> tuple[CoreWorker, TaskClass]:
         """Return a task class that takes the caller's arguments and no closure values."""
         runtime = _global_state.runtime()
         if runtime is not self._runtime or runtime.job.captured_group is not self._group:
@@ -336,11 +340,11 @@ class RemoteFunction(CalledWithOptions):
         if not values:
             return runtime, task_class
         assert family is not None
-        if self._spread_alone is None or self._spread_alone[0] is not values:
-            bound = RemoteFunction(_whole(family, values), self._options)
+        if self._bound_variant is None or self._bound_variant[0] is not values:
+            bound = RemoteFunction(_bind_closure_values(family, values), self._options)
             bound._has_names = self._has_names
-            self._spread_alone = values, bound
-        return self._spread_alone[1]._without_values()
+            self._bound_variant = values, bound
+        return self._bound_variant[1]._without_values()
 
     def bind(self, /, *args: Any, **kwargs: Any) -> FunctionNode:
         """Return a DAG node that submits the task when the graph is executed."""
@@ -359,12 +363,12 @@ class RemoteFunction(CalledWithOptions):
             self._check_map(1)
             return runtime.tasks.submit_map(task_class, items)
         self._check_map(1 + len(others))
-        if self._spread is None:
-            self._spread = RemoteFunction(_spreading(self._function), self._options)
+        if self._unpacking_variant is None:
+            self._unpacking_variant = RemoteFunction(_unpacking(self._function), self._options)
         calls: Iterable[Any] = zip(items, *others, strict=False)
         if all(type(iterable) in (list, tuple, range, repeat) for iterable in (items, *others)):
             calls = list(calls)  # No user code can change one item while the next is read.
-        runtime, task_class = self._spread._without_values()
+        runtime, task_class = self._unpacking_variant._without_values()
         return runtime.tasks.submit_map(task_class, calls, spread=True)
 
     def _check_map(self, count: int) -> None:
@@ -378,17 +382,17 @@ class RemoteFunction(CalledWithOptions):
                 f" takes {self._args_min}: give it as many iterables"
             )
 
-    def _prepare(self) -> Runtime:
+    def _prepare(self) -> CoreWorker:
         runtime = _global_state.runtime()
-        options, code = self._options, self._code.sent
+        options, code = self._options, self._code.export
         if code is None or code.runtime is not runtime:
             function = self._function
             if self._is_dynamic:
                 function = with_dynamic_returns(function, options.retry_exceptions)
-            elif self._has_one_ref:
+            elif self._is_wrapped_generator:
                 function = with_one_value(function)
-            alone = self._has_one_ref or self._returns == STREAMING
-            code = self._code.sent = _sent(runtime, function, alone=alone)
+            alone = self._is_wrapped_generator or self._returns == STREAMING
+            code = self._code.export = _export(runtime, function, alone=alone)
         group = runtime.job.captured_group
         inputs = options, self._name, self._returns, group, runtime.job.env_vars
         latest = tuple(code.latest)  # Take a snapshot: another thread may replace it.
@@ -396,19 +400,19 @@ class RemoteFunction(CalledWithOptions):
         if latest and all(map(is_, latest, inputs)) and not options.runtime_env:
             task_class = latest[-1]
         else:
-            task_class = self._declared(runtime, code)
+            task_class = self._task_class(runtime, code)
             code.latest[:] = *inputs, task_class
         self._task = task_class, code.values, code.family
         self._runtime, self._group = runtime, group
         return runtime
 
-    def _declared(self, runtime: Runtime, code: _Sent) -> TaskClass:
+    def _task_class(self, runtime: CoreWorker, code: _Export) -> TaskClass:
         """Return the task class of this function, and register it with the node if it is new."""
         options = self._options
         resources = options.resource_request()
-        where = where_of(options, runtime)
+        where = placement_of(options, runtime)
         check_request(runtime, where, resources, self._name)
-        env_vars = variables_of(runtime, options.runtime_env, gpus=options.num_gpus)
+        env_vars = env_vars_for(runtime, options.runtime_env, gpus=options.num_gpus)
         spec = TaskSpec(
             function_id=code.function_id,
             name=self._name,
@@ -422,27 +426,27 @@ class RemoteFunction(CalledWithOptions):
             where=where,
             writable=options.writable,
             speculate=options.speculate,
-            auto_resources=options.learns,
+            auto_resources=options.auto_resources,
             has_task_names=self._has_names,
         )
         packed = packed_spec(spec)
         task_class = code.classes.get(packed)
         if task_class is None:
             with runtime.lock:
-                task_class = runtime.session.tasks.declare(spec)
-                task_class.keep = code.refs
+                task_class = runtime.session.tasks.register_class(spec)
+                task_class.keepalive = code.refs
             code.classes[packed] = task_class
         return task_class
 
     def __reduce__(self) -> tuple[Any, ...]:
-        options = for_everywhere(_global_state.runtime_if_ready(), self._options)
+        options = portable_options(_global_state.runtime_if_ready(), self._options)
         return RemoteFunction, (self._function, options)
 
     def __repr__(self) -> str:
         return f"<remote function {self._name}>"
 
 
-class _Named(RemoteFunction):
+class _NamedFunction(RemoteFunction):
     """A variant with a per-task name, which is sent in the argument record.
 
     It is usually created for a single .remote() call. Any other use turns it into a full variant.
@@ -502,6 +506,6 @@ def positional(function: Callable[..., Any]) -> tuple[float, float]:
             return inf, maximum
         return code.co_argcount - len(function.__defaults__ or ()), maximum
     try:
-        return fitting(signature_of(function).parameters.values())
+        return positional_bounds(signature_of(function).parameters.values())
     except (TypeError, ValueError):
         return 0, inf  # Some builtins have no signature.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from zray import _global_state
-from zray.launch.admin_client import Observer
+from zray.launch.admin_client import AdminClient
 from zray.protocol import messages
 
 
@@ -21,8 +21,8 @@ def ask(what: str, *, address: str | None = None, **arguments: Any) -> Any:
     """
     if address is None:
         return _global_state.runtime().rpc.request(messages.INSPECT, what, arguments)
-    with Observer(address) as observer:
-        return observer.ask(what, **arguments)
+    with AdminClient(address) as observer:
+        return observer.query(what, **arguments)
 
 
 def nodes() -> list[dict[str, Any]]:

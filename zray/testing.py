@@ -20,10 +20,10 @@ from typing import Any, ClassVar, Self
 
 from zray import _global_state, errors
 from zray.launch import config, nodes
-from zray.launch.admin_client import Observer
+from zray.launch.admin_client import AdminClient
 from zray.protocol.limits import NODE_JOIN_TIMEOUT_S, SHUTDOWN_GRACE_S
 
-_END_TIMEOUT_S = SHUTDOWN_GRACE_S + 10.0
+_EXIT_TIMEOUT_S = SHUTDOWN_GRACE_S + 10.0
 _DRAIN_TIMEOUT_S = 10.0
 _POLL_S = 0.01
 _STORE_BYTES = 256 << 20
@@ -43,24 +43,24 @@ class TestNode:
     directory: str
     pid: int
     _process: subprocess.Popen[bytes] = field(repr=False)
-    _told: dict[str, Any] = field(repr=False)
+    _report: dict[str, Any] = field(repr=False)
 
     @property
     def node_id(self) -> str:
         """The node's id in hex. It changes if the node rejoins after being declared dead."""
-        return str(self._tells()["node"])
+        return str(self._read_report()["node"])
 
     @property
     def address(self) -> str:
         """The "HOST:PORT" at which other nodes reach this one."""
-        return str(self._tells()["address"]).removeprefix("tcp://")
+        return str(self._read_report()["address"]).removeprefix("tcp://")
 
-    def _tells(self) -> dict[str, Any]:
+    def _read_report(self) -> dict[str, Any]:
         """Return the contents of node.json, or the last readable version of it."""
         # The file may be half written while the node rejoins.
         with contextlib.suppress(OSError, ValueError):
-            self._told.update(json.loads(Path(self.directory, "node.json").read_text()))
-        return self._told
+            self._report.update(json.loads(Path(self.directory, "node.json").read_text()))
+        return self._report
 
 
 class Cluster:
@@ -77,9 +77,9 @@ class Cluster:
     def __init__(self, *, keys: bool = True) -> None:
         self._nodes: list[TestNode] = []
         self._keys: str | None = None
-        self._key_folders: list[str] = []
+        self._issued_keys: list[str] = []
         """The key directories issued to the nodes after the head node."""
-        self._keys_at: dict[str, str] = {}
+        self._keys_by_node: dict[str, str] = {}
         """Each node's key directory, by node directory."""
         self._dead: list[str] = []
         """The directories of dead nodes, which are kept for their logs."""
@@ -158,7 +158,7 @@ class Cluster:
         }
         # Ignore environment variables and configuration files, so that tests are reproducible.
         settings = config.resolve(
-            options, environ={}, folder=os.sep, called="Cluster.add_node()"
+            options, environ={}, directory=os.sep, called="Cluster.add_node()"
         ).node()
         cluster: dict[str, Any] = {
             "head": not self.nodes,
@@ -167,7 +167,7 @@ class Cluster:
         }
         directory = nodes.new_directory()
         if self._keys is not None:
-            cluster["keys"] = self._keys_of_next(is_head=cluster["head"])
+            cluster["keys"] = self._issue_keys(is_head=cluster["head"])
             settings["keys_end_with_parent"] = True
         try:
             process = nodes.launch_node(
@@ -177,14 +177,14 @@ class Cluster:
             shutil.rmtree(directory, ignore_errors=True)
             raise
         if self._keys is not None:
-            self._keys_at[directory] = cluster["keys"]
+            self._keys_by_node[directory] = cluster["keys"]
         node = TestNode(directory, process.pid, process, {})
-        node._tells()
+        node._read_report()
         self._nodes.append(node)
         self._await_all()
         return node
 
-    def _keys_of_next(self, *, is_head: bool) -> str:
+    def _issue_keys(self, *, is_head: bool) -> str:
         """Return the key directory for a new node. Each node gets its own key pair."""
         from zray.net.curve import ClusterKeys, Role
 
@@ -192,18 +192,18 @@ class Cluster:
         if is_head:
             return self._keys
         # Prefer a live authority: a dead head's ACL is stale if other nodes hold the GCS.
-        directories = (self._keys_at[node.directory] for node in self.nodes)
+        directories = (self._keys_by_node[node.directory] for node in self.nodes)
         authorities = (keys for keys in map(ClusterKeys.load, directories) if keys.is_authority)
         authority = next(authorities, None) or ClusterKeys.load(self._keys)
-        name = f"node-{len(self._key_folders) + 1}"
+        name = f"node-{len(self._issued_keys) + 1}"
         directory = os.path.join(self._keys, name)
         authority.issue(name, Role.NODE, directory)
         # Update the other nodes' ACLs directly, because the authority's node may be dead.
-        for issued in self._key_folders:
-            ClusterKeys.load(issued).adopt(
-                authority.roster.plain(), authority.pair(Role.NODE).public
+        for issued in self._issued_keys:
+            ClusterKeys.load(issued).apply_received(
+                authority.acl.to_plain(), authority.pair(Role.NODE).public
             )
-        self._key_folders.append(directory)
+        self._issued_keys.append(directory)
         return directory
 
     def kill_node(self, node: TestNode) -> None:
@@ -212,7 +212,7 @@ class Cluster:
         The node's workers and other processes exit by themselves. Its directory, with node.log, is
         kept until the cluster shuts down.
         """
-        self._take_out(node)
+        self._detach(node)
         os.kill(node.pid, signal.SIGKILL)
         node._process.wait()
 
@@ -225,21 +225,21 @@ class Cluster:
                 --force`: tasks, restartable actors and the only copies of objects move to other
                 nodes. If false, kill it with SIGKILL.
         """
-        self._take_out(node)
+        self._detach(node)
         if graceful:
-            with Observer(node.directory) as observer:
+            with AdminClient(node.directory) as observer:
                 observer.drain(bytes.fromhex(node.node_id), _DRAIN_TIMEOUT_S, force=True)
         else:
             os.kill(node.pid, signal.SIGKILL)
-        self._await_end(node, _DRAIN_TIMEOUT_S)
+        self._await_exit(node, _DRAIN_TIMEOUT_S)
         if self.nodes:
             self._await_all()
 
     def stop_node(self, node: TestNode) -> None:
         """Stop a node with SIGTERM, without draining it, and wait until the other nodes know."""
-        self._take_out(node)
+        self._detach(node)
         os.kill(node.pid, signal.SIGTERM)
-        self._await_end(node)
+        self._await_exit(node)
         if self.nodes:
             self._await_all()
 
@@ -251,7 +251,7 @@ class Cluster:
         """
 
         def known() -> dict[str, int]:
-            return {node.node_id: _known_to(node) for node in self.nodes}
+            return {node.node_id: _visible_node_count(node) for node in self.nodes}
 
         counts = known()
         deadline = time.monotonic() + timeout_s
@@ -284,9 +284,9 @@ class Cluster:
             with contextlib.suppress(ProcessLookupError):
                 node._process.terminate()
         for node in leaving:
-            self._await_end(node)
+            self._await_exit(node)
         for processes in self._processes.values():
-            _await_gone(processes, "the workers of a killed node")
+            _await_processes(processes, "the workers of a killed node")
         for directory in (*self._directories(), self._keys):
             if directory is not None:
                 shutil.rmtree(directory, ignore_errors=True)
@@ -302,7 +302,7 @@ class Cluster:
     def _directories(self) -> list[str]:
         return [*(node.directory for node in self._nodes), *self._dead]
 
-    def _take_out(self, node: TestNode) -> None:
+    def _detach(self, node: TestNode) -> None:
         if node not in self.nodes:
             raise errors.OptionError(f"{node} is not a living node of this cluster", option="node")
         self._nodes.remove(node)
@@ -318,24 +318,26 @@ class Cluster:
         with contextlib.suppress(psutil.NoSuchProcess):
             self._processes[node.directory] = psutil.Process(node.pid).children(recursive=True)
 
-    def _await_end(self, node: TestNode, extra_s: float = 0.0) -> None:
+    def _await_exit(self, node: TestNode, extra_s: float = 0.0) -> None:
         try:
-            node._process.wait(_END_TIMEOUT_S + extra_s)
+            node._process.wait(_EXIT_TIMEOUT_S + extra_s)
         except subprocess.TimeoutExpired:
             node._process.kill()
             node._process.wait()
-        _await_gone(self._processes.pop(node.directory, []), f"the workers of node {node.node_id}")
+        _await_processes(
+            self._processes.pop(node.directory, []), f"the workers of node {node.node_id}"
+        )
 
 
-def _known_to(node: TestNode) -> int:
+def _visible_node_count(node: TestNode) -> int:
     try:
-        with Observer(node.directory) as observer:
-            return int(observer.ask("cluster")["nodes"])
+        with AdminClient(node.directory) as observer:
+            return int(observer.query("cluster")["nodes"])
     except errors.ClusterError:
         return 0  # The node has died. The caller's timeout error shows this count.
 
 
-def _lives(process: Any) -> bool:
+def _is_alive(process: Any) -> bool:
     import psutil
 
     try:
@@ -344,9 +346,9 @@ def _lives(process: Any) -> bool:
         return False
 
 
-def _await_gone(processes: list[Any], description: str) -> None:
-    deadline = time.monotonic() + _END_TIMEOUT_S
-    while any(map(_lives, processes)):
+def _await_processes(processes: list[Any], description: str) -> None:
+    deadline = time.monotonic() + _EXIT_TIMEOUT_S
+    while any(map(_is_alive, processes)):
         if time.monotonic() > deadline:
-            raise errors.NodeDiedError(f"{description} have not ended after {_END_TIMEOUT_S:g} s")
+            raise errors.NodeDiedError(f"{description} have not ended after {_EXIT_TIMEOUT_S:g} s")
         time.sleep(_POLL_S)

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
-from zray.client.core_worker import Runtime
+from zray.client.core_worker import CoreWorker
 from zray.protocol import outcome
 from zray.protocol.arguments import stored_inputs
 from zray.protocol.ids import NODE_PREFIX_BYTES
@@ -19,41 +19,41 @@ from zray.session.reference_counter import Key
 from ..work_queue import ActorCall
 
 
-class _Line:
+class _WaitQueue:
     """One actor's deferred calls. The first waits for its arguments and blocks the others."""
 
     def __init__(self) -> None:
         self.calls: deque[ActorCall] = deque()
         self.missing: set[Key] = set()
-        self.held: list[Key] = []
+        self.refs: list[Key] = []
         """The references that keep the arguments on this node until the call has run."""
 
 
-class AbsentArguments:
+class ArgumentWaiter:
     """The deferred calls of one program.
 
     Args:
         wake: called from any thread when a call becomes ready.
     """
 
-    def __init__(self, runtime: Runtime, wake: Callable[[], None]) -> None:
+    def __init__(self, runtime: CoreWorker, wake: Callable[[], None]) -> None:
         self._runtime = runtime
         self._wake = wake
-        self.lines: dict[bytes, _Line] = {}
+        self.queues: dict[bytes, _WaitQueue] = {}
         """The queue of each actor that has one. All its calls then pass through that queue."""
         self.ready: deque[bytes] = deque()
         """Actors whose first call may run."""
 
-    def holds_back(self, call: ActorCall) -> bool:
+    def defer(self, call: ActorCall) -> bool:
         """Defer a call if necessary and return whether it was. take() returns it later."""
-        queue = self.lines.get(call.actor)
+        queue = self.queues.get(call.actor)
         if queue is None:
-            remote = self._absent(call)
+            remote = self._remote_arguments(call)
             if not remote:
                 return False
-            queue = self.lines[call.actor] = _Line()
+            queue = self.queues[call.actor] = _WaitQueue()
             queue.calls.append(call)
-            self._bring(call.actor, queue, remote)
+            self._fetch(call.actor, queue, remote)
         else:
             queue.calls.append(call)
         return True
@@ -61,38 +61,38 @@ class AbsentArguments:
     def take(self) -> tuple[ActorCall, list[Key]]:
         """Return a ready call, and the references to drop after it has run."""
         actor = self.ready.popleft()
-        queue = self.lines[actor]
-        call, refs = queue.calls.popleft(), queue.held
-        queue.held = []
+        queue = self.queues[actor]
+        call, refs = queue.calls.popleft(), queue.refs
+        queue.refs = []
         if queue.calls:
-            self._bring(actor, queue, self._absent(queue.calls[0]))
+            self._fetch(actor, queue, self._remote_arguments(queue.calls[0]))
         else:
-            del self.lines[actor]
+            del self.queues[actor]
         return call, refs
 
-    def _absent(self, call: ActorCall) -> list[Key]:
+    def _remote_arguments(self, call: ActorCall) -> list[Key]:
         runtime = self._runtime
         # A STORED outcome refers to the memory of the caller's node.
         is_foreign = call.client[:NODE_PREFIX_BYTES] != runtime.connection.node[:NODE_PREFIX_BYTES]
         return [
             runtime.session.references.key_of(object_id)
             for object_id, result in stored_inputs(call.arguments).items()
-            if is_foreign or result[0] == outcome.ELSEWHERE
+            if is_foreign or result[0] == outcome.REMOTE
         ]
 
-    def _bring(self, actor: bytes, queue: _Line, keys: list[Key]) -> None:
+    def _fetch(self, actor: bytes, queue: _WaitQueue, keys: list[Key]) -> None:
         runtime = self._runtime
         with runtime.lock:
             for key in keys:
                 runtime.session.references.restore(key)
-        queue.held, queue.missing = keys, set(keys)
+        queue.refs, queue.missing = keys, set(keys)
         for key in keys:
-            if runtime.waiter.when_ready(key, partial(self._came, actor, queue, key)):
+            if runtime.waiter.when_ready(key, partial(self._on_arrived, actor, queue, key)):
                 queue.missing.discard(key)
         if not queue.missing:
             self.ready.append(actor)
 
-    def _came(self, actor: bytes, queue: _Line, key: Key) -> None:
+    def _on_arrived(self, actor: bytes, queue: _WaitQueue, key: Key) -> None:
         queue.missing.discard(key)
         if not queue.missing:
             self.ready.append(actor)

@@ -15,10 +15,10 @@ from zray.client.task_context import Execution
 from zray.protocol.ids import return_number
 
 from .. import current_task
-from ..generators import Streams, iterator_of
-from ..result_batcher import Outbound
+from ..generators import GeneratorRunner, iterator_of
+from ..result_batcher import ResultBatcher
 from ..tasks.cancellation import END, advance
-from ..values import Values
+from ..values import ValueIO
 
 _Key = tuple[bytes, int]
 
@@ -35,7 +35,7 @@ class _Stream:
         self.index = 0
 
 
-class PacedStreams(Streams):
+class NonBlockingGeneratorRunner(GeneratorRunner):
     """The generators of one embedding program.
 
     Args:
@@ -45,8 +45,8 @@ class PacedStreams(Streams):
 
     def __init__(
         self,
-        values: Values,
-        outbound: Outbound,
+        values: ValueIO,
+        outbound: ResultBatcher,
         *,
         wake: Callable[[], None],
         failed: Callable[[Execution, BaseException], None],
@@ -63,21 +63,21 @@ class PacedStreams(Streams):
         caller = current_task.current()
         assert caller is not None, "a generator is started outside of a method"
         # It needs its own execution, because the actor's is reused for the next call.
-        running = Execution(client, number, caller.name, caller.place)
+        running = Execution(client, number, caller.name, caller.info)
         key = client, number
         stream = _Stream(iterator_of(generator), running, backlog)
         self.outbound.begin_stream(client, number)
-        self.outbound.on_consumed(client, number, lambda: self._moved(key))
+        self.outbound.on_consumed(client, number, lambda: self._on_consumed(key))
         self._open[key] = stream
         self.ready.append(key)
 
-    def _moved(self, key: _Key) -> None:
+    def _on_consumed(self, key: _Key) -> None:
         """Wake a generator whose consumer has advanced or has gone (any thread)."""
         if key in self._open:
             self.ready.append(key)  # A duplicate entry is harmless.
             self._wake()
 
-    def go_on(self, until: float) -> None:
+    def advance_all(self, until: float) -> None:
         """Advance the ready generators in turn until none is ready or the deadline has passed."""
         while self.ready:
             key = self.ready.popleft()
@@ -91,7 +91,7 @@ class PacedStreams(Streams):
         """Produce and send one item; return whether there is credit for the next."""
         outbound, running = self.outbound, stream.running
         client, number = key
-        if not outbound.has_room(client, number, stream.index, stream.backlog):
+        if not outbound.has_credit(client, number, stream.index, stream.backlog):
             return False  # The consumer has not advanced far enough.
         token = current_task.local.set(running)
         try:
@@ -102,7 +102,7 @@ class PacedStreams(Streams):
                     result = self.values.make_outcome(value, client, item)
                     outbound.send_item(client, number, stream.index, result)
                     stream.index += 1
-                    return outbound.has_room(client, number, stream.index, stream.backlog)
+                    return outbound.has_credit(client, number, stream.index, stream.backlog)
             self._close(key)
             result = self.values.make_outcome(stream.index, client, number)
             outbound.reply(client, number, result, False)
@@ -131,8 +131,8 @@ class PacedStreams(Streams):
         self._close((client, number))
         return stream.running
 
-    def keep_those_of(self, actors: Container[bytes]) -> None:
+    def close_all_except(self, actors: Container[bytes]) -> None:
         """Close the generators of all other actors. The node notifies their consumers."""
         for key, stream in list(self._open.items()):
-            if stream.running.place.actor_id not in actors:
+            if stream.running.info.actor_id not in actors:
                 self._close(key)

@@ -20,29 +20,29 @@ from typing import Any
 from zray import errors
 from zray.actor import ActorExit, ActorHandle
 from zray.client.actor_client import STREAMING
-from zray.client.core_worker import Runtime
+from zray.client.core_worker import CoreWorker
 from zray.client.debug_state import install
 from zray.client.task_context import Execution
 from zray.protocol import messages, outcome
 from zray.protocol.packing import unpackb
-from zray.store.started_calls import Notes
+from zray.store.started_calls import StartedCallsWriter
 
 from .. import current_task
-from ..execution_context import Workplace
-from ..methods.actor_executor import ActorRunner
-from ..telemetry.events import Stretch
-from ..telemetry.stack_dump import Running
+from ..execution_context import ExecutionContext
+from ..methods.actor_executor import ActorExecutor
+from ..telemetry.events import CoalescedSpan
+from ..telemetry.stack_dump import WorkerInspector
 from ..work_queue import ActorCall, ActorEnd, ActorStart
-from .argument_wait import AbsentArguments
-from .generators import PacedStreams
+from .argument_wait import ArgumentWaiter
+from .generators import NonBlockingGeneratorRunner
 
 _log = logging.getLogger("zray")
-_OVER = object()
-_ONLY_LIFE = 0
+_EXHAUSTED = object()
+_ONLY_INCARNATION = 0
 """The incarnation of a served object, which never restarts."""
 
 
-class Service(Workplace):
+class Service(ExecutionContext):
     """Runs the actors of an embedding program.
 
     Args:
@@ -50,17 +50,17 @@ class Service(Workplace):
         wake: called from any thread when there is work to run.
     """
 
-    def __init__(self, runtime: Runtime, wake: Callable[[], None]) -> None:
-        super().__init__(runtime, Notes(-1, -1))
+    def __init__(self, runtime: CoreWorker, wake: Callable[[], None]) -> None:
+        super().__init__(runtime, StartedCallsWriter(-1, -1))
         self.shared = True
-        self.paced = self.streams = PacedStreams(
+        self.generators = self.streams = NonBlockingGeneratorRunner(
             self.values, self.outbound, wake=wake, failed=self._stream_failed
         )
         self._wake = wake
-        self._absent = AbsentArguments(runtime, wake)
+        self._argument_waiter = ArgumentWaiter(runtime, wake)
         self._events: deque[Iterator[None]] = deque()
         """Event reports in progress. Each loop iteration sends one message."""
-        self.actors = ActorRunner(self)
+        self.actors = ActorExecutor(self)
         self._offered: dict[bytes, Any] = {}
         """Objects whose actors have not started yet, by their stand-in class ids."""
         self._handles: dict[bytes, ActorHandle] = {}
@@ -68,16 +68,16 @@ class Service(Workplace):
         self._data_only: set[bytes] = set()
         self._raised: BaseException | None = None
         runtime.hooks.on_work = self._on_message
-        runtime.hooks.before_flush = self.outbound.gather
+        runtime.hooks.before_flush = self.outbound.move_to_outbox
         runtime.sender.unsent += (self.outbound.unsent,)
         runtime.hooks.send_reports = self._send_events
         runtime.hooks.before_kill = self._on_kill
         runtime.hooks.execution = self._execution
-        runtime.hooks.on_submitted = lambda number: current_task.note_child(runtime, number)
+        runtime.hooks.on_submitted = lambda number: current_task.record_child(runtime, number)
         runtime.connection.control_handlers[messages.END_ACTOR] = self._on_end_actor
         runtime.connection.control_handlers[messages.INTERRUPT] = self._on_interrupt
-        runtime.connection.control_handlers[messages.EVENTS_WANTED] = self._send_events
-        install(runtime, Running(self, self.actors).details)
+        runtime.connection.control_handlers[messages.EVENTS_REQUEST] = self._send_events
+        install(runtime, WorkerInspector(self, self.actors).details)
 
     def run_async_on(self, loop: asyncio.AbstractEventLoop) -> None:
         """Run async methods on this loop, which is running in the calling thread."""
@@ -96,7 +96,7 @@ class Service(Workplace):
     def withdraw(self, class_id: bytes) -> None:
         self._offered.pop(class_id, None)
 
-    def keep(self, actor: bytes, handle: ActorHandle) -> None:
+    def keep_alive(self, actor: bytes, handle: ActorHandle) -> None:
         """Keep an actor alive until it is killed or this session ends."""
         routes = self.runtime.session.actors.routes
         self._handles = {each: other for each, other in self._handles.items() if each in routes}
@@ -115,21 +115,21 @@ class Service(Workplace):
         self.main_thread = threading.get_ident()  # The program may use another thread each time.
         items, unread, span = (
             self.queue.items,
-            self.runtime.connection.transport.kept,
-            self.events.stretch,
+            self.runtime.connection.transport.unsent_bytes,
+            self.events.span,
         )
-        if self._events and next(self._events[0], _OVER) is _OVER:
+        if self._events and next(self._events[0], _EXHAUSTED) is _EXHAUSTED:
             self._events.popleft()
-        while self._absent.ready and time.monotonic() < until:
-            call, refs = self._absent.take()
+        while self._argument_waiter.ready and time.monotonic() < until:
+            call, refs = self._argument_waiter.take()
             self.actors.call(call)
             self.runtime.garbage.extend(refs)
-        while items and not (unread and self.is_full):
+        while items and not (unread and self.is_congested):
             self._perform(items.popleft())
             if self._raised is not None or time.monotonic() >= until:
                 break
-        if self.paced.ready and self._raised is None:
-            self.paced.go_on(until)
+        if self.generators.ready and self._raised is None:
+            self.generators.advance_all(until)
         ended = time.monotonic()
         if self.outbound.unsent:
             self.outbound.flush()  # First, because a caller may be blocked on it.
@@ -137,17 +137,17 @@ class Service(Workplace):
             span.close(ended)
         if self._raised is not None:
             self._raise()
-        if self.paced.ready or self._absent.ready or self._events:
+        if self.generators.ready or self._argument_waiter.ready or self._events:
             return True
-        return bool(items) and not self.is_full
+        return bool(items) and not self.is_congested
 
     def _perform(self, item: Any) -> None:
-        actors, waiter = self.actors, self._absent
+        actors, waiter = self.actors, self._argument_waiter
         if type(item) is ActorCall:
-            if item.actor in self._data_only and self._is_refused(item):
+            if item.actor in self._data_only and self._reject_if_pickled(item):
                 return
             has_refs = item.arguments[0] == outcome.RECORD
-            if not ((has_refs or waiter.lines) and waiter.holds_back(item)):
+            if not ((has_refs or waiter.queues) and waiter.defer(item)):
                 actors.call(item)
         elif type(item) is ActorStart:
             if item.details.get("data_only"):
@@ -190,7 +190,7 @@ class Service(Workplace):
         """Send events incrementally. Packing them all at once would stall the program's loop."""
         self._events.append(self.events.send_in_parts(request_id))
 
-    def _is_refused(self, call: ActorCall) -> bool:
+    def _reject_if_pickled(self, call: ActorCall) -> bool:
         """Reject a call that is not plain data without unpickling it; return whether it was."""
         overrides: dict[str, Any] = {}
         if isinstance(call.method, bytes):
@@ -218,16 +218,16 @@ class Service(Workplace):
     def _on_kill(self, actor: bytes, cause: bytes) -> None:
         """End a local actor that this program kills, or the node would wait for the program."""
         if actor in self._handles:
-            self._end_killed(ActorEnd(actor, _ONLY_LIFE, killed=True))
+            self._end_killed(ActorEnd(actor, _ONLY_INCARNATION, killed=True))
             self.runtime.sender.notify(messages.ACTOR_EXIT, actor, cause)
 
     def _end_killed(self, end: ActorEnd) -> None:
         self.actors.kill(end)
-        self.paced.keep_those_of(self.actors.instances)
+        self.generators.close_all_except(self.actors.instances)
 
     def _on_interrupt(self, client: bytes, first: int, item: int, recursive: bool) -> None:
         self.runtime.receiver.read_pending()
-        running = self.paced.cancel(client, first + item)
+        running = self.generators.cancel(client, first + item)
         if running is None:
             self.actors.cancel(client, first + item, recursive)
             return
@@ -235,24 +235,24 @@ class Service(Workplace):
         result = self.actors.calls.cancelled_outcome(*call, had_begun=True)
         self.outbound.reply(client, first + item, result, True)
         if recursive:
-            current_task.cancel_children(self.runtime, running.unwanted)
+            current_task.cancel_children(self.runtime, running.children_to_cancel)
 
     def _stream_failed(self, running: Execution, error: BaseException) -> None:
-        instance = self.actors.instances.get(running.place.actor_id)
+        instance = self.actors.instances.get(running.info.actor_id)
         if instance is not None:
             row = [instance.actor, running.number, running.name, STREAMING, b""]
-            call = ActorCall(running.client, row, instance.incarnation)
-            self.actors.calls.failed(instance, call, running, running.name, error)
+            call = ActorCall(running.submitter, row, instance.incarnation)
+            self.actors.calls.handle_error(instance, call, running, running.name, error)
 
     def close(self) -> None:
         """End all served actors and notify their callers. The objects are left unchanged."""
         for instance in list(self.actors.instances.values()):
             reason = "the program that served it has closed its session"
             executor = instance.executor
-            self.actors.dismiss(instance, reason, where="close()")
+            self.actors.terminate(instance, reason, where="close()")
             if executor is not None:
                 executor.abandon(instance)
-        self.paced.keep_those_of(())
+        self.generators.close_all_except(())
         self._handles.clear()
 
     # -- The ExecutionContext interface ----------------------------------------------------------
@@ -262,19 +262,19 @@ class Service(Workplace):
         value = self._offered[class_id]
         return lambda: value
 
-    def linger(self, _span: Stretch | None = None, *, more: bool = False) -> None:
+    def flush_if_due(self, _span: CoalescedSpan | None = None, *, more: bool = False) -> None:
         """Do nothing, because work() flushes at its end."""
 
-    def tell_failure(self, label: str, error: BaseException) -> None:
+    def report_failure(self, label: str, error: BaseException) -> None:
         _log.error("zray: %s raised", label, exc_info=error)
 
-    def show_held(self, _resources: Mapping[str, int], _gpus: list[str]) -> None:
+    def expose_resources(self, _resources: Mapping[str, int], _gpus: list[str]) -> None:
         """Do nothing, because the program's environment is its own."""
 
     def run_exit_functions(self) -> None:
         """Do nothing, because the program continues."""
 
-    def passes_on(self, error: BaseException) -> bool:
+    def propagates(self, error: BaseException) -> bool:
         """Have work() raise KeyboardInterrupt and SystemExit, except for exit_actor()."""
         if not isinstance(error, (KeyboardInterrupt, SystemExit)) or isinstance(error, ActorExit):
             return False
@@ -285,5 +285,5 @@ class Service(Workplace):
     def crash(self, status: int) -> None:
         raise AssertionError(f"an embedding program must not be ended: status {status}")
 
-    def leave(self, reason: str) -> None:
+    def request_exit(self, reason: str) -> None:
         raise AssertionError(f"an embedding program must not be ended: {reason}")

@@ -32,58 +32,58 @@ from zray.serialization.exceptions import encode_exception
 from zray.store.journal import DIGESTS_MAX
 
 from .. import current_task
-from ..execution_context import LINGER_S, Workplace
-from ..replay.context_switch import Floor
+from ..execution_context import RESULT_DELAY_S, ExecutionContext
+from ..replay.context_switch import ContextSwitcher
 from ..replay.recovery import Recovery
 from ..telemetry import log_prefix
-from ..telemetry.events import CALL, Stretch
-from ..work_queue import ActorCall, ActorEnd, ActorStart, captured
-from .call_executor import CallRunner
+from ..telemetry.events import CALL, CoalescedSpan
+from ..work_queue import ActorCall, ActorEnd, ActorStart, captured_group_of
+from .call_executor import CallExecutor
 from .concurrency_groups import GroupLoops
 from .event_loop import EventLoop
-from .incarnations import Lives
+from .incarnations import Incarnations
 from .instance import Executor, Instance
-from .thread_pool import Threads
+from .thread_pool import ThreadPools
 
-_REMEMBERED_MAX = 10_000
-_TOGETHER_MAX = DIGESTS_MAX - 1
-Life = tuple[bytes, int]
+_CANCELLED_MAX = 10_000
+_BATCH_MAX = DIGESTS_MAX - 1
+IncarnationId = tuple[bytes, int]
 """An actor id and an incarnation number."""
 _now = time.monotonic
 
 
-class ActorRunner:
+class ActorExecutor:
     """Manages the actors of one worker."""
 
-    def __init__(self, context: Workplace) -> None:
-        self.workplace = context
-        self.calls = CallRunner(context, self._exit)
-        self.threads = Threads(self.calls, self.call_ended)
+    def __init__(self, context: ExecutionContext) -> None:
+        self.context = context
+        self.calls = CallExecutor(context, self._exit)
+        self.threads = ThreadPools(self.calls, self.call_ended)
         self.loop: EventLoop | None = None
         """The event loop of the async actors, created for the first of them."""
-        self.stretch: Stretch | None = context.events.stretch
+        self.span: CoalescedSpan | None = context.events.span
         """The main thread's span of calls. It is None in a shared worker, where other threads may
         replace the main thread."""
         self.holds_cpu = False
         """Whether the actor of a dedicated worker holds a CPU that it can release while blocked."""
-        self.lives: Lives[Instance] = Lives()
-        self.instances = self.lives.here
-        self._notes = context.notes
-        self._answers = context.outbound.answers
-        self._far = self._answers.running
-        self._turns = threading.Lock()
-        self.floor: Floor | None = None
+        self.incarnations: Incarnations[Instance] = Incarnations()
+        self.instances = self.incarnations.current
+        self._started_calls = context.started_calls
+        self._reply_cache = context.outbound.reply_cache
+        self._remote_calls = self._reply_cache.running
+        self._lock = threading.Lock()
+        self.switcher: ContextSwitcher | None = None
         """Set in a shared worker whose actors have journals."""
-        self._begins: set[Life] = set()
+        self._starting: set[IncarnationId] = set()
         """The journaled actors that are being created."""
-        self._killed: set[Life] = set()
+        self._killed: set[IncarnationId] = set()
         """The journaled actors that were killed, but may write until their running call ends."""
-        self._unborn: dict[Life, ActorEnd | None] = {}
+        self._initializing: dict[IncarnationId, ActorEnd | None] = {}
         """The actors whose async __init__ is running, each with any ActorEnd that came early."""
 
     def make_loop(self, external: asyncio.AbstractEventLoop | None = None) -> EventLoop:
         """Create the loop for async actors, or adopt the embedding program's loop."""
-        self.loop = EventLoop(self.calls, self.call_ended, self.ended_by, external)
+        self.loop = EventLoop(self.calls, self.call_ended, self.on_loop_exit, external)
         return self.loop
 
     # -- Creation --------------------------------------------------------------------------------
@@ -91,63 +91,63 @@ class ActorRunner:
     def start(self, start: ActorStart) -> None:
         """Create an actor, requeue the calls that arrived before it, and notify the node."""
         incarnation_id = (start.actor, start.incarnation)
-        if self.floor is None:
-            if self.lives.may_begin(start):
+        if self.switcher is None:
+            if self.incarnations.may_start(start):
                 self._start(start)
             return
-        with self._turns:
-            self._begins.add(incarnation_id)
-        if self.lives.may_begin(start):
+        with self._lock:
+            self._starting.add(incarnation_id)
+        if self.incarnations.may_start(start):
             self._start(start)
-        with self._turns:
-            self._begins.discard(incarnation_id)
-        self._tell_killed(incarnation_id)
+        with self._lock:
+            self._starting.discard(incarnation_id)
+        self._confirm_killed(incarnation_id)
 
     def _start(self, start: ActorStart) -> None:
-        context = self.workplace
+        context = self.context
         owner, endpoint = start.owner
         if endpoint:
             context.runtime.connection.transport.connect(owner, endpoint)
         instance = Instance(start)
         context.runtime.hooks.check_wait = self._refuse_self_wait
         self.holds_cpu = bool(start.details["resources"].get("CPU"))
-        context.runtime.job.captured_group = captured(instance.place.group)
+        context.runtime.job.captured_group = captured_group_of(instance.place.group)
         started = _now()
-        if self.stretch is not None:
-            self.stretch.close(started)  # Otherwise it would include this __init__.
+        if self.span is not None:
+            self.span.close(started)  # Otherwise it would include this __init__.
         raised = None
         try:
-            context.show_held(start.details["resources"], start.details["gpus"])
+            context.expose_resources(start.details["resources"], start.details["gpus"])
             self._choose_executor(instance)
-            make = partial(self._make, instance, start)
+            make = partial(self._construct, instance, start)
             if isinstance(instance.executor, (EventLoop, GroupLoops)):
                 instance.executor.run_inside(make)
             else:
                 make()
         except BaseException as error:
             raised = error
-        if instance.birth is None or self.loop is None:
-            self._born(instance, start, started, raised)
+        if instance.init_coroutine is None or self.loop is None:
+            self._finish_start(instance, start, started, raised)
             return
-        self._unborn[start.actor, start.incarnation] = None
-        finish = partial(self._born, instance, start, started)
-        self.loop.start_hook(instance.birth, instance.running, finish)
+        self._initializing[start.actor, start.incarnation] = None
+        finish = partial(self._finish_start, instance, start, started)
+        self.loop.start_hook(instance.init_coroutine, instance.running, finish)
 
-    def _born(
+    def _finish_start(
         self, instance: Instance, start: ActorStart, started: float, raised: BaseException | None
     ) -> None:
         """Release an actor's early calls and notify the node, after __init__ has ended."""
-        context, error, exits = self.workplace, None, None
+        context, error, exits = self.context, None, None
         if isinstance(raised, SystemExit) and instance.recovery is None and not context.shared:
             exits = raised  # An orderly exit, as from a method.
         elif raised is not None:
-            error = self._died_in_init(raised, instance)
+            error = self._encode_init_error(raised, instance)
             instance.error = outcome.error(error)
             self._close_journal(instance)
             instance.recovery = None
         else:
-            instance.names_itself()
-        self.calls.ran(
+            instance.set_printed_name()
+        self.calls.record_event(
             CALL,
             f"{instance.class_name}.__init__",
             owner_of(start.actor),
@@ -156,17 +156,17 @@ class ActorRunner:
             _now(),
             failed=error is not None,
         )
-        with context.order:
+        with context.dequeue_lock:
             older = self.instances.get(start.actor)
             if older is not None:
                 self._abandon(older)  # Its END_ACTOR is still in flight.
-            early = self.lives.begin(instance)
+            early = self.incarnations.register(instance)
             # Put them ahead of later calls, before another thread can dequeue those.
             context.queue.items.extendleft(reversed(early or ()))
             interrupted = instance.recovery and instance.recovery.log.interrupted
             if early is not None and interrupted:
                 context.queue.items.appendleft(interrupted)
-        end = self._unborn.pop((start.actor, start.incarnation), None)
+        end = self._initializing.pop((start.actor, start.incarnation), None)
         if end is not None:
             context.queue.items.append(end)  # After the calls that preceded it.
         if early is None:
@@ -179,21 +179,21 @@ class ActorRunner:
                 messages.ACTOR_STARTED,
                 [[start.actor, start.incarnation, instance.error]],
             )
-        context.outbound.started()
+        context.outbound.actor_started()
         if exits is not None:
             self._exit(instance, f"{instance.class_name}.__init__", exits)
 
     def _refuse_self_wait(self, keys: Sequence[int | bytes], timeout_s: float | None) -> None:
         """Raise if a method waits for a call to its own actor, which is queued after it."""
         running = current_task.main
-        if running is None or not running.place.is_serial:
+        if running is None or not running.info.is_serial:
             return
-        routes = self.workplace.runtime.session.actors.by_number
+        routes = self.context.runtime.session.actors.by_number
         for key in keys:
             route = routes.get(key) if type(key) is int else None
-            if route is None or route.actor != running.place.actor_id:
+            if route is None or route.actor != running.info.actor_id:
                 continue
-            if threading.get_ident() != self.workplace.main_thread:
+            if threading.get_ident() != self.context.main_thread:
                 return  # The actor continues while one of its threads waits.
             if key not in (running.children or ()):
                 continue  # An earlier method made this call, and its reply may be in flight.
@@ -209,7 +209,7 @@ class ActorRunner:
     def _choose_executor(self, instance: Instance) -> None:
         details = instance.details
         if details["async"]:
-            if details["groups"] and not (self.loop and self.loop.is_given):
+            if details["groups"] and not (self.loop and self.loop.is_external):
                 instance.executor = GroupLoops(self._make_group_loop, self._no_such_method)
                 return
             if self.loop is None:
@@ -221,70 +221,76 @@ class ActorRunner:
             instance.place.is_serial = True
 
     def _make_group_loop(self) -> EventLoop:
-        loop = EventLoop(self.calls, self.call_ended, self.ended_by)
-        loop.begins = self._begins_in_turn
+        loop = EventLoop(self.calls, self.call_ended, self.on_loop_exit)
+        loop.record_start = self._record_start_locked
         return loop
 
-    def _begins_in_turn(self, instance: Instance, call: ActorCall) -> None:
-        with self._turns:
-            self.calls.begins(instance, call)
+    def _record_start_locked(self, instance: Instance, call: ActorCall) -> None:
+        with self._lock:
+            self.calls.record_start(instance, call)
 
     def _no_such_method(self, instance: Instance, call: ActorCall, error: BaseException) -> None:
-        self.calls.failed(instance, call, instance.running, "", error)
+        self.calls.handle_error(instance, call, instance.running, "", error)
         self.call_ended(instance)
 
-    def _make(self, instance: Instance, start: ActorStart) -> None:
+    def _construct(self, instance: Instance, start: ActorStart) -> None:
         running = instance.running
         running.name = f"{instance.class_name}.__init__"
-        running.client, running.number = start.owner[0], 0
+        running.submitter, running.number = start.owner[0], 0
         with self.calls.entered(running):
             if instance.details.get("recovery") in JOURNALED:
                 # Patch the clocks before the class's module can import them by name.
-                instance.recovery = Recovery(self.workplace, instance, self._exit, floor=self.floor)
+                instance.recovery = Recovery(
+                    self.context, instance, self._exit, switcher=self.switcher
+                )
             # Tasks that __init__ schedules on the loop inherit this context.
             before = current_task.local.set(running)
             try:
-                with self._on_floor(instance):
-                    self._give_value(instance, start)
+                with self._switched_to(instance):
+                    self._instantiate(instance, start)
             finally:
                 current_task.local.reset(before)
 
-    def _give_value(self, instance: Instance, start: ActorStart) -> None:
-        cls = self.workplace.load_code(start.class_id)
+    def _instantiate(self, instance: Instance, start: ActorStart) -> None:
+        cls = self.context.load_code(start.class_id)
 
         @calls_user_code
         def make() -> Any:
-            load = self.workplace.values.load_arguments
+            load = self.context.values.load_arguments
             args, kwargs = load(start.arguments, instance.writable)
             if not inspect.iscoroutinefunction(getattr(cls, "__init__", None)):
                 return cls(*args, **kwargs)
             # Do what calling the class does, but leave __init__ to the loop.
             value = cls.__new__(cls, *args, **kwargs)
-            instance.birth = value.__init__(*args, **kwargs)
+            instance.init_coroutine = value.__init__(*args, **kwargs)
             return value
 
         if instance.recovery is None:
             instance.value = make()
         else:
             with log_prefix.silent() if instance.incarnation else nullcontext():
-                instance.recovery.begin(cls, make, start)
+                instance.recovery.restore(cls, make, start)
 
     @contextmanager
-    def _on_floor(self, instance: Instance) -> Iterator[None]:
+    def _switched_to(self, instance: Instance) -> Iterator[None]:
         """Switch to the context of a journaled actor, if it shares this worker."""
-        switcher = self.floor
-        if switcher is None or instance.recovery is None or not switcher.take(instance.recovery):
+        switcher = self.switcher
+        if (
+            switcher is None
+            or instance.recovery is None
+            or not switcher.activate(instance.recovery)
+        ):
             yield
             return
         try:
             yield
         finally:
-            switcher.leave()
+            switcher.deactivate()
 
-    def _died_in_init(self, error: BaseException, instance: Instance) -> bytes:
+    def _encode_init_error(self, error: BaseException, instance: Instance) -> bytes:
         if isinstance(error, errors.ReplayError):
             if instance.recovery is not None:
-                instance.recovery.keep_failed()
+                instance.recovery.preserve_failed_journal()
             return encode_exception(error, where=instance.class_name, pid=os.getpid())
         if isinstance(error, errors.RuntimeEnvSetupError):
             # Callers need the installer's output, not a traceback through zray.
@@ -294,10 +300,10 @@ class ActorRunner:
             error,
             function_name=name,
             pid=os.getpid(),
-            node_id=self.workplace.runtime.connection.node.hex(),
+            node_id=self.context.runtime.connection.node.hex(),
         )
         reason = f"its {name} raised {report.summary}"
-        text = f"{instance.described} is dead: {reason}\n\n{report.traceback_text}"
+        text = f"{instance.description} is dead: {reason}\n\n{report.traceback_text}"
         died = errors.ActorDiedError(text, actor_id=instance.actor.hex(), reason=reason)
         died.__cause__ = error
         return encode_exception(died, where=name, pid=os.getpid())
@@ -306,42 +312,47 @@ class ActorRunner:
 
     def call(self, call: ActorCall) -> None:
         """Run one call, or hand it to its actor's executor."""
-        instance = self.lives.of(call)
+        instance = self.incarnations.lookup(call)
         if instance is None or not self._admit(instance, call):
             return
         if instance.recovery is not None:
             current_task.main = instance.running
             try:
-                instance.recovery.executor.run(call, self.stretch)
+                instance.recovery.executor.run(call, self.span)
                 if instance.recovery.log.pending:
-                    self._run_on(instance, call.client)
+                    self._run_following_journaled(instance, call.client)
             finally:
                 current_task.main = None
             return
         if instance.executor is not None:
-            if self.loop is None or not self.loop.runs_at_once(instance, call):
-                self._hand_over(instance, call)
+            if self.loop is None or not self.loop.try_run_inline(instance, call):
+                self._submit_to_executor(instance, call)
             return
-        self._notes.numbers[instance.places[call.client]] = call.number  # Inlines record_start().
+        # Inlines record_start().
+        self._started_calls.numbers[instance.slots[call.client]] = call.number
         current_task.main = instance.running
         try:
-            self.calls.execute(instance, call, instance.running, self.stretch)
+            self.calls.execute(instance, call, instance.running, self.span)
         finally:
             current_task.main = None
 
-    def run_following(self, previous: ActorCall, span: Stretch) -> None:
+    def run_following(self, previous: ActorCall, span: CoalescedSpan) -> None:
         """Run the same caller's next calls, until the first result is due to be flushed.
 
         They skip the checks that the first call has passed, which cost more than a quick call. Only
         the main thread of a dedicated worker uses this.
         """
-        context, calls, client = self.workplace, self.calls, previous.client
+        context, calls, client = self.context, self.calls, previous.client
         instance, outbound = self.instances.get(previous.actor), context.outbound
-        if instance is None or not instance.runs_plainly(client) or not outbound.unsent:
+        if instance is None or not instance.allows_fast_path(client) or not outbound.unsent:
             return
-        until = min(outbound.since + outbound.linger_s, span.began + LINGER_S)
-        items, last, remote_calls = context.queue.items, instance.last, self._far.get(client)
-        started, slot = self._notes.numbers, instance.places[client]
+        until = min(outbound.since + outbound.delay_s, span.began + RESULT_DELAY_S)
+        items, last, remote_calls = (
+            context.queue.items,
+            instance.last_numbers,
+            self._remote_calls.get(client),
+        )
+        started, slot = self._started_calls.numbers, instance.slots[client]
         context.runtime.timers.arm_late()  # The next call may take long.
         while items and _now() < until and not instance.ended and context.exiting is None:
             call = items[0]
@@ -366,16 +377,16 @@ class ActorRunner:
                 finally:
                     current_task.main = None
 
-    def _run_on(self, instance: Instance, client: bytes) -> None:
+    def _run_following_journaled(self, instance: Instance, client: bytes) -> None:
         """Do as run_following() does for the logged calls of a journaled actor.
 
         The checks that this skips cost more than the journal itself.
         """
-        context, cancelled = self.workplace, self.calls.cancelled
+        context, cancelled = self.context, self.calls.cancelled
         items = context.queue.items
         logged: deque[ActorCall] = instance.recovery.log.pending
-        last, remote_calls, span = instance.last, self._far.get(client), self.stretch
-        run, until = instance.recovery.executor.run, context.may_wait_until()
+        last, remote_calls, span = instance.last_numbers, self._remote_calls.get(client), self.span
+        run, until = instance.recovery.executor.run, context.flush_deadline()
         while logged and _now() < until and context.exiting is None:
             call = logged[0]
             if call.client != client or call.number <= last[client] or items[0] is not call:
@@ -391,21 +402,21 @@ class ActorRunner:
     def _admit(self, instance: Instance, call: ActorCall) -> bool:
         """Return whether a call may run: it is new, not cancelled, and __init__ has succeeded."""
         client, number = call.client, call.number
-        if client not in instance.places:  # `last_numbers` may come from a checkpoint.
-            instance.places[client] = self._notes.open(instance.actor, client)
-            self._answers.met(client)
+        if client not in instance.slots:  # `last_numbers` may come from a checkpoint.
+            instance.slots[client] = self._started_calls.open(instance.actor, client)
+            self._reply_cache.add_caller(client)
         if call.oldest is not None:
-            if not instance.takes_late(call):
-                self._answer_again(instance, call)
+            if not instance.accept_late(call):
+                self._on_duplicate(instance, call)
                 return False
-        elif number <= instance.last.get(client, 0):
-            self._answer_again(instance, call)
+        elif number <= instance.last_numbers.get(client, 0):
+            self._on_duplicate(instance, call)
             return False
         else:
-            instance.last[client] = number
-        if self._far and client in self._far:
-            self._far[client][number] = None
-        if not self.workplace.runtime.connection.transport.knows(client):
+            instance.last_numbers[client] = number
+        if self._remote_calls and client in self._remote_calls:
+            self._remote_calls[client][number] = None
+        if not self.context.runtime.connection.transport.knows(client):
             self._connect(client)
         if instance.error is not None:
             return False  # The node notifies all callers after it has freed the name.
@@ -415,31 +426,34 @@ class ActorRunner:
             instance.recovery.executor.skip(call, cancelled=True)
         return False
 
-    def _answer_again(self, instance: Instance, call: ActorCall) -> None:
+    def _on_duplicate(self, instance: Instance, call: ActorCall) -> None:
         """Handle a duplicate call. It needs a reply only if a restart or a broken link lost one."""
         if instance.recovery is not None:
             instance.recovery.executor.skip(call, cancelled=False)
             if instance.recovery.executor.resend(call):
                 return
-        client, number, outbound = call.client, call.number, self.workplace.outbound
+        client, number, outbound = call.client, call.number, self.context.outbound
 
         def lost() -> bytes:
             reason = "the link to its node ended before the result had arrived"
             text = (
-                f"{instance.described} may have run this call, and does not run it twice: {reason}."
+                f"{instance.description} may have run this call, and does not run it"
+                f" twice: {reason}."
                 " Call it again if that does no harm"
             )
             error = errors.ActorUnavailableError(text, actor_id=instance.actor.hex(), reason=reason)
             return outcome.error(encode_exception(error, where="actor", pid=os.getpid()))
 
-        for each, result in self._answers.again(client, number, call.returns, lost=lost):
+        for each, result in self._reply_cache.replies_for_duplicate(
+            client, number, call.returns, lost=lost
+        ):
             outbound.reply(client, each, result, True)
         if call.returns == STREAMING:
             outbound.consumed(client, number, -1)
 
     def _connect(self, client: bytes) -> None:
         """Connect back to a caller, whose socket is in the node's directory."""
-        runtime = self.workplace.runtime
+        runtime = self.context.runtime
         runtime.connection.transport.connect(
             client, f"ipc://{runtime.connection.directory}/{client.hex()}"
         )
@@ -449,16 +463,16 @@ class ActorRunner:
 
         The caller holds the dequeue lock, and then passes a claimed actor to run_claimed().
         """
-        instance = self.lives.of(call)
+        instance = self.incarnations.lookup(call)
         if instance is None:
             return None
         # A journaled actor admits a call only at its turn, because it must log the decision.
         if instance.recovery is None and not self._admit(instance, call):
             return None
         if instance.executor is not None:
-            self._hand_over(instance, call)
+            self._submit_to_executor(instance, call)
             return None
-        with self._turns:
+        with self._lock:
             if instance.busy:
                 instance.waiting.append(call)
                 return None
@@ -469,8 +483,8 @@ class ActorRunner:
 
     def _claim_following(self, instance: Instance, call: ActorCall) -> None:
         """Also dequeue the actor's next calls, so that its journal logs them in one record."""
-        items, waiting = self.workplace.queue.items, instance.waiting
-        while items and len(waiting) < _TOGETHER_MAX:
+        items, waiting = self.context.queue.items, instance.waiting
+        while items and len(waiting) < _BATCH_MAX:
             following = items[0]
             if type(following) is not ActorCall or following.actor != call.actor:
                 return
@@ -479,24 +493,24 @@ class ActorRunner:
             waiting.append(following)
             items.popleft()
 
-    def _hand_over(self, instance: Instance, call: ActorCall) -> None:
+    def _submit_to_executor(self, instance: Instance, call: ActorCall) -> None:
         assert instance.executor is not None
-        with self._turns:
+        with self._lock:
             instance.outstanding += 1
         instance.executor.submit(instance, call)
 
-    def run_claimed(self, instance: Instance, call: ActorCall, span: Stretch | None) -> None:
+    def run_claimed(self, instance: Instance, call: ActorCall, span: CoalescedSpan | None) -> None:
         """Run a call, and then those that have queued up for the same actor."""
         running: ActorCall | None = call
         while running is not None:
             if instance.recovery is None:
-                self.calls.begins(instance, running)
+                self.calls.record_start(instance, running)
                 with self.calls.entered(instance.running):
                     self.calls.execute(instance, running, instance.running, span)
             else:
-                self._run_on_floor(instance, running, span)
-            self.workplace.linger(span, more=bool(instance.waiting))
-            with self._turns:
+                self._run_switched(instance, running, span)
+            self.context.flush_if_due(span, more=bool(instance.waiting))
+            with self._lock:
                 if instance.ended:
                     instance.waiting.clear()
                 running = instance.waiting.popleft() if instance.waiting else None
@@ -505,32 +519,34 @@ class ActorRunner:
             self._end_now(instance, b"")
         if instance.ended and instance.recovery is not None:
             self._close_journal(instance)
-            self._tell_killed((instance.actor, instance.incarnation))
+            self._confirm_killed((instance.actor, instance.incarnation))
 
-    def _run_on_floor(self, instance: Instance, call: ActorCall, span: Stretch | None) -> None:
-        switcher = self.floor
+    def _run_switched(
+        self, instance: Instance, call: ActorCall, span: CoalescedSpan | None
+    ) -> None:
+        switcher = self.switcher
         assert switcher is not None
-        switcher.take(instance.recovery)
+        switcher.activate(instance.recovery)
         try:
             with self.calls.entered(instance.running):
                 if not instance.ended and self._admit(instance, call):
                     instance.recovery.executor.run(call, span)
         finally:
-            switcher.leave()
+            switcher.deactivate()
 
     # -- cancelling --------------------------------------------------------------------------------
 
     def cancel(self, client: bytes, number: int, recursive: bool) -> None:
         """Cancel a call. One that has not started never will (I/O thread)."""
-        context = self.workplace
+        context = self.context
         execution = self._cancel_running(client, number)
         if execution is not None:
             if recursive:
-                current_task.cancel_children(context.runtime, execution.unwanted)
+                current_task.cancel_children(context.runtime, execution.children_to_cancel)
             return
         call = context.queue.find_call(client, number) or self._find_waiting(client, number)
         self.calls.cancelled[(client, number)] = call is not None
-        if len(self.calls.cancelled) > _REMEMBERED_MAX:
+        if len(self.calls.cancelled) > _CANCELLED_MAX:
             self.calls.cancelled.popitem(last=False)
         if call is not None:
             self.calls.reply_cancelled(call)
@@ -541,7 +557,10 @@ class ActorRunner:
             current_task.main,
             *(each.running for each in self.instances.values() if each.busy),
         ]:
-            if execution is not None and (execution.client, execution.at()) == (client, number):
+            if execution is not None and (execution.submitter, execution.current_number()) == (
+                client,
+                number,
+            ):
                 execution.cancel(number)
                 return execution
         executions = (each.cancel(client, number) for each in self._executors())
@@ -559,7 +578,7 @@ class ActorRunner:
         """Return the calls that were dequeued but have not started (any thread)."""
         queued = [call for each in list(self.instances.values()) for call in list(each.waiting)]
         submitted = [call for each in self._executors() for call in each.waiting()]
-        return [*queued, *self.lives.waiting(), *submitted]
+        return [*queued, *self.incarnations.waiting(), *submitted]
 
     def _executors(self) -> list[Executor]:
         return [self.threads, *self.loops()]
@@ -586,39 +605,39 @@ class ActorRunner:
 
     def kill(self, end: ActorEnd) -> None:
         """Kill an actor of a shared worker: none of its remaining calls may start."""
-        instance = self.lives.meant_by(end)
+        instance = self.incarnations.resolve_end(end)
         incarnation_id = (end.actor, end.incarnation)
         if instance is not None:
             self._abandon(instance)
-        if self.floor is None:
+        if self.switcher is None:
             return
-        with self._turns:
+        with self._lock:
             self._killed.add(incarnation_id)
-            if incarnation_id in self._begins or (instance is not None and instance.busy):
+            if incarnation_id in self._starting or (instance is not None and instance.busy):
                 return  # The running call may still write to the journal.
         if instance is not None:
             self._close_journal(instance)
-        self._tell_killed(incarnation_id)
+        self._confirm_killed(incarnation_id)
 
-    def _tell_killed(self, incarnation_id: Life) -> None:
+    def _confirm_killed(self, incarnation_id: IncarnationId) -> None:
         """Confirm that a killed incarnation has stopped running, so that the next one may start."""
-        with self._turns:
+        with self._lock:
             if incarnation_id not in self._killed:
                 return
             self._killed.discard(incarnation_id)
-        self.workplace.runtime.sender.notify(messages.ACTOR_EXIT, incarnation_id[0], b"")
+        self.context.runtime.sender.notify(messages.ACTOR_EXIT, incarnation_id[0], b"")
 
     def _close_journal(self, instance: Instance) -> None:
-        if self.floor is not None and instance.recovery is not None:
-            self.floor.ended(instance.recovery)
+        if self.switcher is not None and instance.recovery is not None:
+            self.switcher.remove(instance.recovery)
 
     def end(self, end: ActorEnd) -> None:
         """End an actor whose last handle was dropped, after its pending calls."""
-        instance = self.lives.meant_by(end)
+        instance = self.incarnations.resolve_end(end)
         if instance is None:
             incarnation_id = (end.actor, end.incarnation)
-            if incarnation_id in self._unborn:
-                self._unborn[incarnation_id] = end
+            if incarnation_id in self._initializing:
+                self._initializing[incarnation_id] = end
             return
         if instance.outstanding or instance.busy:
             instance.ending = True  # The last call will end it.
@@ -633,15 +652,15 @@ class ActorRunner:
 
     def call_ended(self, instance: Instance) -> None:
         """Account for a call that an Executor has finished."""
-        with self._turns:
+        with self._lock:
             instance.outstanding -= 1
             last = instance.ending and instance.outstanding == 0
         if last:
             self._end_now(instance, b"")
 
-    def ended_by(self, error: BaseException) -> None:
+    def on_loop_exit(self, error: BaseException) -> None:
         """Handle an exit exception from a user's asyncio task, whose actor is unknown."""
-        if isinstance(error, SystemExit) and not self.workplace.shared:
+        if isinstance(error, SystemExit) and not self.context.shared:
             for instance in list(self.instances.values()):
                 self._exit(instance, "a task of its event loop", error)
         else:
@@ -649,14 +668,14 @@ class ActorRunner:
 
     def _exit(self, instance: Instance, label: str, error: SystemExit) -> None:
         """End an actor after exit_actor() or sys.exit(). A nonzero status counts as a crash."""
-        if not (isinstance(error, ActorExit) or error.code in (None, 0) or self.workplace.shared):
-            self.workplace.crash(error.code if isinstance(error.code, int) else 1)
+        if not (isinstance(error, ActorExit) or error.code in (None, 0) or self.context.shared):
+            self.context.crash(error.code if isinstance(error.code, int) else 1)
         cause = str(error) if isinstance(error, ActorExit) else f"sys.exit({error.code!r})"
-        self.dismiss(instance, f"it ended itself: {cause} in {label}", where=label)
+        self.terminate(instance, f"it ended itself: {cause} in {label}", where=label)
 
-    def dismiss(self, instance: Instance, reason: str, *, where: str) -> None:
+    def terminate(self, instance: Instance, reason: str, *, where: str) -> None:
         """End an actor, and fail its pending calls with this reason."""
-        text = f"{instance.described} is dead: {reason}; {instance.advice}"
+        text = f"{instance.description} is dead: {reason}; {instance.advice}"
         died = errors.ActorDiedError(text, actor_id=instance.actor.hex(), reason=reason)
         self._end_now(instance, outcome.error(encode_exception(died, where=where)))
 
@@ -664,28 +683,28 @@ class ActorRunner:
         if instance.ended:
             return
         self._drop(instance, cause)
-        context = self.workplace
+        context = self.context
 
         def report() -> None:
             context.runtime.sender.flush()
             context.runtime.sender.notify(messages.ACTOR_EXIT, instance.actor, cause)
 
         if context.shared:
-            with self._on_floor(instance):
+            with self._switched_to(instance):
                 loop = self._shut_down(instance, then=report)
             if loop is None:
                 report()
             if not instance.busy:
                 self._close_journal(instance)
         else:
-            context.leave(f"actor {instance.class_name} has ended")
+            context.request_exit(f"actor {instance.class_name} has ended")
 
     def _drop(self, instance: Instance, cause: bytes) -> None:
         instance.ended = True
-        self.lives.over(instance, cause, stays=not self.workplace.shared)
-        if self.workplace.shared:
-            for slot in instance.places.values():
-                self._notes.close(slot)
+        self.incarnations.record_death(instance, cause, stays=not self.context.shared)
+        if self.context.shared:
+            for slot in instance.slots.values():
+                self._started_calls.close(slot)
 
     @calls_user_code
     def _shut_down(
@@ -710,7 +729,7 @@ class ActorRunner:
 
         def ended(error: BaseException | None) -> None:
             if error is not None:
-                self.workplace.tell_failure(running.name, error)
+                self.context.report_failure(running.name, error)
             stop_executor()
             if then is not None:
                 then()
@@ -726,7 +745,7 @@ class ActorRunner:
                     asyncio.run(result)
                 del hook, value
             except BaseException as error:
-                self.workplace.tell_failure(running.name, error)
+                self.context.report_failure(running.name, error)
         return None
 
     def close(self) -> None:
@@ -735,11 +754,11 @@ class ActorRunner:
         for instance in instances:
             if instance.error is None and (loop := self._shut_down(instance)) is not None:
                 loop.wait_for_hooks()
-        self.workplace.run_exit_functions()
+        self.context.run_exit_functions()
         for instance in instances:
             if instance.ended:
-                self.workplace.runtime.sender.notify(
-                    messages.ACTOR_EXIT, instance.actor, self.lives.cause(instance.actor)
+                self.context.runtime.sender.notify(
+                    messages.ACTOR_EXIT, instance.actor, self.incarnations.cause(instance.actor)
                 )
 
 

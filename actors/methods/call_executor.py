@@ -22,9 +22,9 @@ from zray.protocol.ids import return_number
 from zray.protocol.method_names import name_of
 
 from .. import current_task
-from ..execution_context import Workplace
-from ..multiple_returns import parts_of
-from ..telemetry.events import CALL, Stretch
+from ..execution_context import ExecutionContext
+from ..multiple_returns import split_returns
+from ..telemetry.events import CALL, CoalescedSpan
 from ..work_queue import ActorCall
 from .instance import Instance, Method
 
@@ -36,7 +36,7 @@ Reply = Callable[[bytes, int, bytes, bool], None]
 """Takes the caller, the number, the outcome, and whether that is more than a plain value."""
 
 
-class ValuesOfCalls(Protocol):
+class CallValues(Protocol):
     """Loads arguments and encodes results. A journaled actor wraps the worker's ValueIO."""
 
     def load_arguments(
@@ -51,7 +51,7 @@ class ValuesOfCalls(Protocol):
         """Encode an exception from user code as an outcome."""
 
 
-class CallRunner:
+class CallExecutor:
     """Runs the calls of one worker's actors.
 
     Args:
@@ -62,34 +62,34 @@ class CallRunner:
 
     def __init__(
         self,
-        context: Workplace,
+        context: ExecutionContext,
         exits: Callable[[Instance, str, SystemExit], None],
         *,
-        values: ValuesOfCalls | None = None,
+        values: CallValues | None = None,
         reply: Reply | None = None,
     ) -> None:
-        self.workplace = context
-        self.values: ValuesOfCalls = context.values if values is None else values
-        self.ran = context.events.ran
+        self.context = context
+        self.values: CallValues = context.values if values is None else values
+        self.record_event = context.events.record
         self.cancelled: OrderedDict[tuple[bytes, int], bool] = OrderedDict()
         """Calls that must not start, each with whether its caller has been notified."""
         self.reply: Reply = context.outbound.reply if reply is None else reply
         self._exits = exits
-        self._notes = context.notes
+        self._started_calls = context.started_calls
 
-    def begins(self, instance: Instance, call: ActorCall) -> None:
+    def record_start(self, instance: Instance, call: ActorCall) -> None:
         """Record that a call starts, so that a crash does not resend it without using a retry.
 
         Concurrent calls of one actor may start out of order, so the caller holds the lock under
         which they start.
         """
-        numbers, slot = self._notes.numbers, instance.places[call.client]
+        numbers, slot = self._started_calls.numbers, instance.slots[call.client]
         if numbers[slot] < call.number:
             numbers[slot] = call.number
 
     def entered(self, running: Execution) -> _Entered:
         """Return a context manager that makes this the calling thread's execution."""
-        return _Entered(running, threading.get_ident() == self.workplace.main_thread)
+        return _Entered(running, threading.get_ident() == self.context.main_thread)
 
     @calls_user_code
     def execute(
@@ -97,10 +97,10 @@ class CallRunner:
         instance: Instance,
         call: ActorCall,
         running: Execution,
-        span: Stretch | None = None,
+        span: CoalescedSpan | None = None,
     ) -> None:
         """Run one call in this thread and reply. `span` is this thread's span, if it has one."""
-        running.client = call.client
+        running.submitter = call.client
         running.number = call.number
         if running.children:
             running.children = None
@@ -116,7 +116,7 @@ class CallRunner:
                 span.count += 1
             args, kwargs = self.values.load_arguments(call.arguments, method.writable)
             if method.retry_types:
-                value = self._retrying(running, method, call, args, kwargs)
+                value = self._call_with_retries(running, method, call, args, kwargs)
             else:
                 value = method.function(*args, **kwargs)
             if running.cancelled == call.number:
@@ -126,38 +126,40 @@ class CallRunner:
                 is_special = result[0] != _PICKLE and result[0] != _BLOB
                 self.reply(call.client, call.number, result, is_special)
             elif call.returns == STREAMING:
-                count = self.workplace.streams.run(value, call.client, call.number, method.backlog)
-                if running.exits is not None:
-                    raise running.exits
+                count = self.context.streams.run(value, call.client, call.number, method.backlog)
+                if running.exit_request is not None:
+                    raise running.exit_request
                 if count is not None:
                     self.reply_count(call, count)
             else:
                 self.reply_parts(call, value, label)
         except BaseException as error:
-            self.failed(instance, call, running, label, error)
+            self.handle_error(instance, call, running, label, error)
             if span is None:
-                self.ran_badly(call, label, began, error)
+                self.record_failure(call, label, began, error)
             elif label:
                 span.close(_now(), failed=not isinstance(error, SystemExit))
         else:
             if span is None:
-                self.ran(CALL, label, call.client, call.number, began, _now())
+                self.record_event(CALL, label, call.client, call.number, began, _now())
 
     def refuse_value(self, running: Execution, label: str) -> NoReturn:
         """Raise for a call that returned although it was cancelled or had exited its actor."""
-        if running.exits is not None:
-            raise running.exits
-        self.workplace.runtime.hooks.on_unreplayable()  # A replay would return the value.
-        raise task_cancelled(f"call {label} was cancelled", running.client, running.number)
+        if running.exit_request is not None:
+            raise running.exit_request
+        self.context.runtime.hooks.on_unreplayable()  # A replay would return the value.
+        raise task_cancelled(f"call {label} was cancelled", running.submitter, running.number)
 
-    def ran_badly(self, call: ActorCall, label: str, started: float, error: BaseException) -> None:
+    def record_failure(
+        self, call: ActorCall, label: str, started: float, error: BaseException
+    ) -> None:
         """Record the event of a call that raised. An exit does not count as a failure."""
         if label:  # Otherwise the method does not exist.
             failed = not isinstance(error, SystemExit)
-            self.ran(CALL, label, call.client, call.number, started, _now(), failed=failed)
+            self.record_event(CALL, label, call.client, call.number, started, _now(), failed=failed)
 
     @calls_user_code
-    def _retrying(
+    def _call_with_retries(
         self,
         running: Execution,
         method: Method,
@@ -191,7 +193,7 @@ class CallRunner:
             return
         yielded: list[Any] = []
         try:
-            values = parts_of(value, call.returns, f"method {label}", yielded=yielded)
+            values = split_returns(value, call.returns, f"method {label}", yielded=yielded)
         except Exception as error:
             if not yielded:
                 raise
@@ -223,7 +225,7 @@ class CallRunner:
         for index in range(max(1, call.returns)):
             self.reply(call.client, return_number(call.number, index), result, True)
 
-    def failed(
+    def handle_error(
         self,
         instance: Instance,
         call: ActorCall,
@@ -233,10 +235,10 @@ class CallRunner:
     ) -> None:
         """Send an exception from user code to the caller, or end the actor."""
         label = label or f"{instance.class_name}.{name_of(call.method)}"
-        if running.exits is not None:
+        if running.exit_request is not None:
             # The method may have replaced it. Clear it, because its traceback holds the instance.
-            error, running.exits = running.exits, None
-        if not isinstance(error, Exception) and self.workplace.passes_on(error):
+            error, running.exit_request = running.exit_request, None
+        if not isinstance(error, Exception) and self.context.propagates(error):
             reason = f"{type(error).__name__} ended it in the program that serves its actor"
             text = f"{label} was interrupted: {reason}"
             unavailable = errors.ActorUnavailableError(
@@ -245,7 +247,7 @@ class CallRunner:
             self.reply_all(call, self.values.make_error(unavailable, label))
         elif isinstance(error, SystemExit):
             self._exits(instance, label, error)
-        elif running.is_cancelled and _is_of_cancel(error):
+        elif running.is_cancelled and _is_cancellation(error):
             result = self.cancelled_outcome(call.client, call.number, label, had_begun=True)
             self.reply_all(call, result)
         else:
@@ -278,28 +280,28 @@ class CallRunner:
 class _Entered:
     """Sets the current execution: a global in the main thread, a ContextVar in others."""
 
-    __slots__ = ("_is_main", "_running", "_was")
+    __slots__ = ("_is_main", "_previous", "_running")
 
     def __init__(self, running: Execution, is_main: bool) -> None:
         self._running = running
         self._is_main = is_main
-        self._was: Execution | None = None
+        self._previous: Execution | None = None
 
     def __enter__(self) -> None:
         if self._is_main:
-            self._was, current_task.main = current_task.main, self._running
+            self._previous, current_task.main = current_task.main, self._running
         else:
-            self._was = current_task.local.get()
+            self._previous = current_task.local.get()
             current_task.local.set(self._running)
 
     def __exit__(self, *_error: object) -> None:
         if self._is_main:
-            current_task.main = self._was
+            current_task.main = self._previous
         else:
-            current_task.local.set(self._was)
+            current_task.local.set(self._previous)
 
 
-def _is_of_cancel(error: BaseException) -> bool:
+def _is_cancellation(error: BaseException) -> bool:
     import asyncio
 
     return isinstance(error, (asyncio.CancelledError, KeyboardInterrupt, errors.TaskCancelledError))

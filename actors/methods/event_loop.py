@@ -26,13 +26,13 @@ from zray.net.retry import start_thread
 from zray.protocol.outcome import BLOB, PICKLE
 
 from .. import current_task
-from ..multiple_returns import parts_of_async
+from ..multiple_returns import split_returns_async
 from ..telemetry.events import CALL
 from ..work_queue import ActorCall
-from .call_executor import CallRunner
-from .instance import Group, Instance, Method
+from .call_executor import CallExecutor
+from .instance import ConcurrencyGroup, Instance, Method
 
-_ROOM_S = 0.01
+_BACKPRESSURE_POLL_S = 0.01
 _IDLE_S = 0.05
 """The interval between evictions of pinned arguments."""
 _READ_MAX = 256
@@ -51,29 +51,29 @@ class EventLoop:
 
     def __init__(
         self,
-        executor: CallRunner,
+        executor: CallExecutor,
         call_ended: Callable[[Instance], None],
         on_loop_exit: Callable[[BaseException], None],
         external: asyncio.AbstractEventLoop | None = None,
     ) -> None:
-        self._runner = executor
-        self._workplace = executor.workplace
+        self._executor = executor
+        self._context = executor.context
         self._call_ended = call_ended
-        self._ended_by = on_loop_exit
+        self._on_loop_exit = on_loop_exit
         self.loop = external or asyncio.new_event_loop()
         self.in_main_thread = False
         self._thread = threading.current_thread() if external is not None else None
         """The loop's thread, if a different thread may submit calls."""
-        self.is_given = external is not None
-        self.begins = executor.begins
+        self.is_external = external is not None
+        self.record_start = executor.record_start
         """Records that a call starts."""
         self._arrived: deque[tuple[Instance, ActorCall]] = deque()
         self._lock = threading.Lock()
         self._kicked = False
         self._flushing = False
-        self._will_look = False
+        self._eviction_scheduled = False
         self._postponed = False
-        self._stalled: list[tuple[Instance, Group]] = []
+        self._stalled: list[tuple[Instance, ConcurrencyGroup]] = []
         """Groups whose next call is delayed by backpressure from callers."""
         self._running: dict[tuple[bytes, int], tuple[asyncio.Task[None], Execution]] = {}
         self._waiting: dict[tuple[bytes, int], ActorCall] = {}
@@ -89,28 +89,28 @@ class EventLoop:
         Args:
             perform: runs an item of the work queue.
         """
-        runtime = self._workplace.runtime
+        runtime = self._context.runtime
         self._perform = perform
         self.in_main_thread = True
         asyncio.set_event_loop(self.loop)
         self.loop.add_reader(runtime.connection.transport.descriptor, self._pump)
-        runtime.hooks.reader_loop = ReaderLoop(self._is_mine, self.kick)
+        runtime.hooks.reader_loop = ReaderLoop(self._is_on_loop, self.kick)
         self.kick()
         try:
-            while self._workplace.exiting is None:
+            while self._context.exiting is None:
                 try:
                     self.loop.run_forever()
                 except (SystemExit, KeyboardInterrupt) as end:
-                    self._ended_by(end)
+                    self._on_loop_exit(end)
         finally:
             runtime.hooks.reader_loop = None
             self.loop.remove_reader(runtime.connection.transport.descriptor)
             self._cancel_tasks()  # The loop stays open for an async __ray_shutdown__.
             self.in_main_thread = False
 
-    def _is_mine(self) -> bool:
+    def _is_on_loop(self) -> bool:
         """Return whether the caller is on this loop, and if so schedule a batched flush."""
-        if threading.get_ident() != self._workplace.main_thread:
+        if threading.get_ident() != self._context.main_thread:
             return False
         self.flush_soon()
         return True
@@ -127,13 +127,13 @@ class EventLoop:
     def _pump(self) -> None:
         """Read the messages that have arrived, and start their work."""
         self._kicked = False
-        context = self._workplace
+        context = self._context
         if not context.runtime.receiver.read_pending(_READ_MAX):
             self.kick()
         items = context.queue.items
-        while items and context.exiting is None and not context.is_full:
+        while items and context.exiting is None and not context.is_congested:
             self._perform(items.popleft())
-        if items and context.is_full:
+        if items and context.is_congested:
             self._postpone()
         if context.exiting is not None:
             self.loop.stop()
@@ -144,13 +144,13 @@ class EventLoop:
         """Schedule a check of whether the backpressure from callers has ended."""
         if not self._postponed:
             self._postponed = True
-            self.loop.call_later(_ROOM_S, self._look_again)
+            self.loop.call_later(_BACKPRESSURE_POLL_S, self._resume_stalled)
 
-    def _look_again(self) -> None:
+    def _resume_stalled(self) -> None:
         self._postponed = False
         stalled, self._stalled = self._stalled, []
         for instance, group in stalled:
-            self._begin_waiting(instance, group)
+            self._start_waiting(instance, group)
         if self.in_main_thread:
             self._pump()
 
@@ -168,7 +168,7 @@ class EventLoop:
                 self.loop.run_forever()
                 break
             except (SystemExit, KeyboardInterrupt) as end:
-                self._ended_by(end)
+                self._on_loop_exit(end)
         self._cancel_tasks()
         asyncio.set_event_loop(None)
         self.loop.close()
@@ -192,7 +192,7 @@ class EventLoop:
         With an external loop the function runs directly, because that loop may be waiting for this
         thread.
         """
-        if self.is_given or self._thread in (None, threading.current_thread()):
+        if self.is_external or self._thread in (None, threading.current_thread()):
             function()
             return
         done: concurrent.futures.Future[None] = concurrent.futures.Future()
@@ -233,7 +233,7 @@ class EventLoop:
             if self.in_main_thread:
                 self.kick()  # Earlier calls are in the queue.
             else:
-                self._workplace.wake_main()
+                self._context.wake_main()
 
         future = asyncio.run_coroutine_threadsafe(run(), self.loop)
         self._hooks.add(future)
@@ -245,7 +245,7 @@ class EventLoop:
         for future in list(self._hooks):
             if self._thread is None:
                 self.loop.run_until_complete(asyncio.wrap_future(future, loop=self.loop))
-            elif not self.is_given:
+            elif not self.is_external:
                 concurrent.futures.wait([future])
 
     # -- calls -----------------------------------------------------------------------------------
@@ -259,9 +259,9 @@ class EventLoop:
         with self._lock:
             kicked, self._kicked = self._kicked, True
         if not kicked:
-            self.loop.call_soon_threadsafe(self._take)
+            self.loop.call_soon_threadsafe(self._admit_arrived)
 
-    def runs_at_once(self, instance: Instance, call: ActorCall) -> bool:
+    def try_run_inline(self, instance: Instance, call: ActorCall) -> bool:
         """Run a synchronous call directly in the main thread; return False if it needs submit().
 
         No other call of the actor can run meanwhile, so it need not be counted.
@@ -274,51 +274,53 @@ class EventLoop:
         group = instance.groups[method.group]
         if group.running >= group.limit or group.waiting or instance.ended:
             return False
-        executor, running = self._runner, instance.running
-        executor.begins(instance, call)
+        executor, running = self._executor, instance.running
+        executor.record_start(instance, call)
         previous, current_task.main = current_task.main, running
         try:
             executor.execute(instance, call, running)
         finally:
             current_task.main = previous
-        if self._workplace.exiting is not None:
+        if self._context.exiting is not None:
             self.loop.stop()
         elif not self._flushing:
             self.flush_soon()
         return True
 
-    def _take(self) -> None:
+    def _admit_arrived(self) -> None:
         with self._lock:
             self._kicked = False
         while self._arrived:
             self._admit(*self._arrived.popleft())
 
     def _admit(self, instance: Instance, call: ActorCall) -> None:
-        executor = self._runner
+        executor = self._executor
         if instance.ended:
             return
         try:
             method = instance.methods.get(call.method) or instance.method(call.method)
         except BaseException as error:
-            executor.failed(instance, call, instance.running, "", error)
-            self._ended(instance, None)
+            executor.handle_error(instance, call, instance.running, "", error)
+            self._finish(instance, None)
             return
         group = instance.groups[method.group]
         if group.running >= group.limit:
             group.waiting.append(call)
             self._waiting[(call.client, call.number)] = call
         else:
-            self._begin(instance, group, method, call)
+            self._start(instance, group, method, call)
 
-    def _begin(self, instance: Instance, group: Group, method: Method, call: ActorCall) -> None:
+    def _start(
+        self, instance: Instance, group: ConcurrencyGroup, method: Method, call: ActorCall
+    ) -> None:
         group.running += 1
-        self.begins(instance, call)
+        self.record_start(instance, call)
         execution = Execution(call.client, call.number, method.label, instance.place)
         if not method.asynchronous and call.returns != STREAMING:
             # A synchronous method needs no asyncio Task, which would often cost more.
-            with self._runner.entered(execution):
-                self._runner.execute(instance, call, execution)
-            self._ended(instance, group)
+            with self._executor.entered(execution):
+                self._executor.execute(instance, call, execution)
+            self._finish(instance, group)
             return
         task = self.loop.create_task(self._run(instance, group, method, call, execution))
         self._running[(call.client, call.number)] = (task, execution)
@@ -326,31 +328,31 @@ class EventLoop:
     async def _run(
         self,
         instance: Instance,
-        group: Group,
+        group: ConcurrencyGroup,
         method: Method,
         call: ActorCall,
         execution: Execution,
     ) -> None:
         current_task.local.set(execution)
-        executor = self._runner
+        executor = self._executor
         started = time.monotonic()
         try:
-            await self._answer(method, call, execution)
+            await self._call_and_reply(method, call, execution)
         except BaseException as error:
             # This includes a CancelledError: the caller gets it and the loop continues.
             if not instance.ended:
-                executor.failed(instance, call, execution, method.label, error)
-                executor.ran_badly(call, method.label, started, error)
+                executor.handle_error(instance, call, execution, method.label, error)
+                executor.record_failure(call, method.label, started, error)
         else:
             ended = time.monotonic()
-            executor.ran(CALL, method.label, call.client, call.number, started, ended)
+            executor.record_event(CALL, method.label, call.client, call.number, started, ended)
         finally:
             self._running.pop((call.client, call.number), None)
-            self._ended(instance, group)
+            self._finish(instance, group)
 
     @calls_user_code
-    async def _answer(self, method: Method, call: ActorCall, execution: Execution) -> None:
-        executor, context = self._runner, self._workplace
+    async def _call_and_reply(self, method: Method, call: ActorCall, execution: Execution) -> None:
+        executor, context = self._executor, self._context
         attempts = method.retries
         while True:
             args, kwargs = executor.values.load_arguments(call.arguments, method.writable)
@@ -380,7 +382,7 @@ class EventLoop:
             yielded: list[Any] = []
             label = f"method {method.label}"
             try:
-                value = await parts_of_async(value, call.returns, label, yielded=yielded)
+                value = await split_returns_async(value, call.returns, label, yielded=yielded)
             except Exception as error:
                 if not yielded:
                     raise
@@ -388,29 +390,29 @@ class EventLoop:
                 return
         executor.reply_parts(call, value, method.label)
 
-    def _ended(self, instance: Instance, group: Group | None) -> None:
+    def _finish(self, instance: Instance, group: ConcurrencyGroup | None) -> None:
         if group is not None:
             group.running -= 1
-            self._begin_waiting(instance, group)
+            self._start_waiting(instance, group)
         self._call_ended(instance)
-        if self._workplace.exiting is not None and self.in_main_thread:
+        if self._context.exiting is not None and self.in_main_thread:
             self.loop.stop()
         else:
             self.flush_soon()
 
-    def _begin_waiting(self, instance: Instance, group: Group) -> None:
+    def _start_waiting(self, instance: Instance, group: ConcurrencyGroup) -> None:
         while group.waiting and group.running < group.limit:
-            if self._workplace.is_full:
+            if self._context.is_congested:
                 self._stalled.append((instance, group))
                 self._postpone()
                 return
             call = group.waiting.popleft()
             self._waiting.pop((call.client, call.number), None)
-            executor = self._runner
+            executor = self._executor
             if instance.ended or (executor.cancelled and executor.was_cancelled(call)):
                 self._call_ended(instance)
                 continue
-            self._begin(instance, group, instance.method(call.method), call)
+            self._start(instance, group, instance.method(call.method), call)
 
     def flush_soon(self) -> None:
         """Schedule a flush for after the coroutines that are ready have run."""
@@ -420,17 +422,17 @@ class EventLoop:
 
     def _flush(self) -> None:
         self._flushing = False
-        values = self._workplace.values
-        if self.in_main_thread and values.kept:
-            values.look_through()
-            if values.kept and not self._will_look:
-                self._will_look = True
-                self.loop.call_later(_IDLE_S, self._look_through)
-        self._workplace.runtime.sender.flush()
+        values = self._context.values
+        if self.in_main_thread and values.pinned:
+            values.evict_pins()
+            if values.pinned and not self._eviction_scheduled:
+                self._eviction_scheduled = True
+                self.loop.call_later(_IDLE_S, self._evict_pins)
+        self._context.runtime.sender.flush()
 
-    def _look_through(self) -> None:
+    def _evict_pins(self) -> None:
         """Flush, which also evicts the pinned arguments that have not been used."""
-        self._will_look = False
+        self._eviction_scheduled = False
         self.flush_soon()
 
     # -- cancelling and ending (any thread) --------------------------------------------------------
@@ -448,7 +450,7 @@ class EventLoop:
     def find_waiting(self, client: bytes, number: int) -> ActorCall | None:
         return self._waiting.get((client, number))
 
-    def runs(self) -> list[tuple[asyncio.Task[None], Execution]]:
+    def running_calls(self) -> list[tuple[asyncio.Task[None], Execution]]:
         """Return the running calls (any thread)."""
         return list(self._running.values())
 
@@ -461,7 +463,7 @@ class EventLoop:
         for group in instance.groups.values():
             group.waiting.clear()
         for task, execution in list(self._running.values()):
-            if execution.place is instance.place:
+            if execution.info is instance.place:
                 self.loop.call_soon_threadsafe(task.cancel)
 
     @calls_user_code
@@ -473,4 +475,4 @@ class EventLoop:
         if remaining:
             self.loop.run_until_complete(asyncio.wait(remaining, timeout=1.0))
         self.loop.run_until_complete(self.loop.shutdown_asyncgens())
-        self._workplace.runtime.sender.flush()
+        self._context.runtime.sender.flush()

@@ -16,16 +16,16 @@ _exit = sys.exit
 
 
 @functools.wraps(_exit)
-def _noted(status: Any = None, /) -> NoReturn:
+def _recording_exit(status: Any = None, /) -> NoReturn:
     running = current_task.current()
-    if running is not None and running.place.actor_id and status in (None, 0):
+    if running is not None and running.info.actor_id and status in (None, 0):
         caller = sys._getframe(1)
         first_argument = caller.f_locals.get((*caller.f_code.co_varnames, "")[0])
-        if type(first_argument).__name__ == running.place.class_name:
-            raise running.must_exit(SystemExit(status))
+        if type(first_argument).__name__ == running.info.class_name:
+            raise running.request_exit(SystemExit(status))
     _exit(status)
 
 
-def watch() -> None:
+def install() -> None:
     """Replace sys.exit(). This is called when an actor starts in this worker."""
-    sys.exit = _noted
+    sys.exit = _recording_exit

@@ -18,56 +18,56 @@ from ..work_queue import ActorCall, ActorEnd, ActorStart
 _REMEMBERED_MAX = 10_000
 
 
-class Living(Protocol):
+class LiveActor(Protocol):
     """One incarnation of an actor."""
 
     actor: bytes
     incarnation: int
 
 
-A = TypeVar("A", bound=Living)
+A = TypeVar("A", bound=LiveActor)
 
 
-class Lives(Generic[A]):
+class Incarnations(Generic[A]):
     """The current, future and dead incarnations of one worker's actors."""
 
     def __init__(self) -> None:
-        self.here: dict[bytes, A] = {}
+        self.current: dict[bytes, A] = {}
         self._early: dict[bytes, list[ActorCall]] = {}
-        self._over: OrderedDict[bytes, tuple[int, bytes]] = OrderedDict()
+        self._dead: OrderedDict[bytes, tuple[int, bytes]] = OrderedDict()
         """The last dead incarnation of each actor, and its cause of death."""
         self._killed: OrderedDict[tuple[bytes, int], None] = OrderedDict()
         """The killed incarnations. One whose start arrives later must not run."""
 
-    def of(self, call: ActorCall) -> A | None:
+    def lookup(self, call: ActorCall) -> A | None:
         """Return the incarnation that a call is for, or None if the call is held or dropped."""
-        instance = self.here.get(call.actor)
+        instance = self.current.get(call.actor)
         if instance is not None:
             if instance.incarnation == call.incarnation:
                 return instance
             latest = instance.incarnation
         else:
-            latest, _cause = self._over.get(call.actor, (-1, b""))
+            latest, _cause = self._dead.get(call.actor, (-1, b""))
         if call.incarnation > latest:
             self._early.setdefault(call.actor, []).append(call)
         return None
 
-    def may_begin(self, start: ActorStart) -> bool:
+    def may_start(self, start: ActorStart) -> bool:
         """Return whether an incarnation may start, which it may not if it was already killed."""
         if (start.actor, start.incarnation) not in self._killed:
             return True
         self._take_early(start.actor, start.incarnation)
         return False
 
-    def begin(self, instance: A) -> list[ActorCall] | None:
+    def register(self, instance: A) -> list[ActorCall] | None:
         """Register a started incarnation and return its early calls, or None if it was killed."""
         incarnation_id = (instance.actor, instance.incarnation)
         # Register before checking for a kill. The killing thread does the reverse.
-        self.here[instance.actor] = instance
-        self._over.pop(instance.actor, None)
+        self.current[instance.actor] = instance
+        self._dead.pop(instance.actor, None)
         calls = self._take_early(*incarnation_id)
         if incarnation_id in self._killed:
-            del self.here[instance.actor]
+            del self.current[instance.actor]
             return None
         return calls
 
@@ -78,32 +78,32 @@ class Lives(Generic[A]):
             self._early[actor] = later
         return [call for call in calls if call.incarnation == incarnation]
 
-    def meant_by(self, end: ActorEnd) -> A | None:
+    def resolve_end(self, end: ActorEnd) -> A | None:
         """Record any kill, and return the incarnation to end, or None if it is not running."""
         if end.killed:
             self._killed[(end.actor, end.incarnation)] = None
             if len(self._killed) > _REMEMBERED_MAX:
                 self._killed.popitem(last=False)
-        instance = self.here.get(end.actor)
+        instance = self.current.get(end.actor)
         return (
             instance if instance is not None and instance.incarnation == end.incarnation else None
         )
 
-    def over(self, instance: A, cause: bytes, *, stays: bool = False) -> None:
+    def record_death(self, instance: A, cause: bytes, *, stays: bool = False) -> None:
         """Record the death of an incarnation.
 
         Args:
             stays: keep it in `current`, because its worker exits with it.
         """
-        if not stays and self.here.get(instance.actor) is instance:
-            del self.here[instance.actor]
-        self._over[instance.actor] = instance.incarnation, cause
-        if len(self._over) > _REMEMBERED_MAX:
-            self._over.popitem(last=False)
+        if not stays and self.current.get(instance.actor) is instance:
+            del self.current[instance.actor]
+        self._dead[instance.actor] = instance.incarnation, cause
+        if len(self._dead) > _REMEMBERED_MAX:
+            self._dead.popitem(last=False)
 
     def cause(self, actor: bytes) -> bytes:
         """Return the cause of an actor's death here, or b""."""
-        _incarnation, cause = self._over.get(actor, (-1, b""))
+        _incarnation, cause = self._dead.get(actor, (-1, b""))
         return cause
 
     def waiting(self) -> list[ActorCall]:

@@ -15,7 +15,7 @@ import msgpack
 
 from zray import errors
 from zray.actor import ActorExit
-from zray.client.task_context import Execution, Place
+from zray.client.task_context import Execution, ExecutionInfo
 from zray.protocol.limits import GENERATOR_BACKLOG_MAX
 from zray.protocol.specs import ActorSpec, MethodSpec
 from zray.remote_function import with_dynamic_returns, with_one_value
@@ -27,7 +27,7 @@ _PRINTED_NAME_LEN_MAX = 100
 
 _METHOD_OPTIONS = "__zray_method_options__"
 TERMINATE = "__ray_terminate__"
-METHODS_KEPT_MAX = 1024
+METHOD_CACHE_MAX = 1024
 """The size of the method cache. It is bounded because each call may have its own name."""
 _LATE_MIN = 64
 """The number of late calls that are remembered before old ones are pruned."""
@@ -83,7 +83,7 @@ class Method:
         """Whether array arguments are copied eagerly."""
 
 
-class Group:
+class ConcurrencyGroup:
     """A concurrency group: calls of one actor that may run concurrently, up to a limit."""
 
     __slots__ = ("limit", "running", "waiting")
@@ -97,20 +97,20 @@ class Group:
 class LateCalls:
     """Deduplicates one caller's calls that arrived out of order."""
 
-    __slots__ = ("_kept_max", "_taken")
+    __slots__ = ("_accepted", "_prune_at")
 
     def __init__(self) -> None:
-        self._taken: set[int] = set()
-        self._kept_max = _LATE_MIN
+        self._accepted: set[int] = set()
+        self._prune_at = _LATE_MIN
 
-    def take(self, number: int, oldest: int) -> bool:
+    def accept(self, number: int, oldest: int) -> bool:
         """Return whether a call is new. No call below `oldest` can arrive any more."""
-        if number in self._taken:
+        if number in self._accepted:
             return False
-        self._taken.add(number)
-        if len(self._taken) > self._kept_max:
-            self._taken = {each for each in self._taken if each >= oldest}
-            self._kept_max = max(_LATE_MIN, 2 * len(self._taken))
+        self._accepted.add(number)
+        if len(self._accepted) > self._prune_at:
+            self._accepted = {each for each in self._accepted if each >= oldest}
+            self._prune_at = max(_LATE_MIN, 2 * len(self._accepted))
         return True
 
 
@@ -119,7 +119,6 @@ class Instance:
 
     __slots__ = (
         "actor",
-        "birth",
         "busy",
         "details",
         "ended",
@@ -128,14 +127,15 @@ class Instance:
         "executor",
         "groups",
         "incarnation",
-        "last",
+        "init_coroutine",
+        "last_numbers",
         "late",
         "methods",
         "outstanding",
         "place",
-        "places",
         "recovery",
         "running",
+        "slots",
         "value",
         "waiting",
         "writable",
@@ -148,7 +148,7 @@ class Instance:
         self.details = details
         self.writable: bool = details.get("writable", False)
         self.value: Any = None
-        self.birth: Coroutine[Any, Any, None] | None = None
+        self.init_coroutine: Coroutine[Any, Any, None] | None = None
         """The coroutine of an async __init__, which the loop runs before any call."""
         self.error: bytes | None = None
         """The outcome of every call, if __init__ has failed."""
@@ -157,15 +157,15 @@ class Instance:
         self.executor: Executor | None = None
         """The executor of its methods, or None if they run in the dequeuing thread."""
         self.methods: dict[str | bytes, Method] = {}
-        self.last: dict[bytes, int] = {}
+        self.last_numbers: dict[bytes, int] = {}
         """Each caller's highest accepted call number. Lower ones are duplicates, unless late."""
         self.late: dict[bytes, LateCalls] = {}
         """Each caller's accepted calls that later ones had overtaken."""
-        self.places: dict[bytes, int] = {}
+        self.slots: dict[bytes, int] = {}
         """Each caller's slot in the record of started calls."""
-        self.groups = {"": Group(details["concurrency"])}
+        self.groups = {"": ConcurrencyGroup(details["concurrency"])}
         for name, limit in details["groups"].items():
-            self.groups[name] = Group(limit)
+            self.groups[name] = ConcurrencyGroup(limit)
         self.outstanding = 0
         """The number of unfinished calls that its executor has."""
         self.ending = False
@@ -174,7 +174,7 @@ class Instance:
         """In a shared worker: a thread is running one of its methods, or is blocked in one."""
         self.waiting: deque[ActorCall] = deque()
         group = group_of(details.get("where"))
-        self.place = Place(details["resources"], details["gpus"], group)
+        self.place = ExecutionInfo(details["resources"], details["gpus"], group)
         self.place.actor_id = start.actor
         self.place.actor_name = details["name"] or ""
         self.place.class_name = self.place.printed_name = details["class"]
@@ -183,19 +183,19 @@ class Instance:
         self.place.pending_calls_max = details["pending"]
         self.running = Execution(b"", 0, "", self.place)
 
-    def runs_plainly(self, client: bytes) -> bool:
+    def allows_fast_path(self, client: bytes) -> bool:
         """Return whether a known caller's calls need no executor, journal or error handling."""
         is_plain = self.executor is None and self.recovery is None and self.error is None
-        return is_plain and client in self.places
+        return is_plain and client in self.slots
 
-    def takes_late(self, call: ActorCall) -> bool:
+    def accept_late(self, call: ActorCall) -> bool:
         """Return whether an overtaken call arrives for the first time."""
         calls = self.late.get(call.client)
         if calls is None:
             calls = self.late[call.client] = LateCalls()
-        return calls.take(call.number, call.oldest or 0)
+        return calls.accept(call.number, call.oldest or 0)
 
-    def names_itself(self) -> None:
+    def set_printed_name(self) -> None:
         """Prefix the actor's output with its repr(), if its class defines one."""
         cls: Any = type(self.value)
         if cls.__repr__ is object.__repr__:
@@ -212,7 +212,7 @@ class Instance:
         return name
 
     @property
-    def described(self) -> str:
+    def description(self) -> str:
         """Its name, class and id for messages, as in brokers/actor_manager/death_notices.py."""
         name = self.details["name"]
         label = f"actor {name!r} of class {self.class_name}" if name else f"actor {self.class_name}"
@@ -234,7 +234,7 @@ class Instance:
         if method is None:
             method = self._resolve(wire_name)
             method.writable = self.writable
-            if len(self.methods) >= METHODS_KEPT_MAX:
+            if len(self.methods) >= METHOD_CACHE_MAX:
                 self.methods.clear()
             self.methods[wire_name] = method
         return method
@@ -278,7 +278,7 @@ class Instance:
             return lambda: True
         if self.details["isolation"] == "service" and name not in self._served_methods():
             raise errors.SecurityError(
-                f"{name} cannot be called on {self.described}: it runs in an embedding program,"
+                f"{name} cannot be called on {self.description}: it runs in an embedding program,"
                 f" which serves {', '.join(sorted(self.details['methods']))}"
             )
         if name == "__ray_call__":

@@ -16,10 +16,10 @@ from zray.protocol.ids import NodeId, ProcessId, node_of, return_number
 
 RUNNING_MAX = 50_000
 """The most running calls that are tracked for one caller."""
-KEPT_BYTES_MAX = 4 << 20
+CACHE_BYTES_MAX = 4 << 20
 """The size of the cache, including the overhead of each entry."""
-_EACH_BYTES = 100
-_TRAVEL_AGAIN = frozenset((outcome.PICKLE, outcome.BLOB, outcome.ERROR))
+_ENTRY_BYTES = 100
+_RESENDABLE = frozenset((outcome.PICKLE, outcome.BLOB, outcome.ERROR))
 """Outcomes that can be resent. Others name objects that were released when the link broke."""
 
 
@@ -27,41 +27,43 @@ _Replies = tuple[ProcessId, Sequence[int], Sequence[bytes], int]
 """One sent message: its receiver, numbers, outcomes and size in the cache."""
 
 
-class Answers:
+class ReplyCache:
     """The running calls and the recent replies of one worker's remote callers."""
 
     def __init__(self, node: NodeId) -> None:
         self.running: dict[ProcessId, dict[int, None]] = {}
         """The numbers of each remote caller's unanswered calls. The executor adds them."""
         self._node = node
-        self._left: deque[_Replies] = deque()
+        self._sent: deque[_Replies] = deque()
         self._nbytes = 0
 
-    def met(self, client: ProcessId) -> None:
+    def add_caller(self, client: ProcessId) -> None:
         """Start tracking a new caller if it is remote."""
         if node_of(client) != self._node:
             self.running.setdefault(client, {})
 
-    def left(self, client: ProcessId, numbers: Sequence[int], outcomes: Sequence[bytes]) -> None:
+    def record_sent(
+        self, client: ProcessId, numbers: Sequence[int], outcomes: Sequence[bytes]
+    ) -> None:
         """Cache the outcomes of an outgoing message. The caller holds the send lock."""
         running = self.running.get(client)
         if running is None:
             return
         if len(numbers) == 1:  # Fast path for a synchronous caller.
             running.pop(numbers[0], None)
-            nbytes = len(outcomes[0]) + _EACH_BYTES
+            nbytes = len(outcomes[0]) + _ENTRY_BYTES
         else:
             deque(map(running.pop, numbers, repeat(None)), maxlen=0)
-            nbytes = sum(map(len, outcomes)) + _EACH_BYTES * len(outcomes)
+            nbytes = sum(map(len, outcomes)) + _ENTRY_BYTES * len(outcomes)
         while len(running) > RUNNING_MAX:  # Their actors may have been killed.
             del running[next(iter(running))]
-        self._left.append((client, numbers, outcomes, nbytes))
+        self._sent.append((client, numbers, outcomes, nbytes))
         self._nbytes += nbytes
-        while self._nbytes > KEPT_BYTES_MAX:
-            _client, _numbers, _outcomes, evicted_bytes = self._left.popleft()
+        while self._nbytes > CACHE_BYTES_MAX:
+            _client, _numbers, _outcomes, evicted_bytes = self._sent.popleft()
             self._nbytes -= evicted_bytes
 
-    def again(
+    def replies_for_duplicate(
         self, client: ProcessId, number: int, returns: int, *, lost: Callable[[], bytes]
     ) -> list[tuple[int, bytes]]:
         """Return the (object number, outcome) pairs that answer a duplicate call.
@@ -76,11 +78,11 @@ class Answers:
         if returns < 0:
             return [(number, lost())]  # It is unknown which items arrived.
         numbers = [return_number(number, index) for index in range(max(1, returns))]
-        return [(each, self._kept(client, each) or lost()) for each in numbers]
+        return [(each, self._lookup(client, each) or lost()) for each in numbers]
 
-    def _kept(self, client: ProcessId, number: int) -> bytes | None:
-        for receiver, numbers, outcomes, _nbytes in list(self._left):
+    def _lookup(self, client: ProcessId, number: int) -> bytes | None:
+        for receiver, numbers, outcomes, _nbytes in list(self._sent):
             if receiver == client and number in numbers:
                 result = outcomes[numbers.index(number)]
-                return result if result[0] in _TRAVEL_AGAIN else None
+                return result if result[0] in _RESENDABLE else None
         return None

@@ -20,16 +20,16 @@ from zray.net.retry import start_thread
 
 from .. import current_task
 from ..work_queue import ActorCall
-from .call_executor import CallRunner
-from .instance import Group, Instance
+from .call_executor import CallExecutor
+from .instance import ConcurrencyGroup, Instance
 
 _IDLE_S = 5.0
-_IN_TURN_MAX = 64
+_ROUND_ROBIN_MAX = 64
 """The most threads that a group uses round-robin. More start only if all are busy."""
-_Job = tuple[Instance, Group, ActorCall]
+_Job = tuple[Instance, ConcurrencyGroup, ActorCall]
 
 
-class _Worker:
+class _PoolThread:
     """One pool thread, and the queue through which it gets its next call."""
 
     __slots__ = ("inbox",)
@@ -45,23 +45,23 @@ class _Pool:
     __slots__ = ("idle", "workers")
 
     def __init__(self) -> None:
-        self.workers: list[_Worker] = []
-        self.idle: deque[_Worker] = deque()
+        self.workers: list[_PoolThread] = []
+        self.idle: deque[_PoolThread] = deque()
         """The idle threads, longest idle first."""
 
 
-class Threads:
+class ThreadPools:
     """The thread pools of all actors in one worker.
 
     Args:
         call_ended: called after each submitted call has finished.
     """
 
-    def __init__(self, executor: CallRunner, call_ended: Callable[[Instance], None]) -> None:
-        self._runner = executor
+    def __init__(self, executor: CallExecutor, call_ended: Callable[[Instance], None]) -> None:
+        self._executor = executor
         self._call_ended = call_ended
         self._lock = threading.Lock()
-        self._pools: dict[Group, _Pool] = {}
+        self._pools: dict[ConcurrencyGroup, _Pool] = {}
         self._running: dict[tuple[bytes, int], Execution] = {}
         self._waiting: dict[tuple[bytes, int], ActorCall] = {}
 
@@ -70,7 +70,7 @@ class Threads:
         try:
             group = instance.groups[instance.method(call.method).group]
         except BaseException as error:
-            self._runner.failed(instance, call, instance.running, "", error)
+            self._executor.handle_error(instance, call, instance.running, "", error)
             self._call_ended(instance)
             return
         with self._lock:
@@ -79,19 +79,19 @@ class Threads:
                 self._waiting[(call.client, call.number)] = call
                 return
             group.running += 1
-            self._runner.begins(instance, call)
-            self._begin((instance, group, call))
+            self._executor.record_start(instance, call)
+            self._dispatch((instance, group, call))
 
-    def _begin(self, job: _Job) -> None:
+    def _dispatch(self, job: _Job) -> None:
         _instance, group, _call = job
         pool = self._pools.get(group)
         if pool is None:
             pool = self._pools[group] = _Pool()
-        round_robin = 1 if self._runner.workplace.shared else min(group.limit, _IN_TURN_MAX)
+        round_robin = 1 if self._executor.context.shared else min(group.limit, _ROUND_ROBIN_MAX)
         if pool.idle and len(pool.workers) >= round_robin:
             pool.idle.popleft().inbox.put(job)
             return
-        worker = _Worker()
+        worker = _PoolThread()
         worker.inbox.put(job)
         thread = threading.Thread(
             target=self._serve, args=(worker,), name="zray-method", daemon=True
@@ -103,14 +103,14 @@ class Threads:
         else:
             pool.workers.append(worker)
 
-    def _serve(self, worker: _Worker) -> None:
+    def _serve(self, worker: _PoolThread) -> None:
         job: _Job | None = worker.inbox.get()
         while job is not None:
             self._run(*job)
             job = self._next(worker, *job)
 
-    def _run(self, instance: Instance, group: Group, call: ActorCall) -> None:
-        executor = self._runner
+    def _run(self, instance: Instance, group: ConcurrencyGroup, call: ActorCall) -> None:
+        executor = self._executor
         execution = Execution(call.client, call.number, "", instance.place)
         key = (call.client, call.number)
         self._running[key] = execution
@@ -121,29 +121,29 @@ class Threads:
         finally:
             del self._running[key]
             current_task.local.set(None)
-        context = executor.workplace
+        context = executor.context
         if context.outbound.unsent and not group.waiting:
             context.runtime.sender.flush()
         else:
-            context.linger(more=True)
+            context.flush_if_due(more=True)
         self._call_ended(instance)
 
     def _next(
-        self, worker: _Worker, instance: Instance, group: Group, _call: ActorCall
+        self, worker: _PoolThread, instance: Instance, group: ConcurrencyGroup, _call: ActorCall
     ) -> _Job | None:
         """Return this thread's next call, waiting for one if necessary; None makes it exit."""
         with self._lock:
             if group.waiting:
                 call = group.waiting.popleft()
                 self._waiting.pop((call.client, call.number), None)
-                self._runner.begins(instance, call)
+                self._executor.record_start(instance, call)
                 return instance, group, call
             group.running -= 1
             pool = self._pools.get(group)
             if pool is None:
                 return None  # The actor has ended.
             pool.idle.append(worker)
-        if group.limit == 1 or not self._runner.workplace.shared:
+        if group.limit == 1 or not self._executor.context.shared:
             return worker.inbox.get()
         try:
             return worker.inbox.get(timeout=_IDLE_S)

@@ -16,7 +16,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import NoReturn
 
-from zray.host.thread_excepthook import guard_threads
+from zray.host.thread_excepthook import install_thread_excepthook
 
 from ..runtime_env.thread_limits import import_numpy
 from ..tasks.process_state import standard_stream
@@ -45,18 +45,18 @@ def prepare() -> None:
     # Not SIG_IGN, which a task's subprocesses would inherit and become uninterruptible.
     signal.signal(signal.SIGINT, lambda _number, _frame: None)
     sys.stdout, sys.stderr = standard_stream(1), standard_stream(2)
-    guard_threads()
+    install_thread_excepthook()
     faulthandler.enable()
     faulthandler.register(signal.SIGUSR1, all_threads=True)
 
 
-def begin(
+def run_worker(
     directory: str,
     process: bytes,
     started_region: tuple[int, int],
     *,
     variables: Mapping[str, str],
-    refusal: str = "",
+    setup_error: str = "",
     package_path: Sequence[str] = (),
 ) -> int:
     """Run a worker whose descriptors and signals are set up, and return its exit status.
@@ -68,14 +68,16 @@ def begin(
         setup_error: the reason why its runtime_env could not be set up, or "".
         package_path: the entries of sys.path that its own packages have added.
     """
-    from ..runtime_env.activation import Around
+    from ..runtime_env.activation import ActiveRuntimeEnv
     from ..worker_loop import run
 
-    runtime_env = Around(directory, variables, refusal=refusal, package_path=package_path)
-    return run(directory, process, started_region, around=runtime_env)
+    runtime_env = ActiveRuntimeEnv(
+        directory, variables, setup_error=setup_error, package_path=package_path
+    )
+    return run(directory, process, started_region, runtime_env=runtime_env)
 
 
-def begin_alone(descriptor: int, directory: str) -> NoReturn:
+def resume_after_exec(descriptor: int, directory: str) -> NoReturn:
     """Resume a worker's start after exec(), with the arguments in the file `descriptor`."""
     with open(descriptor, encoding="utf-8") as file:
         request = json.load(file)
@@ -93,7 +95,7 @@ def begin_alone(descriptor: int, directory: str) -> NoReturn:
     gc.collect()
     gc.freeze()
     prepare()
-    status = begin(
+    status = run_worker(
         directory,
         bytes.fromhex(request["process"]),
         (request["begun"], request["region"]),

@@ -13,33 +13,33 @@ import traceback
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-from zray.net.fds import leave_to_parent
+from zray.net.fds import release_in_child
 
-from ..tasks.task_executor import TaskRunner
-from .worker_process import Worker
+from ..tasks.task_executor import TaskExecutor
+from .worker_process import WorkerProcess
 
 
-class _Way:
+class _ExitOnUse:
     """An object whose every method exits the process."""
 
     def __getattr__(self, _name: str) -> Callable[..., NoReturn]:
-        return _leave
+        return _exit_child
 
 
-def watch(context: Worker, tasks: TaskRunner) -> None:
+def install(context: WorkerProcess, tasks: TaskExecutor) -> None:
     """Make every forked child of this worker exit before it would act as the worker."""
-    os.register_at_fork(after_in_child=lambda: _close_ways(context, tasks))
+    os.register_at_fork(after_in_child=lambda: _patch_child(context, tasks))
 
 
-def _close_ways(context: Any, tasks: TaskRunner) -> None:
-    leave_to_parent([context.notes.descriptor])
-    tasks.forget_batch()
-    context.outbound = context.streams.outbound = _Way()
-    context.values.make_outcome, context.values.make_error = _leave, _leave_with
-    context.crash = _leave
+def _patch_child(context: Any, tasks: TaskExecutor) -> None:
+    release_in_child([context.started_calls.descriptor])
+    tasks.after_fork()
+    context.outbound = context.streams.outbound = _ExitOnUse()
+    context.values.make_outcome, context.values.make_error = _exit_child, _exit_with_error
+    context.crash = _exit_child
 
 
-def _leave(status: object = 0, *_others: object) -> NoReturn:
+def _exit_child(status: object = 0, *_others: object) -> NoReturn:
     """Exit like a program that has finished or called sys.exit()."""
     for stream in (sys.stdout, sys.stderr):
         if stream is not None and not stream.closed:
@@ -47,6 +47,6 @@ def _leave(status: object = 0, *_others: object) -> NoReturn:
     os._exit(status if isinstance(status, int) else 0)
 
 
-def _leave_with(error: BaseException, *_others: object) -> NoReturn:
+def _exit_with_error(error: BaseException, *_others: object) -> NoReturn:
     traceback.print_exception(error)
-    _leave(1)
+    _exit_child(1)

@@ -21,11 +21,11 @@ _STOPPED_POLL_S = 0.01
 _RUNNING_POLL_S = 0.5
 """The longest polling interval otherwise. A node that has just joined learns of its own lease only
 after its first actors run, and an expiry that moves earlier is not announced."""
-_UNGUARDED = 0
+_UNFENCED = 0
 """The slot of workers that no longer run an actor."""
 
 
-class Guards:
+class LeaseFencing:
     """The fenced workers of one zygote."""
 
     def __init__(
@@ -49,7 +49,7 @@ class Guards:
         """Stop and continue workers as needed; return the seconds until the next check."""
         if not self._slots:
             return None
-        expiries = {slot: self._table.end(slot) for slot in set(self._slots.values())}
+        expiries = {slot: self._table.expiry(slot) for slot in set(self._slots.values())}
         for pid, slot in self._slots.items():
             if expiries[slot] <= now and pid not in self._stopped:
                 self._stopped.add(pid)
@@ -59,7 +59,7 @@ class Guards:
                 self._signal(pid, signal.SIGCONT)
         if self._stopped:
             return _STOPPED_POLL_S
-        if expiries.keys() == {_UNGUARDED}:
+        if expiries.keys() == {_UNFENCED}:
             return None
         return min(_RUNNING_POLL_S, min(expiries.values()) - now)
 

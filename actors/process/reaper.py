@@ -24,8 +24,8 @@ WORKER_VARIABLE = "ZRAY_WORKER_ID"
 
 GRACE_S = 0.5
 """The time between SIGTERM and SIGKILL, in which a process can clean up."""
-_LOOK_S = 0.02
-_PATIENCE_S = 5.0
+_POLL_S = 0.02
+_KILL_TIMEOUT_S = 5.0
 
 
 @dataclass(slots=True)
@@ -38,62 +38,62 @@ class _Family:
         kill_at: the time from which they get SIGKILL; None while the worker is alive.
     """
 
-    mark: bytes
+    env_entry: bytes
     outputs: tuple[str, ...]
-    until: float | None = None
+    kill_at: float | None = None
 
 
-class Descendants:
+class Reaper:
     """Tracks the descendants of the workers that this process forks."""
 
     def __init__(self) -> None:
         self._families: dict[int, _Family] = {}
         """By the worker's pid, which is also its group id. The kernel does not reuse it while the
         group has members."""
-        self._told: set[int] = set()
+        self._terminated: set[int] = set()
 
-    def begin(self, worker: int, process: bytes, outputs: Iterable[int]) -> None:
+    def worker_started(self, worker: int, process: bytes, outputs: Iterable[int]) -> None:
         """Register a newly forked worker by its pid, its process id and its output pipes."""
         lead_group(worker)
         pipes = tuple(f"pipe:[{os.fstat(output).st_ino}]" for output in outputs)
-        self._families[worker] = _Family(_mark(process), pipes)
+        self._families[worker] = _Family(_env_entry(process), pipes)
 
-    def ended(self, worker: int) -> None:
+    def worker_died(self, worker: int) -> None:
         """Send SIGTERM to the group of a worker that has died and is not yet reaped."""
         family = self._families.get(worker)
         if family is not None:
-            family.until = time.monotonic() + GRACE_S
+            family.kill_at = time.monotonic() + GRACE_S
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(worker, signal.SIGTERM)
 
-    def look(self) -> float | None:
+    def tick(self) -> float | None:
         """Signal the orphans of dead workers; return the seconds until the next check."""
-        dead = {pid for pid, family in self._families.items() if family.until is not None}
+        dead = {pid for pid, family in self._families.items() if family.kill_at is not None}
         if not dead:
             return None
         now = time.monotonic()
         try:
             orphans = children()
         except OSError:
-            return _LOOK_S
+            return _POLL_S
         with_orphans = set()
         for orphan in orphans:
             worker = None if orphan in self._families else self._worker_of(orphan)
             if worker not in dead:
                 continue
             with_orphans.add(worker)
-            kill_at = self._families[worker].until or now
+            kill_at = self._families[worker].kill_at or now
             if now >= kill_at:
                 _signal(orphan, signal.SIGKILL)
-            elif orphan not in self._told:
-                self._told.add(orphan)
+            elif orphan not in self._terminated:
+                self._terminated.add(orphan)
                 _signal(orphan, signal.SIGTERM)
         for worker in dead - with_orphans:
             del self._families[worker]
-        return _LOOK_S if with_orphans else None
+        return _POLL_S if with_orphans else None
 
     def reaped(self, pid: int) -> None:
-        self._told.discard(pid)
+        self._terminated.discard(pid)
 
     def _worker_of(self, orphan: int) -> int | None:
         """Return the worker that an orphan descends from, or None if nothing identifies one."""
@@ -109,12 +109,12 @@ class Descendants:
                 if entry.name in ("1", "2")
             }
             for worker, family in self._families.items():
-                if family.mark in environment or not open_files.isdisjoint(family.outputs):
+                if family.env_entry in environment or not open_files.isdisjoint(family.outputs):
                     return worker
         return None
 
 
-def _mark(process: bytes) -> bytes:
+def _env_entry(process: bytes) -> bytes:
     return f"{WORKER_VARIABLE}={process.hex()}".encode()
 
 
@@ -172,7 +172,7 @@ def _is_child(pid: str) -> bool:
         return False
 
 
-def end_all(workers: Iterable[int]) -> None:
+def kill_all(workers: Iterable[int]) -> None:
     """Kill and reap all descendants of this process.
 
     Workers get SIGKILL at once. Their subprocesses get a grace period to clean up.
@@ -182,14 +182,14 @@ def end_all(workers: Iterable[int]) -> None:
     started = time.monotonic()
     terminated: set[int] = set()
     # A process that hangs in the kernel survives even SIGKILL, so the wait is bounded.
-    while reap_all() and (elapsed_s := time.monotonic() - started) < _PATIENCE_S:
+    while reap_all() and (elapsed_s := time.monotonic() - started) < _KILL_TIMEOUT_S:
         grace_expired = elapsed_s >= GRACE_S
         with contextlib.suppress(OSError):  # The loop tries again.
             for pid in children():
                 if grace_expired or pid not in terminated:
                     terminated.add(pid)
                     _signal(pid, signal.SIGKILL if grace_expired else signal.SIGTERM)
-        time.sleep(_LOOK_S / 10)
+        time.sleep(_POLL_S / 10)
 
 
 def reap_all() -> bool:

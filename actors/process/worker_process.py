@@ -10,80 +10,82 @@ import traceback
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from zray.client.core_worker import Runtime
-from zray.host.paths import native
-from zray.protocol.limits import EDGE_BACKLOG_BYTES_MAX
+from zray.client.core_worker import CoreWorker
+from zray.host.paths import from_portable
+from zray.protocol.limits import DIRECT_BACKLOG_BYTES_MAX
 from zray.protocol.units import CPU
 from zray.serialization import functions, sys_path
-from zray.store.started_calls import Notes
+from zray.store.started_calls import StartedCallsWriter
 
-from ..execution_context import LINGER_S, Workplace
+from ..execution_context import RESULT_DELAY_S, ExecutionContext
 from ..runtime_env.accelerators import Devices
-from ..runtime_env.activation import Around
-from ..runtime_env.thread_limits import MathThreads
-from ..telemetry.events import Stretch
-from ..telemetry.resource_usage import Usage
+from ..runtime_env.activation import ActiveRuntimeEnv
+from ..runtime_env.thread_limits import ThreadLimits
+from ..telemetry.events import CoalescedSpan
+from ..telemetry.resource_usage import UsageMonitor
 
 DRAIN_S = 1.0
 """The longest time that an exiting worker waits for callers to read their results."""
 _REPORT_S = 0.02
 """The time for the node to handle the last reports before it sees the worker's exit."""
-_ROOM_S = 0.1
+_DRAIN_POLL_S = 0.1
 
 
-class Worker(Workplace):
+class WorkerProcess(ExecutionContext):
     """The ExecutionContext of a worker process. It must be created in the main thread."""
 
-    def __init__(self, runtime: Runtime, started_calls: Notes, runtime_env: Around) -> None:
+    def __init__(
+        self, runtime: CoreWorker, started_calls: StartedCallsWriter, runtime_env: ActiveRuntimeEnv
+    ) -> None:
         super().__init__(runtime, started_calls)
-        self._around = runtime_env
+        self._runtime_env = runtime_env
         runtime.job.env_vars = runtime_env.variables
         self._code: dict[bytes, Any] = {}
         self._devices = Devices(os.environ, runtime.connection.welcome["resources"])
-        self._math_threads = MathThreads()
-        self.usage = self.events.usage = Usage(self.events.used)
+        self._thread_limits = ThreadLimits()
+        self.usage = self.events.usage = UsageMonitor(self.events.record_usage)
 
     # -- Sending ---------------------------------------------------------------------------------
 
-    def linger(self, span: Stretch | None = None, *, more: bool = False) -> None:
+    def flush_if_due(self, span: CoalescedSpan | None = None, *, more: bool = False) -> None:
         """Flush the results if the oldest has waited long enough; otherwise arm the timer."""
         outbound = self.outbound
         if outbound.unsent:
             now = time.monotonic()
-            is_due = now - outbound.since > outbound.linger_s
-            if span is not None and (is_due or now - span.began > LINGER_S):
+            is_due = now - outbound.since > outbound.delay_s
+            if span is not None and (is_due or now - span.began > RESULT_DELAY_S):
                 span.close(now)
             if is_due:
-                if self.values.kept:
-                    self.values.look_through()
+                if self.values.pinned:
+                    self.values.evict_pins()
                 self.runtime.sender.flush()
-                if self.is_full:
-                    self.await_room()
+                if self.is_congested:
+                    self.wait_for_readers()
             elif more or self.queue.items:
                 # The next call may take long, in which case the I/O thread flushes.
                 self.runtime.timers.arm_late()
 
-    def await_room(self) -> None:
+    def wait_for_readers(self) -> None:
         """Block until callers have read some of their results or have died (backpressure)."""
-        while self.is_full and self.exiting is None:
-            self.runtime.receiver.drain_outbound(_ROOM_S, EDGE_BACKLOG_BYTES_MAX)
+        while self.is_congested and self.exiting is None:
+            self.runtime.receiver.drain_outbound(_DRAIN_POLL_S, DIRECT_BACKLOG_BYTES_MAX)
 
-    def show_held(self, resources: Mapping[str, int], gpus: list[str]) -> None:
+    def expose_resources(self, resources: Mapping[str, int], gpus: list[str]) -> None:
         """Set the visible devices and the thread limits for what runs next."""
-        self._math_threads.follow(resources.get(CPU, 0))
-        self._devices.show(gpus)
+        self._thread_limits.apply(resources.get(CPU, 0))
+        self._devices.expose(gpus)
 
-    def tell_failure(self, _label: str, error: BaseException) -> None:
+    def report_failure(self, _label: str, error: BaseException) -> None:
         """Print the traceback to stderr, which is forwarded to the driver."""
         traceback.print_exception(error)
 
     # -- code ------------------------------------------------------------------------------------
 
-    def furnish(self) -> None:
+    def set_up_runtime_env(self) -> None:
         """Fetch the files of the runtime_env and configure logging, before any work runs."""
-        if self._around.names:
-            self._around.get(self._read_files)
-        if (config := self._around.logging) is not None:
+        if self._runtime_env.archives:
+            self._runtime_env.fetch_files(self._read_files)
+        if (config := self._runtime_env.logging) is not None:
             from zray.logging_config import apply_here
 
             apply_here(config)
@@ -101,10 +103,10 @@ class Worker(Workplace):
         """
         code = self._code.get(code_id)
         if code is None:
-            self._around.check()
+            self._runtime_env.check()
             data = self.runtime.functions.fetch(code_id)  # This also brings the job's sys.path.
-            if self._around.hook is not None:
-                self._around.call_hook(
+            if self._runtime_env.hook is not None:
+                self._runtime_env.call_hook(
                     lambda hook: functions.load(self.runtime.functions.fetch(hook))
                 )
             code = self._code[code_id] = functions.load(data)
@@ -112,31 +114,33 @@ class Worker(Workplace):
 
     def join_job(self, job: dict[str, Any]) -> None:
         """Adopt the working directory, sys.path and namespace of the job's driver."""
-        directory = None if self._around.folder else job["cwd"] and native(job["cwd"])
+        directory = (
+            None if self._runtime_env.working_dir else job["cwd"] and from_portable(job["cwd"])
+        )
         if directory and os.path.isdir(directory):
             os.chdir(directory)
-        sys.path[:] = self._around.path(list(map(native, job["path"])))
-        sys_path.begin()
+        sys.path[:] = self._runtime_env.module_path(list(map(from_portable, job["path"])))
+        sys_path.record_initial()
         os.environ["ZRAY_JOB_ID"] = job["job"]
         self.runtime.job.namespace = job["namespace"]
-        self.runtime.error_log.is_on = job.get("errors", True)
+        self.runtime.error_log.is_enabled = job.get("errors", True)
 
     def run_exit_functions(self) -> None:
         """Run the atexit functions now, because the node kills this process after ACTOR_EXIT."""
         atexit._run_exitfuncs()
 
-    def passes_on(self, _error: BaseException) -> bool:
+    def propagates(self, _error: BaseException) -> bool:
         """Return False: in a worker, SystemExit ends the actor that raised it."""
         return False
 
     # -- Exit ------------------------------------------------------------------------------------
 
-    def leave(self, reason: str) -> None:
+    def request_exit(self, reason: str) -> None:
         """Make this worker exit in order, soon (any thread)."""
         self.exiting = self.exiting or reason
-        self.stir()
+        self.wake_loop()
 
-    def stir(self) -> None:
+    def wake_loop(self) -> None:
         """Wake the loop that waits for work, so that it checks its state again (any thread)."""
         self.queue.items.append(None)
         self.wake_main()
@@ -147,10 +151,10 @@ class Worker(Workplace):
         self.events.send()
         self.runtime.receiver.drain_outbound(DRAIN_S)
         time.sleep(_REPORT_S)
-        self.leave_now(status)
+        self.exit_now(status)
 
     @staticmethod
-    def leave_now(status: int) -> None:
+    def exit_now(status: int) -> None:
         """Exit immediately, whatever is running."""
         sys.stdout.flush()
         sys.stderr.flush()

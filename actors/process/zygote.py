@@ -20,17 +20,17 @@ import time
 from typing import Any
 
 from zray.net.unix_stream import Channel
-from zray.net.wakeup_fd import Wake
+from zray.net.wakeup_fd import WakeupFd
 from zray.protocol import frames, messages
 from zray.store.lease_table import LeaseTable
 
-from ..runtime_env.activation import enter
-from ..runtime_env.file_cache import Unused
-from .bootstrap import begin, import_everything, prepare
-from .lease_fencing import Guards
-from .reaper import WORKER_VARIABLE, Descendants, adopt_orphans, end_all, lead_group
+from ..runtime_env.activation import activate
+from ..runtime_env.file_cache import CacheEvictor
+from .bootstrap import import_everything, prepare, run_worker
+from .lease_fencing import LeaseFencing
+from .reaper import WORKER_VARIABLE, Reaper, adopt_orphans, kill_all, lead_group
 
-_NOT_OURS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_IGNORED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 """Signals sent to a whole group or by name. The node handles them, and the zygote sees its EOF."""
 
 
@@ -45,20 +45,20 @@ def serve(descriptor: int, directory: str, started_fd: int) -> int:
     os.set_inheritable(started_fd, False)  # Workers get it, but not their subprocesses.
     # The node's parent may have blocked some signals, and the mask is inherited.
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
-    for number in _NOT_OURS:
+    for number in _IGNORED_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
     channel = Channel(socket.socket(fileno=descriptor))
     import_everything()
     adopt_orphans()
-    wake = Wake()
+    wake = WakeupFd()
     signal.signal(signal.SIGCHLD, lambda _number, _frame: wake.set())
     gc.collect()
     gc.freeze()  # Otherwise the children's collections would copy these pages.
     channel.send(frames.pack(messages.ZYGOTE_READY, os.getpid()))
     children: dict[int, bytes] = {}
-    reaper = Descendants()
-    evictor = Unused(directory)
-    fencing: Guards | None = None
+    reaper = Reaper()
+    evictor = CacheEvictor(directory)
+    fencing: LeaseFencing | None = None
     poller = select.poll()
     poller.register(channel.fileno(), select.POLLIN)
     poller.register(wake.fileno(), select.POLLIN)
@@ -66,7 +66,7 @@ def serve(descriptor: int, directory: str, started_fd: int) -> int:
     alive = True
     while alive:
         fencing_s = None if fencing is None else fencing.enforce(time.monotonic())
-        deadlines_s = (fencing_s, reaper.look(), evictor.look())
+        deadlines_s = (fencing_s, reaper.tick(), evictor.tick())
         due_s = min((due_s for due_s in deadlines_s if due_s is not None), default=None)
         poller.poll(None if due_s is None else math.ceil(due_s * 1000))
         wake.clear()
@@ -77,12 +77,12 @@ def serve(descriptor: int, directory: str, started_fd: int) -> int:
                 process, details = fields
                 request = [process, {**details, "begun": started_fd}]
                 pid = _fork(channel, children, reaper, request, directory)
-                evictor.begin(pid, details["env"])
-            elif kind == messages.GUARD:
-                fencing = fencing or Guards(_lease_table(channel))
-                _guard(fencing, children, *fields)
+                evictor.worker_started(pid, details["env"])
+            elif kind == messages.FENCE_WORKER:
+                fencing = fencing or LeaseFencing(_lease_table(channel))
+                _fence_worker(fencing, children, *fields)
         alive = _reap(channel, children, fencing, reaper, evictor) and alive
-    end_all(children)
+    kill_all(children)
     return 0
 
 
@@ -91,7 +91,9 @@ def _lease_table(channel: Channel) -> LeaseTable:
     return LeaseTable(channel.descriptors.popleft(), writable=False)
 
 
-def _guard(fencing: Guards, children: dict[int, bytes], process: bytes, slot: int) -> None:
+def _fence_worker(
+    fencing: LeaseFencing, children: dict[int, bytes], process: bytes, slot: int
+) -> None:
     for pid, child in children.items():
         if child == process:
             fencing.add(pid, slot)
@@ -100,17 +102,17 @@ def _guard(fencing: Guards, children: dict[int, bytes], process: bytes, slot: in
 def _reap(
     channel: Channel,
     children: dict[int, bytes],
-    fencing: Guards | None,
-    reaper: Descendants,
-    evictor: Unused,
+    fencing: LeaseFencing | None,
+    reaper: Reaper,
+    evictor: CacheEvictor,
 ) -> bool:
     """Reap dead children and report the workers among them; return False if the node has gone."""
     while (pid := _dead_child()) is not None:
         if pid in children:
-            reaper.ended(pid)  # Until it is reaped, its group id cannot be reused.
+            reaper.worker_died(pid)  # Until it is reaped, its group id cannot be reused.
         _pid, status = os.waitpid(pid, 0)
         reaper.reaped(pid)
-        evictor.ended(pid)
+        evictor.worker_died(pid)
         if children.pop(pid, None) is None:
             continue  # An adopted subprocess of a task.
         if fencing is not None:
@@ -141,7 +143,7 @@ def _send(channel: Channel, message: bytes) -> None:
 def _fork(
     channel: Channel,
     children: dict[int, bytes],
-    reaper: Descendants,
+    reaper: Reaper,
     request: list[Any],
     directory: str,
 ) -> int:
@@ -155,7 +157,7 @@ def _fork(
     if pid == 0:
         _become_worker(channel, process, arguments, directory, out, err)
     if pid > 0:
-        reaper.begin(pid, process, (out, err))
+        reaper.worker_started(pid, process, (out, err))
         children[pid] = process
     os.close(out)
     os.close(err)
@@ -171,7 +173,7 @@ def _become_worker(
     try:
         lead_group()
         channel.close()
-        for number in (signal.SIGCHLD, *_NOT_OURS):
+        for number in (signal.SIGCHLD, *_IGNORED_SIGNALS):
             signal.signal(number, signal.SIG_DFL)
         os.dup2(out, 1)
         os.dup2(err, 2)
@@ -182,9 +184,9 @@ def _become_worker(
         region = arguments["region"]
         os.environ[WORKER_VARIABLE] = process.hex()
         request = {"process": process.hex(), "begun": started_fd, "region": region}
-        setup_error = enter(directory, variables, request)
-        status = begin(
-            directory, process, (started_fd, region), variables=variables, refusal=setup_error
+        setup_error = activate(directory, variables, request)
+        status = run_worker(
+            directory, process, (started_fd, region), variables=variables, setup_error=setup_error
         )
     except BaseException:
         import traceback

@@ -14,7 +14,7 @@ from zray.store import journal_reader
 from zray.store.journal import DIGESTS_MAX, Journal
 
 from ..work_queue import ActorCall
-from .checkpoint import NUMPY_STREAMS
+from .checkpoint import NUMPY_RNG_MODULE
 from .interactions import InteractionTracker
 from .reference_pins import ReferencePins
 from .reply_log import ReplyLog
@@ -72,7 +72,7 @@ class CallLog:
             self.journal.append(journal_reader.CALLS, data)
         tracker = self._interactions  # Inlines tracker.reset().
         count = tracker.tasks.next_number + tracker.references.restored + tracker.waits.reads
-        tracker.baseline = count + tracker.unreplayable + (NUMPY_STREAMS in modules)
+        tracker.baseline = count + tracker.unreplayable + (NUMPY_RNG_MODULE in modules)
 
     def _add_queued(self, rows: list[tuple[Any, ...]]) -> None:
         pending, queue = self.pending, self.queue

@@ -17,13 +17,13 @@ from zray.serialization import blob
 from zray.serialization.blob import PLAIN
 from zray.serialization.reducers import custom_reducers
 
-NUMPY_STREAMS = "numpy.random.mtrand"
+NUMPY_RNG_MODULE = "numpy.random.mtrand"
 """This module is imported, and seeds itself, when numpy's global RNG is first used."""
 _NEW: Any = copyreg.__newobj__  # type: ignore[attr-defined]
 """The function with which pickle creates an instance without calling __init__."""
 
 
-class _Begin:
+class _NewInstance:
     """Pickles as the creation of the instance, ahead of anything that refers to it."""
 
     def __init__(self, arguments: tuple[Any, ...]) -> None:
@@ -33,21 +33,21 @@ class _Begin:
         return _begin, self._arguments
 
 
-_life: dict[str, Any] = {}
+_loading: dict[str, Any] = {}
 """The class of the instance that is being loaded, and then the instance itself."""
 
 
 def _begin(*arguments: Any) -> Any:
-    cls = _life["class"]
-    _life["instance"] = cls.__new__(cls, *arguments)
-    return _life["instance"]
+    cls = _loading["class"]
+    _loading["instance"] = cls.__new__(cls, *arguments)
+    return _loading["instance"]
 
 
 def _itself() -> Any:
-    return _life["instance"]
+    return _loading["instance"]
 
 
-def state_of(value: Any) -> blob.Encoded:
+def encode_state(value: Any) -> blob.Encoded:
     """Encode the state of an instance.
 
     Raises:
@@ -61,13 +61,13 @@ def state_of(value: Any) -> blob.Encoded:
         return blob.encode((value,))  # The class has a custom reduction.
     _make, (cls, *arguments), *contents = reduced
     state, items, pairs = (*contents, None, None, None)[:3]
-    content = (_Begin(tuple(arguments)), state, list(items or ()), list(pairs or ()))
+    content = (_NewInstance(tuple(arguments)), state, list(items or ()), list(pairs or ()))
     if type(state) is dict and not (arguments or items or pairs):
         for each in state.values():
             if type(each) not in PLAIN:
                 break
         else:
-            return blob.pickled(content)  # Fast path: some actors checkpoint on every call.
+            return blob.encode_plain(content)  # Fast path: some actors checkpoint on every call.
 
     def reduce(each: Any) -> Any:
         """Make references to the instance, as in bound methods, point to the restored one."""
@@ -84,13 +84,13 @@ def state_of(value: Any) -> blob.Encoded:
             custom_reducers[cls] = previous
 
 
-def instance_of(cls: type, encoded: bytes) -> Any:
+def restore_instance(cls: type, encoded: bytes) -> Any:
     """Return an instance of `cls` with the state that encode_state() has encoded."""
-    _life["class"] = cls
+    _loading["class"] = cls
     try:
         decoded = blob.decode(encoded, writable=True)
     finally:
-        _life.clear()
+        _loading.clear()
     if len(decoded) == 1:
         return decoded[0]
     value, state, items, pairs = decoded
@@ -115,19 +115,21 @@ def _set_state(value: Any, state: Any) -> None:
         setattr(value, name, each)
 
 
-def seed_streams(seed: int) -> None:
+def seed_rngs(seed: int) -> None:
     random.seed(seed)
-    if NUMPY_STREAMS in sys.modules:
+    if NUMPY_RNG_MODULE in sys.modules:
         sys.modules["numpy"].random.seed(seed & 0xFFFFFFFF)
 
 
-def streams() -> bytes:
+def dump_rng_state() -> bytes:
     """Return the state of `random` and `numpy.random`."""
-    numpy_state = sys.modules["numpy"].random.get_state() if NUMPY_STREAMS in sys.modules else None
+    numpy_state = (
+        sys.modules["numpy"].random.get_state() if NUMPY_RNG_MODULE in sys.modules else None
+    )
     return pickle.dumps((random.getstate(), numpy_state), pickle.HIGHEST_PROTOCOL)
 
 
-def set_streams(packed: bytes) -> None:
+def load_rng_state(packed: bytes) -> None:
     python_state, numpy_state = pickle.loads(packed)
     random.setstate(python_state)
     if numpy_state is not None:

@@ -6,7 +6,7 @@ import sys
 import time
 
 from zray import errors
-from zray.client.core_worker import Runtime
+from zray.client.core_worker import CoreWorker
 from zray.protocol.method_names import name_of
 from zray.protocol.packing import packb
 from zray.serialization import blob
@@ -18,7 +18,7 @@ from ..methods.instance import Instance
 from ..work_queue import ActorCall
 from . import checkpoint
 from .call_log import BATCH_MAX, CallLog
-from .deduplication import Repeats, Reply
+from .deduplication import Deduplicator, Reply
 from .interactions import InteractionTracker
 from .reference_pins import ReferencePins
 from .reply_log import ReplyLog
@@ -71,31 +71,31 @@ class Checkpointer:
 
     def __init__(
         self,
-        runtime: Runtime,
+        runtime: CoreWorker,
         instance: Instance,
         log: CallLog,
         replies: ReplyLog,
         pins: ReferencePins,
         interactions: InteractionTracker,
-        deduplicator: Repeats,
+        deduplicator: Deduplicator,
     ) -> None:
         self._runtime, self._instance = runtime, instance
         self._log, self._replies, self._pins = log, replies, pins
-        self._interactions, self._repeats = interactions, deduplicator
+        self._interactions, self._deduplicator = interactions, deduplicator
         self.policy = CheckpointPolicy(instance, log)
         self.failure = ""
         """The reason why the state could not be pickled, if that has happened."""
 
-    def load(self, cls: type, contents: journal_reader.Past) -> list[Reply]:
+    def load(self, cls: type, contents: journal_reader.JournalContents) -> list[Reply]:
         """Restore the actor from its latest checkpoint, and return the replies stored there."""
         assert contents.checkpoint is not None
         self._log.completed, last, replies, rng_state, state, _is_final = contents.checkpoint
-        resubmitted = self._pins.unfinished.begin_again(contents.unfinished)
-        self._instance.value = checkpoint.instance_of(cls, state)
+        resubmitted = self._pins.pending.resubmit(contents.pending_tasks)
+        self._instance.value = checkpoint.restore_instance(cls, state)
         resubmitted.clear()  # The state holds its own references now.
         if rng_state:
-            checkpoint.set_streams(rng_state)
-        self._instance.last.update(last)
+            checkpoint.load_rng_state(rng_state)
+        self._instance.last_numbers.update(last)
         return list(map(tuple, replies))
 
     def is_state_small(self) -> bool:
@@ -109,7 +109,7 @@ class Checkpointer:
         encoded = self._encode()
         if encoded is None:
             # A later incarnation cannot recover the call that has just finished.
-            log.journal.append(journal_reader.REFUSAL, packb(self.failure))
+            log.journal.append(journal_reader.UNRECOVERABLE, packb(self.failure))
         else:
             self._append(encoded)
             self._pins.commit_checkpoint(encoded.refs)
@@ -122,17 +122,17 @@ class Checkpointer:
 
     def _append(self, encoded: blob.Encoded) -> None:
         log, journal = self._log, self._log.journal
-        table, is_large = self._repeats.known, encoded.nbytes > _SMALL_STATE_BYTES
-        if is_large and journal.is_long and journal.begin_anew(encoded.nbytes):
-            table.say_all()
+        table, is_large = self._deduplicator.table, encoded.nbytes > _SMALL_STATE_BYTES
+        if is_large and journal.needs_compaction and journal.begin_new_file(encoded.nbytes):
+            table.write_snapshot()
         else:
-            table.say()
-        start = self._pins.prepare_checkpoint(encoded.refs, self._repeats.held())
+            table.write_update()
+        start = self._pins.prepare_checkpoint(encoded.refs, self._deduplicator.refs())
         if self._runtime.session.outbox.calls:
             # The node must know every object that the checkpoint names.
             self._runtime.sender.flush()
-        rng_state = checkpoint.streams() if log.is_replayed else b""
-        fields = (log.completed, self._instance.last, self._replies.unconfirmed, rng_state)
+        rng_state = checkpoint.dump_rng_state() if log.is_replayed else b""
+        fields = (log.completed, self._instance.last_numbers, self._replies.unconfirmed, rng_state)
         is_final = self._interactions.has_interacted()
         if is_large:
             parts = journal_reader.large_checkpoint(fields, encoded.to_parts(), is_final=is_final)
@@ -140,17 +140,17 @@ class Checkpointer:
         else:
             data = packb((*fields, blob.to_bytes(encoded), is_final))
             offset = journal.append(journal_reader.CHECKPOINT, data)
-        journal.start_at(table.begin_at(min(start, offset), journal.start))
+        journal.start_at(table.start_offset(min(start, offset), journal.start))
 
     def _encode(self) -> blob.Encoded | None:
         try:
-            return checkpoint.state_of(self._instance.value)
+            return checkpoint.encode_state(self._instance.value)
         except errors.SerializationError as error:
             if not self.failure:
                 paths = ", ".join(culprits(self._instance.value, "self")) or "self"
                 self.failure = f"its state can't be pickled: {error.__cause__}; at fault: {paths}"
                 if self._log.is_replayed:
-                    subject = f"{self._instance.described} keeps its whole journal, and"
+                    subject = f"{self._instance.description} keeps its whole journal, and"
                     text = (
                         f"{subject} can't be recovered after a call has interacted with other tasks"
                         " or actors"

@@ -19,38 +19,45 @@ from zray.client.task_context import Execution
 from zray.session.routes import ActorRoute
 
 from .. import current_task
-from ..execution_context import Workplace
-from .idempotency_keys import POSITION_BYTES, Maker, Mark, Marks, named_by, with_mark
+from ..execution_context import ExecutionContext
+from .idempotency_keys import (
+    POSITION_BYTES,
+    IdempotencyKey,
+    KeyGenerator,
+    ParentId,
+    keyed_prefix,
+    with_key,
+)
 
 _READY = "__ray_ready__"
 
 
-class RepeatableCalls:
+class IdempotentCalls:
     """Submits one worker's calls to journaled actors."""
 
-    def __init__(self, context: Workplace) -> None:
-        self._workplace = context
+    def __init__(self, context: ExecutionContext) -> None:
+        self._context = context
         self._runtime = context.runtime
-        self.marks = Marks()
+        self.keys = KeyGenerator()
         """In a shared worker, a context switch installs the active actor's generator here."""
         self._lock = threading.Lock()
         """A task may call from several threads."""
-        self.has_news = False
+        self.has_unreported = False
         """Whether any parent has yet to be reported as finished."""
         self._task: tuple[Execution | None, int] = None, 0
         """The task that made the last call, and its number."""
-        self._named: dict[tuple[bytes, str | bytes], bytes] = {}
+        self._prefixes: dict[tuple[bytes, str | bytes], bytes] = {}
         """The prefix of that task's keyed names, by actor and method."""
 
-    def _maker(self) -> Maker:
+    def _parent_id(self) -> ParentId:
         """Return the id of the calling task or call, or b"" if it is never rerun."""
         execution = current_task.current()
         if execution is None:
             return b""
-        if execution.place.actor_id:
-            journaled = self._workplace.journaled
-            return b"" if journaled is None else journaled.maker
-        work = self._workplace.queue.running
+        if execution.info.actor_id:
+            journaled = self._context.journaled
+            return b"" if journaled is None else journaled.parent_id
+        work = self._context.queue.running
         return b"" if work is None or work.task_class.runs_once else execution.task_id
 
     def call(
@@ -73,65 +80,65 @@ class RepeatableCalls:
             and current.number == number
             and returns != STREAMING
         ):
-            prefix = self._named.get((route.actor, method))
+            prefix = self._prefixes.get((route.actor, method))
             if prefix is not None:
-                keys, actor = self.marks, route.actor
+                keys, actor = self.keys, route.actor
                 with self._lock:
-                    position = keys.count(actor)
+                    position = keys.next_position(actor)
                 keyed_name = prefix + position.to_bytes(POSITION_BYTES, "big")
                 try:
                     number = call(route, keyed_name, returns, args, kwargs, retries, keepalive)
                 except BaseException:
                     with self._lock:
-                        keys.not_called(actor, keys.of(position))
+                        keys.roll_back(actor, keys.key_at(position))
                     raise
-                keys.called(actor, number)
+                keys.record_number(actor, number)
                 return number
         # A generator always runs again, because it is unknown which of its items were read.
-        parent = b"" if returns == STREAMING else self._maker()
+        parent = b"" if returns == STREAMING else self._parent_id()
         if not parent:
             return call(route, method, returns, args, kwargs, retries, keepalive)
-        journaled = self._workplace.journaled
+        journaled = self._context.journaled
         if journaled is not None:
-            journaled.before_telling()
+            journaled.before_outgoing_call()
         with self._lock:
-            has_returned_parents = self.marks.begin(parent, self._workplace.queue.running)
+            has_returned_parents = self.keys.begin(parent, self._context.queue.running)
             if not has_returned_parents:
-                key = self.marks.next(route.actor)
+                key = self.keys.next(route.actor)
         if has_returned_parents:
             # Report them now, because the actor keeps their outcomes, which may be large.
-            self._send_all()
+            self._flush_results()
             self._settle()
             with self._lock:
-                key = self.marks.next(route.actor)
-        self.has_news = True
+                key = self.keys.next(route.actor)
+        self.has_unreported = True
         try:
-            keyed_name = with_mark(method, key)
+            keyed_name = with_key(method, key)
             number = call(route, keyed_name, returns, args, kwargs, retries, keepalive)
         except BaseException:
             with self._lock:
-                self.marks.not_called(route.actor, key)
+                self.keys.roll_back(route.actor, key)
             raise
-        self.marks.called(route.actor, number)
+        self.keys.record_number(route.actor, number)
         if journaled is None:
-            self._goes_on(route, method, parent)
+            self._cache_prefix(route, method, parent)
         return number
 
-    def _goes_on(self, route: ActorRoute, method: str | bytes, parent: Maker) -> None:
+    def _cache_prefix(self, route: ActorRoute, method: str | bytes, parent: ParentId) -> None:
         """Cache the keyed prefix for the running task's next calls to this method."""
         execution = current_task.current()
         if execution is None or execution.values is not None:
             return  # The next item of a map is another task with the same `number`.
         if self._task != (execution, execution.number):
-            self._named.clear()
+            self._prefixes.clear()
             self._task = execution, execution.number
-        self._named[route.actor, method] = named_by(method, parent, [])
+        self._prefixes[route.actor, method] = keyed_prefix(method, parent, [])
 
     # -- Finished parents ------------------------------------------------------------------------
 
-    def _send_all(self) -> None:
+    def _flush_results(self) -> None:
         runtime = self._runtime
-        if self._workplace.journaled is not None:
+        if self._context.journaled is not None:
             return  # The journal already has their outcomes.
         if runtime.hooks.before_wait is not None:
             runtime.hooks.before_wait()  # Sends the results of the running step.
@@ -139,38 +146,38 @@ class RepeatableCalls:
 
     def _settle(self) -> None:
         """Mark returned parents as finished, if their results have been sent or journaled."""
-        journaled = self._workplace.journaled
-        if self._workplace.has_sent_all if journaled is None else not journaled.refusal:
+        journaled = self._context.journaled
+        if self._context.has_sent_all if journaled is None else not journaled.checkpoint_failure:
             with self._lock:
-                self.marks.settle(self._runtime.session.actors.by_number.__contains__)
+                self.keys.settle(self._runtime.session.actors.by_number.__contains__)
 
-    def tell(self) -> None:
+    def report_finished(self) -> None:
         """Report all finished parents. This is called after the worker has been idle."""
         runtime = self._runtime
         self._task = None, 0
         with self._lock:
-            self.marks.end()
+            self.keys.end()
         self._settle()
         with self._lock:
-            finished = self.marks.take_over()
+            finished = self.keys.take_finished()
         for actor, parents in finished.items():
             route = runtime.session.actors.routes.get(actor)
             if route is not None:
-                self._tell(route, Mark(b"", 0, parents))
+                self._send_report(route, IdempotencyKey(b"", 0, parents))
         runtime.sender.flush()
-        self.has_news = self.marks.has_news
+        self.has_unreported = self.keys.has_unreported
 
-    def _tell(self, route: ActorRoute, key: Mark) -> None:
+    def _send_report(self, route: ActorRoute, key: IdempotencyKey) -> None:
         """Send a report as a call whose result and errors are ignored."""
         runtime = self._runtime
         try:
-            number = runtime.actors.call(route, with_mark(_READY, key), 0, (), {}, -1, None)
+            number = runtime.actors.call(route, with_key(_READY, key), 0, (), {}, -1, None)
         except errors.PendingCallsLimitError:  # Try again later.
             with self._lock:
-                self.marks.not_called(route.actor, key)
+                self.keys.roll_back(route.actor, key)
             return
         with runtime.lock:
-            tracker = runtime.session.references.unheard
+            tracker = runtime.session.references.unhandled_errors
             tracker.dismiss(number)
             tracker.passed_on(number)
         runtime.garbage.append(number)

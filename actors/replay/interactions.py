@@ -7,17 +7,17 @@ from __future__ import annotations
 
 from sys import modules
 
-from zray.client.core_worker import Runtime
+from zray.client.core_worker import CoreWorker
 from zray.client.receiver import Receiver
 
-from .checkpoint import NUMPY_STREAMS
-from .context_switch import Floor
+from .checkpoint import NUMPY_RNG_MODULE
+from .context_switch import ContextSwitcher
 
 
 class InteractionTracker:
     """Detects task submissions, actor calls, borrowed references and waits by their counters."""
 
-    def __init__(self, runtime: Runtime, waits: Receiver | Floor) -> None:
+    def __init__(self, runtime: CoreWorker, waits: Receiver | ContextSwitcher) -> None:
         self.tasks, self.references = runtime.session.tasks, runtime.session.references
         self.waits = waits
         self.unreplayable = 0
@@ -27,7 +27,7 @@ class InteractionTracker:
     def count(self) -> int:
         """Return the sum of all counters. The per-call path inlines this method."""
         count = self.tasks.next_number + self.references.restored + self.waits.reads
-        return count + self.unreplayable + (NUMPY_STREAMS in modules)
+        return count + self.unreplayable + (NUMPY_RNG_MODULE in modules)
 
     def has_interacted(self) -> bool:
         """Return whether the actor has interacted since the baseline was taken."""

@@ -15,16 +15,16 @@ from zlib import crc32
 
 from zray.store.journal import DIGESTS, DIGESTS_MAX, DONE, RUNNING
 
-from ..execution_context import Workplace
-from ..methods.call_executor import CallRunner
+from ..execution_context import ExecutionContext
+from ..methods.call_executor import CallExecutor
 from ..methods.instance import Instance
-from ..telemetry.events import Stretch
-from ..values import Values
+from ..telemetry.events import CoalescedSpan
+from ..values import ValueIO
 from ..work_queue import ActorCall
 from .call_log import CallLog
-from .checkpoint import NUMPY_STREAMS
+from .checkpoint import NUMPY_RNG_MODULE
 from .checkpointer import LOG_BYTES_MAX, REPLAY_S_MAX, Checkpointer
-from .deduplication import PLAIN, Repeats, Reply
+from .deduplication import PLAIN, Deduplicator, Reply
 from .interactions import InteractionTracker
 from .replayer import ATOMS, digest_of
 from .reply_log import ReplyLog
@@ -36,7 +36,7 @@ _dumps = pickle.dumps
 class _ChecksummedValues:
     """Wraps ValueIO and keeps the checksum of the last result, which a replay must reproduce."""
 
-    def __init__(self, values: Values) -> None:
+    def __init__(self, values: ValueIO) -> None:
         self.load_arguments, self.make_error = values.load_arguments, values.make_error
         self._make_outcome = values.make_outcome
         self.digest = 0
@@ -56,26 +56,26 @@ class JournaledExecutor:
 
     def __init__(
         self,
-        context: Workplace,
+        context: ExecutionContext,
         instance: Instance,
         exits: Callable[..., None],
         log: CallLog,
         replies: ReplyLog,
         interactions: InteractionTracker,
-        deduplicator: Repeats,
+        deduplicator: Deduplicator,
         checkpointer: Checkpointer,
     ) -> None:
         self._instance, self._log, self._replies = instance, log, replies
-        self._interactions, self._repeats = interactions, deduplicator
+        self._interactions, self._deduplicator = interactions, deduplicator
         self._checkpointer, self._policy = checkpointer, checkpointer.policy
         self._values = values = _ChecksummedValues(context.values)
-        self._execute = CallRunner(context, exits, values=values, reply=self._commit).execute
-        self._buffering = CallRunner(context, exits, values=values, reply=self._buffer)
+        self._execute = CallExecutor(context, exits, values=values, reply=self._commit).execute
+        self._buffering = CallExecutor(context, exits, values=values, reply=self._buffer)
         self._buffered: list[Reply] = []
         self._has_key = False
         """Whether the running call may have an idempotency key."""
 
-    def run(self, call: ActorCall, span: Stretch | None) -> None:
+    def run(self, call: ActorCall, span: CoalescedSpan | None) -> None:
         """Log a call unless an earlier record has it, and run it."""
         log = self._log
         pending = log.pending
@@ -90,8 +90,8 @@ class JournaledExecutor:
             self._has_key = True
         elif self._has_key:
             self._has_key = False
-            self._repeats.rests()
-        if call.returns != 1 or (self._has_key and not self._repeats.enter_plainly(call)):
+            self._deduplicator.stop_holding()
+        if call.returns != 1 or (self._has_key and not self._deduplicator.enter_fast(call)):
             self._run_buffered(call, span)
         else:
             log.journal.cells[RUNNING] = log.running = log.completed + 1
@@ -108,14 +108,14 @@ class JournaledExecutor:
         reply = (client, number, result, special)
         replies.unconfirmed.append(reply)
         if self._has_key:
-            deduplicator = self._repeats
-            if result[0] in PLAIN and not deduplicator.early:
-                deduplicator.known.keep_plain(result, log.running)
+            deduplicator = self._deduplicator
+            if result[0] in PLAIN and not deduplicator.early_refs:
+                deduplicator.table.add_plain(result, log.running)
             else:
-                tracker.baseline += deduplicator.ran_after_all(reply, log.running)
+                tracker.baseline += deduplicator.record_with_objects(reply, log.running)
         # Inlines tracker.count().
         count = tracker.tasks.next_number + tracker.references.restored + tracker.waits.reads
-        count += tracker.unreplayable + (NUMPY_STREAMS in modules)
+        count += tracker.unreplayable + (NUMPY_RNG_MODULE in modules)
         log.completed = completed = log.running
         digest, self._values.digest = self._values.digest, 0
         log.digests.append(digest)
@@ -137,10 +137,10 @@ class JournaledExecutor:
             outbound.since = _now()
         outbound.unsent.append(reply)
 
-    def _run_buffered(self, call: ActorCall, span: Stretch | None) -> None:
+    def _run_buffered(self, call: ActorCall, span: CoalescedSpan | None) -> None:
         """Run a possible duplicate or a call with several results, and commit it atomically."""
         log, replies, tracker, policy = self._log, self._replies, self._interactions, self._policy
-        deduplicator = self._repeats
+        deduplicator = self._deduplicator
         duplicate = deduplicator.enter(call)
         if duplicate is not True:
             results = deduplicator.replies(call, duplicate)
@@ -151,10 +151,10 @@ class JournaledExecutor:
         log.journal.cells[RUNNING] = log.running = log.completed + 1
         if call.returns < 0:
             tracker.mark_unreplayable()  # A generator sends its items before it commits.
-        deduplicator.begins()
+        deduplicator.hold_results()
         self._buffering.execute(self._instance, call, self._instance.running, span)
         results, self._buffered = self._buffered, []
-        tracker.baseline += deduplicator.ran(call, results, log.running)
+        tracker.baseline += deduplicator.record(call, results, log.running)
         digest, self._values.digest = self._values.digest, 0
         if not results:
             return  # The method has exited the actor.
@@ -176,7 +176,7 @@ class JournaledExecutor:
 
     def _buffer(self, client: bytes, number: int, result: bytes, special: bool) -> None:
         self._buffered.append((client, number, result, special))
-        self._repeats.replied(result)
+        self._deduplicator.hold_nested(result)
 
     def skip(self, call: ActorCall, *, cancelled: bool) -> None:
         """Account for a cancelled or duplicate call, which does not run."""

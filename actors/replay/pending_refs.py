@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from zray import errors
-from zray.client.core_worker import Runtime
+from zray.client.core_worker import CoreWorker
 from zray.protocol import messages, outcome
 from zray.protocol.arguments import unpack_record
 from zray.protocol.ids import number_of, object_id, return_number, task_number_of
@@ -41,10 +41,10 @@ def _refs_in(keepalive: Any) -> Iterator[ObjectRef[Any]]:
             yield from _refs_in(each)
 
 
-class Unfinished:
+class PendingSubmissions:
     """Describes and resubmits the pending submissions of one process."""
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: CoreWorker) -> None:
         self._runtime = runtime
         self._session = runtime.session
         self._classes: dict[bytes, TaskClass] = {}
@@ -66,7 +66,11 @@ class Unfinished:
         number = task_number_of(key)
         if number in rows:
             return
-        row = self._call(number) if number in session.actors.by_number else self._task(number)
+        row = (
+            self._describe_call(number)
+            if number in session.actors.by_number
+            else self._describe_task(number)
+        )
         if row is None:
             return
         *details, ref_args, keepalive = row
@@ -80,34 +84,34 @@ class Unfinished:
         ids = [references.id_of(each) for each in inputs]
         rows[number] = [references.id_of(number), *details, unresolved, ids]
 
-    def _task(self, number: int) -> list[Any] | None:
+    def _describe_task(self, number: int) -> list[Any] | None:
         waiting = self._session.resolver.tasks.get(number)
         if waiting is not None:
             task_class, ref_args, keepalive = (
                 waiting.task_class,
                 dict(waiting.ref_args),
-                waiting.keep,
+                waiting.keepalive,
             )
             arguments = waiting.record.pack()
         else:
             batch = self._session.tasks.batch_of(number)
             if batch is None or batch.mode != MODE_CALLS or batch.task_class.returns < 0:
                 return None
-            task_class, ref_args, keepalive = batch.task_class, {}, batch.keep
+            task_class, ref_args, keepalive = batch.task_class, {}, batch.keepalive
             arguments = unpackb(batch.payload)[number - batch.first]
         if task_class.max_retries == 0:
             return None
         details = [task_class.spec]
-        keepalive = [keepalive, task_class.keep]
+        keepalive = [keepalive, task_class.keepalive]
         return [task_class.returns, _TASK, details, arguments, ref_args, keepalive]
 
-    def _call(self, number: int) -> list[Any] | None:
+    def _describe_call(self, number: int) -> list[Any] | None:
         route = self._session.actors.by_number[number]
         call = route.pending[number]
         if call.retries_left == 0 and not route.is_journaled:
             return None
         details = [route.actor, call.method, call.retries_left, route.is_journaled]
-        keepalive = [call.keep]
+        keepalive = [call.keepalive]
         if call.arguments is not None:
             return [call.returns, _CALL, details, call.arguments, {}, keepalive]
         for waiting in self._session.resolver.calls():
@@ -124,7 +128,7 @@ class Unfinished:
 
     # -- After a restart -------------------------------------------------------------------------
 
-    def begin_again(self, rows: list[Row]) -> list[ObjectRef[Any]]:
+    def resubmit(self, rows: list[Row]) -> list[ObjectRef[Any]]:
         """Resubmit the rows whose results were lost, and map their old ids to the new results.
 
         Returns references that the caller must keep until the restored state has its own.
@@ -132,12 +136,12 @@ class Unfinished:
         if not rows:
             return []
         runtime, references = self._runtime, self._session.references
-        replies = dict(runtime.rpc.request(messages.HOLD, [result for result, *_ in rows], True))
+        replies = dict(runtime.rpc.request(messages.ADD_REF, [result for result, *_ in rows], True))
         refs: list[ObjectRef[Any]] = []
         for result_id, location in replies.items():
             if location is not None:
                 with runtime.lock:
-                    references.fetched(result_id, location)
+                    references.ref_granted(result_id, location)
                 refs.append(ObjectRef(runtime, result_id))
         for result_id, returns, kind, details, arguments, unresolved, ids in rows:
             if not _is_lost(replies.get(result_id)):
@@ -148,18 +152,18 @@ class Unfinished:
                 for each, packed_positions in unresolved
             }
             with runtime.lock:
-                submit = self._submit if kind == _TASK else self._call_again
+                submit = self._resubmit_task if kind == _TASK else self._resubmit_call
                 number = submit(details, returns, arguments, ref_args, inputs)
                 for index in range(max(1, returns)):
                     key = return_number(number, index)
                     old_number = return_number(number_of(result_id), index)
-                    references.made_again[object_id(result_id[:8], old_number)] = key
+                    references.recreated[object_id(result_id[:8], old_number)] = key
                     references.share(key)
                     refs.append(ObjectRef(runtime, key))
         runtime.sender.flush()
         return refs
 
-    def _submit(
+    def _resubmit_task(
         self, details: list[Any], returns: int, arguments: bytes, ref_args: Any, inputs: list[Any]
     ) -> int:
         spec, *_derived = details  # Older releases also stored derived fields.
@@ -167,11 +171,11 @@ class Unfinished:
         session = self._session
         task_class = self._classes.get(packed)
         if task_class is None:
-            task_class = self._classes[packed] = session.tasks.declare(TaskSpec(*spec))
+            task_class = self._classes[packed] = session.tasks.register_class(TaskSpec(*spec))
         hard = {key: positions for key, positions in ref_args.items() if positions}
         return session.resolver.submit_task(task_class, unpack_record(arguments), hard, inputs)
 
-    def _call_again(
+    def _resubmit_call(
         self, details: list[Any], returns: int, arguments: bytes, ref_args: Any, inputs: list[Any]
     ) -> int:
         actor, method, retries, is_journaled = details

@@ -18,14 +18,14 @@ from types import ModuleType
 from typing import Any
 
 _CLOCKS = ("time", "monotonic", "perf_counter", "process_time", "thread_time")
-_NOT_THEIRS = ("zray.", "asyncio.")
+_UNRECORDED_MODULES = ("zray.", "asyncio.")
 """Modules that read clocks for their timeouts, which differ in a replay. They are not recorded."""
-Recorded = Callable[[Callable[[], Any]], Any]
+ReadDeterminant = Callable[[Callable[[], Any]], Any]
 """Takes a function that reads a value, and returns the new or the recorded value."""
 
 
-def record(
-    recorded: Recorded,
+def install(
+    recorded: ReadDeterminant,
     is_running: Callable[[], bool],
     mark_unreplayable: Callable[[], None],
     *,
@@ -40,11 +40,11 @@ def record(
     """
     this_thread = get_ident()
     running_thread = thread or (lambda: this_thread)
-    _keep_ours()
+    _exempt_zray()
 
     def watched(source: Callable[..., Any]) -> Callable[..., Any]:
         def patched(*arguments: Any) -> Any:
-            if get_ident() != running_thread() or not is_running() or not _asks_for_itself():
+            if get_ident() != running_thread() or not is_running() or not _is_user_caller():
                 return source(*arguments)
             return recorded(lambda: source(*arguments))
 
@@ -53,7 +53,7 @@ def record(
     real_getpid = os.getpid
 
     def getpid() -> int:
-        if is_running() and _asks_for_itself():
+        if is_running() and _is_user_caller():
             mark_unreplayable()
         return real_getpid()
 
@@ -65,7 +65,7 @@ def record(
     vars(random)["_urandom"] = os.urandom  # `random` bound the original at import.
 
 
-def _keep_ours() -> None:
+def _exempt_zray() -> None:
     """Give zray's modules an unpatched `time`, because they read it several times per call."""
     unpatched = ModuleType(time.__name__)
     vars(unpatched).update(vars(time))
@@ -74,7 +74,7 @@ def _keep_ours() -> None:
             vars(module)["time"] = unpatched
 
 
-def _asks_for_itself() -> bool:
+def _is_user_caller() -> bool:
     """Return whether the patched function was called by user code."""
     name: str = sys._getframe(2).f_globals.get("__name__") or ""
-    return not name.startswith(_NOT_THEIRS)
+    return not name.startswith(_UNRECORDED_MODULES)

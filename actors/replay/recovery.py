@@ -45,28 +45,28 @@ from zray.store.journal import (
     RUNNING,
     DamagedJournalError,
     Journal,
-    has_begun,
     is_partial,
+    journal_exists,
     journal_path,
 )
-from zray.store.journal_reader import BIRTH, Past
+from zray.store.journal_reader import CREATION, JournalContents
 
 from .. import current_task
-from ..execution_context import Workplace
+from ..execution_context import ExecutionContext
 from ..methods.instance import Instance
 from ..work_queue import ActorStart
 from . import checkpoint, recorded_clocks
 from .call_log import CallLog
 from .checkpointer import Checkpointer
-from .context_switch import Floor
-from .deduplication import Repeats
+from .context_switch import ContextSwitcher
+from .deduplication import Deduplicator
 from .determinants import DeterminantLog
-from .idempotency_keys import Maker, Marks
+from .idempotency_keys import KeyGenerator, ParentId
 from .interactions import InteractionTracker
 from .journaled_executor import JournaledExecutor
-from .output_commit import KeptElsewhere
+from .output_commit import OutputCommit
 from .reference_pins import ReferencePins
-from .replayer import WAITS, Replay
+from .replayer import BLOCKED, Replayer
 from .reply_log import ReplyLog
 
 _DISK_FULL_STATUS = "nothing: its disk has no room for its journal"
@@ -83,23 +83,23 @@ class Recovery:
 
     def __init__(
         self,
-        context: Workplace,
+        context: ExecutionContext,
         instance: Instance,
         exits: Callable[..., None],
         *,
-        floor: Floor | None = None,
+        switcher: ContextSwitcher | None = None,
     ) -> None:
-        self._workplace, self._instance, runtime = context, instance, context.runtime
+        self._context, self._instance, runtime = context, instance, context.runtime
         commit = None
         if _needs_replica(instance, runtime.connection.node):
-            commit = KeptElsewhere(runtime, instance, context.outbound.reply)
+            commit = OutputCommit(runtime, instance, context.outbound.reply)
         journal = _open_journal(context, instance)
-        queue = context.queue.items if floor is None else instance.waiting
+        queue = context.queue.items if switcher is None else instance.waiting
         is_replayed = instance.details["recovery"] != "state"
-        self._interactions = tracker = InteractionTracker(runtime, floor or runtime.receiver)
+        self._interactions = tracker = InteractionTracker(runtime, switcher or runtime.receiver)
         self._replies = replies = ReplyLog(context, journal, commit)
         self._pins = pins = ReferencePins(context, journal, commit)
-        self._repeats = deduplicator = Repeats(context, journal, instance)
+        self._deduplicator = deduplicator = Deduplicator(context, journal, instance)
         self.log = log = CallLog(journal, queue, replies, pins, tracker, is_replayed=is_replayed)
         self._checkpointer = checkpointer = Checkpointer(
             runtime, instance, log, replies, pins, tracker, deduplicator
@@ -108,44 +108,44 @@ class Recovery:
         self.executor = JournaledExecutor(
             context, instance, exits, log, replies, tracker, deduplicator, checkpointer
         )
-        self.chance = None if floor is None else floor.new_chance()
-        self.marks = Marks()
+        self.rng_state = None if switcher is None else switcher.new_rng_state()
+        self.keys = KeyGenerator()
         """The RNG state and the idempotency keys that a context switch installs."""
-        if floor is None:
+        if switcher is None:
             self._install_hooks()
 
     def _install_hooks(self) -> None:
-        runtime, running = self._workplace.runtime, self._instance.running
-        self._workplace.journaled = self
+        runtime, running = self._context.runtime, self._instance.running
+        self._context.journaled = self
         runtime.hooks.on_unreplayable = mark_unreplayable = self._interactions.mark_unreplayable
         runtime.hooks.before_passing = (
             self._pins.await_replicas if self._replies.output_commit else None
         )
         if self.log.is_replayed:
             read = self._determinants.read
-            recorded_clocks.record(read, lambda: current_task.main is running, mark_unreplayable)
+            recorded_clocks.install(read, lambda: current_task.main is running, mark_unreplayable)
 
     # -- creation and restart ----------------------------------------------------------------------
 
-    def begin(self, cls: type, make: Callable[[], Any], start: ActorStart) -> None:
+    def restore(self, cls: type, make: Callable[[], Any], start: ActorStart) -> None:
         """Restore the actor from its journal. Without a checkpoint, `make` creates it."""
         instance, log, checkpointer = self._instance, self.log, self._checkpointer
         contents = self._read_journal(start)
         self._interactions.reset()
-        replay = Replay(
+        replay = Replayer(
             self._error,
             contents,
             log.journal,
-            values=self._workplace.values,
+            values=self._context.values,
             determinants=self._determinants,
-            chance=self.chance,
+            rng_state=self.rng_state,
         )
         if instance.incarnation:
-            if reason := contents.refusal:
+            if reason := contents.unrecoverable_reason:
                 raise self._error(f"can't be recovered: {reason}", reason)
-            replay.look_for_poison(instance)
+            replay.check_poison_call(instance)
         if contents.checkpoint is None:
-            checkpoint.seed_streams(contents.seed)
+            checkpoint.seed_rngs(contents.seed)
             # The previous incarnation may have died in __init__, so new values can follow.
             self._determinants.load(contents.values, record=True)
             instance.value = make()
@@ -153,11 +153,11 @@ class Recovery:
             replay.replies += checkpointer.load(cls, contents)
         # Without replay, the calls after the latest checkpoint are lost.
         finished = max(log.completed, log.journal.cells[DONE]) if log.is_replayed else log.completed
-        self._repeats.read(contents.known, ended=finished)
+        self._deduplicator.read(contents.dedup_records, finished=finished)
         if instance.incarnation:
-            log.interrupted = replay.cut_off(instance)
+            log.interrupted = replay.interrupted_call(instance)
             self._determinants.load(record=False)
-            log.completed = replay.run(self._workplace, instance, self._repeats)
+            log.completed = replay.run(self._context, instance, self._deduplicator)
             log.digests.extend(replay.digests)
             self._replies.restore(replay.replies)
         elif self._interactions.has_interacted() or checkpointer.is_state_small():
@@ -167,22 +167,24 @@ class Recovery:
         self._determinants.load(record=log.is_replayed)
         log.journal.cells[DONE] = log.completed
 
-    def _read_journal(self, start: ActorStart) -> Past:
+    def _read_journal(self, start: ActorStart) -> JournalContents:
         """Return the journal's contents. An empty journal first gets its creation record."""
         try:
-            contents = Past(self.log.journal.records())
+            contents = JournalContents(self.log.journal.records())
         except DamagedJournalError as error:
             raise self._error(f"can't be recovered: {error}", str(error)) from None
         if not contents.seed and contents.checkpoint is None:
             contents.seed = int.from_bytes(os.urandom(8), "big") >> 1 | 1
-            self.log.journal.append(BIRTH, packb((contents.seed, start.class_id, start.arguments)))
+            self.log.journal.append(
+                CREATION, packb((contents.seed, start.class_id, start.arguments))
+            )
         return contents
 
     def _error(self, text: str, reason: str) -> errors.ReplayError:
-        text = f"{self._instance.described} {text}"
+        text = f"{self._instance.description} {text}"
         return errors.ReplayError(text, actor_id=self._instance.actor.hex(), reason=reason)
 
-    def keep_failed(self) -> None:
+    def preserve_failed_journal(self) -> None:
         """Rename the journal after a failed recovery, so that the node does not delete it."""
         with contextlib.suppress(OSError):
             os.replace(self.log.journal.path, f"{self.log.journal.path}.failed")
@@ -190,47 +192,47 @@ class Recovery:
     # -- The Journaled and ActorContext protocols ------------------------------------------------
 
     @property
-    def refusal(self) -> str:
+    def checkpoint_failure(self) -> str:
         """The reason why a checkpoint has failed, or an empty string."""
         return self._checkpointer.failure
 
     @property
-    def maker(self) -> Maker:
+    def parent_id(self) -> ParentId:
         """The id of the running call in the idempotency keys of its outgoing calls."""
-        return self._repeats.maker
+        return self._deduplicator.parent_id
 
-    def recorded(self, source: Callable[[], Any]) -> Any:
+    def read_determinant(self, source: Callable[[], Any]) -> Any:
         """Record or replay a nondeterministic value."""
         return self._determinants.read(source)
 
-    def is_final(self) -> None:
+    def mark_unreplayable(self) -> None:
         """Force a checkpoint after the running call."""
         self._interactions.mark_unreplayable()
 
-    def before_telling(self) -> None:
+    def before_outgoing_call(self) -> None:
         """Block an outgoing call until the journal's replica has the running call."""
         if self._replies.output_commit is not None:
-            self._replies.output_commit.await_begun(self.log.running)
+            self._replies.output_commit.await_started(self.log.running)
 
     def before_passing(self, passed: list[Any]) -> None:
         """Block until the objects that the running call passes on are replicated."""
         self._pins.await_replicas(passed)
 
-    def waits(self, *, waits: bool) -> None:
+    def set_blocked(self, *, is_blocked: bool) -> None:
         """Flag the running call while it is blocked, so that a crash does not count against it."""
-        if waits:
-            self.log.journal.cells[RUNNING] |= WAITS
+        if is_blocked:
+            self.log.journal.cells[RUNNING] |= BLOCKED
         else:
-            self.log.journal.cells[RUNNING] &= ~WAITS
+            self.log.journal.cells[RUNNING] &= ~BLOCKED
             self._interactions.mark_unreplayable()
 
-    def rest_journal(self) -> None:
+    def suspend_journal(self) -> None:
         """Close the journal's file descriptors."""
-        self.log.journal.rest()
+        self.log.journal.suspend()
 
-    def open_journal(self) -> None:
+    def resume_journal(self) -> None:
         """Reopen the journal, and discount the interactions of other actors."""
-        self.log.journal.open_again()
+        self.log.journal.resume()
         self._interactions.reset()
 
 
@@ -244,7 +246,7 @@ def _needs_replica(instance: Instance, node: NodeId) -> bool:
     return bool(details["detached"]) or OWNER_VARIABLE in details["env"] or owner_nodes != {node}
 
 
-def _open_journal(context: Workplace, instance: Instance) -> Journal:
+def _open_journal(context: ExecutionContext, instance: Instance) -> Journal:
     """Open or create the actor's journal. Writes block while the disk is full."""
     is_reported = False
 
@@ -254,7 +256,7 @@ def _open_journal(context: Workplace, instance: Instance) -> Journal:
             raise error
         if not is_reported:
             is_reported = True
-            context.tell_failure(instance.class_name, error)
+            context.report_failure(instance.class_name, error)
         name, instance.running.name = instance.running.name, _DISK_FULL_STATUS
         time.sleep(_DISK_FULL_RETRY_S)
         instance.running.name = name
@@ -264,6 +266,6 @@ def _open_journal(context: Workplace, instance: Instance) -> Journal:
         wait_for_space(OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), path))
     # An earlier incarnation may have died before it created the file. The node never restarts an
     # actor whose journal is lost.
-    journal = Journal(path, create=instance.incarnation == 0 or not has_begun(path))
+    journal = Journal(path, create=instance.incarnation == 0 or not journal_exists(path))
     journal.on_full = wait_for_space
     return journal

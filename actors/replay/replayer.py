@@ -22,37 +22,37 @@ from zray.store.journal import (
     DIGESTS_MAX,
     DONE,
     FATAL,
-    FATAL_LIVES,
+    FATAL_COUNT,
     RUNNING,
     SENT,
     Journal,
 )
-from zray.store.journal_reader import Past, PastCall
+from zray.store.journal_reader import JournalContents, JournaledCall
 
-from ..methods.call_executor import CallRunner
+from ..methods.call_executor import CallExecutor
 from ..work_queue import ActorCall
-from .deduplication import Repeats, Reply
+from .deduplication import Deduplicator, Reply
 from .reply_log import DEFERRED
 
 if TYPE_CHECKING:
-    from ..execution_context import Workplace
+    from ..execution_context import ExecutionContext
     from ..methods.instance import Instance
-    from ..values import Values
+    from ..values import ValueIO
     from .determinants import DeterminantLog
-    from .rng_state import Chance
+    from .rng_state import RngState
 
-_AGAIN = 1 << 62
+_REPLAYING = 1 << 62
 """A flag in the RUNNING cell: the call is being replayed."""
-WAITS = 1 << 61
+BLOCKED = 1 << 61
 """A flag in the RUNNING cell: the call is blocked, so a crash is another actor's fault."""
-_POISON_LIVES = 3
+_POISON_CRASHES = 3
 ATOMS = frozenset((int, float, bool, type(None)))
 """Types whose outcomes are small, and identical for equal values."""
 
-Fails = Callable[[str, str], errors.ReplayError]
+ErrorFactory = Callable[[str, str], errors.ReplayError]
 
 
-class Replay:
+class Replayer:
     """One replay. It stands in for the worker's ValueIO while the calls run.
 
     Args:
@@ -63,111 +63,113 @@ class Replay:
 
     def __init__(
         self,
-        replay_error: Fails,
-        contents: Past,
+        replay_error: ErrorFactory,
+        contents: JournalContents,
         journal: Journal,
         *,
-        values: Values,
+        values: ValueIO,
         determinants: DeterminantLog,
-        chance: Chance | None,
+        rng_state: RngState | None,
     ) -> None:
         self.load_arguments, self.make_error = values.load_arguments, values.make_error
-        self._fails = replay_error
-        self._found = contents
+        self._replay_error = replay_error
+        self._contents = contents
         self._cells = journal.cells
         self.replies: list[Reply] = []
         """The replies that callers may not have received."""
         self.digest = 0
         self.digests: list[int] = []
         """The checksums of the last calls, which no record has yet."""
-        self._determinants, self._chance = determinants, chance
-        self._is_wanted = False
-        self._last_found = b""
+        self._determinants, self._rng_state = determinants, rng_state
+        self._keeps_reply = False
+        self._last_result = b""
 
-    def look_for_poison(self, instance: Instance) -> None:
+    def check_poison_call(self, instance: Instance) -> None:
         """Raise ReplayError if the same call has crashed several incarnations in a row."""
-        cells, contents = self._cells, self._found
+        cells, contents = self._cells, self._contents
         running = cells[RUNNING]
-        number = running & ~_AGAIN
-        if not number or running & WAITS or (running == number and number <= cells[DONE]):
+        number = running & ~_REPLAYING
+        if not number or running & BLOCKED or (running == number and number <= cells[DONE]):
             return  # No call was running.
-        cells[FATAL_LIVES] = cells[FATAL_LIVES] + 1 if cells[FATAL] == number else 1
+        cells[FATAL_COUNT] = cells[FATAL_COUNT] + 1 if cells[FATAL] == number else 1
         cells[FATAL] = number
-        if cells[FATAL_LIVES] >= _POISON_LIVES and 0 <= number - contents.first < len(
+        if cells[FATAL_COUNT] >= _POISON_CRASHES and 0 <= number - contents.first < len(
             contents.calls
         ):
             _client, _number, method, *_rest = contents.calls[number - contents.first].row
             label = f"{instance.class_name}.{name_of(method)}"
             reason = (
-                f"its call {number}, of {label}, has killed {_POISON_LIVES} incarnations in a row"
+                f"its call {number}, of {label}, has killed {_POISON_CRASHES} incarnations in a row"
             )
-            raise self._fails(f"is not restarted: {reason}", reason)
+            raise self._replay_error(f"is not restarted: {reason}", reason)
 
-    def cut_off(self, instance: Instance) -> ActorCall | None:
+    def interrupted_call(self, instance: Instance) -> ActorCall | None:
         """Return the call that was running when the last incarnation died, or None.
 
         Other processes may have seen its partial effects, so it runs again before all other calls.
         """
-        contents, number = self._found, self._cells[RUNNING] & ~WAITS
+        contents, number = self._contents, self._cells[RUNNING] & ~BLOCKED
         at = number - contents.first
         if number != self._cells[DONE] + 1 or not 0 <= at < len(contents.calls):
             return None
         client, *row = contents.calls[at].row
         return ActorCall(client, [instance.actor, *row], instance.incarnation)
 
-    def run(self, context: Workplace, instance: Instance, deduplicator: Repeats) -> int:
+    def run(self, context: ExecutionContext, instance: Instance, deduplicator: Deduplicator) -> int:
         """Replay the finished calls, and return the sequence number of the last one."""
-        self._repeats = deduplicator
-        executor = CallRunner(context, lambda *_exit: None, values=self, reply=self._replied)
-        executor.ran = _unnoted
-        cells, number = self._cells, self._found.first - 1
-        for logged in self._found.calls[: max(0, cells[DONE] - number)]:
+        self._deduplicator = deduplicator
+        executor = CallExecutor(
+            context, lambda *_exit: None, values=self, reply=self._collect_reply
+        )
+        executor.record_event = _no_event
+        cells, number = self._cells, self._contents.first - 1
+        for logged in self._contents.calls[: max(0, cells[DONE] - number)]:
             number += 1
-            cells[RUNNING] = number | _AGAIN
-            self._is_wanted = number > cells[SENT]
+            cells[RUNNING] = number | _REPLAYING
+            self._keeps_reply = number > cells[SENT]
             self.digest = 0
             is_written = logged.digest is not None
             if not is_written:
                 logged.digest = cells[DIGESTS + number % DIGESTS_MAX]
-            self._run_again(executor, instance, logged, number)
+            self._replay_call(executor, instance, logged, number)
             if not is_written:
                 self.digests.append(self.digest)
         cells[RUNNING] = 0
         return number
 
-    def _run_again(
-        self, executor: CallRunner, instance: Instance, logged: PastCall, sequence: int
+    def _replay_call(
+        self, executor: CallExecutor, instance: Instance, logged: JournaledCall, sequence: int
     ) -> None:
         client, number, *rest = logged.row
-        if number <= instance.last.get(client, 0):
+        if number <= instance.last_numbers.get(client, 0):
             return  # It was a duplicate.
-        instance.last[client] = number
+        instance.last_numbers[client] = number
         call = ActorCall(client, [instance.actor, number, *rest], instance.incarnation)
-        duplicate = self._repeats.enter_again(call)
+        duplicate = self._deduplicator.enter_replayed(call)
         if logged.is_cancelled:
             if duplicate is True:
                 executor.reply_cancelled(call)
-            elif self._is_wanted:
-                self.replies += self._repeats.replies(call, duplicate)
+            elif self._keeps_reply:
+                self.replies += self._deduplicator.replies(call, duplicate)
             return
         self._determinants.load(logged.values, record=False)
-        if self._chance is not None:
-            self._chance.forget_second()
+        if self._rng_state is not None:
+            self._rng_state.drop_cached_gaussian()
         executor.execute(instance, call, instance.running)
-        self._repeats.runs_again(call.method, self._last_found, sequence)
+        self._deduplicator.record_replayed(call.method, self._last_result, sequence)
         if logged.digest != self.digest:
             label = f"{instance.class_name}.{name_of(call.method)}"
             reason = f"call {sequence}, of {label}, returned a different result during replay"
-            raise self._fails(
+            raise self._replay_error(
                 f"can't be recovered: {reason}. Its state depends on something that is not"
                 " recorded, such as datetime.now(), files or the network: use"
                 ' recovery="state" for such a class',
                 reason,
             )
 
-    def _replied(self, client: bytes, number: int, result: bytes, special: bool) -> None:
-        self._last_found = result
-        if self._is_wanted:
+    def _collect_reply(self, client: bytes, number: int, result: bytes, special: bool) -> None:
+        self._last_result = result
+        if self._keeps_reply:
             self.replies.append((client, number, result, special))
 
     def make_outcome(self, value: Any, _client: bytes, _number: int) -> bytes:
@@ -175,7 +177,7 @@ class Replay:
         encoded = blob.encode(value)
         if encoded.nbytes > INLINE_BYTES_MAX or encoded.refs:
             self.digest = 0
-            return DEFERRED + (blob.to_bytes(encoded) if self._is_wanted else b"")
+            return DEFERRED + (blob.to_bytes(encoded) if self._keeps_reply else b"")
         result = blob.to_bytes(encoded)
         self.digest = digest_of(value, result)
         return result
@@ -185,7 +187,7 @@ def digest_of(value: Any, result: bytes) -> int:
     """Return the checksum of a result's content, or 0 if it is not plain data."""
     if result[0] != outcome.PICKLE:
         return 0
-    if type(value) is blob.Snapshot:
+    if type(value) is blob.EncodedSnapshot:
         value = value.value
     if type(value) in ATOMS:
         return zlib.crc32(result)
@@ -195,5 +197,5 @@ def digest_of(value: Any, result: bytes) -> int:
         return 0
 
 
-def _unnoted(*_args: Any, **_kwargs: Any) -> None:
+def _no_event(*_args: Any, **_kwargs: Any) -> None:
     """Record no event for a replayed call."""

@@ -6,10 +6,10 @@ from zray.protocol.ids import return_number
 from zray.serialization import blob
 from zray.store.journal import SENT, Journal
 
-from ..execution_context import Workplace
+from ..execution_context import ExecutionContext
 from ..work_queue import ActorCall
 from .deduplication import Reply
-from .output_commit import KeptElsewhere
+from .output_commit import OutputCommit
 
 DEFERRED = b"\xff"
 """Prefixes a replayed result that is stored as an object only if its caller retries."""
@@ -22,9 +22,9 @@ class ReplyLog:
     """The replies of one actor. `output_commit` delays them until the journal is replicated."""
 
     def __init__(
-        self, context: Workplace, journal: Journal, output_commit: KeptElsewhere | None
+        self, context: ExecutionContext, journal: Journal, output_commit: OutputCommit | None
     ) -> None:
-        self._workplace, self._journal = context, journal
+        self._context, self._journal = context, journal
         self.outbound, self.output_commit = context.outbound, output_commit
         self.unconfirmed: list[Reply] = []
         """Replies that may not have left this process. Each checkpoint includes them."""
@@ -62,13 +62,13 @@ class ReplyLog:
         if result[:1] != DEFERRED:
             return reply
         value = blob.decode(result[1:])
-        return client, number, self._workplace.values.make_outcome(value, client, number), True
+        return client, number, self._context.values.make_outcome(value, client, number), True
 
     def trim(self, completed: int) -> None:
         """Drop the unconfirmed replies if all of them have left this process."""
         waits = self.withheld or (self.output_commit is not None and self.output_commit.waiting)
-        if not waits and self._workplace.has_sent_all:
-            retained = _TRIM_INTERVAL if self.outbound.answers.running else 0
+        if not waits and self._context.has_sent_all:
+            retained = _TRIM_INTERVAL if self.outbound.reply_cache.running else 0
             del self.unconfirmed[: len(self.unconfirmed) - retained]
             self._journal.cells[SENT] = completed - retained
             self.trim_at = _TRIM_INTERVAL + retained

@@ -15,15 +15,15 @@ from zray import errors
 from zray._records import define
 from zray.protocol.method_names import name_of
 from zray.serialization import blob
-from zray.store.journal_reader import Past, PastCall
+from zray.store.journal_reader import JournalContents, JournaledCall
 
-from ..values import Values
+from ..values import ValueIO
 from . import checkpoint, recorded_clocks
 from .replayer import digest_of
 
 
 @define
-class Step:
+class ReplayStep:
     """One replayed call."""
 
     number: int
@@ -44,7 +44,7 @@ Run = Callable[[int, Callable[..., Any], tuple[Any, ...], dict[str, Any]], Any]
 """Takes a call's sequence number, its method and its arguments, and calls the method."""
 
 
-class Steps:
+class Stepper:
     """Iterates over the replayed calls of one actor.
 
     Args:
@@ -57,51 +57,53 @@ class Steps:
     def __init__(
         self,
         records: Iterable[tuple[int, bytes]],
-        values: Values,
+        values: ValueIO,
         load: Callable[[bytes], type],
         run: Run = lambda _number, method, args, kwargs: method(*args, **kwargs),
     ) -> None:
-        self._chapters = Past.chapters(records)
+        self._segments = JournalContents.split_at_checkpoints(records)
         self._values = values
         self._load = load
         self._run = run
         self._cls: type = object
         self.value: Any = None
         """The instance in its state after the last step."""
-        self._said: deque[Any] = deque()
-        self._runs = False
+        self._determinants: deque[Any] = deque()
+        self._is_running = False
 
-    def __iter__(self) -> Iterator[Step]:
-        recorded_clocks.record(self._recorded, lambda: self._runs, lambda: None)
-        segment = next(self._chapters)
+    def __iter__(self) -> Iterator[ReplayStep]:
+        recorded_clocks.install(self._read_determinant, lambda: self._is_running, lambda: None)
+        segment = next(self._segments)
         if not segment.class_id:
             raise errors.ReplayError(
                 "the journal has been truncated, and no longer names the actor's class"
             )
         self._cls = self._load(segment.class_id)
-        yield self._birth(segment)
-        for following in [*self._chapters, None]:
+        yield self._create(segment)
+        for following in [*self._segments, None]:
             yield from self._calls_of(segment, following)
             if following is not None:
                 assert following.checkpoint is not None
                 *_fields, rng_state, state, _is_final = following.checkpoint
-                self.value = checkpoint.instance_of(self._cls, state)
+                self.value = checkpoint.restore_instance(self._cls, state)
                 if rng_state:
-                    checkpoint.set_streams(rng_state)
+                    checkpoint.load_rng_state(rng_state)
                 segment = following
 
-    def _recorded(self, source: Callable[[], Any]) -> Any:
-        return self._said.popleft() if self._said else source()
+    def _read_determinant(self, source: Callable[[], Any]) -> Any:
+        return self._determinants.popleft() if self._determinants else source()
 
-    def _birth(self, segment: Past) -> Step:
-        checkpoint.seed_streams(segment.seed)
+    def _create(self, segment: JournalContents) -> ReplayStep:
+        checkpoint.seed_rngs(segment.seed)
         args, kwargs = self._values.load_arguments(segment.arguments)
-        step = Step(0, b"", "__init__", args, kwargs)
+        step = ReplayStep(0, b"", "__init__", args, kwargs)
         self._call(step, self._cls, segment.values)
         self.value, step.value = step.value, None
         return step
 
-    def _calls_of(self, segment: Past, following: Past | None) -> Iterator[Step]:
+    def _calls_of(
+        self, segment: JournalContents, following: JournalContents | None
+    ) -> Iterator[ReplayStep]:
         count = len(segment.calls)
         interacting = 0
         if following is not None:
@@ -114,10 +116,10 @@ class Steps:
             if step is not None:
                 yield step
 
-    def _step(self, number: int, call: PastCall, *, is_final: bool) -> Step | None:
+    def _step(self, number: int, call: JournaledCall, *, is_final: bool) -> ReplayStep | None:
         client, _number, method, _returns, arguments = call.row
         name = name_of(method)
-        step = Step(number, client, name)
+        step = ReplayStep(number, client, name)
         if call.is_cancelled:
             step.skipped = "it did not run: it was cancelled, or was a duplicate"
             return step
@@ -130,17 +132,17 @@ class Steps:
             step.differs = _digest(step) != call.digest
         return step
 
-    def _call(self, step: Step, method: Callable[..., Any], determinants: list[Any]) -> None:
-        self._said, self._runs = deque(determinants), True
+    def _call(self, step: ReplayStep, method: Callable[..., Any], determinants: list[Any]) -> None:
+        self._determinants, self._is_running = deque(determinants), True
         try:
             step.value = self._run(step.number, method, step.args, step.kwargs or {})
         except Exception as error:
             step.error = error
         finally:
-            self._runs = False
+            self._is_running = False
 
 
-def _digest(step: Step) -> int:
+def _digest(step: ReplayStep) -> int:
     if step.error is not None:
         return 0
     encoded = blob.encode(step.value)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, MutableMapping
 
-from zray.protocol.units import GPU, VISIBLE, devices_of
+from zray.protocol.units import GPU, VISIBLE_DEVICES_VARIABLES, devices_of
 
 
 class Devices:
@@ -21,29 +21,29 @@ class Devices:
     def __init__(self, environ: MutableMapping[str, str], offered: Collection[str]) -> None:
         self._environ = environ
         self._has_gpus = GPU in offered
-        self._held: list[str] | None = None
-        self._before: dict[str, str | None] = {}
+        self._visible: list[str] | None = None
+        self._original: dict[str, str | None] = {}
         """The original values of the variables that are currently overridden."""
 
-    def show(self, devices: list[str]) -> None:
+    def expose(self, devices: list[str]) -> None:
         """Make these devices, as the node names them, visible to user code."""
-        if devices == self._held:
+        if devices == self._visible:
             return
-        for variable, value in self._before.items():
+        for variable, value in self._original.items():
             if value is None:
                 self._environ.pop(variable, None)
             else:
                 self._environ[variable] = value
-        self._before.clear()
-        for kind, variable in VISIBLE.items():
+        self._original.clear()
+        for kind, variable in VISIBLE_DEVICES_VARIABLES.items():
             ids = devices_of(kind, devices)
             if kind == GPU:
                 if ids or self._has_gpus:
                     self._environ[variable] = ",".join(ids)
             elif ids:
-                self._before[variable] = self._environ.get(variable)
+                self._original[variable] = self._environ.get(variable)
                 self._environ[variable] = ",".join(ids)
-        self._held = devices
+        self._visible = devices
 
 
 __all__ = ["Devices"]

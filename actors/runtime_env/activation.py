@@ -29,7 +29,7 @@ from zray.protocol.runtime_env import (
     HOOK,
     LOGGING,
     parts_of,
-    setup_s,
+    setup_timeout_s,
 )
 
 _REFERENCE = re.compile(r"\$\{(?P<name>\w+)\}")
@@ -45,7 +45,7 @@ _probed = mmap.mmap(-1, 256 * _DIGEST_BYTES)
 """A direct-mapped cache of the variables that passed the probe, shared by the zygote's children."""
 
 
-class Around:
+class ActiveRuntimeEnv:
     """The runtime_env of this worker: its variables, directories and module path.
 
     Args:
@@ -60,56 +60,58 @@ class Around:
         directory: str,
         variables: Mapping[str, str],
         *,
-        refusal: str = "",
+        setup_error: str = "",
         package_path: Sequence[str] = (),
     ) -> None:
         self.variables = dict(variables)
         self.variables.pop(JOB_VARIABLE, None)
         self.variables.pop(OWNER_VARIABLE, None)
-        self._refusal = refusal
+        self._setup_error = setup_error
         self._package_path = package_path
         parts = parts_of(self.variables)
         working_dir = parts.get("working_dir")
-        self.names = [*([working_dir] if working_dir else []), *parts.get("py_modules", ())]
+        self.archives = [*([working_dir] if working_dir else []), *parts.get("py_modules", ())]
         """The names of its archives."""
         self.hook: str | None = parts.get(HOOK)
         """The setup hook, or None if there is none or it has already run."""
         python_path = os.environ.get("PYTHONPATH", "") if "PYTHONPATH" in variables else ""
         self._python_path = [entry for entry in python_path.split(os.pathsep) if entry]
-        self._held: list[int] = []
-        self.folder: str | None = None
+        self._locks: list[int] = []
+        self.working_dir: str | None = None
         """The working_dir, or None to use the driver's directory."""
         self._modules: list[str] = []
         self.logging: dict[str, Any] | None = parts.get(LOGGING)
         """The job's logging configuration, if it has one."""
-        if self.names:
-            from .file_cache import folder_of
+        if self.archives:
+            from .file_cache import cache_path
 
-            self._modules = [folder_of(directory, name) for name in self.names]
-            self.folder = self._modules[0] if working_dir else None
+            self._modules = [cache_path(directory, name) for name in self.archives]
+            self.working_dir = self._modules[0] if working_dir else None
 
-    def get(self, read: Callable[[str], Iterable[Any]]) -> None:
+    def fetch_files(self, read: Callable[[str], Iterable[Any]]) -> None:
         """Unpack the archives on this node, and enter the working_dir.
 
         Args:
             read: returns the parts of an archive, given its name.
         """
-        from .file_cache import hold
+        from .file_cache import acquire
 
         try:
-            for name, path in zip(self.names, self._modules, strict=True):
-                self._held.append(hold(path, partial(read, name)))
-            if self.folder is not None:
-                os.chdir(self.folder)
+            for name, path in zip(self.archives, self._modules, strict=True):
+                self._locks.append(acquire(path, partial(read, name)))
+            if self.working_dir is not None:
+                os.chdir(self.working_dir)
             # A task's subprocesses import from the same directories, wherever they run.
-            os.environ["PYTHONPATH"] = _joined(*self._modules, os.environ.get("PYTHONPATH"))
+            os.environ["PYTHONPATH"] = _join_paths(*self._modules, os.environ.get("PYTHONPATH"))
         except Exception as error:  # Tasks and actors report it.
-            self._refusal = f"the files of a runtime_env could not be fetched to this node: {error}"
+            self._setup_error = (
+                f"the files of a runtime_env could not be fetched to this node: {error}"
+            )
 
     def check(self) -> None:
         """Raise RuntimeEnvSetupError if the setup has failed."""
-        if self._refusal:
-            raise RuntimeEnvSetupError(self._refusal, option="runtime_env")
+        if self._setup_error:
+            raise RuntimeEnvSetupError(self._setup_error, option="runtime_env")
 
     def call_hook(self, load: Callable[[bytes], Any]) -> None:
         """Run the setup hook once, and raise RuntimeEnvSetupError if that fails.
@@ -126,10 +128,10 @@ class Around:
             (imported or load(bytes.fromhex(hook)))()
         except Exception as error:
             reason = f"{type(error).__name__}: {error}"
-            self._refusal = f"the {HOOK} of a runtime_env has failed: {reason}"
-            raise RuntimeEnvSetupError(self._refusal, option="runtime_env") from error
+            self._setup_error = f"the {HOOK} of a runtime_env has failed: {reason}"
+            raise RuntimeEnvSetupError(self._setup_error, option="runtime_env") from error
 
-    def path(self, job_path: list[str]) -> list[str]:
+    def module_path(self, job_path: list[str]) -> list[str]:
         """Return this worker's sys.path, given the driver's. Call this in the working directory."""
         path = list(job_path)
         # The worker's own packages take precedence over the driver's.
@@ -152,11 +154,11 @@ def _set_variables(variables: Mapping[str, str]) -> None:
             os.environ[name] = _REFERENCE.sub(lambda match: before.get(match["name"], ""), text)
 
 
-def _joined(*entries: str | None) -> str:
+def _join_paths(*entries: str | None) -> str:
     return os.pathsep.join(filter(None, entries))
 
 
-def enter(directory: str, variables: Mapping[str, str], request: Mapping[str, Any]) -> str:
+def activate(directory: str, variables: Mapping[str, str], request: Mapping[str, Any]) -> str:
     """Set this worker's variables, and exec() a new interpreter if they or its packages need one.
 
     Args:
@@ -175,22 +177,22 @@ def enter(directory: str, variables: Mapping[str, str], request: Mapping[str, An
     )
     if not changed and ENVIRONMENT_VARIABLE not in variables:
         return ""
-    from .pip_environments import Environment, are_there
+    from .pip_environments import VirtualEnvironment, are_installed
 
     parts = parts_of(variables)
-    has_packages = not are_there(parts)
+    has_packages = not are_installed(parts)
     if not changed and not has_packages:
         return ""
     # The new interpreter must find zray where the node has found it. It restores both variables.
     restore = {name: os.environ.get(name) for name in ("PYTHONPATH", "PYTHONUSERBASE")}
     os.environ.setdefault("PYTHONUSERBASE", user_base)
     if "PYTHONPATH" in changed:
-        os.environ["PYTHONPATH"] = _joined(os.environ["PYTHONPATH"], node.get("PYTHONPATH"))
+        os.environ["PYTHONPATH"] = _join_paths(os.environ["PYTHONPATH"], node.get("PYTHONPATH"))
     python, descriptors = sys.executable, [request["begun"]]
     try:
         if has_packages:
-            environment = Environment(parts, directory)
-            descriptors.append(environment.hold(setup_s(variables)))
+            environment = VirtualEnvironment(parts, directory)
+            descriptors.append(environment.acquire(setup_timeout_s(variables)))
             python = environment.python
         if changed:
             _probe(python, variables, changed)

@@ -15,20 +15,20 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from zray.protocol.limits import ENVIRONMENT_KEEP_S
-from zray.protocol.runtime_env import ENVIRONMENT_VARIABLE, files_at
+from zray.protocol.runtime_env import ENVIRONMENT_VARIABLE, parse_files_name
 
 _LOCK = ".lock"
 _UNFINISHED = ".new"
-_GONE = ".gone"
+_REMOVED = ".gone"
 _DESCRIPTORS_MAX = 1024
 
 
-def folder_of(directory: str, name: str) -> str:
+def cache_path(directory: str, name: str) -> str:
     """Return the path at which an archive is unpacked, given the node's directory."""
-    return os.path.join(directory, "files", files_at(name)[0])
+    return os.path.join(directory, "files", parse_files_name(name)[0])
 
 
-def hold(target: str, read: Callable[[], Iterable[Any]]) -> int:
+def acquire(target: str, read: Callable[[], Iterable[Any]]) -> int:
     """Unpack an archive unless it is cached; return the descriptor of the lock that keeps it.
 
     Args:
@@ -36,12 +36,12 @@ def hold(target: str, read: Callable[[], Iterable[Any]]) -> int:
     """
     os.makedirs(os.path.dirname(target), exist_ok=True)
     while True:
-        lock = _locked(target + _LOCK, fcntl.LOCK_SH)
+        lock = _open_locked(target + _LOCK, fcntl.LOCK_SH)
         if os.path.isdir(target):
             return lock
         fcntl.flock(lock, fcntl.LOCK_EX)
         # Another process may have unpacked it or removed the lock file in the meantime.
-        if not os.path.isdir(target) and _is_file(lock, target + _LOCK):
+        if not os.path.isdir(target) and _is_same_file(lock, target + _LOCK):
             import tempfile
 
             from zray.host.archives import unpack
@@ -58,7 +58,7 @@ def hold(target: str, read: Callable[[], Iterable[Any]]) -> int:
         os.close(lock)
 
 
-def _locked(path: str, operation: int) -> int:
+def _open_locked(path: str, operation: int) -> int:
     """Open and lock a file, and return its descriptor. Raises BlockingIOError as flock() does."""
     while True:
         descriptor = os.open(path, os.O_CREAT | os.O_RDWR, 0o600)
@@ -67,12 +67,12 @@ def _locked(path: str, operation: int) -> int:
         except BaseException:
             os.close(descriptor)
             raise
-        if _is_file(descriptor, path):
+        if _is_same_file(descriptor, path):
             return descriptor
         os.close(descriptor)  # It was unlinked during the wait, so the lock is void.
 
 
-def _is_file(descriptor: int, path: str) -> bool:
+def _is_same_file(descriptor: int, path: str) -> bool:
     try:
         return os.fstat(descriptor).st_ino == os.stat(path).st_ino
     except FileNotFoundError:
@@ -83,38 +83,38 @@ def remove_unused(cache: str) -> None:
     """Remove the cached directories that no process has locked."""
     for name in sorted(os.listdir(cache)):
         path = os.path.join(cache, name.removesuffix(_LOCK))
-        if name.endswith(_GONE):
+        if name.endswith(_REMOVED):
             shutil.rmtree(path, ignore_errors=True)  # Left by a killed eviction.
         elif name.endswith(_LOCK):
             with contextlib.suppress(BlockingIOError):
-                lock = _locked(path + _LOCK, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                lock = _open_locked(path + _LOCK, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 with contextlib.suppress(FileNotFoundError):
-                    os.rename(path, path + _GONE)
+                    os.rename(path, path + _REMOVED)
                 os.unlink(path + _LOCK)
                 os.close(lock)
-                shutil.rmtree(path + _GONE, ignore_errors=True)
+                shutil.rmtree(path + _REMOVED, ignore_errors=True)
 
 
-class Unused:
+class CacheEvictor:
     """Evicts unused directories some seconds after a worker that had one has died."""
 
     def __init__(self, directory: str) -> None:
-        self._place = os.path.join(directory, "files")
+        self._cache = os.path.join(directory, "files")
         self._holders: set[int] = set()
         # A node that was killed may have left directories behind.
-        self._due_s = time.monotonic() if os.path.isdir(self._place) else None
+        self._due_s = time.monotonic() if os.path.isdir(self._cache) else None
 
-    def begin(self, worker: int, variables: Mapping[str, str]) -> None:
+    def worker_started(self, worker: int, variables: Mapping[str, str]) -> None:
         if ENVIRONMENT_VARIABLE in variables:
             self._holders.add(worker)
 
-    def ended(self, worker: int) -> None:
+    def worker_died(self, worker: int) -> None:
         """Schedule an eviction. It is delayed because a new worker may need the same files."""
         if worker in self._holders:
             self._holders.discard(worker)
             self._due_s = time.monotonic() + ENVIRONMENT_KEEP_S
 
-    def look(self) -> float | None:
+    def tick(self) -> float | None:
         """Evict if that is due; return the seconds until the next check."""
         if self._due_s is None:
             return None
@@ -122,7 +122,7 @@ class Unused:
         if remaining_s > 0:
             return remaining_s
         self._due_s = None
-        if os.path.isdir(self._place):
+        if os.path.isdir(self._cache):
             self._remove()
         return None
 
@@ -136,6 +136,6 @@ class Unused:
             return
         try:
             os.closerange(3, _DESCRIPTORS_MAX)  # Or the node would not see the zygote exit.
-            remove_unused(self._place)
+            remove_unused(self._cache)
         finally:
             os._exit(0)

@@ -29,19 +29,19 @@ from zray.errors import RuntimeEnvSetupError
 from zray.host.archives import unpack
 from zray.host.requirements import ROOT_URL, LocalPath
 from zray.protocol.ids import JOB_VARIABLE
-from zray.protocol.runtime_env import INSTALLERS, LocalFiles, files_at
+from zray.protocol.runtime_env import INSTALLERS, LocalFiles, parse_files_name
 
 _PLAIN = re.compile(r"([A-Za-z0-9][A-Za-z0-9._-]*)(?:==([A-Za-z0-9.+!]+))?")
 _COMPLETE = "complete"
 """A marker file that is written last."""
-_SAID_MAX = 4000
+_OUTPUT_MAX = 4000
 PROBE = "from zray.actors.process import bootstrap; bootstrap.import_everything()"
 """A program that fails in any interpreter in which a worker could not start."""
 _DOWNLOAD = f"import sys; from {__name__} import download; download(*sys.argv[1:])"
 _UNUSED_S = 30 * 24 * 3600.0
 
 
-class Environment:
+class VirtualEnvironment:
     """One virtual environment.
 
     Args:
@@ -51,34 +51,37 @@ class Environment:
 
     def __init__(self, parts: Mapping[str, Any], directory: str) -> None:
         self._installer = next(name for name in INSTALLERS if name in parts)
-        self._given: Mapping[str, Any] = parts[self._installer]
+        self._options: Mapping[str, Any] = parts[self._installer]
         self._directory = directory
-        self._home = cache_dir = home_of(directory)
-        self._local = {name: LocalFiles(*at) for name, at in self._given.get("local", {}).items()}
+        self._cache_dir = cache_dir = cache_directory(directory)
+        self._local = {name: LocalFiles(*at) for name, at in self._options.get("local", {}).items()}
         # The hash of an archive is the same in every job; the objects that hold it are not.
         hashes = {
-            name: [each.path, files_at(each.archive)[0] if each.archive else each.fingerprint]
+            name: [
+                each.path,
+                parse_files_name(each.archive)[0] if each.archive else each.fingerprint,
+            ]
             for name, each in self._local.items()
         }
-        hashed = [sys.prefix, sys.version, self._installer, {**self._given, "local": hashes}]
+        hashed = [sys.prefix, sys.version, self._installer, {**self._options, "local": hashes}]
         digest = hashlib.blake2b(json.dumps(hashed, sort_keys=True).encode(), digest_size=16)
-        self._place = os.path.join(cache_dir, digest.hexdigest())
-        self.python = os.path.join(self._place, "bin", "python")
+        self._path = os.path.join(cache_dir, digest.hexdigest())
+        self.python = os.path.join(self._path, "bin", "python")
 
-    def hold(self, limit_s: float) -> int:
+    def acquire(self, limit_s: float) -> int:
         """Build the environment if needed; return the descriptor of the lock that keeps it.
 
         Raises RuntimeEnvSetupError with the installer's output.
         """
-        os.makedirs(self._home, mode=0o700, exist_ok=True)
+        os.makedirs(self._cache_dir, mode=0o700, exist_ok=True)
         requested_ns = time.time_ns()
-        lock = os.open(f"{self._place}.lock", os.O_CREAT | os.O_RDWR, 0o600)
+        lock = os.open(f"{self._path}.lock", os.O_CREAT | os.O_RDWR, 0o600)
         fcntl.flock(lock, fcntl.LOCK_SH)
         if not self._is_complete():
             fcntl.flock(lock, fcntl.LOCK_EX)
             try:
                 if not self._is_complete():
-                    self._make(requested_ns, limit_s)
+                    self._build(requested_ns, limit_s)
             except BaseException:
                 os.close(lock)
                 raise
@@ -87,48 +90,51 @@ class Environment:
         return lock
 
     def _is_complete(self) -> bool:
-        return os.path.exists(os.path.join(self._place, _COMPLETE))
+        return os.path.exists(os.path.join(self._path, _COMPLETE))
 
-    def _make(self, requested_ns: int, limit_s: float) -> None:
-        failed = f"{self._place}.failed"
+    def _build(self, requested_ns: int, limit_s: float) -> None:
+        failed = f"{self._path}.failed"
         with contextlib.suppress(FileNotFoundError), open(failed, encoding="utf-8") as file:
             # Workers that waited for an installation share its failure and do not repeat it.
             if os.fstat(file.fileno()).st_mtime_ns > requested_ns:
                 raise RuntimeEnvSetupError(file.read(), option="runtime_env")
             os.unlink(failed)
-        _remove_unused(self._home)
-        shutil.rmtree(self._place, ignore_errors=True)
+        _remove_unused(self._cache_dir)
+        shutil.rmtree(self._path, ignore_errors=True)
         try:
             self._install(time.monotonic() + limit_s)
         except RuntimeEnvSetupError as error:
-            shutil.rmtree(self._place, ignore_errors=True)
+            shutil.rmtree(self._path, ignore_errors=True)
             with open(failed, "w", encoding="utf-8") as file:
                 file.write(str(error))
             raise
-        with open(os.path.join(self._place, _COMPLETE), "w", encoding="utf-8"):
+        with open(os.path.join(self._path, _COMPLETE), "w", encoding="utf-8"):
             pass
 
     def _install(self, until: float) -> None:
         uv = _uv() if self._installer == "uv" or util.find_spec("pip") is None else None
-        _make_virtual(self._place, with_pip=uv is None and util.find_spec("pip") is None)
+        _create_venv(self._path, with_pip=uv is None and util.find_spec("pip") is None)
         for name, files in self._local.items():
-            self._link(os.path.join(self._place, name), files, until)
-        root = Path(self._place).as_uri()
-        listed = {"requirements.txt": self._given["packages"], **self._given.get("included", {})}
+            self._link(os.path.join(self._path, name), files, until)
+        root = Path(self._path).as_uri()
+        listed = {
+            "requirements.txt": self._options["packages"],
+            **self._options.get("included", {}),
+        }
         for name, lines in listed.items():
             text = "".join(f"{line}\n" for line in lines).replace(ROOT_URL, root)
             # Without a byte order mark, pip decodes by the locale.
-            Path(self._place, name).write_text(text, "ascii" if text.isascii() else "utf-8-sig")
-        options = [each.replace(ROOT_URL, root) for each in self._given.get("options", ())]
+            Path(self._path, name).write_text(text, "ascii" if text.isascii() else "utf-8-sig")
+        options = [each.replace(ROOT_URL, root) for each in self._options.get("options", ())]
         pip = [self.python, "-m", "pip", "--disable-pip-version-check", "--no-input"]
         name, install, check = "pip", [*pip, "install"], [*pip, "check"]
         if uv is not None:
             name, install = "uv", [uv, "pip", "install", "--python", self.python]
             check = [uv, "pip", "check", "--python", self.python]
-        if "version" in self._given:
-            self._run(name, [*install, f"pip{self._given['version']}"], until)
+        if "version" in self._options:
+            self._run(name, [*install, f"pip{self._options['version']}"], until)
         self._run(name, [*install, "-r", "requirements.txt", *options], until)
-        if "check" in self._given:
+        if "check" in self._options:
             self._run(name, check, until)
         # The packages may have replaced something that a worker needs in order to start.
         self._run("a worker with them", [self.python, "-P", "-c", PROBE], until)
@@ -136,7 +142,7 @@ class Environment:
     def _link(self, link: str, files: LocalFiles, until: float) -> None:
         """Link to a local path of the submitter, or to a copy if this node sees other files."""
         target = files.path
-        if not _is_here(files):
+        if not _is_visible_here(files):
             if not files.archive:
                 raise RuntimeEnvSetupError(
                     f"this node lacks {files.path}, which the requirements of a runtime_env name,"
@@ -157,7 +163,7 @@ class Environment:
         try:
             done = subprocess.run(
                 command,
-                cwd=self._place,  # The rewritten requirements have paths relative to it.
+                cwd=self._path,  # The rewritten requirements have paths relative to it.
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
@@ -171,15 +177,15 @@ class Environment:
             if not done.returncode:
                 return
             reason, output = f"status {done.returncode}", done.stdout
-        packages = ", ".join(self._given["packages"])
+        packages = ", ".join(self._options["packages"])
         raise RuntimeEnvSetupError(
             f"the packages of a runtime_env can't be installed ({packages}): {reason}."
-            f" {name} says:\n" + output.decode(errors="replace").strip()[-_SAID_MAX:],
+            f" {name} says:\n" + output.decode(errors="replace").strip()[-_OUTPUT_MAX:],
             option="runtime_env",
         )
 
 
-def _is_here(files: LocalFiles) -> bool:
+def _is_visible_here(files: LocalFiles) -> bool:
     """Return whether this node sees the submitter's files. A build in place also sees `.git`."""
     if not files.archive:
         return os.path.exists(files.path)
@@ -213,15 +219,15 @@ def download(directory: str, archive: str, target: str) -> None:
         runtime.close()
 
 
-def are_there(parts: Mapping[str, Any]) -> bool:
+def are_installed(parts: Mapping[str, Any]) -> bool:
     """Return whether the node already has all requested packages, so that no venv is needed."""
     options = next((parts[name] for name in INSTALLERS if name in parts), None)
     if options is None:
         return True
-    return options.keys() <= {"packages"} and all(map(_is_there, options["packages"]))
+    return options.keys() <= {"packages"} and all(map(_is_installed, options["packages"]))
 
 
-def _is_there(requirement: str) -> bool:
+def _is_installed(requirement: str) -> bool:
     match = _PLAIN.fullmatch(requirement)
     if match is None:
         return False  # Only the installer can interpret it.
@@ -233,7 +239,7 @@ def _is_there(requirement: str) -> bool:
     return pinned_version in (None, version)
 
 
-def home_of(directory: str) -> str:
+def cache_directory(directory: str) -> str:
     """Return the directory for environments: the user's cache, or else the node's directory."""
     cache = os.environ.get("XDG_CACHE_HOME") or os.path.join(os.path.expanduser("~"), ".cache")
     cache_dir = os.path.abspath(os.path.join(cache, "zray", "environments"))
@@ -249,7 +255,7 @@ def _uv() -> str | None:
     return shutil.which("uv", path=os.pathsep.join((beside, os.environ.get("PATH", os.defpath))))
 
 
-def _make_virtual(path: str, *, with_pip: bool) -> None:
+def _create_venv(path: str, *, with_pip: bool) -> None:
     """Create a virtual environment that falls back to the node's own packages."""
     import venv
 

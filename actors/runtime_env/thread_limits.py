@@ -14,9 +14,9 @@ from functools import lru_cache
 from zray.protocol.units import RESOURCE_UNITS
 
 _VARIABLE = "OMP_NUM_THREADS"
-_OF_OPENBLAS = "OPENBLAS_NUM_THREADS"
+_OPENBLAS_VARIABLE = "OPENBLAS_NUM_THREADS"
 _SETTERS = ("scipy_openblas_set_num_threads64_", "openblas_set_num_threads")
-_loaded = 0
+_initial_threads = 0
 """OpenBLAS's thread count in a new worker, or 0 if the user has set it."""
 
 
@@ -25,37 +25,41 @@ def import_numpy() -> None:
 
     Most workers then need not change the count, which takes 10 ms because it recreates the threads.
     """
-    global _loaded
-    if _VARIABLE not in os.environ and _OF_OPENBLAS not in os.environ:
-        os.environ[_OF_OPENBLAS], _loaded = "1", 1
+    global _initial_threads
+    if _VARIABLE not in os.environ and _OPENBLAS_VARIABLE not in os.environ:
+        os.environ[_OPENBLAS_VARIABLE], _initial_threads = "1", 1
     import numpy
 
     del numpy
-    if _loaded:
-        del os.environ[_OF_OPENBLAS]
+    if _initial_threads:
+        del os.environ[_OPENBLAS_VARIABLE]
 
 
-class MathThreads:
+class ThreadLimits:
     """The thread limit of one worker."""
 
     def __init__(self) -> None:
-        self._said = os.environ.get(_VARIABLE, "")
-        self._is_ours = not self._said
+        self._value = os.environ.get(_VARIABLE, "")
+        self._is_managed = not self._value
         self._cpus = -1
-        self._loaded = _loaded
+        self._openblas_threads = _initial_threads
 
-    def follow(self, cpus: int) -> None:
+    def apply(self, cpus: int) -> None:
         """Set the limit for work that holds this many CPU units."""
         if cpus == self._cpus:
             return
-        if self._is_ours:
+        if self._is_managed:
             # User code may have set it.
-            self._is_ours = os.environ.get(_VARIABLE, "") == self._said
-        if self._is_ours:
-            os.environ[_VARIABLE] = self._said = str(max(1, cpus // RESOURCE_UNITS))
-        if self._loaded and self._said.isdecimal() and int(self._said) != self._loaded:
-            _setter()(int(self._said))
-            self._loaded = int(self._said)
+            self._is_managed = os.environ.get(_VARIABLE, "") == self._value
+        if self._is_managed:
+            os.environ[_VARIABLE] = self._value = str(max(1, cpus // RESOURCE_UNITS))
+        if (
+            self._openblas_threads
+            and self._value.isdecimal()
+            and int(self._value) != self._openblas_threads
+        ):
+            _setter()(int(self._value))
+            self._openblas_threads = int(self._value)
         self._cpus = cpus
 
 

@@ -13,14 +13,14 @@ from collections.abc import Callable
 
 from zray.net.retry import start_thread
 
-FIRST_LOOK_S = 0.001
-_BUSY_LOOK_S = 0.008
+FIRST_SAMPLE_S = 0.001
+_BUSY_SAMPLE_S = 0.008
 """The longest sampling interval for a busy process, which may block at any moment."""
-_IDLE_LOOK_S = 0.05
+_IDLE_SAMPLE_S = 0.05
 """The longest sampling interval for a blocked process, which usually reports its resumption."""
 _IDLE_SHARE = 0.25
 """The CPU share below which a process counts as blocked. The sampling itself uses some."""
-_STAY_S = 5.0
+_THREAD_IDLE_S = 5.0
 
 
 def demand_s() -> float:
@@ -34,7 +34,7 @@ def demand_s() -> float:
         return used_s  # On a busy machine, the process may then appear to be blocked.
 
 
-class Idleness:
+class IdleDetector:
     """Decides from samples of CPU demand whether a process is blocked.
 
     Args:
@@ -43,24 +43,24 @@ class Idleness:
     """
 
     def __init__(self, now: float, demand_s: float) -> None:
-        self.waits = False
-        self.pause_s = FIRST_LOOK_S
+        self.is_blocked = False
+        self.pause_s = FIRST_SAMPLE_S
         """The time until the next sample."""
-        self._seen = (now, demand_s)
+        self._last_sample = (now, demand_s)
 
-    def look(self, now: float, demand_s: float) -> bool:
+    def sample(self, now: float, demand_s: float) -> bool:
         """Return whether the process has been blocked since the last sample."""
-        last_time, last_demand_s = self._seen
+        last_time, last_demand_s = self._last_sample
         passed, used = now - last_time, demand_s - last_demand_s
-        self._seen = (now, demand_s)
+        self._last_sample = (now, demand_s)
         is_blocked = used < passed * _IDLE_SHARE
-        if is_blocked != self.waits:
-            self.waits, self.pause_s = is_blocked, FIRST_LOOK_S
-        self.pause_s = min(self.pause_s * 2, _IDLE_LOOK_S if is_blocked else _BUSY_LOOK_S)
+        if is_blocked != self.is_blocked:
+            self.is_blocked, self.pause_s = is_blocked, FIRST_SAMPLE_S
+        self.pause_s = min(self.pause_s * 2, _IDLE_SAMPLE_S if is_blocked else _BUSY_SAMPLE_S)
         return is_blocked
 
 
-class Lender:
+class BlockedNotifier:
     """Samples this process while a result is awaited, and reports when it blocks or resumes.
 
     Args:
@@ -72,52 +72,52 @@ class Lender:
         self.is_idle = False
         self._is_awaited = is_awaited
         self._changed = changed
-        self._wanted = threading.Event()
+        self._sampling_requested = threading.Event()
         self._resumed = threading.Event()
         self._lock = threading.Lock()
-        self._runs = False
+        self._has_thread = False
 
-    def awaits(self) -> None:
+    def on_awaited(self) -> None:
         """Start sampling, because a result is now awaited (any thread)."""
         # A sample between two tasks may have left `is_idle` set, with no CPU to release.
-        self.resumes()
-        if self._wanted.is_set():
+        self.on_resumed()
+        if self._sampling_requested.is_set():
             return
-        self._wanted.set()
-        if not self._runs:
+        self._sampling_requested.set()
+        if not self._has_thread:
             with self._lock:
-                if not self._runs:
-                    self._runs = True
+                if not self._has_thread:
+                    self._has_thread = True
                     thread = threading.Thread(target=self._watch, name="zray-lender", daemon=True)
                     start_thread(thread)
 
-    def resumes(self) -> None:
+    def on_resumed(self) -> None:
         """Record that a waiter has resumed (any thread)."""
         if self.is_idle:
-            self._set(False)
+            self._set_idle(False)
             self._resumed.set()
 
-    def _set(self, idle: bool) -> None:
+    def _set_idle(self, idle: bool) -> None:
         if self.is_idle != idle:
             self.is_idle = idle
             self._changed()
 
     def _watch(self) -> None:
         while True:
-            if not self._wanted.wait(_STAY_S):
+            if not self._sampling_requested.wait(_THREAD_IDLE_S):
                 with self._lock:
-                    if not self._wanted.is_set():
-                        self._runs = False
+                    if not self._sampling_requested.is_set():
+                        self._has_thread = False
                         return
-            self._look()
+            self._sample_while_awaited()
 
-    def _look(self) -> None:
-        self._wanted.clear()
-        detector = Idleness(time.monotonic(), demand_s())
+    def _sample_while_awaited(self) -> None:
+        self._sampling_requested.clear()
+        detector = IdleDetector(time.monotonic(), demand_s())
         while self._is_awaited():
             if self._resumed.wait(detector.pause_s):
                 self._resumed.clear()
-                detector = Idleness(time.monotonic(), demand_s())
+                detector = IdleDetector(time.monotonic(), demand_s())
             else:
-                self._set(detector.look(time.monotonic(), demand_s()))
-        self._set(False)
+                self._set_idle(detector.sample(time.monotonic(), demand_s()))
+        self._set_idle(False)

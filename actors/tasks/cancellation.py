@@ -25,11 +25,11 @@ from zray.serialization import closure_tasks
 from zray.serialization.blob import PLAIN
 
 if TYPE_CHECKING:
-    from zray.client.core_worker import Runtime
+    from zray.client.core_worker import CoreWorker
 
 _PACKAGE = os.path.dirname(os.path.abspath(errors.__file__)) + os.sep
-_INSIST_S = 0.001
-_INSIST_S_MAX = 0.1
+_RETRY_S = 0.001
+_RETRY_S_MAX = 0.1
 
 END: Any = object()
 """The value that advance() returns at the end of a generator."""
@@ -66,7 +66,7 @@ def gather(values: Any, into: list[Any]) -> None:
     into.extend(values)
 
 
-def is_of_cancel(error: BaseException) -> bool:
+def is_cancellation(error: BaseException) -> bool:
     """Return whether this is the error of a cancelled task, or of a wait for a cancelled child."""
     return isinstance(error, (KeyboardInterrupt, errors.TaskCancelledError)) or (
         isinstance(error, errors.TaskError)
@@ -74,7 +74,7 @@ def is_of_cancel(error: BaseException) -> bool:
     )
 
 
-_DOORS = frozenset(
+_ENTRY_POINTS = frozenset(
     each.__code__ for each in (invoke, invoke_each, advance, gather, closure_tasks.call)
 )
 
@@ -82,7 +82,7 @@ _DOORS = frozenset(
 def _in_user_code(frame: FrameType | None) -> bool:
     """Return whether only user frames lie between this frame and an entry point."""
     while frame is not None:
-        if frame.f_code in _DOORS:
+        if frame.f_code in _ENTRY_POINTS:
             return True
         if frame.f_code.co_filename.startswith(_PACKAGE):
             return False
@@ -90,20 +90,20 @@ def _in_user_code(frame: FrameType | None) -> bool:
     return False
 
 
-class Interrupts:
+class TaskInterrupter:
     """Interrupts cancelled tasks in one worker's main thread.
 
     Args:
         wake_main: wakes the main thread if it waits for messages.
     """
 
-    def __init__(self, runtime: Runtime, wake_main: Callable[[], None]) -> None:
+    def __init__(self, runtime: CoreWorker, wake_main: Callable[[], None]) -> None:
         self.running: Execution | None = None
         """The task that the main thread is running."""
         self._runtime = runtime
         self._wake_main = wake_main
         self._main_thread = threading.get_ident()
-        self._wanted: tuple[bytes, int] | None = None
+        self._target: tuple[bytes, int] | None = None
 
     def install(self) -> None:
         """Install the signal handler. Only the main thread may call this."""
@@ -112,45 +112,45 @@ class Interrupts:
     def request(self, client: bytes, number: int) -> Execution | None:
         """Interrupt this task if it is running, and return its execution (any other thread)."""
         running = self.running
-        if running is None or running.client != client or running.at() != number:
+        if running is None or running.submitter != client or running.current_number() != number:
             return None
         running.cancel(number)
-        self._wanted = (client, number)
+        self._target = (client, number)
         self._runtime.hooks.check_interrupt = self._check
-        repeat = partial(self._insist, client, number)
+        repeat = partial(self._repeat_signal, client, number)
         start_thread(threading.Thread(target=repeat, name="zray-interrupt", daemon=True))
         return running
 
-    def _insist(self, client: bytes, number: int) -> None:
+    def _repeat_signal(self, client: bytes, number: int) -> None:
         """Repeat the signal with backoff until the interrupt is raised or the task has ended."""
-        target, pause_s = (client, number), _INSIST_S
-        while self._wanted == target and self._runs(target):
+        target, pause_s = (client, number), _RETRY_S
+        while self._target == target and self._is_running(target):
             signal.pthread_kill(self._main_thread, signal.SIGUSR2)
             self._wake_main()
             time.sleep(pause_s)
-            pause_s = min(pause_s * 2, _INSIST_S_MAX)
-        if self._wanted == target:
-            self._wanted = None
-        if self._wanted is None:
+            pause_s = min(pause_s * 2, _RETRY_S_MAX)
+        if self._target == target:
+            self._target = None
+        if self._target is None:
             self._runtime.hooks.check_interrupt = None
 
-    def _runs(self, target: tuple[bytes, int]) -> bool:
+    def _is_running(self, target: tuple[bytes, int]) -> bool:
         running = self.running
-        return running is not None and (running.client, running.at()) == target
+        return running is not None and (running.submitter, running.current_number()) == target
 
-    def _take(self) -> bool:
+    def _consume(self) -> bool:
         """Consume the pending interrupt if it is for the running task (main thread)."""
-        target = self._wanted
-        if target is None or not self._runs(target):
+        target = self._target
+        if target is None or not self._is_running(target):
             return False
-        self._wanted = None
+        self._target = None
         return True
 
     def _on_signal(self, _number: int, frame: FrameType | None) -> None:
-        if self._wanted is not None and _in_user_code(frame) and self._take():
+        if self._target is not None and _in_user_code(frame) and self._consume():
             raise KeyboardInterrupt
 
     def _check(self) -> None:
         """Raise the pending interrupt. Waits call this at points where they can end safely."""
-        if threading.get_ident() == self._main_thread and self._take():
+        if threading.get_ident() == self._main_thread and self._consume():
             raise KeyboardInterrupt

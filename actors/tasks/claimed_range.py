@@ -13,7 +13,7 @@ from zray.client.task_context import Execution
 from ..work_queue import TaskRange
 
 
-class Step:
+class ClaimedRange:
     """The items [low, high) of a range. Other threads must hold the queue's lock to read it."""
 
     __slots__ = (
@@ -58,7 +58,7 @@ class Step:
         """The index of the running item."""
         return self.item if self.batch is None else self.low + len(self.values)
 
-    def stop_behind(self) -> int | None:
+    def truncate(self) -> int | None:
         """End the step after the running item, and return the first item that will not start.
 
         Return None if there is none, or if the main thread has advanced meanwhile and will unclaim
@@ -80,6 +80,6 @@ class Step:
         return outcomes
 
     @property
-    def ended(self) -> int:
+    def finished_count(self) -> int:
         """The number of outcomes of the items before the running one."""
         return (self.item - self.low) * max(1, self.work.task_class.returns)

@@ -13,10 +13,10 @@ from zray.client.task_context import Execution
 from zray.protocol.cancelled import task_cancelled
 from zray.protocol.ids import return_number
 
-from ..multiple_returns import parts_of
-from ..process.worker_process import Worker
-from ..work_queue import TaskClass
-from .cancellation import invoke, is_of_cancel
+from ..multiple_returns import split_returns
+from ..process.worker_process import WorkerProcess
+from ..work_queue import LoadedTaskClass
+from .cancellation import invoke, is_cancellation
 
 
 class WorkerExitError(BaseException):
@@ -29,31 +29,31 @@ class WorkerExitError(BaseException):
         sys.stderr.write(f"SystemExit: {0 if code is None else code}\n")
 
 
-class TaskCalls:
+class TaskInvoker:
     """Invokes the tasks of one worker, in its main thread."""
 
-    def __init__(self, context: Worker) -> None:
-        self.workplace = context
+    def __init__(self, context: WorkerProcess) -> None:
+        self.context = context
         self.values = context.values
         self._yielded: list[Any] = []
         """The values yielded so far by a running task with several returns."""
 
-    def run_one(self, running: Execution, task_class: TaskClass, data: bytes) -> bytes:
+    def run_one(self, running: Execution, task_class: LoadedTaskClass, data: bytes) -> bytes:
         """Run a task with one return value."""
         try:
             args, kwargs = self.values.load_arguments(data, task_class.writable)
             if task_class.retry_types is None:
                 value = invoke(task_class.function, args, kwargs)
             else:
-                value = self._retrying(running, task_class, data, args, kwargs)
-            return self.values.make_outcome(value, running.client, running.number)
+                value = self._call_with_retries(running, task_class, data, args, kwargs)
+            return self.values.make_outcome(value, running.submitter, running.number)
         except BaseException as error:
-            return self.failed(running, error)
+            return self.error_outcome(running, error)
 
-    def _retrying(
+    def _call_with_retries(
         self,
         running: Execution,
-        task_class: TaskClass,
+        task_class: LoadedTaskClass,
         data: bytes,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
@@ -74,29 +74,29 @@ class TaskCalls:
     def _call(
         self,
         running: Execution,
-        task_class: TaskClass,
+        task_class: LoadedTaskClass,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
     ) -> Any:
         value = invoke(task_class.function, args, kwargs)
         returns = task_class.returns
         work = self.values.work
-        if returns == STREAMING and work is not None and work.again:
-            last = work.again - 1
-            return self.workplace.streams.run_again(value, running.client, running.number, last)
+        if returns == STREAMING and work is not None and work.reconstruct:
+            last = work.reconstruct - 1
+            return self.context.streams.reconstruct(value, running.submitter, running.number, last)
         if returns == STREAMING:
-            return self.workplace.streams.run(
-                value, running.client, running.number, task_class.backlog
+            return self.context.streams.run(
+                value, running.submitter, running.number, task_class.backlog
             )
         if returns <= 1:
             return value
         self._yielded = []
-        return parts_of(value, returns, f"task {running.name}", yielded=self._yielded)
+        return split_returns(value, returns, f"task {running.name}", yielded=self._yielded)
 
-    def run_many(self, running: Execution, task_class: TaskClass, data: bytes) -> list[bytes]:
+    def run_many(self, running: Execution, task_class: LoadedTaskClass, data: bytes) -> list[bytes]:
         """Run a task with zero, several or streaming returns."""
         returns = task_class.returns
-        client, number = running.client, running.number
+        client, number = running.submitter, running.number
         self._yielded = []
         value: Any = self._yielded
         failed: list[bytes] = []
@@ -105,35 +105,39 @@ class TaskCalls:
             if task_class.retry_types is None:
                 value = self._call(running, task_class, args, kwargs)
             else:
-                value = self._retrying(running, task_class, data, args, kwargs)
+                value = self._call_with_retries(running, task_class, data, args, kwargs)
         except BaseException as error:
             value = self._yielded
-            failed = [self.failed(running, error)] * (max(1, returns) - len(value))
+            failed = [self.error_outcome(running, error)] * (max(1, returns) - len(value))
         if returns <= 0:
             value = None if returns == 0 else value
             return failed or [self.values.make_outcome(value, client, number)]
         return [
-            self.part(running, part, return_number(number, index))
+            self.encode_return(running, part, return_number(number, index))
             for index, part in enumerate(value)
         ] + failed
 
-    def part(self, running: Execution, value: Any, number: int) -> bytes:
+    def encode_return(self, running: Execution, value: Any, number: int) -> bytes:
         """Encode one of several returns. A pickling error affects only this one."""
         try:
-            return self.values.make_outcome(value, running.client, number)
+            return self.values.make_outcome(value, running.submitter, number)
         except BaseException as error:
-            return self.failed(running, error)
+            return self.error_outcome(running, error)
 
     # -- Errors ----------------------------------------------------------------------------------
 
-    def failed(self, running: Execution, error: BaseException) -> bytes:
+    def error_outcome(self, running: Execution, error: BaseException) -> bytes:
         """Return the outcome for the running task's exception, or raise WorkerExitError."""
         if isinstance(error, SystemExit):
             raise WorkerExitError(error.code)
-        if running.is_cancelled and is_of_cancel(error):
-            return self.cancelled(running.name, running.client, running.at(), had_begun=True)
+        if running.is_cancelled and is_cancellation(error):
+            return self.cancelled_outcome(
+                running.name, running.submitter, running.current_number(), had_begun=True
+            )
         return self.values.make_error(error, running.name)
 
-    def cancelled(self, name: str, client: bytes, number: int, *, had_begun: bool = False) -> bytes:
+    def cancelled_outcome(
+        self, name: str, client: bytes, number: int, *, had_begun: bool = False
+    ) -> bytes:
         error = task_cancelled(f"task {name} was cancelled", client, number, had_begun=had_begun)
         return self.values.make_error(error, name)

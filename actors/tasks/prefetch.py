@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from zray.client.core_worker import Runtime
+from zray.client.core_worker import CoreWorker
 from zray.protocol.arguments import stored_inputs
 from zray.protocol.purposes import Purpose
 from zray.session.reference_counter import Key
@@ -21,24 +21,24 @@ TASKS_MAX = 2
 other workers' tasks need now."""
 
 
-class Prefetch:
+class Prefetcher:
     """The prefetched arguments of one worker."""
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: CoreWorker) -> None:
         self.runtime = runtime
-        self.held: dict[Task, list[Key]] = {}
+        self.refs: dict[Task, list[Key]] = {}
         """The local references to drop after each task has run."""
 
-    def ask(self, tasks: Iterable[tuple[Task, bytes]]) -> None:
+    def request(self, tasks: Iterable[tuple[Task, bytes]]) -> None:
         """Prefetch the arguments of these tasks, and release those of all others."""
         runtime = self.runtime
         references = runtime.session.references
         requested = False
         ahead = dict(tasks)
-        for task in self.held.keys() - ahead.keys():
+        for task in self.refs.keys() - ahead.keys():
             self.drop(task)  # It was stolen.
         for task, data in ahead.items():
-            if task in self.held:
+            if task in self.refs:
                 continue
             keys = [references.key_of(each) for each in stored_inputs(data)]
             if not keys:
@@ -47,16 +47,16 @@ class Prefetch:
                 for key in keys:
                     references.restore(key)
             runtime.waiter.locate(keys, Purpose.PREFETCH)
-            self.held[task] = keys
+            self.refs[task] = keys
             requested = True
         if requested:
             runtime.sender.flush()
 
     def drop(self, task: Task) -> None:
         """Release the prefetched arguments of one task."""
-        self.runtime.garbage.extend(self.held.pop(task, ()))
+        self.runtime.garbage.extend(self.refs.pop(task, ()))
 
     def clear(self) -> None:
-        refs, self.held = self.held, {}
+        refs, self.refs = self.refs, {}
         for keys in refs.values():
             self.runtime.garbage.extend(keys)

@@ -31,7 +31,7 @@ _signal, _setitimer, _set_mask = signal.signal, signal.setitimer, signal.pthread
 _setrlimit, _set_timeout = resource.setrlimit, socket.setdefaulttimeout
 
 
-class Surroundings:
+class ProcessState:
     """Tracks and undoes the changes that one worker's tasks make to the process.
 
     Args:
@@ -45,28 +45,28 @@ class Surroundings:
         self._pid = os.getpid()
         self._streams: tuple[TextIO | None, TextIO | None] = (sys.stdout, sys.stderr)
 
-    def watch(self) -> None:
+    def install(self) -> None:
         """Wrap the functions that change process state. This must precede all user code."""
         self._streams = (sys.stdout, sys.stderr)
         watched: tuple[tuple[ModuleType, str, Callable[..., None]], ...] = (
-            (os, "chdir", self._folder),
-            (os, "fchdir", self._folder),
-            (os, "umask", self._mode),
-            (os, "close", lambda descriptor: self._descriptors(descriptor, descriptor + 1)),
-            (os, "closerange", self._descriptors),
-            (os, "dup2", lambda _from, to, *_inherited: self._descriptors(to, to + 1)),
-            (signal, "pthread_sigmask", self._blocked),
-            (signal, "signal", self._handler),
-            (signal, "alarm", self._alarm),
-            (signal, "setitimer", self._alarm),
-            (resource, "setrlimit", self._limit),
-            (socket, "setdefaulttimeout", self._timeout),
+            (os, "chdir", self._save_directory),
+            (os, "fchdir", self._save_directory),
+            (os, "umask", self._save_umask),
+            (os, "close", lambda descriptor: self._save_descriptors(descriptor, descriptor + 1)),
+            (os, "closerange", self._save_descriptors),
+            (os, "dup2", lambda _from, to, *_inherited: self._save_descriptors(to, to + 1)),
+            (signal, "pthread_sigmask", self._save_signal_mask),
+            (signal, "signal", self._save_handler),
+            (signal, "alarm", self._save_alarm),
+            (signal, "setitimer", self._save_alarm),
+            (resource, "setrlimit", self._save_limit),
+            (socket, "setdefaulttimeout", self._save_timeout),
         )
         resource.setrlimit = setrlimit
         for module, name, record in watched:
-            self._watch(module, name, record)
+            self._wrap(module, name, record)
 
-    def _watch(self, module: ModuleType, name: str, record: Callable[..., None]) -> None:
+    def _wrap(self, module: ModuleType, name: str, record: Callable[..., None]) -> None:
         change = getattr(module, name)
 
         @functools.wraps(change)
@@ -83,7 +83,7 @@ class Surroundings:
             if getattr(namespace, name, None) is change:
                 setattr(namespace, name, noted)
 
-    def keep(self) -> None:
+    def commit(self) -> None:
         """Keep the changes so far, which the imports of a task's code have made."""
         self.changed.clear()
         self._streams = (sys.stdout, sys.stderr)
@@ -111,43 +111,46 @@ class Surroundings:
 
     # -- Undo actions ----------------------------------------------------------------------------
 
-    def _note(self, name: str, undo: Undo) -> None:
+    def _record(self, name: str, undo: Undo) -> None:
         if name not in self.changed:
             self._on_change()
             self.changed[name] = undo
 
-    def _folder(self, *_path: object) -> None:
-        self._note("the working directory", functools.partial(_chdir, os.getcwd()))
+    def _save_directory(self, *_path: object) -> None:
+        self._record("the working directory", functools.partial(_chdir, os.getcwd()))
 
-    def _mode(self, *_mask: object) -> None:
+    def _save_umask(self, *_mask: object) -> None:
         mask = _umask(0o077)
         _umask(mask)
-        self._note("the umask", functools.partial(_umask, mask))
+        self._record("the umask", functools.partial(_umask, mask))
 
-    def _descriptors(self, low: int, high: int) -> None:
+    def _save_descriptors(self, low: int, high: int) -> None:
         for descriptor in range(max(low, 0), min(high, 3)):
             if f"descriptor {descriptor}" not in self.changed:
                 saved = fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, 3)
-                self._note(f"descriptor {descriptor}", functools.partial(_put, saved, descriptor))
+                self._record(
+                    f"descriptor {descriptor}",
+                    functools.partial(_restore_descriptor, saved, descriptor),
+                )
 
-    def _blocked(self, *_change: object) -> None:
+    def _save_signal_mask(self, *_change: object) -> None:
         mask = _set_mask(signal.SIG_BLOCK, ())
-        self._note("the blocked signals", functools.partial(_set_mask, signal.SIG_SETMASK, mask))
+        self._record("the blocked signals", functools.partial(_set_mask, signal.SIG_SETMASK, mask))
 
-    def _handler(self, number: int, _handler: object) -> None:
+    def _save_handler(self, number: int, _handler: object) -> None:
         if number in _HANDLED:
             handler = signal.getsignal(number)
-            self._note(f"the handler of {number}", functools.partial(_signal, number, handler))
+            self._record(f"the handler of {number}", functools.partial(_signal, number, handler))
 
-    def _alarm(self, *_seconds: object) -> None:
-        self._note("an alarm", functools.partial(_setitimer, signal.ITIMER_REAL, 0.0))
+    def _save_alarm(self, *_seconds: object) -> None:
+        self._record("an alarm", functools.partial(_setitimer, signal.ITIMER_REAL, 0.0))
 
-    def _limit(self, kind: int, *_limits: object) -> None:
+    def _save_limit(self, kind: int, *_limits: object) -> None:
         limits = resource.getrlimit(kind)
-        self._note(f"limit {kind}", functools.partial(_raise_again, kind, limits))
+        self._record(f"limit {kind}", functools.partial(_restore_limit, kind, limits))
 
-    def _timeout(self, *_seconds: object) -> None:
-        self._note(
+    def _save_timeout(self, *_seconds: object) -> None:
+        self._record(
             "the sockets' timeout", functools.partial(_set_timeout, socket.getdefaulttimeout())
         )
 
@@ -159,7 +162,7 @@ def standard_stream(descriptor: int) -> TextIO:
     )
 
 
-def _put(saved: int, descriptor: int) -> None:
+def _restore_descriptor(saved: int, descriptor: int) -> None:
     _dup2(saved, descriptor)
     _close(saved)
 
@@ -180,7 +183,7 @@ def _higher(first: int, second: int) -> int:
     )
 
 
-def _raise_again(kind: int, before: tuple[int, int]) -> None:
+def _restore_limit(kind: int, before: tuple[int, int]) -> None:
     """Restore a limit that was lowered. One that was raised stays, because a module may need it."""
     soft, hard = resource.getrlimit(kind)
     if _higher(soft, before[0]) != soft:

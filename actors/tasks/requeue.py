@@ -13,14 +13,14 @@ from collections.abc import Callable
 from zray.protocol import messages
 from zray.protocol.limits import LEASED_TASK_US
 
-from ..process.worker_process import Worker
-from .cancellation import Interrupts
+from ..process.worker_process import WorkerProcess
+from .cancellation import TaskInterrupter
 
 _LONG_S = 2 * LEASED_TASK_US / 1e6
 _PAUSE_MAX_S = 0.25
 
 
-class LongTasks:
+class LongTaskMonitor:
     """Watches one worker for long leased tasks.
 
     Args:
@@ -29,9 +29,9 @@ class LongTasks:
     """
 
     def __init__(
-        self, context: Worker, interrupts: Interrupts, release: Callable[[], None]
+        self, context: WorkerProcess, interrupts: TaskInterrupter, release: Callable[[], None]
     ) -> None:
-        self._workplace = context
+        self._context = context
         self._interrupts = interrupts
         self._release = release
         self._seen: tuple[bytes, int] | None = None
@@ -39,10 +39,10 @@ class LongTasks:
         self._since = 0.0
         """The time at which that task was first seen."""
 
-    def look(self) -> None:
+    def tick(self) -> None:
         """Requeue the waiting tasks if the same task has run for too long (I/O thread)."""
-        runtime, queue = self._workplace.runtime, self._workplace.queue
-        task, now = self._runs(), time.monotonic()
+        runtime, queue = self._context.runtime, self._context.queue
+        task, now = self._running_task(), time.monotonic()
         if task != self._seen:
             self._seen, self._since = task, now
         if task is None:
@@ -55,22 +55,22 @@ class LongTasks:
         self._release()
         work = queue.running
         if work is not None and work.direct:
-            low, high = queue.give_back(work)
+            low, high = queue.requeue_unstarted(work)
             if low < high:
-                self._tell(work.client, work.first, low, high)
-        for queued in queue.give_back_queued():
-            self._tell(queued.client, queued.first, 0, queued.count)
+                self._return_tasks(work.client, work.first, low, high)
+        for queued in queue.requeue_queued():
+            self._return_tasks(queued.client, queued.first, 0, queued.count)
         if runtime.session.outbox:
             runtime.sender.flush()
 
-    def _runs(self) -> tuple[bytes, int] | None:
+    def _running_task(self) -> tuple[bytes, int] | None:
         """Return the client and number of the running leased task, or None."""
-        work, running = self._workplace.queue.running, self._interrupts.running
+        work, running = self._context.queue.running, self._interrupts.running
         if work is None or not work.direct:
             return None
-        return work.client, running.at() if running is not None else 0
+        return work.client, running.current_number() if running is not None else 0
 
-    def _tell(self, client: bytes, first: int, low: int, high: int) -> None:
-        runtime = self._workplace.runtime
+    def _return_tasks(self, client: bytes, first: int, low: int, high: int) -> None:
+        runtime = self._context.runtime
         with runtime.lock:
-            runtime.session.outbox.message(client, messages.GIVEN_BACK, first, low, high)
+            runtime.session.outbox.message(client, messages.TASKS_RETURNED, first, low, high)

@@ -16,27 +16,27 @@ from typing import Any, NamedTuple, cast
 
 import msgpack
 
-from zray.client.task_context import Execution, Place
+from zray.client.task_context import Execution, ExecutionInfo
 from zray.protocol import outcome
 from zray.protocol.limits import INLINE_BYTES_MAX, LEASED_TASK_US
 from zray.protocol.packing import packer
 from zray.serialization import blob
 from zray.serialization.blob import PLAIN
 from zray.session.batches import MODE_MAP
-from zray.store.at_most_once import TaskNotes
+from zray.store.at_most_once import AtMostOnceWriter
 
 from .. import current_task
-from ..process.worker_process import Worker
+from ..process.worker_process import WorkerProcess
 from ..result_batcher import failed_items
 from ..telemetry.events import TASK
 from ..work_queue import TaskRange
-from .blocked_detection import Lender
-from .cancellation import Interrupts, invoke_each
-from .claimed_range import Step
-from .invocation import TaskCalls, WorkerExitError
-from .prefetch import TASKS_MAX, Prefetch
-from .process_state import Surroundings
-from .requeue import LongTasks
+from .blocked_detection import BlockedNotifier
+from .cancellation import TaskInterrupter, invoke_each
+from .claimed_range import ClaimedRange
+from .invocation import TaskInvoker, WorkerExitError
+from .prefetch import TASKS_MAX, Prefetcher
+from .process_state import ProcessState
+from .requeue import LongTaskMonitor
 
 _now = time.monotonic
 _STEP_S = 0.0002
@@ -52,42 +52,44 @@ class _Encoded(NamedTuple):
     outcome: bytes
 
 
-class TaskRunner:
+class TaskExecutor:
     """Executes the tasks of one worker."""
 
-    def __init__(self, context: Worker, interrupts: Interrupts, notifier: Lender) -> None:
-        self.workplace = context
+    def __init__(
+        self, context: WorkerProcess, interrupts: TaskInterrupter, notifier: BlockedNotifier
+    ) -> None:
+        self.context = context
         self.values = values = context.values
         self._interrupts = interrupts
-        self._lender = notifier
+        self._blocked_notifier = notifier
         self._items: tuple[tuple[bytes, int], Sequence[Any]] = ((b"", 0), [])
         """The id and the items of the last map batch, cached for its next range. Objects that they
         refer to stay alive as long. Another batch with equal items cannot reuse them, because a
         task may have mutated them."""
-        self.calls = TaskCalls(context)
-        self._current: Step | None = None
+        self.invoker = TaskInvoker(context)
+        self._current: ClaimedRange | None = None
         self._singles = 0
         self._pack = packer()
-        self.long_tasks = LongTasks(context, interrupts, self.release)
-        self._prefetch = Prefetch(context.runtime)
+        self.long_tasks = LongTaskMonitor(context, interrupts, self.unclaim_rest)
+        self._prefetch = Prefetcher(context.runtime)
         context.runtime.hooks.before_wait = self._before_wait
-        self.surroundings = Surroundings(self._before_wait)
-        values.before_fetch = self._look_ahead
+        self.process_state = ProcessState(self._before_wait)
+        values.before_fetch = self._prefetch_next
 
     # -- ranges ----------------------------------------------------------------------------------
 
     def run(self, work: TaskRange) -> None:
         """Run all items of a range that are not stolen."""
-        context = self.workplace
+        context = self.context
         queue = context.queue
         task_class = work.task_class
         queue.running = work
         place = task_class.place
         if place is None or place.gpus != work.gpus:
-            place = Place(task_class.resources, work.gpus, task_class.group)
+            place = ExecutionInfo(task_class.resources, work.gpus, task_class.group)
             task_class.place = place
         running = Execution(work.client, work.first, task_class.name, place)
-        context.runtime.job.captured_group = task_class.captured
+        context.runtime.job.captured_group = task_class.captured_group
         current_task.main = self._interrupts.running = running
         self.values.work = work
         if work.direct:
@@ -102,10 +104,10 @@ class TaskRunner:
             context.crash(end.status)
         finally:
             queue.running = self.values.work = None
-            context.runtime.garbage.extend(work.held)
-            self.values.let_go_ahead()
-            self.surroundings.restore_streams()
-            if self._prefetch.held and not queue.items:
+            context.runtime.garbage.extend(work.transferred)
+            self.values.release_ahead()
+            self.process_state.restore_streams()
+            if self._prefetch.refs and not queue.items:
                 self._prefetch.clear()
             current_task.main = self._interrupts.running = None
 
@@ -113,7 +115,7 @@ class TaskRunner:
         self, work: TaskRange, running: Execution, items: Sequence[Any] | BaseException
     ) -> None:
         """Run the remaining items of a range in steps."""
-        context, notifier, process_state = self.workplace, self._lender, self.surroundings
+        context, notifier, process_state = self.context, self._blocked_notifier, self.process_state
         # A lease holder sends only a few quick tasks at a time.
         step = work.count if work.direct else 1
         # A task with its own name needs its own event.
@@ -129,51 +131,51 @@ class TaskRunner:
             started = _now()
             self._step(work, running, items, low, high, started)
             if process_state.changed:
-                self._tidy_up()
+                self._restore_process_state()
             took_s = _now() - started
-            context.usage.ran(work, took_s)
+            context.usage.tasks_finished(work, took_s)
             if notifier.is_idle:
-                notifier.resumes()  # The task stopped waiting and finished.
+                notifier.on_resumed()  # The task stopped waiting and finished.
             if took_s < _STEP_S:
                 step = min(step * 4, _STEP_MAX)
             elif took_s > _STEP_S * 4:
                 step = 1
-            context.linger()
+            context.flush_if_due()
 
     def _run_single(self, work: TaskRange, running: Execution, calls: list[Any]) -> None:
         """Run a lease holder's single task. Its outcome usually goes in the cheaper REPLIES."""
-        low, high = self.workplace.queue.claim(work, 1)
+        low, high = self.context.queue.claim(work, 1)
         if low >= high:
             return
         task_class, started = work.task_class, _now()
         if task_class.has_names:
             running.name = work.name_of(low)
         if work.cancelled is None:
-            result = self.calls.run_one(running, task_class, calls[low])
+            result = self.invoker.run_one(running, task_class, calls[low])
         else:
-            result = self.calls.cancelled(running.name, work.client, work.first + low)
+            result = self.invoker.cancelled_outcome(running.name, work.client, work.first + low)
         is_special = result[0] != _PICKLE and result[0] != _BLOB
         ended = _now()
-        self._ran(work, low, started, ended, 1, is_special and result[0] == outcome.ERROR)
-        self.workplace.usage.ran(work, ended - started)
+        self._record_event(work, low, started, ended, 1, is_special and result[0] == outcome.ERROR)
+        self.context.usage.tasks_finished(work, ended - started)
         self.values.waited_s = 0.0
-        outbound, busy_us = self.workplace.outbound, int((ended - started) * 1e6)
+        outbound, busy_us = self.context.outbound, int((ended - started) * 1e6)
         self._singles += 1
         if busy_us > LEASED_TASK_US or not self._singles % _TIMED_EVERY:
             outbound.results(work, low, 1, [result], is_special, busy_us)
         else:
             outbound.reply(work.client, work.first, result, is_special)
-        if self._prefetch.held:
+        if self._prefetch.refs:
             self._prefetch.drop((work.client, work.first))
-        if self.surroundings.changed:
-            self._tidy_up()
-        if self._lender.is_idle:
-            self._lender.resumes()
-        self.workplace.linger()
+        if self.process_state.changed:
+            self._restore_process_state()
+        if self._blocked_notifier.is_idle:
+            self._blocked_notifier.on_resumed()
+        self.context.flush_if_due()
 
-    def _tidy_up(self) -> None:
+    def _restore_process_state(self) -> None:
         """Undo the last task's changes to the process."""
-        for failure in self.surroundings.restore():
+        for failure in self.process_state.restore():
             print(
                 f"zray: a task has changed process state that can't be restored: {failure}",
                 file=sys.stderr,
@@ -182,17 +184,17 @@ class TaskRunner:
     def _load(self, work: TaskRange) -> Sequence[Any] | BaseException:
         try:
             task_class = work.task_class
-            self.workplace.show_held(task_class.resources, work.gpus)
+            self.context.expose_resources(task_class.resources, work.gpus)
             if task_class.function is None:
                 try:
-                    function = self.workplace.load_code(task_class.function_id)
+                    function = self.context.load_code(task_class.function_id)
                     if isinstance(task_class.retry_types, bytes):
                         task_class.retry_types = pickle.loads(task_class.retry_types)
                 finally:
                     # Includes the job's directory, which is set only once.
-                    self.surroundings.keep()
+                    self.process_state.commit()
                 task_class.function = function
-                self.workplace.usage.loaded()
+                self.context.usage.code_loaded()
             if work.mode == MODE_MAP:
                 batch_id = (work.client, work.first)
                 cached_map, items = self._items
@@ -200,7 +202,7 @@ class TaskRunner:
                     items = self._load_items(work)
                     self._items = (batch_id, items)
                 return items
-            self.let_go()
+            self.drop_cached_items()
             work.calls = calls = msgpack.unpackb(work.payload)
             return cast("list[Any]", calls)
         except BaseException as error:  # The caller gets any error.
@@ -214,12 +216,12 @@ class TaskRunner:
         return items if is_bulk else [blob.to_bytes(blob.encode((item,))) for item in items]
 
     @property
-    def keeps_items(self) -> bool:
+    def has_cached_items(self) -> bool:
         """Whether the items of a map batch are cached for its next range."""
         _cached_map, items = self._items
         return bool(items)
 
-    def let_go(self) -> None:
+    def drop_cached_items(self) -> None:
         self._items = ((b"", 0), [])
 
     def _step(
@@ -247,38 +249,40 @@ class TaskRunner:
         special = any(result[0] != _PICKLE and result[0] != _BLOB for result in outcomes)
         returns = max(1, work.task_class.returns)
         ended, count = _now(), len(outcomes) // returns
-        if work.is_told_by_worker:
+        if work.worker_records_events:
             failed = len(failed_items(outcomes, low, count)) if special else 0
-            self._ran(work, low, started, ended, count, failed)
+            self._record_event(work, low, started, ended, count, failed)
         # The wait for arguments is not part of the task's duration.
         waited_s, self.values.waited_s = self.values.waited_s, 0.0
         busy_us = max(0, int((ended - started - waited_s) * 1e6))
         if work.superseded is not None:
-            self._send_heard(work, low, outcomes, busy_us)
+            self._send_unless_superseded(work, low, outcomes, busy_us)
             return
-        self.workplace.outbound.results(work, low, count, outcomes, special, busy_us)
+        self.context.outbound.results(work, low, count, outcomes, special, busy_us)
 
-    def _send_heard(self, work: TaskRange, low: int, outcomes: list[bytes], busy_us: int) -> None:
+    def _send_unless_superseded(
+        self, work: TaskRange, low: int, outcomes: list[bytes], busy_us: int
+    ) -> None:
         """Send outcomes one by one, omitting the errors of superseded tasks.
 
         Such an error could reach the caller before the result of the winning attempt.
         """
-        returns, outbound = max(1, work.task_class.returns), self.workplace.outbound
+        returns, outbound = max(1, work.task_class.returns), self.context.outbound
         for at in range(0, len(outcomes), returns):
             item, results = low + at // returns, outcomes[at : at + returns]
             is_error = all(each[0] == outcome.ERROR for each in results)
             if is_error and work.superseded is not None and item in work.superseded:
-                outbound.ended_unheard(work, item, busy_us)
+                outbound.superseded(work, item, busy_us)
             else:
                 outbound.results(work, item, 1, results, True, busy_us)
             busy_us = 0  # The first item carries the total.
 
-    def _ran(
+    def _record_event(
         self, work: TaskRange, low: int, started: float, ended: float, count: int, failed: int
     ) -> None:
         """Record the event of leased or individually named tasks, which the node does not have."""
         name, number = work.name_of(low), work.first + low
-        self.workplace.events.ran(TASK, name, work.client, number, started, ended, count, failed)
+        self.context.events.record(TASK, name, work.client, number, started, ended, count, failed)
 
     # -- calls -----------------------------------------------------------------------------------
 
@@ -293,23 +297,25 @@ class TaskRunner:
     ) -> None:
         task_class = work.task_class
         returns = task_class.returns
-        step = self._current = Step(work, running, low, high, started)
+        step = self._current = ClaimedRange(work, running, low, high, started)
         outcomes = step.outcomes
-        run_one, step.calls = self.calls.run_one, calls
-        record = self._notes_for(work, low)
+        run_one, step.calls = self.invoker.run_one, calls
+        record = self._at_most_once_record(work, low)
         try:
             for item in range(low, high):
                 step.item = item  # Published before `high` is read; see ClaimedRange.truncate().
                 if item >= step.high:
-                    self.workplace.queue.unclaim(work, item)
+                    self.context.queue.unclaim(work, item)
                     break
                 if record is not None:
-                    record.begun(item)
+                    record.record_start(item)
                 if work.cancelled is not None and item in work.cancelled:
-                    result = self.calls.cancelled(running.name, work.client, work.first + item)
+                    result = self.invoker.cancelled_outcome(
+                        running.name, work.client, work.first + item
+                    )
                     outcomes.extend([result] * max(1, returns))
                     if record is not None:
-                        self._note_end(record, step, item)
+                        self._record_outcome(record, step, item)
                     continue
                 # From here on, a cancellation finds the task running.
                 running.number = work.first + item
@@ -318,45 +324,45 @@ class TaskRunner:
                 if returns == 1:
                     outcomes.append(run_one(running, task_class, calls[item]))
                 else:
-                    outcomes.extend(self.calls.run_many(running, task_class, calls[item]))
+                    outcomes.extend(self.invoker.run_many(running, task_class, calls[item]))
                 if record is not None:
-                    self._note_end(record, step, item)
-                if self._prefetch.held:
-                    self._prefetch.drop((running.client, running.number))
+                    self._record_outcome(record, step, item)
+                if self._prefetch.refs:
+                    self._prefetch.drop((running.submitter, running.number))
         finally:
-            with self.workplace.queue.lock:
+            with self.context.queue.lock:
                 self._current = None
             self._send(work, step.low, outcomes, step.started)
 
-    def held_up(self) -> None:
+    def on_long_task(self) -> None:
         """Send the results that finished before a long-running task (I/O thread).
 
         The rest of the step is unclaimed too. Otherwise a quick task in it could finish unnoticed
         and be delayed by a long one; claiming it again arms the timer for another check.
         """
-        with self.workplace.queue.lock:
+        with self.context.queue.lock:
             step = self._current
             if step is None:
                 return
             if step.batch is not None:
                 self._send_list_so_far(step)
-            elif step.ended:
-                self._send_so_far(step, step.ended)
-            self.release()
+            elif step.finished_count:
+                self._send_so_far(step, step.finished_count)
+            self.unclaim_rest()
 
-    def _send_list_so_far(self, step: Step) -> None:
+    def _send_list_so_far(self, step: ClaimedRange) -> None:
         """Send the finished values of a map. The caller holds the queue's lock."""
         values = step.values[step.sent :]
         if values and self._send_list(step.work, step.low + step.sent, values, step.started):
             step.sent += len(values)
             step.started = _now()
 
-    def release(self) -> None:
+    def unclaim_rest(self) -> None:
         """Unclaim the items after the running task, so that they can be stolen (I/O thread)."""
-        queue = self.workplace.queue
+        queue = self.context.queue
         with queue.lock:
             step = self._current
-            low = None if step is None else step.stop_behind()
+            low = None if step is None else step.truncate()
             if step is not None and low is not None:
                 queue.unclaim(step.work, low)
 
@@ -366,15 +372,15 @@ class TaskRunner:
         The task may be waiting for another task of the same step.
         """
         step = self._current
-        if step is None or threading.get_ident() != self.workplace.main_thread:
+        if step is None or threading.get_ident() != self.context.main_thread:
             return
         work, running = step.work, step.running
-        step.high = self.workplace.queue.unclaim(work, running.at() + 1 - work.first)
+        step.high = self.context.queue.unclaim(work, running.current_number() + 1 - work.first)
         if step.outcomes:
-            with self.workplace.queue.lock:
+            with self.context.queue.lock:
                 self._send_so_far(step, len(step.outcomes))
         elif step.batch is not None:
-            with self.workplace.queue.lock:
+            with self.context.queue.lock:
                 del step.batch[step.high - step.batch_low :]
                 low, values = step.low + step.sent, step.values[step.sent :]
                 running.number += len(step.values)
@@ -385,7 +391,7 @@ class TaskRunner:
                 self._send_values(work, running, low, values, step.started)
                 step.started = _now()
 
-    def _send_so_far(self, step: Step, count: int) -> None:
+    def _send_so_far(self, step: ClaimedRange, count: int) -> None:
         """Send the first `count` outcomes. The caller holds the queue's lock."""
         outcomes = step.take(count)
         self._send(step.work, step.low, outcomes, step.started)
@@ -394,33 +400,33 @@ class TaskRunner:
 
     # -- At-most-once execution ------------------------------------------------------------------
 
-    def _notes_for(self, work: TaskRange, low: int) -> TaskNotes | None:
+    def _at_most_once_record(self, work: TaskRange, low: int) -> AtMostOnceWriter | None:
         """Return the record of starts and outcomes for these tasks, or None if they may rerun."""
         if not work.task_class.runs_once or work.direct:
             return None
-        record = self.workplace.notes.tasks
+        record = self.context.started_calls.tasks
         self.forget_sent()
-        record.open(work.client, work.first, low)
+        record.start_range(work.client, work.first, low)
         return record
 
     def forget_sent(self) -> None:
         """Clear the recorded outcomes after they have left this process."""
-        record = self.workplace.notes.tasks
-        if record.has_outcomes and self.workplace.has_sent_all:
+        record = self.context.started_calls.tasks
+        if record.has_outcomes and self.context.has_sent_all:
             record.clear()
 
-    def _note_end(self, record: TaskNotes, step: Step, item: int) -> None:
+    def _record_outcome(self, record: AtMostOnceWriter, step: ClaimedRange, item: int) -> None:
         packed = self._pack(step.outcomes[-max(1, step.work.task_class.returns) :])
-        if not record.ended(step.work.client, step.work.first, item, packed):
-            with self.workplace.queue.lock:
+        if not record.record_outcomes(step.work.client, step.work.first, item, packed):
+            with self.context.queue.lock:
                 self._send_so_far(step, len(step.outcomes))
-            self.workplace.runtime.sender.flush()
+            self.context.runtime.sender.flush()
             self.forget_sent()
-            record.has_left(item)
+            record.record_sent(item)
 
-    def forget_batch(self) -> None:
+    def after_fork(self) -> None:
         """Ensure, in a child that a task has forked, that no item follows the running one."""
-        self.workplace.queue.lock = threading.RLock()  # Its holder may not exist in the child.
+        self.context.queue.lock = threading.RLock()  # Its holder may not exist in the child.
         if self._current is not None and self._current.batch is not None:
             self._current.batch.clear()
 
@@ -432,26 +438,26 @@ class TaskRunner:
         item = step.running.number - step.work.first
         return list(step.calls[item + 1 : step.work.high][:count_max])
 
-    def _look_ahead(self) -> None:
+    def _prefetch_next(self) -> None:
         """Prefetch the next tasks' arguments, because those of the running task are remote."""
         step = self._current
-        if step is None or not step.calls or threading.get_ident() != self.workplace.main_thread:
+        if step is None or not step.calls or threading.get_ident() != self.context.main_thread:
             return
         work = step.work
         item = step.running.number - work.first
         ahead = [(work, each, step.calls[each]) for each in range(item + 1, work.high)[:TASKS_MAX]]
-        for queued in self.workplace.queue.ranges():
+        for queued in self.context.queue.ranges():
             if len(ahead) < TASKS_MAX and queued.mode != MODE_MAP:
                 calls: list[bytes] = msgpack.unpackb(queued.payload)
                 ahead += [(queued, each, calls[each]) for each in range(queued.next, queued.high)]
-        self._prefetch.ask(
+        self._prefetch.request(
             ((each.client, each.first + item), data) for each, item, data in ahead[:TASKS_MAX]
         )
 
     def cancel_waiting(self, work: TaskRange, item: int) -> None:
         """Report the cancellation of an unstarted item at once, without waiting for its turn."""
-        result = self.calls.cancelled(work.name_of(item), work.client, work.first + item)
-        self.workplace.outbound.cancelled(work, item, result)
+        result = self.invoker.cancelled_outcome(work.name_of(item), work.client, work.first + item)
+        self.context.outbound.cancelled(work, item, result)
 
     # -- map -------------------------------------------------------------------------------------
 
@@ -466,15 +472,15 @@ class TaskRunner:
     ) -> None:
         """Call the function for each item. Plain values are sent together as one list."""
         task_class = work.task_class
-        step = Step(work, running, low, high, started)
+        step = ClaimedRange(work, running, low, high, started)
 
         def encode(value: Any) -> _Encoded:
-            return _Encoded(self.calls.part(running, value, running.at()))
+            return _Encoded(self.invoker.encode_return(running, value, running.current_number()))
 
         while step.low < step.high:
             low = step.low
             if work.cancelled is not None and low in work.cancelled:
-                result = self.calls.cancelled(running.name, work.client, work.first + low)
+                result = self.invoker.cancelled_outcome(running.name, work.client, work.first + low)
                 self._send(work, low, [result], step.started)
                 step.low, step.started = low + 1, _now()
                 continue
@@ -498,7 +504,7 @@ class TaskRunner:
                 # at() must still name the failed item, so `running.values` is reset afterwards.
                 failed = self._failed_item(step, error)
             finally:
-                with self.workplace.queue.lock:
+                with self.context.queue.lock:
                     self._current = None
             running.values = None
             self._send_rest(step, values)
@@ -507,20 +513,20 @@ class TaskRunner:
                 self._send(work, step.low, [failed], step.started)
                 step.low += 1
         if step.low < high:
-            self.workplace.queue.unclaim(work, step.low)
+            self.context.queue.unclaim(work, step.low)
 
-    def _failed_item(self, step: Step, error: BaseException) -> bytes:
+    def _failed_item(self, step: ClaimedRange, error: BaseException) -> bytes:
         running = step.running
         try:
-            return self.calls.failed(running, error)
+            return self.invoker.error_outcome(running, error)
         except WorkerExitError:
             running.values = None
-            with self.workplace.queue.lock:
+            with self.context.queue.lock:
                 self._current = None
             self._send_rest(step, step.values)
             raise
 
-    def _send_rest(self, step: Step, values: list[Any]) -> None:
+    def _send_rest(self, step: ClaimedRange, values: list[Any]) -> None:
         """Send the values of a map that were not already sent during a long item."""
         low, rest = step.low + step.sent, values[step.sent :]
         if rest:
@@ -532,18 +538,20 @@ class TaskRunner:
         if self._send_list(work, low, values, started):
             return
         outcomes = [
-            value.outcome if type(value) is _Encoded else self.calls.part(running, value, number)
+            value.outcome
+            if type(value) is _Encoded
+            else self.invoker.encode_return(running, value, number)
             for number, value in enumerate(values, work.first + low)
         ]
         self._send(work, low, outcomes, started)
 
     def _send_list(self, work: TaskRange, low: int, values: list[Any], started: float) -> bool:
         """Send results of a map as one list; return False unless they are plain and small."""
-        if work.again or not PLAIN.issuperset(map(type, values)):
+        if work.reconstruct or not PLAIN.issuperset(map(type, values)):
             return False
-        encoded = blob.pickled(values)
+        encoded = blob.encode_plain(values)
         if encoded.nbytes > INLINE_BYTES_MAX * 4:
             return False
         busy_us = int((_now() - started) * 1e6)
-        self.workplace.outbound.map_results(work, low, len(values), encoded.inband, busy_us)
+        self.context.outbound.map_results(work, low, len(values), encoded.inband, busy_us)
         return True

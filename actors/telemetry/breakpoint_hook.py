@@ -9,10 +9,10 @@ import os
 import sys
 from typing import Any
 
-from zray.client.core_worker import Runtime
+from zray.client.core_worker import CoreWorker
 
 
-def install(runtime: Runtime) -> None:
+def install(runtime: CoreWorker) -> None:
     def wait(*args: Any, **kwargs: Any) -> Any:
         if os.environ.get("PYTHONBREAKPOINT"):
             return sys.__breakpointhook__(*args, **kwargs)

@@ -14,16 +14,16 @@ from pdb import Pdb
 from types import FrameType
 from typing import Any, TextIO
 
-from zray.client.core_worker import Runtime
-from zray.host.node_directory import BREAKPOINT
+from zray.client.core_worker import CoreWorker
+from zray.host.node_directory import BREAKPOINT_SUFFIX
 
-_LOOK_S = 0.2
+_POLL_S = 0.2
 """The interval at which the wait checks whether its task was cancelled."""
 
 
-def wait_for_debugger(runtime: Runtime, frame: FrameType) -> None:
+def wait_for_debugger(runtime: CoreWorker, frame: FrameType) -> None:
     """Wait for a client to attach, and debug `frame` from its next line."""
-    path = os.path.join(runtime.connection.directory, f"{os.getpid()}{BREAKPOINT}")
+    path = os.path.join(runtime.connection.directory, f"{os.getpid()}{BREAKPOINT_SUFFIX}")
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(path)
         try:
@@ -35,7 +35,7 @@ def wait_for_debugger(runtime: Runtime, frame: FrameType) -> None:
                 file=sys.stderr,
                 flush=True,
             )
-            while not select.select([listener], [], [], _LOOK_S)[0]:
+            while not select.select([listener], [], [], _POLL_S)[0]:
                 if runtime.hooks.check_interrupt is not None:
                     runtime.hooks.check_interrupt()
             connection = listener.accept()[0]

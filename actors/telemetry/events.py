@@ -15,21 +15,21 @@ from typing import Any
 
 import msgpack
 
-from zray.client.core_worker import Runtime
+from zray.client.core_worker import CoreWorker
 from zray.protocol import messages
 from zray.protocol.events import OTHER
 from zray.protocol.ids import object_id
 from zray.protocol.limits import (
     EVENTS_BATCH_MAX,
-    EVENTS_LINGER_S,
+    EVENTS_DELAY_S,
     EVENTS_UNSENT_MAX,
     FUNCTION_NAME_CHARACTERS_MAX,
     FUNCTIONS_COUNTED_MAX,
-    USES_TOLD_MAX,
+    USAGE_ROWS_MAX,
 )
 
-from .resource_usage import Usage
-from .task_stats import Run, Tally, Totals, summed
+from .resource_usage import UsageMonitor
+from .task_stats import ErrorStats, Run, Totals, totals_by_function
 
 TASK = "task_executed"
 CALL = "call_executed"
@@ -37,7 +37,7 @@ CALL = "call_executed"
 _LONG_S = 0.001
 """Runs at least this long are still recorded after the space for short ones is used up."""
 
-_ERRORS_TOGETHER = 32
+_ERRORS_PER_MESSAGE = 32
 """The number of error kinds in one message."""
 
 Row = tuple[str, str, bytes, int, float, float, int, int]
@@ -57,16 +57,16 @@ class EventBuffer:
     def __init__(self, rows_max: int, remind: Callable[[], None]) -> None:
         self._rows: list[Row] = []
         self._rows_max = rows_max
-        self._crowded = rows_max * 3 // 4
+        self._short_rows_max = rows_max * 3 // 4
         self._remind = remind
         self._reminded = False
         self._dropped = 0
         self._missed: dict[tuple[str, str], Totals] = {}
         """The cumulative totals of the runs that got no row. Any thread adds to them."""
-        self._told: dict[tuple[str, str], Totals] = {}
+        self._reported: dict[tuple[str, str], Totals] = {}
         """The part of those totals that missed() has already returned."""
 
-    def ran(
+    def record(
         self,
         kind: str,
         name: str,
@@ -87,20 +87,20 @@ class EventBuffer:
             failed: the number of them that raised.
         """
         rows = self._rows
-        if len(rows) < self._crowded or self._has_room(ended - began):
+        if len(rows) < self._short_rows_max or self._accepts_long(ended - began):
             rows.append((kind, name, client, number, began, ended, count, failed))
         else:
             self._dropped += count
-            self._miss(kind, name, count, failed, ended - began)
+            self._count_missed(kind, name, count, failed, ended - began)
         # After the append, because take() clears the flag before it reads the rows.
         if not self._reminded:
             self._reminded = True
             self._remind()
 
-    def _has_room(self, duration_s: float) -> bool:
+    def _accepts_long(self, duration_s: float) -> bool:
         return duration_s >= _LONG_S and len(self._rows) < self._rows_max
 
-    def _miss(self, kind: str, name: str, count: int, failed: int, busy_s: float) -> None:
+    def _count_missed(self, kind: str, name: str, count: int, failed: int, busy_s: float) -> None:
         totals = self._missed.get((kind, name))
         if totals is None:
             if len(self._missed) >= FUNCTIONS_COUNTED_MAX:
@@ -115,9 +115,9 @@ class EventBuffer:
         runs: list[Run] = []
         for (kind, name), totals in list(self._missed.items()):
             now = Totals(totals.ran, totals.failed, totals.busy_s)
-            reported = self._told.get((kind, name), Totals())
+            reported = self._reported.get((kind, name), Totals())
             if now.ran > reported.ran:
-                self._told[kind, name] = now
+                self._reported[kind, name] = now
                 ran, failed = now.ran - reported.ran, now.failed - reported.failed
                 runs.append((name, kind == CALL, ran, failed, now.busy_s - reported.busy_s))
         return runs
@@ -132,7 +132,7 @@ class EventBuffer:
         return rows, dropped
 
 
-class Stretch:
+class CoalescedSpan:
     """Coalesces consecutive quick calls of one method in one thread into a single event.
 
     Two clock readings and a row for each call would be a tenth of the cost of a queued call. The
@@ -143,10 +143,10 @@ class Stretch:
         record: receives the row; see EventBuffer.record().
     """
 
-    __slots__ = ("_client", "_number", "_ran", "began", "count", "name")
+    __slots__ = ("_client", "_number", "_record", "began", "count", "name")
 
     def __init__(self, record: Callable[..., None]) -> None:
-        self._ran = record
+        self._record = record
         self._client = b""
         self._number = 0
         self.name = ""
@@ -164,38 +164,38 @@ class Stretch:
         """Record the open span, if any. `failed` means that its last call raised."""
         if self.count:
             client, number, count, self.count = self._client, self._number, self.count, 0
-            self._ran(CALL, self.name, client, number, self.began, now, count, int(failed))
+            self._record(CALL, self.name, client, number, self.began, now, count, int(failed))
         self.name = ""
 
 
-class Events:
+class EventReporter:
     """Buffers the events of one worker and sends them to the node."""
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: CoreWorker) -> None:
         self._runtime = runtime
         self._worker = runtime.connection.process.hex()
         self._pid = os.getpid()
         self._sending = threading.Lock()
-        self.buffer = EventBuffer(EVENTS_UNSENT_MAX, self._first)
-        self.ran = self.buffer.ran
-        self.tally = Tally()
-        self.usage: Usage | None = None
+        self.buffer = EventBuffer(EVENTS_UNSENT_MAX, self._schedule_report)
+        self.record = self.buffer.record
+        self.errors = ErrorStats()
+        self.usage: UsageMonitor | None = None
         """Set only in a worker. An embedding program's usage is not measured."""
         self._used: list[list[Any]] = []
-        self.stretch = Stretch(self.ran)
+        self.span = CoalescedSpan(self.record)
         """The main thread's span."""
 
-    def _first(self) -> None:
-        self._runtime.timers.report_in(EVENTS_LINGER_S)
+    def _schedule_report(self) -> None:
+        self._runtime.timers.report_in(EVENTS_DELAY_S)
 
-    def raised(self, error: BaseException, where: str) -> None:
+    def record_error(self, error: BaseException, where: str) -> None:
         """Record an exception from user code (any thread)."""
-        if self.tally.raised(error, where):
-            self._first()
+        if self.errors.record(error, where):
+            self._schedule_report()
 
-    def used(self, name: str, is_class: bool, used: list[int]) -> None:
+    def record_usage(self, name: str, is_class: bool, used: list[int]) -> None:
         """Queue the resource usage of a function or class for the next report."""
-        if len(self._used) < USES_TOLD_MAX:
+        if len(self._used) < USAGE_ROWS_MAX:
             self._used.append([name[:FUNCTION_NAME_CHARACTERS_MAX], is_class, *used])
 
     def send(self, request_id: int | None = None) -> None:
@@ -219,25 +219,28 @@ class Events:
             # Pack in parts, so that user code does not wait for the GIL for long.
             part = rows[at : at + EVENTS_BATCH_MAX]
             notify(
-                messages.EVENTS, self._pack(part, offset), _tally(0, summed(map(_run, part))), None
+                messages.EVENTS,
+                self._pack(part, offset),
+                _stats_field(0, totals_by_function(map(_run_of, part))),
+                None,
             )
             yield
         if self.usage is not None and rows:
-            self.usage.called(
+            self.usage.calls_finished(
                 (name, ended - began)
                 for kind, name, _client, _number, began, ended, _count, _failed in rows
                 if kind == CALL
             )
         if self._used:
             used, self._used = self._used, []
-            notify(messages.EVENTS, b"", [*_tally(0, []), used], None)
-        errors, left_out = self.tally.take()
-        for at in range(0, len(errors), _ERRORS_TOGETHER):
-            error_rows = errors[at : at + _ERRORS_TOGETHER]
-            notify(messages.EVENTS, b"", _tally(0, [], error_rows), None)
+            notify(messages.EVENTS, b"", [*_stats_field(0, []), used], None)
+        errors, left_out = self.errors.take()
+        for at in range(0, len(errors), _ERRORS_PER_MESSAGE):
+            error_rows = errors[at : at + _ERRORS_PER_MESSAGE]
+            notify(messages.EVENTS, b"", _stats_field(0, [], error_rows), None)
         if dropped or left_out or request_id is not None:
-            missed = summed(self.buffer.missed())
-            notify(messages.EVENTS, b"", _tally(dropped, missed, [], left_out), request_id)
+            missed = totals_by_function(self.buffer.missed())
+            notify(messages.EVENTS, b"", _stats_field(dropped, missed, [], left_out), request_id)
 
     def _pack(self, rows: list[Row], offset: float) -> bytes:
         worker, pid = self._worker, self._pid
@@ -261,12 +264,12 @@ class Events:
         return packed
 
 
-def _run(row: Row) -> Run:
+def _run_of(row: Row) -> Run:
     kind, name, _client, _number, began, ended, count, failed = row
     return name, kind == CALL, count, failed, ended - began
 
 
-def _tally(
+def _stats_field(
     dropped: int, functions: list[Any], errors: list[Any] | None = None, left_out: int = 0
 ) -> list[Any]:
     """Return the field of EVENTS that is_task_stats() validates."""

@@ -14,25 +14,25 @@ import threading
 from collections.abc import Iterator
 from typing import Any
 
-from zray.protocol.log_lines import named
+from zray.protocol.log_lines import name_prefix
 
 from .. import current_task
 
 _STARTER = "_zray_started_by"
 _silent: list[int] = []
 """The threads whose output is suppressed."""
-unfinished: list[NamedStream] = []
+unfinished: list[PrefixedStream] = []
 """The streams on which a task has left an unterminated line, which is not forwarded yet."""
 
 
 def install() -> None:
     """Replace the standard streams, and make new threads inherit their starter's name."""
-    sys.stdout, sys.stderr = NamedStream(sys.stdout), NamedStream(sys.stderr)
+    sys.stdout, sys.stderr = PrefixedStream(sys.stdout), PrefixedStream(sys.stderr)
     threads: Any = threading.Thread
     start = threads.start
 
     def start_with_name(thread: threading.Thread) -> None:
-        setattr(thread, _STARTER, _running())
+        setattr(thread, _STARTER, _current_name())
         start(thread)
 
     threads.start = start_with_name
@@ -56,24 +56,24 @@ def silent() -> Iterator[None]:
         _silent.remove(thread)
 
 
-class NamedStream(io.TextIOWrapper):
+class PrefixedStream(io.TextIOWrapper):
     """A text stream that replaces another, and writes a name before each line."""
 
     def __init__(self, stream: Any) -> None:
         encoding, errors = stream.encoding, stream.errors
         super().__init__(stream.detach(), encoding, errors, line_buffering=True)
         self._is_new_line = True
-        self._unfinished = 0
+        self._line_task = 0
         """The task that has written the unterminated line."""
 
     def write(self, text: str) -> int:
         if text and not (_silent and threading.get_ident() in _silent):
-            name, task = _running(), _task()
-            prefix = named(name) if name else ""
-            if not self._is_new_line and task != self._unfinished:
+            name, task = _current_name(), _task_number()
+            prefix = name_prefix(name) if name else ""
+            if not self._is_new_line and task != self._line_task:
                 super().write("\n")
                 self._is_new_line = True
-            self._unfinished = task
+            self._line_task = task
             *lines, rest = text.split("\n")
             output = f"\n{prefix}".join(lines) + "\n" if lines else ""
             output += rest and (prefix + rest if lines else rest)
@@ -91,13 +91,13 @@ class NamedStream(io.TextIOWrapper):
             self._is_new_line = True
 
 
-def _task() -> int:
+def _task_number() -> int:
     """Return the running task's number; 0 for an actor, whose next call may continue a line."""
     execution = current_task.current()
-    return 0 if execution is None or execution.place.class_name else execution.at()
+    return 0 if execution is None or execution.info.class_name else execution.current_number()
 
 
-def _running() -> str:
+def _current_name() -> str:
     """Return the name of the task or actor that the calling thread belongs to."""
     execution = current_task.local.get()
     if execution is None:
@@ -105,4 +105,4 @@ def _running() -> str:
         if thread is not threading.main_thread() and hasattr(thread, _STARTER):
             return str(getattr(thread, _STARTER))
         execution = current_task.main
-    return "" if execution is None else execution.place.printed_name or execution.name
+    return "" if execution is None else execution.info.printed_name or execution.name

@@ -50,7 +50,7 @@ def read_process() -> Reading:
     return Reading(cpu_s, private, max(private, own.ru_maxrss * 1024 - shared))
 
 
-class Usage:
+class UsageMonitor:
     """Measures one worker. Only one thread at a time may use it.
 
     Args:
@@ -63,7 +63,7 @@ class Usage:
         report: Callable[[str, bool, list[int]], None],
         read: Callable[[], Reading] = read_process,
     ) -> None:
-        self._tell = report
+        self._report = report
         self._read = read
         self._last = read()
         self._quick_s = 0.0
@@ -74,30 +74,30 @@ class Usage:
         self._before_bytes = self._last.memory_bytes
         """The memory in use before the latest function, which earlier ones may have left."""
 
-    def loaded(self) -> None:
+    def code_loaded(self) -> None:
         """Exclude the CPU time of loading code, whose imports are not part of any run."""
         last = self._last
         self._last = Reading(self._read().cpu_s, last.memory_bytes, last.peak_bytes)
         self._quick_s = 0.0
 
-    def ran(self, work: TaskRange, took_s: float) -> None:
+    def tasks_finished(self, work: TaskRange, took_s: float) -> None:
         """Account for finished tasks of a range that took `took_s` in total."""
         task_class = work.task_class
         if took_s < MEASURED_S:
-            if not task_class.looks_left:
+            if not task_class.measurements_left:
                 self._quick_s += took_s
                 return
-            task_class.looks_left -= 1  # The usage of the first runs sizes the later ones.
-        took_us, cpu_us, peak_bytes = self._look(task_class.name, took_s)
+            task_class.measurements_left -= 1  # The usage of the first runs sizes the later ones.
+        took_us, cpu_us, peak_bytes = self._sample(task_class.name, took_s)
         used = [took_us, -1 if took_s < _CPU_KNOWN_S else cpu_us, peak_bytes]
         if work.direct:
-            self._tell(task_class.name, False, used)
+            self._report(task_class.name, False, used)
             return
         _took_us, _cpu_us, highest_bytes = work.used or (0, 0, -1)
         if highest_bytes < peak_bytes:
             work.used = used
 
-    def called(self, calls: Iterable[tuple[str, float]]) -> None:
+    def calls_finished(self, calls: Iterable[tuple[str, float]]) -> None:
         """Account for finished actor calls, given as (Class.method, seconds)."""
         names, busy_s = set(), 0.0
         for name, took_s in calls:
@@ -115,9 +115,9 @@ class Usage:
         self._calls_s += busy_s
         if self._calls_s >= MEASURED_S:
             took_s, self._calls_s = self._calls_s, 0.0
-            self._tell(name, True, self._look(name, took_s))
+            self._report(name, True, self._sample(name, took_s))
 
-    def _look(self, name: str, took_s: float) -> list[int]:
+    def _sample(self, name: str, took_s: float) -> list[int]:
         """Return [elapsed microseconds, CPU microseconds or -1, peak bytes]."""
         last, self._last = self._last, self._read()
         quick_s, self._quick_s = self._quick_s, 0.0

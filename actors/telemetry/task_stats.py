@@ -46,15 +46,15 @@ class Totals:
     busy_s: float = 0.0
 
 
-class Tally:
+class ErrorStats:
     """The errors of one worker since its last report. Any thread may call record()."""
 
     def __init__(self) -> None:
-        self._noting = Lock()
+        self._lock = Lock()
         self._errors: dict[tuple[str, str, str], _ErrorGroup] = {}
         self._left_out = 0
 
-    def raised(self, error: BaseException, where: str) -> bool:
+    def record(self, error: BaseException, where: str) -> bool:
         """Record an exception from user code; return whether it is the first since take().
 
         Args:
@@ -63,19 +63,19 @@ class Tally:
         if isinstance(error, TaskCancelledError):
             return False  # A cancellation is intentional.
         kind = _kind(error)
-        group_key = (where, kind, _place(error.__traceback__))
-        with self._noting:
+        group_key = (where, kind, _source_line(error.__traceback__))
+        with self._lock:
             if group_key in self._errors or len(self._errors) >= ERROR_KINDS_MAX:
-                return self._note(group_key, ("", ""))
+                return self._add(group_key, ("", ""))
         # Format outside of the lock, because that runs the exception's own code, and before the row
         # exists, so that it cannot be sent without its traceback.
         report = TaskError.from_exception(error, function_name=where, pid=0, node_id="")
         text = report.traceback_text.encode(errors="replace")[-ERROR_TRACEBACK_BYTES_MAX:]
         details = (_message(report.summary, kind), text.decode(errors="ignore"))
-        with self._noting:
-            return self._note(group_key, details)
+        with self._lock:
+            return self._add(group_key, details)
 
-    def _note(self, group_key: tuple[str, str, str], details: tuple[str, str]) -> bool:
+    def _add(self, group_key: tuple[str, str, str], details: tuple[str, str]) -> bool:
         is_first = not self._errors and not self._left_out
         row = self._errors.get(group_key)
         if row is not None:
@@ -88,7 +88,7 @@ class Tally:
 
     def take(self) -> tuple[list[list[Any]], int]:
         """Remove and return a row for each kind of error, and the number of errors left out."""
-        with self._noting:
+        with self._lock:
             errors, self._errors = self._errors, {}
             left_out, self._left_out = self._left_out, 0
         rows = [
@@ -98,7 +98,7 @@ class Tally:
         return rows, left_out
 
 
-def summed(runs: Iterable[Run]) -> list[list[Any]]:
+def totals_by_function(runs: Iterable[Run]) -> list[list[Any]]:
     """Return [name, is an actor call, runs, failures, seconds] for each function."""
     totals: dict[tuple[str, bool], Totals] = {}
     for name, is_call, ran, failed, busy_s in runs:
@@ -135,7 +135,7 @@ def _packable(text: str) -> str:
     return text.encode(errors="replace").decode()
 
 
-def _place(traceback: TracebackType | None) -> str:
+def _source_line(traceback: TracebackType | None) -> str:
     """Return the file and line that raised. Errors are grouped by this and not by message."""
     if traceback is None:
         return ""

@@ -14,17 +14,17 @@ from zray.protocol import messages
 from zray.protocol.ids import ActorId, NodeId, ProcessId
 
 from ..processes.outcomes import error_outcome
-from ..processes.sender import Post
+from ..processes.sender import ProcessSender
 from .manager import RESTARTING, STARTING, Actor, Death
 
-_NEXT = (RESTARTING, STARTING)
+_RESTART_STATES = (RESTARTING, STARTING)
 """The states in which an actor's previous incarnation, if there was one, has just ended."""
-_ANEW = "make a new one"
-_TOLD_LATELY = 256
+_RECREATE_ADVICE = "make a new one"
+_CACHE_SIZE = 256
 """The number of serialized errors to cache, because many callers may get the same one."""
 
 
-def tell_states(sender: Post, process: ProcessId, rows: list[list[Any]]) -> None:
+def send_states(sender: ProcessSender, process: ProcessId, rows: list[list[Any]]) -> None:
     """Send ACTOR_STATE to a process, and alert it even if it is idle and does not read its
     transport.
 
@@ -35,45 +35,50 @@ def tell_states(sender: Post, process: ProcessId, rows: list[list[Any]]) -> None
     ended = [
         [actor, incarnation - 1]
         for actor, state, _process, _endpoint, incarnation, _cause, begun in rows
-        if incarnation and state in _NEXT and begun is None
+        if incarnation and state in _RESTART_STATES and begun is None
     ]
     if ended:
-        sender.tell(process, messages.LIVES_OVER, ended)
+        sender.notify(process, messages.INCARNATIONS_ENDED, ended)
     sender.send(process, messages.ACTOR_STATE, rows)
 
 
-def of_death(actor: ActorId, death: Death | None) -> bytes:
+def death_outcome(actor: ActorId, death: Death | None) -> bytes:
     """Return the error outcome for calls to a dead actor. `death` is None if it is forgotten."""
     if death is None:
-        return _died(
-            actor, described("", ""), "its node does not know it, or has forgotten it", _ANEW
+        return _died_outcome(
+            actor,
+            describe_actor("", ""),
+            "its node does not know it, or has forgotten it",
+            _RECREATE_ADVICE,
         )
     if isinstance(death.cause, bytes) and death.cause:
         return death.cause
-    description = described(death.class_name, death.name)
-    advice = _ANEW
+    description = describe_actor(death.class_name, death.name)
+    advice = _RECREATE_ADVICE
     if death.is_served:
         advice = "zray.get_actor() finds it when a program serves it again"
     elif death.crashed:
         used_up = f"its max_restarts={death.restarts} are used up"
         hint = used_up if death.restarts else "with max_restarts it would come back by itself"
-        advice = f"{_ANEW} ({hint})"
-    return _died(actor, description, str(death.cause or "it has ended"), advice)
+        advice = f"{_RECREATE_ADVICE} ({hint})"
+    return _died_outcome(actor, description, str(death.cause or "it has ended"), advice)
 
 
-def of_lost_life(actor: Actor) -> bytes:
+def restart_outcome(actor: Actor) -> bytes:
     """Return the error outcome for calls that had started in the previous incarnation, or b""."""
     if not actor.cause or isinstance(actor.cause, bytes):
         return actor.cause or b""
     details = actor.details
-    description = described(details["class"], details["name"] or "")
-    return _unavailable(actor.actor, description, actor.cause, is_sure=actor.begun is not None)
+    description = describe_actor(details["class"], details["name"] or "")
+    return _unavailable_outcome(
+        actor.actor, description, actor.cause, is_sure=actor.started_calls is not None
+    )
 
 
-def journal_lost(actor: Actor, journal_node: NodeId) -> errors.ReplayError:
+def journal_lost_error(actor: Actor, journal_node: NodeId) -> errors.ReplayError:
     """Return the error for an actor that cannot recover because the node with its journal is
     lost."""
-    description = described(actor.details["class"], actor.details["name"] or "")
+    description = describe_actor(actor.details["class"], actor.details["name"] or "")
     reason = f"its journal was lost with node {journal_node.hex()}"
     text = (
         f"{description} ({actor.actor.hex()}) can't be recovered: {reason};"
@@ -82,21 +87,21 @@ def journal_lost(actor: Actor, journal_node: NodeId) -> errors.ReplayError:
     return errors.ReplayError(text, actor_id=actor.actor.hex(), reason=reason)
 
 
-def described(class_name: str, name: str) -> str:
+def describe_actor(class_name: str, name: str) -> str:
     """Return the name of an actor for error messages."""
     if not class_name:
         return "the actor"
     return f"actor {name!r} of class {class_name}" if name else f"actor {class_name}"
 
 
-@lru_cache(_TOLD_LATELY)
-def _died(actor: ActorId, description: str, reason: str, advice: str) -> bytes:
+@lru_cache(_CACHE_SIZE)
+def _died_outcome(actor: ActorId, description: str, reason: str, advice: str) -> bytes:
     text = f"{description} ({actor.hex()}) is dead: {reason}; {advice}"
     return error_outcome(errors.ActorDiedError(text, actor_id=actor.hex(), reason=reason))
 
 
-@lru_cache(_TOLD_LATELY)
-def _unavailable(actor: ActorId, description: str, reason: str, *, is_sure: bool) -> bytes:
+@lru_cache(_CACHE_SIZE)
+def _unavailable_outcome(actor: ActorId, description: str, reason: str, *, is_sure: bool) -> bytes:
     started = "which had begun" if is_sure else "which may have begun"
     text = (
         f"{description} ({actor.hex()}) lost this call, {started}: {reason}. The actor"

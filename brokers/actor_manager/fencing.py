@@ -30,14 +30,14 @@ Command = Stopped | FreeName
 
 
 @define
-class _Host:
+class _RemoteWorker:
     """A worker on another node that runs actors of this node."""
 
     actors: set[ActorId]
     is_shared: bool
-    until: float | None = None
+    may_run_until: float | None = None
     """If the worker is unreachable, the time until which it may still run."""
-    dead: list[ActorId] | None = None
+    dead_actors: list[ActorId] | None = None
     """The dead actors whose names stay reserved until the worker has stopped."""
 
 
@@ -45,80 +45,84 @@ class ActorFences:
     """The remote workers that run this node's actors."""
 
     def __init__(self) -> None:
-        self._hosts: dict[ProcessId, _Host] = {}
-        self._places: dict[ActorId, ProcessId] = {}
+        self._workers: dict[ProcessId, _RemoteWorker] = {}
+        self._worker_of: dict[ActorId, ProcessId] = {}
         self.commands: list[Command] = []
 
-    def started(self, actor: ActorId, worker: ProcessId, *, is_shared: bool) -> None:
+    def actor_started(self, actor: ActorId, worker: ProcessId, *, is_shared: bool) -> None:
         """Record that an actor is starting in a remote worker."""
-        self._leave(actor)
-        self._places[actor] = worker
-        remote = self._hosts.setdefault(worker, _Host(set(), is_shared))
+        self._remove_actor(actor)
+        self._worker_of[actor] = worker
+        remote = self._workers.setdefault(worker, _RemoteWorker(set(), is_shared))
         remote.actors.add(actor)
 
-    def ended(self, actor: ActorId) -> bool:
+    def actor_died(self, actor: ActorId) -> bool:
         """Record an actor's death. Return whether its name is free now; if not, FreeName
         follows."""
-        worker = self._places.get(actor)
-        remote = None if worker is None else self._hosts[worker]
-        self._leave(actor)
+        worker = self._worker_of.get(actor)
+        remote = None if worker is None else self._workers[worker]
+        self._remove_actor(actor)
         # A reachable shared worker stays alive, and has itself confirmed the end of the actor.
-        if remote is None or (remote.is_shared and remote.until is None):
+        if remote is None or (remote.is_shared and remote.may_run_until is None):
             return True
-        remote.dead = [*(remote.dead or ()), actor]
+        remote.dead_actors = [*(remote.dead_actors or ()), actor]
         assert worker is not None
-        self._hosts[worker] = remote
+        self._workers[worker] = remote
         return False
 
-    def _leave(self, actor: ActorId) -> None:
-        worker = self._places.pop(actor, None)
+    def _remove_actor(self, actor: ActorId) -> None:
+        worker = self._worker_of.pop(actor, None)
         if worker is None:
             return
-        remote = self._hosts[worker]
+        remote = self._workers[worker]
         remote.actors.discard(actor)
-        if not remote.actors and remote.until is None and not remote.dead:
-            del self._hosts[worker]
+        if not remote.actors and remote.may_run_until is None and not remote.dead_actors:
+            del self._workers[worker]
 
-    def lost(self, worker: ProcessId, until: float, now: float) -> None:
+    def worker_lost(self, worker: ProcessId, until: float, now: float) -> None:
         """Record that a worker is unreachable and may keep running until `until`."""
-        remote = self._hosts.get(worker)
+        remote = self._workers.get(worker)
         if remote is None:
             self.commands.append(Stopped(worker))
         elif until <= now:
-            self.stopped(worker)
-        elif remote.until is None:
-            remote.until = until
+            self.worker_stopped(worker)
+        elif remote.may_run_until is None:
+            remote.may_run_until = until
 
-    def stopped(self, worker: ProcessId) -> None:
+    def worker_stopped(self, worker: ProcessId) -> None:
         """Lift the fence of a worker that has certainly stopped."""
-        remote = self._hosts.pop(worker, None)
+        remote = self._workers.pop(worker, None)
         if remote is not None:
             for actor in remote.actors:
-                del self._places[actor]
-            self.commands.extend(FreeName(actor) for actor in remote.dead or ())
+                del self._worker_of[actor]
+            self.commands.extend(FreeName(actor) for actor in remote.dead_actors or ())
         self.commands.append(Stopped(worker))
 
     def tick(self, now: float) -> None:
         """Lift the fences that have expired."""
         due = [
             worker
-            for worker, remote in self._hosts.items()
-            if remote.until is not None and remote.until <= now
+            for worker, remote in self._workers.items()
+            if remote.may_run_until is not None and remote.may_run_until <= now
         ]
         for worker in due:
-            self.stopped(worker)
+            self.worker_stopped(worker)
 
     @property
     def next_due(self) -> float:
         """The time at which the next fence expires."""
-        ends = [remote.until for remote in self._hosts.values() if remote.until is not None]
+        ends = [
+            remote.may_run_until
+            for remote in self._workers.values()
+            if remote.may_run_until is not None
+        ]
         return min(ends, default=float("inf"))
 
     def check(self) -> None:
-        for actor, worker in self._places.items():
-            assert actor in self._hosts[worker].actors
-        for worker, remote in self._hosts.items():
-            assert remote.actors or remote.dead or remote.until is not None, (
+        for actor, worker in self._worker_of.items():
+            assert actor in self._workers[worker].actors
+        for worker, remote in self._workers.items():
+            assert remote.actors or remote.dead_actors or remote.may_run_until is not None, (
                 "an unused worker is still tracked"
             )
-            assert all(self._places.get(actor) == worker for actor in remote.actors)
+            assert all(self._worker_of.get(actor) == worker for actor in remote.actors)

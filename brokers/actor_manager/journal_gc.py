@@ -16,7 +16,7 @@ from functools import partial
 from zray.protocol.ids import ActorId, NodeId
 
 from ..peers.membership import Membership
-from .termination import Then
+from .termination import OnSettled
 
 ROUND_S = 2.0
 """The shortest time between two listings of the directory."""
@@ -41,22 +41,22 @@ class JournalCollector:
         membership: Membership,
         *,
         stored: Callable[[], list[ActorId]],
-        home: Callable[[ActorId], NodeId | None],
-        is_own: Callable[[ActorId], bool],
-        ask: Callable[[ActorId, Then], None],
+        owner_node_of: Callable[[ActorId], NodeId | None],
+        is_alive_here: Callable[[ActorId], bool],
+        query: Callable[[ActorId, OnSettled], None],
         remove: Callable[[ActorId], None],
     ) -> None:
         self._membership = membership
         self._stored = stored
-        self._home = home
-        self._is_own = is_own
-        self._ask = ask
+        self._owner_node_of = owner_node_of
+        self._is_alive_here = is_alive_here
+        self._query = query
         self._remove = remove
         self._queue: list[ActorId] = []
-        self._asked: set[ActorId] = set()
+        self._pending: set[ActorId] = set()
         self._next_round = 0.0
 
-    def sweep(self, now: float) -> None:
+    def tick(self, now: float) -> None:
         """Check the next journals; called a few times a second."""
         if not self._queue and now >= self._next_round:
             self._next_round = now + ROUND_S
@@ -65,20 +65,20 @@ class JournalCollector:
             self._check(self._queue.pop())
 
     def _check(self, actor: ActorId) -> None:
-        membership, owner_node = self._membership, self._home(actor)
-        if membership.is_dead(membership.home_of(actor)):
+        membership, owner_node = self._membership, self._owner_node_of(actor)
+        if membership.is_dead(membership.owner_node_of(actor)):
             self._remove(actor)  # The owner node died without a successor.
         elif owner_node == membership.own:
-            if not self._is_own(actor):
+            if not self._is_alive_here(actor):
                 self._remove(actor)
-        elif owner_node and actor not in self._asked:
-            self._asked.add(actor)
-            self._ask(actor, partial(self._answered, actor, owner_node))
+        elif owner_node and actor not in self._pending:
+            self._pending.add(actor)
+            self._query(actor, partial(self._on_reply, actor, owner_node))
 
-    def _answered(
+    def _on_reply(
         self, actor: ActorId, owner_node: NodeId, incarnations: int, error: Exception | None
     ) -> None:
-        self._asked.discard(actor)
+        self._pending.discard(actor)
         # A lost link to the owner node is also reported as "dead", and proves nothing.
-        if not incarnations and error is None and self._home(actor) == owner_node:
+        if not incarnations and error is None and self._owner_node_of(actor) == owner_node:
             self._remove(actor)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from zray.net.node_sockets import Peers
+from zray.net.node_sockets import ProcessDealers
 from zray.protocol import peer_messages
 from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
 from zray.store.lease_table import SLOTS, LeaseTable
@@ -17,20 +17,20 @@ from zray.store.lease_table import SLOTS, LeaseTable
 from ..peers.members import Members
 from ..peers.membership import Membership
 from ..processes.loop import Loop
-from ..processes.worker_pool import Workers
+from ..processes.worker_pool import WorkerPool
 from .fencing import ActorFences, FreeName
-from .leases import HostLeases
-from .manager import Dispatcher, Start
+from .leases import ActorLeases
+from .manager import ActorManager, Start
 
 _TICK_S = 0.1
 _UNGUARDED = 0
 """The slot of the lease table that never expires."""
-_HELD_MAIL_MAX = 64
+_BUFFERED_MESSAGES_MAX = 64
 """The number of messages to buffer for a worker that has no lease yet. A worker gets few messages
 before it starts."""
 
 
-class Hosting:
+class LeaseEnforcement:
     """The actor leases of one node, both as an executing node and as an owner node.
 
     Args:
@@ -47,9 +47,9 @@ class Hosting:
         membership: Membership,
         *,
         loop: Loop,
-        dispatcher: Dispatcher,
-        workers: Workers,
-        peers: Peers,
+        actor_manager: ActorManager,
+        workers: WorkerPool,
+        peers: ProcessDealers,
         table: LeaseTable,
         free_name: Callable[[ActorId], None],
     ) -> None:
@@ -57,18 +57,18 @@ class Hosting:
         self._members = members
         self._membership = membership
         self._loop = loop
-        self._dispatcher = dispatcher
+        self._actor_manager = actor_manager
         self._workers = workers
         self._peers = peers
         self._free_name = free_name
-        self.leases = HostLeases(node)
+        self.leases = ActorLeases(node)
         self.fences = ActorFences()
         self.table = table
-        self.table.set_end(_UNGUARDED, float("inf"))
+        self.table.set_expiry(_UNGUARDED, float("inf"))
         self._slots: dict[NodeId, int] = {}
         self._tick_at = 0.0
-        self._held_mail: dict[ProcessId, list[tuple[bytes, list[bytes]]]] = {}
-        self._held_starts: dict[ActorId, Start] = {}
+        self._buffered: dict[ProcessId, list[tuple[bytes, list[bytes]]]] = {}
+        self._deferred_starts: dict[ActorId, Start] = {}
         self._suspended_since: float | None = None
         self._settled_at: dict[ProcessId, float] = {}
         """For each remote worker taken over in a failover, the time by which any other incarnation
@@ -85,7 +85,7 @@ class Hosting:
 
     @property
     def _is_used(self) -> bool:
-        return bool(self.leases.hosted or self._held_starts)
+        return bool(self.leases.owner_nodes or self._deferred_starts)
 
     def serve(self) -> None:
         """Renew leases and lift expired fences. This runs before any message from another node is
@@ -97,12 +97,12 @@ class Hosting:
         if now >= self._tick_at and self._is_used:
             self._tick_at = now + _TICK_S
             self.leases.tick(now)
-            self._write_ends()
-            self._note_suspension(now)
+            self._write_expiries()
+            self._log_suspension(now)
         self._perform()
-        if self._held_starts and self.may_run(self._node):
-            starts, self._held_starts = self._held_starts, {}
-            self._dispatcher.commands.extend(starts.values())
+        if self._deferred_starts and self.may_run(self._node):
+            starts, self._deferred_starts = self._deferred_starts, {}
+            self._actor_manager.commands.extend(starts.values())
 
     def _perform(self) -> None:
         fences, members = self.fences, self._members
@@ -114,13 +114,13 @@ class Hosting:
             if isinstance(command, FreeName):
                 self._free_name(command.actor)
             else:
-                self._dispatcher.stopped(command.worker)
+                self._actor_manager.worker_stopped(command.worker)
 
-    def _write_ends(self) -> None:
+    def _write_expiries(self) -> None:
         for owner_node, slot in self._slots.items():
-            self.table.set_end(slot, self.leases.until(owner_node))
+            self.table.set_expiry(slot, self.leases.expires_at(owner_node))
 
-    def _note_suspension(self, now: float) -> None:
+    def _log_suspension(self, now: float) -> None:
         if now >= self.leases.own_until:
             if self._suspended_since is None:
                 self._suspended_since = now
@@ -132,21 +132,21 @@ class Hosting:
 
     def may_run(self, owner_node: NodeId) -> bool:
         """Return whether the actors of an owner node may run here now."""
-        return self._loop.now < self.leases.until(owner_node)
+        return self._loop.now < self.leases.expires_at(owner_node)
 
     # -- as the executing node -------------------------------------------------------------------
 
-    def lent(self, worker: ProcessId, owner_node: NodeId) -> None:
+    def worker_granted(self, worker: ProcessId, owner_node: NodeId) -> None:
         """Put a local worker that is granted for a remote actor under the lease of its owner
         node."""
-        self._host(worker, owner_node)
+        self._guard(worker, owner_node)
         self._perform()
 
-    def _host(self, worker: ProcessId, owner_node: NodeId) -> None:
+    def _guard(self, worker: ProcessId, owner_node: NodeId) -> None:
         leases = self.leases
-        if leases.hosted.get(worker) == owner_node:
+        if leases.owner_nodes.get(worker) == owner_node:
             return
-        leases.hosts(worker, owner_node, self._loop.now)
+        leases.add_worker(worker, owner_node, self._loop.now)
         slot = self._slots.get(owner_node)
         if slot is None:
             free = set(range(_UNGUARDED + 1, SLOTS)) - set(self._slots.values())
@@ -158,38 +158,38 @@ class Hosting:
                 self._workers.kill(worker)
                 return
             slot = self._slots[owner_node] = min(free)
-        self.table.set_end(slot, leases.until(owner_node))
+        self.table.set_expiry(slot, leases.expires_at(owner_node))
         self._workers.guard(worker, slot, self.table)
 
-    def worker_gone(self, worker: ProcessId) -> None:
+    def remove_worker(self, worker: ProcessId) -> None:
         """Stop tracking a local worker that is dead or no longer runs an actor."""
-        self._held_mail.pop(worker, None)
-        owner_node = self.leases.hosted.get(worker)
-        self.leases.worker_gone(worker)
-        if owner_node is not None and owner_node not in self.leases.hosted.values():
+        self._buffered.pop(worker, None)
+        owner_node = self.leases.owner_nodes.get(worker)
+        self.leases.remove_worker(worker)
+        if owner_node is not None and owner_node not in self.leases.owner_nodes.values():
             self._slots.pop(owner_node, None)
 
-    def rehost(self, worker: ProcessId, owner_node: NodeId) -> None:
+    def change_owner_node(self, worker: ProcessId, owner_node: NodeId) -> None:
         """Move a local worker under the lease of its actor's new owner node."""
-        self.worker_gone(worker)
-        self._host(worker, owner_node)
+        self.remove_worker(worker)
+        self._guard(worker, owner_node)
         self._perform()
 
-    def given_back(self, worker: ProcessId) -> None:
+    def worker_returned(self, worker: ProcessId) -> None:
         """Stop guarding a worker that was granted for an actor but returned unused."""
-        if worker in self.leases.hosted:
-            self.worker_gone(worker)
+        if worker in self.leases.owner_nodes:
+            self.remove_worker(worker)
             self._workers.guard(worker, _UNGUARDED, self.table)
 
-    def take_mail(self, worker: ProcessId, header: bytes, payloads: list[bytes]) -> bool:
+    def buffer_message(self, worker: ProcessId, header: bytes, payloads: list[bytes]) -> bool:
         """Buffer a message for a worker that has no lease yet. Return False if it can be
         delivered."""
-        owner_node = self.leases.hosted.get(worker)
-        if owner_node is None or (worker not in self._held_mail and self.may_run(owner_node)):
+        owner_node = self.leases.owner_nodes.get(worker)
+        if owner_node is None or (worker not in self._buffered and self.may_run(owner_node)):
             return False
-        held = self._held_mail.setdefault(worker, [])
+        held = self._buffered.setdefault(worker, [])
         held.append((header, payloads))
-        if len(held) > _HELD_MAIL_MAX:
+        if len(held) > _BUFFERED_MESSAGES_MAX:
             print(
                 f"worker {worker.hex()} ends: its actor's owner node does not renew its lease",
                 flush=True,
@@ -197,91 +197,93 @@ class Hosting:
             self._workers.kill(worker)
         return True
 
-    def _pass_on_mail(self, owner_node: NodeId) -> None:
-        for worker in [each for each in self._held_mail if self.leases.hosted[each] == owner_node]:
-            for header, payloads in self._held_mail.pop(worker):
+    def _deliver_buffered(self, owner_node: NodeId) -> None:
+        for worker in [
+            each for each in self._buffered if self.leases.owner_nodes[each] == owner_node
+        ]:
+            for header, payloads in self._buffered.pop(worker):
                 self._peers.send(worker, header, payloads)
 
     # -- as the owner node -----------------------------------------------------------------------
 
-    def starts(self, command: Start) -> bool:
+    def prepare_start(self, command: Start) -> bool:
         """Guard an actor that is about to start. Return False if it must wait for this node's
         lease.
         """
-        actor = self._dispatcher.actors[command.actor]
+        actor = self._actor_manager.actors[command.actor]
         worker = actor.worker
         assert worker is not None
         if not self.may_run(self._node):
-            self._held_starts[command.actor] = command
+            self._deferred_starts[command.actor] = command
             return False
         if actor.is_served:
             return True  # A served actor needs no lease, because no node stops its program.
         if node_of(worker) == self._node:
-            self._host(worker, self._node)
+            self._guard(worker, self._node)
         else:
-            self.fences.started(command.actor, worker, is_shared=actor.shared)
+            self.fences.actor_started(command.actor, worker, is_shared=actor.shared)
         return True
 
-    def inherit(self, owner_node: NodeId, actors: Iterable[ActorId]) -> None:
+    def fence_taken_over(self, owner_node: NodeId, actors: Iterable[ActorId]) -> None:
         """Fence the actors taken over from a dead owner node, which may still be running.
 
         All leases that the dead node granted expire no later than its own lease from the GCS.
         """
         for actor in actors:
-            self.fences.started(actor, owner_node, is_shared=False)
-        self.fences.lost(owner_node, self._membership.dead_leases_end_at, self._loop.now)
+            self.fences.actor_started(actor, owner_node, is_shared=False)
+        self.fences.worker_lost(owner_node, self._membership.dead_leases_end_at, self._loop.now)
 
-    def adopt(self, actor: ActorId, worker: ProcessId) -> None:
+    def take_over_running(self, actor: ActorId, worker: ProcessId) -> None:
         """Take over an actor of a dead owner node that keeps running in its worker."""
         executing_node, now = node_of(worker), self._loop.now
         if executing_node == self._node:
-            self.rehost(worker, self._node)
+            self.change_owner_node(worker, self._node)
             return
-        self.fences.started(actor, worker, is_shared=False)
+        self.fences.actor_started(actor, worker, is_shared=False)
         # The dead node may have started another incarnation, which stops only with its lease.
-        granted_until = self.leases.extends(executing_node, now)
+        granted_until = self.leases.extend(executing_node, now)
         self._settled_at[worker] = max(granted_until, self._membership.dead_leases_end_at)
 
     def is_settled(self, worker: ProcessId) -> bool:
         """Return whether every other incarnation of this worker's actor has certainly stopped."""
         return self._loop.now >= self._settled_at.get(worker, 0.0)
 
-    def borrowed_lost(self, worker: ProcessId) -> None:
+    def remote_worker_lost(self, worker: ProcessId) -> None:
         """Fence a remote worker whose node is unreachable."""
-        until = max(self._settled_at.pop(worker, 0.0), self.leases.stands_still_at(node_of(worker)))
-        self.fences.lost(worker, until, self._loop.now)
+        until = max(self._settled_at.pop(worker, 0.0), self.leases.stopped_by(node_of(worker)))
+        self.fences.worker_lost(worker, until, self._loop.now)
 
-    def borrowed_died(self, worker: ProcessId) -> None:
+    def remote_worker_died(self, worker: ProcessId) -> None:
         """Lift the fence of a remote worker whose node reports its death, once it is settled."""
-        self.fences.lost(worker, self._settled_at.pop(worker, 0.0), self._loop.now)
+        self.fences.worker_lost(worker, self._settled_at.pop(worker, 0.0), self._loop.now)
 
-    def died(self, actor: ActorId) -> bool:
+    def actor_died(self, actor: ActorId) -> bool:
         """Record the death of an actor of this node. Return whether its name is free now."""
-        self._held_starts.pop(actor, None)
-        return self.fences.ended(actor)
+        self._deferred_starts.pop(actor, None)
+        return self.fences.actor_died(actor)
 
     # -- messages from other nodes ---------------------------------------------------------------
 
-    def renew(self, executing_node: NodeId, stamp: float) -> None:
+    def on_renew(self, executing_node: NodeId, stamp: float) -> None:
         """Handle RENEW_ACTOR_LEASE."""
-        self.leases.renew(executing_node, stamp, self._loop.now)
+        self.leases.on_renew(executing_node, stamp, self._loop.now)
         self._perform()
 
-    def renewed(self, owner_node: NodeId, stamp: float, lease_s: float) -> None:
+    def on_renewed(self, owner_node: NodeId, stamp: float, lease_s: float) -> None:
         """Handle ACTOR_LEASE_RENEWED."""
-        self.leases.granted(owner_node, stamp, lease_s, self._loop.now)
+        self.leases.on_renewed(owner_node, stamp, lease_s, self._loop.now)
         slot = self._slots.get(owner_node)
         if slot is not None:
-            self.table.set_end(slot, self.leases.until(owner_node))
-        if self._held_mail and self.may_run(owner_node):
-            self._pass_on_mail(owner_node)
+            self.table.set_expiry(slot, self.leases.expires_at(owner_node))
+        if self._buffered and self.may_run(owner_node):
+            self._deliver_buffered(owner_node)
 
-    def hosts_ended(self, executing_node: NodeId) -> None:
+    def on_workers_ended(self, executing_node: NodeId) -> None:
         """Handle WORKERS_EXITED: no worker runs on that node any more, so its lease is void."""
         self.leases.promised_until.pop(executing_node, None)
 
     def close(self, *, all_ended: bool) -> None:
         """Shut down. If all workers are dead, tell the other nodes, so that they need not wait."""
         for member in self._members if all_ended else ():
-            self._members.send(member, peer_messages.HOSTS_ENDED)
+            self._members.send(member, peer_messages.WORKERS_EXITED)
         self.table.close()

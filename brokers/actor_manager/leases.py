@@ -35,7 +35,7 @@ from typing import Never
 
 from zray.errors import RemoteProtocolError
 from zray.protocol.ids import NodeId, ProcessId
-from zray.protocol.peer_messages import HOST_RENEW, HOST_RENEWED
+from zray.protocol.peer_messages import ACTOR_LEASE_RENEWED, RENEW_ACTOR_LEASE
 
 from ..peers.membership import LEASE_MARGIN_S
 from ..processes.outbox import Outbox
@@ -43,11 +43,11 @@ from ..processes.outbox import Outbox
 LEASE_S = 2.0
 """The time from an owner node's last renewal until it may start another incarnation."""
 
-ASK_S = 0.25
+RENEW_INTERVAL_S = 0.25
 """The interval between two renewal requests."""
 
 
-class HostLeases:
+class ActorLeases:
     """The leases that this node holds as an executing node and grants as an owner node.
 
     Args:
@@ -58,38 +58,38 @@ class HostLeases:
         self.own = own
         self.own_until = float("inf")
         """The expiry of this node's lease from the GCS."""
-        self.hosted: dict[ProcessId, NodeId] = {}
+        self.owner_nodes: dict[ProcessId, NodeId] = {}
         """The owner node of the actors in each local worker."""
         self.granted_until: dict[NodeId, float] = {}
         """By owner node: until when this node may run its actors. Without an entry it may not run
         them."""
         self.promised_until: dict[NodeId, float] = {}
         """By executing node: until when it may be running this node's actors."""
-        self._ask_at: dict[NodeId, float] = {}
+        self._renew_at: dict[NodeId, float] = {}
         self.outbox: Outbox[Never] = Outbox()
         """The renewal requests and replies to send."""
 
     # -- as the executing node -------------------------------------------------------------------
 
-    def hosts(self, worker: ProcessId, owner_node: NodeId, now: float) -> None:
+    def add_worker(self, worker: ProcessId, owner_node: NodeId, now: float) -> None:
         """Record that a local worker runs actors of an owner node, and request a lease if
         needed."""
-        self.hosted[worker] = owner_node
-        if owner_node != self.own and owner_node not in self._ask_at:
-            self._ask(owner_node, now)
+        self.owner_nodes[worker] = owner_node
+        if owner_node != self.own and owner_node not in self._renew_at:
+            self._request_renewal(owner_node, now)
 
-    def worker_gone(self, worker: ProcessId) -> None:
-        owner_node = self.hosted.pop(worker, None)
-        if owner_node is not None and owner_node not in self.hosted.values():
-            self._ask_at.pop(owner_node, None)
+    def remove_worker(self, worker: ProcessId) -> None:
+        owner_node = self.owner_nodes.pop(worker, None)
+        if owner_node is not None and owner_node not in self.owner_nodes.values():
+            self._renew_at.pop(owner_node, None)
 
-    def until(self, owner_node: NodeId) -> float:
+    def expires_at(self, owner_node: NodeId) -> float:
         """Return when the actors of an owner node must stop here unless the lease is renewed."""
         if owner_node == self.own:
             return self.own_until
         return min(self.own_until, self.granted_until.get(owner_node, float("-inf")))
 
-    def granted(self, owner_node: NodeId, stamp: float, lease_s: float, now: float) -> None:
+    def on_renewed(self, owner_node: NodeId, stamp: float, lease_s: float, now: float) -> None:
         """Handle ACTOR_LEASE_RENEWED: the lease lasts `lease_s` from `stamp`, the time of the
         request.
 
@@ -104,17 +104,17 @@ class HostLeases:
 
     def tick(self, now: float) -> None:
         """Send the renewal requests that are due. Called a few times a second."""
-        for owner_node, at in self._ask_at.items():
+        for owner_node, at in self._renew_at.items():
             if now >= at:
-                self._ask(owner_node, now)
-        if len(self.granted_until) + len(self.promised_until) > len(self._ask_at):
-            self._forget(now)
+                self._request_renewal(owner_node, now)
+        if len(self.granted_until) + len(self.promised_until) > len(self._renew_at):
+            self._drop_expired(now)
 
-    def _ask(self, owner_node: NodeId, now: float) -> None:
-        self._ask_at[owner_node] = now + ASK_S
-        self.outbox.send(owner_node, HOST_RENEW, now)
+    def _request_renewal(self, owner_node: NodeId, now: float) -> None:
+        self._renew_at[owner_node] = now + RENEW_INTERVAL_S
+        self.outbox.send(owner_node, RENEW_ACTOR_LEASE, now)
 
-    def _forget(self, now: float) -> None:
+    def _drop_expired(self, now: float) -> None:
         """Drop the leases that expired long ago."""
         for expiries in (self.granted_until, self.promised_until):
             for node in [each for each, until in expiries.items() if until < now - LEASE_S]:
@@ -122,15 +122,15 @@ class HostLeases:
 
     # -- as the owner node -----------------------------------------------------------------------
 
-    def renew(self, executing_node: NodeId, stamp: float, now: float) -> None:
+    def on_renew(self, executing_node: NodeId, stamp: float, now: float) -> None:
         """Handle RENEW_ACTOR_LEASE: grant a lease that ends no later than this node's own."""
         lease_s = min(LEASE_S - LEASE_MARGIN_S, self.own_until - now)
         if lease_s <= 0:
             return  # This node's lease has expired, so a successor may be taking over.
-        self.extends(executing_node, now)
-        self.outbox.send(executing_node, HOST_RENEWED, stamp, lease_s)
+        self.extend(executing_node, now)
+        self.outbox.send(executing_node, ACTOR_LEASE_RENEWED, stamp, lease_s)
 
-    def extends(self, executing_node: NodeId, now: float) -> float:
+    def extend(self, executing_node: NodeId, now: float) -> float:
         """Record that a node may run this node's actors for another LEASE_S, and return that time.
 
         In a failover this also covers a lease that the dead owner node had granted.
@@ -140,12 +140,12 @@ class HostLeases:
         )
         return now + LEASE_S
 
-    def stands_still_at(self, executing_node: NodeId) -> float:
+    def stopped_by(self, executing_node: NodeId) -> float:
         """Return when a node will have stopped this node's actors if it gets no more renewals."""
         return self.promised_until.get(executing_node, float("-inf"))
 
     def check(self) -> None:
-        foreign = {owner_node for owner_node in self.hosted.values() if owner_node != self.own}
-        assert self._ask_at.keys() == foreign, "renewals do not match the owner nodes"
+        foreign = {owner_node for owner_node in self.owner_nodes.values() if owner_node != self.own}
+        assert self._renew_at.keys() == foreign, "renewals do not match the owner nodes"
         for owner_node in (*self.granted_until, *self.promised_until):
             assert owner_node != self.own

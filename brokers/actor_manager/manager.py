@@ -46,13 +46,13 @@ from zray.protocol import messages
 from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
 from zray.protocol.specs import ActorSpec
 
-from ..processes.jobs import JOB_VARIABLE, OWNER_VARIABLE, SHARED_HOST, Environment
+from ..processes.jobs import JOB_VARIABLE, OWNER_VARIABLE, SHARED_WORKER, Environment
 from ..processes.outbox import Outbox
 from ..resources.node_resources import Grant, read_request
-from ..resources.node_selection import Where, read_where
-from ..scheduling.types import Claim, Kill
+from ..resources.node_selection import NodeConstraints, read_where
+from ..scheduling.types import Kill, WorkerRequest
 from .recent_names import RecentNames
-from .shared_workers import HostKind, SharedHosts
+from .shared_workers import SharedWorkerKind, SharedWorkers
 
 PENDING, STARTING, ALIVE, RESTARTING, DEAD = "PENDING", "STARTING", "ALIVE", "RESTARTING", "DEAD"
 
@@ -62,7 +62,7 @@ _CLASSES_MAX = 1000
 
 
 @define
-class TellState:
+class PublishActorState:
     """Send ACTOR_STATE to a process."""
 
     process: ProcessId
@@ -84,30 +84,30 @@ class ReleaseGrant:
 
 
 @define
-class Withdraw:
+class CancelWorkerRequest:
     """Cancel the worker request of an actor that has ended before it got a worker."""
 
     actor: ActorId
 
 
 @define
-class Record:
+class RecordActorState:
     """Write the actor's changed state to the GCS."""
 
     actor: ActorId
 
 
 @define
-class GiveJournal:
+class TransferJournal:
     """Send an actor's journal to the node where the actor restarts."""
 
     actor: ActorId
-    host: NodeId
-    left_at: NodeId
+    executing_node: NodeId
+    journal_node: NodeId
 
 
 @define
-class Silenced:
+class IncarnationStopped:
     """A killed incarnation starts no more calls, so the replies that wait for that may be sent."""
 
     actor: ActorId
@@ -116,7 +116,15 @@ class Silenced:
 UNREFERENCED = "its last handle was dropped"
 
 Command = (
-    TellState | Start | GiveJournal | Kill | ReleaseGrant | Record | Silenced | Claim | Withdraw
+    PublishActorState
+    | Start
+    | TransferJournal
+    | Kill
+    | ReleaseGrant
+    | RecordActorState
+    | IncarnationStopped
+    | WorkerRequest
+    | CancelWorkerRequest
 )
 
 
@@ -133,7 +141,7 @@ class Death:
     """Whether a higher max_restarts would have kept the actor alive."""
     is_served: bool = False
     """A program served the actor in its own process, and may serve it again."""
-    journal_at: NodeId = b""
+    journal_node: NodeId = b""
     """The node that still has the actor's journal, or b""."""
 
 
@@ -143,16 +151,16 @@ class Actor:
     __slots__ = (
         "actor",
         "arguments",
-        "begun",
         "cause",
         "class_id",
         "details",
         "ending",
         "grant",
         "incarnation",
-        "journal_at",
+        "journal_node",
         "owner",
         "restarts_left",
+        "started_calls",
         "state",
         "unreferenced",
         "watchers",
@@ -177,12 +185,12 @@ class Actor:
         self.state = PENDING
         self.worker: ProcessId | None = None
         self.incarnation = 0
-        self.journal_at: NodeId = b""
+        self.journal_node: NodeId = b""
         """The node that has the actor's journal, or b"". The actor restarts there."""
         self.restarts_left: int = details["restarts"]
         self.cause: Cause = b""
         """The reason why the previous incarnation ended."""
-        self.begun: dict[ProcessId, int] | None = None
+        self.started_calls: dict[ProcessId, int] | None = None
         """For each caller, the last call that had started in the previous incarnation. None means
         unknown."""
         self.grant: Grant | None = None
@@ -213,7 +221,7 @@ class Actor:
         if self.details["detached"] or OWNER_VARIABLE in variables:
             variables = {
                 **variables,
-                OWNER_VARIABLE: SHARED_HOST if self.shared else self.ends_with,
+                OWNER_VARIABLE: SHARED_WORKER if self.shared else self.ends_with,
             }
         return tuple(sorted(variables.items()))
 
@@ -236,7 +244,7 @@ class Actor:
         return self.details.get("survives") == "node"
 
     @property
-    def outlives_home(self) -> bool:
+    def outlives_owner_node(self) -> bool:
         """Whether the successor takes the actor over if its owner node dies."""
         lasts = self.details["detached"] or self.survives_node
         return bool(lasts and self.restarts_left and self.arguments is not None)
@@ -252,7 +260,7 @@ class Actor:
         return bool(self.details["isolation"] == "service")
 
 
-class Dispatcher:
+class ActorManager:
     """The actors that one node owns.
 
     Args:
@@ -261,30 +269,33 @@ class Dispatcher:
     """
 
     def __init__(
-        self, *, shared_hosts: int, is_held: Callable[[ActorId], bool] = lambda _actor: False
+        self,
+        *,
+        shared_workers_max: int,
+        is_referenced: Callable[[ActorId], bool] = lambda _actor: False,
     ) -> None:
-        self._is_held = is_held
-        self.is_there: Callable[[NodeId], bool] = lambda _node: True
+        self._is_referenced = is_referenced
+        self.is_node_available: Callable[[NodeId], bool] = lambda _node: True
         """Returns whether an actor can restart on a node that has its journal."""
         self.actors: dict[ActorId, Actor] = {}
         self.by_worker: dict[ProcessId, set[ActorId]] = {}
         self.by_group: dict[bytes, dict[ActorId, None]] = {}
         """The actors of each placement group, oldest first."""
-        self.hosts = SharedHosts(shared_hosts, self._claim_host)
+        self.shared_workers = SharedWorkers(shared_workers_max, self._request_shared_worker)
         self.commands: Outbox[Command] = Outbox()
         self.dead: OrderedDict[ActorId, Death] = OrderedDict()
         """The most recently dead actors."""
         self.recent_names = RecentNames()
-        self.claiming: set[ActorId] = set()
+        self.unreleased_names: set[ActorId] = set()
         """The dead actors whose names have not been released yet."""
         self._latest_details: dict[bytes, ActorSpec] = {}
         self.fenced: dict[ProcessId, list[ActorId]] = {}
         """For each unreachable worker, the actors that restart once it has certainly stopped."""
-        self.doomed: dict[ProcessId, str] = {}
-        self.killing: dict[ActorId, dict[int, ProcessId]] = {}
+        self.restart_reasons: dict[ProcessId, str] = {}
+        self.unconfirmed_kills: dict[ActorId, dict[int, ProcessId]] = {}
         """For each killed actor, by incarnation: the worker that has yet to confirm that it starts
         no more calls."""
-        self.writing: dict[ActorId, ProcessId] = {}
+        self.finishing_journals: dict[ActorId, ProcessId] = {}
         """The killed actors whose shared worker is still finishing a call. Each restarts when its
         journal is complete."""
 
@@ -299,11 +310,11 @@ class Dispatcher:
         arguments: bytes | None,
     ) -> None:
         """Handle CREATE_ACTOR: place an actor, or wait for its arguments if they are None."""
-        actor = Actor(actor_id, owner, class_id, self._shared(class_id, details), arguments)
+        actor = Actor(actor_id, owner, class_id, self._intern_spec(class_id, details), arguments)
         self._add(actor)
-        self.commands.append(Record(actor_id))
+        self.commands.append(RecordActorState(actor_id))
         if arguments is not None:
-            self._seek_place(actor)
+            self._find_worker(actor)
 
     def _add(self, actor: Actor) -> None:
         self.actors[actor.actor] = actor
@@ -312,7 +323,7 @@ class Dispatcher:
         if group := actor.group:
             self.by_group.setdefault(group, {})[actor.actor] = None
 
-    def _shared(self, class_id: bytes, details: ActorSpec) -> ActorSpec:
+    def _intern_spec(self, class_id: bytes, details: ActorSpec) -> ActorSpec:
         """Intern the spec: actors of one class with equal specs share one dict."""
         latest = self._latest_details.get(class_id)
         if latest is not None and latest == details:
@@ -333,24 +344,24 @@ class Dispatcher:
             self._end(actor, error)
         else:
             actor.arguments = arguments
-            self._seek_place(actor)
+            self._find_worker(actor)
 
-    def _seek_place(self, actor: Actor) -> None:
+    def _find_worker(self, actor: Actor) -> None:
         if actor.is_served:
             self._place(actor, actor.owner, None)
         elif actor.shared:
-            self._seek_shared(actor)
+            self._find_shared_worker(actor)
         else:
-            self._claim(actor, None)
+            self._request_worker(actor, None)
 
-    def _claim(self, actor: Actor, shared_worker: ProcessId | None) -> None:
+    def _request_worker(self, actor: Actor, shared_worker: ProcessId | None) -> None:
         where = read_where(actor.details.get("where"))
-        if self._is_bound(actor) and not where.group:
+        if self._is_pinned_to_journal(actor) and not where.group:
             # This node has a replica.
             soft = actor.survives_node and (where.soft or not where.node)
-            where = replace(where, node=actor.journal_at, soft=soft, preferred=())
+            where = replace(where, node=actor.journal_node, soft=soft, preferred=())
         self.commands.append(
-            Claim(
+            WorkerRequest(
                 actor.actor,
                 where.amounts(read_request(actor.details["placement"])),
                 where.amounts(read_request(actor.details["resources"])),
@@ -360,73 +371,79 @@ class Dispatcher:
             )
         )
 
-    def _is_bound(self, actor: Actor) -> bool:
+    def _is_pinned_to_journal(self, actor: Actor) -> bool:
         """Return whether the actor must restart on the node that has its journal."""
         # With survives="node", this node has a replica that covers every reply that was sent.
-        journal_node = actor.journal_at
-        return bool(journal_node) and (not actor.survives_node or self.is_there(journal_node))
+        journal_node = actor.journal_node
+        return bool(journal_node) and (
+            not actor.survives_node or self.is_node_available(journal_node)
+        )
 
-    def _seek_shared(self, actor: Actor) -> None:
-        place = actor.journal_at if self._is_bound(actor) else b""
-        kind = HostKind(actor.env, actor.is_journaled, place)
-        if (shared_worker := self.hosts.seek(actor.actor, kind)) is not None:
-            self._enter_host(actor, shared_worker)
+    def _find_shared_worker(self, actor: Actor) -> None:
+        place = actor.journal_node if self._is_pinned_to_journal(actor) else b""
+        kind = SharedWorkerKind(actor.env, actor.is_journaled, place)
+        if (shared_worker := self.shared_workers.assign(actor.actor, kind)) is not None:
+            self._join_shared_worker(actor, shared_worker)
 
-    def _claim_host(self, actor_id: ActorId, kind: HostKind) -> None:
+    def _request_shared_worker(self, actor_id: ActorId, kind: SharedWorkerKind) -> None:
         """Request a shared worker. The request bears an actor's id but asks for no resources."""
-        self.commands.append(Claim(actor_id, {}, {}, kind.env, None, Where(node=kind.node)))
+        self.commands.append(
+            WorkerRequest(actor_id, {}, {}, kind.env, None, NodeConstraints(node=kind.node))
+        )
 
-    def _enter_host(self, actor: Actor, shared_worker: ProcessId) -> None:
+    def _join_shared_worker(self, actor: Actor, shared_worker: ProcessId) -> None:
         if read_request(actor.details["resources"]):
-            self._claim(actor, shared_worker)
+            self._request_worker(actor, shared_worker)
         else:
             self._place(actor, shared_worker, None)
 
-    def claimed(
-        self, actor_id: ActorId, worker: ProcessId, grant: Grant | None, *, in_host: bool
+    def worker_assigned(
+        self, actor_id: ActorId, worker: ProcessId, grant: Grant | None, *, in_shared_worker: bool
     ) -> None:
         """Start an actor with the worker, or the resources in a shared worker, that it
         requested."""
-        entering = None if in_host else self.hosts.arrived(actor_id, worker)
+        entering = (
+            None if in_shared_worker else self.shared_workers.worker_assigned(actor_id, worker)
+        )
         if entering is not None:
             self.by_worker.setdefault(worker, set())
             for each in entering:
-                self._enter_host(self.actors[each], worker)
+                self._join_shared_worker(self.actors[each], worker)
             return
         actor = self.actors.get(actor_id)
         if actor is None:
-            if not in_host:
+            if not in_shared_worker:
                 self.commands.append(Kill(worker, "its actor was ended before it started"))
             elif grant is not None:
                 self.commands.append(ReleaseGrant(grant))
-        elif actor.shared and in_host and worker not in self.hosts.kinds:
+        elif actor.shared and in_shared_worker and worker not in self.shared_workers.kinds:
             if grant is not None:
                 self.commands.append(ReleaseGrant(grant))  # The shared worker has died meanwhile.
-            self._seek_place(actor)
+            self._find_worker(actor)
         else:
             self._place(actor, worker, grant)
 
-    def claim_lost(self, actor_id: ActorId) -> None:
+    def assignment_lost(self, actor_id: ActorId) -> None:
         """Repeat a request whose assigned worker died before the actor could start."""
         actor = self.actors.get(actor_id)
-        others = self.hosts.claim_lost(actor_id)
+        others = self.shared_workers.request_failed(actor_id)
         for each in others or ():
-            self._seek_shared(self.actors[each])
+            self._find_shared_worker(self.actors[each])
         if others is None and actor is not None and actor.worker is None:
-            self._seek_place(actor)
+            self._find_worker(actor)
 
-    def claim_refused(self, actor_id: ActorId, cause: bytes) -> None:
+    def request_refused(self, actor_id: ActorId, cause: bytes) -> None:
         """Fail an actor that no node can run. Actors that relied on its request make their own."""
-        others = self.hosts.claim_lost(actor_id)
+        others = self.shared_workers.request_failed(actor_id)
         self.kill(actor_id, cause, no_restart=True)
         for each in others or ():
             if each != actor_id:
-                self._seek_shared(self.actors[each])
+                self._find_shared_worker(self.actors[each])
 
-    def journal_of(self, actor_id: ActorId) -> NodeId:
+    def journal_node_of(self, actor_id: ActorId) -> NodeId:
         """Return the node that has an actor's journal, or b""."""
         actor = self.actors.get(actor_id)
-        return b"" if actor is None else actor.journal_at
+        return b"" if actor is None else actor.journal_node
 
     def _place(self, actor: Actor, worker: ProcessId, grant: Grant | None) -> None:
         actor.worker = worker
@@ -434,12 +451,14 @@ class Dispatcher:
         actor.state = STARTING
         if actor.is_journaled:
             executing_node = node_of(worker)
-            if actor.journal_at not in (b"", executing_node):
-                self.commands.append(GiveJournal(actor.actor, executing_node, actor.journal_at))
-            actor.journal_at = executing_node
+            if actor.journal_node not in (b"", executing_node):
+                self.commands.append(
+                    TransferJournal(actor.actor, executing_node, actor.journal_node)
+                )
+            actor.journal_node = executing_node
         self.by_worker.setdefault(worker, set()).add(actor.actor)
         self.commands.append(Start(actor.actor))
-        self._changed(actor)
+        self._publish(actor)
 
     def started(
         self, worker: ProcessId, actor_id: ActorId, incarnation: int, error: bytes | None
@@ -452,19 +471,19 @@ class Dispatcher:
             self._end(actor, error)
             return
         actor.state = ALIVE
-        self.commands.append(Record(actor_id))
+        self.commands.append(RecordActorState(actor_id))
         if actor.restarts_left == 0:
             actor.arguments = b""
         if actor.unreferenced:
-            self._let_end(actor)
+            self._end_if_unreferenced(actor)
 
-    def inherit(self, actor: Actor, dead_node: NodeId, cause: Cause) -> None:
+    def take_over(self, actor: Actor, dead_node: NodeId, cause: Cause) -> None:
         """Take over an actor of a dead node. Without a worker, it restarts after
         worker_stopped()."""
         self._add(actor)
         if actor.worker is not None:
             self.by_worker.setdefault(actor.worker, set()).add(actor.actor)
-            self.commands.append(Record(actor.actor))
+            self.commands.append(RecordActorState(actor.actor))
         elif self._restart_or_end(actor, cause):
             self.fenced.setdefault(dead_node, []).append(actor.actor)
 
@@ -483,13 +502,13 @@ class Dispatcher:
         if actor is not None:
             actor.watchers.add(process)
         if actor is None or not actor.ending:
-            self.commands.append(TellState(process, actor_id))
+            self.commands.append(PublishActorState(process, actor_id))
 
-    def _changed(self, actor: Actor) -> None:
-        self.commands.append(Record(actor.actor))
+    def _publish(self, actor: Actor) -> None:
+        self.commands.append(RecordActorState(actor.actor))
         # Sets are always iterated in sorted order, so that the same events give the same commands.
         for process in sorted(actor.watchers):
-            self.commands.append(TellState(process, actor.actor))
+            self.commands.append(PublishActorState(process, actor.actor))
 
     # -- death and restart -----------------------------------------------------------------------
 
@@ -500,43 +519,43 @@ class Dispatcher:
             return
         actor.unreferenced = True
         if actor.worker is None:
-            if not self._is_wanted(actor):
+            if not self._is_still_referenced(actor):
                 self._end(actor, UNREFERENCED)
         elif actor.state == ALIVE:
-            self._let_end(actor)
+            self._end_if_unreferenced(actor)
 
-    def _is_wanted(self, actor: Actor) -> bool:
+    def _is_still_referenced(self, actor: Actor) -> bool:
         """Return whether the actor is still referenced. A lookup by name may have made a new
         handle.
         """
-        if actor.unreferenced and self._is_held(actor.actor):
+        if actor.unreferenced and self._is_referenced(actor.actor):
             actor.unreferenced = False
         return not actor.unreferenced
 
-    def _let_end(self, actor: Actor) -> None:
-        if not actor.ending and not self._is_wanted(actor):
+    def _end_if_unreferenced(self, actor: Actor) -> None:
+        if not actor.ending and not self._is_still_referenced(actor):
             assert actor.worker is not None
             actor.ending = True
             actor.restarts_left = 0
-            self._tell_end(actor, actor.worker, killed=False)
+            self._send_end(actor, actor.worker, killed=False)
 
-    def _tell_end(self, actor: Actor, worker: ProcessId, *, killed: bool) -> None:
+    def _send_end(self, actor: Actor, worker: ProcessId, *, killed: bool) -> None:
         """Ask a worker to end an actor: after the calls it has received, or at once if `killed`."""
-        self.commands.tell(worker, messages.END_ACTOR, actor.actor, actor.incarnation, killed)
+        self.commands.notify(worker, messages.END_ACTOR, actor.actor, actor.incarnation, killed)
         if killed:
-            self.killing.setdefault(actor.actor, {})[actor.incarnation] = worker
+            self.unconfirmed_kills.setdefault(actor.actor, {})[actor.incarnation] = worker
 
-    def silenced(self, worker: ProcessId, actor_id: ActorId, incarnation: int) -> None:
+    def kill_confirmed(self, worker: ProcessId, actor_id: ActorId, incarnation: int) -> None:
         """Handle ACTOR_KILLED: the worker starts no more calls of a killed incarnation."""
-        incarnations = self.killing.get(actor_id, {})
+        incarnations = self.unconfirmed_kills.get(actor_id, {})
         if incarnations.get(incarnation) != worker:
             return
         del incarnations[incarnation]
         if not incarnations:
-            del self.killing[actor_id]
-        self.commands.append(Silenced(actor_id))
+            del self.unconfirmed_kills[actor_id]
+        self.commands.append(IncarnationStopped(actor_id))
 
-    def excuse(self, actor_id: ActorId) -> bool:
+    def skip_kill_confirmation(self, actor_id: ActorId) -> bool:
         """Stop waiting for a busy program to confirm the kill of an actor that it serves.
 
         That is safe, because the program reads the kill before it starts another call. Returns
@@ -545,29 +564,29 @@ class Dispatcher:
         death = self.dead.get(actor_id)
         if death is None or not death.is_served:
             return False
-        for incarnation, program in list(self.killing.get(actor_id, {}).items()):
-            self.silenced(program, actor_id, incarnation)
+        for incarnation, program in list(self.unconfirmed_kills.get(actor_id, {}).items()):
+            self.kill_confirmed(program, actor_id, incarnation)
         return True
 
     def is_ending(self, actor_id: ActorId) -> bool:
         """Return whether an incarnation is being terminated, or a dead actor still has its name."""
         actor = self.actors.get(actor_id)
-        if actor is None or actor_id in self.killing:
-            return actor_id in self.killing or actor_id in self.claiming
-        return actor.ending or actor.worker in self.doomed
+        if actor is None or actor_id in self.unconfirmed_kills:
+            return actor_id in self.unconfirmed_kills or actor_id in self.unreleased_names
+        return actor.ending or actor.worker in self.restart_reasons
 
-    def name_is_free(self, actor_id: ActorId) -> None:
+    def name_released(self, actor_id: ActorId) -> None:
         """Record that a dead actor's name has been released."""
-        self.claiming.discard(actor_id)
+        self.unreleased_names.discard(actor_id)
 
     def exited(self, worker: ProcessId, actor_id: ActorId, cause: bytes) -> None:
         """Handle ACTOR_EXIT: the actor has exited, or a killed incarnation has finished its
         journal.
         """
         actor = self.actors.get(actor_id)
-        if actor is not None and self.writing.get(actor_id) == worker:
-            del self.writing[actor_id]
-            self._seek_place(actor)
+        if actor is not None and self.finishing_journals.get(actor_id) == worker:
+            del self.finishing_journals[actor_id]
+            self._find_worker(actor)
         elif actor is not None and actor.worker == worker:
             self._end(actor, cause or UNREFERENCED)
 
@@ -583,25 +602,27 @@ class Dispatcher:
         elif actor.worker is None:
             # As if it had been killed just after its start.
             actor.restarts_left -= actor.restarts_left > 0
-            self.commands.append(Record(actor_id))
-        elif actor.worker in self.hosts.kinds:
+            self.commands.append(RecordActorState(actor_id))
+        elif actor.worker in self.shared_workers.kinds:
             worker = actor.worker
-            self._leave(actor)
-            self._tell_end(actor, worker, killed=True)
+            self._detach_from_worker(actor)
+            self._send_end(actor, worker, killed=True)
             if self._restart_or_end(actor, cause):
                 if actor.is_journaled:
-                    self.writing[actor_id] = worker
+                    self.finishing_journals[actor_id] = worker
                 else:
-                    self._seek_place(actor)
+                    self._find_worker(actor)
         else:
-            self._doom(actor.worker, "zray.kill(no_restart=False) ended that incarnation")
+            self._kill_for_restart(
+                actor.worker, "zray.kill(no_restart=False) ended that incarnation"
+            )
 
-    def _doom(self, worker: ProcessId, reason: str) -> None:
+    def _kill_for_restart(self, worker: ProcessId, reason: str) -> None:
         """Kill a worker so that its actors restart."""
-        self.doomed[worker] = reason
+        self.restart_reasons[worker] = reason
         self.commands.append(Kill(worker, reason))
 
-    def _leave(self, actor: Actor) -> None:
+    def _detach_from_worker(self, actor: Actor) -> None:
         if actor.worker is not None:
             self.by_worker.get(actor.worker, set()).discard(actor.actor)
             actor.worker = None
@@ -613,18 +634,18 @@ class Dispatcher:
         self, actor: Actor, cause: Cause, *, killed: bool = False, crashed: bool = False
     ) -> None:
         worker = actor.worker
-        self._leave(actor)
+        self._detach_from_worker(actor)
         actor.state = DEAD
         actor.cause = cause
-        others_need_request = self.hosts.ended(actor.actor)
-        self._changed(actor)
+        others_need_request = self.shared_workers.actor_died(actor.actor)
+        self._publish(actor)
         if worker is None:
             if not others_need_request:
-                self.commands.append(Withdraw(actor.actor))
+                self.commands.append(CancelWorkerRequest(actor.actor))
         else:
-            if worker in self.hosts.kinds or actor.is_served:
+            if worker in self.shared_workers.kinds or actor.is_served:
                 if killed:
-                    self._tell_end(actor, worker, killed=True)
+                    self._send_end(actor, worker, killed=True)
             else:
                 self.commands.append(Kill(worker, "its actor has ended"))
         del self.actors[actor.actor]
@@ -632,14 +653,14 @@ class Dispatcher:
             del self.by_group[group][actor.actor]
             if not self.by_group[group]:
                 del self.by_group[group]
-        self.writing.pop(actor.actor, None)
+        self.finishing_journals.pop(actor.actor, None)
         details = actor.details
         if details["name"]:
-            self.claiming.add(actor.actor)
+            self.unreleased_names.add(actor.actor)
         is_served = actor.is_served
         fields = (cause, details["class"], details["name"] or "", details["restarts"])
         self.dead[actor.actor] = Death(
-            *fields, crashed and not is_served, is_served, actor.journal_at
+            *fields, crashed and not is_served, is_served, actor.journal_node
         )
         if len(self.dead) > 10_000:
             self.dead.popitem(last=False)
@@ -654,7 +675,7 @@ class Dispatcher:
         cause: Cause,
         *,
         may_run: bool = False,
-        begun: dict[ActorId, dict[ProcessId, int]] | None = None,
+        started_calls: dict[ActorId, dict[ProcessId, int]] | None = None,
     ) -> None:
         """Restart the actors of a dead worker, or end those that have no restarts left.
 
@@ -663,54 +684,54 @@ class Dispatcher:
                 restart after worker_stopped().
             started_calls: by actor and caller, the last call that had started; None if unknown.
         """
-        self.hosts.kinds.pop(worker, None)
-        cause = self.doomed.pop(worker, cause)
-        for actor_id, incarnations in list(self.killing.items()):
+        self.shared_workers.kinds.pop(worker, None)
+        cause = self.restart_reasons.pop(worker, cause)
+        for actor_id, incarnations in list(self.unconfirmed_kills.items()):
             for incarnation in [
                 each for each, each_worker in incarnations.items() if each_worker == worker
             ]:
-                self.silenced(worker, actor_id, incarnation)
+                self.kill_confirmed(worker, actor_id, incarnation)
         for actor_id in [
-            each for each, each_worker in self.writing.items() if each_worker == worker
+            each for each, each_worker in self.finishing_journals.items() if each_worker == worker
         ]:
-            del self.writing[actor_id]
-            self._seek_behind(worker, self.actors[actor_id], may_run=may_run)
+            del self.finishing_journals[actor_id]
+            self._restart_after(worker, self.actors[actor_id], may_run=may_run)
         for actor_id in sorted(self.by_worker.pop(worker, ())):
             actor = self.actors[actor_id]
-            self._leave(actor)
-            actor_calls = None if begun is None else begun.get(actor_id, {})
+            self._detach_from_worker(actor)
+            actor_calls = None if started_calls is None else started_calls.get(actor_id, {})
             if self._restart_or_end(actor, cause, actor_calls):
-                self._seek_behind(worker, actor, may_run=may_run)
+                self._restart_after(worker, actor, may_run=may_run)
 
-    def _seek_behind(self, worker: ProcessId, actor: Actor, *, may_run: bool) -> None:
+    def _restart_after(self, worker: ProcessId, actor: Actor, *, may_run: bool) -> None:
         """Place an actor again: at once, or after its former worker has certainly stopped."""
         if may_run:
             self.fenced.setdefault(worker, []).append(actor.actor)
         else:
-            self._seek_place(actor)
+            self._find_worker(actor)
 
-    def stopped(self, worker: ProcessId) -> None:
+    def worker_stopped(self, worker: ProcessId) -> None:
         """Restart the actors of an unreachable worker that has now certainly stopped."""
         for actor_id in self.fenced.pop(worker, ()):
             if actor_id in self.actors:
-                self._seek_place(self.actors[actor_id])
+                self._find_worker(self.actors[actor_id])
 
     def _restart_or_end(
         self, actor: Actor, cause: Cause, started_calls: dict[ProcessId, int] | None = None
     ) -> bool:
         """Begin the next incarnation, or end the actor. Return whether it needs a new worker."""
-        if actor.restarts_left == 0 or not self._is_wanted(actor):
+        if actor.restarts_left == 0 or not self._is_still_referenced(actor):
             self._end(actor, cause, crashed=not actor.ending and not actor.unreferenced)
             return False
         if actor.restarts_left > 0:
             actor.restarts_left -= 1
         actor.incarnation += 1
         actor.state = RESTARTING
-        actor.cause, actor.begun = cause, started_calls
-        self._changed(actor)
+        actor.cause, actor.started_calls = cause, started_calls
+        self._publish(actor)
         return True
 
-    def move(self, worker: ProcessId) -> bool:
+    def migrate(self, worker: ProcessId) -> bool:
         """Restart the actors of a worker on a draining node, without using up a restart.
 
         Returns False and moves none of them if any actor has no restarts left, is not ALIVE, or has
@@ -719,21 +740,21 @@ class Dispatcher:
         actors = [self.actors[each] for each in sorted(self.by_worker.get(worker, ()))]
         if any(actor.restarts_left == 0 or actor.state != ALIVE for actor in actors):
             return False
-        if any(map(self._is_bound, actors)):
+        if any(map(self._is_pinned_to_journal, actors)):
             return False  # That node has the only copy of a journal.
         for actor in actors:
             if actor.restarts_left > 0:
                 actor.restarts_left += 1
-        if actors or worker in self.hosts.kinds:
-            self.hosts.kinds.pop(worker, None)
-            self._doom(worker, "its node is leaving")
+        if actors or worker in self.shared_workers.kinds:
+            self.shared_workers.kinds.pop(worker, None)
+            self._kill_for_restart(worker, "its node is leaving")
         return True
 
-    def retire_hosts(self, jobs: set[str]) -> None:
+    def retire_shared_workers(self, jobs: set[str]) -> None:
         """Kill the empty shared workers that belong to none of these running jobs."""
-        for worker in self.hosts.without_job(jobs):
+        for worker in self.shared_workers.without_job(jobs):
             if not self.by_worker.get(worker):
-                del self.hosts.kinds[worker]
+                del self.shared_workers.kinds[worker]
                 self.commands.append(Kill(worker, "its job has ended"))
 
     def process_died(self, process: ProcessId, cause: Cause) -> None:
@@ -753,7 +774,7 @@ class Dispatcher:
         return counts
 
     def check(self) -> None:
-        assert not self.claiming & self.actors.keys(), "a live actor is releasing its name"
+        assert not self.unreleased_names & self.actors.keys(), "a live actor is releasing its name"
         for actor_id, actor in self.actors.items():
             assert actor.state != DEAD
             assert not actor.ending or actor.state == ALIVE, "an ending actor is not ALIVE"
@@ -765,9 +786,9 @@ class Dispatcher:
                 assert actor.state in (PENDING, RESTARTING)
         for worker in self.fenced:
             assert worker not in self.by_worker, "a fenced worker has actors"
-        for incarnations in self.killing.values():
+        for incarnations in self.unconfirmed_kills.values():
             assert incarnations, "a kill waits for no confirmation"
-        assert self.doomed.keys() <= self.by_worker.keys(), "a killed worker is unknown"
+        assert self.restart_reasons.keys() <= self.by_worker.keys(), "a killed worker is unknown"
         for actor_ids in self.by_worker.values():
             # A worker that is being migrated no longer counts as shared, but still has its actors.
             alone = not all(

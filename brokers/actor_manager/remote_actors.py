@@ -15,22 +15,22 @@ from zray.protocol import peer_messages
 from zray.protocol.ids import ActorId, NodeId
 
 from ..peers.members import Members
-from .termination import Then
+from .termination import OnSettled
 
-REACHED_S = 10.0
+OWNER_NODE_TIMEOUT_S = 10.0
 """The longest wait for an unreachable owner node to reconnect or to fail over."""
 
-Reached = Callable[[Exception | None], None]
+OnOwnerNode = Callable[[Exception | None], None]
 
 
 @define
 class _Waiter:
     actor: ActorId
-    until: float
-    then: Reached
+    deadline: float
+    callback: OnOwnerNode
 
 
-class ActorsElsewhere:
+class RemoteActors:
     """This node's queries about the actors of other nodes.
 
     Args:
@@ -40,45 +40,47 @@ class ActorsElsewhere:
 
     def __init__(self, members: Members, owner_node_of: Callable[[ActorId], NodeId | None]) -> None:
         self._members = members
-        self._home = owner_node_of
-        self._asked: dict[int, tuple[ActorId, NodeId, Then]] = {}
-        self._last = 0
+        self._owner_node_of = owner_node_of
+        self._pending: dict[int, tuple[ActorId, NodeId, OnSettled]] = {}
+        self._last_request = 0
         self._waiting: list[_Waiter] = []
 
-    def reach(self, actor: ActorId, now: float, callback: Reached) -> None:
+    def await_owner_node(self, actor: ActorId, now: float, callback: OnOwnerNode) -> None:
         """Call back once the actor's owner node is known, or with an error after a timeout."""
-        if self._home(actor) is None:
-            self._waiting.append(_Waiter(actor, now + REACHED_S, callback))
+        if self._owner_node_of(actor) is None:
+            self._waiting.append(_Waiter(actor, now + OWNER_NODE_TIMEOUT_S, callback))
         else:
             callback(None)
 
-    def look(self, now: float) -> None:
+    def tick(self, now: float) -> None:
         """Complete or time out the waits for owner nodes. Called a few times a second."""
         waiting, self._waiting = self._waiting, []
         for waiter in waiting:
-            if self._home(waiter.actor) is not None:
-                waiter.then(None)
-            elif now < waiter.until:
+            if self._owner_node_of(waiter.actor) is not None:
+                waiter.callback(None)
+            elif now < waiter.deadline:
                 self._waiting.append(waiter)
             else:
-                waiter.then(_out_of_reach(waiter.actor))
+                waiter.callback(_unreachable_error(waiter.actor))
 
-    def ask(self, actor: ActorId, callback: Then) -> None:
+    def query(self, actor: ActorId, callback: OnSettled) -> None:
         """Ask the actor's owner node whether the actor is alive."""
-        owner_node = self._home(actor)
+        owner_node = self._owner_node_of(actor)
         if owner_node is None or owner_node not in self._members:
-            callback(0, _out_of_reach(actor) if owner_node is None else None)
+            callback(0, _unreachable_error(actor) if owner_node is None else None)
             return
-        self._last += 1
-        self._asked[self._last] = actor, owner_node, callback
-        self._members.send(owner_node, peer_messages.ACTOR_ASKED, self._last, actor)
+        self._last_request += 1
+        self._pending[self._last_request] = actor, owner_node, callback
+        self._members.send(owner_node, peer_messages.ACTOR_REQUEST, self._last_request, actor)
 
-    def said(self, owner_node: NodeId, request: int, incarnations: int, error_text: str) -> None:
+    def on_reply(
+        self, owner_node: NodeId, request: int, incarnations: int, error_text: str
+    ) -> None:
         """Handle ACTOR_REPLY."""
-        pending = self._asked.get(request)
+        pending = self._pending.get(request)
         if pending is None or pending[1] != owner_node:
             return  # The link was lost meanwhile, and the callback has already been called.
-        actor, _owner_node, callback = self._asked.pop(request)
+        actor, _owner_node, callback = self._pending.pop(request)
         error = (
             errors.ActorUnavailableError(error_text, actor_id=actor.hex()) if error_text else None
         )
@@ -86,13 +88,15 @@ class ActorsElsewhere:
 
     def node_lost(self, node: NodeId) -> None:
         """Fail the queries to a lost node. An actor without a successor is reported as dead."""
-        for request, (actor, owner_node, callback) in list(self._asked.items()):
+        for request, (actor, owner_node, callback) in list(self._pending.items()):
             if owner_node == node:
-                del self._asked[request]
-                callback(0, None if self._home(actor) == b"" else _out_of_reach(actor))
+                del self._pending[request]
+                callback(
+                    0, None if self._owner_node_of(actor) == b"" else _unreachable_error(actor)
+                )
 
 
-def _out_of_reach(actor: ActorId) -> Exception:
+def _unreachable_error(actor: ActorId) -> Exception:
     text = (
         f"the owner node of actor {actor.hex()} can't be reached now, and no other node"
         " knows whether the actor is alive; try again"

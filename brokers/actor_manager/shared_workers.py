@@ -15,7 +15,7 @@ from ..processes.jobs import Environment, job_of
 
 
 @frozen
-class HostKind:
+class SharedWorkerKind:
     """The properties that actors must have in common to share a worker."""
 
     env: Environment
@@ -25,13 +25,13 @@ class HostKind:
     node: NodeId = b""
     """For a worker, its node. For an actor, the node that it requires, or b"" for any node."""
 
-    def takes(self, actor: HostKind) -> bool:
+    def accepts(self, actor: SharedWorkerKind) -> bool:
         """Return whether an actor of the given kind may join a worker of this kind."""
         matches = self.env == actor.env and self.is_journaled == actor.is_journaled
         return matches and actor.node in (b"", self.node)
 
 
-class SharedHosts:
+class SharedWorkers:
     """The shared workers of one node's actors.
 
     Args:
@@ -39,24 +39,28 @@ class SharedHosts:
         request_worker: requests a worker under the id of an actor.
     """
 
-    def __init__(self, count_max: int, request_worker: Callable[[ActorId, HostKind], None]) -> None:
+    def __init__(
+        self, count_max: int, request_worker: Callable[[ActorId, SharedWorkerKind], None]
+    ) -> None:
         self.count_max = max(1, count_max)
-        self._claim = request_worker
-        self.kinds: dict[ProcessId, HostKind] = {}
+        self._request_worker = request_worker
+        self.kinds: dict[ProcessId, SharedWorkerKind] = {}
         """The kind of each worker."""
-        self.claimed: dict[ActorId, HostKind] = {}
+        self.requested: dict[ActorId, SharedWorkerKind] = {}
         """The pending worker requests, by the actor whose id each one bears."""
-        self.waiting: dict[ActorId, HostKind] = {}
+        self.waiting: dict[ActorId, SharedWorkerKind] = {}
         self._next = 0
 
-    def seek(self, actor: ActorId, kind: HostKind) -> ProcessId | None:
+    def assign(self, actor: ActorId, kind: SharedWorkerKind) -> ProcessId | None:
         """Return the worker for an actor, or None if the actor must wait for a new one."""
-        workers = [worker for worker, worker_kind in self.kinds.items() if worker_kind.takes(kind)]
-        requested = sum(worker_kind.takes(kind) for worker_kind in self.claimed.values())
+        workers = [
+            worker for worker, worker_kind in self.kinds.items() if worker_kind.accepts(kind)
+        ]
+        requested = sum(worker_kind.accepts(kind) for worker_kind in self.requested.values())
         # The actor id identifies the request, so each actor can have only one.
-        if len(workers) + requested < self.count_max and actor not in self.claimed:
-            self.claimed[actor] = self.waiting[actor] = kind
-            self._claim(actor, kind)
+        if len(workers) + requested < self.count_max and actor not in self.requested:
+            self.requested[actor] = self.waiting[actor] = kind
+            self._request_worker(actor, kind)
             return None
         if not workers:
             self.waiting[actor] = kind
@@ -64,39 +68,39 @@ class SharedHosts:
         self._next += 1
         return workers[self._next % len(workers)]
 
-    def arrived(self, requester: ActorId, worker: ProcessId) -> list[ActorId] | None:
+    def worker_assigned(self, requester: ActorId, worker: ProcessId) -> list[ActorId] | None:
         """Add the worker for a request, and return the actors that join it now.
 
         The requesting actor may have joined another worker meanwhile. Returns None if the request
         was not for a shared worker.
         """
-        kind = self.claimed.pop(requester, None)
+        kind = self.requested.pop(requester, None)
         if kind is None:
             return None
-        kind = HostKind(kind.env, kind.is_journaled, node_of(worker))
+        kind = SharedWorkerKind(kind.env, kind.is_journaled, node_of(worker))
         self.kinds[worker] = kind
-        joining = [actor for actor, actor_kind in self.waiting.items() if kind.takes(actor_kind)]
+        joining = [actor for actor, actor_kind in self.waiting.items() if kind.accepts(actor_kind)]
         for actor in joining:
             del self.waiting[actor]
         return joining
 
-    def claim_lost(self, requester: ActorId) -> list[ActorId] | None:
+    def request_failed(self, requester: ActorId) -> list[ActorId] | None:
         """Drop a failed request, and return the actors that must look for a worker again.
 
         All waiting actors relied on the request, even if the requesting actor is gone. Returns None
         if the request was not for a shared worker.
         """
-        if self.claimed.pop(requester, None) is None:
+        if self.requested.pop(requester, None) is None:
             return None
-        retrying = [actor for actor in self.waiting if actor not in self.claimed]
+        retrying = [actor for actor in self.waiting if actor not in self.requested]
         for actor in retrying:
             del self.waiting[actor]
         return retrying
 
-    def ended(self, actor: ActorId) -> bool:
+    def actor_died(self, actor: ActorId) -> bool:
         """Stop an actor's wait. Return whether other actors rely on a request under its id."""
         self.waiting.pop(actor, None)
-        return actor in self.claimed
+        return actor in self.requested
 
     def without_job(self, jobs: set[str]) -> list[ProcessId]:
         """Return the workers that belong to none of these jobs."""

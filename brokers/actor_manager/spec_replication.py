@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Never
 
 from zray.protocol.ids import ActorId, NodeId, ProcessId
-from zray.protocol.peer_messages import ACTOR_KEPT, ACTOR_OVER
+from zray.protocol.peer_messages import FORGET_ACTOR, REPLICATE_ACTOR
 from zray.protocol.specs import ActorSpec
 
 from ..processes.jobs import JOB_VARIABLE
@@ -23,7 +23,7 @@ Job = dict[str, Any]
 """The details that a worker needs about its job."""
 
 
-class Inheritance:
+class SpecReplication:
     """The actors that this node replicates to its successor, and its replicas of other nodes'
     actors.
 
@@ -41,9 +41,9 @@ class Inheritance:
         self._pid_of = pid_of
         self.successor: NodeId = b""
         """This node's successor, or b"" if it has none or none is known."""
-        self.left: set[ActorId] = set()
+        self.replicated: set[ActorId] = set()
         """The actors that the successor has a replica of."""
-        self.kept: dict[NodeId, dict[ActorId, tuple[Actor, Job | None]]] = {}
+        self.replicas: dict[NodeId, dict[ActorId, tuple[Actor, Job | None]]] = {}
         """The replicas of other nodes' actors, by owner node."""
         self.pids: dict[ProcessId, int] = {}
         """The pids of the workers in which those actors may keep running."""
@@ -51,23 +51,23 @@ class Inheritance:
 
     # -- as the owner node -----------------------------------------------------------------------
 
-    def named(self, successor: NodeId, actors: Iterable[Actor]) -> None:
+    def set_successor(self, successor: NodeId, actors: Iterable[Actor]) -> None:
         """Set the successor, or reset it after a lost link, and send it all actors again."""
         self.successor = successor
-        self.left.clear()
+        self.replicated.clear()
         for actor in actors:
-            self.changed(actor)
+            self.actor_changed(actor)
 
-    def changed(self, actor: Actor) -> None:
+    def actor_changed(self, actor: Actor) -> None:
         """Replicate an actor whose incarnation, worker or remaining restarts have changed."""
-        if not actor.outlives_home:
-            self.ended(actor.actor)
+        if not actor.outlives_owner_node:
+            self.actor_ended(actor.actor)
         elif self.successor:
-            self.left.add(actor.actor)
+            self.replicated.add(actor.actor)
             worker = _worker_of(actor)
             self.outbox.send(
                 self.successor,
-                ACTOR_KEPT,
+                REPLICATE_ACTOR,
                 actor.actor,
                 actor.owner,
                 actor.class_id,
@@ -76,23 +76,23 @@ class Inheritance:
                 actor.incarnation,
                 actor.restarts_left,
                 None if worker is None else [worker, self._pid_of(worker)],
-                actor.journal_at,
+                actor.journal_node,
                 self._job_of(actor.details["env"][JOB_VARIABLE]),
             )
 
-    def ended(self, actor_id: ActorId) -> None:
+    def actor_ended(self, actor_id: ActorId) -> None:
         """Delete the replica of an actor that is dead or can no longer restart."""
-        if actor_id in self.left:
-            self.left.discard(actor_id)
-            self.outbox.send(self.successor, ACTOR_OVER, actor_id)
+        if actor_id in self.replicated:
+            self.replicated.discard(actor_id)
+            self.outbox.send(self.successor, FORGET_ACTOR, actor_id)
 
     # -- as the successor ------------------------------------------------------------------------
 
     def node_joined(self, node: NodeId) -> None:
         """Drop the replicas of a node that has reconnected. It will send them all again."""
-        self.kept.pop(node, None)
+        self.replicas.pop(node, None)
 
-    def keep(
+    def store_replica(
         self,
         owner_node: NodeId,
         actor_id: ActorId,
@@ -104,30 +104,30 @@ class Inheritance:
     ) -> Actor | None:
         """Handle REPLICATE_ACTOR: store a replica, and return the one that it replaces."""
         actor = Actor(actor_id, owner, class_id, details, arguments)
-        actor.incarnation, actor.restarts_left, place, actor.journal_at, job = state
+        actor.incarnation, actor.restarts_left, place, actor.journal_node, job = state
         if place is not None:
             worker, pid = place
             actor.worker, actor.state = worker, ALIVE
             self.pids[worker] = pid
         actor.watchers.clear()
-        replicas = self.kept.setdefault(owner_node, {})
+        replicas = self.replicas.setdefault(owner_node, {})
         before = replicas.get(actor_id)
         replicas[actor_id] = actor, job
-        return None if before is None else self._forgot(before[0], actor.worker)
+        return None if before is None else self._drop_pid(before[0], actor.worker)
 
-    def _forgot(self, actor: Actor, worker: ProcessId | None = None) -> Actor:
+    def _drop_pid(self, actor: Actor, worker: ProcessId | None = None) -> Actor:
         if actor.worker is not None and actor.worker != worker:
             self.pids.pop(actor.worker, None)
         return actor
 
-    def over(self, owner_node: NodeId, actor_id: ActorId) -> Actor | None:
+    def remove_replica(self, owner_node: NodeId, actor_id: ActorId) -> Actor | None:
         """Handle FORGET_ACTOR: remove and return a replica."""
-        replica = self.kept.get(owner_node, {}).pop(actor_id, None)
-        return None if replica is None else self._forgot(replica[0])
+        replica = self.replicas.get(owner_node, {}).pop(actor_id, None)
+        return None if replica is None else self._drop_pid(replica[0])
 
-    def taken(self, owner_node: NodeId) -> list[tuple[Actor, Job | None]]:
+    def pop_replicas(self, owner_node: NodeId) -> list[tuple[Actor, Job | None]]:
         """Remove and return the replicas of a dead node's actors, sorted by id."""
-        replicas = self.kept.pop(owner_node, {})
+        replicas = self.replicas.pop(owner_node, {})
         return [replicas[actor_id] for actor_id in sorted(replicas)]
 
 

@@ -18,12 +18,12 @@ from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
 
 from ..peers.members import Members
 from ..processes.registry import Processes
-from ..processes.sender import Post
-from .death_notices import of_death, tell_states
+from ..processes.sender import ProcessSender
+from .death_notices import death_outcome, send_states
 from .manager import Death
 
 
-class ActorWatchers:
+class ActorSubscriptions:
     """The local processes that watch actors of other nodes.
 
     Args:
@@ -35,63 +35,63 @@ class ActorWatchers:
     def __init__(
         self,
         members: Members,
-        sender: Post,
+        sender: ProcessSender,
         processes: Processes,
         *,
-        home: Callable[[ActorId], NodeId | None],
+        owner_node: Callable[[ActorId], NodeId | None],
         watch_here: Callable[[ProcessId, ActorId], None],
     ) -> None:
         self._members = members
-        self._post = sender
+        self._sender = sender
         self._processes = processes
-        self._home = home
+        self._owner_node_of = owner_node
         self._watch_here = watch_here
-        self._asked: dict[ActorId, NodeId] = {}
+        self._subscribed_at: dict[ActorId, NodeId] = {}
         """The owner node at which each watched actor is subscribed."""
-        self.homeless: set[ActorId] = set()
+        self.awaiting_failover: set[ActorId] = set()
         """The watched actors whose owner node is currently unknown."""
         self.by_actor: dict[ActorId, set[ProcessId]] = {}
         self.by_place: dict[tuple[NodeId, ProcessId], set[ProcessId]] = {}
         """By (owner node, worker): the processes that this owner node has directed to this worker.
         """
-        self._host: dict[ActorId, NodeId] = {}
+        self._executing_nodes: dict[ActorId, NodeId] = {}
         """The executing node of each watched actor, as its owner node last reported it."""
 
     def watch(self, process: ProcessId, actor: ActorId) -> None:
         """Subscribe a process to the state of a remote actor."""
         self.by_actor.setdefault(actor, set()).add(process)
-        self._ask(actor, "the node that made it is not there")
+        self._subscribe(actor, "the node that made it is not there")
 
-    def _ask(self, actor: ActorId, cause: str) -> None:
+    def _subscribe(self, actor: ActorId, cause: str) -> None:
         """Subscribe at the actor's owner node. If it has none, report the actor dead with
         `cause`."""
-        owner_node = self._home(actor)
+        owner_node = self._owner_node_of(actor)
         if owner_node is None:
-            self.homeless.add(actor)
-            self._asked.pop(actor, None)
+            self.awaiting_failover.add(actor)
+            self._subscribed_at.pop(actor, None)
             return
-        self.homeless.discard(actor)
+        self.awaiting_failover.discard(actor)
         if owner_node == b"":
-            self._tell_dead(actor, sorted(self._forget(actor)), cause)
+            self._report_dead(actor, sorted(self._forget(actor)), cause)
         elif owner_node in self._members:
-            self._asked[actor] = owner_node
+            self._subscribed_at[actor] = owner_node
             self._members.send(owner_node, messages.WATCH_ACTOR, actor)
         else:
             for process in sorted(self._forget(actor)):
                 self._watch_here(process, actor)
 
     def _forget(self, actor: ActorId) -> set[ProcessId]:
-        self._host.pop(actor, None)
-        self._asked.pop(actor, None)
-        self.homeless.discard(actor)
+        self._executing_nodes.pop(actor, None)
+        self._subscribed_at.pop(actor, None)
+        self.awaiting_failover.discard(actor)
         return self.by_actor.pop(actor, set())
 
-    def look(self) -> None:
+    def tick(self) -> None:
         """Retry the subscriptions that wait for a failover. Called a few times a second."""
-        for actor in sorted(self.homeless):
-            self._ask(actor, "its owner node is dead, and no node has taken it over")
+        for actor in sorted(self.awaiting_failover):
+            self._subscribe(actor, "its owner node is dead, and no node has taken it over")
 
-    def heard(self, rows: list[list[Any]]) -> None:
+    def on_actor_state(self, rows: list[list[Any]]) -> None:
         """Handle ACTOR_STATE from an owner node: forward each row to the actor's watchers."""
         for row in rows:
             actor, state, worker, _endpoint, incarnation, cause, started_calls = row
@@ -103,26 +103,26 @@ class ActorWatchers:
                 elif node_of(worker) in self._members:
                     endpoint = ""
                 if actor in self.by_actor:
-                    self._host[actor] = node_of(worker)
+                    self._executing_nodes[actor] = node_of(worker)
             for process in sorted(self.by_actor.get(actor, ())):
                 if worker is not None:
-                    owner_node = self._asked.get(actor, node_of(actor))
+                    owner_node = self._subscribed_at.get(actor, node_of(actor))
                     self.by_place.setdefault((owner_node, worker), set()).add(process)
                 last = (
                     started_calls.get(process, 0) if type(started_calls) is dict else started_calls
                 )
                 place = (state, worker, endpoint, incarnation)
-                tell_states(self._post, process, [[actor, *place, cause, last]])
+                send_states(self._sender, process, [[actor, *place, cause, last]])
             if state == "DEAD":
                 self._forget(actor)
 
     def node_joined(self, node: NodeId) -> None:
         """Refresh the state of the actors that run on a node that has become reachable."""
         for actor in [
-            each for each, executing_node in self._host.items() if executing_node == node
+            each for each, executing_node in self._executing_nodes.items() if executing_node == node
         ]:
-            self._ask(actor, "its owner node is gone")
-        self.look()
+            self._subscribe(actor, "its owner node is gone")
+        self.tick()
 
     def worker_died(self, sender: NodeId, worker: ProcessId, reason: str) -> None:
         """Handle PROCESS_DIED from the worker's own node, or from the node that had leased it.
@@ -137,7 +137,7 @@ class ActorWatchers:
         for place in places:
             watchers |= self.by_place.pop(place)
         for process in sorted(watchers):
-            self._post.send(process, messages.PROCESS_DIED, worker, reason)
+            self._sender.send(process, messages.PROCESS_DIED, worker, reason)
 
     def node_lost(self, node: NodeId, cause: str) -> None:
         """Report the workers of a lost node as dead, and resubscribe to the actors that it
@@ -147,9 +147,9 @@ class ActorWatchers:
         ):
             self.worker_died(node, worker, cause)
         for actor in sorted(
-            actor for actor, owner_node in self._asked.items() if owner_node == node
+            actor for actor, owner_node in self._subscribed_at.items() if owner_node == node
         ):
-            self._ask(actor, cause)
+            self._subscribe(actor, cause)
         # No node will report the death of those actors' workers any more.
         self.by_place = {
             place: watchers for place, watchers in self.by_place.items() if place[0] != node
@@ -160,8 +160,8 @@ class ActorWatchers:
         for watching in (*self.by_actor.values(), *self.by_place.values()):
             watching.discard(process)
 
-    def _tell_dead(self, actor: ActorId, processes: Iterable[ProcessId], cause: str) -> None:
+    def _report_dead(self, actor: ActorId, processes: Iterable[ProcessId], cause: str) -> None:
         died = Death(cause, "", "", 0, crashed=False)
-        row = [actor, "DEAD", None, None, 1 << 30, of_death(actor, died), None]
+        row = [actor, "DEAD", None, None, 1 << 30, death_outcome(actor, died), None]
         for process in processes:
-            self._post.send(process, messages.ACTOR_STATE, [row])
+            self._sender.send(process, messages.ACTOR_STATE, [row])

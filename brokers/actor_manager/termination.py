@@ -13,93 +13,99 @@ from zray._records import define
 from zray.errors import ActorUnavailableError
 from zray.protocol.ids import ActorId
 
-from .manager import Dispatcher
+from .manager import ActorManager
 
-ENDS_S = 30.0
+TERMINATION_TIMEOUT_S = 30.0
 """The waiters get an error if a termination takes longer than this."""
-BUSY_S = 1.0
+CONFIRM_TIMEOUT_S = 1.0
 """The time that a program has to confirm the kill of an actor that it serves."""
 
-Then = Callable[[int, Exception | None], None]
+OnSettled = Callable[[int, Exception | None], None]
 """Called once, with (the number of incarnations so far, None), with (0, None) if the actor is dead,
 or with (0, error)."""
 
 
 @define
 class _Waiter:
-    until: float
-    then: Then
+    deadline: float
+    callback: OnSettled
 
 
-class ActorEnds:
+class ActorTerminations:
     """The callbacks that wait for the termination of actors."""
 
-    def __init__(self, actor_manager: Dispatcher) -> None:
-        self._dispatcher = actor_manager
+    def __init__(self, actor_manager: ActorManager) -> None:
+        self._actor_manager = actor_manager
         self._waiting: dict[ActorId, list[_Waiter]] = {}
         self._changed: set[ActorId] = set()
 
-    def when_settled(self, actor: ActorId, now: float, callback: Then) -> None:
+    def when_settled(self, actor: ActorId, now: float, callback: OnSettled) -> None:
         """Call back now, or after the termination that is in progress."""
-        if self._dispatcher.is_ending(actor):
-            self._waiting.setdefault(actor, []).append(_Waiter(now + ENDS_S, callback))
+        if self._actor_manager.is_ending(actor):
+            self._waiting.setdefault(actor, []).append(
+                _Waiter(now + TERMINATION_TIMEOUT_S, callback)
+            )
         else:
-            callback(self._lives(actor), None)
+            callback(self._incarnations(actor), None)
 
-    def when_told(self, actor: ActorId, now: float, callback: Then) -> None:
+    def when_published(self, actor: ActorId, now: float, callback: OnSettled) -> None:
         """Like when_settled(), but call back only after the watchers have been notified.
 
         The process that gets the reply may have another process call the actor a moment later.
         """
-        self._waiting.setdefault(actor, []).append(_Waiter(now + ENDS_S, callback))
+        self._waiting.setdefault(actor, []).append(_Waiter(now + TERMINATION_TIMEOUT_S, callback))
         self._changed.add(actor)
 
-    def _lives(self, actor_id: ActorId) -> int:
-        actor = self._dispatcher.actors.get(actor_id)
+    def _incarnations(self, actor_id: ActorId) -> int:
+        actor = self._actor_manager.actors.get(actor_id)
         return 0 if actor is None else actor.incarnation + 1
 
-    def changed(self, actor: ActorId) -> None:
+    def actor_changed(self, actor: ActorId) -> None:
         """Have serve() check an actor whose state has changed."""
         if actor in self._waiting:
             self._changed.add(actor)
 
-    def name_is_free(self, actor: ActorId) -> None:
+    def name_released(self, actor: ActorId) -> None:
         """Record that a dead actor's name has been released."""
-        self._dispatcher.name_is_free(actor)
-        self.changed(actor)
+        self._actor_manager.name_released(actor)
+        self.actor_changed(actor)
 
     def serve(self) -> bool:
         """Call the callbacks whose wait has ended. Return whether there were any."""
         changed, self._changed = self._changed, set()
-        settled = [actor for actor in sorted(changed) if not self._dispatcher.is_ending(actor)]
+        settled = [actor for actor in sorted(changed) if not self._actor_manager.is_ending(actor)]
         for actor in settled:
-            incarnations = self._lives(actor)
+            incarnations = self._incarnations(actor)
             for waiter in self._waiting.pop(actor):
-                waiter.then(incarnations, None)
+                waiter.callback(incarnations, None)
         return bool(settled)
 
-    def sweep(self, now: float) -> None:
+    def tick(self, now: float) -> None:
         """Fail the waits that have timed out."""
         for actor, waiters in list(self._waiting.items()):
-            if waiters[0].until - ENDS_S + BUSY_S <= now and self._dispatcher.excuse(actor):
+            if (
+                waiters[0].deadline - TERMINATION_TIMEOUT_S + CONFIRM_TIMEOUT_S <= now
+                and self._actor_manager.skip_kill_confirmation(actor)
+            ):
                 continue  # The waiters are called after the notifications have been sent.
-            late = [waiter for waiter in waiters if waiter.until <= now]
+            late = [waiter for waiter in waiters if waiter.deadline <= now]
             if not late:
                 continue
-            self._waiting[actor] = [waiter for waiter in waiters if waiter.until > now]
+            self._waiting[actor] = [waiter for waiter in waiters if waiter.deadline > now]
             if not self._waiting[actor]:
                 del self._waiting[actor]
             text = (
-                f"actor {actor.hex()} is about to end, and has not in {ENDS_S:.0f} s: its"
+                f"actor {actor.hex()} is about to end, and has not in"
+                f" {TERMINATION_TIMEOUT_S:.0f} s: its"
                 " earlier calls are still running, or its node is unreachable; try again"
             )
             for waiter in late:
                 error = ActorUnavailableError(text, actor_id=actor.hex(), reason="it is ending")
-                waiter.then(0, error)
+                waiter.callback(0, error)
 
     def check(self) -> None:
         for actor, waiters in self._waiting.items():
             assert waiters
-            assert actor in self._changed or self._dispatcher.is_ending(actor), (
+            assert actor in self._changed or self._actor_manager.is_ending(actor), (
                 "a wait has no termination"
             )

@@ -21,74 +21,79 @@ from ..peers.membership import Membership
 from ..scheduling.orphans import Orphans
 
 if TYPE_CHECKING:
-    from ..interfaces import ClusterParts
+    from ..interfaces import ClusterInterface
 
-_NOT_THERE = "it had ended when its actor's owner node was lost"
+_ALREADY_DEAD = "it had ended when its actor's owner node was lost"
 
 
-class Adoptions:
+class WorkerFailover:
     """The executing node's and the successor's side of taking over living actors."""
 
-    def __init__(self, cluster: ClusterParts, members: Members, membership: Membership) -> None:
+    def __init__(self, cluster: ClusterInterface, members: Members, membership: Membership) -> None:
         self._cluster = cluster
         self._node = cluster.node
         self._members = members
         self._membership = membership
         self.orphans = Orphans(
             lambda owner_node: (
-                owner_node in membership.ended and owner_node not in membership.living
+                owner_node in membership.dead_incarnations and owner_node not in membership.living
             ),
-            self._has_heir,
+            self._has_successor,
         )
-        self._last_words: list[tuple[ProcessId, bytes]] = []
+        self._unhandled_messages: list[tuple[ProcessId, bytes]] = []
         """The messages that local workers sent to the dead owner node, which this node has yet to
         handle."""
 
-    def _has_heir(self, owner_node: NodeId) -> bool:
-        return self._membership.has_keeper(owner_node, self._cluster.cluster_gcs.head())
+    def _has_successor(self, owner_node: NodeId) -> bool:
+        return self._membership.has_live_owner(owner_node, self._cluster.gcs_service.head())
 
     # -- on the executing node -------------------------------------------------------------------
 
-    def home_lost(self, member: Member) -> None:
+    def on_owner_node_lost(self, member: Member) -> None:
         """Kill the workers that a lost node had leased, except those whose actors may fail over."""
         owner_node, now = member.node, self._node.loop.now
-        may_fail_over = member.role is Role.NODE and self._has_heir(owner_node)
-        workers = self._node.scheduler.lending.node_lost(owner_node, keeps_actors=may_fail_over)
-        lease_until = self._cluster.hosting.leases.until(owner_node)
-        self.orphans.home_lost(owner_node, workers, lease_until=lease_until, now=now)
+        may_fail_over = member.role is Role.NODE and self._has_successor(owner_node)
+        workers = self._node.scheduler.remote_grants.node_lost(
+            owner_node, keeps_actors=may_fail_over
+        )
+        lease_until = self._cluster.lease_enforcement.leases.expires_at(owner_node)
+        self.orphans.owner_node_lost(owner_node, workers, lease_until=lease_until, now=now)
 
     def node_joined(self, node: NodeId) -> None:
         """Kill the orphans of a node that has reconnected, because it has given them up."""
-        self._end(
-            self.orphans.refused(node), "the node that leased it had lost its link to this node"
+        self._kill(
+            self.orphans.pop_remaining(node),
+            "the node that leased it had lost its link to this node",
         )
 
-    def sweep(self) -> None:
+    def tick(self) -> None:
         """Kill the orphans that no successor has taken over in time. Call this periodically."""
-        self._end(self.orphans.over(self._node.loop.now), "its actor's owner node is lost")
+        self._kill(self.orphans.pop_expired(self._node.loop.now), "its actor's owner node is lost")
 
-    def _end(self, workers: Iterable[ProcessId], reason: str) -> None:
+    def _kill(self, workers: Iterable[ProcessId], reason: str) -> None:
         for worker in workers:
-            self._node.scheduler.lending.abandon(worker, reason)
+            self._node.scheduler.remote_grants.abandon(worker, reason)
 
-    def adopted(self, peer: NodeId, owner_node: NodeId, workers: list[ProcessId]) -> None:
+    def handle_failover_workers(
+        self, peer: NodeId, owner_node: NodeId, workers: list[ProcessId]
+    ) -> None:
         """Handle FAILOVER_WORKERS: the successor takes over exactly these orphans."""
-        grants = self._node.scheduler.lending
+        grants = self._node.scheduler.remote_grants
         for worker in workers:
-            if not self.orphans.taken(worker) or worker not in grants.lent:
-                died = (worker, _NOT_THERE, None, False)
+            if not self.orphans.take_over(worker) or worker not in grants.leases:
+                died = (worker, _ALREADY_DEAD, None, False)
                 self._members.send(peer, peer_messages.WORKER_DIED, *died)
                 continue
-            grant = grants.lent[worker]
-            grant.borrower = peer
-            self._cluster.hosting.rehost(worker, peer)
-            for packed in grant.last_words:  # The dead owner node may not have read them.
+            grant = grants.leases[worker]
+            grant.requester = peer
+            self._cluster.lease_enforcement.change_owner_node(worker, peer)
+            for packed in grant.exit_messages:  # The dead owner node may not have read them.
                 self._members.send(peer, peer_messages.FROM_WORKER, worker, packed)
-        self._end(self.orphans.refused(owner_node), "its actor ends with its owner node")
+        self._kill(self.orphans.pop_remaining(owner_node), "its actor ends with its owner node")
 
     # -- on the successor ------------------------------------------------------------------------
 
-    def take_on(
+    def take_over(
         self, owner_node: NodeId, actors: Iterable[Actor], pids: dict[ProcessId, int]
     ) -> None:
         """Take over the workers of a dead node's actors. An actor left without a worker restarts.
@@ -103,30 +108,32 @@ class Adoptions:
             executing_node = node_of(actor.worker)
             if executing_node in chosen:
                 chosen[executing_node].append(actor.worker)
-                self._node.scheduler.borrowing.adopt(actor.worker, executing_node, actor.env)
-                self._cluster.loans.came(actor.worker, pids.pop(actor.worker, 0))
-                self._cluster.hosting.adopt(actor.actor, actor.worker)
-            elif not self._is_taken_here(actor):
+                self._node.scheduler.spillback.take_over(actor.worker, executing_node, actor.env)
+                self._cluster.spillback_handlers.add_remote_worker(
+                    actor.worker, pids.pop(actor.worker, 0)
+                )
+                self._cluster.lease_enforcement.take_over_running(actor.actor, actor.worker)
+            elif not self._reclaim_local_worker(actor):
                 actor.worker = None
         for node, workers in chosen.items():
-            self._members.send(node, peer_messages.ADOPT, owner_node, workers)
-        self._end(self.orphans.refused(owner_node), "its actor ends with its owner node")
+            self._members.send(node, peer_messages.FAILOVER_WORKERS, owner_node, workers)
+        self._kill(self.orphans.pop_remaining(owner_node), "its actor ends with its owner node")
 
-    def _is_taken_here(self, actor: Actor) -> bool:
+    def _reclaim_local_worker(self, actor: Actor) -> bool:
         """Reclaim a local worker that the dead node had leased. Return False if it is gone."""
         worker = actor.worker
         assert worker is not None
-        grants = self._node.scheduler.lending
-        if not self.orphans.taken(worker) or worker not in grants.lent:
+        grants = self._node.scheduler.remote_grants
+        if not self.orphans.take_over(worker) or worker not in grants.leases:
             return False
-        grant = grants.lent.pop(worker)
-        self._cluster.hosting.adopt(actor.actor, worker)
-        self._last_words += [(worker, packed) for packed in grant.last_words]
+        grant = grants.leases.pop(worker)
+        self._cluster.lease_enforcement.take_over_running(actor.actor, worker)
+        self._unhandled_messages += [(worker, packed) for packed in grant.exit_messages]
         return True
 
-    def hear_out(self) -> None:
+    def replay_messages(self) -> None:
         """Handle the messages of reclaimed local workers, once their actors are registered."""
-        messages, self._last_words = self._last_words, []
+        messages, self._unhandled_messages = self._unhandled_messages, []
         for worker, packed in messages:
             message = frames.unpack(packed)
-            self._node.told_rules[message[frames.KIND]](worker, *message[frames.FIELDS])
+            self._node.notification_handlers[message[frames.KIND]](worker, *message[frames.FIELDS])

@@ -15,12 +15,12 @@ from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
 from zray.protocol.roles import Role
 from zray.store.journal import remove_journal
 
-from ..actor_manager.spec_replication import Inheritance
+from ..actor_manager.spec_replication import SpecReplication
 from ..processes.jobs import JOB_VARIABLE, is_actor_id
-from .actor_adoption import Adoptions
+from .actor_adoption import WorkerFailover
 
 if TYPE_CHECKING:
-    from ..interfaces import ClusterParts
+    from ..interfaces import ClusterInterface
     from ..peers.members import Members
     from ..peers.membership import Membership
 
@@ -29,69 +29,71 @@ _MARGIN_S = 1.0
 """
 
 
-class InheritedActors:
+class ActorFailover:
     """The owner node's and the successor's side of actor failover."""
 
-    def __init__(self, cluster: ClusterParts, members: Members, membership: Membership) -> None:
+    def __init__(self, cluster: ClusterInterface, members: Members, membership: Membership) -> None:
         self._cluster = cluster
         self._node = cluster.node
         self._members = members
         self._membership = membership
-        self.adoptions: Adoptions = Adoptions(cluster, members, membership)
-        self.machine = Inheritance(lambda job: self._node.processes.jobs.get(job), self._pid_of)
+        self.worker_failover: WorkerFailover = WorkerFailover(cluster, members, membership)
+        self.spec_replication = SpecReplication(
+            lambda job: self._node.processes.jobs.get(job), self._pid_of
+        )
         self._jobs: set[str] = set()
         """The ended jobs of detached actors that were taken over. This node keeps their details in
         the GCS."""
-        self._taken: set[ActorId] = set()
+        self._taken_over: set[ActorId] = set()
         """The actors that this node has taken over."""
-        self._names_at: dict[NodeId, float] = {}
+        self._free_names_at: dict[NodeId, float] = {}
         """By dead owner node: the time at which the names of its unknown actors can be freed."""
 
     # -- as the owner node -----------------------------------------------------------------------
 
     def _pid_of(self, worker: ProcessId) -> int:
-        process = self._node.post.process_of(worker)
+        process = self._node.sender.process_of(worker)
         return 0 if process is None else process.pid
 
-    def named(self, successor: NodeId) -> None:
+    def on_successor_changed(self, successor: NodeId) -> None:
         """Replicate the actors to the new successor that the GCS has confirmed (b"": none)."""
-        self.machine.named(successor, self._node.dispatcher.actors.values())
+        self.spec_replication.set_successor(successor, self._node.actor_manager.actors.values())
         self._send()
-        self._cluster.journals.look()
+        self._cluster.journals.tick()
 
     def node_joined(self, node: NodeId) -> None:
         """Resynchronize with a newly linked node, as earlier messages may have been lost."""
-        self.machine.node_joined(node)
-        self.adoptions.node_joined(node)
-        if node == self.machine.successor:
-            self.named(node)
+        self.spec_replication.node_joined(node)
+        self.worker_failover.node_joined(node)
+        if node == self.spec_replication.successor:
+            self.on_successor_changed(node)
 
-    def changed(self, actor_id: ActorId) -> None:
+    def on_actor_changed(self, actor_id: ActorId) -> None:
         """Replicate the new state or the death of an actor that this node owns."""
-        actor = self._node.dispatcher.actors.get(actor_id)
+        actor = self._node.actor_manager.actors.get(actor_id)
         if actor is None:
-            self.machine.ended(actor_id)
+            self.spec_replication.actor_ended(actor_id)
         else:
-            self.machine.changed(actor)
-        if self.machine.outbox:
+            self.spec_replication.actor_changed(actor)
+        if self.spec_replication.outbox:
             self._send()
 
-    def lives_on(self, actor_id: ActorId) -> bool:
+    def would_survive(self, actor_id: ActorId) -> bool:
         """Return whether an actor would survive if this node ended now."""
-        actor = self._node.dispatcher.actors.get(actor_id)
-        if actor is None or actor_id not in self.machine.left:
+        actor = self._node.actor_manager.actors.get(actor_id)
+        if actor is None or actor_id not in self.spec_replication.replicated:
             return False
         has_replica = actor.details.get("survives") == "node"
-        return has_replica or actor.journal_at != self._node.process
+        return has_replica or actor.journal_node != self._node.node_id
 
     def successor(self) -> NodeId | None:
         """Return this node's successor, b"" if it is unconfirmed, or None if there is none."""
         gcs = self._cluster.gcs
-        if gcs is None or not self._cluster.lineage.copying.has_others:
+        if gcs is None or not self._cluster.lineage.replication.has_candidates:
             return None
-        return gcs.succession.successor
+        return gcs.successor_registration.successor
 
-    def is_named(self) -> bool:
+    def is_successor_registered(self) -> bool:
         """Return whether the successor is settled, or this node's lease has expired anyway."""
         return self.successor() != b"" or self._node.loop.now >= self._membership.lease_until
 
@@ -100,142 +102,151 @@ class InheritedActors:
 
         b"" means that no successor is confirmed yet, and the actor must wait for one.
         """
-        actor, gcs = self._node.dispatcher.actors.get(actor_id), self._cluster.gcs
-        if actor is None or not actor.outlives_home or gcs is None:
+        actor, gcs = self._node.actor_manager.actors.get(actor_id), self._cluster.gcs
+        if actor is None or not actor.outlives_owner_node or gcs is None:
             return None
         owner = actor.ends_with
-        is_local = not is_actor_id(owner) and node_of(bytes.fromhex(owner)) == self._node.process
-        return None if is_local else gcs.succession.successor
+        is_local = not is_actor_id(owner) and node_of(bytes.fromhex(owner)) == self._node.node_id
+        return None if is_local else gcs.successor_registration.successor
 
-    def keeper(self) -> NodeId | None:
+    def replica_node(self) -> NodeId | None:
         """Return the node that should replicate the objects of this node's actors, or None."""
         leaving, gcs = self._cluster.draining.others, self._cluster.gcs
         others = [each.node for each in self._members.nodes if each.node not in leaving]
         if self._node.role is not Role.NODE or not others:
             return None  # The actors of a remote driver end with it.
-        successor = b"" if gcs is None else gcs.succession.successor
+        successor = b"" if gcs is None else gcs.successor_registration.successor
         return successor if successor in others else min(others)
 
     def _send(self) -> None:
-        for message in self.machine.outbox.take():
+        for message in self.spec_replication.outbox.take():
             self._members.send(message.peer, message.kind, *message.fields)
 
     # -- failovers on other nodes ----------------------------------------------------------------
 
-    def look(self) -> None:
+    def refresh_owners(self) -> None:
         """Re-resolve the owners of remote actors after a change of membership or a failover."""
-        self._cluster.watchers.look()
-        self._cluster.actors_elsewhere.look(self._node.loop.now)
-        self._cluster.journals.look()
-        self._node.estates.look(self._cluster.successors.home)
+        self._cluster.actor_subscriptions.tick()
+        self._cluster.remote_actors.tick(self._node.loop.now)
+        self._cluster.journals.tick()
+        self._node.restart_pins.release_ownerless(self._cluster.successors.owner_node_of)
 
     # -- as the successor ------------------------------------------------------------------------
 
-    def keep(self, owner_node: NodeId, actor: ActorId, *fields: Any) -> None:
+    def handle_actor_spec(self, owner_node: NodeId, actor: ActorId, *fields: Any) -> None:
         """Handle REPLICATE_ACTOR: store the spec of another node's actor."""
-        previous = self.machine.keep(owner_node, actor, *fields)
-        had_replica = previous is not None and previous.journal_at == owner_node
-        if had_replica and fields[-2] not in (owner_node, self._node.process):
+        previous = self.spec_replication.store_replica(owner_node, actor, *fields)
+        had_replica = previous is not None and previous.journal_node == owner_node
+        if had_replica and fields[-2] not in (owner_node, self._node.node_id):
             # The current journal is now on the executing node.
             remove_journal(self._node.directory, actor)
 
-    def over(self, owner_node: NodeId, actor: ActorId) -> None:
+    def handle_actor_ended(self, owner_node: NodeId, actor: ActorId) -> None:
         """Handle FORGET_ACTOR: delete the spec and the journal replica of an ended actor."""
-        spec = self.machine.over(owner_node, actor)
-        if spec is not None and spec.journal_at == owner_node:
+        spec = self.spec_replication.remove_replica(owner_node, actor)
+        if spec is not None and spec.journal_node == owner_node:
             remove_journal(self._node.directory, actor)
 
-    def adopted(self, peer: NodeId, owner_node: NodeId, workers: list[ProcessId]) -> None:
+    def handle_failover_workers(
+        self, peer: NodeId, owner_node: NodeId, workers: list[ProcessId]
+    ) -> None:
         """Handle FAILOVER_WORKERS; see actor_adoption.py."""
-        self.adoptions.adopted(peer, owner_node, workers)
+        self.worker_failover.handle_failover_workers(peer, owner_node, workers)
 
-    def inherit(self, owner_node: NodeId) -> None:
+    def take_over(self, owner_node: NodeId) -> None:
         """Take over the actors of a dead owner node."""
         node = self._node
         cause = f"its owner node {owner_node.hex()} is dead"
-        actors = self.machine.taken(owner_node)
+        actors = self.spec_replication.pop_replicas(owner_node)
         gcs = self._cluster.gcs
         assert gcs is not None, "only the GCS names successors"
         for actor, _details in actors:
-            if self._is_over(actor.ends_with):
+            if self._has_job_ended(actor.ends_with):
                 actor.worker = None  # The actor ends with its driver.
-        self.adoptions.take_on(owner_node, [actor for actor, _details in actors], self.machine.pids)
+        self.worker_failover.take_over(
+            owner_node, [actor for actor, _details in actors], self.spec_replication.pids
+        )
         to_restart = [actor.actor for actor, _details in actors if actor.worker is None]
-        self._cluster.hosting.inherit(owner_node, to_restart)
+        self._cluster.lease_enforcement.fence_taken_over(owner_node, to_restart)
         for actor, details in actors:
             job = actor.details["env"][JOB_VARIABLE]
-            has_job_ended = self._is_over(job)
+            has_job_ended = self._has_job_ended(job)
             if details is not None:
                 node.processes.jobs.setdefault(job, details)
                 if has_job_ended and actor.details["detached"] and job not in self._jobs:
                     self._jobs.add(job)
-                    gcs.tables.keep_job(bytes.fromhex(job), details)
-            node.catalog.actor_created(actor.actor, actor.class_id, job, actor.details)
-            gcs.tables.inherit_actor(actor)
-            node.objects.actor_inherited(actor.actor)
-            if actor.journal_at == owner_node:
+                    gcs.tables.put_job_details(bytes.fromhex(job), details)
+            node.local_tables.actor_created(actor.actor, actor.class_id, job, actor.details)
+            gcs.tables.take_over_actor(actor)
+            node.objects.actor_taken_over(actor.actor)
+            if actor.journal_node == owner_node:
                 objects = self._cluster.journals.objects_of(actor.actor)
-                node.estates.recorded(actor.actor, objects)
-            node.estates.pin_arguments(actor.actor, actor.details)
-            node.owners.watch(actor.ends_with)
-            node.dispatcher.inherit(actor, owner_node, cause)
-            self._taken.add(actor.actor)
-        self.adoptions.hear_out()
+                node.restart_pins.pin_journal_objects(actor.actor, objects)
+            node.restart_pins.pin_arguments(actor.actor, actor.details)
+            node.fate_sharing.watch(actor.ends_with)
+            node.actor_manager.take_over(actor, owner_node, cause)
+            self._taken_over.add(actor.actor)
+        self.worker_failover.replay_messages()
         self._end_orphans()
-        self._names_at[owner_node] = self._membership.dead_leases_end_at + _MARGIN_S
+        self._free_names_at[owner_node] = self._membership.dead_leases_end_at + _MARGIN_S
         print(f"{len(actors)} actors of node {owner_node.hex()} go on under this one", flush=True)
 
-    def open(self) -> None:
+    def finish_takeover(self) -> None:
         """Start serving requests for the actors that take_over() has registered."""
-        own = self._node.process
-        self._cluster.successors.said(own, self._membership.homes_of(own))
-        self.look()
+        own = self._node.node_id
+        self._cluster.successors.announced(own, self._membership.nodes_represented_by(own))
+        self.refresh_owners()
 
     def _end_orphans(self) -> None:
         """Kill the actors that were taken over and whose driver is gone.
 
         The driver's node may have died together with their owner node, or just before it.
         """
-        actor_manager = self._node.dispatcher
-        self._taken &= actor_manager.actors.keys()
-        for actor_id in sorted(self._taken):
-            if self._is_over(actor_manager.actors[actor_id].ends_with):
+        actor_manager = self._node.actor_manager
+        self._taken_over &= actor_manager.actors.keys()
+        for actor_id in sorted(self._taken_over):
+            if self._has_job_ended(actor_manager.actors[actor_id].ends_with):
                 actor_manager.kill(actor_id, "its driver has ended", no_restart=True)
 
-    def _is_over(self, job: str) -> bool:
+    def _has_job_ended(self, job: str) -> bool:
         if is_actor_id(job):
             return False  # brokers/handlers/fate_sharing.py watches an owner that is an actor.
         if job in self._node.scheduler.ended_jobs:
             return True
         driver = node_of(bytes.fromhex(job))
-        return driver in self._membership.ended and driver not in self._membership.living
+        return (
+            driver in self._membership.dead_incarnations and driver not in self._membership.living
+        )
 
-    def sweep(self) -> None:
+    def tick(self) -> None:
         """Run the periodic cleanup after failovers. Call this a few times a second."""
-        self.look()
-        self.adoptions.sweep()
+        self.refresh_owners()
+        self.worker_failover.tick()
         membership, now = self._membership, self._node.loop.now
-        if self._taken:
+        if self._taken_over:
             self._end_orphans()
         for owner_node in [
-            owner_node for owner_node in self.machine.kept if owner_node in membership.ended
+            owner_node
+            for owner_node in self.spec_replication.replicas
+            if owner_node in membership.dead_incarnations
         ]:
-            for actor, _job in self.machine.taken(owner_node):  # Another node has taken it over.
-                if actor.journal_at == owner_node:
+            # Another node has taken it over.
+            for actor, _job in self.spec_replication.pop_replicas(owner_node):
+                if actor.journal_node == owner_node:
                     remove_journal(self._node.directory, actor.actor)
         gcs = self._cluster.gcs
         if gcs is None:
             return
-        due = [owner_node for owner_node, free_at in self._names_at.items() if free_at <= now]
+        due = [owner_node for owner_node, free_at in self._free_names_at.items() if free_at <= now]
         for owner_node in due:
-            del self._names_at[owner_node]
+            del self._free_names_at[owner_node]
         if due:
-            _own, *inherited = membership.homes_of(membership.own)
+            _own, *inherited = membership.nodes_represented_by(membership.own)
             for owner_node in inherited:
-                gcs.tables.end_unknown(owner_node)
+                gcs.tables.end_unknown_actors(owner_node)
         if self._jobs:
-            actors = self._node.dispatcher.actors.values()
+            actors = self._node.actor_manager.actors.values()
             unused_jobs = self._jobs - {actor.details["env"][JOB_VARIABLE] for actor in actors}
             self._jobs -= unused_jobs
             for job in unused_jobs:
-                gcs.tables.forget_job(bytes.fromhex(job))
+                gcs.tables.delete_job_details(bytes.fromhex(job))

@@ -25,22 +25,22 @@ from zray.protocol.ids import (
 )
 from zray.protocol.packing import unpackb
 
-from ..lineage.inherited_index import SealedLineage
-from ..lineage.replicas import LineageCopies
-from ..objects.reconstruction import Batch
+from ..lineage.inherited_index import LineageIndex
+from ..lineage.replicas import LineageReplicas
+from ..objects.reconstruction import LineageBatch
 from ..scheduling.types import Range, TaskClass
 from .object_recovery import batch_of
 
 if TYPE_CHECKING:
-    from ..interfaces import NodeParts
+    from ..interfaces import NodeInterface
 
-_STEPS = 4
+_STEPS_PER_ITERATION = 4
 """The steps per event loop iteration. Each takes a millisecond or two."""
-_OBJECTS = 20
+_OBJECTS_PER_STEP = 20
 """The number of objects whose tasks are looked up in one step."""
 
 
-class InheritedLineage:
+class LineageFailover:
     """Recovers the tasks of the dead owner nodes that this node has taken over.
 
     Args:
@@ -49,26 +49,29 @@ class InheritedLineage:
     """
 
     def __init__(
-        self, node: NodeParts, replicas: LineageCopies, on_done: Callable[[list[NodeId]], None]
+        self,
+        node: NodeInterface,
+        replicas: LineageReplicas,
+        on_done: Callable[[list[NodeId]], None],
     ) -> None:
         self._node = node
-        self._copies = replicas
-        self._open = on_done
+        self._replicas = replicas
+        self._on_done = on_done
         self._work: deque[Iterator[None]] = deque()
         self._classes: dict[tuple[ProcessId, int], TaskClass] = {}
-        self._looked_for: set[ObjectId] = set()
+        self._late_lookups: set[ObjectId] = set()
         """The objects that were requested after the failover, and whose tasks are being looked up.
         """
-        node.objects.reconstruction.recall = self._recall
+        node.objects.reconstruction.recover_lineage = self._start_late_lookup
 
     @property
-    def has_more(self) -> bool:
+    def has_work(self) -> bool:
         """Whether serve() has work to do."""
         return bool(self._work)
 
     def serve(self) -> None:
         """Run a few steps of the pending lookups."""
-        for _ in range(_STEPS):
+        for _ in range(_STEPS_PER_ITERATION):
             if not self._work:
                 return
             try:
@@ -76,114 +79,116 @@ class InheritedLineage:
             except StopIteration:
                 self._work.popleft()
 
-    def gathered(self, dead_nodes: list[NodeId]) -> None:
+    def on_reports_complete(self, dead_nodes: list[NodeId]) -> None:
         """Start the lookups, now that all nodes have reported on these dead nodes' objects."""
         self._work.append(self._find_all(dead_nodes))
 
     def _find_all(self, dead_nodes: list[NodeId]) -> Iterator[None]:
         objects = self._node.objects
-        lost = (None, objects.copies_died_outcome)
+        lost = (None, objects.all_copies_lost_outcome)
         needed = [
             result_id
-            for result_id, entry in objects.homes.objects_of(dead_nodes)
+            for result_id, entry in objects.ownership.objects_of(dead_nodes)
             # A small value that is known here can't be lost.
             if entry.outcome in lost or entry.nbytes
         ]
         if needed:
-            yield from self._read(dead_nodes)
-        for low in range(0, len(needed), _OBJECTS):
-            for result_id in needed[low : low + _OBJECTS]:
+            yield from self._build_indexes(dead_nodes)
+        for low in range(0, len(needed), _OBJECTS_PER_STEP):
+            for result_id in needed[low : low + _OBJECTS_PER_STEP]:
                 self._find(result_id)
             yield
-        self._open(dead_nodes)
+        self._on_done(dead_nodes)
 
-    def _read(self, dead_nodes: list[NodeId]) -> Iterator[None]:
+    def _build_indexes(self, dead_nodes: list[NodeId]) -> Iterator[None]:
         for dead_node in dead_nodes:
-            for job, index in self._copies.of_dead(dead_node).items():
-                while not index.is_read and self._lives(job):
-                    index.read_on()
+            for job, index in self._replicas.indexes_of(dead_node).items():
+                while not index.is_complete and self._is_job_running(job):
+                    index.index_next_blob()
                     yield
 
-    def _lives(self, job: str) -> bool:
+    def _is_job_running(self, job: str) -> bool:
         """Return whether a job is still running. The objects of an ended job need no recovery."""
         node = self._node
         if not job or job in node.scheduler.ended_jobs or node.cluster is None:
             return False
         owner_node = node_of(bytes.fromhex(job))
-        return owner_node == node.process or owner_node in node.cluster.members
+        return owner_node == node.node_id or owner_node in node.cluster.members
 
-    def _recall(self, object_id: ObjectId) -> bool:
+    def _start_late_lookup(self, object_id: ObjectId) -> bool:
         """Start a lookup for an object that no node had reported. Return whether it started."""
         node = self._node
-        if not node.objects.homes.is_inherited(object_id):
+        if not node.objects.ownership.is_taken_over(object_id):
             return False
-        if object_id in self._looked_for:
+        if object_id in self._late_lookups:
             return False
-        self._looked_for.add(object_id)
+        self._late_lookups.add(object_id)
         self._work.append(self._find_late(object_id))
         return True
 
     def _find_late(self, object_id: ObjectId) -> Iterator[None]:
-        yield from self._read([node_of(object_id)])
+        yield from self._build_indexes([node_of(object_id)])
         self._find(object_id)
         objects = self._node.objects
         entry = objects.entries.get(object_id)
         if entry is not None:
-            objects.reconstruction.wanted(object_id, entry)
-        self._looked_for.discard(object_id)
+            objects.reconstruction.request(object_id, entry)
+        self._late_lookups.discard(object_id)
 
     # -- tasks -------------------------------------------------------------------------------------
 
     def _find(self, object_id: ObjectId) -> None:
         """Recover an object's value, or register its task after the tasks of its inputs."""
         node = self._node
-        if node.objects.homes.is_lost(object_id):
-            for index in self._copies.of_dead(node_of(object_id)).values():
+        if node.objects.ownership.is_lost(object_id):
+            for index in self._replicas.indexes_of(node_of(object_id)).values():
                 value = index.value(object_id)
                 if value is not None:
-                    node.objects.homes.found(object_id, value)
+                    node.objects.ownership.set_inline_value(object_id, value)
                     return
         reconstruction = node.objects.reconstruction
-        batches: dict[ObjectId, tuple[Batch, int] | None] = {}
+        batches: dict[ObjectId, tuple[LineageBatch, int] | None] = {}
         stack = [object_id]
         while stack:
             current = stack[-1]
             task = task_of(current)
-            if task in reconstruction.origins:
+            if task in reconstruction.tasks:
                 stack.pop()
             elif task not in batches:
                 batches[task] = batch = self._batch(task)
-                if batch is not None and not batch[0].why_not:
+                if batch is not None and not batch[0].unrepeatable_reason:
                     submitted, item = batch
                     inputs = submitted.inputs[item]
                     stack += [
-                        input_id for input_id in inputs if node.objects.homes.is_inherited(input_id)
+                        input_id
+                        for input_id in inputs
+                        if node.objects.ownership.is_taken_over(input_id)
                     ]
             else:
                 stack.pop()
                 batch = batches[task]
                 # If a task can't run again, the tasks that need its result pin that result.
-                if batch is not None and not batch[0].why_not:
-                    reconstruction.origin(task, *batch)
+                if batch is not None and not batch[0].unrepeatable_reason:
+                    reconstruction.record_task(task, *batch)
         task = task_of(object_id)
-        known = reconstruction.origins.get(task)
+        known = reconstruction.tasks.get(task)
         batch = batches.get(task) if known is None else (known.batch, known.item)
         if batch is not None:
-            reconstruction.made(object_id, *batch)
+            reconstruction.record_output(object_id, *batch)
 
-    def _batch(self, task: ObjectId) -> tuple[Batch, int] | None:
+    def _batch(self, task: ObjectId) -> tuple[LineageBatch, int] | None:
         """Return the batch that contains a task, and the task's index in it."""
         client, number = owner_of(task), task_number_of(number_of(task))
-        for job, index in self._copies.of_dead(node_of(task)).items():
-            row = index.find(client, number) if self._lives(job) else None
+        for job, index in self._replicas.indexes_of(node_of(task)).items():
+            row = index.find(client, number) if self._is_job_running(job) else None
             if row is not None:
                 first, record = row
                 known = self._node.objects.reconstruction.batches.get(object_id(client, first))
-                batch = known or self._submitted(job, index, record)
+                batch = known or self._import_batch(job, index, record)
                 return None if batch is None else (batch, number - first)
         return None
 
-    def _submitted(self, job: str, index: SealedLineage, record: bytes) -> Batch | None:
+    def _import_batch(self, job: str, index: LineageIndex, record: bytes) -> LineageBatch | None:
         """Copy a dead node's batch into this node's lineage, so that it can be resubmitted."""
         node = self._node
         _kind, client, row, payload = unpackb(record)
@@ -194,7 +199,7 @@ class InheritedLineage:
             if spec is None:
                 return None  # The record of its task class was lost to the size limit.
             task_class = self._classes[client, class_number] = TaskClass(client, class_number, spec)
-            node.catalog.class_declared(job, client, class_number, spec)
+            node.local_tables.class_declared(job, client, class_number, spec)
         work = Range(task_class, first, count, low, high, mode, payload, retries)
-        work.record = node.catalog.renew(job, record)
+        work.record = node.local_tables.reappend_lineage(job, record)
         return batch_of(object_id(client, first), work)

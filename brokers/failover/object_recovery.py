@@ -26,20 +26,20 @@ from zray.protocol.ids import (
     task_of,
 )
 
-from ..objects.reconstruction import BEYOND_CAP, OWNER_DIED, RUNS_ONCE, Batch
-from ..objects.types import RunAgain
+from ..objects.reconstruction import BEYOND_CAP, OWNER_DIED, RUNS_ONCE, LineageBatch
+from ..objects.types import Resubmit
 from ..processes.jobs import job_of
 from ..processes.outcomes import error_outcome
 from ..scheduling.types import Range, WorkerState
 
 if TYPE_CHECKING:
-    from ..interfaces import NodeParts
+    from ..interfaces import NodeInterface
 
-_RENEWED_BYTES = 16 << 20
+_REAPPEND_BYTES = 16 << 20
 """The bytes of records to reappend in one call, which takes about 20 ms."""
 
 
-def why_lost(reason: str) -> bytes:
+def lost_object_outcome(reason: str) -> bytes:
     """Return the error outcome of a lost object that can't be reconstructed for this reason."""
     kind = errors.OwnerDiedError if reason == OWNER_DIED else errors.ObjectLostError
     return error_outcome(
@@ -47,23 +47,25 @@ def why_lost(reason: str) -> bytes:
     )
 
 
-def made_here(node: NodeParts, process: ProcessId, object_id: ObjectId) -> None:
+def on_local_object_created(node: NodeInterface, process: ProcessId, object_id: ObjectId) -> None:
     """Record the task that created a large object on a local worker (REGISTER)."""
-    if process != owner_of(object_id) and _may_be_needed(node, object_id):
+    if process != owner_of(object_id) and _may_need_lineage(node, object_id):
         worker = node.scheduler.workers.get(process)
         if worker is not None:
-            _note(node, object_id, (worker,))
+            _record_creator(node, object_id, (worker,))
 
 
-def made_there(node: NodeParts, peer: bytes, object_id: ObjectId) -> None:
+def on_remote_object_created(node: NodeInterface, peer: bytes, object_id: ObjectId) -> None:
     """Record the task that created a large object on a remote worker (STORED_AT)."""
-    if _may_be_needed(node, object_id):
-        remote_workers = node.scheduler.borrowing.borrowed
-        _note(node, object_id, [each for each in remote_workers.values() if each.lender == peer])
+    if _may_need_lineage(node, object_id):
+        remote_workers = node.scheduler.spillback.remote_workers
+        _record_creator(
+            node, object_id, [each for each in remote_workers.values() if each.grantor == peer]
+        )
 
 
-def shared(
-    node: NodeParts,
+def on_refs_shared(
+    node: NodeInterface,
     process: ProcessId,
     object_id: ObjectId = b"",
     packed_outcome: bytes | None = None,
@@ -74,23 +76,23 @@ def shared(
     of one object (`packed_outcome`).
     """
     worker = node.scheduler.workers.get(process)
-    if worker is None or node.cluster is None or not node.cluster.lineage.copying.copies:
+    if worker is None or node.cluster is None or not node.cluster.lineage.replication.copies:
         return
     job = job_of(worker.env)
-    if job and node_of(bytes.fromhex(job)) != node.process:
+    if job and node_of(bytes.fromhex(job)) != node.node_id:
         if packed_outcome is not None and packed_outcome[0] not in (
             outcome.STORED,
-            outcome.ELSEWHERE,
+            outcome.REMOTE,
         ):
-            node.catalog.value_shared(job, object_id, packed_outcome)
+            node.local_tables.value_shared(job, object_id, packed_outcome)
         is_pending = (
             packed_outcome is None and owner_of(object_id) == process if object_id else False
         )
         number = task_number_of(number_of(object_id)) if is_pending else 0
-        node.cluster.lineage.shared(process, number)
+        node.cluster.lineage.on_ref_shared(process, number)
 
 
-def is_spare(node: NodeParts, object_id: ObjectId, peer: bytes = b"") -> bool:
+def is_redundant_result(node: NodeInterface, object_id: ObjectId, peer: bytes = b"") -> bool:
     """Return whether a reconstructed result is redundant, because only a sibling result was lost.
 
     Args:
@@ -100,19 +102,21 @@ def is_spare(node: NodeParts, object_id: ObjectId, peer: bytes = b"") -> bool:
     entry = node.objects.entries.get(object_id)
     if entry is None:
         return True
-    is_lost = entry.outcome in (None, node.objects.copies_died_outcome)
-    return not is_lost and peer not in entry.kept_at
+    is_lost = entry.outcome in (None, node.objects.all_copies_lost_outcome)
+    return not is_lost and peer not in entry.primary_nodes
 
 
-def _may_be_needed(node: NodeParts, object_id: ObjectId) -> bool:
+def _may_need_lineage(node: NodeInterface, object_id: ObjectId) -> bool:
     """Return whether this node owns an object that could be lost with another node."""
     cluster = node.cluster
     return cluster is not None and bool(cluster.members) and not node.objects.is_foreign(object_id)
 
 
-def _note(node: NodeParts, result_id: ObjectId, workers: Iterable[WorkerState]) -> None:
+def _record_creator(
+    node: NodeInterface, result_id: ObjectId, workers: Iterable[WorkerState]
+) -> None:
     reconstruction = node.objects.reconstruction
-    if result_id in reconstruction.made_by:
+    if result_id in reconstruction.producers:
         return
     client, number = owner_of(result_id), task_number_of(number_of(result_id))
     for worker in workers:
@@ -120,17 +124,19 @@ def _note(node: NodeParts, result_id: ObjectId, workers: Iterable[WorkerState]) 
             if work.task_class.client == client and 0 <= number - work.first < work.count:
                 task = object_id(client, work.first)
                 batch = reconstruction.batches.get(task) or batch_of(task, work)
-                reconstruction.made(result_id, batch, number - work.first)
+                reconstruction.record_output(result_id, batch, number - work.first)
                 return
 
 
-def batch_of(task: ObjectId, work: Range) -> Batch:
+def batch_of(task: ObjectId, work: Range) -> LineageBatch:
     """Return the lineage of a submitted batch. `task` is the id of its first task."""
     why_not = RUNS_ONCE if work.task_class.runs_once else "" if work.record >= 0 else BEYOND_CAP
     inputs = () if why_not else _inputs(work)
-    job = job_of(work.shape.env)
+    job = job_of(work.scheduling_key.env)
     nbytes = len(work.payload)
-    return Batch(task, job, work.record, work.task_class, work.first, inputs, why_not, nbytes)
+    return LineageBatch(
+        task, job, work.record, work.task_class, work.first, inputs, why_not, nbytes
+    )
 
 
 def _inputs(work: Range) -> list[tuple[ObjectId, ...]]:
@@ -141,8 +147,8 @@ def _inputs(work: Range) -> list[tuple[ObjectId, ...]]:
     return list(map(dependencies, calls))
 
 
-def made_by_lease(
-    node: NodeParts,
+def handle_leased_task(
+    node: NodeInterface,
     process: ProcessId,
     object_id: ObjectId,
     class_number: int,
@@ -157,30 +163,30 @@ def made_by_lease(
     task_class = node.scheduler.classes.get((client, class_number))
     if (
         task_class is None
-        or not node.scheduler.leases.has(client, process)
-        or not _may_be_needed(node, object_id)
-        or task_of(object_id) in node.objects.reconstruction.origins
+        or not node.scheduler.leases.is_leased_to(client, process)
+        or not _may_need_lineage(node, object_id)
+        or task_of(object_id) in node.objects.reconstruction.tasks
     ):
         return
     first, retries = task_number_of(number_of(object_id)), task_class.spec.max_retries
-    job = job_of(task_class.shape.env)
+    job = job_of(task_class.scheduling_key.env)
     row = [class_number, first, 1, 0, 1, 0, retries]
     work = Range(task_class, first, 1, 0, 1, 0, arguments, retries)
-    work.record = node.catalog.tasks_submitted(job, client, [row], [arguments])
+    work.record = node.local_tables.tasks_submitted(job, client, [row], [arguments])
     batch = batch_of(task_of(object_id), work)
-    node.objects.reconstruction.made(object_id, batch, 0)
+    node.objects.reconstruction.record_output(object_id, batch, 0)
 
 
-def run_again(node: NodeParts, command: RunAgain) -> None:
+def resubmit(node: NodeInterface, command: Resubmit) -> None:
     """Queue lost tasks for reconstruction."""
-    batch: Batch = command.batch
+    batch: LineageBatch = command.batch
     task_class, first = batch.task_class, batch.first
     numbers = range(first + command.low, first + command.high)
 
     def fail(reason: str) -> None:
         node.objects.reconstruction.failed(task_class.client, numbers, reason)
 
-    packed = node.catalog.submitted(batch.job, batch.position)
+    packed = node.local_tables.read_lineage_record(batch.job, batch.position)
     if packed is None:
         fail(BEYOND_CAP)
         return
@@ -190,13 +196,13 @@ def run_again(node: NodeParts, command: RunAgain) -> None:
     retries = task_class.spec.max_retries
     work = Range(task_class, first, count, command.low, command.high, mode, payload, retries)
     work.record = batch.position
-    if not node.scheduler.places.could_run(work.shape):
+    if not node.scheduler.feasibility.is_feasible(work.scheduling_key):
         fail(f"no node that is there could run its task {work.name_of(work.low)}")
         return
-    node.scheduler.run_again(work)
+    node.scheduler.resubmit(work)
 
 
-def keep_lineage(node: NodeParts) -> None:
+def maintain_lineage(node: NodeInterface) -> None:
     """Keep the needed lineage within its limits. Call this a few times a second.
 
     Needed records that the log is about to drop are appended again. If they exceed half of the
@@ -204,33 +210,33 @@ def keep_lineage(node: NodeParts) -> None:
     bytes as the store's memory, and none while the disk is full.
     """
     reconstruction, store = node.objects.reconstruction, node.store
-    if not reconstruction.origins:
+    if not reconstruction.tasks:
         return
     spare_max = 0 if store.disk_error is not None else store.segment.capacity_bytes
-    spare_bytes = sum(reconstruction.spare_values().values())
+    spare_bytes = sum(reconstruction.lineage_only_values().values())
     if spare_bytes > spare_max:
-        reconstruction.forget_values(spare_bytes - spare_max)
-    for job, cut in node.catalog.lineage_soon_cut().items():
-        living = reconstruction.living(job)
-        excess = sum(each.nbytes for each in living) - node.catalog.lineage_bytes_max // 2
-        old: dict[int, Batch] = {}
+        reconstruction.evict_values(spare_bytes - spare_max)
+    for job, cut in node.local_tables.lineage_eviction_positions().items():
+        living = reconstruction.needed_batches(job)
+        excess = sum(each.nbytes for each in living) - node.local_tables.lineage_bytes_max // 2
+        old: dict[int, LineageBatch] = {}
         for batch in living:
             if excess > 0:
                 excess -= batch.nbytes
-                reconstruction.forget(batch)
+                reconstruction.evict(batch)
             elif batch.position < cut:
                 old[batch.position] = batch
-        _renew(node, job, old)
+        _reappend(node, job, old)
 
 
-def _renew(node: NodeParts, job: str, old: dict[int, Batch]) -> None:
+def _reappend(node: NodeInterface, job: str, old: dict[int, LineageBatch]) -> None:
     """Append records again at the end of their log."""
     nbytes = 0
-    while old and nbytes < _RENEWED_BYTES:
-        records = node.catalog.submissions(job, min(old))
+    while old and nbytes < _REAPPEND_BYTES:
+        records = node.local_tables.read_lineage_records(job, min(old))
         nbytes += sum(map(len, records.values()))
         if min(old) not in records:
-            node.objects.reconstruction.forget(old.pop(min(old)))
+            node.objects.reconstruction.evict(old.pop(min(old)))
             continue
         for position in sorted(old.keys() & records.keys()):
-            old.pop(position).position = node.catalog.renew(job, records[position])
+            old.pop(position).position = node.local_tables.reappend_lineage(job, records[position])

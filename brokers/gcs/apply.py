@@ -15,25 +15,25 @@ from typing import Any
 from zray.errors import GcsError
 from zray.protocol.packing import packb, unpackb
 
-from ..raft.configuration import Group, Member, foreign, goes_on
-from ..storage.store import Change, Delete, Entry, Put, Snapshot, State, Write
+from ..raft.configuration import Configuration, RaftMember, cluster_mismatch_text, descends_from
+from ..storage.store import Change, Delete, Entry, Put, ScanResult, State, Write
 from . import code_gc
 from .apply_deaths import (
     INCARNATIONS,
     Applied,
     actor_writes,
-    end_of_node,
+    continue_node_cleanup,
+    end_node,
+    end_sessions,
+    free_names,
     is_dead,
     name_key,
-    names_free,
-    node_ends,
     prune,
     record_of,
-    session_end,
 )
 from .records import ActorRecord, JobRecord, LeaseSettings, NodeRecord
 
-ANSWER_BYTES_MAX = 1 << 20
+REPLY_BYTES_MAX = 1 << 20
 """The size limit for the result of a write, which is stored, and for one page of a read."""
 
 VOTERS_TABLE, VOTERS_KEY = "voters", b"group"
@@ -46,16 +46,16 @@ _READ_STEP = 64
 _DROP_STEP = 8
 _LEASE_SETTINGS = ("settings", b"leases")
 """The table and the key of the cluster's LeaseSettings."""
-OF_GROUP = frozenset(("VOTER_ADD", "VOTER_REMOVE", "VOTERS_SET"))
+CONFIG_COMMANDS = frozenset(("VOTER_ADD", "VOTER_REMOVE", "VOTERS_SET"))
 """The commands that change the Raft configuration."""
 
-Rule = Callable[[State, Any, float], Applied]
+Handler = Callable[[State, Any, float], Applied]
 
 
 # ----------------------------------------------------------------------------------------- nodes
 
 
-def _nothing(_state: State, _fields: Any, _now: float) -> Applied:
+def _noop(_state: State, _fields: Any, _now: float) -> Applied:
     return None, []
 
 
@@ -63,31 +63,31 @@ def _refused(_state: State, fields: Any, _now: float) -> Applied:
     raise GcsError(fields[0])
 
 
-def group_in(changes: Iterable[Change]) -> Group | None:
+def config_in_changes(changes: Iterable[Change]) -> Configuration | None:
     """Return the Raft configuration that these changes write, or None if they write none."""
     packed = [change.value for change in changes if change.table == VOTERS_TABLE]
-    return Group.unpack(packed[-1]) if packed and packed[-1] is not None else None
+    return Configuration.unpack(packed[-1]) if packed and packed[-1] is not None else None
 
 
-def group_of(state: State) -> Group:
+def stored_config(state: State) -> Configuration:
     """Return the Raft configuration that is stored in the tables."""
     entry = state.get(VOTERS_TABLE, VOTERS_KEY)
-    return Group() if entry is None else Group.unpack(entry.value)
+    return Configuration() if entry is None else Configuration.unpack(entry.value)
 
 
 def _voter_add(state: State, fields: Any, _now: float) -> Applied:
     voter_id, address = fields
-    config = group_of(state)
+    config = stored_config(state)
     is_voter = voter_id in config.voters
     is_new = voter_id not in config.addresses
     if config.addresses.get(voter_id) == address:
         return False, []
-    changed = config.with_member(Member(voter_id, address, votes=is_voter))
+    changed = config.with_member(RaftMember(voter_id, address, is_voter=is_voter))
     return is_new, [Put(VOTERS_TABLE, VOTERS_KEY, changed.pack())]
 
 
 def _voter_remove(state: State, fields: Any, _now: float) -> Applied:
-    config = group_of(state)
+    config = stored_config(state)
     if config.voters == {fields[0]}:
         raise GcsError("the last voter can't be removed: the GCS could no longer commit anything")
     if fields[0] not in config.addresses:
@@ -98,19 +98,19 @@ def _voter_remove(state: State, fields: Any, _now: float) -> Applied:
 def _voters_set(state: State, fields: Any, _now: float) -> Applied:
     """Replace the configuration, unless it has changed since the new one was computed."""
     before, after = fields
-    if group_of(state).pack() != before:
+    if stored_config(state).pack() != before:
         return False, []
     return True, [Put(VOTERS_TABLE, VOTERS_KEY, after)]
 
 
-def _leases_of(state: State) -> LeaseSettings:
+def _stored_lease_settings(state: State) -> LeaseSettings:
     return record_of(state, *_LEASE_SETTINGS, LeaseSettings) or LeaseSettings()
 
 
 def _lease_settings(state: State, fields: Any, _now: float) -> Applied:
     """Store the settings that a head was started with; check those of any other node."""
     overrides, is_head = fields
-    current = _leases_of(state)
+    current = _stored_lease_settings(state)
     requested = replace(current, **overrides)
     if requested == current:
         return False, []
@@ -132,16 +132,18 @@ def _join(state: State, fields: Any, now: float) -> Applied:
     addresses = dict(addresses)
     node_cluster_id, cluster_ids = (
         bytes.fromhex(addresses.pop("cluster", "")),
-        group_of(state).clusters,
+        stored_config(state).cluster_ids,
     )
-    if node_cluster_id and not goes_on(cluster_ids, [node_cluster_id]):
-        raise GcsError(foreign(cluster_ids, [node_cluster_id]))
+    if node_cluster_id and not descends_from(cluster_ids, [node_cluster_id]):
+        raise GcsError(cluster_mismatch_text(cluster_ids, [node_cluster_id]))
     last_incarnation = state.get(INCARNATIONS, node_id)
     incarnation = (
         1 if last_incarnation is None else int.from_bytes(last_incarnation.value, "big") + 1
     )
     # A node that joins again without having died may still hold its earlier lease.
-    leases = _leases_of(state) if previous is None or previous.state == "dead" else previous
+    leases = (
+        _stored_lease_settings(state) if previous is None or previous.state == "dead" else previous
+    )
     record = NodeRecord(
         node_id=node_id,
         addresses=addresses,
@@ -172,12 +174,12 @@ def _successor(state: State, fields: Any, _now: float) -> Applied:
 
 def _leave(state: State, fields: Any, now: float) -> Applied:
     node_id, incarnation = fields
-    return end_of_node(state, node_id, incarnation, "its node has left", now)
+    return end_node(state, node_id, incarnation, "its node has left", now)
 
 
 def _node_died(state: State, fields: Any, now: float) -> Applied:
     node_id, incarnation, cause = fields
-    return end_of_node(state, node_id, incarnation, f"its node died: {cause}", now)
+    return end_node(state, node_id, incarnation, f"its node died: {cause}", now)
 
 
 # ---------------------------------------------------------------------------------------- actors
@@ -227,7 +229,7 @@ def _actor_lookup(state: State, fields: Any, _now: float) -> Applied:
 
 def _actor_list(state: State, fields: Any, _now: float) -> Applied:
     state_filter, job_id, limit, after = fields
-    page = _page_of(state, "actors", b"", limit, after)
+    page = _read_page(state, "actors", b"", limit, after)
     records = []
     for _, entry in page.entries:
         record = ActorRecord.unpack(entry.value)
@@ -265,7 +267,7 @@ def _name_lookup(state: State, fields: Any, _now: float) -> Applied:
 def _name_list(state: State, fields: Any, _now: float) -> Applied:
     namespace, limit, after = fields
     prefix = b"" if namespace is None else name_key(namespace, "")
-    page = _page_of(state, "names", prefix, limit, after)
+    page = _read_page(state, "names", prefix, limit, after)
     rows = []
     for key, entry in page.entries:
         if not is_dead(state, entry.value):
@@ -304,7 +306,7 @@ def _node_list(state: State, fields: Any, _now: float) -> Applied:
 
 
 def _record_list(state: State, table: str, fields: Any) -> Applied:
-    page = _page_of(state, table, b"", *fields)
+    page = _read_page(state, table, b"", *fields)
     records = [entry.value for _, entry in page.entries]
     return [records, page.entries[-1][0] if page.more else None], []
 
@@ -446,11 +448,11 @@ def _kv_keys(state: State, fields: Any, _now: float) -> Applied:
     namespace, prefix, limit, after = fields
     skip = len(_kv_key(namespace, b""))
     cursor = _kv_key(namespace, after) if after else b""
-    page = _page_of(state, "kv", _kv_key(namespace, prefix), limit, cursor)
+    page = _read_page(state, "kv", _kv_key(namespace, prefix), limit, cursor)
     keys = [key[skip:] for key, _ in page.entries]
     if page.more and not keys[-1]:
         # The empty key can't serve as a cursor, because it means "from the start".
-        page = _page_of(state, "kv", _kv_key(namespace, prefix), limit, page.entries[-1][0])
+        page = _read_page(state, "kv", _kv_key(namespace, prefix), limit, page.entries[-1][0])
         keys += [key[skip:] for key, _ in page.entries]
     return [keys, keys[-1] if page.more else None], []
 
@@ -466,7 +468,7 @@ def _row_of(entry: Entry) -> list[Any]:
 
 def _range(state: State, fields: Any, _now: float) -> Applied:
     table, prefix, limit, after = fields
-    page = _page_of(state, table, prefix, limit, after)
+    page = _read_page(state, table, prefix, limit, after)
     rows = [
         [key, entry.value, entry.create_revision, entry.modify_revision]
         for key, entry in page.entries
@@ -474,7 +476,7 @@ def _range(state: State, fields: Any, _now: float) -> Applied:
     return [page.revision, rows, page.more], []
 
 
-def _page_of(state: State, table: str, prefix: bytes, limit: int, after: bytes) -> Snapshot:
+def _read_page(state: State, table: str, prefix: bytes, limit: int, after: bytes) -> ScanResult:
     """Return up to `limit` entries that fit into one reply, and at least one if any match.
 
     The revision is that of the first scan, so a watch from that revision misses no change.
@@ -487,11 +489,11 @@ def _page_of(state: State, table: str, prefix: bytes, limit: int, after: bytes) 
         revision = step.revision if revision is None else revision
         for key, entry in step.entries:
             size += len(key) + len(entry.value)
-            if entries and size > ANSWER_BYTES_MAX:
-                return Snapshot(revision, tuple(entries), more=True)
+            if entries and size > REPLY_BYTES_MAX:
+                return ScanResult(revision, tuple(entries), more=True)
             entries.append((key, entry))
         if not step.more or len(entries) >= limit:
-            return Snapshot(revision, tuple(entries), more=step.more)
+            return ScanResult(revision, tuple(entries), more=step.more)
         after = entries[-1][0]
 
 
@@ -501,7 +503,7 @@ def _transact(state: State, fields: Any, _now: float) -> Applied:
         if len({(table, key) for _kind, table, key, *_value in branch}) < len(branch):
             raise GcsError("a transaction that names one key twice is refused: merge the two")
     # A list, not a generator, so that every comparison is validated.
-    succeeded = all([_holds(state, *row) for row in compare])
+    succeeded = all([_compare(state, *row) for row in compare])
     writes: list[Write] = []
     rows: list[list[Any] | None] = []
     for kind, table, key, *value in branches[0 if succeeded else 1]:
@@ -512,9 +514,9 @@ def _transact(state: State, fields: Any, _now: float) -> Applied:
         else:
             entry = state.get(table, key)
             rows.append(None if entry is None else _row_of(entry))
-    if sum(len(item[0]) for item in rows if item) > ANSWER_BYTES_MAX:
+    if sum(len(item[0]) for item in rows if item) > REPLY_BYTES_MAX:
         raise GcsError(
-            f"a transaction that reads more than {ANSWER_BYTES_MAX} bytes is refused,"
+            f"a transaction that reads more than {REPLY_BYTES_MAX} bytes is refused,"
             " because the GCS stores its result until it is acknowledged; read large"
             " values with GET"
         )
@@ -526,7 +528,7 @@ _OPERANDS = {"exists": type(None), "missing": type(None), "value": bytes, "revis
 last change (0 if the key is missing)."""
 
 
-def _holds(state: State, table: str, key: bytes, comparison: str, operand: Any) -> bool:
+def _compare(state: State, table: str, key: bytes, comparison: str, operand: Any) -> bool:
     if type(operand) is not _OPERANDS[comparison]:
         raise GcsError(
             f"comparison {comparison!r} with {type(operand).__name__} is refused: use exists or"
@@ -540,19 +542,19 @@ def _holds(state: State, table: str, key: bytes, comparison: str, operand: Any) 
     return (entry is not None) == (comparison == "exists")
 
 
-RULES: dict[str, Rule] = {
-    "SESSION_OPEN": _nothing,
-    "NOOP": _nothing,
+HANDLERS: dict[str, Handler] = {
+    "SESSION_OPEN": _noop,
+    "NOOP": _noop,
     "REFUSED": _refused,
     "LEASE_SETTINGS": _lease_settings,
     "JOIN": _join,
     "LEAVE": _leave,
     "SUCCESSOR": _successor,
     "NODE_DIED": _node_died,
-    "NODE_ENDS": node_ends,
-    "NAMES_FREE": names_free,
+    "NODE_ENDS": continue_node_cleanup,
+    "NAMES_FREE": free_names,
     "PRUNE": prune,
-    "SESSION_END": session_end,
+    "SESSION_END": end_sessions,
     "ACTOR_REGISTER": _actor_register,
     "ACTOR_UPDATE": _actor_update,
     "ACTOR_END": _actor_end,

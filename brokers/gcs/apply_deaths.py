@@ -24,7 +24,7 @@ NODE_PREFIX_BYTES = 4
 Applied = tuple[Any, list[Write]]
 """The return value of a handler: the command's result and its writes."""
 
-RESTS = "rests"
+CLEANUPS = "rests"
 """The table of unfinished cleanups after node deaths, keyed by node id and incarnation."""
 INCARNATION_BYTES = 8
 
@@ -39,9 +39,9 @@ long on a busy machine."""
 SLICE_BYTES = 256 << 10
 """A slice also ends once it has read this many bytes."""
 
-_STEP = 50
+_SCAN_STEP = 50
 
-IN_SLICES = frozenset(("NAMES_FREE", "SESSION_END", "FUNCTION_DROP", "CODE_COLLECT"))
+SLICED_COMMANDS = frozenset(("NAMES_FREE", "SESSION_END", "FUNCTION_DROP", "CODE_COLLECT"))
 """The commands whose result is the fields of the next slice, or None after the last. Their progress
 is not stored, so a new leader issues them again."""
 
@@ -61,7 +61,7 @@ def name_key(namespace: str, name: str) -> bytes:
     return namespace.encode() + b"\0" + name.encode()
 
 
-def names_free(state: State, fields: Any, _now: float) -> Applied:
+def free_names(state: State, fields: Any, _now: float) -> Applied:
     """Free one slice of the names of dead actors whose owner nodes' leases have expired.
 
     The result is the fields of the next slice, or None after the last.
@@ -76,14 +76,14 @@ def names_free(state: State, fields: Any, _now: float) -> Applied:
         if actor is None or ActorRecord.field_of(actor.value, "state") != "dead":
             continue
         if owner_prefix not in joined_at:
-            joined_at[owner_prefix] = _began_at(state, owner_prefix)
+            joined_at[owner_prefix] = _join_revision(state, owner_prefix)
         # If the node has joined again, its new incarnation frees the names of its own actors.
         if not actor.create_revision > joined_at[owner_prefix] > 0:
             writes.append(Delete("names", key))
     return (prefixes, page.entries[-1][0]) if page.more else None, writes
 
 
-def _began_at(state: State, owner_prefix: bytes) -> int:
+def _join_revision(state: State, owner_prefix: bytes) -> int:
     """Return the revision at which a node's current incarnation joined, or 0 if it is dead."""
     for node_id, entry in state.scan("nodes", owner_prefix).entries:
         if NodeRecord.field_of(entry.value, "state") == "alive":
@@ -98,7 +98,7 @@ def is_dead(state: State, actor_id: bytes) -> bool:
     return entry is not None and ActorRecord.field_of(entry.value, "state") == "dead"
 
 
-def homes_of(state: State, node_id: bytes) -> list[bytes]:
+def owned_prefixes(state: State, node_id: bytes) -> list[bytes]:
     """Return a node's id prefix and the prefixes of the nodes that it has taken over."""
     node = record_of(state, "nodes", node_id, NodeRecord)
     inherited = () if node is None else node.inherited
@@ -107,7 +107,7 @@ def homes_of(state: State, node_id: bytes) -> list[bytes]:
 
 
 @dataclass(frozen=True, slots=True)
-class _Rest:
+class _Cleanup:
     """The remaining cleanup after a node's death.
 
     `ranges` holds the (table, key prefix) pairs still to scan, and `after` is the last key that was
@@ -117,20 +117,20 @@ class _Rest:
     successor: bytes
     cause: str
     ended_at: float
-    places: list[tuple[str, bytes]]
+    ranges: list[tuple[str, bytes]]
     after: bytes = b""
 
     def pack(self) -> bytes:
-        ranges = [*map(list, self.places)]
+        ranges = [*map(list, self.ranges)]
         return packb((1, self.successor, self.cause, self.ended_at, ranges, self.after))
 
     @classmethod
-    def unpack(cls, packed: bytes) -> _Rest:
+    def unpack(cls, packed: bytes) -> _Cleanup:
         _schema, successor, cause, ended_at, ranges, after = unpackb(packed)
         return cls(successor, cause, ended_at, [(table, prefix) for table, prefix in ranges], after)
 
 
-def end_of_node(state: State, node_id: bytes, incarnation: int, cause: str, now: float) -> Applied:
+def end_node(state: State, node_id: bytes, incarnation: int, cause: str, now: float) -> Applied:
     """Mark one incarnation of a node dead, together with the actors and jobs that it owns.
 
     Actors that outlive their owner node pass to its successor, which decides what happens to them.
@@ -153,14 +153,14 @@ def end_of_node(state: State, node_id: bytes, incarnation: int, cause: str, now:
     ended = replace(node, state="dead", successor=successor)
     writes: list[Write] = [Put("nodes", node_id, ended.pack())]
     owner_prefix = node_id[:NODE_PREFIX_BYTES]
-    ranges = [("actors", owned) for owned in homes_of(state, node_id)]
-    ranges += [("jobs", owner_prefix), ("cluster", job_place(owner_prefix))]
-    first_slice = _Part(state, node_id, _Rest(successor, cause, now, ranges))
+    ranges = [("actors", owned) for owned in owned_prefixes(state, node_id)]
+    ranges += [("jobs", owner_prefix), ("cluster", job_key(owner_prefix))]
+    first_slice = _CleanupSlice(state, node_id, _Cleanup(successor, cause, now, ranges))
     writes += first_slice.writes
     if successor_record is not None:
         # The ranges that are not scanned yet may also contain surviving actors.
-        unscanned = [] if first_slice.rest is None else first_slice.rest.places
-        inherited = first_slice.live_on | {
+        unscanned = [] if first_slice.remaining is None else first_slice.remaining.ranges
+        inherited = first_slice.surviving_prefixes | {
             prefix for table, prefix in unscanned if table == "actors"
         }
         if inherited:
@@ -168,27 +168,29 @@ def end_of_node(state: State, node_id: bytes, incarnation: int, cause: str, now:
                 successor_record, inherited=[*successor_record.inherited, *sorted(inherited)]
             )
             writes.append(Put("nodes", successor, successor_record.pack()))
-    if first_slice.rest is not None:
+    if first_slice.remaining is not None:
         incarnation_key = incarnation.to_bytes(INCARNATION_BYTES, "big")
-        writes.append(Put(RESTS, node_id + incarnation_key, first_slice.rest.pack()))
+        writes.append(Put(CLEANUPS, node_id + incarnation_key, first_slice.remaining.pack()))
     return True, writes
 
 
-def node_ends(state: State, _fields: Any, _now: float) -> Applied:
+def continue_node_cleanup(state: State, _fields: Any, _now: float) -> Applied:
     """Run the next slice of the cleanup after the earliest node death."""
-    cleanups = state.scan(RESTS).entries
+    cleanups = state.scan(CLEANUPS).entries
     if not cleanups:
         return None, []
     key, entry = min(cleanups, key=lambda row: (row[1].create_revision, row[0]))
     node_id = key[:-INCARNATION_BYTES]
-    next_slice = _Part(state, node_id, _Rest.unpack(entry.value), entry.create_revision)
+    next_slice = _CleanupSlice(state, node_id, _Cleanup.unpack(entry.value), entry.create_revision)
     progress = (
-        Delete(RESTS, key) if next_slice.rest is None else Put(RESTS, key, next_slice.rest.pack())
+        Delete(CLEANUPS, key)
+        if next_slice.remaining is None
+        else Put(CLEANUPS, key, next_slice.remaining.pack())
     )
     return None, [*next_slice.writes, progress]
 
 
-class _Part:
+class _CleanupSlice:
     """One slice of the cleanup after a node's death, sized for one log entry.
 
     Args:
@@ -199,21 +201,23 @@ class _Part:
     """
 
     def __init__(
-        self, state: State, node: bytes, cleanup: _Rest, death_revision: int | None = None
+        self, state: State, node: bytes, cleanup: _Cleanup, death_revision: int | None = None
     ) -> None:
         self._state = state
         self._node = node
-        self._of = cleanup
-        self._death = death_revision
-        self._heirs = set() if death_revision is None else self._successors(cleanup.successor)
+        self._cleanup = cleanup
+        self._death_revision = death_revision
+        self._successor_ids = (
+            set() if death_revision is None else self._successor_chain(cleanup.successor)
+        )
         self.writes: list[Write] = []
-        self.live_on: set[bytes] = set()
+        self.surviving_prefixes: set[bytes] = set()
         """The id prefixes that have surviving actors."""
-        self.rest: _Rest | None = None
+        self.remaining: _Cleanup | None = None
         """The work that remains after this slice."""
         self._run()
 
-    def _successors(self, node_id: bytes) -> set[bytes]:
+    def _successor_chain(self, node_id: bytes) -> set[bytes]:
         """Return the chain of successors that starts with this node."""
         chain: set[bytes] = set()
         while node_id and node_id not in chain:
@@ -223,50 +227,50 @@ class _Part:
         return chain
 
     def _run(self) -> None:
-        ranges, after = list(self._of.places), self._of.after
+        ranges, after = list(self._cleanup.ranges), self._cleanup.after
         rows = nbytes = 0
         while ranges and rows < SLICE_ROWS and nbytes < SLICE_BYTES:
             table, prefix = ranges[0]
-            page = self._state.scan(table, prefix, min(_STEP, SLICE_ROWS - rows), after=after)
+            page = self._state.scan(table, prefix, min(_SCAN_STEP, SLICE_ROWS - rows), after=after)
             for key, entry in page.entries:
                 nbytes += len(entry.value)
-                self._end(table, key, entry, prefix)
+                self._end_row(table, key, entry, prefix)
             rows += max(1, len(page.entries))
             after = page.entries[-1][0] if page.more else b""
             if not page.more:
                 ranges.pop(0)
         if ranges:
-            self.rest = replace(self._of, places=ranges, after=after)
+            self.remaining = replace(self._cleanup, ranges=ranges, after=after)
 
-    def _end(self, table: str, key: bytes, entry: Entry, owner_prefix: bytes) -> None:
+    def _end_row(self, table: str, key: bytes, entry: Entry, owner_prefix: bytes) -> None:
         if table == "actors":
             self._end_actor(key, entry, owner_prefix)
-        elif self._death is not None and entry.modify_revision > self._death:
+        elif self._death_revision is not None and entry.modify_revision > self._death_revision:
             return
         elif table == "cluster":
             self.writes.append(Delete(table, key))
         elif (job := JobRecord.unpack(entry.value)).state == "running":
-            cause, ended_at = self._of.cause, self._of.ended_at
+            cause, ended_at = self._cleanup.cause, self._cleanup.ended_at
             failed = replace(job, state="failed", ended_at=ended_at, message=cause)
             self.writes.append(Put(table, key, failed.pack()))
 
     def _end_actor(self, key: bytes, entry: Entry, owner_prefix: bytes) -> None:
         actor = ActorRecord.unpack(entry.value)
-        is_later = self._death is not None and entry.create_revision > self._death
-        if actor.state == "dead" or is_later or not self._has_books(actor, owner_prefix):
+        is_later = self._death_revision is not None and entry.create_revision > self._death_revision
+        if actor.state == "dead" or is_later or not self._manages(actor, owner_prefix):
             return
-        successor = self._of.successor
-        if actor.node_id in self._heirs:
+        successor = self._cleanup.successor
+        if actor.node_id in self._successor_ids:
             self.writes.append(Put("actors", key, replace(actor, keeper=successor).pack()))
         elif successor and actor.outlives_home and actor.restarts_left:
-            self.live_on.add(owner_prefix)
+            self.surviving_prefixes.add(owner_prefix)
             surviving = replace(actor, state="restarting", keeper=successor)
             self.writes.append(Put("actors", key, surviving.pack()))
         else:
-            dead = replace(actor, state="dead", death_cause=self._of.cause)
+            dead = replace(actor, state="dead", death_cause=self._cleanup.cause)
             self.writes += actor_writes(self._state, dead, keeps_name=True)
 
-    def _has_books(self, actor: ActorRecord, owner_prefix: bytes) -> bool:
+    def _manages(self, actor: ActorRecord, owner_prefix: bytes) -> bool:
         """Return whether the dead node, and not another one, manages this actor.
 
         If a node rejoins after its death, its earlier actors stay with its successor, and it
@@ -274,10 +278,10 @@ class _Part:
         """
         if actor.keeper:
             return actor.keeper == self._node
-        return self._node.startswith(owner_prefix) or not _began_at(self._state, owner_prefix)
+        return self._node.startswith(owner_prefix) or not _join_revision(self._state, owner_prefix)
 
 
-def job_place(job_id: bytes) -> bytes:
+def job_key(job_id: bytes) -> bytes:
     """Return the key, in the table "cluster", of the data that a job's workers need.
 
     Args:
@@ -307,7 +311,7 @@ def _holds_name(state: State, actor: ActorRecord) -> bool:
     return claim is not None and claim.value == actor.actor_id
 
 
-def session_end(state: State, fields: Any, _now: float) -> Applied:
+def end_sessions(state: State, fields: Any, _now: float) -> Applied:
     """Delete the stored replies of sessions. Return the fields of the next slice, or None."""
     (sessions,) = fields
     writes: list[Write] = []

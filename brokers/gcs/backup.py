@@ -17,15 +17,15 @@ from zray.protocol.packing import packb, unpackb
 
 from ..storage.store import Change, Row
 from .apply import VOTERS_TABLE
-from .snapshot import Copied, IncomingTables, page_of
+from .snapshot import SnapshotReceiver, SnapshotSource, read_chunk
 
-LEFT_OUT = frozenset((VOTERS_TABLE, "keys"))
+EXCLUDED_TABLES = frozenset((VOTERS_TABLE, "keys"))
 _ROWS = "rows"
 _CHANGES = "changes"
 _PART_BYTES = 512 << 10
 
 
-def next_part(store: Copied, cursor: bytes) -> list[bytes]:
+def next_part(store: SnapshotSource, cursor: bytes) -> list[bytes]:
     """Return [the next cursor, this part]. The cursor is b"" after the last part.
 
     Args:
@@ -35,10 +35,10 @@ def next_part(store: Copied, cursor: bytes) -> list[bytes]:
         GcsCompactedError: the history no longer has all changes since the first part, so the backup
             must start again.
     """
-    names = sorted(store.names() - LEFT_OUT)
+    names = sorted(store.names() - EXCLUDED_TABLES)
     since, table, after = unpackb(cursor) if cursor else (store.revision, "", b"")
     if table is not None:
-        rows, remaining, after = page_of(store, [name for name in names if name >= table], after)
+        rows, remaining, after = read_chunk(store, [name for name in names if name >= table], after)
         next_cursor = (since, remaining[0] if remaining else None, after)
         return [packb(next_cursor), packb((_ROWS, rows))]
     part: list[Change] = []
@@ -49,23 +49,23 @@ def next_part(store: Copied, cursor: bytes) -> list[bytes]:
         since = revision
         for change in changes:
             size += len(change.key) + len(change.value or b"")
-            if change.table not in LEFT_OUT:
+            if change.table not in EXCLUDED_TABLES:
                 part.append(change)
     return [b"", packb((_CHANGES, part))]
 
 
-def rows_in(parts: Iterable[bytes]) -> list[Row]:
+def rows_from_parts(parts: Iterable[bytes]) -> list[Row]:
     """Return the rows that result from the parts of a backup.
 
     Raises:
         GcsError: a part is of a kind that this release does not know.
     """
-    receiver = IncomingTables()
+    receiver = SnapshotReceiver()
     changes: list[Change] = []
     for number, part in enumerate(parts):
         kind, rows = unpackb(part)
         if kind == _ROWS:
-            receiver.take(number, rows)
+            receiver.add_chunk(number, rows)
         elif kind == _CHANGES:
             changes += rows
         else:

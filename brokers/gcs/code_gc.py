@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import Any
 
 from ..storage.store import Delete, State, Write
-from .apply_deaths import SLICE_BYTES, SLICE_ROWS, job_place
+from .apply_deaths import SLICE_BYTES, SLICE_ROWS, job_key
 
 COLLECT_AFTER = 500
 """A collection is due when the table has gained this many rows."""
@@ -27,7 +27,7 @@ def detached_key(actor: bytes) -> bytes:
 
 def is_quiescent(state: State) -> bool:
     """Return whether the cluster has no running job and no actor that could outlive one."""
-    roots = (("cluster", job_place(b"")), ("cluster", detached_key(b"")), ("names", b""))
+    roots = (("cluster", job_key(b"")), ("cluster", detached_key(b"")), ("names", b""))
     return not any(state.scan(table, prefix, 1).entries for table, prefix in roots)
 
 

@@ -20,12 +20,12 @@ from zray.errors import GcsError, RemoteProtocolError
 from zray.protocol.ids import OBJECT_ID_BYTES, PROCESS_ID_BYTES
 from zray.protocol.limits import NODE_LEASE_S
 from zray.protocol.packing import packb
-from zray.protocol.roles import LINKED
+from zray.protocol.roles import PEER_ROLES
 from zray.protocol.validators import is_count, is_flag
 
 from ..raft.log import VOTER_ID_BYTES
 from ..storage.store import CHANGES_MAX, Entry, State
-from .apply import CHUNK_BYTES_MAX, FUNCTION_CHUNKS_MAX, RULES, Rule
+from .apply import CHUNK_BYTES_MAX, FUNCTION_CHUNKS_MAX, HANDLERS, Handler
 from .apply_deaths import NODE_PREFIX_BYTES, Applied
 from .load_reports import ROW_BYTES_MAX
 from .records import ActorRecord, JobRecord
@@ -63,14 +63,14 @@ class VoterStatus(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class CommandSpec:
     """The definition of a command."""
 
     name: str
     effect: Effect
     fields: Mapping[str, Check]
-    rule: Rule | None
-    text: str
+    handler: Handler | None
+    description: str
     checks: tuple[Check, ...] = field(init=False)
     """The validators of the fields, in order."""
 
@@ -78,7 +78,7 @@ class Row:
         object.__setattr__(self, "checks", tuple(self.fields.values()))
 
 
-def check_command(command: Command) -> Row:
+def check_command(command: Command) -> CommandSpec:
     """Validate a command's fields and return its definition.
 
     Raises:
@@ -111,7 +111,7 @@ def apply(state: State, command: Command, now: float) -> Applied:
     Raises:
         GcsError: the command is refused and writes nothing.
     """
-    handler = COMMANDS[command.name].rule
+    handler = COMMANDS[command.name].handler
     if handler is None:
         raise GcsError(f"{command.name} does not operate on the tables")
     return handler(state, command.fields, now)
@@ -136,21 +136,21 @@ def _number(value: Any) -> bool:
     return type(value) in (int, float)
 
 
-def _process(value: Any) -> bool:
+def _process_id(value: Any) -> bool:
     return type(value) is bytes and len(value) == PROCESS_ID_BYTES
 
 
-def _object(value: Any) -> bool:
+def _object_id(value: Any) -> bool:
     return type(value) is bytes and len(value) == OBJECT_ID_BYTES
 
 
-def _short(value: Any) -> bool:
+def _key_prefix(value: Any) -> bool:
     """Accept a key or key prefix within the length limit of the tables."""
     return type(value) is bytes and len(value) <= Entry.KEY_BYTES_MAX
 
 
 def _key(value: Any) -> bool:
-    return _short(value) and len(value) > 0
+    return _key_prefix(value) and len(value) > 0
 
 
 def _hash(value: Any) -> bool:
@@ -165,7 +165,7 @@ def _load(value: Any) -> bool:
     return type(value) is bytes and len(value) <= ROW_BYTES_MAX
 
 
-def _page(value: Any) -> bool:
+def _page_limit(value: Any) -> bool:
     return type(value) is int and 0 < value <= PAGE_LEN_MAX
 
 
@@ -191,11 +191,11 @@ def _hashes(value: Any) -> bool:
     return type(value) is list and all(map(_hash, value))
 
 
-def _home(value: Any) -> bool:
+def _node_prefix(value: Any) -> bool:
     return type(value) is bytes and len(value) == NODE_PREFIX_BYTES
 
 
-def _seen_row(value: Any) -> bool:
+def _key_and_revision(value: Any) -> bool:
     return type(value) is list and len(value) == 2 and _key(value[0]) and is_count(value[1])
 
 
@@ -209,7 +209,7 @@ def _dict_of(key: Check, value: Check) -> Check:
     )
 
 
-def _plain(value: Any) -> bool:
+def _display_options(value: Any) -> bool:
     """Accept a small msgpack map with string keys, meant for display to an operator."""
     return type(value) is dict and all(map(_text, value)) and len(packb(value)) <= 64 << 10
 
@@ -261,12 +261,12 @@ _ACTOR_CHANGES: dict[str, Check] = {
     "incarnation": is_count,
     "restarts_left": _integer,
     "detached": is_flag,
-    "options": _plain,
+    "options": _display_options,
     "death_cause": _text,
 }
 _ACTOR_FIELDS: dict[str, Check] = {
     **_ACTOR_CHANGES,
-    "actor_id": _object,
+    "actor_id": _object_id,
     "class_id": _bytes,
     "job_id": _bytes,
     "name": _text,
@@ -275,7 +275,7 @@ _ACTOR_FIELDS: dict[str, Check] = {
     "outlives_home": is_flag,
 }
 _JOB_FIELDS: dict[str, Check] = {
-    "job_id": _process,
+    "job_id": _process_id,
     "driver_id": _bytes,
     "driver_pid": is_count,
     "entrypoint": _text,
@@ -286,34 +286,37 @@ _JOB_FIELDS: dict[str, Check] = {
 # ------------------------------------------------------------------------------------- the table
 
 _NAMED: dict[str, Check] = {"namespace": _text, "name": _text}
-_HELD: dict[str, Check] = {**_NAMED, "holder": _object}
-_OWN: dict[str, Check] = {"node_id": _process, "incarnation": is_count}
-_HEIR: dict[str, Check] = {**_OWN, "successor": lambda value: value == b"" or _process(value)}
-_PAGED: dict[str, Check] = {"limit": _page, "after": _short}
-_PLACE: dict[str, Check] = {"namespace": _text, "key": _short}
+_NAME_HOLDER: dict[str, Check] = {**_NAMED, "holder": _object_id}
+_INCARNATION: dict[str, Check] = {"node_id": _process_id, "incarnation": is_count}
+_SUCCESSOR: dict[str, Check] = {
+    **_INCARNATION,
+    "successor": lambda value: value == b"" or _process_id(value),
+}
+_PAGED: dict[str, Check] = {"limit": _page_limit, "after": _key_prefix}
+_KV_KEY: dict[str, Check] = {"namespace": _text, "key": _key_prefix}
 _HASH: dict[str, Check] = {"hash": _hash}
 _VOTER: dict[str, Check] = {
     "voter_id": lambda value: _bytes(value) and len(value) == VOTER_ID_BYTES
 }
-_GROUPS: dict[str, Check] = {"before": _bytes, "group": _bytes}
-_HOMES: dict[str, Check] = {
-    "homes": lambda value: type(value) is list and all(map(_home, value)),
-    "after": _short,
+_CONFIG_CHANGE: dict[str, Check] = {"before": _bytes, "group": _bytes}
+_OWNER_PREFIXES: dict[str, Check] = {
+    "homes": lambda value: type(value) is list and all(map(_node_prefix, value)),
+    "after": _key_prefix,
 }
-_OLD: dict[str, Check] = {
+_PRUNE: dict[str, Check] = {
     "table": _readable,
-    "rows": lambda value: type(value) is list and all(map(_seen_row, value)),
+    "rows": lambda value: type(value) is list and all(map(_key_and_revision, value)),
 }
-_BEAT: dict[str, Check] = {"stamp": _number, "silent_s": _number, "load": _or_none(_load)}
-_RANGE: dict[str, Check] = {"table": _watchable, "prefix": _short}
+_HEARTBEAT: dict[str, Check] = {"stamp": _number, "silent_s": _number, "load": _or_none(_load)}
+_RANGE: dict[str, Check] = {"table": _watchable, "prefix": _key_prefix}
 _NODE: dict[str, Check] = {
-    "node_id": _process,
+    "node_id": _process_id,
     "addresses": _dict_of(_text, _text),
     "resources": _dict_of(_text, _number),
     "labels": _dict_of(_text, _text),
     "host": _text,
     "pid": is_count,
-    "role": lambda value: value in LINKED,
+    "role": lambda value: value in PEER_ROLES,
 }
 _LEASES: dict[str, Check] = {
     "settings": _some_of(
@@ -327,21 +330,21 @@ _LEASES: dict[str, Check] = {
 }
 _ACTOR: dict[str, Check] = {"record": _some_of(_ACTOR_FIELDS, frozenset(("actor_id", "class_id")))}
 _CHANGE: dict[str, Check] = {
-    "actor_id": _object,
+    "actor_id": _object_id,
     "changes": _some_of(_ACTOR_CHANGES, frozenset()),
 }
-_END: dict[str, Check] = {"actor_id": _object, "keeps_name": is_flag}
+_ACTOR_END: dict[str, Check] = {"actor_id": _object_id, "keeps_name": is_flag}
 _ACTORS: dict[str, Check] = {"state": _or_none(_text), "job_id": _or_none(_bytes), **_PAGED}
 _JOB: dict[str, Check] = {"record": _some_of(_JOB_FIELDS, frozenset(("job_id",)))}
 _JOB_END: dict[str, Check] = {
-    "job_id": _process,
+    "job_id": _process_id,
     "state": lambda value: value in JobRecord.STATES[1:],
     "ended_at": _number,
     "message": _text,
 }
 _CHUNK: dict[str, Check] = {**_HASH, "index": is_count, "chunk": _chunk}
 _FUNCTION: dict[str, Check] = {**_HASH, "code_bytes": is_count, "chunk": _chunk}
-_CHUNK_OF: dict[str, Check] = {
+_CHUNK_INDEX: dict[str, Check] = {
     **_HASH,
     "index": lambda value: is_count(value) and value < FUNCTION_CHUNKS_MAX,
 }
@@ -362,22 +365,27 @@ _ROWS: tuple[tuple[str, Effect, Mapping[str, Check], str], ...] = (
         "whether the settings changed; only a head may change them",
     ),
     ("JOIN", "write", _NODE, "registers a node and binds the session to it; its new incarnation"),
-    ("LEAVE", "write", _OWN, "a node shuts down cleanly; whether it was alive"),
+    ("LEAVE", "write", _INCARNATION, "a node shuts down cleanly; whether it was alive"),
     (
         "SUCCESSOR",
         "write",
-        _HEIR,
+        _SUCCESSOR,
         "names the node that takes over on failover; whether the sender is alive",
     ),
     (
         "NODE_DIED",
         "internal",
-        {**_OWN, "cause": _text},
+        {**_INCARNATION, "cause": _text},
         "a node's lease expired or its connection broke",
     ),
     ("NODE_ENDS", "internal", {}, "runs one slice of the cleanup after node deaths"),
-    ("NAMES_FREE", "internal", _HOMES, "frees one slice of the names of dead nodes' dead actors"),
-    ("PRUNE", "internal", _OLD, "deletes the rows of nodes, jobs or actors that ended long ago"),
+    (
+        "NAMES_FREE",
+        "internal",
+        _OWNER_PREFIXES,
+        "frees one slice of the names of dead nodes' dead actors",
+    ),
+    ("PRUNE", "internal", _PRUNE, "deletes the rows of nodes, jobs or actors that ended long ago"),
     (
         "SESSION_END",
         "internal",
@@ -391,8 +399,13 @@ _ROWS: tuple[tuple[str, Effect, Mapping[str, Check], str], ...] = (
         "None, or the id of the name's holder, or b'' if it is free soon",
     ),
     ("ACTOR_UPDATE", "write", _CHANGE, "the new state; death releases the name"),
-    ("ACTOR_END", "write", _END, "whether it was alive; may keep the name until NAME_RELEASE"),
-    ("ACTOR_LOOKUP", "read", {"actor_id": _object}, "a packed record or None"),
+    (
+        "ACTOR_END",
+        "write",
+        _ACTOR_END,
+        "whether it was alive; may keep the name until NAME_RELEASE",
+    ),
+    ("ACTOR_LOOKUP", "read", {"actor_id": _object_id}, "a packed record or None"),
     ("ACTOR_LIST", "read", _ACTORS, "[packed records, next cursor or None]"),
     ("JOB_START", "write", _JOB, "whether the job is new"),
     ("JOB_FINISH", "write", _JOB_END, "the job's final state; the first one is kept"),
@@ -402,20 +415,30 @@ _ROWS: tuple[tuple[str, Effect, Mapping[str, Check], str], ...] = (
     ("FUNCTION_PUT", "write", _FUNCTION, "the first chunk, sent last; whether it is new"),
     ("FUNCTION_DROP", "internal", {"hashes": _hashes}, "deletes the chunks of unfinished uploads"),
     ("CODE_COLLECT", "internal", {}, "deletes all code, if no job or detached actor is alive"),
-    ("FUNCTION_GET", "read", _CHUNK_OF, "[code_bytes, chunk] or None"),
+    ("FUNCTION_GET", "read", _CHUNK_INDEX, "[code_bytes, chunk] or None"),
     ("FUNCTION_EXISTS", "read", _HASH, "whether the function is stored"),
-    ("KV_PUT", "write", {**_PLACE, "value": _bytes, "overwrite": is_flag}, "whether it is new"),
-    ("KV_DELETE", "write", _PLACE, "whether the key existed"),
-    ("KV_GET", "read", _PLACE, "the value or None"),
-    ("KV_EXISTS", "read", _PLACE, "whether the key exists"),
-    ("KV_KEYS", "read", {"namespace": _text, "prefix": _short, **_PAGED}, "[keys, cursor or None]"),
-    ("NAME_CLAIM", "write", _HELD, "None, or the id of the name's holder"),
-    ("NAME_RELEASE", "write", _HELD, "whether this holder had the name"),
+    ("KV_PUT", "write", {**_KV_KEY, "value": _bytes, "overwrite": is_flag}, "whether it is new"),
+    ("KV_DELETE", "write", _KV_KEY, "whether the key existed"),
+    ("KV_GET", "read", _KV_KEY, "the value or None"),
+    ("KV_EXISTS", "read", _KV_KEY, "whether the key exists"),
+    (
+        "KV_KEYS",
+        "read",
+        {"namespace": _text, "prefix": _key_prefix, **_PAGED},
+        "[keys, cursor or None]",
+    ),
+    ("NAME_CLAIM", "write", _NAME_HOLDER, "None, or the id of the name's holder"),
+    ("NAME_RELEASE", "write", _NAME_HOLDER, "whether this holder had the name"),
     ("NAME_LOOKUP", "read", _NAMED, "the holder's id or None"),
     ("NAME_LIST", "read", {"namespace": _or_none(_text), **_PAGED}, "[rows, cursor or None]"),
     ("TRANSACT", "write", _TRANSACTION, "[whether all comparisons held, the result of each get]"),
     ("GET", "read", {"table": _readable, "key": _key}, "[value, created, modified] or None"),
-    ("RANGE", "read", {"table": _readable, "prefix": _short, **_PAGED}, "[revision, rows, more]"),
+    (
+        "RANGE",
+        "read",
+        {"table": _readable, "prefix": _key_prefix, **_PAGED},
+        "[revision, rows, more]",
+    ),
     (
         "BACKUP",
         "read",
@@ -435,9 +458,9 @@ _ROWS: tuple[tuple[str, Effect, Mapping[str, Check], str], ...] = (
         "adds a learner; it is promoted once three can vote",
     ),
     ("VOTER_REMOVE", "write", _VOTER, "removes a voter or learner from the configuration"),
-    ("VOTERS_SET", "internal", _GROUPS, "promotes or demotes one member"),
+    ("VOTERS_SET", "internal", _CONFIG_CHANGE, "promotes or demotes one member"),
     ("VOTER_LEAD", "read", _VOTER, "transfers the leadership to this voter"),
-    ("RENEW", "soft", _BEAT, "a heartbeat: renews the lease if the node recently got a reply"),
+    ("RENEW", "soft", _HEARTBEAT, "a heartbeat: renews the lease if the node recently got a reply"),
     ("LOAD", "soft", {"load": _load}, "the node's current load report"),
     (
         "WATCH",
@@ -448,6 +471,7 @@ _ROWS: tuple[tuple[str, Effect, Mapping[str, Check], str], ...] = (
     ("UNWATCH", "soft", _RANGE, "cancels the watch of this range"),
 )
 
-COMMANDS: dict[str, Row] = {
-    name: Row(name, effect, fields, RULES.get(name), text) for name, effect, fields, text in _ROWS
+COMMANDS: dict[str, CommandSpec] = {
+    name: CommandSpec(name, effect, fields, HANDLERS.get(name), text)
+    for name, effect, fields, text in _ROWS
 }

@@ -19,7 +19,7 @@ from .records import ActorRecord, JobRecord, NodeRecord, Record
 STEP_ROWS = 500
 """The rows that one step scans, which takes 3 ms."""
 
-KEPT: dict[str, tuple[type[Record], tuple[str, ...], int]] = {
+RETENTION: dict[str, tuple[type[Record], tuple[str, ...], int]] = {
     "nodes": (NodeRecord, ("dead",), 1_000),
     "jobs": (JobRecord, JobRecord.STATES[1:], 1_000),
     "actors": (ActorRecord, ("dead",), 1_000),
@@ -31,24 +31,24 @@ push out the row that names the successor of a real node.
 """
 
 
-class Pruning:
+class PruneScan:
     """One incremental pass over all pruned tables, which may change between its steps."""
 
     def __init__(self, state: State) -> None:
         self._state = state
-        self._tables = list(KEPT)
+        self._tables = list(RETENTION)
         self._after = b""
         self._ended: defaultdict[bool, list[tuple[int, bytes]]] = defaultdict(list)
         """The revision and key of each ended row, grouped by whether it is a remote driver's."""
 
     @property
-    def is_over(self) -> bool:
+    def is_done(self) -> bool:
         return not self._tables
 
     def step(self) -> list[Command]:
         """Scan the next page. At the end of a table, return the PRUNE commands for it."""
         table = self._tables[0]
-        record_class, final_states, retained = KEPT[table]
+        record_class, final_states, retained = RETENTION[table]
         page = self._state.scan(table, limit=STEP_ROWS, after=self._after)
         for key, entry in page.entries:
             if record_class.field_of(entry.value, "state") in final_states:

@@ -14,12 +14,12 @@ import threading
 import time
 from collections.abc import Callable
 
-_AFTER_S = 0.2
+_STALL_S = 0.2
 _HANG_S = 2.0
 """The time after which a commit that is not waiting for the disk counts as hung."""
 
 
-class Relief:
+class HeartbeatThread:
     """A context manager around a commit, which answers heartbeats if the commit is slow.
 
     Args:
@@ -28,37 +28,39 @@ class Relief:
 
     def __init__(self, answer: Callable[[float], None]) -> None:
         self._answer = answer
-        self._since: float | None = None
-        self._turn = threading.Lock()
-        self._ended = threading.Event()
+        self._commit_started_at: float | None = None
+        self._lock = threading.Lock()
+        self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name="gcs-relief", daemon=True)
         self._thread.start()
 
     def __enter__(self) -> None:
         """Mark the start of a commit. The main thread must touch no other state until its end."""
-        self._since = time.monotonic()
+        self._commit_started_at = time.monotonic()
 
     def __exit__(self, *_error: object) -> None:
         """Mark the end of the commit, and wait until a running call of `answer` has returned."""
-        with self._turn:
-            self._since = None
+        with self._lock:
+            self._commit_started_at = None
 
     def _run(self) -> None:
-        while not self._ended.wait(_AFTER_S / 2):
-            since = self._since
-            if since is None or time.monotonic() - since < _AFTER_S:
+        while not self._stopped.wait(_STALL_S / 2):
+            since = self._commit_started_at
+            if since is None or time.monotonic() - since < _STALL_S:
                 continue
-            with self._turn:
+            with self._lock:
                 now = time.monotonic()
-                if self._since == since and (now - since < _HANG_S or _is_in_the_disk()):
+                if self._commit_started_at == since and (
+                    now - since < _HANG_S or _is_in_disk_wait()
+                ):
                     self._answer(now)
 
     def close(self) -> None:
-        self._ended.set()
+        self._stopped.set()
         self._thread.join()
 
 
-def _is_in_the_disk() -> bool:
+def _is_in_disk_wait() -> bool:
     """Return whether the main thread is in uninterruptible disk sleep; True without /proc."""
     try:
         with open("/proc/self/stat", "rb") as stat:

@@ -47,13 +47,13 @@ from zray.protocol.packing import unpack_plain
 
 from ..storage.store import Change, Store
 from . import code_gc
-from .apply_deaths import NODE_PREFIX_BYTES, RESTS, homes_of, record_of
+from .apply_deaths import CLEANUPS, NODE_PREFIX_BYTES, owned_prefixes, record_of
 from .commands import Command, check_command
-from .gc import KEPT, Pruning
-from .load_reports import Loads
+from .gc import RETENTION, PruneScan
+from .load_reports import LoadPublisher
 from .records import NodeRecord
-from .requests import Requests
-from .state_machine import OfVoters, Request, Session, StateMachine, no_voters
+from .requests import RequestQueue
+from .state_machine import RaftHandler, Request, Session, StateMachine, refuse_raft_command
 from .watches import Send, Watchers
 from .wire import COMMANDS, REFUSED, RENEWED, UNAVAILABLE, pack, unpack
 
@@ -68,10 +68,10 @@ DEAD_SESSION_S = 60.0
 """The session of a dead node is forgotten this long after its lease. That must be well above
 NODE_GRACE_S: see Membership.session_lost()."""
 SESSIONS_MAX = 20_000
-UNFINISHED_S = 600.0
+UPLOAD_TIMEOUT_S = 600.0
 """An upload of a function is discarded if it is not finished this long after its first chunk."""
 
-HEARD_S = 0.75
+REPLY_SILENCE_MAX_S = 0.75
 """A heartbeat does not renew the lease if its node has received nothing for longer than this. The
 replies are evidently being lost, so the node will pause its actors anyway."""
 
@@ -80,11 +80,11 @@ _STALL_S = 4 * TICK_S
 _PRUNE_CHANGES = 500
 """Old rows are pruned after this many changes to the tables that are pruned."""
 _LOAD_TABLE = "load"
-_SILENT = "it has not renewed its lease"
+_LEASE_EXPIRED = "it has not renewed its lease"
 
 
 @frozen
-class ReplicaStatistics:
+class LeaderStatistics:
     """Counters for operators and metrics, since this Leader was created."""
 
     revision: int
@@ -101,7 +101,7 @@ class ReplicaStatistics:
     deaths: int
 
 
-class Replica:
+class Leader:
     """The state of the GCS during one term as the Raft leader.
 
     Args:
@@ -116,41 +116,41 @@ class Replica:
         self,
         store: Store,
         *,
-        boot: bytes,
+        term: bytes,
         now: float,
-        of_voters: OfVoters = no_voters,
+        raft_handler: RaftHandler = refuse_raft_command,
         local_node: bytes = b"",
     ) -> None:
-        self.boot = boot
-        self.machine = StateMachine(store, of_voters)
+        self.term = term
+        self.state_machine = StateMachine(store, raft_handler)
         self._store = store
-        self._watchers = Watchers(store, boot)
-        self._requests = Requests()
+        self._watchers = Watchers(store, term)
+        self._requests = RequestQueue()
         self._internal: list[Command] = []
         self._soft_replies: list[tuple[bytes, bytes]] = []
         self._due_replies: list[tuple[bytes, bytes]] = []
         """The replies to the heartbeats that arrived before the current batch began."""
-        self._under_way: list[Request] = []
+        self._batch_requests: list[Request] = []
         self._local_node = local_node
-        self._lease_s = {node: self._stored_lease_s(node) for node in self.machine.alive}
-        self._deadlines = {node: now + lease_s for node, lease_s in self._lease_s.items()}
+        self._lease_s = {node: self._stored_lease_s(node) for node in self.state_machine.alive}
+        self._lease_deadlines = {node: now + lease_s for node, lease_s in self._lease_s.items()}
         self._names_free_at: dict[bytes, float] = {}
         """By the id prefix of a dead node: the time by which its lease has certainly expired."""
-        for node in self.machine.ended_nodes():
-            self._keep_names(homes_of(store, node), now + self._stored_lease_s(node))
-        self._heard_peers: dict[bytes, float] = {}
-        self._heard_sessions = dict.fromkeys(self.machine.sessions, now)
+        for node in self.state_machine.ended_nodes():
+            self._reserve_names(owned_prefixes(store, node), now + self._stored_lease_s(node))
+        self._peer_seen_at: dict[bytes, float] = {}
+        self._session_seen_at = dict.fromkeys(self.state_machine.sessions, now)
         self._peer_of_session: dict[bytes, bytes] = {}
         self._ran_at = now
-        self._relay_heard_at = now if local_node else None
-        self._unheard_s = 0.0
+        self._proxy_seen_at = now if local_node else None
+        self._proxy_silence_s = 0.0
         """The longest silence of the proxying node since the last begin()."""
-        self._loads = Loads(boot)
-        self._unfinished = {key: now for key, _entry in store.scan("unfinished").entries}
+        self._loads = LoadPublisher(term)
+        self._uploads = {key: now for key, _entry in store.scan("unfinished").entries}
         """The start time of each unfinished function upload, by hash."""
-        self._rests = {key for key, _entry in store.scan(RESTS).entries}
+        self._cleanups = {key for key, _entry in store.scan(CLEANUPS).entries}
         """The keys of the unfinished cleanups after node deaths."""
-        self._pruning: Pruning | None = None
+        self._prune_scan: PruneScan | None = None
         self._prunes: list[Command] = []
         """The PRUNE commands to issue. One runs per batch: two would fill it and delay clients."""
         self._next_sweep = now + _SWEEP_S
@@ -165,14 +165,14 @@ class Replica:
         assert record is not None, "the state machine knows a node that is not in the table"
         return record.lease_s
 
-    def _keep_names(self, prefixes: Iterable[bytes], until: float) -> None:
+    def _reserve_names(self, prefixes: Iterable[bytes], until: float) -> None:
         """Keep the names of these owner nodes' actors taken at least until the given time."""
         for prefix in prefixes:
             self._names_free_at[prefix] = max(until, self._names_free_at.get(prefix, until))
 
     # -- incoming messages -----------------------------------------------------------------------
 
-    def received(self, peer: bytes, frame: bytes, now: float, node: bytes = b"") -> None:
+    def on_message(self, peer: bytes, frame: bytes, now: float, node: bytes = b"") -> None:
         """Handle one message from a peer. Sequenced commands are queued for the next begin().
 
         Args:
@@ -187,45 +187,45 @@ class Replica:
             kind, fields = unpack(frame, to_gcs=True)
             if kind == COMMANDS:
                 session, acknowledged, first, packed = fields
-                self._heard(peer, session, now)
+                self._record_activity(peer, session, now)
                 request = Request(peer, session, acknowledged, first, packed, node)
                 self.dropped += not self._requests.add(request)
             else:
-                self._soft(peer, fields, now)
+                self._handle_soft(peer, fields, now)
         except RemoteProtocolError:
             self.malformed += 1
             raise
 
-    def speaker(self, session: bytes) -> tuple[bytes, str]:
+    def session_identity(self, session: bytes) -> tuple[bytes, str]:
         """Return the node that a session is bound to (b"": none) and that node's role."""
-        state = self.machine.sessions.get(session)
+        state = self.state_machine.sessions.get(session)
         if state is None or not state.node:
             return b"", ""
         entry = self._store.get("nodes", state.node)
         return state.node, "" if entry is None else NodeRecord.unpack(entry.value).role
 
-    def _heard(self, peer: bytes, session: bytes, now: float) -> None:
+    def _record_activity(self, peer: bytes, session: bytes, now: float) -> None:
         if self._peer_of_session.get(session, peer) != peer:
             raise RemoteProtocolError("a message in the session of another peer")
-        self._heard_peers[peer] = now
-        if session in self.machine.sessions:
-            self._heard_sessions[session] = now
+        self._peer_seen_at[peer] = now
+        if session in self.state_machine.sessions:
+            self._session_seen_at[session] = now
         self._peer_of_session[session] = peer
 
-    def _soft(self, peer: bytes, fields: list[Any], now: float) -> None:
+    def _handle_soft(self, peer: bytes, fields: list[Any], now: float) -> None:
         session_id, acknowledged, packed = fields
         commands = [_soft_command(item) for item in packed]
-        self._heard(peer, session_id, now)
-        session = self.machine.sessions.get(session_id)
+        self._record_activity(peer, session_id, now)
+        session = self.state_machine.sessions.get(session_id)
         if session is None and acknowledged > 1:
             text = "the GCS does not know this session"
-            self._soft_replies.append((peer, pack(REFUSED, self.boot, session_id, "lost", text)))
+            self._soft_replies.append((peer, pack(REFUSED, self.term, session_id, "lost", text)))
             return
         if session is not None:
             session.acknowledge(min(acknowledged, session.next))
         for command in commands:
             if command.name == "RENEW":
-                self._renew(peer, session_id, session, command.fields, now)
+                self._handle_heartbeat(peer, session_id, session, command.fields, now)
             elif command.name == "LOAD":
                 self._set_load(session, *command.fields)
             elif command.name == "WATCH":
@@ -233,29 +233,33 @@ class Replica:
             else:
                 self._unwatch(peer, *command.fields)
 
-    def _renew(
+    def _handle_heartbeat(
         self, peer: bytes, session_id: bytes, session: Session | None, fields: Any, now: float
     ) -> None:
         stamp, silent_s, load = fields
-        if session is not None and self.machine.is_fenced(session):
+        if session is not None and self.state_machine.is_fenced(session):
             text = f"incarnation {session.incarnation} of this node was declared dead; join again"
-            self._soft_replies.append((peer, pack(REFUSED, self.boot, session_id, "fenced", text)))
+            self._soft_replies.append((peer, pack(REFUSED, self.term, session_id, "fenced", text)))
             return
         incarnation = 0
         # A node whose JOIN is not committed yet has no lease to renew.
-        if session is not None and session.node in self._lease_s and silent_s <= HEARD_S:
+        if (
+            session is not None
+            and session.node in self._lease_s
+            and silent_s <= REPLY_SILENCE_MAX_S
+        ):
             incarnation = session.incarnation
-            self._deadlines[session.node] = now + self._lease_s[session.node]
+            self._lease_deadlines[session.node] = now + self._lease_s[session.node]
             if load is not None:
                 self._set_load(session, load)
-        positions = self._watchers.told(peer)
-        load_position = self._loads.told(peer)
+        positions = self._watchers.positions(peer)
+        load_position = self._loads.sent_version(peer)
         if load_position is not None:
             positions.append((_LOAD_TABLE, b"", load_position))
-        reply = pack(RENEWED, self.boot, session_id, stamp, incarnation, positions)
+        reply = pack(RENEWED, self.term, session_id, stamp, incarnation, positions)
         self._soft_replies.append((peer, reply))
 
-    def renewed_early(self, peer: bytes, frame: bytes, now: float) -> bytes | None:
+    def answer_heartbeat_during_commit(self, peer: bytes, frame: bytes, now: float) -> bytes | None:
         """Handle a heartbeat while a commit is in progress, and return its reply.
 
         Return None, without any effect, if the message is not a heartbeat or if this commit may
@@ -271,19 +275,19 @@ class Replica:
         session_id, _acknowledged, commands = fields
         if len(commands) != 1:
             return None
-        session, command = self.machine.sessions.get(session_id), _soft_command(commands[0])
+        session, command = self.state_machine.sessions.get(session_id), _soft_command(commands[0])
         is_own_session = self._peer_of_session.get(session_id) == peer
         if command.name != "RENEW" or session is None or not is_own_session:
             return None
-        if not self._speaks(session):
+        if not self._is_live_session(session):
             return None
-        self._renew(peer, session_id, session, (*command.fields[:2], None), now)
+        self._handle_heartbeat(peer, session_id, session, (*command.fields[:2], None), now)
         _peer, reply = self._soft_replies.pop()
         return reply
 
     def _set_load(self, session: Session | None, load: bytes) -> None:
         """Store a load report under the session's node, whichever node the report itself names."""
-        if session is not None and self._speaks(session):
+        if session is not None and self._is_live_session(session):
             self._loads.set(session.node, load)
 
     def _watch(self, peer: bytes, table: str, prefix: bytes, from_revision: int) -> None:
@@ -298,17 +302,17 @@ class Replica:
         else:
             self._watchers.remove(peer, table, prefix)
 
-    def relay_heard(self, now: float) -> None:
+    def on_proxy_activity(self, now: float) -> None:
         """Record activity of the proxying node. While it is silent, all nodes appear silent."""
-        if self._relay_heard_at is not None:
-            self._unheard_s = max(self._unheard_s, now - self._relay_heard_at)
-        self._relay_heard_at = now
+        if self._proxy_seen_at is not None:
+            self._proxy_silence_s = max(self._proxy_silence_s, now - self._proxy_seen_at)
+        self._proxy_seen_at = now
 
-    def unlinked(self, peer: bytes) -> None:
+    def on_link_closed(self, peer: bytes) -> None:
         """Drop the watches of a peer whose link closed. The peer renews them if it reconnects."""
         self._forget_peer(peer)
 
-    def disconnected(self, peer: bytes) -> None:
+    def on_peer_died(self, peer: bytes) -> None:
         """Handle a peer whose process is gone: drop its watches and declare its nodes dead."""
         self._forget_peer(peer)
         for session_id in [
@@ -317,10 +321,10 @@ class Replica:
             if session_peer == peer
         ]:
             del self._peer_of_session[session_id]
-            session = self.machine.sessions.get(session_id)
-            if session is not None and session.node and not self.machine.is_fenced(session):
+            session = self.state_machine.sessions.get(session_id)
+            if session is not None and session.node and not self.state_machine.is_fenced(session):
                 self._declare_dead(session.node, session.incarnation, "its connection broke")
-        incarnation = self.machine.alive.get(peer)
+        incarnation = self.state_machine.alive.get(peer)
         if incarnation is not None:  # The node has so far talked only to an earlier leader.
             self._declare_dead(peer, incarnation, "its connection broke")
 
@@ -328,10 +332,10 @@ class Replica:
         self._requests.forget(peer)
         self._watchers.forget(peer)
         self._loads.unwatch(peer)
-        self._heard_peers.pop(peer, None)
+        self._peer_seen_at.pop(peer, None)
 
     def _declare_dead(self, node: bytes, incarnation: int, cause: str) -> None:
-        self.command(Command("NODE_DIED", (node, incarnation, cause)))
+        self.submit(Command("NODE_DIED", (node, incarnation, cause)))
 
     # -- one batch -------------------------------------------------------------------------------
 
@@ -351,22 +355,22 @@ class Replica:
         Raises:
             GcsUnavailableError: the store can't be read. The caller must call fail().
         """
-        self._expire(now)
+        self._tick(now)
         self._due_replies += self._soft_replies
         self._soft_replies = []
-        self._under_way, dropped = self._requests.take(can_send)
+        self._batch_requests, dropped = self._requests.take(can_send)
         self.dropped += dropped
-        if not self._under_way and not self._internal:
+        if not self._batch_requests and not self._internal:
             return None
-        return self.machine.begin(self._under_way, self._internal, wall)
+        return self.state_machine.begin(self._batch_requests, self._internal, wall)
 
     def fail(self, error: GcsUnavailableError, send: Send) -> None:
         """Roll back a batch whose commit failed, and notify its clients."""
         self.failed_commits += 1
-        self.machine.forget()
-        clients = dict.fromkeys((request.peer, request.session) for request in self._under_way)
+        self.state_machine.rollback()
+        clients = dict.fromkeys((request.peer, request.session) for request in self._batch_requests)
         for peer, session in clients:
-            self._send(send, peer, pack(UNAVAILABLE, self.boot, session, str(error)))
+            self._send(send, peer, pack(UNAVAILABLE, self.term, session, str(error)))
 
     def finish(self, now: float, send: Send) -> None:
         """Send the replies and watch events of a committed batch.
@@ -375,40 +379,40 @@ class Replica:
             send: (peer, frame) -> whether the frame was accepted. If it was not, the client repeats
                 its request, and a watcher catches up from the history.
         """
-        result = self.machine.finish()
-        self._internal[: result.internal] = result.rest
-        self._requests.again(result.again)
+        result = self.state_machine.finish()
+        self._internal[: result.internal] = result.continuations
+        self._requests.requeue(result.deferred)
         if result.changes:  # A batch without writes succeeds even on a full disk.
             self.failed_commits = 0
         self.commits += 1
         self.commands += result.commands
         self.repeated += result.repeated
-        self._follow(self._under_way, result.changes, now)
+        self._after_commit(self._batch_requests, result.changes, now)
         # Watch events go first, so a client that has a reply also sees the change in its watches.
         self._watchers.publish(result.changes, send)
         for peer, kind, fields in result.replies:
-            self._send(send, peer, pack(kind, self.boot, *fields))
+            self._send(send, peer, pack(kind, self.term, *fields))
 
-    def tell(self, now: float, send: Send) -> None:
+    def flush(self, now: float, send: Send) -> None:
         """Answer the heartbeats that preceded begin(), catch watchers up, and publish loads."""
         due, self._due_replies = self._due_replies, []
         for peer, frame in due:
             self._send(send, peer, frame)
-        if self._watchers.is_behind:
-            self._watchers.pump(send)
+        if self._watchers.has_lagging:
+            self._watchers.catch_up(send)
         self._loads.publish(now, send)
 
     @property
     def has_lagging_watch(self) -> bool:
         """Whether a watcher has yet to be sent changes from the history."""
-        return self._watchers.is_behind
+        return self._watchers.has_lagging
 
     @property
-    def has_due(self) -> bool:
+    def has_due_heartbeats(self) -> bool:
         """Whether flush() has heartbeats to answer, which requires confirmed leadership."""
         return bool(self._due_replies)
 
-    def command(self, command: Command) -> None:
+    def submit(self, command: Command) -> None:
         """Queue an internal command for the next batch, unless it is already queued."""
         if command not in self._internal:
             self._internal.append(command)
@@ -417,25 +421,29 @@ class Replica:
         if not send(peer, frame):
             self.unsent += 1
 
-    def _follow(self, requests: Sequence[Request], changes: Sequence[Change], now: float) -> None:
+    def _after_commit(
+        self, requests: Sequence[Request], changes: Sequence[Change], now: float
+    ) -> None:
         """Update the leases and the other in-memory state after a commit."""
         for request in requests:
-            if request.session in self.machine.sessions:
-                self._heard_sessions[request.session] = now
-        self._changes_since_prune += sum(change.table in KEPT for change in changes)
+            if request.session in self.state_machine.sessions:
+                self._session_seen_at[request.session] = now
+        self._changes_since_prune += sum(change.table in RETENTION for change in changes)
         changed = {change.table for change in changes}
         if not changed.isdisjoint(("functions", "cluster", "names")):
-            self._follow_code(changes)
+            self._track_code(changes)
         if "unfinished" in changed:
-            self._follow_unfinished(changes, now)
-        if RESTS in changed:
+            self._track_uploads(changes, now)
+        if CLEANUPS in changed:
             for change in changes:
-                if change.table == RESTS:
-                    (self._rests.discard if change.value is None else self._rests.add)(change.key)
+                if change.table == CLEANUPS:
+                    (self._cleanups.discard if change.value is None else self._cleanups.add)(
+                        change.key
+                    )
         if "nodes" in changed:
-            self._follow_nodes(changes, now)
+            self._track_nodes(changes, now)
 
-    def _follow_code(self, changes: Sequence[Change]) -> None:
+    def _track_code(self, changes: Sequence[Change]) -> None:
         """Start a collection of the code table if one is due and the last job has ended."""
         for change in changes:
             if change.table == "functions":
@@ -447,64 +455,67 @@ class Replica:
         if is_due and any(other.value is None and other.table != "functions" for other in changes):
             self._internal.append(command)
 
-    def _follow_unfinished(self, changes: Sequence[Change], now: float) -> None:
+    def _track_uploads(self, changes: Sequence[Change], now: float) -> None:
         for change in changes:
             if change.table == "unfinished" and change.value is not None:
-                self._unfinished[change.key] = now
+                self._uploads[change.key] = now
             elif change.table == "unfinished":
-                self._unfinished.pop(change.key, None)
+                self._uploads.pop(change.key, None)
 
-    def _follow_nodes(self, changes: Sequence[Change], now: float) -> None:
-        alive = self.machine.alive
+    def _track_nodes(self, changes: Sequence[Change], now: float) -> None:
+        alive = self.state_machine.alive
         for change in changes:
             if change.table == "nodes" and change.value is not None:
                 # The node may have rejoined in the same batch, with a record that no longer lists
                 # the nodes that it had taken over.
                 node = NodeRecord.unpack(change.value)
                 if node.state == "dead":
-                    expires_at = self._deadlines.get(change.key, now + node.lease_s)
-                    self._keep_names((change.key[:NODE_PREFIX_BYTES], *node.inherited), expires_at)
+                    expires_at = self._lease_deadlines.get(change.key, now + node.lease_s)
+                    self._reserve_names(
+                        (change.key[:NODE_PREFIX_BYTES], *node.inherited), expires_at
+                    )
                 elif change.key in alive:
                     self._lease_s[change.key] = node.lease_s
-        for dead_node in [node for node in self._deadlines if node not in alive]:
-            del self._deadlines[dead_node], self._lease_s[dead_node]
+        for dead_node in [node for node in self._lease_deadlines if node not in alive]:
+            del self._lease_deadlines[dead_node], self._lease_s[dead_node]
             self.deaths += 1
             self._loads.remove(dead_node)
         for change in changes:
             if change.table == "nodes" and change.key in alive:
-                self._deadlines[change.key] = now + self._lease_s[change.key]
+                self._lease_deadlines[change.key] = now + self._lease_s[change.key]
 
     # -- timeouts --------------------------------------------------------------------------------
 
-    def _expire(self, now: float) -> None:
+    def _tick(self, now: float) -> None:
         # If this process or the proxying node has stalled (SIGSTOP, a slow disk), heartbeats may
         # still be unread. That time does not count against the leases.
-        stall_s = max(now - self._ran_at, self._unheard_s)
-        self._ran_at, self._unheard_s = now, 0.0
+        stall_s = max(now - self._ran_at, self._proxy_silence_s)
+        self._ran_at, self._proxy_silence_s = now, 0.0
         if stall_s > _STALL_S:
-            for node in self._deadlines:
-                self._deadlines[node] += stall_s
-        if self._rests:
-            self.command(Command("NODE_ENDS"))
-        proxy_seen_at = now if self._relay_heard_at is None else self._relay_heard_at
+            for node in self._lease_deadlines:
+                self._lease_deadlines[node] += stall_s
+        if self._cleanups:
+            self.submit(Command("NODE_ENDS"))
+        proxy_seen_at = now if self._proxy_seen_at is None else self._proxy_seen_at
         if now - proxy_seen_at <= _STALL_S:
-            self._end_leases(now)
+            self._expire_leases(now)
         if now >= self._next_sweep:
             self._next_sweep = now + _SWEEP_S
             self._sweep(now)
         if self._prunes and not self._internal:
             self._internal.append(self._prunes.pop())
 
-    def _end_leases(self, now: float) -> None:
+    def _expire_leases(self, now: float) -> None:
         if self._internal:  # A full disk may have delayed NODE_DIED until the node was back.
             self._internal = [
-                command for command in self._internal if not self._lives_on(command, now)
+                command for command in self._internal if not self._is_stale_death(command, now)
             ]
-        for node, deadline in self._deadlines.items():
-            incarnation = self.machine.alive.get(node)  # None after a failed reload of the tables.
+        for node, deadline in self._lease_deadlines.items():
+            # None after a failed reload of the tables.
+            incarnation = self.state_machine.alive.get(node)
             if incarnation is not None and deadline <= now and node != self._local_node:
-                self._declare_dead(node, incarnation, _SILENT)
-        if self._rests:
+                self._declare_dead(node, incarnation, _LEASE_EXPIRED)
+        if self._cleanups:
             return  # Names stay taken until the cleanup has marked their actors dead.
         prefixes = sorted(
             prefix for prefix, free_at in self._names_free_at.items() if free_at <= now
@@ -514,74 +525,76 @@ class Replica:
             for prefix in prefixes:
                 del self._names_free_at[prefix]
 
-    def _lives_on(self, command: Command, now: float) -> bool:
+    def _is_stale_death(self, command: Command, now: float) -> bool:
         """Return whether this is a NODE_DIED whose node has since renewed its expired lease."""
         if command.name != "NODE_DIED":
             return False
         node_id, _incarnation, cause = command.fields
-        return cause == _SILENT and self._deadlines.get(node_id, now) > now
+        return cause == _LEASE_EXPIRED and self._lease_deadlines.get(node_id, now) > now
 
     def _sweep(self, now: float) -> None:
         for peer in [
             silent_peer
-            for silent_peer, seen_at in self._heard_peers.items()
+            for silent_peer, seen_at in self._peer_seen_at.items()
             if now - seen_at > PEER_SILENT_S
         ]:
             self._forget_peer(peer)
-        sessions = self.machine.sessions
+        sessions = self.state_machine.sessions
         for session_id in [
-            session_id for session_id in self._heard_sessions if session_id not in sessions
+            session_id for session_id in self._session_seen_at if session_id not in sessions
         ]:
-            del self._heard_sessions[session_id]
+            del self._session_seen_at[session_id]
         for session_id in [
             session_id for session_id in self._peer_of_session if session_id not in sessions
         ]:
             del self._peer_of_session[session_id]
         ended = [
             session_id
-            for session_id, seen_at in self._heard_sessions.items()
+            for session_id, seen_at in self._session_seen_at.items()
             if now - seen_at > DEAD_SESSION_S
             and now - seen_at > self._idle_s_max(sessions[session_id])
         ]
         if len(sessions) - len(ended) > SESSIONS_MAX:
-            idle = sorted(self._heard_sessions, key=self._heard_sessions.__getitem__)
-            ended = [session_id for session_id in idle if not self._speaks(sessions[session_id])]
+            idle = sorted(self._session_seen_at, key=self._session_seen_at.__getitem__)
+            ended = [
+                session_id for session_id in idle if not self._is_live_session(sessions[session_id])
+            ]
             ended = ended[: len(sessions) - SESSIONS_MAX]
         if ended:
             self._internal.append(Command("SESSION_END", (ended,)))
         abandoned = [
             session_id
-            for session_id, since in self._unfinished.items()
-            if now - since > UNFINISHED_S
+            for session_id, since in self._uploads.items()
+            if now - since > UPLOAD_TIMEOUT_S
         ]
         if abandoned:
             self._internal.append(Command("FUNCTION_DROP", (abandoned,)))
-        if self._pruning is not None:
-            self._prunes += self._pruning.step()
-            self._pruning = None if self._pruning.is_over else self._pruning
+        if self._prune_scan is not None:
+            self._prunes += self._prune_scan.step()
+            self._prune_scan = None if self._prune_scan.is_done else self._prune_scan
         elif self._changes_since_prune >= _PRUNE_CHANGES and not self._prunes:
             self._changes_since_prune = 0
-            self._pruning = Pruning(self._store)
+            self._prune_scan = PruneScan(self._store)
 
     def _idle_s_max(self, session: Session) -> float:
         """Return how long an idle session is retained."""
         if not session.node:
             return SESSION_IDLE_S
-        if self._speaks(session):
+        if self._is_live_session(session):
             return float("inf")
         record = record_of(self._store, "nodes", session.node, NodeRecord)
         # The rows of remote drivers may be pruned first; their nodes run no actors.
         return DEAD_SESSION_S + (0.0 if record is None else record.lease_s)
 
-    def _speaks(self, session: Session) -> bool:
+    def _is_live_session(self, session: Session) -> bool:
         """Return whether a session is bound to a living node."""
-        return bool(session.node) and not self.machine.is_fenced(session)
+        return bool(session.node) and not self.state_machine.is_fenced(session)
 
     def next_deadline(self) -> float:
         """Return the monotonic time by which begin() must be called."""
         tick = self._ran_at + TICK_S
         due_at = self._loads.due_at(self._ran_at)
-        expiries = (*self._deadlines.values(), *self._names_free_at.values())
+        expiries = (*self._lease_deadlines.values(), *self._names_free_at.values())
         # A deadline in the past is suspended by a stall. Waking for it would be a busy loop.
         return min(
             tick,
@@ -593,12 +606,12 @@ class Replica:
     @property
     def has_requests(self) -> bool:
         """Whether begin() has work to do now."""
-        return bool(self._requests or self._internal or self._soft_replies or self._rests)
+        return bool(self._requests or self._internal or self._soft_replies or self._cleanups)
 
     # -- inspection ------------------------------------------------------------------------------
 
-    def statistics(self) -> ReplicaStatistics:
-        return ReplicaStatistics(
+    def statistics(self) -> LeaderStatistics:
+        return LeaderStatistics(
             revision=self._store.revision,
             commits=self.commits,
             commands=self.commands,
@@ -608,19 +621,21 @@ class Replica:
             unsent=self.unsent,
             held_back=self._watchers.held_back,
             failed_commits=self.failed_commits,
-            sessions=len(self.machine.sessions),
-            nodes=len(self.machine.alive),
+            sessions=len(self.state_machine.sessions),
+            nodes=len(self.state_machine.alive),
             deaths=self.deaths,
         )
 
     def check(self) -> None:
         """Raise AssertionError if an invariant is violated. Call it only between batches."""
-        self.machine.check()
+        self.state_machine.check()
         self._watchers.check()
-        assert self._deadlines.keys() == self.machine.alive.keys(), "a node without a lease"
-        assert self._lease_s.keys() == self._deadlines.keys()
+        assert self._lease_deadlines.keys() == self.state_machine.alive.keys(), (
+            "a node without a lease"
+        )
+        assert self._lease_s.keys() == self._lease_deadlines.keys()
         self._loads.check()
-        assert self._loads.nodes <= self.machine.alive.keys(), "the load of a dead node"
+        assert self._loads.nodes <= self.state_machine.alive.keys(), "the load of a dead node"
 
 
 def _soft_command(packed: bytes) -> Command:

@@ -18,7 +18,7 @@ ROW_BYTES_MAX = 64 << 10
 SPACING_S = 0.01
 """The minimum interval between two publications."""
 
-SPACING_S_EACH = 0.001
+SPACING_S_PER_PEER = 0.001
 """The interval per subscriber, which reflects the cost of one message to the GCS and the head."""
 
 BYTES_PER_S = 50e6
@@ -32,10 +32,10 @@ Send = Callable[[bytes, bytes], bool]
 
 def spacing_s(recipients: int, nbytes: int) -> float:
     """Return the pause after a publication of `nbytes` to each of `recipients` subscribers."""
-    return max(SPACING_S, SPACING_S_EACH * recipients, recipients * nbytes / BYTES_PER_S)
+    return max(SPACING_S, SPACING_S_PER_PEER * recipients, recipients * nbytes / BYTES_PER_S)
 
 
-class Loads:
+class LoadPublisher:
     """The load reports of the living nodes, and each subscriber's position in their changes.
 
     Args:
@@ -43,15 +43,15 @@ class Loads:
     """
 
     def __init__(self, term: bytes) -> None:
-        self._boot = term
-        self._number = 0
+        self._term = term
+        self._version = 0
         """The number of changes so far."""
         self._rows: dict[bytes, tuple[bytes, int]] = {}
         """By node: its report and the version at which it changed. The newest come last."""
-        self._told: dict[bytes, int] = {}
+        self._sent_versions: dict[bytes, int] = {}
         """By subscriber: the last version that it was sent, or -1 if it was sent nothing."""
         self._is_due = False
-        self._next = 0.0
+        self._next_publish_at = 0.0
 
     def set(self, node: bytes, row: bytes) -> None:
         """Store a node's current report."""
@@ -59,8 +59,8 @@ class Loads:
         if previous is not None and previous[0] == row:
             return
         self._rows.pop(node, None)  # Reinsert the report, so that it comes last.
-        self._number += 1
-        self._rows[node] = (row, self._number)
+        self._version += 1
+        self._rows[node] = (row, self._version)
         self._is_due = True
 
     def remove(self, node: bytes) -> None:
@@ -69,15 +69,15 @@ class Loads:
 
     def watch(self, peer: bytes) -> None:
         """Subscribe a peer. It gets all reports, and then each change."""
-        self._told[peer] = -1
+        self._sent_versions[peer] = -1
         self._is_due = True
 
     def unwatch(self, peer: bytes) -> None:
-        self._told.pop(peer, None)
+        self._sent_versions.pop(peer, None)
 
-    def told(self, peer: bytes) -> int | None:
+    def sent_version(self, peer: bytes) -> int | None:
         """Return the last version sent to a peer: -1 for none, or None if it is not subscribed."""
-        return self._told.get(peer)
+        return self._sent_versions.get(peer)
 
     @property
     def nodes(self) -> frozenset[bytes]:
@@ -86,28 +86,28 @@ class Loads:
 
     def due_at(self, now: float) -> float:
         """Return the time at which publish() next has work, or a distant time if it has none."""
-        return max(now, self._next) if self._is_due else now + 60.0
+        return max(now, self._next_publish_at) if self._is_due else now + 60.0
 
     def publish(self, now: float, send: Send) -> None:
         """Send each subscriber the reports that it lacks, if a publication is due."""
-        if not self._is_due or now < self._next:
+        if not self._is_due or now < self._next_publish_at:
             return
         self._is_due = False
         frames: dict[int, bytes] = {}
         sent = nbytes = 0
-        for peer, sent_version in self._told.items():
-            if sent_version >= self._number:
+        for peer, sent_version in self._sent_versions.items():
+            if sent_version >= self._version:
                 continue
             frame = frames.get(sent_version)
             if frame is None:
                 frame = frames[sent_version] = self._frame(sent_version)
             if send(peer, frame):
-                self._told[peer] = self._number
+                self._sent_versions[peer] = self._version
                 sent += 1
                 nbytes = max(nbytes, len(frame))
             else:
                 self._is_due = True
-        self._next = now + (_RETRY_S if self._is_due else spacing_s(sent, nbytes))
+        self._next_publish_at = now + (_RETRY_S if self._is_due else spacing_s(sent, nbytes))
 
     def _frame(self, sent_version: int) -> bytes:
         """Return the message with all changes after this version."""
@@ -116,12 +116,16 @@ class Loads:
             if version <= sent_version:
                 break
             changed[node] = row
-        return pack(LOADS, self._boot, sent_version + 1, self._number, changed)
+        return pack(LOADS, self._term, sent_version + 1, self._version, changed)
 
     def check(self) -> None:
         """Raise AssertionError if an invariant is violated."""
         versions = [version for _row, version in self._rows.values()]
         assert versions == sorted(versions), "rows out of the order of their changes"
-        assert all(-1 <= sent_version <= self._number for sent_version in self._told.values())
-        is_lagging = any(sent_version < self._number for sent_version in self._told.values())
+        assert all(
+            -1 <= sent_version <= self._version for sent_version in self._sent_versions.values()
+        )
+        is_lagging = any(
+            sent_version < self._version for sent_version in self._sent_versions.values()
+        )
         assert self._is_due or not is_lagging, "a subscriber lags, but no publication is due"

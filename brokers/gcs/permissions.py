@@ -19,13 +19,13 @@ from zray.errors import RemoteProtocolError
 from zray.protocol.packing import packb, unpack_plain
 from zray.protocol.roles import Role, may_claim
 
-from .apply_deaths import NODE_PREFIX_BYTES, job_place
+from .apply_deaths import NODE_PREFIX_BYTES, job_key
 from .code_gc import detached_key
 from .commands import COMMANDS, KEYS_TABLE
 from .wire import COMMANDS as NUMBERED
 from .wire import pack, unpack
 
-Speaker = tuple[bytes, str]
+SessionIdentity = tuple[bytes, str]
 """The node that a session is bound to (b"": none) and the role that it joined with."""
 
 _SESSION = frozenset(("SESSION_OPEN", "NOOP", "JOIN", "LEAVE", "JOB_START", "JOB_FINISH"))
@@ -39,9 +39,9 @@ _KEY_VALUE = frozenset(("KV_PUT", "KV_DELETE"))
 _WORK = frozenset(("FUNCTION_CHUNK", "FUNCTION_PUT", "TRANSACT"))
 _ACTORS = frozenset(("ACTOR_REGISTER", "ACTOR_UPDATE", "ACTOR_END", "NAME_RELEASE"))
 
-_OF_TABLES = frozenset(("GET", "RANGE", "WATCH", "UNWATCH", "TRANSACT"))
+_TABLE_COMMANDS = frozenset(("GET", "RANGE", "WATCH", "UNWATCH", "TRANSACT"))
 """The commands whose fields name tables."""
-_KEYS_NAMED = KEYS_TABLE.encode()
+_KEYS_TABLE_BYTES = KEYS_TABLE.encode()
 """The name without its msgpack header, because a sender may choose a longer header."""
 
 _ALLOWED: dict[Role, frozenset[str]] = {
@@ -50,7 +50,7 @@ _ALLOWED: dict[Role, frozenset[str]] = {
 }
 
 
-def may_ask(role: Role, name: str) -> bool:
+def may_issue(role: Role, name: str) -> bool:
     """Return whether a role may issue a command at all, regardless of its fields."""
     return role is Role.NODE or name in _ALLOWED[role]
 
@@ -62,10 +62,10 @@ class Permissions:
         session_identity: returns the node and the role that a session is bound to.
     """
 
-    def __init__(self, session_identity: Callable[[bytes], Speaker]) -> None:
-        self._speaker = session_identity
+    def __init__(self, session_identity: Callable[[bytes], SessionIdentity]) -> None:
+        self._session_identity = session_identity
 
-    def screened(self, role: Role, frame: bytes, *, changes_keys: bool = True) -> bytes:
+    def authorize(self, role: Role, frame: bytes, *, may_change_keys: bool = True) -> bytes:
         """Return the message with each forbidden command replaced by REFUSED.
 
         Args:
@@ -76,24 +76,24 @@ class Permissions:
             RemoteProtocolError: the message is malformed, uses a node's session, or has a forbidden
                 soft command.
         """
-        if role is Role.NODE and (changes_keys or _KEYS_NAMED not in frame):
+        if role is Role.NODE and (may_change_keys or _KEYS_TABLE_BYTES not in frame):
             return frame
         kind, fields = unpack(frame, to_gcs=True)
         session = fields[0]
-        node, joined_as = self._speaker(session)
+        node, joined_as = self._session_identity(session)
         if role is not Role.NODE and node and joined_as not in (Role.CLIENT, Role.GATEWAY):
             raise RemoteProtocolError(f"a {role} may not use the session of a node")
         screened: list[bytes] = []
         for packed in fields[-1]:
-            name, arguments = _read(packed)
-            reason = _why_not(role, node, name, arguments)
+            name, arguments = _unpack_command(packed)
+            reason = _refusal_reason(role, node, name, arguments)
             if reason and kind != NUMBERED:
                 raise RemoteProtocolError(reason)
             screened.append(packb(("REFUSED", (reason,))) if reason else packed)
         return pack(kind, *fields[:-1], screened)
 
 
-def _read(packed: bytes) -> tuple[str, list[Any]]:
+def _unpack_command(packed: bytes) -> tuple[str, list[Any]]:
     command = unpack_plain(packed)
     if (
         type(command) is not list
@@ -105,16 +105,16 @@ def _read(packed: bytes) -> tuple[str, list[Any]]:
     return command[0], command[1]
 
 
-def _why_not(role: Role, node: bytes, name: str, fields: list[Any]) -> str:
+def _refusal_reason(role: Role, node: bytes, name: str, fields: list[Any]) -> str:
     """Return the reason why a command is refused, or "" if it is allowed."""
     if role is Role.NODE:
-        writes = name == "TRANSACT" and _names_keys(fields[1:])
+        writes = name == "TRANSACT" and _mentions_keys_table(fields[1:])
         return "only authorities may change the list of keys" if writes else ""
-    if name in _OF_TABLES and _names_keys(fields):
+    if name in _TABLE_COMMANDS and _mentions_keys_table(fields):
         return f"a {role} may not read the list of keys"
     if name not in _ALLOWED[role]:
         return f"{name} is refused to the key of a {role}"
-    check = _OF_ITSELF.get(name)
+    check = _OWNERSHIP_CHECKS.get(name)
     if check is None:
         return ""
     if not node and name != "JOIN":
@@ -131,10 +131,10 @@ def _why_not(role: Role, node: bytes, name: str, fields: list[Any]) -> str:
     )
 
 
-def _names_keys(fields: Any) -> bool:
+def _mentions_keys_table(fields: Any) -> bool:
     """Return whether the table of keys is named anywhere in these fields."""
     if type(fields) is list:
-        return any(map(_names_keys, fields))
+        return any(map(_mentions_keys_table, fields))
     return type(fields) is str and fields == KEYS_TABLE
 
 
@@ -145,7 +145,7 @@ def _names_keys(fields: Any) -> bool:
 _OP, _TABLE, _KEY = range(3)
 
 
-def _is_of(node: bytes, entity_id: Any) -> bool:
+def _belongs_to(node: bytes, entity_id: Any) -> bool:
     return type(entity_id) is bytes and entity_id[:NODE_PREFIX_BYTES] == node[:NODE_PREFIX_BYTES]
 
 
@@ -168,30 +168,30 @@ def _leave(_role: Role, node: bytes, node_id: bytes, _incarnation: int) -> bool:
 def _record(_role: Role, node: bytes, record: dict[str, Any]) -> bool:
     """Allow an actor or a job that belongs to one of the node's own processes."""
     is_own_actor = "actor_id" not in record or (
-        _is_of(node, record["actor_id"]) and record.get("node_id", node) == node
+        _belongs_to(node, record["actor_id"]) and record.get("node_id", node) == node
     )
-    return is_own_actor and _is_of(node, record.get("job_id"))
+    return is_own_actor and _belongs_to(node, record.get("job_id"))
 
 
 def _update(_role: Role, node: bytes, actor: bytes, changes: dict[str, Any]) -> bool:
-    return _is_of(node, actor) and changes.get("node_id", node) == node
+    return _belongs_to(node, actor) and changes.get("node_id", node) == node
 
 
 def _end(_role: Role, node: bytes, actor: bytes, _keeps_name: bool) -> bool:
-    return _is_of(node, actor)
+    return _belongs_to(node, actor)
 
 
 def _name(_role: Role, node: bytes, _namespace: str, _name: str, holder: bytes) -> bool:
-    return _is_of(node, holder)
+    return _belongs_to(node, holder)
 
 
 def _job_end(_role: Role, node: bytes, job: bytes, *_fields: Any) -> bool:
-    return _is_of(node, job)
+    return _belongs_to(node, job)
 
 
 def _transact(_role: Role, node: bytes, *branches: list[list[Any]]) -> bool:
     """A client may write only the rows of its own jobs and detached actors."""
-    own = job_place(node[:NODE_PREFIX_BYTES]), detached_key(node[:NODE_PREFIX_BYTES])
+    own = job_key(node[:NODE_PREFIX_BYTES]), detached_key(node[:NODE_PREFIX_BYTES])
     writes = [row for branch in branches[1:] for row in branch]
     return all(
         row[_OP] == "get" or (row[_TABLE] == "cluster" and row[_KEY].startswith(own))
@@ -199,7 +199,7 @@ def _transact(_role: Role, node: bytes, *branches: list[list[Any]]) -> bool:
     )
 
 
-_OF_ITSELF: dict[str, Callable[..., bool]] = {
+_OWNERSHIP_CHECKS: dict[str, Callable[..., bool]] = {
     "JOIN": _join,
     "LEAVE": _leave,
     "ACTOR_REGISTER": _record,

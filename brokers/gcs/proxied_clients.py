@@ -28,7 +28,7 @@ from typing import Any, Protocol
 from zray._records import define, frozen
 from zray.errors import RemoteProtocolError
 from zray.protocol.packing import packb, unpack_plain
-from zray.protocol.roles import LINKED, Role
+from zray.protocol.roles import PEER_ROLES, Role
 from zray.protocol.validators import is_count
 
 from .wire import is_renewal
@@ -37,27 +37,27 @@ WINDOW_FRAMES = 256
 WINDOW_BYTES = 8 << 20
 """The bytes that may be in flight to one proxied client. The last frame may exceed the limit."""
 
-RENEWALS_MAX = 64
+HEARTBEAT_REPLIES_MAX = 64
 """The heartbeat replies that may be in flight in addition to the window."""
 
-RELAY_BYTES_MAX = 64 << 20
+PROXY_BYTES_MAX = 64 << 20
 """The bytes that may be in flight to all clients of one proxy."""
 
 PEERS_MAX = 16_384
 """The maximum number of proxied clients. Messages from further ones are rejected."""
 
-TAKEN, UNLINKED, DEAD, HERE = 1, 2, 3, 4
+FLOW_ACK, UNLINKED, DEAD, SUBSCRIBE_LEADER = 1, 2, 3, 4
 VOTER = b"voter"
 """Replaces the role or the peer in a message between two GCS processes."""
 
-BEGINS, JOINS = b"!", b"+"
+START_BOOTSTRAP, START_JOIN = b"!", b"+"
 """The start signals, one of which a GCS process awaits before it opens its files. With an empty
 directory, START_BOOTSTRAP founds a new cluster and START_JOIN does not."""
 
 AUTHORITY = b"authority"
 """The role tag of a node that may change the authorized keys."""
 
-_ROLES = {AUTHORITY: Role.NODE, **{role.value.encode(): role for role in LINKED}}
+_ROLES = {AUTHORITY: Role.NODE, **{role.value.encode(): role for role in PEER_ROLES}}
 
 
 class Link(Protocol):
@@ -67,7 +67,7 @@ class Link(Protocol):
         """Return (connection, frames), or None."""
         ...
 
-    def broken(self) -> list[bytes]:
+    def poll_disconnects(self) -> list[bytes]:
         """Return connections that broke since the last call."""
         ...
 
@@ -75,13 +75,13 @@ class Link(Protocol):
         """Send one message, and return whether it was accepted."""
         ...
 
-    def has_room(self, peer: bytes) -> bool:
+    def can_send(self, peer: bytes) -> bool:
         """Return whether a connection accepts messages now or is closed."""
         ...
 
 
 @frozen
-class Said:
+class ClientMessage:
     """One frame from a client.
 
     `node` is the sender's node id if a proxy vouches for it, else b"". An authority may change the
@@ -96,7 +96,7 @@ class Said:
 
 
 @frozen
-class Ended:
+class Disconnected:
     """The connection to a peer has closed. If `is_dead`, the peer will not return."""
 
     peer: bytes
@@ -104,25 +104,25 @@ class Ended:
 
 
 @frozen
-class Here:
+class SubscribeLeader:
     """The node on this connection asks to be notified of leader changes."""
 
     connection: bytes
 
 
 @frozen
-class VoterSaid:
+class RaftFrame:
     """One frame from the GCS process of another node."""
 
     node: bytes
     frame: bytes
 
 
-Heard = Said | Ended | Here | VoterSaid
+PeerEvent = ClientMessage | Disconnected | SubscribeLeader | RaftFrame
 
 
 @define
-class _Relayed:
+class _ProxiedClient:
     """A proxied client's connection, and the data in flight to that client."""
 
     connection: bytes
@@ -130,7 +130,7 @@ class _Relayed:
     nbytes: int = 0
 
 
-def news(kind: int, peer: bytes, frames: int = 0, nbytes: int = 0) -> bytes:
+def pack_notification(kind: int, peer: bytes, frames: int = 0, nbytes: int = 0) -> bytes:
     """Return the second frame of a notification from the proxy."""
     return packb((kind, peer, frames, nbytes))
 
@@ -145,32 +145,32 @@ class Peers:
     def __init__(self, link: Link, local_node: bytes = b"") -> None:
         self._link = link
         self._local_node = local_node
-        self._relayed: dict[bytes, _Relayed] = {}
-        self._on_the_way: dict[bytes, int] = {}
+        self._proxied: dict[bytes, _ProxiedClient] = {}
+        self._in_flight_bytes: dict[bytes, int] = {}
         """The bytes in flight on each proxy connection."""
-        self._has_heard_relay = False
-        self._put_off: deque[Heard] = deque()
+        self._was_proxy_active = False
+        self._deferred: deque[PeerEvent] = deque()
 
     # -- receiving -------------------------------------------------------------------------------
 
     @property
-    def has_put_off(self) -> bool:
+    def has_deferred(self) -> bool:
         """Whether receive() has deferred events to return."""
-        return bool(self._put_off)
+        return bool(self._deferred)
 
-    def put_off(self, event: Heard) -> None:
+    def defer(self, event: PeerEvent) -> None:
         """Queue an event for receive(), which returns it before any new one."""
-        self._put_off.append(event)
+        self._deferred.append(event)
 
-    def receive(self) -> Heard | None:
+    def receive(self) -> PeerEvent | None:
         """Return the next event, deferred ones first, or None if there is none.
 
         Raises:
             RemoteProtocolError: the next message is malformed. It is skipped.
         """
-        return self._put_off.popleft() if self._put_off else self.next()
+        return self._deferred.popleft() if self._deferred else self.receive_new()
 
-    def next(self) -> Heard | None:
+    def receive_new(self) -> PeerEvent | None:
         """Return the next event from the transport, ignoring deferred ones, or None.
 
         Raises:
@@ -178,128 +178,132 @@ class Peers:
         """
         while (received := self._link.receive()) is not None:
             connection, frames = received
-            if connection in self._on_the_way or connection == self._local_node:
-                self._has_heard_relay = True
+            if connection in self._in_flight_bytes or connection == self._local_node:
+                self._was_proxy_active = True
             if len(frames) == 1:
-                return Said(connection, Role.NODE, b"", frames[0])
+                return ClientMessage(connection, Role.NODE, b"", frames[0])
             if len(frames) == 3:
                 sender, tag, body = frames
                 if tag == VOTER:
-                    return VoterSaid(sender, body)
-                return self._said(connection, *frames)
+                    return RaftFrame(sender, body)
+                return self._handle_proxied(connection, *frames)
             if len(frames) != 2 or frames[0]:
                 raise RemoteProtocolError(f"a message of {len(frames)} frames to the GCS")
-            event = self._take_news(connection, frames[1])
+            event = self._handle_notification(connection, frames[1])
             if event is not None:
                 return event
         return None
 
-    def _said(self, connection: bytes, peer: bytes, role: bytes, frame: bytes) -> Said:
-        client = self._relayed.get(peer)
+    def _handle_proxied(
+        self, connection: bytes, peer: bytes, role: bytes, frame: bytes
+    ) -> ClientMessage:
+        client = self._proxied.get(peer)
         if client is None or client.connection != connection:
-            if not peer or role not in _ROLES or len(self._relayed) >= PEERS_MAX:
+            if not peer or role not in _ROLES or len(self._proxied) >= PEERS_MAX:
                 raise RemoteProtocolError(f"a frame of {peer.hex()!r} in the role {role!r}")
-            self._relayed[peer] = _Relayed(connection)
-            self._on_the_way.setdefault(connection, 0)
-            self._has_heard_relay = True
-        return Said(peer, _ROLES[role], peer, frame, role == AUTHORITY)
+            self._proxied[peer] = _ProxiedClient(connection)
+            self._in_flight_bytes.setdefault(connection, 0)
+            self._was_proxy_active = True
+        return ClientMessage(peer, _ROLES[role], peer, frame, role == AUTHORITY)
 
-    def _take_news(self, connection: bytes, packed: bytes) -> Ended | Here | None:
-        kind, peer, frames, nbytes = _read_news(packed)
-        if kind == HERE:
-            return Here(connection)
-        client = self._relayed.get(peer)
+    def _handle_notification(
+        self, connection: bytes, packed: bytes
+    ) -> Disconnected | SubscribeLeader | None:
+        kind, peer, frames, nbytes = _unpack_notification(packed)
+        if kind == SUBSCRIBE_LEADER:
+            return SubscribeLeader(connection)
+        client = self._proxied.get(peer)
         if client is not None and client.connection != connection:
             raise RemoteProtocolError(
                 f"a notification about {peer.hex()}, which another connection proxies"
             )
         if client is not None:
-            if kind == TAKEN:
+            if kind == FLOW_ACK:
                 # After a restart of this process, the proxy may acknowledge more than it was sent.
                 nbytes = min(nbytes, client.nbytes)
                 client.frames = max(0, client.frames - frames)
             else:
                 nbytes = client.nbytes
-                del self._relayed[peer]
+                del self._proxied[peer]
             client.nbytes -= nbytes
-            self._on_the_way[connection] -= nbytes
-        return None if kind == TAKEN else Ended(peer, kind == DEAD)
+            self._in_flight_bytes[connection] -= nbytes
+        return None if kind == FLOW_ACK else Disconnected(peer, kind == DEAD)
 
-    def broken(self) -> list[Ended]:
+    def poll_disconnects(self) -> list[Disconnected]:
         """Return the peers that were disconnected since the last call. Call it before receive()."""
-        events: list[Ended] = []
-        for connection in self._link.broken():
-            events.append(Ended(connection, is_dead=True))
-            if self._on_the_way.pop(connection, None) is None:
+        events: list[Disconnected] = []
+        for connection in self._link.poll_disconnects():
+            events.append(Disconnected(connection, is_dead=True))
+            if self._in_flight_bytes.pop(connection, None) is None:
                 continue
             proxied = [
-                peer for peer, client in self._relayed.items() if client.connection == connection
+                peer for peer, client in self._proxied.items() if client.connection == connection
             ]
             for peer in proxied:
-                del self._relayed[peer]
-                events.append(Ended(peer, is_dead=False))
+                del self._proxied[peer]
+                events.append(Disconnected(peer, is_dead=False))
         return events
 
-    def take_relay_heard(self) -> bool:
+    def take_proxy_activity(self) -> bool:
         """Return whether the proxy has sent anything since the last call."""
-        was_active, self._has_heard_relay = self._has_heard_relay, False
+        was_active, self._was_proxy_active = self._was_proxy_active, False
         return was_active
 
     # -- sending ---------------------------------------------------------------------------------
 
     def send(self, peer: bytes, frame: bytes) -> bool:
         """Send one frame. Return False if the peer is gone or its window is full."""
-        client = self._relayed.get(peer)
+        client = self._proxied.get(peer)
         if client is None:
             return self._link.send(peer, frame)
         # A lease must not expire because a large reply is in flight to its holder.
-        has_priority = is_renewal(frame) and client.frames < WINDOW_FRAMES + RENEWALS_MAX
+        has_priority = is_renewal(frame) and client.frames < WINDOW_FRAMES + HEARTBEAT_REPLIES_MAX
         if not has_priority and self._is_full(client):
             return False
         if not self._link.send(client.connection, peer, frame):
             return False
         client.frames += 1
         client.nbytes += len(frame)
-        self._on_the_way[client.connection] += len(frame)
+        self._in_flight_bytes[client.connection] += len(frame)
         return True
 
-    def has_room(self, peer: bytes) -> bool:
+    def can_send(self, peer: bytes) -> bool:
         """Return whether send() accepts a frame for this peer now, or the peer is gone."""
-        client = self._relayed.get(peer)
+        client = self._proxied.get(peer)
         if client is None:
-            return self._link.has_room(peer)
-        return not self._is_full(client) and self._link.has_room(client.connection)
+            return self._link.can_send(peer)
+        return not self._is_full(client) and self._link.can_send(client.connection)
 
-    def _is_full(self, client: _Relayed) -> bool:
+    def _is_full(self, client: _ProxiedClient) -> bool:
         return (
             client.frames >= WINDOW_FRAMES
             or client.nbytes >= WINDOW_BYTES
-            or self._on_the_way[client.connection] >= RELAY_BYTES_MAX
+            or self._in_flight_bytes[client.connection] >= PROXY_BYTES_MAX
         )
 
     def check(self) -> None:
         """Raise AssertionError if an invariant is violated."""
-        sums = dict.fromkeys(self._on_the_way, 0)
-        for peer, client in self._relayed.items():
-            assert 0 <= client.frames <= WINDOW_FRAMES + RENEWALS_MAX, peer.hex()
+        sums = dict.fromkeys(self._in_flight_bytes, 0)
+        for peer, client in self._proxied.items():
+            assert 0 <= client.frames <= WINDOW_FRAMES + HEARTBEAT_REPLIES_MAX, peer.hex()
             assert client.nbytes >= 0, peer.hex()
             sums[client.connection] += client.nbytes
-        assert sums == self._on_the_way
+        assert sums == self._in_flight_bytes
 
 
-_NEWS: tuple[Callable[[Any], bool], ...] = (
-    lambda kind: kind in (TAKEN, UNLINKED, DEAD, HERE),
+_NOTIFICATION_CHECKS: tuple[Callable[[Any], bool], ...] = (
+    lambda kind: kind in (FLOW_ACK, UNLINKED, DEAD, SUBSCRIBE_LEADER),
     lambda peer: type(peer) is bytes,
     is_count,
     is_count,
 )
 
 
-def _read_news(packed: bytes) -> tuple[int, bytes, int, int]:
+def _unpack_notification(packed: bytes) -> tuple[int, bytes, int, int]:
     fields = unpack_plain(packed)
-    if type(fields) is not list or len(fields) != len(_NEWS):
+    if type(fields) is not list or len(fields) != len(_NOTIFICATION_CHECKS):
         raise RemoteProtocolError("a proxy notification must have four fields")
-    if not all(check(field) for check, field in zip(_NEWS, fields, strict=True)):
+    if not all(check(field) for check, field in zip(_NOTIFICATION_CHECKS, fields, strict=True)):
         raise RemoteProtocolError("a proxy notification with a malformed field")
     kind, peer, frames, nbytes = fields
     return kind, peer, frames, nbytes

@@ -21,25 +21,31 @@ from zray._records import define
 from zray.errors import GcsCompactedError, GcsError, GcsUnavailableError
 from zray.protocol.packing import packb
 
-from ..raft.configuration import Group, Member, foreign, goes_on, next_group
-from ..raft.log import ENTRY, VOTERS, LogEntry, Vote
+from ..raft.configuration import (
+    Configuration,
+    RaftMember,
+    cluster_mismatch_text,
+    descends_from,
+    next_configuration,
+)
+from ..raft.log import ENTRY_CONF_CHANGE, ENTRY_NORMAL, HardState, LogEntry
 from ..raft.messages import (
-    ANSWERS,
-    PAGE,
-    PAGE_TAKEN,
-    VoterMessage,
-    pack_voter_message,
-    unpack_voter_message,
+    INSTALL_SNAPSHOT,
+    INSTALL_SNAPSHOT_RESPONSE,
+    RESPONSES,
+    RaftMessage,
+    pack_raft_message,
+    unpack_raft_message,
 )
 from ..raft.progress import RESEND_BYTES_PER_S, RESEND_S
-from ..raft.raft import Consensus, Words
+from ..raft.raft import Message, Raft
 from ..storage.store import Change
-from ..storage.wal_store import LoggedStore, changes_of
-from .apply import group_in, group_of
+from ..storage.wal_store import WalStore, changes_of
+from .apply import config_in_changes, stored_config
 from .backup import next_part
 from .commands import Command
-from .leader import Replica
-from .snapshot import IncomingTables, OutgoingTables
+from .leader import Leader
+from .snapshot import SnapshotReceiver, SnapshotSender
 from .watches import Send
 
 READY_S = 1.0
@@ -48,7 +54,7 @@ READY_S = 1.0
 READY_ENTRIES = 100
 """A learner can be promoted only if it lags by at most this many entries."""
 
-GONE_S = 30.0
+UNREACHABLE_S = 30.0
 """A voter that is silent for this long is demoted if a learner can replace it. A machine that
 merely reboots keeps its vote."""
 
@@ -62,15 +68,15 @@ SendToVoter = Callable[[str, bytes], object]
 
 
 @define
-class _Turn:
+class _InFlight:
     """The batch in flight. It completes when its entry is committed and its read is confirmed."""
 
     index: int
-    round: int
+    read_round: int
     has_batch: bool
 
 
-class Voter:
+class RaftNode:
     """A voter or learner with its store.
 
     Args:
@@ -90,15 +96,15 @@ class Voter:
 
     def __init__(
         self,
-        store: LoggedStore,
+        store: WalStore,
         *,
         voter_id: bytes,
         address: str,
-        begins: bool,
+        bootstrap: bool,
         send: SendToVoter,
         now: float,
         wall: float,
-        chance: Callable[[], float],
+        random: Callable[[], float],
         local_node: bytes = b"",
     ) -> None:
         self.voter_id = voter_id
@@ -106,33 +112,35 @@ class Voter:
         self._local_node = local_node
         self._store = store
         self._send = send
-        self._told_of: object = None
-        self._news: tuple[int, str, list[str]] = (0, "", [])
+        self._leader_info_key: object = None
+        self._leader_info: tuple[int, str, list[str]] = (0, "", [])
         self._now = now
-        self._term = 0
+        self._leader_term = 0
         """The term for which `leader` was created."""
-        self.replica: Replica | None = None
-        self._turn: _Turn | None = None
-        self._trouble = ""
+        self.leader: Leader | None = None
+        self._in_flight: _InFlight | None = None
+        self._write_error = ""
         """The last write error that was logged."""
-        self._copies: dict[bytes, OutgoingTables] = {}
+        self._snapshot_senders: dict[bytes, SnapshotSender] = {}
         self._backup_at = float("-inf")
-        self._coming = IncomingTables()
+        self._snapshot_receiver = SnapshotReceiver()
         self._addresses: dict[bytes, str] = {}
         """The address from which each member last sent a message."""
-        self._strangers: set[bytes] = set()
+        self._foreign_members: set[bytes] = set()
         """The members of other clusters that were already logged."""
-        hard_state = store.vote
-        config = group_of(store)
-        sole_config = Group((Member(voter_id, address, votes=True),), config.clusters)
-        if not config.members and (begins or store.entries.last or store.revision):
-            config = sole_config = sole_config.begun_by(voter_id)
+        hard_state = store.hard_state
+        config = stored_config(store)
+        sole_config = Configuration(
+            (RaftMember(voter_id, address, is_voter=True),), config.cluster_ids
+        )
+        if not config.members and (bootstrap or store.entries.last_index or store.revision):
+            config = sole_config = sole_config.as_new_cluster(voter_id)
         elif voter_id not in config.addresses and [*config.addresses.values()] == [address]:
             config = sole_config  # The directory was damaged, and its readable part was salvaged.
-        elif voter_id not in config.addresses and _votes_at(config) == [address]:
+        elif voter_id not in config.addresses and _voter_addresses(config) == [address]:
             # The learners have intact tables, which the salvaged ones would overwrite.
             learners = ", ".join(
-                member.address.removeprefix("tcp://") for member in _followers_of(config)
+                member.address.removeprefix("tcp://") for member in _learners(config)
             )
             raise GcsError(
                 "the tables of the only voter were damaged here, and the learner at"
@@ -143,78 +151,83 @@ class Voter:
         if config is sole_config and not hard_state.term:
             # Start above the terms of any earlier cluster at this address, so that nodes that knew
             # it accept this one.
-            hard_state = Vote(int(wall))
-        self.consensus = Consensus(
+            hard_state = HardState(int(wall))
+        self.raft = Raft(
             voter_id,
             store.entries,
             config,
-            group_of=_group_of_entry,
-            vote=hard_state,
+            config_of_entry=_config_of_entry,
+            hard_state=hard_state,
             now=now,
-            chance=chance,
+            random=random,
             # A salvaged directory has a new voter id and may have gaps, so it needs a snapshot.
-            is_founded=voter_id in config.addresses,
+            is_initialized=voter_id in config.addresses,
         )
-        self._settle(now)
+        self._advance(now)
 
     # -- Raft messages ---------------------------------------------------------------------------
 
-    def received(self, frame: bytes, now: float) -> None:
+    def on_message(self, frame: bytes, now: float) -> None:
         """Handle a frame from another member.
 
         Raises:
             RemoteProtocolError: the frame is malformed. It is ignored.
         """
-        message = unpack_voter_message(frame)
+        message = unpack_raft_message(frame)
         if message.to != self.voter_id:
             return  # The message is for an earlier member at this address.
-        if not self._is_heard(message):
+        if not self._accepts(message):
             return
         self._addresses[message.sender] = message.address
-        self.consensus.received(message.sender, message.term, message.kind, message.fields, now)
-        if message.term != self.consensus.term:
+        self.raft.step(message.sender, message.term, message.kind, message.fields, now)
+        if message.term != self.raft.term:
             return
-        if message.kind == PAGE and self.consensus.leader == message.sender:
-            self._take_page(message.sender, *message.fields)
-        elif message.kind == PAGE_TAKEN:
+        if message.kind == INSTALL_SNAPSHOT and self.raft.leader == message.sender:
+            self._handle_install_snapshot(message.sender, *message.fields)
+        elif message.kind == INSTALL_SNAPSHOT_RESPONSE:
             (number,) = message.fields
-            self._page_taken(message.sender, number, now)
+            self._handle_snapshot_response(message.sender, number, now)
 
     @property
-    def clusters(self) -> tuple[bytes, ...]:
+    def cluster_ids(self) -> tuple[bytes, ...]:
         """The ids of the cluster that these tables belong to; see Configuration."""
-        return self.consensus.committed_group.clusters
+        return self.raft.committed_config.cluster_ids
 
-    def _is_heard(self, message: VoterMessage) -> bool:
+    def _accepts(self, message: RaftMessage) -> bool:
         """Return whether the sender belongs to this cluster, and log once if it does not.
 
         A member of a cluster from which this one descends may only respond, so that it can receive
         a snapshot.
         """
-        ours, theirs = self.clusters, message.clusters
+        ours, theirs = self.cluster_ids, message.cluster_ids
         if ours == theirs:
             return True
-        if goes_on(theirs, ours) or (message.kind in ANSWERS and goes_on(ours, theirs)):
+        if descends_from(theirs, ours) or (
+            message.kind in RESPONSES and descends_from(ours, theirs)
+        ):
             return True
-        if message.sender not in self._strangers:
-            self._strangers.add(message.sender)
+        if message.sender not in self._foreign_members:
+            self._foreign_members.add(message.sender)
             where = message.address.removeprefix("tcp://")
-            print(f"ignoring the GCS process at {where}: {foreign(theirs, ours)}", flush=True)
+            print(
+                f"ignoring the GCS process at {where}: {cluster_mismatch_text(theirs, ours)}",
+                flush=True,
+            )
         return False
 
-    def lost(self, address: str, now: float) -> None:
+    def on_disconnected(self, address: str, now: float) -> None:
         """Handle the loss of the connection to the member at this address."""
-        for voter, voter_address in {**self._addresses, **self.consensus.group.addresses}.items():
+        for voter, voter_address in {**self._addresses, **self.raft.config.addresses}.items():
             if voter_address == address:
-                self.consensus.lost(voter, now)
+                self.raft.on_disconnected(voter, now)
 
-    def _say(self, messages: Sequence[Words]) -> None:
+    def _send_messages(self, messages: Sequence[Message]) -> None:
         if not messages:
             return
-        addresses, cluster_ids = self.consensus.group.addresses, self.clusters
+        addresses, cluster_ids = self.raft.config.addresses, self.cluster_ids
         for message in messages:
             header = (self.voter_id, self.address, message.to, message.term, message.kind)
-            frame = pack_voter_message(VoterMessage(*header, message.fields, cluster_ids))
+            frame = pack_raft_message(RaftMessage(*header, message.fields, cluster_ids))
             # A member that has moved keeps its old address in the configuration until there is a
             # leader, so try both addresses.
             listed, last_seen = addresses.get(message.to), self._addresses.get(message.to)
@@ -224,131 +237,133 @@ class Voter:
                 self._send(last_seen, frame)
 
     @property
-    def news(self) -> tuple[int, str, list[str]]:
+    def leader_info(self) -> tuple[int, str, list[str]]:
         """The term, the leader's address ("" if unknown) and the addresses of all voters."""
-        raft = self.consensus
-        state = (raft.term, raft.leader, self.replica is None, raft.group)
-        if state != self._told_of:
-            self._told_of, self._news = state, self._made_news()
-        return self._news
+        raft = self.raft
+        state = (raft.term, raft.leader, self.leader is None, raft.config)
+        if state != self._leader_info_key:
+            self._leader_info_key, self._leader_info = state, self._build_leader_info()
+        return self._leader_info
 
-    def _made_news(self) -> tuple[int, str, list[str]]:
-        raft = self.consensus
-        addresses = {**self._addresses, **raft.group.addresses, self.voter_id: self.address}
-        voters = [member.address for member in raft.group.members if member.votes]
-        if raft.leader == self.voter_id and self.replica is None:
+    def _build_leader_info(self) -> tuple[int, str, list[str]]:
+        raft = self.raft
+        addresses = {**self._addresses, **raft.config.addresses, self.voter_id: self.address}
+        voters = [member.address for member in raft.config.members if member.is_voter]
+        if raft.leader == self.voter_id and self.leader is None:
             return raft.term, "", voters
         return raft.term, addresses.get(raft.leader, ""), voters
 
     # -- snapshots -------------------------------------------------------------------------------
 
-    def _send_copies(self, now: float) -> None:
+    def _send_snapshots(self, now: float) -> None:
         """Start a snapshot for each follower that needs one, and retransmit lost chunks."""
-        followers = self.consensus.followers
-        for voter in [member for member in self._copies if member not in followers]:
-            del self._copies[voter]
+        followers = self.raft.progress
+        for voter in [member for member in self._snapshot_senders if member not in followers]:
+            del self._snapshot_senders[voter]
         for voter, progress in followers.items():
-            sender = self._copies.get(voter)
-            if sender is None and progress.needs_copy:
-                self._copies[voter] = sender = OutgoingTables(self._store, now)
-                self._send_page(voter, sender, now)
+            sender = self._snapshot_senders.get(voter)
+            if sender is None and progress.needs_snapshot:
+                self._snapshot_senders[voter] = sender = SnapshotSender(self._store, now)
+                self._send_next_chunk(voter, sender, now)
             elif sender is not None:
                 timeout_s = RESEND_S + sender.nbytes / RESEND_BYTES_PER_S
                 if now - sender.sent_at > timeout_s:
                     sender.sent_at = now
-                    self._say([Words(voter, self.consensus.term, PAGE, sender.fields)])
+                    self._send_messages(
+                        [Message(voter, self.raft.term, INSTALL_SNAPSHOT, sender.fields)]
+                    )
 
-    def _send_page(self, voter: bytes, sender: OutgoingTables, now: float) -> None:
+    def _send_next_chunk(self, voter: bytes, sender: SnapshotSender, now: float) -> None:
         try:
-            sender.turn()
+            sender.advance()
         except GcsCompactedError:
-            del self._copies[voter]  # The snapshot starts again.
+            del self._snapshot_senders[voter]  # The snapshot starts again.
             return
         sender.sent_at = now
-        self._say([Words(voter, self.consensus.term, PAGE, sender.fields)])
+        self._send_messages([Message(voter, self.raft.term, INSTALL_SNAPSHOT, sender.fields)])
 
-    def _page_taken(self, voter: bytes, number: int, now: float) -> None:
-        sender = self._copies.get(voter)
-        if sender is None or sender.number != number or voter not in self.consensus.followers:
+    def _handle_snapshot_response(self, voter: bytes, number: int, now: float) -> None:
+        sender = self._snapshot_senders.get(voter)
+        if sender is None or sender.chunk_number != number or voter not in self.raft.progress:
             return
         if sender.is_last:
-            del self._copies[voter]
-            self.consensus.copied(voter)
+            del self._snapshot_senders[voter]
+            self.raft.on_snapshot_sent(voter)
         else:
-            self._send_page(voter, sender, now)
+            self._send_next_chunk(voter, sender, now)
 
-    def _take_page(self, leader: bytes, number: int, *fields: Any) -> None:
+    def _handle_install_snapshot(self, leader: bytes, number: int, *fields: Any) -> None:
         last_index, last_term, revision, rows, changes = fields
-        is_new = self._coming.take(number, rows)
-        raft = self.consensus
+        is_new = self._snapshot_receiver.add_chunk(number, rows)
+        raft = self.raft
         # If the log has the snapshot's last entry, it also has all earlier ones (log matching), and
         # the entries after it must be kept.
         is_behind = (
-            last_index > raft.committed and self._store.entries.term_at(last_index) != last_term
+            last_index > raft.commit_index and self._store.entries.term_at(last_index) != last_term
         )
-        is_needed = is_behind or not raft.is_founded
+        is_needed = is_behind or not raft.is_initialized
         if is_new and changes is not None and is_needed:
-            rows = self._coming.finish(changes)
+            rows = self._snapshot_receiver.finish(changes)
             try:
                 self._store.replace(rows, revision, index=last_index, term=last_term)
             except GcsUnavailableError as error:
                 print(f"the leader's snapshot can't be written: {error}", flush=True)
                 return  # The leader retransmits the chunk.
-            self.consensus.replaced(group_of(self._store))
-        self._say([Words(leader, self.consensus.term, PAGE_TAKEN, [number])])
+            self.raft.on_snapshot_installed(stored_config(self._store))
+        self._send_messages([Message(leader, self.raft.term, INSTALL_SNAPSHOT_RESPONSE, [number])])
 
     # -- persistence -----------------------------------------------------------------------------
 
-    def _save(self, now: float) -> None:
+    def _persist_and_send(self, now: float) -> None:
         """Send the messages that need no disk write, write the new state, and send the rest."""
-        raft = self.consensus
-        self._say(raft.take_messages())
-        entries, hard_state = raft.to_save()
+        raft = self.raft
+        self._send_messages(raft.take_messages())
+        entries, hard_state = raft.unstable()
         if entries or hard_state:
             try:
                 self._store.append(entries, hard_state)
             except GcsUnavailableError as error:
                 # Every message causes a retry, so log each error once.
-                if str(error) != self._trouble:
-                    self._trouble = str(error)
+                if str(error) != self._write_error:
+                    self._write_error = str(error)
                     print(f"nothing can be written now: {error}", flush=True)
-                raft.not_saved()
+                raft.discard_messages()
                 # A sole voter can lead without storing its vote.
-                if entries or not raft.is_alone:
-                    raft.resign(now)
+                if entries or not raft.is_sole_voter:
+                    raft.step_down(now)
                 return  # The next call retries.
-            self._trouble = ""
-            raft.saved()
-        self._say([*raft.take_answers(), *raft.take_messages()])
+            self._write_error = ""
+            raft.mark_stable()
+        self._send_messages([*raft.take_messages_after_sync(), *raft.take_messages()])
 
-    def _settle(self, now: float) -> None:
+    def _advance(self, now: float) -> None:
         """Tick Raft, persist its state, apply committed entries, and follow role changes."""
-        raft = self.consensus
+        raft = self.raft
         raft.tick(now)
-        self._save(now)
+        self._persist_and_send(now)
         may_serve = raft.may_serve
-        if self.replica is not None and not (may_serve and self._term == raft.term):
-            self.replica, self._turn = None, None  # This discards the batch in flight.
-        if self._turn is None or self.replica is None:
-            self._store.apply(raft.settled)
-        if may_serve and self.replica is None:
-            self._term = raft.term
+        if self.leader is not None and not (may_serve and self._leader_term == raft.term):
+            self.leader, self._in_flight = None, None  # This discards the batch in flight.
+        if self._in_flight is None or self.leader is None:
+            self._store.apply(raft.applicable_index)
+        if may_serve and self.leader is None:
+            self._leader_term = raft.term
             term = raft.term.to_bytes(8, "big")
-            self.replica = Replica(
+            self.leader = Leader(
                 self._store,
-                boot=term,
+                term=term,
                 now=now,
-                of_voters=self._of_voters,
+                raft_handler=self._handle_raft_command,
                 local_node=self._local_node,
             )
-            if group_of(self._store) != raft.group:
-                self._set_group(self.replica, raft.group)
-        self._store.keeps_log = len(raft.group.members) > 1
+            if stored_config(self._store) != raft.config:
+                self._propose_config(self.leader, raft.config)
+        self._store.keeps_log = len(raft.config.members) > 1
         if raft.role == "leader":
             # This can't wait for may_serve: the quorum that it requires may need snapshots first.
-            self._send_copies(now)
+            self._send_snapshots(now)
         else:
-            self._copies.clear()
+            self._snapshot_senders.clear()
         self._trim_history(now)
 
     def _trim_history(self, now: float) -> None:
@@ -356,8 +371,8 @@ class Voter:
         store = self._store
         if store.revision - store.compacted_revision < 2 * HISTORY_LEN:
             return
-        has_reader = self._copies or now - self._backup_at < _BACKUP_PAUSE_S
-        if not has_reader and not (self.replica and self.replica.has_lagging_watch):
+        has_reader = self._snapshot_senders or now - self._backup_at < _BACKUP_PAUSE_S
+        if not has_reader and not (self.leader and self.leader.has_lagging_watch):
             store.compact(store.revision - HISTORY_LEN)
 
     # -- leader ----------------------------------------------------------------------------------
@@ -374,108 +389,110 @@ class Voter:
             can_send: returns whether a peer accepts replies now.
         """
         self._now = now
-        self._settle(now)
-        self._end_turn(now, send)
-        leader, raft = self.replica, self.consensus
-        if leader is None or self._turn is not None or raft.is_handing_over:
+        self._advance(now)
+        self._try_finish_batch(now, send)
+        leader, raft = self.leader, self.raft
+        if leader is None or self._in_flight is not None or raft.is_transferring:
             return
         try:
             changes = leader.begin(now, wall, can_send)
-            if changes is None and not leader.has_due:
-                leader.tell(now, send)
+            if changes is None and not leader.has_due_heartbeats:
+                leader.flush(now, send)
             else:
-                self._begin_turn(changes, now)
-                self._end_turn(now, send)
+                self._start_batch(changes, now)
+                self._try_finish_batch(now, send)
         except GcsUnavailableError as error:
             leader.fail(error, send)
             # With other voters, heartbeat replies must wait for a ReadIndex round.
-            if raft.is_alone:
-                leader.tell(now, send)
+            if raft.is_sole_voter:
+                leader.flush(now, send)
             return
-        is_moved = raft.group.addresses.get(self.voter_id) != self.address
-        if raft.followers or is_moved or not raft.group.clusters:
+        is_moved = raft.config.addresses.get(self.voter_id) != self.address
+        if raft.progress or is_moved or not raft.config.cluster_ids:
             # Prepare the next batch while the followers write this one.
-            self._see_to_group(leader, now)
+            self._reconcile_config(leader, now)
 
-    def _begin_turn(self, changes: Sequence[Change] | None, now: float) -> None:
-        raft = self.consensus
+    def _start_batch(self, changes: Sequence[Change] | None, now: float) -> None:
+        raft = self.raft
         index = 0
-        config = group_in(changes or ())
-        if changes and raft.is_alone and not raft.followers and config is None:
+        config = config_in_changes(changes or ())
+        if changes and raft.is_sole_voter and not raft.progress and config is None:
             self._store.commit(changes)
-            raft.committed_alone()
+            raft.on_direct_commit()
         elif changes:
-            kind = ENTRY if config is None else VOTERS
+            kind = ENTRY_NORMAL if config is None else ENTRY_CONF_CHANGE
             body = packb(changes)
-            self._store.worked_out = body, changes
-            was_sole_voter = raft.is_alone
+            self._store.last_proposal = body, changes
+            was_sole_voter = raft.is_sole_voter
             index = raft.propose(body, kind, now)
             # A sole voter stays the leader if its disk is too full for a configuration change.
-            if was_sole_voter or raft.is_alone:
-                self._save_alone(now)
-        read_round = 0 if raft.is_alone else raft.ask_round(now)
-        self._turn = _Turn(index, read_round, changes is not None)
+            if was_sole_voter or raft.is_sole_voter:
+                self._persist_as_sole_voter(now)
+        read_round = 0 if raft.is_sole_voter else raft.request_read_index(now)
+        self._in_flight = _InFlight(index, read_round, changes is not None)
         if index or read_round:
-            self._save(now)
+            self._persist_and_send(now)
 
-    def _save_alone(self, now: float) -> None:
+    def _persist_as_sole_voter(self, now: float) -> None:
         """Write a sole voter's proposal. If the disk is full, withdraw it and remain the leader."""
-        raft = self.consensus
+        raft = self.raft
         try:
-            self._store.append(*raft.to_save())
+            self._store.append(*raft.unstable())
         except GcsUnavailableError:
             raft.withdraw(now)
             raise
-        raft.saved()
+        raft.mark_stable()
 
-    def _end_turn(self, now: float, send: Send) -> None:
-        batch, leader, raft = self._turn, self.replica, self.consensus
-        if batch is None or leader is None or batch.index > raft.committed:
+    def _try_finish_batch(self, now: float, send: Send) -> None:
+        batch, leader, raft = self._in_flight, self.leader, self.raft
+        if batch is None or leader is None or batch.index > raft.commit_index:
             return
-        if batch.round and not raft.has_answered(batch.round):
+        if batch.read_round and not raft.is_read_confirmed(batch.read_round):
             return
-        self._turn = None
-        self._store.apply(raft.committed)
+        self._in_flight = None
+        self._store.apply(raft.commit_index)
         if batch.has_batch:
             leader.finish(now, send)
-        leader.tell(now, send)
+        leader.flush(now, send)
 
-    def _see_to_group(self, leader: Replica, now: float) -> None:
+    def _reconcile_config(self, leader: Leader, now: float) -> None:
         """Propose the next membership change, or an update of this member's address."""
-        raft = self.consensus
-        config = raft.group
-        if config is not raft.committed_group:
+        raft = self.raft
+        config = raft.config
+        if config is not raft.committed_config:
             return  # Only one change may be uncommitted.
-        if not config.clusters:  # The cluster was founded by a release without cluster ids.
-            self._set_group(leader, config.begun_by(self.voter_id))
+        if not config.cluster_ids:  # The cluster was founded by a release without cluster ids.
+            self._propose_config(leader, config.as_new_cluster(self.voter_id))
             return
         if config.addresses.get(self.voter_id) not in (None, self.address):
-            updated = Member(self.voter_id, self.address, self.voter_id in config.voters)
-            self._set_group(leader, config.with_member(updated))
+            updated = RaftMember(self.voter_id, self.address, self.voter_id in config.voters)
+            self._propose_config(leader, config.with_member(updated))
             return
         ready = {
             voter
-            for voter, progress in raft.followers.items()
-            if progress.is_known
-            and now - progress.heard_at < READY_S
-            and progress.has + READY_ENTRIES >= raft.committed
+            for voter, progress in raft.progress.items()
+            if progress.is_match_known
+            and now - progress.last_response_at < READY_S
+            and progress.match_index + READY_ENTRIES >= raft.commit_index
         }
         unreachable = {
-            voter for voter, progress in raft.followers.items() if now - progress.heard_at >= GONE_S
+            voter
+            for voter, progress in raft.progress.items()
+            if now - progress.last_response_at >= UNREACHABLE_S
         }
-        changed = next_group(config, self.voter_id, ready, unreachable)
+        changed = next_configuration(config, self.voter_id, ready, unreachable)
         if changed is not None and not raft.unresponsive(changed, now):
-            self._set_group(leader, changed)
+            self._propose_config(leader, changed)
 
-    def _set_group(self, leader: Replica, config: Group) -> None:
-        before = group_of(self._store).pack()
-        leader.command(Command("VOTERS_SET", (before, config.pack())))
+    def _propose_config(self, leader: Leader, config: Configuration) -> None:
+        before = stored_config(self._store).pack()
+        leader.submit(Command("VOTERS_SET", (before, config.pack())))
 
-    def _of_voters(self, command: Command) -> Any:
+    def _handle_raft_command(self, command: Command) -> Any:
         """Handle a command that concerns Raft or the whole store, and not a table."""
-        raft = self.consensus
+        raft = self.raft
         if command.name == "VOTERS":
-            return [self._row_of(member) for member in raft.group.members]
+            return [self._status_row(member) for member in raft.config.members]
         if command.name == "BACKUP":
             self._backup_at = self._now
             return next_part(self._store, *command.fields)
@@ -483,10 +500,10 @@ class Voter:
         if command.name == "VOTER_REMOVE":
             self._check_removal(voter)
             return None
-        if voter not in raft.group.voters:
+        if voter not in raft.config.voters:
             raise GcsError(f"there is no voter {voter.hex()}")
         if voter != self.voter_id:
-            raft.hand_over(voter, self._now)
+            raft.transfer_leadership(voter, self._now)
         return None
 
     def _check_removal(self, voter: bytes) -> None:
@@ -494,8 +511,8 @@ class Voter:
 
         A new configuration counts as soon as it is proposed, so nothing could undo the change.
         """
-        config = self.consensus.group
-        silent = self.consensus.unresponsive(config.without(voter), self._now)
+        config = self.raft.config
+        silent = self.raft.unresponsive(config.without(voter), self._now)
         if silent:
             where = ", ".join(config.addresses[each].removeprefix("tcp://") for each in silent)
             raise GcsError(
@@ -504,45 +521,50 @@ class Voter:
                 " first with `zray-node gcs remove HOST:PORT`; then try again"
             )
 
-    def _row_of(self, member: Member) -> list[Any]:
-        role = "voter" if member.votes else "learner"
+    def _status_row(self, member: RaftMember) -> list[Any]:
+        role = "voter" if member.is_voter else "learner"
         prefix = [member.voter_id, member.address, role]
-        progress = self.consensus.followers.get(member.voter_id)
+        progress = self.raft.progress.get(member.voter_id)
         if progress is None:
-            return [*prefix, self._store.applied, True, 0.0]
-        return [*prefix, progress.has, False, max(0.0, self._now - progress.heard_at)]
+            return [*prefix, self._store.applied_index, True, 0.0]
+        return [
+            *prefix,
+            progress.match_index,
+            False,
+            max(0.0, self._now - progress.last_response_at),
+        ]
 
     # -- timers ----------------------------------------------------------------------------------
 
     def next_deadline(self) -> float:
         """Return the monotonic time by which run() must be called."""
-        due = self.consensus.due_at
-        if self.replica is None or self._turn is not None or self.consensus.is_handing_over:
+        due = self.raft.next_deadline
+        if self.leader is None or self._in_flight is not None or self.raft.is_transferring:
             return due
-        return min(due, self.replica.next_deadline())
+        return min(due, self.leader.next_deadline())
 
     @property
     def has_requests(self) -> bool:
         """Whether run() has work to do now."""
-        is_free = self._turn is None and not self.consensus.is_handing_over
-        return self.replica is not None and is_free and self.replica.has_requests
+        is_free = self._in_flight is None and not self.raft.is_transferring
+        return self.leader is not None and is_free and self.leader.has_requests
 
     def check(self) -> None:
         """Raise AssertionError if an invariant is violated."""
-        self.consensus.check()
-        if self.replica is not None and self._turn is None:
-            self.replica.check()
+        self.raft.check()
+        if self.leader is not None and self._in_flight is None:
+            self.leader.check()
 
 
-def _votes_at(config: Group) -> list[str]:
-    return [member.address for member in config.members if member.votes]
+def _voter_addresses(config: Configuration) -> list[str]:
+    return [member.address for member in config.members if member.is_voter]
 
 
-def _followers_of(config: Group) -> list[Member]:
-    return [member for member in config.members if not member.votes]
+def _learners(config: Configuration) -> list[RaftMember]:
+    return [member for member in config.members if not member.is_voter]
 
 
-def _group_of_entry(entry: LogEntry) -> Group:
-    config = group_in(changes_of(entry))
+def _config_of_entry(entry: LogEntry) -> Configuration:
+    config = config_in_changes(changes_of(entry))
     assert config is not None, "a configuration change entry has no configuration"
     return config

@@ -56,13 +56,15 @@ class Record:
 
 def _field_names(record_class: type[Any]) -> tuple[str, ...]:
     """Return the names of a record's fields. They are cached because fields() costs 2 us."""
-    names = _names_of.get(record_class)
+    names = _field_names_cache.get(record_class)
     if names is None:
-        names = _names_of[record_class] = tuple(field.name for field in fields(record_class))
+        names = _field_names_cache[record_class] = tuple(
+            field.name for field in fields(record_class)
+        )
     return names
 
 
-_names_of: dict[type[Any], tuple[str, ...]] = {}
+_field_names_cache: dict[type[Any], tuple[str, ...]] = {}
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,7 @@ BATCH_BYTES_MAX = 64 << 20
 """The size limit of the new requests, and separately of the held ones."""
 
 
-class Requests:
+class RequestQueue:
     """The requests of all peers."""
 
     def __init__(self) -> None:
@@ -39,7 +39,7 @@ class Requests:
         self._new.append(request)
         return True
 
-    def again(self, requests: Sequence[Request]) -> None:
+    def requeue(self, requests: Sequence[Request]) -> None:
         """Put requests that the last batch did not reach back at the front of the queue."""
         self._new[:0] = requests
 
@@ -70,10 +70,10 @@ class Requests:
 
     def _hold(self, request: Request) -> bool:
         held = self._held.setdefault(request.peer, [])
-        if any(_repeats(request, each) for each in held):
+        if any(_is_covered_by(request, each) for each in held):
             return True
         # A retransmission replaces the requests that it covers.
-        repeated = [each for each in held if _repeats(each, request)]
+        repeated = [each for each in held if _is_covered_by(each, request)]
         size = _size(request) - sum(map(_size, repeated))
         if self._held_bytes + size > BATCH_BYTES_MAX and self._held_bytes:
             return False
@@ -91,7 +91,7 @@ def _size(request: Request) -> int:
     return sum(map(len, request.packed))
 
 
-def _repeats(request: Request, other: Request) -> bool:
+def _is_covered_by(request: Request, other: Request) -> bool:
     """Return whether `other` contains all commands of `request`."""
     last, others_last = (each.first + len(each.packed) for each in (request, other))
     return request.session == other.session and other.first <= request.first and last <= others_last

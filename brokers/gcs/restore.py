@@ -23,24 +23,24 @@ from typing import Any
 from zray.errors import GcsError, GcsUnavailableError, ZrayError
 from zray.host.backup_file import read_parts
 
-from ..raft.configuration import Group
-from ..raft.log import Vote
+from ..raft.configuration import Configuration
+from ..raft.log import HardState
 from ..storage.store import Entry, Row
-from ..storage.voter_id import forget_voter
-from ..storage.wal_store import LoggedStore, open_logged
-from .apply import VOTERS_KEY, VOTERS_TABLE, group_of
-from .apply_deaths import RESTS, job_place
-from .backup import rows_in
+from ..storage.voter_id import delete_voter_id
+from ..storage.wal_store import WalStore, open_wal_store
+from .apply import VOTERS_KEY, VOTERS_TABLE, stored_config
+from .apply_deaths import CLEANUPS, job_key
+from .backup import rows_from_parts
 from .code_gc import detached_key
 from .records import ActorRecord, JobRecord, NodeRecord
 
-_FORGOTTEN = frozenset((VOTERS_TABLE, RESTS))
-_OF_THE_LIVING = (job_place(b""), detached_key(b""))
+_DROPPED_TABLES = frozenset((VOTERS_TABLE, CLEANUPS))
+_LIVENESS_PREFIXES = (job_key(b""), detached_key(b""))
 _INDEX_SHIFT = 20
 """The new index is the time shifted by this: no cluster averages a million entries per second."""
 
 
-def ended(rows: Iterable[Row], revision: int, wall: float, cause: str) -> list[Row]:
+def mark_all_ended(rows: Iterable[Row], revision: int, wall: float, cause: str) -> list[Row]:
     """Return the old cluster's rows with all nodes, jobs and actors marked as ended.
 
     Args:
@@ -51,7 +51,7 @@ def ended(rows: Iterable[Row], revision: int, wall: float, cause: str) -> list[R
     new_rows: list[Row] = []
     for row in rows:
         table, key, entry = row
-        if table in _FORGOTTEN or (table == "cluster" and key.startswith(_OF_THE_LIVING)):
+        if table in _DROPPED_TABLES or (table == "cluster" and key.startswith(_LIVENESS_PREFIXES)):
             continue
         value = _ended_value(table, entry.value, wall, cause)
         if value != entry.value:
@@ -76,21 +76,23 @@ def _ended_value(table: str, value: bytes, wall: float, cause: str) -> bytes:
     return value
 
 
-def begin(store: LoggedStore, rows: list[Row], cause: str) -> None:
+def bootstrap_store(store: WalStore, rows: list[Row], cause: str) -> None:
     """Replace the store's content with these rows, as the start of a new cluster."""
     wall = time.time()
     revision = max((row.entry.modify_revision for row in rows), default=0) + 1
     revision = max(revision, store.revision + 1)
-    store.vote = Vote(max(int(wall), store.vote.term + 1))
-    index = max(int(wall) << _INDEX_SHIFT, store.entries.last + (1 << _INDEX_SHIFT))
+    store.hard_state = HardState(max(int(wall), store.hard_state.term + 1))
+    index = max(int(wall) << _INDEX_SHIFT, store.entries.last_index + (1 << _INDEX_SHIFT))
     # Keep the old cluster's ids, so that an old voter that returns accepts a snapshot from this
     # one.
-    old_configs = [Group.unpack(row.entry.value) for row in rows if row.table == VOTERS_TABLE]
-    rows = ended(rows, revision, wall, cause)
+    old_configs = [
+        Configuration.unpack(row.entry.value) for row in rows if row.table == VOTERS_TABLE
+    ]
+    rows = mark_all_ended(rows, revision, wall, cause)
     for config in old_configs:
-        packed = Group(clusters=config.clusters).pack()
+        packed = Configuration(cluster_ids=config.cluster_ids).pack()
         rows.append(Row(VOTERS_TABLE, VOTERS_KEY, Entry(packed, revision, revision)))
-    store.replace(rows, revision, index=index, term=store.vote.term)
+    store.replace(rows, revision, index=index, term=store.hard_state.term)
 
 
 def restore(directory: Path, file: str) -> dict[str, Any]:
@@ -104,12 +106,12 @@ def restore(directory: Path, file: str) -> dict[str, Any]:
             f"{directory.parent} has the tables of a cluster already: give an empty directory with"
             " --dir, or start it without --restore"
         )
-    rows = rows_in(read_parts(file))
+    rows = rows_from_parts(read_parts(file))
     staging = directory.with_name(f"{directory.name}.restored")
     shutil.rmtree(staging, ignore_errors=True)  # An interrupted attempt may have left it.
-    store = open_logged(staging)
+    store = open_wal_store(staging)
     try:
-        begin(store, rows, "the cluster was restored from a backup")
+        bootstrap_store(store, rows, "the cluster was restored from a backup")
     finally:
         store.close()
     if directory.exists():
@@ -118,7 +120,7 @@ def restore(directory: Path, file: str) -> dict[str, Any]:
     return {"rows": len(rows)}
 
 
-def look(directory: Path) -> dict[str, Any]:
+def inspect_directory(directory: Path) -> dict[str, Any]:
     """Return a directory's last index, applied index and voters, without changing its data.
 
     Raises:
@@ -126,13 +128,13 @@ def look(directory: Path) -> dict[str, Any]:
     """
     if not (directory / "data.mdb").exists():
         raise GcsError(f"{directory.parent} has no tables of a cluster")
-    store = open_logged(directory, has_voters=True)
+    store = open_wal_store(directory, has_voters=True)
     try:
-        members = group_of(store).members
+        members = stored_config(store).members
         return {
-            "last": store.entries.last,
-            "committed": store.applied,
-            "voters": [member.address for member in members if member.votes],
+            "last": store.entries.last_index,
+            "committed": store.applied_index,
+            "voters": [member.address for member in members if member.is_voter],
         }
     finally:
         store.close()
@@ -147,24 +149,24 @@ def recover(directory: Path) -> dict[str, Any]:
     Raises:
         GcsError: a process is using the directory, or it has no tables.
     """
-    status = look(directory)
-    store = open_logged(directory)
+    status = inspect_directory(directory)
+    store = open_wal_store(directory)
     try:
         rows = [
             Row(table, key, entry)
             for table in sorted(store.names())
             for key, entry in store.scan(table).entries
         ]
-        begin(store, rows, "the cluster was recovered from the tables of one voter")
+        bootstrap_store(store, rows, "the cluster was recovered from the tables of one voter")
     finally:
         store.close()
-    forget_voter(directory)
+    delete_voter_id(directory)
     return status
 
 
-_DOES: dict[str, Callable[..., dict[str, Any]]] = {
+_ACTIONS: dict[str, Callable[..., dict[str, Any]]] = {
     "restore": restore,
-    "look": look,
+    "look": inspect_directory,
     "recover": recover,
 }
 
@@ -173,7 +175,7 @@ def main(arguments: list[str]) -> int:
     """Run one action and return the exit status."""
     action, directory, *rest = arguments
     try:
-        result = _DOES[action](Path(directory), *rest)
+        result = _ACTIONS[action](Path(directory), *rest)
     except (ZrayError, OSError) as error:
         is_used = isinstance(error, GcsUnavailableError)
         print(json.dumps({"error": str(error), "is_used": is_used}))

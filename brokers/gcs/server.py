@@ -28,16 +28,26 @@ from typing import Any, Protocol
 from zray import errors
 from zray.net.gcs_stream import GcsEndpoint
 from zray.net.poller import READABLE, new_poller
-from zray.net.wakeup_fd import Wake
+from zray.net.wakeup_fd import WakeupFd
 from zray.protocol.packing import packb
 
-from ..storage.recovery import recovered
-from ..storage.voter_id import voter_of
-from ..storage.wal_store import LoggedStore, open_logged
-from .heartbeat_thread import Relief
+from ..storage.recovery import open_with_recovery
+from ..storage.voter_id import load_voter_id
+from ..storage.wal_store import WalStore, open_wal_store
+from .heartbeat_thread import HeartbeatThread
 from .permissions import Permissions
-from .proxied_clients import JOINS, VOTER, Ended, Heard, Here, Link, Peers, Said, VoterSaid
-from .raft_node import Voter
+from .proxied_clients import (
+    START_JOIN,
+    VOTER,
+    ClientMessage,
+    Disconnected,
+    Link,
+    PeerEvent,
+    Peers,
+    RaftFrame,
+    SubscribeLeader,
+)
+from .raft_node import RaftNode
 from .wire import is_renewal
 
 _BATCH_MESSAGES = 4000
@@ -45,10 +55,10 @@ _HISTORY_LEN = 100_000
 _HISTORY_BYTES = 64 << 20
 _SYNC_S = 1.0
 _RETRY_S = 0.1
-_TELL_S = 0.25
+_LEADER_INFO_INTERVAL_S = 0.25
 _FAILING_S_MAX = 5.0
 _LINGER_MS = 500
-_NOTES_MAX = 20
+_LOG_LINES_MAX = 20
 
 
 class Endpoint(Link, Protocol):
@@ -88,68 +98,68 @@ class GcsServer:
 
     def __init__(
         self,
-        store: LoggedStore,
+        store: WalStore,
         link: Endpoint,
         *,
         voter_id: bytes,
         address: str = "",
         local_node: bytes = b"",
-        begins: bool = True,
+        bootstrap: bool = True,
         sync_s: float = _SYNC_S,
-        life: socket.socket | None = None,
+        parent: socket.socket | None = None,
     ) -> None:
         self.link = link
         self._peers = Peers(link, local_node)
-        self._life = life
+        self._parent = parent
         self.stopping: str | None = None
-        self.wake = Wake()
+        self.wakeup = WakeupFd()
         self._store = store
-        self._node = b""
+        self._node_connection = b""
         """The connection of the local node, which also carries the Raft messages."""
-        self._told: tuple[int, str, list[str]] | None = None
-        self._tells_at = 0.0
-        self.voter = Voter(
+        self._sent_leader_info: tuple[int, str, list[str]] | None = None
+        self._leader_info_due_at = 0.0
+        self.raft_node = RaftNode(
             store,
             voter_id=voter_id,
             address=address,
-            begins=begins,
+            bootstrap=bootstrap,
             send=self._send_to_voter,
             now=time.monotonic(),
             wall=time.time(),
-            chance=random.random,
+            random=random.random,
             local_node=local_node,
         )
-        self._permissions = Permissions(self._speaker)
+        self._permissions = Permissions(self._session_identity)
         self._poller = new_poller()
-        for descriptor in (*link.descriptors, self.wake.fileno()):
+        for descriptor in (*link.descriptors, self.wakeup.fileno()):
             self._poller.register(descriptor, READABLE)
-        if life is not None:
-            life.setblocking(False)
-            self._poller.register(life.fileno(), READABLE)
-        self._notes = 0
+        if parent is not None:
+            parent.setblocking(False)
+            self._poller.register(parent.fileno(), READABLE)
+        self._log_lines = 0
         self._failing_since: float | None = None
-        self._relief = Relief(self._answer_beats)
-        store.around_commit = self._relief
-        self._ended = threading.Event()
-        self._syncing = threading.Thread(
-            target=self._sync, args=(sync_s,), name="gcs-sync", daemon=True
+        self._heartbeat_thread = HeartbeatThread(self._answer_heartbeats)
+        store.around_commit = self._heartbeat_thread
+        self._closed = threading.Event()
+        self._checkpoint_thread = threading.Thread(
+            target=self._checkpoint_loop, args=(sync_s,), name="gcs-sync", daemon=True
         )
-        self._syncing.start()
+        self._checkpoint_thread.start()
 
-    def _sync(self, interval_s: float) -> None:
+    def _checkpoint_loop(self, interval_s: float) -> None:
         is_stopped = False
         # The first checkpoint is immediate, because the previous run may have left entries.
         while not is_stopped:
             try:
                 self._store.checkpoint()
             except errors.GcsError as error:
-                self._note(f"the tables can't be synced to disk: {error}")
-            is_stopped = self._ended.wait(interval_s)
+                self._log(f"the tables can't be synced to disk: {error}")
+            is_stopped = self._closed.wait(interval_s)
 
     def stop(self, reason: str) -> None:
         """Make run() return after the current commit. This is safe in a signal handler."""
         self.stopping = self.stopping or reason
-        self.wake.set()
+        self.wakeup.set()
 
     def run(self) -> None:
         """Serve until stop() is called, then close.
@@ -161,119 +171,124 @@ class GcsServer:
         try:
             while self.stopping is None:
                 self._wait()
-                self._wake()
+                self._run_once()
         finally:
             self.close()
 
     def _wait(self) -> None:
-        has_work = self.voter.has_requests or self.link.has_message() or self._peers.has_put_off
+        has_work = (
+            self.raft_node.has_requests or self.link.has_message() or self._peers.has_deferred
+        )
         if self._failing_since is None and has_work:
             return
         now = time.monotonic()
-        due = self.voter.next_deadline() if self._failing_since is None else now + _RETRY_S
-        due = min(due, now + _TELL_S)
+        due = self.raft_node.next_deadline() if self._failing_since is None else now + _RETRY_S
+        due = min(due, now + _LEADER_INFO_INTERVAL_S)
         for descriptor, _events in self._poller.poll(max(0.0, due - now)):
-            if descriptor == self.wake.fileno():
-                self.wake.clear()
-            elif self._life is not None and descriptor == self._life.fileno():
+            if descriptor == self.wakeup.fileno():
+                self.wakeup.clear()
+            elif self._parent is not None and descriptor == self._parent.fileno():
                 # If the parent restarts, its new GCS process will need these files.
                 self.stop("the node that started it has ended")
 
-    def _wake(self) -> None:
+    def _run_once(self) -> None:
         now = time.monotonic()
-        self._hear(now)
-        self.voter.run(now, time.time(), self._peers.send, self._peers.has_room)
-        self._watch_failures(now)
-        self._tell_who_leads(now)
+        self._receive_all(now)
+        self.raft_node.run(now, time.time(), self._peers.send, self._peers.can_send)
+        self._check_commit_failures(now)
+        self._publish_leader_info(now)
 
-    def _hear(self, now: float) -> None:
+    def _receive_all(self, now: float) -> None:
         peers = self._peers
-        for disconnect in peers.broken():
-            self._ended_way(disconnect)
+        for disconnect in peers.poll_disconnects():
+            self._handle_disconnect(disconnect)
         for _ in range(_BATCH_MESSAGES):
             try:
                 event = peers.receive()
                 if event is None:
                     break
-                self._take(event, now)
+                self._handle_event(event, now)
             except errors.RemoteProtocolError as error:
-                self._note(f"refused a malformed message: {error}")
-        if peers.take_relay_heard() and self.voter.replica is not None:
-            self.voter.replica.relay_heard(now)
+                self._log(f"refused a malformed message: {error}")
+        if peers.take_proxy_activity() and self.raft_node.leader is not None:
+            self.raft_node.leader.on_proxy_activity(now)
 
-    def _take(self, event: Heard, now: float) -> None:
-        leader = self.voter.replica
-        if isinstance(event, VoterSaid):
+    def _handle_event(self, event: PeerEvent, now: float) -> None:
+        leader = self.raft_node.leader
+        if isinstance(event, RaftFrame):
             if event.frame:
-                self.voter.received(event.frame, now)
+                self.raft_node.on_message(event.frame, now)
             else:
-                self.voter.lost(event.node.decode(errors="replace"), now)
-        elif isinstance(event, Here):
-            self._node, self._told = event.connection, None
-        elif isinstance(event, Ended):
-            self._ended_way(event)
+                self.raft_node.on_disconnected(event.node.decode(errors="replace"), now)
+        elif isinstance(event, SubscribeLeader):
+            self._node_connection, self._sent_leader_info = event.connection, None
+        elif isinstance(event, Disconnected):
+            self._handle_disconnect(event)
         elif leader is not None:  # Only the leader serves clients.
             may_change_keys = event.is_authority or not event.node
-            frame = self._permissions.screened(
-                event.role, event.frame, changes_keys=may_change_keys
+            frame = self._permissions.authorize(
+                event.role, event.frame, may_change_keys=may_change_keys
             )
-            leader.received(event.peer, frame, now, event.node)
+            leader.on_message(event.peer, frame, now, event.node)
 
-    def _speaker(self, session: bytes) -> tuple[bytes, str]:
-        leader = self.voter.replica
-        return (b"", "") if leader is None else leader.speaker(session)
+    def _session_identity(self, session: bytes) -> tuple[bytes, str]:
+        leader = self.raft_node.leader
+        return (b"", "") if leader is None else leader.session_identity(session)
 
-    def _answer_beats(self, now: float) -> None:
+    def _answer_heartbeats(self, now: float) -> None:
         """Answer heartbeats while a commit waits for the disk, and defer all other events."""
-        peers, leader = self._peers, self.voter.replica
-        if leader is None or not self.voter.consensus.is_alone:
+        peers, leader = self._peers, self.raft_node.leader
+        if leader is None or not self.raft_node.raft.is_sole_voter:
             return  # With other voters, a reply needs a ReadIndex round first.
-        for disconnect in peers.broken():
-            peers.put_off(disconnect)
+        for disconnect in peers.poll_disconnects():
+            peers.defer(disconnect)
         for _ in range(_BATCH_MESSAGES):
             try:
-                event = peers.next()
+                event = peers.receive_new()
                 if event is None:
                     break
                 reply = None
-                if isinstance(event, Said):
-                    reply = leader.renewed_early(event.peer, event.frame, now)
-                if isinstance(event, Said) and reply is not None:
+                if isinstance(event, ClientMessage):
+                    reply = leader.answer_heartbeat_during_commit(event.peer, event.frame, now)
+                if isinstance(event, ClientMessage) and reply is not None:
                     peers.send(event.peer, reply)
                 else:
-                    peers.put_off(event)
+                    peers.defer(event)
             except errors.RemoteProtocolError as error:
-                self._note(f"refused a malformed message: {error}")
+                self._log(f"refused a malformed message: {error}")
 
     def _send_to_voter(self, address: str, frame: bytes) -> None:
-        if self._node:
-            self.link.send(self._node, VOTER, address.encode(), frame)
+        if self._node_connection:
+            self.link.send(self._node_connection, VOTER, address.encode(), frame)
 
-    def _tell_who_leads(self, now: float) -> None:
+    def _publish_leader_info(self, now: float) -> None:
         """Send [term, leader, voters] to the local node whenever it changes.
 
         A follower repeats the message periodically, because it is the node's only sign that this
         process is alive.
         """
-        leader_info = self.voter.news
-        is_due = self.voter.replica is None and now >= self._tells_at
-        if self._node and (leader_info != self._told or is_due):
-            self._told, self._tells_at = leader_info, now + _TELL_S
-            self.link.send(self._node, b"", packb(leader_info))
+        leader_info = self.raft_node.leader_info
+        is_due = self.raft_node.leader is None and now >= self._leader_info_due_at
+        if self._node_connection and (leader_info != self._sent_leader_info or is_due):
+            self._sent_leader_info, self._leader_info_due_at = (
+                leader_info,
+                now + _LEADER_INFO_INTERVAL_S,
+            )
+            self.link.send(self._node_connection, b"", packb(leader_info))
 
-    def _ended_way(self, event: Ended) -> None:
-        leader = self.voter.replica
+    def _handle_disconnect(self, event: Disconnected) -> None:
+        leader = self.raft_node.leader
         if leader is None:
             return
         if event.is_dead:
-            leader.disconnected(event.peer)
+            leader.on_peer_died(event.peer)
         else:
-            leader.unlinked(event.peer)
+            leader.on_link_closed(event.peer)
 
-    def _watch_failures(self, now: float) -> None:
+    def _check_commit_failures(self, now: float) -> None:
         """Raise, to end the process, if commits keep failing or the tables are unreadable."""
-        leader = self.voter.replica
-        if self._store.is_stuck or (leader is not None and leader.machine.is_stale):
+        leader = self.raft_node.leader
+        if self._store.is_stuck or (leader is not None and leader.state_machine.is_stale):
             # The sessions are lost from memory. Exit instead of telling clients so: the next
             # process can load them.
             raise errors.GcsUnavailableError("a commit has failed, and the tables can't be read")
@@ -281,28 +296,28 @@ class GcsServer:
             self._failing_since = None
         elif self._failing_since is None:
             self._failing_since = now
-            self._note("a commit has failed without any effect, and will be retried")
+            self._log("a commit has failed without any effect, and will be retried")
         elif now - self._failing_since > _FAILING_S_MAX:
             raise errors.GcsUnavailableError(
                 f"no commit has succeeded for {_FAILING_S_MAX} s; make room on the disk"
             )
 
-    def _note(self, text: str) -> None:
-        self._notes += 1
-        if self._notes <= _NOTES_MAX:
+    def _log(self, text: str) -> None:
+        self._log_lines += 1
+        if self._log_lines <= _LOG_LINES_MAX:
             print(text)
 
     def close(self) -> None:
         """Close the endpoint and the tables. Every acknowledged write is on disk."""
-        self._ended.set()
-        self._syncing.join()
-        self._relief.close()
+        self._closed.set()
+        self._checkpoint_thread.join()
+        self._heartbeat_thread.close()
         self._poller.close()
         self.link.close(_LINGER_MS)
         self._store.close()
-        self.wake.close()
-        if self._life is not None:
-            self._life.close()
+        self.wakeup.close()
+        if self._parent is not None:
+            self._parent.close()
 
 
 def serve(
@@ -310,10 +325,10 @@ def serve(
     bind: str,
     ready_fd: int,
     *,
-    life_fd: int | None = None,
+    parent_fd: int | None = None,
     address: str = "",
     local_node: bytes = b"",
-    begins: bool = True,
+    bootstrap: bool = True,
 ) -> int:
     """Run the GCS until it is stopped, and return the exit status.
 
@@ -328,26 +343,26 @@ def serve(
         bootstrap: whether an empty directory founds a new cluster. Otherwise the GCS waits for a
             leader to add it.
     """
-    store: LoggedStore | None = None
-    parent = None if life_fd is None else socket.socket(fileno=life_fd)
+    store: WalStore | None = None
+    parent = None if parent_fd is None else socket.socket(fileno=parent_fd)
     if parent is not None:
         start_signal = parent.recv(1)
         if not start_signal:
             return 0
-        begins = begins and start_signal != JOINS
+        bootstrap = bootstrap and start_signal != START_JOIN
     try:
         # Lock the files before binding: a process that can't get them must not take the address.
-        store = recovered(Path(directory), partial(_opened, directory))
-        voter_id = voter_of(Path(directory))
-        link = GcsEndpoint(bind, goes_first=is_renewal)
+        store = open_with_recovery(Path(directory), partial(_open_store, directory))
+        voter_id = load_voter_id(Path(directory))
+        link = GcsEndpoint(bind, is_priority=is_renewal)
         server = GcsServer(
             store,
             link,
             voter_id=voter_id,
             address=address,
             local_node=local_node,
-            begins=begins,
-            life=parent,
+            bootstrap=bootstrap,
+            parent=parent,
         )
     except (errors.ZrayError, OSError) as error:
         if store is not None:
@@ -361,7 +376,7 @@ def serve(
         "pid": os.getpid(),
         "endpoint": link.endpoint,
         "voter": voter_id.hex(),
-        "cluster": b"".join(server.voter.clusters[:1]).hex(),
+        "cluster": b"".join(server.raft_node.cluster_ids[:1]).hex(),
         "started_at": time.time(),
     }
     _write_report(directory, report)
@@ -377,8 +392,8 @@ def serve(
     return 0
 
 
-def _opened(directory: str) -> LoggedStore:
-    return open_logged(
+def _open_store(directory: str) -> WalStore:
+    return open_wal_store(
         directory,
         has_voters=True,
         history_len_max=_HISTORY_LEN,

@@ -11,15 +11,15 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Protocol
 
-from ..raft.log import Entries
+from ..raft.log import RaftLog
 from ..storage.store import Change, Entry, Row, State
 
-PAGE_BYTES = 256 << 10
-_STEP = 8
+CHUNK_BYTES = 256 << 10
+_SCAN_STEP = 8
 """The maximum number of rows per scan. It is small because rows can be large."""
 
 
-class Copied(State, Protocol):
+class SnapshotSource(State, Protocol):
     """The part of the store that a snapshot reads; see brokers/storage/wal_store.py."""
 
     @property
@@ -28,12 +28,12 @@ class Copied(State, Protocol):
         ...
 
     @property
-    def applied(self) -> int:
+    def applied_index(self) -> int:
         """The index of the last applied entry."""
         ...
 
     @property
-    def entries(self) -> Entries:
+    def entries(self) -> RaftLog:
         """The in-memory tail of the log."""
         ...
 
@@ -46,8 +46,8 @@ class Copied(State, Protocol):
         ...
 
 
-def page_of(
-    store: Copied, names: list[str], after: bytes
+def read_chunk(
+    store: SnapshotSource, names: list[str], after: bytes
 ) -> tuple[list[tuple[str, bytes, bytes, int, int]], list[str], bytes]:
     """Return the next chunk of rows, and the new values of `names` and `after`.
 
@@ -59,10 +59,10 @@ def page_of(
     """
     rows: list[tuple[str, bytes, bytes, int, int]] = []
     size = 0
-    while names and size < PAGE_BYTES:
-        page = store.scan(names[0], limit=min(_STEP, 1 + len(rows)), after=after)
+    while names and size < CHUNK_BYTES:
+        page = store.scan(names[0], limit=min(_SCAN_STEP, 1 + len(rows)), after=after)
         for key, entry in page.entries:
-            if size >= PAGE_BYTES:
+            if size >= CHUNK_BYTES:
                 return rows, names, after
             rows.append((names[0], key, entry.value, entry.create_revision, entry.modify_revision))
             size += len(key) + len(entry.value)
@@ -72,15 +72,15 @@ def page_of(
     return rows, names, after
 
 
-class OutgoingTables:
+class SnapshotSender:
     """The state of one snapshot transfer at the leader. `now` is monotonic time in seconds."""
 
-    def __init__(self, store: Copied, now: float) -> None:
+    def __init__(self, store: SnapshotSource, now: float) -> None:
         self._store = store
-        self._since = store.revision
+        self._start_revision = store.revision
         self._names = sorted(store.names())
         self._after = b""
-        self.number = -1
+        self.chunk_number = -1
         """The number of the chunk in flight."""
         self.fields: list[Any] = []
         """The fields of its INSTALL_SNAPSHOT message."""
@@ -88,38 +88,38 @@ class OutgoingTables:
         self.nbytes = 0
         self.is_last = False
 
-    def turn(self) -> None:
+    def advance(self) -> None:
         """Read the next chunk.
 
         Raises:
             GcsCompactedError: the history no longer has all changes since the first chunk, so the
                 transfer must start again.
         """
-        rows, self._names, self._after = page_of(self._store, self._names, self._after)
-        self.number += 1
+        rows, self._names, self._after = read_chunk(self._store, self._names, self._after)
+        self.chunk_number += 1
         self.is_last = not self._names
-        changes = self._store.changes_since(self._since) if self.is_last else None
-        last_index, store = self._store.applied, self._store
+        changes = self._store.changes_since(self._start_revision) if self.is_last else None
+        last_index, store = self._store.applied_index, self._store
         position = (last_index, store.entries.term_at(last_index), store.revision)
-        self.fields = [self.number, *position, rows, changes]
+        self.fields = [self.chunk_number, *position, rows, changes]
         self.nbytes = sum(len(key) + len(value) for _table, key, value, _created, _modified in rows)
 
 
-class IncomingTables:
+class SnapshotReceiver:
     """The chunks of a snapshot that a follower has received so far."""
 
     def __init__(self) -> None:
-        self._next = 0
+        self._next_chunk = 0
         self._rows: dict[tuple[str, bytes], Entry] = {}
 
-    def take(self, number: int, rows: Iterable[Any]) -> bool:
+    def add_chunk(self, number: int, rows: Iterable[Any]) -> bool:
         """Add a chunk if it is the next one in order, and return whether it was."""
         if number == 0:
-            self._next = 0
+            self._next_chunk = 0
             self._rows.clear()
-        if number != self._next:
+        if number != self._next_chunk:
             return False
-        self._next += 1
+        self._next_chunk += 1
         for table, key, value, created, modified in rows:
             self._rows[table, key] = Entry(value, created, modified)
         return True

@@ -12,8 +12,8 @@ from typing import Any
 from zray.errors import GcsError
 
 from ..storage.store import State, Writable
-from ..storage.write_batch import Overlay
-from .apply import RULES
+from ..storage.write_batch import WriteBatch
+from .apply import HANDLERS
 from .records import code_hash
 
 _PAGE_LEN = 1_000
@@ -32,10 +32,10 @@ def run(
     Raises:
         GcsError: a command is refused, or the store can't be written. No command took effect.
     """
-    state = Overlay(store)
+    state = WriteBatch(store)
     results = []
     for name, fields in commands:
-        result, writes = RULES[name](state, fields, now)
+        result, writes = HANDLERS[name](state, fields, now)
         if writes:
             state.write(writes)
         results.append(result)
@@ -50,7 +50,7 @@ def read(state: State, name: str, *fields: Any) -> Any:
     Raises:
         GcsError: the command is refused, or the store can't be read.
     """
-    return RULES[name](state, fields, 0.0)[0]
+    return HANDLERS[name](state, fields, 0.0)[0]
 
 
 def read_all(state: State, name: str, *fields: Any) -> list[Any]:
@@ -63,7 +63,7 @@ def read_all(state: State, name: str, *fields: Any) -> list[Any]:
     return items
 
 
-def function_of(state: State, function_id: bytes) -> bytes | None:
+def read_function(state: State, function_id: bytes) -> bytes | None:
     """Return the code of a function by its hash, or None.
 
     Raises:

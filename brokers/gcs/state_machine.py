@@ -42,17 +42,17 @@ from zray.errors import GcsError, GcsUnavailableError, RemoteProtocolError
 from zray.protocol.packing import packb, unpack_plain, unpackb
 
 from ..storage.store import Change, DamagedError, Delete, Entry, Put, Store, Write
-from ..storage.write_batch import Overlay
-from .apply import OF_GROUP
-from .apply_deaths import IN_SLICES
-from .commands import Command, Row, apply, check_command
+from ..storage.write_batch import WriteBatch
+from .apply import CONFIG_COMMANDS
+from .apply_deaths import SLICED_COMMANDS
+from .commands import Command, CommandSpec, apply, check_command
 from .records import NodeRecord
-from .wire import ANSWERS, EXPECTED, REFUSED, SESSION_BYTES
+from .wire import EXPECTED, REFUSED, REPLIES, SESSION_BYTES
 
-ANSWERS_LEN_MAX = 8192
+REPLIES_LEN_MAX = 8192
 """The replies stored per session. Further commands wait until some are acknowledged."""
 
-ANSWERS_BYTES_MAX = 16 << 20
+REPLIES_BYTES_MAX = 16 << 20
 
 READ_BYTES_MAX = 8 << 20
 """A batch stops reading once it exceeds this size. The remaining reads go into the next batch."""
@@ -63,20 +63,20 @@ COMMIT_BYTES_MAX = 1 << 20
 COMMIT_COMMANDS_MAX = 500
 """The limit on the commands, and on the changes, of one batch. This many take 10 to 20 ms."""
 
-_OF_ONE_NODE = ("JOIN", "LEAVE", "SUCCESSOR")
+_SELF_ONLY_COMMANDS = ("JOIN", "LEAVE", "SUCCESSOR")
 """The commands that a node may issue only about itself. The first field is its id."""
 
-_OF_VOTERS = ("VOTERS", "VOTER_LEAD", "BACKUP")
+_RAFT_READS = ("VOTERS", "VOTER_LEAD", "BACKUP")
 
-_TABLE = "answers"
+_REPLIES_TABLE = "answers"
 _SCHEMA = 1
 _SCAN_STEP = 500
 
 
-OfVoters = Callable[[Command], Any]
+RaftHandler = Callable[[Command], Any]
 
 
-def no_voters(command: Command) -> Any:
+def refuse_raft_command(command: Command) -> Any:
     """Refuse a Raft command, for tables that are not replicated."""
     raise GcsError(f"{command.name} is refused: these tables have no voters")
 
@@ -110,8 +110,8 @@ class Session:
     acknowledged: int = 1
     node: bytes = b""
     incarnation: int = 0
-    answers: dict[int, list[Any]] = field(default_factory=dict)
-    answer_bytes: int = 0
+    replies: dict[int, list[Any]] = field(default_factory=dict)
+    reply_bytes: int = 0
     blobs: dict[bytes, int] = field(default_factory=dict)
 
     def acknowledge(self, number: int) -> None:
@@ -121,14 +121,14 @@ class Session:
         self.acknowledged = number
         self.next = max(self.next, number)
         # The replies are ordered by sequence number, so the acknowledged ones come first.
-        for first in list(self.answers):
+        for first in list(self.replies):
             if first >= number:
                 break
-            self.answer_bytes -= _size(self.answers.pop(first))
+            self.reply_bytes -= _size(self.replies.pop(first))
 
 
 @dataclass(slots=True)
-class Round:
+class BatchResult:
     """The result of one batch: the replies as (peer, kind, fields), the changes and the revision.
 
     `deferred` holds the requests that the batch did not reach; they must run before any newer ones.
@@ -137,9 +137,9 @@ class Round:
     """
 
     replies: list[tuple[bytes, int, list[Any]]] = field(default_factory=list)
-    again: list[Request] = field(default_factory=list)
+    deferred: list[Request] = field(default_factory=list)
     internal: int = 0
-    rest: list[Command] = field(default_factory=list)
+    continuations: list[Command] = field(default_factory=list)
     changes: list[Change] = field(default_factory=list)
     revision: int = 0
     commands: int = 0
@@ -169,9 +169,9 @@ class StateMachine:
         GcsError: the store is damaged.
     """
 
-    def __init__(self, store: Store, raft_handler: OfVoters = no_voters) -> None:
+    def __init__(self, store: Store, raft_handler: RaftHandler = refuse_raft_command) -> None:
         self._store = store
-        self.of_voters = raft_handler
+        self.raft_handler = raft_handler
         self.sessions: dict[bytes, Session] = {}
         self.alive: dict[bytes, int] = {}
         """The incarnation of each living node."""
@@ -187,7 +187,7 @@ class StateMachine:
         self.is_stale = True
         self.sessions.clear()
         self.alive.clear()
-        for key, entry in self._all(_TABLE):
+        for key, entry in self._scan_all(_REPLIES_TABLE):
             schema, acknowledged, node, incarnation, replies = unpackb(entry.value)
             if schema != _SCHEMA:
                 raise GcsError(
@@ -198,18 +198,18 @@ class StateMachine:
             if incarnation:
                 session.node, session.incarnation = node, incarnation
             for number, ok, value in replies:
-                session.answers[number] = [ok, value]
-                session.answer_bytes += _size([ok, value])
+                session.replies[number] = [ok, value]
+                session.reply_bytes += _size([ok, value])
                 session.next = number + 1
             session.blobs[key] = session.next - 1
             session.acknowledge(acknowledged)
-        for node_id, entry in self._all("nodes"):
+        for node_id, entry in self._scan_all("nodes"):
             node_record = NodeRecord.unpack(entry.value)
             if node_record.state == "alive":
                 self.alive[node_id] = node_record.incarnation
         self.is_stale = False
 
-    def _all(self, table: str) -> list[tuple[bytes, Entry]]:
+    def _scan_all(self, table: str) -> list[tuple[bytes, Entry]]:
         rows: list[tuple[bytes, Entry]] = []
         page = self._store.scan(table, limit=_SCAN_STEP)
         rows += page.entries
@@ -237,20 +237,20 @@ class StateMachine:
         if self.is_stale:
             self._load()
         self.is_stale = True  # This stays set if the evaluation raises.
-        self._batch = self._work_out(requests, internal, now)
+        self._batch = self._evaluate(requests, internal, now)
         self.is_stale = False
-        return self._batch.overlay.changes
+        return self._batch.write_batch.changes
 
-    def finish(self) -> Round:
+    def finish(self) -> BatchResult:
         """Run the reads of the committed batch, and return its result."""
         batch, self._batch = self._batch, None
         assert batch is not None
-        batch.read(self._store)
-        batch.round.changes = batch.overlay.changes
-        batch.round.revision = batch.overlay.revision
-        return batch.round
+        batch.run_reads(self._store)
+        batch.result.changes = batch.write_batch.changes
+        batch.result.revision = batch.write_batch.revision
+        return batch.result
 
-    def forget(self) -> None:
+    def rollback(self) -> None:
         """Discard a batch whose commit failed, and reload the sessions."""
         self._batch = None
         self.is_stale = True
@@ -258,24 +258,24 @@ class StateMachine:
         with contextlib.suppress(GcsError):
             self._load()
 
-    def _work_out(
+    def _evaluate(
         self, requests: Sequence[Request], internal: Sequence[Command], now: float
     ) -> _Batch:
         """Return an evaluated batch, without writing to the store."""
         with self._store.reader() as reader:
-            batch = _Batch(self, Overlay(self._store, reader.get), now)
+            batch = _Batch(self, WriteBatch(self._store, reader.get), now)
             for command in internal:
                 if batch.is_full():
                     break
-                batch.internal(command)
+                batch.run_internal(command)
             for request in requests:
-                batch.take(request)
-            batch.remember()
+                batch.run_request(request)
+            batch.store_replies()
         return batch
 
     def ended_nodes(self) -> list[bytes]:
         """Return the nodes that have a dead incarnation, including those that have rejoined."""
-        return [node for node, _entry in self._all("nodes") if self.alive.get(node) != 1]
+        return [node for node, _entry in self._scan_all("nodes") if self.alive.get(node) != 1]
 
     def is_fenced(self, session: Session) -> bool:
         """Return whether the session is bound to a dead incarnation of a node."""
@@ -284,19 +284,19 @@ class StateMachine:
     def check(self) -> None:
         """Raise AssertionError if an invariant is violated."""
         for session_id, session in self.sessions.items():
-            numbers = list(session.answers)
+            numbers = list(session.replies)
             assert numbers == sorted(numbers), f"{session_id.hex()}: answers out of order"
             assert all(session.acknowledged <= number < session.next for number in numbers)
-            assert session.answer_bytes == sum(map(_size, session.answers.values()))
+            assert session.reply_bytes == sum(map(_size, session.replies.values()))
             assert session.acknowledged <= session.next
             assert session.blobs, (
                 f"{session_id.hex()}: a session without a stored row would be lost on restart"
             )
-            stored = dict(self._store.scan(_TABLE, session_id).entries)
+            stored = dict(self._store.scan(_REPLIES_TABLE, session_id).entries)
             assert stored.keys() == session.blobs.keys(), f"{session_id.hex()}: blobs differ"
             blobs = (unpackb(entry.value) for entry in stored.values())
             durable = {number for *_header, replies in blobs for number, *_answer in replies}
-            assert session.answers.keys() <= durable, (
+            assert session.replies.keys() <= durable, (
                 f"{session_id.hex()}: an answer only in memory"
             )
         living = {
@@ -310,43 +310,43 @@ class StateMachine:
 class _Batch:
     """A batch under evaluation. It mutates the sessions, which are reloaded if the commit fails."""
 
-    def __init__(self, machine: StateMachine, write_batch: Overlay, now: float) -> None:
+    def __init__(self, machine: StateMachine, write_batch: WriteBatch, now: float) -> None:
         self._machine = machine
-        self.overlay = write_batch
+        self.write_batch = write_batch
         self._now = now
-        self.round = Round()
-        self._new: dict[bytes, list[list[Any]]] = {}
+        self.result = BatchResult()
+        self._new_replies: dict[bytes, list[list[Any]]] = {}
         self._reads: list[tuple[list[Any], Command]] = []
-        self._answered: list[tuple[Request, int, list[list[Any]]]] = []
+        self._replied: list[tuple[Request, int, list[list[Any]]]] = []
         """For each request: the request, the sequence number of its first reply, and its replies.
         """
-        self._left: list[Request] = []
+        self._deferred: list[Request] = []
         """The requests that did not fit into this batch."""
-        self._changes_group = False
+        self._changes_config = False
 
     def is_full(self) -> bool:
         """Return whether further commands must wait for the next batch."""
-        if self._changes_group:
+        if self._changes_config:
             return True  # Raft allows only one configuration change at a time.
-        done = max(self.round.commands + self.round.internal, len(self.overlay.changes))
-        return done >= COMMIT_COMMANDS_MAX or self.overlay.nbytes >= COMMIT_BYTES_MAX
+        done = max(self.result.commands + self.result.internal, len(self.write_batch.changes))
+        return done >= COMMIT_COMMANDS_MAX or self.write_batch.nbytes >= COMMIT_BYTES_MAX
 
-    def internal(self, command: Command) -> None:
+    def run_internal(self, command: Command) -> None:
         """Run one of the leader's own commands."""
-        result, writes = apply(self.overlay, command, self._now)
-        self.overlay.write(writes)
-        self.round.internal += 1
-        self._note(command, result, None)
-        if command.name in IN_SLICES and result is not None:
-            self.round.rest.append(Command(command.name, result))
+        result, writes = apply(self.write_batch, command, self._now)
+        self.write_batch.write(writes)
+        self.result.internal += 1
+        self._track(command, result, None)
+        if command.name in SLICED_COMMANDS and result is not None:
+            self.result.continuations.append(Command(command.name, result))
         if command.name == "SESSION_END":
             for session_id in command.fields[0]:
                 self._machine.sessions.pop(session_id, None)
 
-    def take(self, request: Request) -> None:
+    def run_request(self, request: Request) -> None:
         """Run the new commands of a request, and reply to all its unacknowledged ones."""
         if self.is_full():
-            self._left.append(request)
+            self._deferred.append(request)
             return
         sessions = self._machine.sessions
         session = sessions.get(request.session)
@@ -355,7 +355,7 @@ class _Batch:
                 # The session has had no reply yet, so its first request was lost in transit.
                 self._reply(request, EXPECTED, [1])
                 return
-            if not _opens(request):
+            if not _opens_session(request):
                 self._reply(request, REFUSED, ["lost", "the GCS does not know this session"])
                 return
             session = sessions[request.session] = Session()
@@ -367,102 +367,112 @@ class _Batch:
         replies: list[list[Any]] = []
         for number, packed in enumerate(request.packed[start - request.first :], start):
             is_session_full = (
-                len(session.answers) >= ANSWERS_LEN_MAX or session.answer_bytes >= ANSWERS_BYTES_MAX
+                len(session.replies) >= REPLIES_LEN_MAX or session.reply_bytes >= REPLIES_BYTES_MAX
             )
             if is_session_full and number >= session.next:
                 break
             if self.is_full():
                 done = number - request.first
-                self._left.append(replace(request, first=number, packed=request.packed[done:]))
+                self._deferred.append(replace(request, first=number, packed=request.packed[done:]))
                 request = replace(request, packed=request.packed[:done])
                 break
-            replies.append(self._answer(request, session, number, packed))
+            replies.append(self._run_command(request, session, number, packed))
         if replies:
-            self._answered.append((request, start, replies))
-            self._reply(request, ANSWERS, [start, replies])
+            self._replied.append((request, start, replies))
+            self._reply(request, REPLIES, [start, replies])
 
     def _reply(self, request: Request, kind: int, fields: list[Any]) -> None:
-        self.round.replies.append((request.peer, kind, [request.session, *fields]))
+        self.result.replies.append((request.peer, kind, [request.session, *fields]))
 
-    def _answer(self, request: Request, session: Session, number: int, packed: bytes) -> list[Any]:
+    def _run_command(
+        self, request: Request, session: Session, number: int, packed: bytes
+    ) -> list[Any]:
         """Return the reply to one command. For a read, run_reads() fills it in after the commit."""
         session_id = request.session
-        self.round.commands += 1
-        stored = session.answers.get(number)
+        self.result.commands += 1
+        stored = session.replies.get(number)
         if stored is not None:
-            self.round.repeated += 1
+            self.result.repeated += 1
             return stored
         repeated = number < session.next
         session.next = max(session.next, number + 1)
         try:
-            command, spec = _command(packed)
+            command, spec = _parse_command(packed)
         except RemoteProtocolError as error:
             # The command uses up its sequence number. Otherwise the session could never continue.
-            return self._keep(session_id, session, number, [False, ["malformed", str(error)]])
+            return self._cache_reply(
+                session_id, session, number, [False, ["malformed", str(error)]]
+            )
         if spec.effect == "read":
             reply: list[Any] = [True, None]
             if self._machine.is_fenced(session):
-                return _fenced(session)
+                return _fenced_reply(session)
             self._reads.append((reply, command))
             return reply
         if repeated:
             return [False, ["malformed", f"number {number} was a read, and is now {spec.name}"]]
         if self._machine.is_fenced(session):
-            return self._keep(session_id, session, number, _fenced(session))
-        if request.node and command.name in _OF_ONE_NODE and command.fields[0] != request.node:
-            return self._keep(session_id, session, number, _not_its_own(command, request.node))
-        return self._keep(session_id, session, number, self._write(session, command))
+            return self._cache_reply(session_id, session, number, _fenced_reply(session))
+        if (
+            request.node
+            and command.name in _SELF_ONLY_COMMANDS
+            and command.fields[0] != request.node
+        ):
+            return self._cache_reply(
+                session_id, session, number, _wrong_node_reply(command, request.node)
+            )
+        return self._cache_reply(session_id, session, number, self._write(session, command))
 
-    def _keep(
+    def _cache_reply(
         self, session_id: bytes, session: Session, number: int, reply: list[Any]
     ) -> list[Any]:
-        if number not in session.answers and number == session.next - 1:
-            session.answers[number] = reply
-            session.answer_bytes += _size(reply)
-            self._new.setdefault(session_id, []).append([number, *reply])
+        if number not in session.replies and number == session.next - 1:
+            session.replies[number] = reply
+            session.reply_bytes += _size(reply)
+            self._new_replies.setdefault(session_id, []).append([number, *reply])
         return reply
 
     def _write(self, session: Session, command: Command) -> list[Any]:
         try:
             if command.name == "VOTER_REMOVE":
-                self._machine.of_voters(command)  # Only the leader knows which voters answer.
-            result, writes = apply(self.overlay, command, self._now)
-            self.overlay.write(writes)
+                self._machine.raft_handler(command)  # Only the leader knows which voters answer.
+            result, writes = apply(self.write_batch, command, self._now)
+            self.write_batch.write(writes)
         except (GcsUnavailableError, DamagedError):
             raise  # A disk error is transient, so it must not be stored as the command's reply.
         except Exception as error:
-            return _failed(error)
-        self._note(command, result, session)
+            return _error_reply(error)
+        self._track(command, result, session)
         return [True, result]
 
-    def _note(self, command: Command, result: Any, session: Session | None) -> None:
+    def _track(self, command: Command, result: Any, session: Session | None) -> None:
         """Track configuration changes, the living nodes, and the incarnation of each session."""
         alive = self._machine.alive
-        self._changes_group |= command.name in OF_GROUP
+        self._changes_config |= command.name in CONFIG_COMMANDS
         if command.name == "JOIN" and session is not None:
             session.node, session.incarnation = command.fields[0], result
             alive[session.node] = result
         elif command.name in ("LEAVE", "NODE_DIED") and result:
             alive.pop(command.fields[0], None)
 
-    def remember(self) -> None:
+    def store_replies(self) -> None:
         """Add the new replies to the batch, so that they are committed with their writes."""
         writes: list[Write] = []
-        for session_id, new in self._new.items():
+        for session_id, new in self._new_replies.items():
             session = self._machine.sessions.get(session_id)
             if session is None:
                 continue
             for key, last in list(session.blobs.items()):
                 if last < session.acknowledged:
-                    writes.append(Delete(_TABLE, key))
+                    writes.append(Delete(_REPLIES_TABLE, key))
                     del session.blobs[key]
             key = session_id + new[0][0].to_bytes(8, "big")
             fields = (_SCHEMA, session.acknowledged, session.node, session.incarnation, new)
-            writes.append(Put(_TABLE, key, packb(fields)))
+            writes.append(Put(_REPLIES_TABLE, key, packb(fields)))
             session.blobs[key] = new[-1][0]
-        self.overlay.write(writes)
+        self.write_batch.write(writes)
 
-    def read(self, store: Store) -> None:
+    def run_reads(self, store: Store) -> None:
         """Fill in the replies to reads, now that the writes before them are committed.
 
         A request can have many reads of large values. Reads beyond READ_BYTES_MAX are deferred to
@@ -474,19 +484,19 @@ class _Batch:
                 reply.clear()
                 continue
             try:
-                if command.name in _OF_VOTERS:
-                    reply[1] = self._machine.of_voters(command)
+                if command.name in _RAFT_READS:
+                    reply[1] = self._machine.raft_handler(command)
                 else:
                     reply[1], _ = apply(store, command, self._now)
                 size += _size(reply)
             except Exception as error:
-                reply[:] = _failed(error)
+                reply[:] = _error_reply(error)
         if size > READ_BYTES_MAX:
-            self._leave_unread()
-        self.round.again += self._left
+            self._defer_unread()
+        self.result.deferred += self._deferred
 
-    def _leave_unread(self) -> None:
-        for request, start, replies in self._answered:
+    def _defer_unread(self) -> None:
+        for request, start, replies in self._replied:
             done = next(
                 (position for position, reply in enumerate(replies) if not reply), len(replies)
             )
@@ -494,20 +504,20 @@ class _Batch:
                 del replies[done:]
                 first = start + done
                 rest = request.packed[first - request.first :]
-                self.round.again.append(replace(request, first=first, packed=rest))
+                self.result.deferred.append(replace(request, first=first, packed=rest))
 
 
-def _opens(request: Request) -> bool:
+def _opens_session(request: Request) -> bool:
     """Return whether a request may open a new session."""
     if request.first != 1 or request.acknowledged > 1 or not request.packed:
         return False
     try:
-        return _command(request.packed[0])[0].name == "SESSION_OPEN"
+        return _parse_command(request.packed[0])[0].name == "SESSION_OPEN"
     except RemoteProtocolError:
         return False
 
 
-def _command(packed: bytes) -> tuple[Command, Row]:
+def _parse_command(packed: bytes) -> tuple[Command, CommandSpec]:
     array = unpack_plain(packed)
     if type(array) is not list or len(array) != 2 or type(array[1]) is not list:
         raise RemoteProtocolError("a command is an array of its name and its fields")
@@ -521,7 +531,7 @@ def _command(packed: bytes) -> tuple[Command, Row]:
     return command, spec
 
 
-def _fenced(session: Session) -> list[Any]:
+def _fenced_reply(session: Session) -> list[Any]:
     text = (
         f"incarnation {session.incarnation} of node {session.node.hex()} was declared dead; end "
         "its actors and join again"
@@ -529,12 +539,12 @@ def _fenced(session: Session) -> list[Any]:
     return [False, ["fenced", text]]
 
 
-def _not_its_own(command: Command, node: bytes) -> list[Any]:
+def _wrong_node_reply(command: Command, node: bytes) -> list[Any]:
     text = f"{command.name} of node {command.fields[0].hex()} is refused to node {node.hex()}"
     return [False, ["refused", text]]
 
 
-def _failed(error: Exception) -> list[Any]:
+def _error_reply(error: Exception) -> list[Any]:
     if isinstance(error, GcsError):
         return [False, ["refused", str(error)]]
     # A command that hits a bug must not crash the GCS: the client would send it again to the next

@@ -35,10 +35,10 @@ class _Range:
 
     table: str
     prefix: bytes
-    changed: int
+    revision: int
     peers: dict[bytes, None] = field(default_factory=dict)
     """The watchers that are up to date with `revision`, as an ordered set."""
-    behind: dict[bytes, int] = field(default_factory=dict)
+    lagging: dict[bytes, int] = field(default_factory=dict)
     """The other watchers, each with the revision up to which it has been sent all changes."""
 
 
@@ -52,50 +52,50 @@ class Watchers:
 
     def __init__(self, store: Store, term: bytes) -> None:
         self._store = store
-        self._boot = term
+        self._term = term
         self._ranges: dict[tuple[str, bytes], _Range] = {}
-        self._of_peer: dict[bytes, dict[tuple[str, bytes], None]] = {}
+        self._ranges_by_peer: dict[bytes, dict[tuple[str, bytes], None]] = {}
         self.held_back = 0
         """The number of messages that a watcher did not accept."""
 
     def add(self, peer: bytes, table: str, prefix: bytes, from_revision: int) -> None:
         """Watch a range from this revision on. catch_up() sends the missed changes."""
         range_key = (table, prefix)
-        own = self._of_peer.setdefault(peer, {})
+        own = self._ranges_by_peer.setdefault(peer, {})
         if range_key not in own and len(own) >= WATCHES_MAX:
             self.remove(peer, *next(iter(own)))
-            own = self._of_peer.setdefault(peer, {})
+            own = self._ranges_by_peer.setdefault(peer, {})
         own[range_key] = None
         watched = self._ranges.get(range_key)
         if watched is None:
             watched = self._ranges[range_key] = _Range(table, prefix, self._store.revision)
         watched.peers.pop(peer, None)
-        watched.behind[peer] = from_revision - 1
+        watched.lagging[peer] = from_revision - 1
 
     def remove(self, peer: bytes, table: str, prefix: bytes) -> None:
         """Cancel a watch, if it exists."""
         range_key = (table, prefix)
-        own = self._of_peer.get(peer, {})
+        own = self._ranges_by_peer.get(peer, {})
         if own.pop(range_key, range_key) is not None:
             return
         if not own:
-            del self._of_peer[peer]
+            del self._ranges_by_peer[peer]
         watched = self._ranges[range_key]
         watched.peers.pop(peer, None)
-        watched.behind.pop(peer, None)
-        if not watched.peers and not watched.behind:
+        watched.lagging.pop(peer, None)
+        if not watched.peers and not watched.lagging:
             del self._ranges[range_key]
 
     def forget(self, peer: bytes) -> None:
-        for table, prefix in list(self._of_peer.get(peer, ())):
+        for table, prefix in list(self._ranges_by_peer.get(peer, ())):
             self.remove(peer, table, prefix)
 
-    def told(self, peer: bytes) -> list[tuple[str, bytes, int]]:
+    def positions(self, peer: bytes) -> list[tuple[str, bytes, int]]:
         """Return (table, prefix, last revision sent) for each of a peer's watches."""
         rows: list[tuple[str, bytes, int]] = []
-        for range_key in self._of_peer.get(peer, ()):
+        for range_key in self._ranges_by_peer.get(peer, ()):
             watched = self._ranges[range_key]
-            rows.append((*range_key, watched.behind.get(peer, watched.changed)))
+            rows.append((*range_key, watched.lagging.get(peer, watched.revision)))
         return rows
 
     def publish(self, changes: Sequence[Change], send: Send) -> None:
@@ -113,22 +113,22 @@ class Watchers:
                 self._publish(watched, hits, send)
 
     def _publish(self, watched: _Range, hits: list[Change], send: Send) -> None:
-        for part in _parts(hits):
-            message = self._message(watched, watched.changed, part[-1].revision, part)
+        for part in _split(hits):
+            message = self._message(watched, watched.revision, part[-1].revision, part)
             for peer in list(watched.peers):
                 if not send(peer, message):
                     self.held_back += 1
                     del watched.peers[peer]
-                    watched.behind[peer] = watched.changed
-            watched.changed = part[-1].revision
+                    watched.lagging[peer] = watched.revision
+            watched.revision = part[-1].revision
 
-    def pump(self, send: Send) -> None:
+    def catch_up(self, send: Send) -> None:
         """Send the lagging watchers as many changes as they accept."""
         for watched in list(self._ranges.values()):
-            for peer, position in list(watched.behind.items()):
-                self._catch_up(watched, peer, position, send)
+            for peer, position in list(watched.lagging.items()):
+                self._catch_up_peer(watched, peer, position, send)
 
-    def _catch_up(self, watched: _Range, peer: bytes, position: int, send: Send) -> None:
+    def _catch_up_peer(self, watched: _Range, peer: bytes, position: int, send: Send) -> None:
         revision = self._store.revision
         try:
             if position > revision:
@@ -141,7 +141,7 @@ class Watchers:
                 watch.close()
         except GcsCompactedError as error:
             message = pack(
-                COMPACTED, self._boot, watched.table, watched.prefix, error.oldest_revision
+                COMPACTED, self._term, watched.table, watched.prefix, error.oldest_revision
             )
             if send(peer, message):
                 self.remove(peer, watched.table, watched.prefix)
@@ -149,40 +149,40 @@ class Watchers:
                 self.held_back += 1
             return
         # The last message has no changes. It tells the watcher the current revision.
-        for part in (*_parts(changes), []):
+        for part in (*_split(changes), []):
             upto = part[-1].revision if part else revision
             if not send(peer, self._message(watched, position, upto, part)):
                 self.held_back += 1
-                watched.behind[peer] = position
+                watched.lagging[peer] = position
                 return
             position = upto
-        del watched.behind[peer]
+        del watched.lagging[peer]
         watched.peers[peer] = None
 
     def _message(self, watched: _Range, after: int, upto: int, part: list[Change]) -> bytes:
         rows: list[Any] = [
             [change.revision, change.key, change.value, change.create_revision] for change in part
         ]
-        return pack(EVENTS, self._boot, watched.table, watched.prefix, after, upto, rows)
+        return pack(EVENTS, self._term, watched.table, watched.prefix, after, upto, rows)
 
     @property
-    def is_behind(self) -> bool:
+    def has_lagging(self) -> bool:
         """Whether catch_up() has work to do."""
-        return any(watched.behind for watched in self._ranges.values())
+        return any(watched.lagging for watched in self._ranges.values())
 
     def check(self) -> None:
         """Raise AssertionError if an invariant is violated."""
         for range_key, watched in self._ranges.items():
-            both = watched.peers.keys() & watched.behind.keys()
+            both = watched.peers.keys() & watched.lagging.keys()
             assert not both, f"{range_key}: a watcher is both lagging and up to date"
-            watching = watched.peers.keys() | watched.behind.keys()
+            watching = watched.peers.keys() | watched.lagging.keys()
             assert watching, f"{range_key}: a range without watchers"
-            assert all(range_key in self._of_peer[peer] for peer in watching)
-        watches = sum(map(len, self._of_peer.values()))
-        assert watches == sum(len(each.peers) + len(each.behind) for each in self._ranges.values())
+            assert all(range_key in self._ranges_by_peer[peer] for peer in watching)
+        watches = sum(map(len, self._ranges_by_peer.values()))
+        assert watches == sum(len(each.peers) + len(each.lagging) for each in self._ranges.values())
 
 
-def _parts(changes: list[Change]) -> list[list[Change]]:
+def _split(changes: list[Change]) -> list[list[Change]]:
     """Split changes into messages, keeping the changes of one revision together."""
     parts: list[list[Change]] = []
     size = EVENTS_BYTES_MAX

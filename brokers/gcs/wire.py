@@ -39,7 +39,7 @@ SESSION_BYTES = 16
 
 COMMANDS = 1
 SOFT = 2
-ANSWERS = 16
+REPLIES = 16
 EXPECTED = 17
 REFUSED = 18
 RENEWED = 19
@@ -75,7 +75,7 @@ def _blobs(value: Any) -> bool:
     return type(value) is list and all(type(item) is bytes for item in value)
 
 
-def _answers(value: Any) -> bool:
+def _replies(value: Any) -> bool:
     return type(value) is list and all(
         type(item) is list and len(item) == 2 and type(item[0]) is bool for item in value
     )
@@ -104,7 +104,7 @@ def _rows(value: Any) -> bool:
 _FIELDS: dict[int, tuple[str, tuple[Check, ...]]] = {
     COMMANDS: ("COMMANDS", (_session, _count, _count, _blobs)),
     SOFT: ("SOFT", (_session, _count, _blobs)),
-    ANSWERS: ("REPLIES", (_bytes, _session, _count, _answers)),
+    REPLIES: ("REPLIES", (_bytes, _session, _count, _replies)),
     EXPECTED: ("EXPECTED", (_bytes, _session, _count)),
     REFUSED: ("REFUSED", (_bytes, _session, _text, _text)),
     RENEWED: ("RENEWED", (_bytes, _session, _number, _count, list_of(_is_watch))),
@@ -113,7 +113,7 @@ _FIELDS: dict[int, tuple[str, tuple[Check, ...]]] = {
     LOADS: ("LOADS", (_bytes, _count, _count, _rows)),
     UNAVAILABLE: ("UNAVAILABLE", (_bytes, _session, _text)),
 }
-_UPWARD = frozenset((COMMANDS, SOFT))
+_TO_GCS = frozenset((COMMANDS, SOFT))
 
 
 def pack(kind: int, *fields: Any) -> bytes:
@@ -145,7 +145,7 @@ def unpack(frame: bytes, *, to_gcs: bool) -> tuple[int, list[Any]]:
         )
     kind, *fields = message[1:]
     spec = _FIELDS.get(kind) if type(kind) is int else None
-    if spec is None or (kind in _UPWARD) is not to_gcs:
+    if spec is None or (kind in _TO_GCS) is not to_gcs:
         raise RemoteProtocolError(f"unknown kind {kind!r} of a message of the GCS")
     name, checks = spec
     if len(fields) != len(checks):

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection
 from typing import Any
 
 from zray.errors import GcsError, GcsUnavailableError, RemoteProtocolError, SecurityError
-from zray.net.acl import Roster, read_roster
+from zray.net.acl import Acl, parse_acl
 from zray.net.curve import ClusterKeys
 from zray.protocol.packing import packb, unpack_plain
 
@@ -22,7 +22,7 @@ from .watches import RangeUpdate
 _KEY = b"list"
 
 
-class KeyList:
+class AclSync:
     """Synchronizes one node's keys with the GCS.
 
     Args:
@@ -36,21 +36,21 @@ class KeyList:
         session: GcsSession,
         keys: ClusterKeys,
         *,
-        leads: Callable[[], bool],
+        is_leader: Callable[[], bool],
         voters: Callable[[], Collection[str]],
     ) -> None:
-        self.trouble = ""
+        self.error = ""
         """The reason why local changes do not reach the GCS, for the operator."""
         self._session = session
         self._keys = keys
-        self._leads = leads
+        self._is_leader = is_leader
         self._voters = voters
         self._row: bytes | None = None
-        self._agreed: Roster | None = None
-        self._is_read = self._is_asked = False
-        session.watch(KEYS_TABLE, b"", self._changed)
+        self._agreed: Acl | None = None
+        self._is_read = self._is_in_flight = False
+        session.watch(KEYS_TABLE, b"", self._on_update)
 
-    def _changed(self, update: RangeUpdate) -> None:
+    def _on_update(self, update: RangeUpdate) -> None:
         if update.reset:
             self._row = None
         for change in update.changes:
@@ -60,39 +60,39 @@ class KeyList:
         self._agreed = None
         if self._row is not None:
             try:
-                self._agreed = read_roster(unpack_plain(self._row))
+                self._agreed = parse_acl(unpack_plain(self._row))
             except (SecurityError, RemoteProtocolError) as error:
                 print(f"the cluster's list of keys is invalid: {error}", flush=True)
-        if self._agreed is not None and self._keys.agree(self._agreed):
+        if self._agreed is not None and self._keys.apply_agreed(self._agreed):
             print(f"version {self._agreed.version} of the list of keys is in force", flush=True)
-        self.look()
+        self.tick()
 
-    def look(self) -> None:
+    def tick(self) -> None:
         """Write any local changes to the row. Call this a few times a second."""
-        is_leader = self._leads()
-        if not self._is_read or self._is_asked or not (is_leader or self._keys.is_authority):
+        is_leader = self._is_leader()
+        if not self._is_read or self._is_in_flight or not (is_leader or self._keys.is_authority):
             return
         agreed = self._agreed
-        if not is_leader and (agreed is None or agreed.cluster != self._keys.roster.cluster):
+        if not is_leader and (agreed is None or agreed.cluster != self._keys.acl.cluster):
             return
         try:
-            desired = self._keys.wanted(agreed, self._voters() if is_leader else ())
+            desired = self._keys.propose(agreed, self._voters() if is_leader else ())
         except SecurityError as error:
-            self.trouble = str(error)
+            self.error = str(error)
             return
         if desired == agreed:
-            self.trouble = ""
+            self.error = ""
             return
         condition = ["missing", None] if self._row is None else ["value", self._row]
         compare = [[KEYS_TABLE, _KEY, *condition]]
-        put = [["put", KEYS_TABLE, _KEY, packb(desired.plain())]]
-        self._is_asked = True
+        put = [["put", KEYS_TABLE, _KEY, packb(desired.to_plain())]]
+        self._is_in_flight = True
         try:
-            self._session.ask(Command("TRANSACT", (compare, put, [])), self._done)
+            self._session.request(Command("TRANSACT", (compare, put, [])), self._on_reply)
         except GcsUnavailableError as error:
-            self._done(None, error)
+            self._on_reply(None, error)
 
-    def _done(self, _result: Any, error: GcsError | None) -> None:
+    def _on_reply(self, _result: Any, error: GcsError | None) -> None:
         """Finish a write. Even if it lost the race, the watch delivers the current row."""
-        self._is_asked = False
-        self.trouble = "" if error is None else str(error)
+        self._is_in_flight = False
+        self.error = "" if error is None else str(error)

@@ -13,13 +13,13 @@ from typing import Any
 from zray.errors import GcsError, GcsUnavailableError
 
 from ..gcs.commands import Command, VoterStatus
-from ..raft.configuration import votes_wanted
+from ..raft.configuration import target_voter_count
 from .session import Done
 
-_LOOK_S = 1.0
+_POLL_S = 1.0
 
 
-class Enrolment:
+class MemberRegistration:
     """The registration of one GCS process with the leader.
 
     Args:
@@ -35,45 +35,45 @@ class Enrolment:
         *,
         voter: Callable[[], bytes],
         address: str,
-        is_wanted: bool,
+        should_join: bool,
     ) -> None:
-        self.refusal = ""
+        self.error = ""
         """The reason why the process was not added, for the operator."""
-        self._awaits_vote = is_wanted
-        self._ask = request
+        self._awaits_vote = should_join
+        self._request = request
         self._voter = voter
         self._address = address
-        self._is_wanted = is_wanted
-        self._known = b""
-        self._is_asked = False
-        self._look_at = 0.0
+        self._should_join = should_join
+        self._registered_id = b""
+        self._is_in_flight = False
+        self._poll_at = 0.0
 
-    def look(self, now: float) -> None:
+    def tick(self, now: float) -> None:
         """Make sure that the leader knows the process. Call this a few times a second."""
         voter = self._voter()
-        if not voter or voter == self._known or self._is_asked or now < self._look_at:
+        if not voter or voter == self._registered_id or self._is_in_flight or now < self._poll_at:
             return
-        self._look_at = now + _LOOK_S
+        self._poll_at = now + _POLL_S
 
         def on_members(rows: Any, error: GcsError | None) -> None:
-            self._is_asked = False
+            self._is_in_flight = False
             if error is not None:
                 return  # The GCS is unavailable for now.
             addresses = {each.voter_id: each.address for each in map(VoterStatus._make, rows)}
             if addresses.get(voter) == self._address:
-                self._took(voter)
-            elif voter in addresses or self._address in addresses.values() or self._is_wanted:
+                self._on_registered(voter)
+            elif voter in addresses or self._address in addresses.values() or self._should_join:
                 # Another id at this address is this process from before it lost its disk.
-                self._try(Command("VOTER_ADD", (voter, self._address)), on_added)
+                self._try_request(Command("VOTER_ADD", (voter, self._address)), on_added)
 
         def on_added(_result: Any, error: GcsError | None) -> None:
-            self._is_asked = False
+            self._is_in_flight = False
             if error is None:
-                self._took(voter)
+                self._on_registered(voter)
             else:
-                self.refusal = str(error)
+                self.error = str(error)
 
-        self._try(Command("VOTERS", ()), on_members)
+        self._try_request(Command("VOTERS", ()), on_members)
 
     @property
     def is_pending(self) -> bool:
@@ -82,37 +82,37 @@ class Enrolment:
 
     def confirm(self) -> None:
         """Check whether the leader has made all due promotions. Call this a few times a second."""
-        if not self.is_pending or not self._known or self._is_asked:
+        if not self.is_pending or not self._registered_id or self._is_in_flight:
             return
 
         def on_members(rows: Any, error: GcsError | None) -> None:
-            self._is_asked = False
+            self._is_in_flight = False
             if error is None:
-                self._awaits_vote = _lacks_votes(rows)
+                self._awaits_vote = _is_promotion_due(rows)
 
-        self._try(Command("VOTERS", ()), on_members)
+        self._try_request(Command("VOTERS", ()), on_members)
 
-    def want(self, *, is_wanted: bool) -> None:
+    def set_should_join(self, *, should_join: bool) -> None:
         """Set whether the operator wants this process to be a member."""
-        self._is_wanted = is_wanted
-        if is_wanted:
-            self._known = b""
+        self._should_join = should_join
+        if should_join:
+            self._registered_id = b""
 
-    def _try(self, command: Command, done: Done) -> None:
-        self._is_asked = True
+    def _try_request(self, command: Command, done: Done) -> None:
+        self._is_in_flight = True
         try:
-            self._ask(command, done)
+            self._request(command, done)
         except GcsUnavailableError:
-            self._is_asked = False  # The session's queue is full. A later tick retries.
+            self._is_in_flight = False  # The session's queue is full. A later tick retries.
 
-    def _took(self, voter: bytes) -> None:
-        self._known, self.refusal = voter, ""
-        self._is_wanted = True  # The process must rejoin if its disk is wiped.
+    def _on_registered(self, voter: bytes) -> None:
+        self._registered_id, self.error = voter, ""
+        self._should_join = True  # The process must rejoin if its disk is wiped.
 
 
-def _lacks_votes(rows: list[list[Any]]) -> bool:
+def _is_promotion_due(rows: list[list[Any]]) -> bool:
     """Return whether the leader is about to promote a learner, given the reply to VOTERS."""
     members = [VoterStatus(*row) for row in rows]
     votes = sum(each.role == "voter" for each in members)
-    waiting = sum(each.role != "voter" and each.silent_s < _LOOK_S for each in members)
-    return votes < votes_wanted(votes + waiting)
+    waiting = sum(each.role != "voter" and each.silent_s < _POLL_S for each in members)
+    return votes < target_voter_count(votes + waiting)

@@ -17,10 +17,10 @@ from .session import Done
 
 _CHANGES = {"remove": "VOTER_REMOVE", "lead": "VOTER_LEAD"}
 
-Answer = Callable[[Any, Exception | None], None]
+Reply = Callable[[Any, Exception | None], None]
 
 
-class VoterQuestions:
+class VoterAdmin:
     """Runs the operator's commands on one node.
 
     Args:
@@ -35,11 +35,11 @@ class VoterQuestions:
         address_of: Callable[[NodeId], str],
         set_voter: Callable[[NodeId, bool], None],
     ) -> None:
-        self._tell = set_voter
-        self._ask = request
+        self._set_voter = set_voter
+        self._request = request
         self._address_of = address_of
 
-    def ask(self, op: str, node: NodeId | None, reply: Answer) -> None:
+    def execute(self, op: str, node: NodeId | None, reply: Reply) -> None:
         """List the members, or change the membership of one node's GCS process.
 
         Args:
@@ -56,7 +56,7 @@ class VoterQuestions:
             if not self._address_of(node):
                 reply(None, GcsError(f"node {node.hex()} is not there"))
                 return
-            self._tell(node, True)
+            self._set_voter(node, True)
             op = "list"
 
         def on_members(rows: Any, error: GcsError | None) -> None:
@@ -74,25 +74,25 @@ class VoterQuestions:
                 text = f"no GCS process beside node {node.hex()} shares the tables"
                 reply(None, GcsError(f"{text}: `zray-node gcs` shows those that do"))
                 return
-            self._try(Command(_CHANGES[op], (matches[0],)), on_changed, reply)
+            self._try_request(Command(_CHANGES[op], (matches[0],)), on_changed, reply)
 
         def on_changed(_result: Any, error: GcsError | None) -> None:
             if error is None:
                 if op == "remove" and node is not None and self._address_of(node):
-                    self._tell(node, False)
-                self.ask("list", None, reply)
+                    self._set_voter(node, False)
+                self.execute("list", None, reply)
             else:
                 reply(None, error)
 
-        self._try(Command("VOTERS", ()), on_members, reply)
+        self._try_request(Command("VOTERS", ()), on_members, reply)
 
-    def backup(self, cursor: bytes, reply: Answer) -> None:
+    def backup(self, cursor: bytes, reply: Reply) -> None:
         """Request one part of a backup; see brokers/gcs/backup.py."""
-        self._try(Command("BACKUP", (cursor,)), reply, reply)
+        self._try_request(Command("BACKUP", (cursor,)), reply, reply)
 
-    def _try(self, command: Command, done: Done, reply: Answer) -> None:
+    def _try_request(self, command: Command, done: Done, reply: Reply) -> None:
         try:
-            self._ask(command, done)
+            self._request(command, done)
         except ZrayError as error:
             reply(None, error)
 

@@ -21,22 +21,22 @@ from zray.protocol.roles import Role
 from ..gcs.commands import Command
 from ..gcs.records import NodeRecord
 from ..gcs.wire import is_soft
-from ..peers.acl_sync import RosterSharing
+from ..peers.acl_sync import KeyListSharing
 from ..peers.members import Members
 from ..peers.membership import Membership, NodeRow
 from ..processes.loop import Loop
 from ..storage.store import Change
-from .frames import PIECE_BYTES, Assembly, pieces
-from .leader_tracker import Whereabouts
+from .frames import FRAGMENT_BYTES, Reassembler, split_frame
+from .leader_tracker import LeaderTracker
 from .session import Done, GcsSession
-from .successor import Succession
+from .successor import SuccessorRegistration
 from .tables import GcsTables
 from .watches import RangeUpdate
 
 _TICK_S = 0.1
-_PIECE_S = 0.005
+_FRAGMENT_POLL_S = 0.005
 """The polling interval while a large frame waits for a full link."""
-_DIAL_S = 1.5
+_REDIAL_S = 1.5
 """If the head has not completed the handshake within this time, the node dials again, trying the
 other voters in turn. The backoff of TCP and libzmq could otherwise outlast the lease."""
 
@@ -68,20 +68,20 @@ class GcsConnection:
         membership: Membership,
         *,
         loop: Loop,
-        roster: RosterSharing,
-        whereabouts: Whereabouts,
+        acl: KeyListSharing,
+        leader_tracker: LeaderTracker,
         new_id: Callable[[], bytes],
         send: Callable[[bytes], bool] | None,
         new_tables: Callable[[GcsSession], GcsTables],
-        ask_to_join: Callable[[GcsSession, Done], None],
+        request_join: Callable[[GcsSession, Done], None],
         on_joined: Callable[[int], None],
-        keeper: Callable[[], NodeId],
+        lineage_replica: Callable[[], NodeId],
         on_successor: Callable[[NodeId], None],
         perform: Callable[[], None],
         dial: Callable[[str], None],
         stop_dialling: Callable[[str], None],
     ) -> None:
-        self.whereabouts = whereabouts
+        self.leader_tracker = leader_tracker
         self.head: NodeId = b""
         """The node of the current or last known leader, or b"" if this node has not met it."""
         self.is_joined = False
@@ -89,72 +89,74 @@ class GcsConnection:
         self._members = members
         self._membership = membership
         self._loop = loop
-        self._roster = roster
-        self._ask_to_join = ask_to_join
+        self._acl = acl
+        self._request_join = request_join
         self._on_joined = on_joined
         self._perform = perform
         self._dial = dial
         self._stop_dialling = stop_dialling
-        self._send_beside = send
-        self._incoming = Assembly()
-        self._large: deque[tuple[int, bytes]] = deque()
+        self._send_local = send
+        self._incoming = Reassembler()
+        self._fragments: deque[tuple[int, bytes]] = deque()
         """The unsent fragments of a frame that is too large for one message."""
         self._large_bytes = 0
         self._large_link = b""
         self._tick_at = loop.now
         self._dial_at = loop.now
-        self._awaited = ""
+        self._awaited_address = ""
         """The address that this node was waiting for at the last attempt."""
         self.session = GcsSession(
-            send=self._call,
+            send=self._send_frame,
             new_id=new_id,
             now=loop.now,
             client=f"node {node.hex()}",
-            on_lost=self._lost,
+            on_lost=self._on_session_lost,
         )
-        self.succession = Succession(node, self.session.ask, keeper=keeper, changed=on_successor)
+        self.successor_registration = SuccessorRegistration(
+            node, self.session.request, lineage_replica=lineage_replica, on_changed=on_successor
+        )
         self.tables = new_tables(self.session)
-        self.session.watch("nodes", b"", self._nodes_changed)
-        self._look_for_head()
+        self.session.watch("nodes", b"", self._on_nodes_changed)
+        self._resolve_head()
         self._join()
 
     # -- the route to the GCS --------------------------------------------------------------------
 
-    def _call(self, frame: bytes) -> bool:
+    def _send_frame(self, frame: bytes) -> bool:
         """Send a frame to the leader. Return False if there is no link, or the link is full."""
-        members, leader = self._members, self.whereabouts.leader
-        if self._send_beside is not None and leader in ("", self.whereabouts.own):
-            return self._send_beside(frame)
+        members, leader = self._members, self.leader_tracker.leader
+        if self._send_local is not None and leader in ("", self.leader_tracker.own):
+            return self._send_local(frame)
         member = members.get(self.head)
         # The head need not have answered yet: the handshake precedes this frame on the stream.
         link = leader.encode() if member is None else member.link
         if member is None and link not in members.joining:
             return False
         # The link stays full during a large frame, so heartbeats may go between its fragments.
-        if not is_soft(frame) if self._large else members.is_clogged(link):
+        if not is_soft(frame) if self._fragments else members.is_congested(link):
             return False
-        if len(frame) > PIECE_BYTES:
-            self._large.extend(pieces(frame))
+        if len(frame) > FRAGMENT_BYTES:
+            self._fragments.extend(split_frame(frame))
             self._large_bytes, self._large_link = len(frame), link
-            self._send_large()
+            self._send_fragments()
             return True
-        kind, nbytes = peer_messages.GCS_CALL, len(frame)
-        return members.send_by(link, kind, 0, nbytes, payloads=(frame,))
+        kind, nbytes = peer_messages.GCS_REQUEST, len(frame)
+        return members.send_on_link(link, kind, 0, nbytes, payloads=(frame,))
 
     def process_started(self, send: Callable[[bytes], bool]) -> None:
         """Use the GCS process that this node has just started. `send` is as in __init__()."""
-        self._send_beside = send
+        self._send_local = send
 
-    def _send_large(self) -> None:
+    def _send_fragments(self) -> None:
         """Send fragments while the link has room, so other messages can go between them."""
         members, link = self._members, self._large_link
-        while self._large and not members.is_clogged(link):
-            offset, fragment = self._large.popleft()
-            message = (peer_messages.GCS_CALL, offset, self._large_bytes)
-            if not members.send_by(link, *message, payloads=(fragment,)):
-                self._large.clear()  # The session will retransmit the frame.
+        while self._fragments and not members.is_congested(link):
+            offset, fragment = self._fragments.popleft()
+            message = (peer_messages.GCS_REQUEST, offset, self._large_bytes)
+            if not members.send_on_link(link, *message, payloads=(fragment,)):
+                self._fragments.clear()  # The session will retransmit the frame.
 
-    def take(self, head: NodeId, offset: int, nbytes: int, fragment: bytes) -> None:
+    def on_fragment(self, head: NodeId, offset: int, nbytes: int, fragment: bytes) -> None:
         """Handle GCS_REPLY: one fragment of a frame from the GCS.
 
         Raises:
@@ -163,91 +165,92 @@ class GcsConnection:
         if self.head not in (b"", head):
             return  # The leader has changed, and the requests were sent to the new one.
         if len(fragment) < nbytes:
-            self.session.hears(self._loop.now)
-        frame = self._incoming.take(offset, nbytes, fragment)
+            self.session.on_progress(self._loop.now)
+        frame = self._incoming.add(offset, nbytes, fragment)
         if frame is not None:
-            self.received(frame)
+            self.on_frame(frame)
 
-    def received(self, frame: bytes) -> None:
+    def on_frame(self, frame: bytes) -> None:
         """Handle a frame from the GCS. A malformed one is logged and ignored."""
         try:
-            self.session.received(frame, self._loop.now)
+            self.session.on_frame(frame, self._loop.now)
         except errors.RemoteProtocolError as error:
             print(f"the GCS has sent a malformed message: {error}", flush=True)
         self._perform()
 
-    def moved(self) -> None:
+    def on_leader_changed(self) -> None:
         """Retransmit the unanswered requests after the leader has changed or become unknown."""
-        self._incoming = Assembly()
-        self._large.clear()
-        self._look_for_head()
+        self._incoming = Reassembler()
+        self._fragments.clear()
+        self._resolve_head()
         self._dial_at = self._loop.now
-        self._reach_head(self._loop.now)
-        self.session.rerouted()
+        self._connect_to_head(self._loop.now)
+        self.session.on_rerouted()
 
-    def met(self, node: NodeId, address: str) -> None:
+    def on_peer_connected(self, node: NodeId, address: str) -> None:
         """Record a node that has completed the handshake, if it has the leader's address."""
-        if address == self.whereabouts.leader:
+        if address == self.leader_tracker.leader:
             self.head = node
 
-    def _look_for_head(self) -> None:
+    def _resolve_head(self) -> None:
         """Resolve the leader's address to a node id."""
-        leader = self.whereabouts.leader
-        if self.whereabouts.is_here:
+        leader = self.leader_tracker.leader
+        if self.leader_tracker.is_leader_local:
             self.head = self._node
             return
         linked = [each.node for each in self._members.values() if each.address == leader]
         known = [row.node for row in self._membership.living.values() if row.address == leader]
         self.head = next(iter((*linked, *known)), b"")
 
-    def _reach_head(self, now: float) -> None:
+    def _connect_to_head(self, now: float) -> None:
         """Make sure that there is a link to the head, or to a voter that knows the new leader."""
         if self.head and (self.head == self._node or self.head in self._members):
             self._dial_at = now
         elif now >= self._dial_at:
-            self._dial_at = now + _DIAL_S
-            address = self.whereabouts.next_to_ask(
+            self._dial_at = now + _REDIAL_S
+            address = self.leader_tracker.next_to_dial(
                 {each.address for each in self._members.values()}
             )
             is_connecting = address.encode() in self._members.joining
-            if is_connecting and address != self._awaited:
-                self._awaited = address  # Dialling again would close the pending connection.
+            if is_connecting and address != self._awaited_address:
+                # Dialling again would close the pending connection.
+                self._awaited_address = address
             elif address:
-                self._awaited = address
+                self._awaited_address = address
                 self._stop_dialling(address)
                 self._dial(address)
-                self.session.rerouted()  # The retransmissions follow the handshake.
+                self.session.on_rerouted()  # The retransmissions follow the handshake.
 
     # -- joining ---------------------------------------------------------------------------------
 
     def _join(self) -> None:
-        self._ask_to_join(self.session, self._joined)
+        self._request_join(self.session, self._on_join_reply)
 
-    def _joined(self, incarnation: Any, error: Exception | None) -> None:
+    def _on_join_reply(self, incarnation: Any, error: Exception | None) -> None:
         if error is None:
             self.is_joined = True
             self._membership.joined(incarnation)
             # The lease had no expiry so far, and the first actor may start now.
-            self._follow_lease()
+            self._update_lease()
             self._on_joined(incarnation)
-            self.succession.joined(incarnation)
-            self.tables.joined(self._loop.now)
+            self.successor_registration.on_joined(incarnation)
+            self.tables.on_joined(self._loop.now)
         elif not isinstance(error, (errors.GcsFencedError, errors.GcsSessionLostError)):
             print(f"the GCS does not take this node in: {error}", flush=True)
 
-    def _lost(self, error: errors.GcsError) -> None:
+    def _on_session_lost(self, error: errors.GcsError) -> None:
         if isinstance(error, errors.GcsFencedError):
             self._membership.fenced(str(error))
             return
         self._membership.session_lost(self._loop.now)
-        if self._membership.is_over:
+        if self._membership.must_end:
             return
         print(f"the session with the GCS has ended: {error}; joining again", flush=True)
         self._join()
 
     # -- the node table --------------------------------------------------------------------------
 
-    def _nodes_changed(self, update: RangeUpdate) -> None:
+    def _on_nodes_changed(self, update: RangeUpdate) -> None:
         membership, now = self._membership, self._loop.now
         if update.reset:
             rows = [self._row(change) for change in update.changes]
@@ -256,7 +259,7 @@ class GcsConnection:
         for change in update.changes:
             row = self._row(change)
             if row is None:
-                membership.table_forgot(change.key)
+                membership.row_pruned(change.key)
             else:
                 membership.table_changed(row, now)
 
@@ -265,7 +268,7 @@ class GcsConnection:
             return None
         record = NodeRecord.unpack(change.value)
         address = record.addresses.get("links", "")
-        self._roster.shows(address, record.addresses.get("key", "").encode())
+        self._acl.record_key(address, record.addresses.get("key", "").encode())
         alive = record.state == "alive"
         successor = b"" if alive else record.successor
         role = Role(record.role)
@@ -288,24 +291,24 @@ class GcsConnection:
     def due_s(self) -> float:
         """The seconds until serve() must be called, even if no descriptor is readable."""
         due_s = max(0.0, self._tick_at - self._loop.now)
-        return min(due_s, _PIECE_S) if self._large else due_s
+        return min(due_s, _FRAGMENT_POLL_S) if self._fragments else due_s
 
     def serve(self) -> None:
         """Send pending fragments and run the periodic work."""
         now = self._loop.now
-        if self._large:
-            self._send_large()
+        if self._fragments:
+            self._send_fragments()
         if now >= self._tick_at:
             self._tick_at = now + _TICK_S
-            self._reach_head(now)
-            self.succession.look()
+            self._connect_to_head(now)
+            self.successor_registration.tick()
             self.session.tick(now)
-            self._follow_lease()
+            self._update_lease()
             self.tables.tick(now)
         self._perform()
 
-    def _follow_lease(self) -> None:
-        is_sole_voter = self.whereabouts.voters == [self.whereabouts.own]
+    def _update_lease(self) -> None:
+        is_sole_voter = self.leader_tracker.voters == [self.leader_tracker.own]
         expires_at = self.session.lease_expires_at
         self._membership.tick(self._loop.now, expires_at, is_sole_voter=is_sole_voter)
 
@@ -315,7 +318,7 @@ class GcsConnection:
 
     def close(self) -> None:
         """Tell the GCS that this node is shutting down cleanly."""
-        if self.is_joined and not self._membership.is_over:
+        if self.is_joined and not self._membership.must_end:
             leave = Command("LEAVE", (self._node, self.session.incarnation))
-            self.session.ask(leave, lambda _result, _error: None)
+            self.session.request(leave, lambda _result, _error: None)
             self.session.flush()

@@ -10,28 +10,28 @@ from collections.abc import Iterator
 
 from zray.errors import RemoteProtocolError
 
-PIECE_BYTES = 1 << 20
+FRAGMENT_BYTES = 1 << 20
 FRAME_BYTES_MAX = 80 << 20
 """Enough for a value of 64 MiB and the rest of its message."""
 
 
-def pieces(frame: bytes) -> Iterator[tuple[int, bytes]]:
+def split_frame(frame: bytes) -> Iterator[tuple[int, bytes]]:
     """Yield the (offset, fragment) pairs of a frame in order."""
-    if len(frame) <= PIECE_BYTES:
+    if len(frame) <= FRAGMENT_BYTES:
         yield 0, frame
         return
-    for offset in range(0, len(frame), PIECE_BYTES):
-        yield offset, frame[offset : offset + PIECE_BYTES]
+    for offset in range(0, len(frame), FRAGMENT_BYTES):
+        yield offset, frame[offset : offset + FRAGMENT_BYTES]
 
 
-class Assembly:
+class Reassembler:
     """Reassembles the frames of one direction of a link, whose fragments arrive in order."""
 
     def __init__(self) -> None:
         self._parts: list[bytes] = []
-        self._have_bytes = 0
+        self._received_bytes = 0
 
-    def take(self, offset: int, nbytes: int, fragment: bytes) -> bytes | None:
+    def add(self, offset: int, nbytes: int, fragment: bytes) -> bytes | None:
         """Add a fragment, and return the frame of `nbytes` bytes if it is now complete.
 
         A fragment out of sequence discards the partial frame. The sender retransmits it whole.
@@ -43,20 +43,20 @@ class Assembly:
             return fragment  # An unfragmented frame may overtake a fragmented one.
         is_valid = type(offset) is int and type(nbytes) is int and 0 < nbytes <= FRAME_BYTES_MAX
         if not is_valid or not fragment or not 0 <= offset <= nbytes - len(fragment):
-            self._forget()
+            self._reset()
             raise RemoteProtocolError("an invalid fragment of a GCS frame")
-        if offset != self._have_bytes:
-            self._forget()
+        if offset != self._received_bytes:
+            self._reset()
             if offset != 0:
                 return None
         self._parts.append(fragment)
-        self._have_bytes += len(fragment)
-        if self._have_bytes < nbytes:
+        self._received_bytes += len(fragment)
+        if self._received_bytes < nbytes:
             return None
         frame = b"".join(self._parts)
-        self._forget()
+        self._reset()
         return frame
 
-    def _forget(self) -> None:
+    def _reset(self) -> None:
         self._parts = []
-        self._have_bytes = 0
+        self._received_bytes = 0

@@ -16,23 +16,23 @@ from zray.protocol import peer_messages
 from zray.protocol.ids import NodeId, node_of
 
 from ..gcs.records import code_hash
-from ..lineage.local_tables import Catalog
+from ..lineage.local_tables import LocalTables
 from ..peers.members import Members
 from ..peers.membership import Membership
 from ..processes.loop import Loop
 from ..processes.registry import Process, Processes
-from ..processes.sender import Post
+from ..processes.sender import ProcessSender
 from .shared_tables import Done
 
-_HOME_S = 1.0
+_OWNER_TIMEOUT_S = 1.0
 """The time to wait for the job's owner node before falling back to the GCS."""
-_ASKED_S = 5.0
+_REQUEST_EXPIRY_S = 5.0
 """Another node's request expires after this time. A node that still needs the code asks again."""
 _TRIES_MAX = 5
 """The number of attempts for code that may still be in transit to the owner node and the GCS."""
 
 
-class CodeElsewhere:
+class RemoteFunctions:
     """Exchanges function code with other nodes.
 
     Args:
@@ -55,35 +55,35 @@ class CodeElsewhere:
         membership: Membership,
         *,
         loop: Loop,
-        post: Post,
+        sender: ProcessSender,
         processes: Processes,
-        catalog: Catalog,
+        local_tables: LocalTables,
         job_of: Callable[[Process], str],
         has_ended: Callable[[str], bool],
         has_gcs: Callable[[], bool],
         find: Callable[[bytes, str, Done], None],
-        arrived: Callable[[bytes, bytes], None],
+        on_code: Callable[[bytes, bytes], None],
     ) -> None:
         self._node = node
         self._members = members
         self._membership = membership
         self._loop = loop
-        self._post = post
+        self._sender = sender
         self._processes = processes
-        self._catalog = catalog
+        self._local_tables = local_tables
         self._job_of = job_of
         self._has_ended = has_ended
         self._has_gcs = has_gcs
         self._find = find
-        self._arrived = arrived
-        self._asked: dict[bytes, dict[tuple[NodeId, str], float]] = {}
+        self._on_code = on_code
+        self._incoming_requests: dict[bytes, dict[tuple[NodeId, str], float]] = {}
         """The requests of other nodes: by function, the time of each (node, job) request."""
-        self._wanted: dict[tuple[bytes, str], float] = {}
+        self._outgoing_requests: dict[tuple[bytes, str], float] = {}
         """This node's requests: the time at which the owner node was asked, by (function, job)."""
         self._tries: Counter[tuple[bytes, str]] = Counter()
         """The number of attempts in which neither the owner node nor the GCS had the code."""
 
-    def is_elsewhere(self, job: str) -> bool:
+    def is_remote_job(self, job: str) -> bool:
         """Return whether another node owns a job, and this node can request the job's code."""
         owner_node = node_of(bytes.fromhex(job))
         if not job or owner_node == self._node:
@@ -97,51 +97,51 @@ class CodeElsewhere:
 
         A job also needs the code of other jobs, for the values that named actors return.
         """
-        can_request = self.is_elsewhere(job) or bool(job and self._has_gcs())
-        if can_request and (function, job) not in self._wanted:
-            self._wanted[function, job] = self._loop.now
-            if not self._ask_home(function, job):
-                self._ask_gcs(function, job)
+        can_request = self.is_remote_job(job) or bool(job and self._has_gcs())
+        if can_request and (function, job) not in self._outgoing_requests:
+            self._outgoing_requests[function, job] = self._loop.now
+            if not self._request_from_owner(function, job):
+                self._request_from_gcs(function, job)
 
     def put(self, function: bytes, code: bytes, job: str) -> None:
         """Send code that a local worker has defined to the job's owner node, which serves it."""
-        if self.is_elsewhere(job):
+        if self.is_remote_job(job):
             owner_node = node_of(bytes.fromhex(job))
             self._members.send(owner_node, peer_messages.CODE, function, code, None)
 
-    def is_here(self, function: bytes, code: bytes) -> None:
+    def on_code_available(self, function: bytes, code: bytes) -> None:
         """Send newly available code to the nodes that have requested it."""
         jobs = self._processes.jobs
-        for key in [key for key in self._wanted if key[0] == function]:
-            if not self.is_elsewhere(key[1]):  # A remote job's details are still needed.
-                del self._wanted[key]
+        for key in [key for key in self._outgoing_requests if key[0] == function]:
+            if not self.is_remote_job(key[1]):  # A remote job's details are still needed.
+                del self._outgoing_requests[key]
                 self._tries.pop(key, None)
-        for peer, job in sorted(self._asked.pop(function, ())):
+        for peer, job in sorted(self._incoming_requests.pop(function, ())):
             self._members.send(peer, peer_messages.CODE, function, code, jobs.get(job))
 
-    def sweep(self) -> None:
+    def tick(self) -> None:
         """Expire requests, and fall back to the GCS. Call this a few times a second."""
-        for (function, job), since in list(self._wanted.items()):
-            if self._loop.now - since > _HOME_S:
-                self._ask_gcs(function, job)
-        for function, requesters in list(self._asked.items()):
+        for (function, job), since in list(self._outgoing_requests.items()):
+            if self._loop.now - since > _OWNER_TIMEOUT_S:
+                self._request_from_gcs(function, job)
+        for function, requesters in list(self._incoming_requests.items()):
             for requester, requested_at in list(requesters.items()):
-                if self._loop.now - requested_at > _ASKED_S:
+                if self._loop.now - requested_at > _REQUEST_EXPIRY_S:
                     del requesters[requester]
             if not requesters:
-                del self._asked[function]
+                del self._incoming_requests[function]
 
     # -- messages from other nodes ---------------------------------------------------------------
 
-    def wanted_by(self, peer: NodeId, function: bytes, job: str) -> None:
+    def handle_code_request(self, peer: NodeId, function: bytes, job: str) -> None:
         """Handle CODE_REQUEST: a worker on another node needs this function."""
-        code = self._catalog.code_of(function)
+        code = self._local_tables.code_of(function)
         # Keep the request: code that a remote task has defined may still be in transit.
-        self._asked.setdefault(function, {})[peer, job] = self._loop.now
+        self._incoming_requests.setdefault(function, {})[peer, job] = self._loop.now
         if code is not None:
-            self.is_here(function, code)
+            self.on_code_available(function, code)
 
-    def came(self, function: bytes, code: bytes, job: dict[str, Any] | None) -> None:
+    def handle_code(self, function: bytes, code: bytes, job: dict[str, Any] | None) -> None:
         """Handle CODE: a function's code and, if known, the details of the job that needs it.
 
         Raises:
@@ -151,38 +151,38 @@ class CodeElsewhere:
             raise errors.RemoteProtocolError("CODE that does not match its hash")
         if job is not None:
             self._processes.jobs[job["job"]] = job
-            self._wanted.pop((function, job["job"]), None)
+            self._outgoing_requests.pop((function, job["job"]), None)
             self._tries.pop((function, job["job"]), None)
-        self._arrived(function, code)
+        self._on_code(function, code)
 
     # -- outgoing requests -----------------------------------------------------------------------
 
-    def _ask_home(self, function: bytes, job: str) -> bool:
+    def _request_from_owner(self, function: bytes, job: str) -> bool:
         owner_node = node_of(bytes.fromhex(job))
         if owner_node not in self._members:
             return False
-        self._members.send(owner_node, peer_messages.CODE_WANTED, function, job)
+        self._members.send(owner_node, peer_messages.CODE_REQUEST, function, job)
         return True
 
-    def _ask_gcs(self, function: bytes, job: str) -> None:
+    def _request_from_gcs(self, function: bytes, job: str) -> None:
         """Request the code from the GCS, where the owner node has stored a copy."""
 
         def on_reply(result: Any, error: Exception | None) -> None:
-            if self._wanted.pop((function, job), None) is None:
+            if self._outgoing_requests.pop((function, job), None) is None:
                 return  # The owner node has replied after all.
             code, details = result if error is None else (None, None)
             details = details or self._processes.jobs.get(job)  # They may have come with OWNED_JOB.
             if code is None or details is None:
-                self._missing(function, job, error)
+                self._retry_or_fail(function, job, error)
                 return
             self._tries.pop((function, job), None)
             self._processes.jobs[job] = details
-            self._arrived(function, code)
+            self._on_code(function, code)
 
-        self._wanted[function, job] = float("inf")
+        self._outgoing_requests[function, job] = float("inf")
         self._find(function, job, on_reply)
 
-    def _missing(self, function: bytes, job: str, error: Exception | None) -> None:
+    def _retry_or_fail(self, function: bytes, job: str, error: Exception | None) -> None:
         """Retry if neither the owner node nor the GCS has the code, or fail the waiting workers."""
         owner_node = node_of(bytes.fromhex(job))
         self._tries[function, job] += 1
@@ -193,12 +193,12 @@ class CodeElsewhere:
             retries = has_tries or not has_ended
         else:
             has_ended = has_ended or not (
-                owner_node in self._members or self._membership.is_on_its_way(owner_node)
+                owner_node in self._members or self._membership.is_partitioned(owner_node)
             )
             retries = has_tries and not has_ended
         if retries:
-            self._wanted[function, job] = self._loop.now
-            self._ask_home(function, job)
+            self._outgoing_requests[function, job] = self._loop.now
+            self._request_from_owner(function, job)
             return
         del self._tries[function, job]
         reason = (
@@ -211,7 +211,7 @@ class CodeElsewhere:
         waiting = self._processes.waiting_for_function.pop(function, [])
         for process in waiting:
             if self._job_of(process) == job:
-                self._post.answer(process, None, failure)
+                self._sender.reply(process, None, failure)
         others = [process for process in waiting if self._job_of(process) != job]
         if others:
             self._processes.waiting_for_function[function] = others

@@ -11,7 +11,7 @@ from collections.abc import Container, Sequence
 from typing import Any
 
 
-class Whereabouts:
+class LeaderTracker:
     """One node's knowledge of the GCS leader.
 
     Args:
@@ -29,7 +29,7 @@ class Whereabouts:
         self._tries = 0
 
     @property
-    def is_here(self) -> bool:
+    def is_leader_local(self) -> bool:
         """Whether this node's GCS process is the leader."""
         return self.leader == self.own
 
@@ -38,7 +38,7 @@ class Whereabouts:
         """The report to send to other nodes."""
         return [self.term, self.leader, self.voters]
 
-    def heard(self, term: int, leader: str, voters: Sequence[str], *, of: str = "") -> bool:
+    def update(self, term: int, leader: str, voters: Sequence[str], *, source: str = "") -> bool:
         """Merge a report, and return whether anything changed.
 
         Args:
@@ -47,9 +47,9 @@ class Whereabouts:
         if term < self.term:
             return False
         if not leader:
-            if self.leader not in ("", of):
+            if self.leader not in ("", source):
                 return False
-        elif term == self.term and self.leader and not leader == self.leader == of:
+        elif term == self.term and self.leader and not leader == self.leader == source:
             return False  # A term has one leader, and only its node may update the voters.
         before = self.fields
         if leader != self.leader:
@@ -57,7 +57,7 @@ class Whereabouts:
         self.term, self.leader, self.voters = term, leader, list(voters) or self.voters
         return self.fields != before
 
-    def next_to_ask(self, linked: Container[str]) -> str:
+    def next_to_dial(self, linked: Container[str]) -> str:
         """Return the next address to dial without a link to the leader: it and each voter in turn.
 
         Args:
@@ -70,28 +70,29 @@ class Whereabouts:
         self._tries += 1
         return others[(self._tries - 1) % len(others)]
 
-    def spare(self, linked: Container[str]) -> int:
+    def failure_tolerance(self, linked: Container[str]) -> int:
         """Return how many more voters may fail. A negative number means there is no quorum."""
         reachable = sum(each == self.own or each in linked for each in self.voters)
         return reachable - (len(self.voters) // 2 + 1)
 
-    def awaited(self, linked: Container[str]) -> str:
+    def describe_missing_quorum(self, linked: Container[str]) -> str:
         """Return a sentence that names the missing voters if there is no quorum, else ""."""
         unreachable = [each for each in self.voters if each != self.own and each not in linked]
-        if not unreachable or self.spare(linked) >= 0:
+        if not unreachable or self.failure_tolerance(linked) >= 0:
             return ""
         names = ", ".join(each.removeprefix("tcp://") for each in unreachable)
         return (
-            f"the GCS has no quorum, and this node waits for {-self.spare(linked)} of these voters:"
+            "the GCS has no quorum, and this node waits for"
+            f" {-self.failure_tolerance(linked)} of these voters:"
             f" {names}"
         )
 
-    def missing(self, linked: Container[str]) -> str:
+    def describe_missing_voters(self, linked: Container[str]) -> str:
         """Return a sentence that names the unreachable voters and the consequence, or ""."""
         unreachable = [each for each in self.voters if each != self.own and each not in linked]
         if not unreachable or len(self.voters) < 2:
             return ""
-        spare = self.spare(linked)
+        spare = self.failure_tolerance(linked)
         if spare < 0:
             effect = "nothing can be written until one is back"
         elif spare == 0:

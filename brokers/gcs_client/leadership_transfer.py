@@ -14,16 +14,16 @@ from typing import Any
 from zray.errors import GcsError, GcsUnavailableError
 
 from ..gcs.commands import Command, VoterStatus
-from .leader_tracker import Whereabouts
+from .leader_tracker import LeaderTracker
 from .session import Done
 
-_PATIENCE_S = 1.0
+_TIMEOUT_S = 1.0
 _RETRY_S = 0.1
 _SILENT_S = 1.0
 """A member that has been silent for this long is not chosen as the leader or the replacement."""
 
 
-class Departure:
+class VoterHandover:
     """The handover of one node.
 
     Args:
@@ -37,21 +37,21 @@ class Departure:
         request: Callable[[Command, Done], None],
         *,
         voter: Callable[[], bytes],
-        whereabouts: Whereabouts,
+        leader_tracker: LeaderTracker,
         is_linked: Callable[[str], bool],
     ) -> None:
-        self._ask = request
+        self._request = request
         self._voter = voter
-        self._whereabouts = whereabouts
+        self._leader_tracker = leader_tracker
         self._is_linked = is_linked
-        self._until: float | None = None
-        self._is_over = False
-        self._hands_over = False
-        self._gives_vote = False
-        self._refusal: GcsError | None = None
-        self._removes_at = 0.0
+        self._deadline: float | None = None
+        self._is_done = False
+        self._is_transferring = False
+        self._should_remove_voter = False
+        self._removal_error: GcsError | None = None
+        self._retry_at = 0.0
 
-    def goes_on(self, now: float, *, for_good: bool) -> bool:
+    def advance(self, now: float, *, is_permanent: bool) -> bool:
         """Start or continue the handover, and return whether the node must keep running for it.
 
         Call this in every event loop iteration of the shutdown.
@@ -60,61 +60,71 @@ class Departure:
             now: monotonic time in seconds.
             is_permanent: whether the node leaves the cluster, as opposed to restarting.
         """
-        if self._until is None:
-            self._until = now + _PATIENCE_S
-            others = (each for each in self._whereabouts.voters if each != self._whereabouts.own)
-            is_needed = for_good or self._whereabouts.is_here
-            self._is_over = not (is_needed and self._voter() and any(map(self._is_linked, others)))
-            if not self._is_over:
-                self._try(Command("VOTERS"), lambda rows: self._listed(rows, for_good=for_good))
-        if self._hands_over and self._whereabouts.leader not in ("", self._whereabouts.own):
-            self._hands_over = False
-            self._give_vote()
-        if self._refusal is not None and now >= self._until:
-            self._failed(self._refusal)
-        elif self._refusal is not None and now >= self._removes_at:
-            self._refusal, self._removes_at = None, now + _RETRY_S
-            self._give_vote()
-        return not self._is_over and now < self._until
+        if self._deadline is None:
+            self._deadline = now + _TIMEOUT_S
+            others = (
+                each for each in self._leader_tracker.voters if each != self._leader_tracker.own
+            )
+            is_needed = is_permanent or self._leader_tracker.is_leader_local
+            self._is_done = not (is_needed and self._voter() and any(map(self._is_linked, others)))
+            if not self._is_done:
+                self._try_request(
+                    Command("VOTERS"),
+                    lambda rows: self._on_members(rows, is_permanent=is_permanent),
+                )
+        if self._is_transferring and self._leader_tracker.leader not in (
+            "",
+            self._leader_tracker.own,
+        ):
+            self._is_transferring = False
+            self._remove_voter()
+        if self._removal_error is not None and now >= self._deadline:
+            self._fail(self._removal_error)
+        elif self._removal_error is not None and now >= self._retry_at:
+            self._removal_error, self._retry_at = None, now + _RETRY_S
+            self._remove_voter()
+        return not self._is_done and now < self._deadline
 
-    def _listed(self, rows: list[Any], *, for_good: bool) -> None:
+    def _on_members(self, rows: list[Any], *, is_permanent: bool) -> None:
         voter = self._voter()
         members = map(VoterStatus._make, rows)
         responsive = [row for row in members if row.voter_id != voter and row.silent_s < _SILENT_S]
         candidates = [row for row in responsive if row.role == "voter"]
-        self._gives_vote = for_good and len(candidates) < len(responsive)
-        if self._whereabouts.is_here and candidates:
-            self._hands_over = True
+        self._should_remove_voter = is_permanent and len(candidates) < len(responsive)
+        if self._leader_tracker.is_leader_local and candidates:
+            self._is_transferring = True
             transferee = max(candidates, key=lambda row: row.match_index)
-            self._try(Command("VOTER_LEAD", (transferee.voter_id,)), lambda _result: None)
+            self._try_request(Command("VOTER_LEAD", (transferee.voter_id,)), lambda _result: None)
         else:
-            self._give_vote()
+            self._remove_voter()
 
-    def _give_vote(self) -> None:
-        if self._gives_vote:
-            self._try(Command("VOTER_REMOVE", (self._voter(),)), lambda _result: self._end())
+    def _remove_voter(self) -> None:
+        if self._should_remove_voter:
+            self._try_request(
+                Command("VOTER_REMOVE", (self._voter(),)), lambda _result: self._finish()
+            )
         else:
-            self._end()
+            self._finish()
 
-    def _end(self) -> None:
-        self._is_over = True
+    def _finish(self) -> None:
+        self._is_done = True
 
-    def _failed(self, error: GcsError) -> None:
+    def _fail(self, error: GcsError) -> None:
         print(f"the cluster's tables are not handed over: {error}", flush=True)
-        self._refusal = None
-        self._end()
+        self._removal_error = None
+        self._finish()
 
-    def _try(self, command: Command, on_success: Callable[[Any], None]) -> None:
+    def _try_request(self, command: Command, on_success: Callable[[Any], None]) -> None:
         def done(result: Any, error: GcsError | None) -> None:
             if error is None:
                 on_success(result)
             elif command.name == "VOTER_REMOVE" and type(error) is GcsError:
                 # A new leader may not have had a response from every voter yet.
-                self._refusal = error
+                self._removal_error = error
             else:
-                self._failed(error)
+                self._fail(error)
 
         try:
-            self._ask(command, done)
+            self._request(command, done)
         except GcsUnavailableError as error:
             done(None, error)

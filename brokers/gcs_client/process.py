@@ -26,8 +26,8 @@ from zray.net.poller import is_readable
 from zray.protocol.ids import NodeId
 from zray.protocol.limits import NODE_START_TIMEOUT_S
 
-from ..gcs.proxied_clients import BEGINS, JOINS
-from .watchdog import STOPPED, STOPPED_S, Silence
+from ..gcs.proxied_clients import START_BOOTSTRAP, START_JOIN
+from .watchdog import STOPPED, STOPPED_S, Watchdog
 
 _FIRST_START_S = NODE_START_TIMEOUT_S - 5.0
 """The node reports a GCS that does not start just before its launcher gives up on the node."""
@@ -39,15 +39,15 @@ _RETRY_S_MAX = 5.0
 _STEADY_S = 10.0
 """A process that has run for this long did not fail to start, so its replacement needs no backoff.
 """
-_LOOK_S = 0.2
-_DEATH_S = 1.0
-_SPARE_S = 2.0
+_POLL_S = 0.2
+_REAP_TIMEOUT_S = 1.0
+_SPARE_DELAY_S = 2.0
 """The delay before the spare is started, which keeps it out of the node's own startup."""
 
 Watch = Callable[[int, Callable[[], None]], None]
 
 
-class _Life:
+class _ChildProcess:
     """One GCS child process."""
 
     def __init__(self, directory: str, endpoint: str, extra_args: list[str]) -> None:
@@ -79,10 +79,10 @@ class _Life:
             child_socket.close()
         self.socket.setblocking(False)
 
-    def begin(self, *, has_others: bool) -> bool:
+    def activate(self, *, has_others: bool) -> bool:
         """Send the start byte, on which the process opens the files. Return False if it is dead."""
         try:
-            return self.socket.send(JOINS if has_others else BEGINS) == 1
+            return self.socket.send(START_JOIN if has_others else START_BOOTSTRAP) == 1
         except OSError:
             return False
 
@@ -101,14 +101,14 @@ class _Life:
         except OSError:
             return ""
 
-    def end(self) -> None:
+    def kill(self) -> None:
         """Kill the process. It is gone only once has_exited() returns True."""
         self.close_ready()
         self.socket.close()
         with contextlib.suppress(ProcessLookupError):
             self.child.kill()  # It may hang while exiting and still hold the files.
 
-    def is_over(self) -> bool:
+    def has_exited(self) -> bool:
         """Reap the process. Return False if it is still alive, for example on a hung disk."""
         return self.child.poll() is not None
 
@@ -138,8 +138,8 @@ class GcsProcess:
         *,
         node: NodeId,
         address: str,
-        begins: bool,
-        awaits: bool,
+        bootstrap: bool,
+        wait: bool,
         watch: Watch,
         unwatch: Callable[[int], None],
     ) -> None:
@@ -148,35 +148,41 @@ class GcsProcess:
         """The process's voter id."""
         self.cluster = ""
         """The id of the cluster whose tables the process had at its start, or ""."""
-        self.has_others = False
+        self.has_other_voters = False
         """Whether there are other voters. If so, a wiped directory must not found a new cluster."""
-        self._more = ["--node", node.hex(), "--address", address, *(["--begin"] if begins else [])]
+        self._extra_args = [
+            "--node",
+            node.hex(),
+            "--address",
+            address,
+            *(["--begin"] if bootstrap else []),
+        ]
         self.endpoint = ipc_endpoint(directory, "gcs.sock")
         """The local endpoint of the process."""
         self.starts = 0
         self._watch = watch
         self._unwatch = unwatch
-        self._life: _Life | None = None
-        self._spare: _Life | None = None
+        self._current: _ChildProcess | None = None
+        self._spare: _ChildProcess | None = None
         self._spare_at: float | None = None
-        self._serves = False
-        self._started_at = self._looked_at = 0.0
+        self._is_serving = False
+        self._started_at = self._ticked_at = 0.0
         self._restart_s = _RESTART_S
         self._retry_s = _RETRY_S
         self._retry_at: float | None = None
-        self._dying: list[_Life] = []
+        self._dying: list[_ChildProcess] = []
         """The killed processes that have not exited yet and may still hold the files."""
         self._stopping = False
-        self._silence = Silence(0.0)
+        self._watchdog = Watchdog(0.0)
         os.makedirs(directory, mode=0o700, exist_ok=True)
-        if awaits:
-            self._begin()
+        if wait:
+            self._start_blocking()
         else:
             self._retry_at = float("-inf")
 
     # -- the first start -------------------------------------------------------------------------
 
-    def _begin(self) -> None:
+    def _start_blocking(self) -> None:
         """Start the first process and wait for its report."""
         process = self._spawn(0.0)
         while not process.report.endswith(b"\n"):
@@ -188,37 +194,37 @@ class GcsProcess:
             process.report += part
         report: dict[str, Any] = json.loads(process.report)
         if report.get("error"):
-            self._forget_life()
+            self._drop_current()
             self._reap()
             raise NodeStartError(f"the GCS did not start: {report['error']}")
         process.close_ready()
-        self._serves = True
+        self._is_serving = True
         self.voter = bytes.fromhex(report["voter"])
         self.cluster = report["cluster"]
 
     # -- restarts --------------------------------------------------------------------------------
 
-    def _spawn(self, now: float) -> _Life:
+    def _spawn(self, now: float) -> _ChildProcess:
         process, self._spare = self._spare, None
         if process is not None:
             self._unwatch(process.socket.fileno())
-            if process.state in STOPPED or not process.begin(has_others=self.has_others):
-                self._end(process)
+            if process.state in STOPPED or not process.activate(has_others=self.has_other_voters):
+                self._kill(process)
                 process = None
         if process is None:
-            process = _Life(self.directory, self.endpoint, self._more)
-            process.begin(has_others=self.has_others)
-        self._life = process
-        self._serves = False
+            process = _ChildProcess(self.directory, self.endpoint, self._extra_args)
+            process.activate(has_others=self.has_other_voters)
+        self._current = process
+        self._is_serving = False
         self._spare_at = None
         self._started_at = now
         self._retry_at = None
         self.starts += 1
-        self._watch(process.socket.fileno(), self._ended)
+        self._watch(process.socket.fileno(), self._on_exit)
         return process
 
     def _read_ready(self) -> None:
-        process = self._life
+        process = self._current
         assert process is not None
         part = os.read(process.ready, 65536)
         process.report += part
@@ -230,42 +236,42 @@ class GcsProcess:
         if report.get("error"):
             print(f"the GCS did not start: {report['error']}", flush=True)
         else:
-            self._serves = True
+            self._is_serving = True
             self.voter = bytes.fromhex(report["voter"])
             self.cluster = report["cluster"]
-            self._silence.heard(self._looked_at)
+            self._watchdog.on_activity(self._ticked_at)
             self._retry_s = _RETRY_S
             print(f"the GCS process {report['pid']} runs", flush=True)
 
-    def _ended(self) -> None:
+    def _on_exit(self) -> None:
         """Handle the closing of the process's socket: the process is dead or exiting."""
-        if self._life is not None and not self._stopping:
-            pid = self._life.child.pid
+        if self._current is not None and not self._stopping:
+            pid = self._current.child.pid
             print(f"the GCS process {pid} has ended; it is started again", flush=True)
-        self._forget_life()
+        self._drop_current()
         self._retry_at = 0.0
 
-    def _forget_life(self) -> None:
-        process, self._life = self._life, None
+    def _drop_current(self) -> None:
+        process, self._current = self._current, None
         if process is not None:
             self._unwatch(process.socket.fileno())
             if process.ready >= 0:
                 self._unwatch(process.ready)
-            self._end(process)
+            self._kill(process)
 
-    def _end(self, process: _Life) -> None:
-        process.end()
+    def _kill(self, process: _ChildProcess) -> None:
+        process.kill()
         self._dying.append(process)
 
-    def _spare_ended(self) -> None:
-        self._forget_spare()
+    def _on_spare_exit(self) -> None:
+        self._drop_spare()
         self._spare_at = None
 
-    def _forget_spare(self) -> None:
+    def _drop_spare(self) -> None:
         spare, self._spare = self._spare, None
         if spare is not None:
             self._unwatch(spare.socket.fileno())
-            self._end(spare)
+            self._kill(spare)
 
     # -- timers ----------------------------------------------------------------------------------
 
@@ -274,18 +280,18 @@ class GcsProcess:
         """The seconds until tick() must be called."""
         if self._retry_at is not None:
             return 0.005 if self._dying else 0.02
-        return _LOOK_S
+        return _POLL_S
 
     def tick(self, now: float) -> None:
         """Replace a dead or hung process, and keep a spare ready for a healthy one."""
         if self._stopping:
             return
-        self._looked_at = now
-        self._dying = [process for process in self._dying if not process.is_over()]
+        self._ticked_at = now
+        self._dying = [process for process in self._dying if not process.has_exited()]
         if self._retry_at is None:
-            self._see_to_silence(now)
+            self._check_watchdog(now)
         if self._retry_at is None:
-            self._see_to_spare(now)
+            self._ensure_spare(now)
             return
         if self._dying:
             return  # A new process would find the files locked.
@@ -299,49 +305,49 @@ class GcsProcess:
         if now >= self._retry_at:
             self._watch(self._spawn(now).ready, self._read_ready)
 
-    def heard(self, now: float) -> None:
+    def on_activity(self, now: float) -> None:
         """Record a sign of life from the process."""
-        self._silence.heard(now)
+        self._watchdog.on_activity(now)
 
-    def _see_to_silence(self, now: float) -> None:
+    def _check_watchdog(self, now: float) -> None:
         """Kill a hung process. One that is still starting gets a longer timeout."""
-        process, silent_s = self._life, self._silence.lasts(now)
+        process, silent_s = self._current, self._watchdog.silent_for(now)
         if process is None:
             return
-        if not self._serves:
+        if not self._is_serving:
             silent_s = now - self._started_at
             is_stopped = silent_s >= STOPPED_S and process.state in STOPPED
             if silent_s >= self._restart_s:
                 self._restart_s *= 2
             elif not is_stopped:
                 return
-        elif silent_s < STOPPED_S or not self._silence.is_over_long(silent_s, process.state):
+        elif silent_s < STOPPED_S or not self._watchdog.is_hung(silent_s, process.state):
             return
         pid = process.child.pid
         text = f"the GCS process {pid} has said nothing for {silent_s:.1f} s: it is replaced"
         print(text, flush=True)
-        self._silence.replaced(now)
-        self._forget_life()
+        self._watchdog.on_replaced(now)
+        self._drop_current()
         self._retry_at = now
 
-    def _see_to_spare(self, now: float) -> None:
-        if self._spare is not None or not self._serves:
+    def _ensure_spare(self, now: float) -> None:
+        if self._spare is not None or not self._is_serving:
             return
         if self._spare_at is None:
-            self._spare_at = now + _SPARE_S
+            self._spare_at = now + _SPARE_DELAY_S
         elif now >= self._spare_at:
-            self._spare = _Life(self.directory, self.endpoint, self._more)
-            self._watch(self._spare.socket.fileno(), self._spare_ended)
+            self._spare = _ChildProcess(self.directory, self.endpoint, self._extra_args)
+            self._watch(self._spare.socket.fileno(), self._on_spare_exit)
 
     def stop(self) -> None:
         """Stop the process cleanly, allowing it to send its queued replies."""
         self._stopping = True
-        self._forget_spare()
-        if self._life is not None:
-            self._life.child.terminate()
+        self._drop_spare()
+        if self._current is not None:
+            self._current.child.terminate()
             with contextlib.suppress(subprocess.TimeoutExpired):
-                self._life.child.wait(_STOP_TIMEOUT_S)
-        self._forget_life()
+                self._current.child.wait(_STOP_TIMEOUT_S)
+        self._drop_current()
         self._reap()
 
     def _reap(self) -> None:
@@ -349,4 +355,4 @@ class GcsProcess:
         for process in self._dying:
             # A hung disk may keep it from exiting.
             with contextlib.suppress(subprocess.TimeoutExpired):
-                process.child.wait(_DEATH_S)
+                process.child.wait(_REAP_TIMEOUT_S)

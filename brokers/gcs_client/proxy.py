@@ -28,23 +28,23 @@ from zray.protocol.roles import Role, may_claim
 from ..gcs.proxied_clients import (
     AUTHORITY,
     DEAD,
-    HERE,
-    TAKEN,
+    FLOW_ACK,
+    SUBSCRIBE_LEADER,
     UNLINKED,
     WINDOW_BYTES,
     WINDOW_FRAMES,
-    news,
+    pack_notification,
 )
 from ..gcs.wire import is_renewal, is_soft
 from ..peers.members import Members
 from ..processes.loop import Loop
-from .frames import Assembly, pieces
-from .leader_tracker import Whereabouts
-from .raft_transport import VoterLinks
+from .frames import Reassembler, split_frame
+from .leader_tracker import LeaderTracker
+from .raft_transport import RaftTransport
 
 if TYPE_CHECKING:
     from zray.net.gcs_stream import GcsPeer
-    from zray.net.peer_dealers import Links
+    from zray.net.peer_dealers import PeerDealers
     from zray.net.peer_router import Sender
     from zray.net.tcp_probe import Prober
 
@@ -52,23 +52,23 @@ if TYPE_CHECKING:
 
 _BATCH_FRAMES = 1000
 """The frames to read from the GCS process in one event loop iteration."""
-_UNHEARD_BYTES_MAX = 64 << 20
+_UNANSWERED_BYTES_MAX = 64 << 20
 """The bytes that may be sent to a silent GCS process. Further frames are dropped and later
 retransmitted."""
-_SLOW_S = 0.005
+_FULL_LINK_POLL_S = 0.005
 """The polling interval while a link is full."""
-_HERE_S = 0.25
+_SUBSCRIBE_INTERVAL_S = 0.25
 """The interval between subscriptions to a process that is not the leader, and so sends no replies.
 """
-_GONE_S = 10.0
+_DEATH_MEMORY_S = 10.0
 """How long a node's death is remembered for a new leader, which ignored it as a follower."""
-_UNTOLD_MAX = 1000
-_VISITORS_MAX = 256
+_NOTIFICATIONS_MAX = 1000
+_GUESTS_MAX = 256
 _LINGER_MS = 200
 
 
 @frozen
-class _Visitor:
+class _Guest:
     """A node that completed the handshake but was not admitted as a member."""
 
     link: bytes
@@ -77,7 +77,7 @@ class _Visitor:
     role: Role
 
 
-class _Taken:
+class _Unacked:
     """The data that a link has accepted and the proxy has yet to acknowledge to the GCS."""
 
     __slots__ = ("frames", "nbytes")
@@ -87,11 +87,11 @@ class _Taken:
         self.nbytes = 0
 
     @property
-    def is_much(self) -> bool:
+    def is_ack_due(self) -> bool:
         return self.frames >= WINDOW_FRAMES // 4 or self.nbytes >= WINDOW_BYTES // 4
 
 
-class GcsRelay:
+class GcsProxy:
     """This node's GCS process and the proxy in front of it.
 
     Args:
@@ -115,75 +115,79 @@ class GcsRelay:
         process: GcsProcess,
         peer: GcsPeer,
         prober: Prober,
-        whereabouts: Whereabouts,
-        links: Links,
+        leader_tracker: LeaderTracker,
+        links: PeerDealers,
         expected_at: Callable[[str], Sequence[bytes]],
         is_authority: Callable[[bytes], bool],
-        leads: Callable[[int, str, list[str]], None],
-        received: Callable[[bytes], None],
-        hears: Callable[[float], None],
+        on_leader_info: Callable[[int, str, list[str]], None],
+        on_frame: Callable[[bytes], None],
+        on_progress: Callable[[float], None],
     ) -> None:
         self._members = members
         self._loop = loop
-        self._received = received
-        self._hears = hears
+        self._on_frame = on_frame
+        self._on_progress = on_progress
         self.process = process
         self._peer = peer
         self._prober = prober
-        self._whereabouts = whereabouts
-        self.voters = VoterLinks(
-            whereabouts.own, links, loop, expected_at=expected_at, bring=self._bring
+        self._leader_tracker = leader_tracker
+        self.raft_transport = RaftTransport(
+            leader_tracker.own,
+            links,
+            loop,
+            expected_at=expected_at,
+            deliver=self._deliver_raft_message,
         )
         self._is_authority = is_authority
-        self._leads = leads
-        self._is_told = False
+        self._on_leader_info = on_leader_info
+        self._is_leader = False
         """Whether the process has reported that it leads. Its replies then show that it is alive.
         """
-        self._here_at = loop.now
-        self._gone: dict[NodeId, float] = {}
+        self._subscribe_at = loop.now
+        self._died_at: dict[NodeId, float] = {}
         """The time at which each recently dead node was found dead."""
-        self._visitors: dict[NodeId, _Visitor] = {}
-        self._incoming: dict[NodeId, Assembly] = {}
-        self._taken: dict[NodeId, _Taken] = {}
+        self._guests: dict[NodeId, _Guest] = {}
+        self._incoming: dict[NodeId, Reassembler] = {}
+        self._unacked: dict[NodeId, _Unacked] = {}
         self._waiting: dict[NodeId, deque[tuple[int, int, bytes]]] = {}
         """The replies that wait for a full link, at most one window per node."""
-        self._untold: deque[tuple[bytes, bytes]] = deque(maxlen=_UNTOLD_MAX)
+        self._notifications: deque[tuple[bytes, bytes]] = deque(maxlen=_NOTIFICATIONS_MAX)
         """The notifications that could not be sent yet. A new GCS process does not need the oldest.
         """
-        self._unheard_bytes = 0
+        self._unanswered_bytes = 0
         self._starts = self.process.starts
-        self._said: deque[list[bytes]] = deque()
+        self._from_process: deque[list[bytes]] = deque()
         """The frames from the process that wait for serve()."""
-        loop.watch(self._peer.descriptor, self._readable, carries=True)
+        loop.watch(self._peer.descriptor, self._on_readable, may_only_relay=True)
 
-    def _readable(self) -> None:
+    def _on_readable(self) -> None:
         """Read from the process. Forward Raft messages at once, because commits wait for them."""
-        for _ in range(_BATCH_FRAMES - len(self._said)):
+        for _ in range(_BATCH_FRAMES - len(self._from_process)):
             frames = self._peer.receive()
             if frames is None:
                 break
             if len(frames) == 3:
                 _tag, address, body = frames
-                self.voters.send(address.decode(), body)
+                self.raft_transport.send(address.decode(), body)
             else:
-                self._said.append(frames)
-        if self._said or self._peer.has_message() or self.voters.is_behind:
-            self._loop.stirred = True
-        self._see_signs_of_life()
+                self._from_process.append(frames)
+        if self._from_process or self._peer.has_message() or self.raft_transport.has_backlog:
+            self._loop.is_dirty = True
+        self._check_activity()
 
     # -- to the GCS ------------------------------------------------------------------------------
 
     def send(self, *frames: bytes) -> bool:
         """Send [frame] or [peer, role, frame] to the process. Return False on backpressure."""
-        is_over_limit = self._unheard_bytes > _UNHEARD_BYTES_MAX
-        if self._untold or (is_over_limit and not is_soft(frames[-1])):
+        is_over_limit = self._unanswered_bytes > _UNANSWERED_BYTES_MAX
+        if self._notifications or (is_over_limit and not is_soft(frames[-1])):
             return False
         if not self._peer.send(*frames):
             return False
-        self._unheard_bytes += len(frames[-1])
+        self._unanswered_bytes += len(frames[-1])
         return True
 
-    def call(self, sender: Sender, offset: int, nbytes: int, fragment: bytes) -> None:
+    def handle_call(self, sender: Sender, offset: int, nbytes: int, fragment: bytes) -> None:
         """Handle GCS_REQUEST: one fragment of another node's frame for the GCS.
 
         Args:
@@ -196,27 +200,29 @@ class GcsRelay:
                 large.
         """
         peer = sender.peer
-        client = self._members.get(peer) or self._visitors.get(peer)
+        client = self._members.get(peer) or self._guests.get(peer)
         if client is None or not may_claim(sender.role, client.role):
             raise RemoteProtocolError("GCS_REQUEST before LINK_HELLO")
-        if not self._whereabouts.is_here:
+        if not self._leader_tracker.is_leader_local:
             self._incoming.pop(peer, None)
-            leader_info = self._whereabouts.fields
-            self._members.send_by(self._link_of(peer) or b"", peer_messages.GCS_AT, *leader_info)
+            leader_info = self._leader_tracker.fields
+            self._members.send_on_link(
+                self._link_of(peer) or b"", peer_messages.GCS_LEADER, *leader_info
+            )
             return
-        frame = self._incoming.setdefault(peer, Assembly()).take(offset, nbytes, fragment)
+        frame = self._incoming.setdefault(peer, Reassembler()).add(offset, nbytes, fragment)
         if frame is not None:
             is_authority = client.role is Role.NODE and self._is_authority(sender.key)
             self.send(peer, AUTHORITY if is_authority else client.role.value.encode(), frame)
 
-    def _tell(self, kind: int, peer: NodeId, unacked: _Taken | None = None) -> None:
+    def _notify(self, kind: int, peer: NodeId, unacked: _Unacked | None = None) -> None:
         frames, nbytes = (0, 0) if unacked is None else (unacked.frames, unacked.nbytes)
-        self._untold.append((b"", news(kind, peer, frames, nbytes)))
-        self._tell_untold()
+        self._notifications.append((b"", pack_notification(kind, peer, frames, nbytes)))
+        self._flush_notifications()
 
-    def _tell_untold(self) -> None:
-        while self._untold and self._peer.send(*self._untold[0]):
-            self._untold.popleft()
+    def _flush_notifications(self) -> None:
+        while self._notifications and self._peer.send(*self._notifications[0]):
+            self._notifications.popleft()
 
     # -- links -----------------------------------------------------------------------------------
 
@@ -224,50 +230,50 @@ class GcsRelay:
         member = self._members.get(peer)
         if member is not None:
             return member.link
-        guest = self._visitors.get(peer)
+        guest = self._guests.get(peer)
         return None if guest is None else guest.link
 
-    def visited(self, sender: Sender, address: str, role: Role) -> None:
+    def add_guest(self, sender: Sender, address: str, role: Role) -> None:
         """Open a link to a node that is not a member, so that the GCS can reply to it."""
         peer = sender.peer
-        self._drop_visitor(peer)
-        while len(self._visitors) >= _VISITORS_MAX:
-            self._visit_ended(next(iter(self._visitors)))
+        self._drop_guest(peer)
+        while len(self._guests) >= _GUESTS_MAX:
+            self._close_guest(next(iter(self._guests)))
         link = b"visitor " + peer
-        self._visitors[peer] = _Visitor(link, address, sender.stream, role)
+        self._guests[peer] = _Guest(link, address, sender.stream, role)
         # Every node knows the keys of nodes, but only a few know those of clients and gateways.
         keys = [sender.key] if sender.key and role is not Role.NODE else []
         self._members.links.connect(link, address, keys)
 
-    def welcomed(self, peer: NodeId) -> None:
+    def on_member_added(self, peer: NodeId) -> None:
         """Drop the guest link of a node that has become a member."""
-        self._drop_visitor(peer)
+        self._drop_guest(peer)
 
-    def _drop_visitor(self, peer: NodeId) -> _Visitor | None:
-        guest = self._visitors.pop(peer, None)
+    def _drop_guest(self, peer: NodeId) -> _Guest | None:
+        guest = self._guests.pop(peer, None)
         if guest is not None:
             self._members.links.drop(guest.link)
         return guest
 
-    def departed(self, sender: Sender) -> None:
+    def on_stream_closed(self, sender: Sender) -> None:
         """Handle the closing of a stream from a sender that is not a member."""
-        self.voters.departed(sender)
-        guest = self._visitors.get(sender.peer)
+        self.raft_transport.on_stream_closed(sender)
+        guest = self._guests.get(sender.peer)
         if guest is not None and guest.stream == sender.stream:
-            self._visit_ended(sender.peer)
+            self._close_guest(sender.peer)
 
-    def _visit_ended(self, peer: NodeId) -> None:
-        guest = self._drop_visitor(peer)
+    def _close_guest(self, peer: NodeId) -> None:
+        guest = self._drop_guest(peer)
         if guest is not None:
-            self.link_ended(peer, guest.address)
+            self.on_link_closed(peer, guest.address)
 
-    def link_ended(self, peer: NodeId, address: str) -> None:
+    def on_link_closed(self, peer: NodeId, address: str) -> None:
         """Drop the data in flight on a closed link, and probe whether its node is dead."""
         self._incoming.pop(peer, None)
-        self._taken.pop(peer, None)
+        self._unacked.pop(peer, None)
         self._waiting.pop(peer, None)
-        self._tell(UNLINKED, peer)
-        self._prober.ask(peer, address)
+        self._notify(UNLINKED, peer)
+        self._prober.probe(peer, address)
 
     # -- from the GCS ----------------------------------------------------------------------------
 
@@ -276,108 +282,110 @@ class GcsRelay:
         """The seconds until serve() must be called, even if no descriptor is readable."""
         if self._peer.has_message():
             return 0.0
-        due_s = min(self.process.due_s, self.voters.due_s)
-        if not self._is_told:
-            due_s = min(due_s, max(0.0, self._here_at - self._loop.now))
-        return min(due_s, _SLOW_S if self._waiting or self._untold else 60.0)
+        due_s = min(self.process.due_s, self.raft_transport.due_s)
+        if not self._is_leader:
+            due_s = min(due_s, max(0.0, self._subscribe_at - self._loop.now))
+        return min(due_s, _FULL_LINK_POLL_S if self._waiting or self._notifications else 60.0)
 
     def serve(self) -> None:
         """Supervise the process, forward its replies, and notify it of dead nodes."""
         self.process.tick(self._loop.now)
         if self.process.starts != self._starts:
             # Bytes that the previous process never answered do not count against the new one.
-            self._starts, self._unheard_bytes = self.process.starts, 0
-            self._is_told = False
-            self.voters.process_ended(self._whereabouts.voters)
-        self.voters.serve()
-        self._ask_who_leads()
-        for peer in self._prober.take_gone():
-            self._gone = {**self._gone_lately(), peer: self._loop.now}
+            self._starts, self._unanswered_bytes = self.process.starts, 0
+            self._is_leader = False
+            self.raft_transport.on_process_restarted(self._leader_tracker.voters)
+        self.raft_transport.serve()
+        self._subscribe_to_leader()
+        for peer in self._prober.take_dead():
+            self._died_at = {**self._recent_deaths(), peer: self._loop.now}
             if self._link_of(peer) is None:  # Otherwise the node has reconnected.
-                self._tell(DEAD, peer)
-        self._tell_untold()
+                self._notify(DEAD, peer)
+        self._flush_notifications()
         if self._peer.has_message():
-            self._readable()  # The descriptor does not signal data that is already buffered.
-        while self._said:
-            self._heard(self._said.popleft())
+            self._on_readable()  # The descriptor does not signal data that is already buffered.
+        while self._from_process:
+            self._dispatch(self._from_process.popleft())
         for peer in list(self._waiting):
             self._send_waiting(peer)
 
-    def _see_signs_of_life(self) -> None:
+    def _check_activity(self) -> None:
         """Count partial transfers as activity, as a large frame can outlast the watchdog."""
         now = self._loop.now
-        has_sent, has_received = self._peer.signs_of_life()
+        has_sent, has_received = self._peer.take_activity()
         if has_sent or has_received:
-            self.process.heard(now)
+            self.process.on_activity(now)
         if has_sent:
-            self._unheard_bytes = 0
-            if self._peer.is_midway:
-                self._hears(now)
+            self._unanswered_bytes = 0
+            if self._peer.is_mid_message:
+                self._on_progress(now)
 
-    def _ask_who_leads(self) -> None:
+    def _subscribe_to_leader(self) -> None:
         now = self._loop.now
-        if not self._is_told and now >= self._here_at:
-            self._here_at = now + _HERE_S
-            self._peer.send(b"", news(HERE, b""))
+        if not self._is_leader and now >= self._subscribe_at:
+            self._subscribe_at = now + _SUBSCRIBE_INTERVAL_S
+            self._peer.send(b"", pack_notification(SUBSCRIBE_LEADER, b""))
 
-    def _heard(self, frames: list[bytes]) -> None:
+    def _dispatch(self, frames: list[bytes]) -> None:
         if len(frames) == 1:
-            self._received(frames[0])
+            self._on_frame(frames[0])
         elif frames[0]:
-            self._answer(*frames)
+            self._forward_reply(*frames)
         else:
-            self._hear_who_leads(*unpack_plain(frames[1]))
+            self._handle_leader_info(*unpack_plain(frames[1]))
 
-    def _hear_who_leads(self, term: int, leader: str, voters: list[str]) -> None:
-        was_leader, self._is_told = self._is_told, leader == self._whereabouts.own
-        self._leads(term, leader, voters)
-        if not self._is_told or was_leader:
+    def _handle_leader_info(self, term: int, leader: str, voters: list[str]) -> None:
+        was_leader, self._is_leader = self._is_leader, leader == self._leader_tracker.own
+        self._on_leader_info(term, leader, voters)
+        if not self._is_leader or was_leader:
             return
-        for peer in self._gone_lately():
+        for peer in self._recent_deaths():
             if self._link_of(peer) is None:
-                self._tell(DEAD, peer)
+                self._notify(DEAD, peer)
 
-    def _gone_lately(self) -> dict[NodeId, float]:
+    def _recent_deaths(self) -> dict[NodeId, float]:
         return {
             peer: died_at
-            for peer, died_at in self._gone.items()
-            if self._loop.now - died_at < _GONE_S
+            for peer, died_at in self._died_at.items()
+            if self._loop.now - died_at < _DEATH_MEMORY_S
         }
 
-    def _bring(self, sender: bytes, role: bytes, frame: bytes) -> None:
+    def _deliver_raft_message(self, sender: bytes, role: bytes, frame: bytes) -> None:
         """Pass a Raft message to the process. It is dropped if the process accepts nothing now."""
         self._peer.send(sender, role, frame)
 
-    def _answer(self, peer: NodeId, frame: bytes) -> None:
+    def _forward_reply(self, peer: NodeId, frame: bytes) -> None:
         if self._link_of(peer) is None:
             return  # The GCS has been or will be notified that the link is closed.
         waiting = self._waiting.setdefault(peer, deque())
         if is_renewal(frame):
             waiting.appendleft((0, len(frame), frame))
         else:
-            waiting.extend((offset, len(frame), fragment) for offset, fragment in pieces(frame))
+            waiting.extend(
+                (offset, len(frame), fragment) for offset, fragment in split_frame(frame)
+            )
         self._send_waiting(peer)
 
     def _send_waiting(self, peer: NodeId) -> None:
         """Send fragments while the link has room, so other messages can go between them."""
         members, link = self._members, self._link_of(peer)
         waiting = self._waiting[peer]
-        unacked = self._taken.setdefault(peer, _Taken())
-        while waiting and link is not None and not members.is_clogged(link):
+        unacked = self._unacked.setdefault(peer, _Unacked())
+        while waiting and link is not None and not members.is_congested(link):
             offset, nbytes, fragment = waiting.popleft()
-            message = (peer_messages.GCS_ANSWER, offset, nbytes)
-            if not members.send_by(link, *message, payloads=(fragment,)):
-                members.overflows(peer)
+            message = (peer_messages.GCS_REPLY, offset, nbytes)
+            if not members.send_on_link(link, *message, payloads=(fragment,)):
+                members.mark_overflowed(peer)
             unacked.nbytes += len(fragment)
             unacked.frames += offset + len(fragment) == nbytes
         if not waiting:
             del self._waiting[peer]
-        if unacked.is_much:
-            self._tell(TAKEN, peer, self._taken.pop(peer))
+        if unacked.is_ack_due:
+            self._notify(FLOW_ACK, peer, self._unacked.pop(peer))
 
     def close(self) -> None:
         """Close the connections and stop the GCS process cleanly."""
-        self.voters.close()
+        self.raft_transport.close()
         self._loop.unwatch(self._peer.descriptor)
         self._peer.close(_LINGER_MS)
         self.process.stop()

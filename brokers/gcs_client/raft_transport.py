@@ -19,27 +19,27 @@ from zray.protocol.ids import PROCESS_ID_BYTES, NodeId
 
 from ..gcs.proxied_clients import VOTER
 from ..processes.loop import Loop
-from .frames import PIECE_BYTES, Assembly, pieces
+from .frames import FRAGMENT_BYTES, Reassembler, split_frame
 
 if TYPE_CHECKING:
-    from zray.net.peer_dealers import Links
+    from zray.net.peer_dealers import PeerDealers
     from zray.net.peer_router import Sender
 
-_FRAMES_UNREACHED_MAX = 16
+_UNCONNECTED_FRAMES_MAX = 16
 """The frames to queue for a voter that is not connected yet."""
 _FRAMES_MAX = 1000
 _BYTES_MAX = 8 << 20
 """Frames beyond these limits are dropped until the voter has read some."""
 _LARGE_BYTES_MAX = 64 << 20
 """The limit on the queued fragments of large frames, per voter."""
-_SLOW_S = 0.005
+_FULL_LINK_POLL_S = 0.005
 """The polling interval while a link is full."""
 _REDIAL_S = 0.3
 """A voter that reaches this node but is not reachable is dialled again after this time, because
 libzmq's own backoff keeps growing."""
 
 
-class VoterLinks:
+class RaftTransport:
     """The links between this node's GCS process and those of the other nodes.
 
     Args:
@@ -53,28 +53,28 @@ class VoterLinks:
     def __init__(
         self,
         own: str,
-        links: Links,
+        links: PeerDealers,
         loop: Loop,
         *,
         expected_at: Callable[[str], Sequence[bytes]],
-        bring: Callable[[bytes, bytes, bytes], object],
+        deliver: Callable[[bytes, bytes, bytes], object],
     ) -> None:
         self._own = own
         self._links = links
         self._loop = loop
         self._expected_at = expected_at
-        self._bring = bring
-        self._incoming: dict[bytes, Assembly] = {}
-        self._large: dict[str, deque[tuple[int, int, bytes]]] = {}
+        self._deliver = deliver
+        self._incoming: dict[bytes, Reassembler] = {}
+        self._fragments: dict[str, deque[tuple[int, int, bytes]]] = {}
         """The queued (offset, frame size, fragment) tuples of large frames, by address."""
         self._dialled_at: dict[str, float] = {}
         self._refused: dict[str, str] = {}
         """The last logged reason for not dialling each address."""
-        self._more = False
-        loop.watch(links.descriptor, self._readable)
+        self._has_events = False
+        loop.watch(links.descriptor, self._on_readable)
 
-    def _readable(self) -> None:
-        self._more = True
+    def _on_readable(self) -> None:
+        self._has_events = True
 
     # -- from this node's GCS process ------------------------------------------------------------
 
@@ -85,30 +85,30 @@ class VoterLinks:
             return
         waiting_len, waiting_bytes = self._links.queued(link)
         is_up = self._links.is_connected(link)
-        if len(frame) <= PIECE_BYTES:
-            frames_max = _FRAMES_MAX if is_up else _FRAMES_UNREACHED_MAX
+        if len(frame) <= FRAGMENT_BYTES:
+            frames_max = _FRAMES_MAX if is_up else _UNCONNECTED_FRAMES_MAX
             if waiting_len < frames_max and waiting_bytes < _BYTES_MAX:
                 self._send(address, 0, len(frame), frame)
             return
-        fragments = self._large.get(address)
+        fragments = self._fragments.get(address)
         if not is_up or sum(len(fragment) for *_, fragment in fragments or ()) > _LARGE_BYTES_MAX:
             return
         if fragments is None:
-            fragments = self._large[address] = deque()
-        fragments.extend((offset, len(frame), fragment) for offset, fragment in pieces(frame))
-        self._send_large(address)
+            fragments = self._fragments[address] = deque()
+        fragments.extend((offset, len(frame), fragment) for offset, fragment in split_frame(frame))
+        self._send_fragments(address)
 
     def _send(self, address: str, offset: int, nbytes: int, fragment: bytes) -> bool:
-        header = frames.pack(peer_messages.GCS_VOTER, self._own, offset, nbytes, payloads=1)
+        header = frames.pack(peer_messages.GCS_RAFT, self._own, offset, nbytes, payloads=1)
         return self._links.send(address.encode(), header, (fragment,))
 
-    def _send_large(self, address: str) -> None:
-        fragments = self._large[address]
-        while fragments and self._links.queued(address.encode())[1] < PIECE_BYTES:
+    def _send_fragments(self, address: str) -> None:
+        fragments = self._fragments[address]
+        while fragments and self._links.queued(address.encode())[1] < FRAGMENT_BYTES:
             if not self._send(address, *fragments.popleft()):
                 fragments.clear()
         if not fragments:
-            del self._large[address]
+            del self._fragments[address]
 
     def _dial(self, address: str) -> bool:
         """Connect. Return False if it is too soon to retry, or the node's key is not allowed."""
@@ -125,7 +125,7 @@ class VoterLinks:
             return False
         return True
 
-    def process_ended(self, voters: Sequence[str]) -> None:
+    def on_process_restarted(self, voters: Sequence[str]) -> None:
         """Tell the other voters that this GCS process has restarted, to spare them a timeout."""
         for address in voters:
             if address != self._own and self._links.is_connected(address.encode()):
@@ -133,7 +133,9 @@ class VoterLinks:
 
     # -- from other voters -----------------------------------------------------------------------
 
-    def take(self, sender: Sender, address: str, offset: int, nbytes: int, fragment: bytes) -> None:
+    def on_fragment(
+        self, sender: Sender, address: str, offset: int, nbytes: int, fragment: bytes
+    ) -> None:
         """Handle GCS_RAFT: one fragment of a Raft message from another node.
 
         Raises:
@@ -145,45 +147,45 @@ class VoterLinks:
             self._links.drop(link)
             self._dial(address)
         if not nbytes:
-            self._ended(address)
+            self._on_disconnected(address)
             return
-        frame = self._incoming.setdefault(sender.peer, Assembly()).take(offset, nbytes, fragment)
+        frame = self._incoming.setdefault(sender.peer, Reassembler()).add(offset, nbytes, fragment)
         if frame is not None:
-            self._bring(sender.peer[:PROCESS_ID_BYTES], VOTER, frame)
+            self._deliver(sender.peer[:PROCESS_ID_BYTES], VOTER, frame)
 
-    def departed(self, sender: Sender) -> None:
+    def on_stream_closed(self, sender: Sender) -> None:
         """Discard the partial frame of a stream that has closed."""
         self._incoming.pop(sender.peer, None)
 
-    def _ended(self, address: str) -> None:
-        self._large.pop(address, None)
-        self._bring(address.encode(), VOTER, b"")
+    def _on_disconnected(self, address: str) -> None:
+        self._fragments.pop(address, None)
+        self._deliver(address.encode(), VOTER, b"")
 
     # -- the node's loop -------------------------------------------------------------------------
 
     @property
-    def is_behind(self) -> bool:
+    def has_backlog(self) -> bool:
         """Whether serve() has fragments to send."""
-        return bool(self._large)
+        return bool(self._fragments)
 
     @property
     def due_s(self) -> float:
         """The seconds until serve() must be called, even if no descriptor is readable."""
-        if self._more:
+        if self._has_events:
             return 0.0
-        return _SLOW_S if self._large else 60.0
+        return _FULL_LINK_POLL_S if self._fragments else 60.0
 
     def serve(self) -> None:
         """Send queued fragments, and notify the GCS process of closed links."""
-        if not self._more and not self._large:
+        if not self._has_events and not self._fragments:
             return
-        if self._more:
-            self._more = False
+        if self._has_events:
+            self._has_events = False
             for event in self._links.events():
                 if event.state is not LinkState.CONNECTED:
-                    self._ended(event.peer.decode())
-        for address in list(self._large):
-            self._send_large(address)
+                    self._on_disconnected(event.peer.decode())
+        for address in list(self._fragments):
+            self._send_fragments(address)
 
     def close(self) -> None:
         self._loop.unwatch(self._links.descriptor)

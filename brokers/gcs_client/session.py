@@ -31,7 +31,6 @@ from ..gcs.apply import CHUNK_BYTES_MAX, FUNCTION_CHUNKS_MAX, function_commands
 from ..gcs.commands import Command, check_command
 from ..gcs.records import code_hash
 from ..gcs.wire import (
-    ANSWERS,
     COMMANDS,
     COMPACTED,
     EVENTS,
@@ -39,6 +38,7 @@ from ..gcs.wire import (
     LOADS,
     REFUSED,
     RENEWED,
+    REPLIES,
     SOFT,
     UNAVAILABLE,
     pack,
@@ -46,8 +46,8 @@ from ..gcs.wire import (
 )
 from .watches import RANGES_MAX, OnRange, WatchedRanges
 
-ASK_TIMEOUT_S = 30.0
-BEAT_S = 0.25
+REQUEST_TIMEOUT_S = 30.0
+HEARTBEAT_INTERVAL_S = 0.25
 RESEND_S = 0.5
 RESEND_S_MAX = 4.0
 RESEND_BYTES_PER_S = 16 << 20
@@ -71,7 +71,7 @@ _NOOP = packb(("NOOP", ()))
 
 
 @define
-class _Asked:
+class _PendingRequest:
     packed: bytes
     done: Done | None
     deadline: float
@@ -107,45 +107,47 @@ class GcsSession:
         self._client = client
         self._on_lost = on_lost
         self._now = now
-        self._asked: dict[int, _Asked] = {}
+        self._pending: dict[int, _PendingRequest] = {}
         self._queue_bytes = 0
-        self._boot = b""
+        self._term = b""
         self._reason = "it has not answered yet"
-        self._ranges = WatchedRanges(self._ask_for_ranges, self._set_watch)
+        self._ranges = WatchedRanges(self._request_for_watch, self._set_watch)
         self._on_loads: OnLoads | None = None
-        self._loads_number = -1
+        self._loads_version = -1
         self._watched_at = now
-        self._is_comparing = False
+        self._is_barrier_pending = False
         """Whether a NOOP is in flight as a barrier: its reply follows all earlier watch events."""
         self._load: bytes | None = None
-        self._next_beat = now
+        self._next_heartbeat_at = now
         self._next_expiry = now
-        self.trouble = ""
+        self.outage_reason = ""
         """The reason why the GCS can't commit now, if the session's owner knows it."""
-        self.heard_at = now
+        self.last_received_at = now
         """The monotonic time of the last frame from the GCS."""
         self.resent = 0
         """The number of retransmitted commands."""
-        self._begin()
+        self._open()
 
-    def _begin(self) -> None:
+    def _open(self) -> None:
         """Start a new session, and queue the command that opens it."""
         self.session = self._new_id()
         self.incarnation = 0
         self.lease_s = NODE_LEASE_S
         """The length of the lease. The minimum is safe until the owner has read the node's row."""
         self.lease_expires_at = 0.0
-        self._asked.clear()
+        self._pending.clear()
         self._queue_bytes = 0
         self._first = self._unsent = self._next = 1
         self._expected, self._expected_at = 0, self._now
         self._progress_at = self._now
         self._resend_s = RESEND_S
-        self._ask(Command("SESSION_OPEN", (self._client,)), None, float("inf"))
+        self._enqueue(Command("SESSION_OPEN", (self._client,)), None, float("inf"))
 
     # -- requests --------------------------------------------------------------------------------
 
-    def ask(self, command: Command, done: Done, *, timeout_s: float = ASK_TIMEOUT_S) -> None:
+    def request(
+        self, command: Command, done: Done, *, timeout_s: float = REQUEST_TIMEOUT_S
+    ) -> None:
         """Queue a command. `done(result, error)` is called exactly once, never from this method.
 
         The next flush() or tick() sends it. Commands run in the order of their requests, and a read
@@ -168,30 +170,33 @@ class GcsSession:
             raise LocalProtocolError(str(error)) from None
         if spec.effect not in ("write", "read"):
             raise LocalProtocolError(f"{command.name} can't be sent as a sequenced command")
-        if len(self._asked) >= QUEUE_LEN_MAX or self._queue_bytes >= QUEUE_BYTES_MAX:
+        if len(self._pending) >= QUEUE_LEN_MAX or self._queue_bytes >= QUEUE_BYTES_MAX:
             raise GcsUnavailableError(
-                f"{len(self._asked)} commands ({self._queue_bytes} bytes) wait for the GCS "
-                f"already ({self.trouble or self._reason}); nothing was sent, try again when it"
+                f"{len(self._pending)} commands ({self._queue_bytes} bytes) wait for the GCS "
+                f"already ({self.outage_reason or self._reason}); nothing was sent, try"
+                " again when it"
                 " answers"
             )
-        self._ask(command, done, self._now + timeout_s)
+        self._enqueue(command, done, self._now + timeout_s)
 
-    def _ask(self, command: Command, done: Done | None, deadline: float) -> None:
-        request = _Asked(packb((command.name, command.fields)), done, deadline, command.name)
-        if not self._asked:
+    def _enqueue(self, command: Command, done: Done | None, deadline: float) -> None:
+        request = _PendingRequest(
+            packb((command.name, command.fields)), done, deadline, command.name
+        )
+        if not self._pending:
             self._progress_at = self._now
-        self._asked[self._next] = request
+        self._pending[self._next] = request
         self._queue_bytes += len(request.packed)
         self._next += 1
 
-    def _ask_for_ranges(self, command: Command, done: Done) -> None:
+    def _request_for_watch(self, command: Command, done: Done) -> None:
         """Queue a watch's command. It has no deadline, as no caller could handle a timeout."""
-        self._ask(command, done, float("inf"))
+        self._enqueue(command, done, float("inf"))
 
     @property
     def unanswered(self) -> int:
         """The number of pending commands."""
-        return len(self._asked)
+        return len(self._pending)
 
     # ------------------------------------------------------------------------------- conveniences
 
@@ -221,12 +226,12 @@ class GcsSession:
             if error is None:
                 self.incarnation = result
                 self.lease_expires_at = max(self.lease_expires_at, sent_at + self.lease_s)
-                self._next_beat = self._now
+                self._next_heartbeat_at = self._now
             done(result, error)
 
         fields = (node_id, dict(addresses), dict(resources), dict(labels), host, pid, role)
         # No deadline: a node may wait for a quorum for days.
-        self.ask(Command("JOIN", fields), on_reply, timeout_s=float("inf"))
+        self.request(Command("JOIN", fields), on_reply, timeout_s=float("inf"))
 
     def set_load(self, row: bytes) -> None:
         """Report this node's load. Heartbeats repeat the report in case it is lost."""
@@ -234,7 +239,9 @@ class GcsSession:
         if self.incarnation:
             self._send_soft(Command("LOAD", (row,)))
 
-    def put_function(self, code: bytes, done: Done, *, timeout_s: float = ASK_TIMEOUT_S) -> bytes:
+    def put_function(
+        self, code: bytes, done: Done, *, timeout_s: float = REQUEST_TIMEOUT_S
+    ) -> bytes:
         """Store code in chunks and return its hash. `done` receives whether the code was new.
 
         Raises:
@@ -251,12 +258,12 @@ class GcsSession:
             )
         for chunk in chunks:
             # If a chunk is refused, the last command fails too and reports that to `done`.
-            self.ask(Command(*chunk), lambda _result, _error: None, timeout_s=timeout_s)
-        self.ask(Command(*last), done, timeout_s=timeout_s)
+            self.request(Command(*chunk), lambda _result, _error: None, timeout_s=timeout_s)
+        self.request(Command(*last), done, timeout_s=timeout_s)
         return function_id
 
     def get_function(
-        self, function_id: bytes, done: Done, *, timeout_s: float = ASK_TIMEOUT_S
+        self, function_id: bytes, done: Done, *, timeout_s: float = REQUEST_TIMEOUT_S
     ) -> None:
         """Read code by its hash. `done` receives the bytes, or None if the hash is unknown.
 
@@ -268,7 +275,7 @@ class GcsSession:
 
         def request_chunk(index: int) -> None:
             command = Command("FUNCTION_GET", (function_id, index))
-            self.ask(command, on_chunk, timeout_s=max(0.0, deadline - self._now))
+            self.request(command, on_chunk, timeout_s=max(0.0, deadline - self._now))
 
         def on_chunk(result: Any, error: GcsError | None) -> None:
             if error is not None or result is None:
@@ -322,8 +329,8 @@ class GcsSession:
         replies.
         """
         # A write precedes the read, because only a current leader can commit it.
-        self._ask(Command("NOOP", ()), None, float("inf"))
-        self._ranges.read_now(table, prefix, done)
+        self._enqueue(Command("NOOP", ()), None, float("inf"))
+        self._ranges.reread(table, prefix, done)
 
     def watch_loads(self, on_loads: OnLoads) -> None:
         """Subscribe to the load reports of all nodes, and then to their changes."""
@@ -331,7 +338,7 @@ class GcsSession:
         self._watch_loads()
 
     def _watch_loads(self) -> None:
-        self._loads_number = -1
+        self._loads_version = -1
         self._set_watch(Command("WATCH", ("load", b"", 0)))
 
     def _check_soft(self, command: Command) -> None:
@@ -349,18 +356,18 @@ class GcsSession:
         packed = packb((command.name, command.fields))
         self._send(pack(SOFT, self.session, self._first, [packed]))
 
-    def _watch_again(self) -> None:
+    def _renew_watches(self) -> None:
         if self._on_loads is not None:
             self._watch_loads()
-        self._ranges.again()
+        self._ranges.renew_all()
 
     # --------------------------------------------------------------------------------- receiving
 
-    def hears(self, now: float) -> None:
+    def on_progress(self, now: float) -> None:
         """Postpone retransmission while a large frame arrives, as it may hold the replies."""
-        self.heard_at = self._progress_at = now
+        self.last_received_at = self._progress_at = now
 
-    def received(self, frame: bytes, now: float) -> None:
+    def on_frame(self, frame: bytes, now: float) -> None:
         """Handle one frame from the GCS, and run the callbacks of the answered requests.
 
         Raises:
@@ -368,53 +375,53 @@ class GcsSession:
         """
         kind, fields = unpack(frame, to_gcs=False)
         term, *rest = fields
-        if term < self._boot:
+        if term < self._term:
             return  # The frame comes from a deposed leader.
         self._now = now
-        self.heard_at = now
-        if kind == ANSWERS:
+        self.last_received_at = now
+        if kind == REPLIES:
             self._reason = "it answers slowly"
-        if term != self._boot:
-            self._met(term)
+        if term != self._term:
+            self._on_new_term(term)
         if kind == EVENTS:
-            self._ranges.events(*rest)
+            self._ranges.on_events(*rest)
         elif kind == COMPACTED:
-            self._ranges.compacted(*rest[:2])
+            self._ranges.on_compacted(*rest[:2])
         elif kind == LOADS:
-            self._take_loads(*rest)
+            self._handle_loads(*rest)
         elif rest[0] == self.session:
-            self._take(kind, rest[1:])
+            self._handle_session_message(kind, rest[1:])
 
-    def _take(self, kind: int, fields: list[Any]) -> None:
+    def _handle_session_message(self, kind: int, fields: list[Any]) -> None:
         """Handle a message that is addressed to this session."""
-        if kind == ANSWERS:
-            self._take_answers(*fields)
+        if kind == REPLIES:
+            self._handle_replies(*fields)
         elif kind == EXPECTED:
             (number,) = fields
             # After a loss the GCS refuses every later message, but one retransmission is enough.
             is_new = number != self._expected or self._now - self._expected_at > RESEND_S / 2
             if is_new and self._first <= number < self._unsent:
                 self._expected, self._expected_at = number, self._now
-                self._send_again(number)
+                self._retransmit(number)
         elif kind == RENEWED:
-            self._take_renewal(*fields)
+            self._handle_heartbeat_reply(*fields)
         elif kind == REFUSED:
             reason, text = fields
             error_class = GcsFencedError if reason == "fenced" else GcsSessionLostError
-            self._lose(error_class(text))
+            self._restart(error_class(text))
         elif kind == UNAVAILABLE:
             self._reason = fields[0]
 
-    def _met(self, term: bytes) -> None:
+    def _on_new_term(self, term: bytes) -> None:
         """Resend the requests and the watches to a new leader, which knows neither."""
-        is_first = not self._boot
-        self._boot = term
-        self._loads_number = -1
+        is_first = not self._term
+        self._term = term
+        self._loads_version = -1
         if not is_first:
-            self._send_again(self._first)
-            self._watch_again()
+            self._retransmit(self._first)
+            self._renew_watches()
 
-    def _take_answers(self, first: int, replies: list[list[Any]]) -> None:
+    def _handle_replies(self, first: int, replies: list[list[Any]]) -> None:
         session = self.session
         for number, (ok, value) in enumerate(replies, first):
             if session != self.session:
@@ -424,12 +431,12 @@ class GcsSession:
             if number > self._first:
                 # An earlier reply was lost. The retransmission brings both, in order.
                 if self._now - self._progress_at > RESEND_S / 2:
-                    self._send_again(self._first)
+                    self._retransmit(self._first)
                 return
-            self._answered(number, ok, value)
+            self._complete(number, ok, value)
 
-    def _answered(self, number: int, ok: bool, value: Any) -> None:
-        request = self._asked.pop(number)
+    def _complete(self, number: int, ok: bool, value: Any) -> None:
+        request = self._pending.pop(number)
         self._queue_bytes -= len(request.packed)
         self._first = number + 1
         self._progress_at = self._now
@@ -440,40 +447,44 @@ class GcsSession:
             return
         error = _error_of(value)
         if isinstance(error, GcsFencedError):
-            self._lose(error, request.done)
+            self._restart(error, request.done)
         elif request.done is not None:
             request.done(None, error)
 
-    def _take_renewal(self, stamp: float, incarnation: int, watches: list[list[Any]]) -> None:
+    def _handle_heartbeat_reply(
+        self, stamp: float, incarnation: int, watches: list[list[Any]]
+    ) -> None:
         if incarnation and incarnation == self.incarnation:
             self.lease_expires_at = max(self.lease_expires_at, stamp + self.lease_s)
         elif self.incarnation:
             # The GCS renews the lease once it knows that replies arrive.
-            self._next_beat = self._now
+            self._next_heartbeat_at = self._now
         if stamp > self._watched_at:
-            self._compare({(table, prefix): reported for table, prefix, reported in watches})
+            self._check_positions(
+                {(table, prefix): reported for table, prefix, reported in watches}
+            )
 
-    def _compare(self, reported: dict[tuple[str, bytes], int]) -> None:
+    def _check_positions(self, reported: dict[tuple[str, bytes], int]) -> None:
         """Detect lost events by comparing the GCS's watch positions with the local ones."""
         if self._positions().keys() - reported.keys():
-            self._watch_again()
-        elif self._is_behind(reported) and not self._is_comparing:
+            self._renew_watches()
+        elif self._is_behind(reported) and not self._is_barrier_pending:
             # The heartbeat reply may have overtaken the events, but a command's reply can't.
-            self._is_comparing = True
-            self._ask(Command("NOOP", ()), partial(self._compared, reported), float("inf"))
+            self._is_barrier_pending = True
+            self._enqueue(Command("NOOP", ()), partial(self._on_barrier, reported), float("inf"))
 
-    def _compared(
+    def _on_barrier(
         self, reported: dict[tuple[str, bytes], int], _: Any, error: GcsError | None
     ) -> None:
-        self._is_comparing = False
+        self._is_barrier_pending = False
         if error is None and self._is_behind(reported):
-            self._watch_again()
+            self._renew_watches()
 
     def _positions(self) -> dict[tuple[str, bytes], int]:
         """Return the local position of each watch."""
         positions = self._ranges.positions()
         if self._on_loads is not None:
-            positions["load", b""] = self._loads_number
+            positions["load", b""] = self._loads_version
         return positions
 
     def _is_behind(self, reported: dict[tuple[str, bytes], int]) -> bool:
@@ -482,21 +493,21 @@ class GcsSession:
             for range_key, position in self._positions().items()
         )
 
-    def _take_loads(self, first: int, last: int, rows: dict[bytes, bytes]) -> None:
-        if self._on_loads is None or last < self._loads_number:
+    def _handle_loads(self, first: int, last: int, rows: dict[bytes, bytes]) -> None:
+        if self._on_loads is None or last < self._loads_version:
             return
-        if first > self._loads_number + 1:
+        if first > self._loads_version + 1:
             self._watch_loads()  # Some reports were lost.
             return
-        self._loads_number = last
+        self._loads_version = last
         if rows:
             self._on_loads(rows)
 
-    def _lose(self, error: GcsError, done: Done | None = None) -> None:
+    def _restart(self, error: GcsError, done: Done | None = None) -> None:
         """Fail all pending requests, and start a new session."""
-        failed = [done, *(request.done for request in self._asked.values())]
-        self._begin()
-        self._ranges.read_again()
+        failed = [done, *(request.done for request in self._pending.values())]
+        self._open()
+        self._ranges.reread_all()
         for callback in failed:
             if callback is not None:
                 callback(None, error)
@@ -505,17 +516,17 @@ class GcsSession:
 
     # ----------------------------------------------------------------------------------- sending
 
-    def _send_again(self, number: int) -> None:
+    def _retransmit(self, number: int) -> None:
         """Retransmit from this sequence number on."""
         if number < self._unsent:
             self.resent += self._unsent - number
             self._unsent = number
             self.flush()
 
-    def rerouted(self) -> None:
+    def on_rerouted(self) -> None:
         """Retransmit requests and watches after a change of route, which may have lost messages."""
-        self._send_again(self._first)
-        self._watch_again()
+        self._retransmit(self._first)
+        self._renew_watches()
 
     def flush(self) -> None:
         """Send the queued requests. Call this once per loop iteration, to batch them."""
@@ -525,25 +536,25 @@ class GcsSession:
             size, last = 0, self._unsent
             batch: list[bytes] = []
             while last < end:
-                packed = self._asked[last].packed
+                packed = self._pending[last].packed
                 if batch and size + len(packed) > MESSAGE_BYTES_MAX:
                     break
                 batch.append(packed)
                 size += len(packed)
                 last += 1
-            if self._sent_bytes(window) + size > window and self._unsent > self._first:
+            if self._in_flight_bytes(window) + size > window and self._unsent > self._first:
                 return
             if not self._send(pack(COMMANDS, self.session, self._first, self._unsent, batch)):
                 return
             self._unsent = last
 
-    def _sent_bytes(self, limit: int) -> int:
+    def _in_flight_bytes(self, limit: int) -> int:
         """Return the bytes in flight, only precisely enough to compare them with `limit`."""
         if self._queue_bytes <= limit:
             return 0
         size = 0
         for number in range(self._first, self._unsent):
-            size += len(self._asked[number].packed)
+            size += len(self._pending[number].packed)
             if size > limit:
                 break
         return size
@@ -560,30 +571,30 @@ class GcsSession:
             # Exponential backoff keeps retransmissions from slowing a slow GCS further.
             self._progress_at = now
             self._resend_s = min(self._resend_s * 2, RESEND_S_MAX)
-            self._send_again(self._first)
-        if now >= self._next_beat:
-            self._next_beat = now + BEAT_S
-            heartbeat = packb(("RENEW", (now, now - self.heard_at, self._load)))
+            self._retransmit(self._first)
+        if now >= self._next_heartbeat_at:
+            self._next_heartbeat_at = now + HEARTBEAT_INTERVAL_S
+            heartbeat = packb(("RENEW", (now, now - self.last_received_at, self._load)))
             self._send(pack(SOFT, self.session, self._first, [heartbeat]))
         self.flush()
 
     def _expire(self, now: float) -> None:
         expired = [
             (number, request)
-            for number, request in self._asked.items()
+            for number, request in self._pending.items()
             if request.deadline <= now and request.done is not None
         ]
         for number, request in expired:
             # The sequence number must still be used, but a retransmission must not run the command
             # late.
-            self._asked[number] = _Asked(_NOOP, None, float("inf"), request.name)
+            self._pending[number] = _PendingRequest(_NOOP, None, float("inf"), request.name)
             self._queue_bytes += len(_NOOP) - len(request.packed)
-        silent_s = now - self.heard_at
+        silent_s = now - self.last_received_at
         for _, request in expired:
             if request.done is not None:
                 text = (
                     f"the GCS has not answered {request.name} in time"
-                    f" ({self.trouble or self._reason}; last heard "
+                    f" ({self.outage_reason or self._reason}; last heard "
                     f"{silent_s:.1f} s ago), which may or may not have happened; look at the GCS "
                     "process and its log, then try again"
                 )
@@ -591,11 +602,11 @@ class GcsSession:
 
     def check(self) -> None:
         """Raise AssertionError if an invariant is violated."""
-        assert list(self._asked) == list(range(self._first, self._next)), (
+        assert list(self._pending) == list(range(self._first, self._next)), (
             "the sequence numbers have a gap"
         )
         assert self._first <= self._unsent <= self._next
-        assert self._queue_bytes == sum(len(request.packed) for request in self._asked.values())
+        assert self._queue_bytes == sum(len(request.packed) for request in self._pending.values())
 
 
 def _error_of(value: Any) -> GcsError:

@@ -14,18 +14,18 @@ from zray.errors import GcsError
 from zray.protocol.ids import ActorId, ProcessId
 from zray.protocol.specs import ActorSpec
 
-from ..lineage.local_tables import Catalog
+from ..lineage.local_tables import LocalTables
 from ..processes.loop import Loop
 
 Done = Callable[[Any, Exception | None], None]
 """A callback that is called once, with (result, None) or (None, error)."""
 
-Hold = Callable[[ActorId], None]
+AddRef = Callable[[ActorId], None]
 """Adds a reference to an actor for the process that looks it up, before the actor is confirmed
 alive."""
 
 
-FindActor = Callable[[str, str, Hold, Done], None]
+FindActor = Callable[[str, str, AddRef, Done], None]
 """The signature of SharedTables.find_actor()."""
 
 Settled = Callable[[int, Exception | None], None]
@@ -33,7 +33,7 @@ Settled = Callable[[int, Exception | None], None]
 error."""
 
 
-class OwnActor(Protocol):
+class LocalActor(Protocol):
     """The fields that the tables need of a living actor that this node owns."""
 
     actor: ActorId
@@ -71,7 +71,7 @@ class SharedTables(Protocol):
         """Call `callback` after the actor's pending registration, or at once if there is none."""
         ...
 
-    def find_actor(self, name: str, namespace: str, add_ref: Hold, done: Done) -> None:
+    def find_actor(self, name: str, namespace: str, add_ref: AddRef, done: Done) -> None:
         """Look up a living actor and add a reference. `done` receives [actor, details] or None."""
         ...
 
@@ -104,7 +104,7 @@ class SharedTables(Protocol):
         ...
 
 
-class OwnTables:
+class StandaloneTables:
     """The shared tables of a node that is not in a cluster.
 
     Args:
@@ -116,20 +116,20 @@ class OwnTables:
 
     def __init__(
         self,
-        local_tables: Catalog,
+        local_tables: LocalTables,
         loop: Loop,
         *,
-        actors: Mapping[ActorId, OwnActor],
+        actors: Mapping[ActorId, LocalActor],
         is_ending: Callable[[ActorId], bool],
         when_settled: Callable[[ActorId, float, Settled], None],
-        name_is_free: Callable[[ActorId], None],
+        on_name_freed: Callable[[ActorId], None],
     ) -> None:
-        self._catalog = local_tables
+        self._local_tables = local_tables
         self._loop = loop
         self._actors = actors
         self._is_ending = is_ending
         self._when_settled = when_settled
-        self._name_is_free = name_is_free
+        self._on_name_freed = on_name_freed
 
     def register_actor(
         self, actor: ActorId, class_id: bytes, job: str, details: ActorSpec, done: Done
@@ -141,7 +141,7 @@ class OwnTables:
                 self.register_actor(actor, class_id, job, details, done)
 
         try:
-            holder = self._catalog.actor_created(actor, class_id, job, details)
+            holder = self._local_tables.actor_created(actor, class_id, job, details)
         except GcsError as error:  # The actor's creator is waiting for a reply.
             done(False, error)
             return
@@ -157,7 +157,7 @@ class OwnTables:
 
     def actor_died(self, actor: ActorId, *, keeps_name: bool) -> None:
         """Report the name as free, because the local tables have already released it."""
-        self._name_is_free(actor)
+        self._on_name_freed(actor)
 
     def free_name(self, actor: ActorId) -> None:
         """Do nothing: a standalone node never keeps a dead actor's name."""
@@ -166,18 +166,18 @@ class OwnTables:
         """Call `callback` at once, because a local registration is synchronous."""
         callback()
 
-    def find_actor(self, name: str, namespace: str, add_ref: Hold, done: Done) -> None:
-        if not self.find_own(name, namespace, add_ref, done, again=self.find_actor):
+    def find_actor(self, name: str, namespace: str, add_ref: AddRef, done: Done) -> None:
+        if not self.find_local(name, namespace, add_ref, done, retry=self.find_actor):
             done(None, None)
 
-    def find_own(
-        self, name: str, namespace: str, add_ref: Hold, done: Done, *, again: FindActor
+    def find_local(
+        self, name: str, namespace: str, add_ref: AddRef, done: Done, *, retry: FindActor
     ) -> bool:
         """Look up a name among this node's actors. Return False, without a reply, if none has it.
 
         If the actor is being terminated, the lookup waits for that and continues with `retry`.
         """
-        actor = self._catalog.actor_named(name, namespace)
+        actor = self._local_tables.actor_named(name, namespace)
         if actor is None:
             return False
 
@@ -188,7 +188,7 @@ class OwnTables:
                 add_ref(actor)
                 done([actor, self._actors[actor].details], None)
             else:
-                again(name, namespace, add_ref, done)
+                retry(name, namespace, add_ref, done)
 
         if actor not in self._actors and not self._is_ending(actor):
             return False  # The actor is still being registered, or this node has forgotten it.
@@ -196,10 +196,10 @@ class OwnTables:
         return True
 
     def actor_names(self, namespace: str | None, done: Done) -> None:
-        done(self._catalog.actor_names(namespace), None)
+        done(self._local_tables.actor_names(namespace), None)
 
     def kv(self, op: str, arguments: list[Any], done: Done) -> None:
-        done(self._catalog.kv(op, arguments), None)
+        done(self._local_tables.kv(op, arguments), None)
 
     def mark_detached(self, actor: ActorId) -> None:
         """Do nothing: this node sees all its actors."""
@@ -209,7 +209,7 @@ class OwnTables:
 
     def get_function(self, function: bytes, job: str, done: Done) -> None:
         """Look up code in the local tables."""
-        done([self._catalog.code_of(function), None], None)
+        done([self._local_tables.code_of(function), None], None)
 
     def job_started(self, driver: ProcessId, pid: int, entrypoint: str, now: float) -> None:
         """Do nothing: the local tables already have the job."""

@@ -16,7 +16,7 @@ from ..gcs.commands import Command
 from .session import Done
 
 
-class Succession:
+class SuccessorRegistration:
     """The registration of one node's successor.
 
     Args:
@@ -31,52 +31,52 @@ class Succession:
         node: NodeId,
         request: Callable[[Command, Done], None],
         *,
-        keeper: Callable[[], NodeId],
-        changed: Callable[[NodeId], None],
+        lineage_replica: Callable[[], NodeId],
+        on_changed: Callable[[NodeId], None],
     ) -> None:
         self.successor: NodeId = b""
         """The successor that the GCS has confirmed, or b"" if there is none or it is uncertain."""
         self._node = node
-        self._ask = request
-        self._keeper = keeper
-        self._changed = changed
+        self._request = request
+        self._lineage_replica = lineage_replica
+        self._on_changed = on_changed
         self._incarnation = 0
         self._is_known = False
-        self._is_asked = False
+        self._is_in_flight = False
 
-    def joined(self, incarnation: int) -> None:
+    def on_joined(self, incarnation: int) -> None:
         """Start over after this node has joined: a new incarnation has no successor."""
         self._incarnation = incarnation
         self._set(b"", is_known=True)
-        self._is_asked = False
-        self.look()
+        self._is_in_flight = False
+        self.tick()
 
     def _set(self, successor: NodeId, *, is_known: bool) -> None:
         self._is_known = is_known
         if successor != self.successor:
             self.successor = successor
-            self._changed(successor)
+            self._on_changed(successor)
 
-    def look(self) -> None:
+    def tick(self) -> None:
         """Register a changed successor. Call this periodically and on membership changes."""
-        replica = self._keeper()
-        if not self._incarnation or self._is_asked:
+        replica = self._lineage_replica()
+        if not self._incarnation or self._is_in_flight:
             return
         if self._is_known and replica == self.successor:
             return
         self._set(b"", is_known=False)
-        self._is_asked = True
+        self._is_in_flight = True
         incarnation = self._incarnation
 
         def on_reply(is_registered: object, error: GcsError | None) -> None:
             if incarnation != self._incarnation:
                 return  # The reply concerns an earlier incarnation.
-            self._is_asked = False
+            self._is_in_flight = False
             if error is None and is_registered:
                 self._set(replica, is_known=True)
-                self.look()
+                self.tick()
 
         try:
-            self._ask(Command("SUCCESSOR", (self._node, incarnation, replica)), on_reply)
+            self._request(Command("SUCCESSOR", (self._node, incarnation, replica)), on_reply)
         except GcsUnavailableError:
-            self._is_asked = False  # The session's queue is full. The next tick retries.
+            self._is_in_flight = False  # The session's queue is full. The next tick retries.

@@ -20,45 +20,45 @@ STOPPED_S = 0.5
 SILENT_S = 1.2
 SILENT_S_MAX = 5.0
 WORKING_S = 6.0
-_DEAF_S = 0.4
+_STALL_S = 0.4
 """A longer gap between two checks means that this node has stalled."""
 
 _STEADY_S = 30.0
 
 
-class Silence:
+class Watchdog:
     """The silence timer of the GCS process. `now` is monotonic time in seconds."""
 
     def __init__(self, now: float) -> None:
-        self._heard_at = self._looked_at = now
+        self._active_at = self._checked_at = now
         self._replaced_at = float("-inf")
-        self._patience_s = SILENT_S
+        self._timeout_s = SILENT_S
 
-    def heard(self, now: float) -> None:
+    def on_activity(self, now: float) -> None:
         """Record that the process has sent something or has just started to serve."""
-        self._heard_at = max(self._heard_at, now)
+        self._active_at = max(self._active_at, now)
 
-    def lasts(self, now: float) -> float:
+    def silent_for(self, now: float) -> float:
         """Return how long the process has been silent. Call this several times a second.
 
         The gap before a late call does not count, because the messages of that time are still
         unread.
         """
-        pause_s = now - self._looked_at
-        self._looked_at = now
-        if pause_s > _DEAF_S:
-            self._heard_at = min(now, self._heard_at + pause_s)
+        pause_s = now - self._checked_at
+        self._checked_at = now
+        if pause_s > _STALL_S:
+            self._active_at = min(now, self._active_at + pause_s)
         if now - self._replaced_at > _STEADY_S:
-            self._patience_s = SILENT_S
-        return now - self._heard_at
+            self._timeout_s = SILENT_S
+        return now - self._active_at
 
-    def is_over_long(self, silent_s: float, state: str) -> bool:
+    def is_hung(self, silent_s: float, state: str) -> bool:
         """Return whether this much silence justifies replacing a process in this state."""
         if state in STOPPED:
             return silent_s >= STOPPED_S
-        return silent_s >= (WORKING_S if state in WORKING else self._patience_s)
+        return silent_s >= (WORKING_S if state in WORKING else self._timeout_s)
 
-    def replaced(self, now: float) -> None:
+    def on_replaced(self, now: float) -> None:
         """Record a replacement, and double the timeout until a process has run steadily."""
-        self._replaced_at = self._heard_at = now
-        self._patience_s = min(2 * self._patience_s, SILENT_S_MAX)
+        self._replaced_at = self._active_at = now
+        self._timeout_s = min(2 * self._timeout_s, SILENT_S_MAX)

@@ -35,7 +35,7 @@ class RangeUpdate:
 
 
 OnRange = Callable[[RangeUpdate], None]
-Ask = Callable[[Command, Callable[[Any, GcsError | None], None]], None]
+SendRequest = Callable[[Command, Callable[[Any, GcsError | None], None]], None]
 
 
 @dataclass(slots=True)
@@ -46,7 +46,7 @@ class _Range:
     position: int | None = None
     """The revision up to which all changes were delivered, or None while the range is being read.
     """
-    reading: int = 0
+    generation: int = 0
     """Counts the reads of the range, so that pages of an abandoned read can be ignored."""
     first_revision: int | None = None
     rows: list[Change] = field(default_factory=list)
@@ -55,7 +55,7 @@ class _Range:
     """
     has_failed: bool = False
     """Whether the GCS failed to read the range. The next tick retries."""
-    awaited: list[Callable[[], None]] = field(default_factory=list)
+    waiters: list[Callable[[], None]] = field(default_factory=list)
     """The callbacks that wait for the current read to finish."""
 
 
@@ -67,8 +67,8 @@ class WatchedRanges:
         send_soft: sends a command without a sequence number.
     """
 
-    def __init__(self, request: Ask, send_soft: Callable[[Command], None]) -> None:
-        self._ask = request
+    def __init__(self, request: SendRequest, send_soft: Callable[[Command], None]) -> None:
+        self._request = request
         self._send_soft = send_soft
         self._ranges: dict[tuple[str, bytes], _Range] = {}
 
@@ -77,7 +77,7 @@ class WatchedRanges:
         watched = _Range(table, prefix, on_range)
         previous = self._ranges.get((table, prefix))
         if previous is not None:
-            watched.reading = previous.reading
+            watched.generation = previous.generation
         self._ranges[table, prefix] = watched
         self._read(watched)
 
@@ -103,21 +103,21 @@ class WatchedRanges:
             if watched.has_failed:
                 self._read(watched)
 
-    def again(self) -> None:
+    def renew_all(self) -> None:
         """Renew every watch at its position, because the GCS may not know it."""
         for watched in self._ranges.values():
             if watched.position is not None:
                 self._watch(watched, watched.position)
 
-    def read_again(self) -> None:
+    def reread_all(self) -> None:
         """Read every range again after the loss of the session, and perhaps of the GCS's files."""
         for watched in self._ranges.values():
             self._read(watched)
 
-    def read_now(self, table: str, prefix: bytes, done: Callable[[], None]) -> None:
+    def reread(self, table: str, prefix: bytes, done: Callable[[], None]) -> None:
         """Read a range again, and call `done` after `on_range`."""
         watched = self._ranges[table, prefix]
-        watched.awaited.append(done)
+        watched.waiters.append(done)
         self._read(watched)
 
     def _watch(self, watched: _Range, position: int) -> None:
@@ -127,28 +127,30 @@ class WatchedRanges:
 
     def _read(self, watched: _Range) -> None:
         watched.position = watched.first_revision = None
-        watched.reading += 1
+        watched.generation += 1
         watched.has_failed = False
         watched.rows = []
         watched.newest = {}
-        self._ask_page(watched, b"")
+        self._request_page(watched, b"")
 
-    def _ask_page(self, watched: _Range, after: bytes) -> None:
-        generation = watched.reading
+    def _request_page(self, watched: _Range, after: bytes) -> None:
+        generation = watched.generation
 
         def on_page(result: Any, error: GcsError | None) -> None:
             is_current = self._ranges.get((watched.table, watched.prefix)) is watched
             # If the session was lost, a new read has already begun.
-            if not is_current or generation != watched.reading:
+            if not is_current or generation != watched.generation:
                 return
             if error is not None:
                 watched.has_failed = True
             else:
-                self._take_page(watched, *result)
+                self._handle_page(watched, *result)
 
-        self._ask(Command("RANGE", (watched.table, watched.prefix, PAGE_LEN_MAX, after)), on_page)
+        self._request(
+            Command("RANGE", (watched.table, watched.prefix, PAGE_LEN_MAX, after)), on_page
+        )
 
-    def _take_page(self, watched: _Range, revision: int, rows: list[Any], more: bool) -> None:
+    def _handle_page(self, watched: _Range, revision: int, rows: list[Any], more: bool) -> None:
         if watched.first_revision is None:
             watched.first_revision = revision
         for key, value, created, modified in rows:
@@ -156,19 +158,19 @@ class WatchedRanges:
             if modified > watched.first_revision:
                 watched.newest[key] = modified
         if more:
-            self._ask_page(watched, rows[-1][0])
+            self._request_page(watched, rows[-1][0])
             return
         changes, watched.rows = tuple(watched.rows), []
         watched.position = watched.first_revision
         self._watch(watched, watched.position)
         watched.on_range(RangeUpdate(True, changes, watched.position))
-        waiters, watched.awaited = watched.awaited, []
+        waiters, watched.waiters = watched.waiters, []
         for done in waiters:
             done()
 
     # ---------------------------------------------------------------------------------- following
 
-    def events(
+    def on_events(
         self, table: str, prefix: bytes, after: int, upto: int, rows: list[list[Any]]
     ) -> None:
         """Handle a message of changes."""
@@ -187,7 +189,7 @@ class WatchedRanges:
         if changes:
             watched.on_range(RangeUpdate(False, changes, upto))
 
-    def compacted(self, table: str, prefix: bytes) -> None:
+    def on_compacted(self, table: str, prefix: bytes) -> None:
         """Read a range again, because the GCS has compacted the changes after its position."""
         watched = self._ranges.get((table, prefix))
         if watched is not None and watched.position is not None:

@@ -11,14 +11,14 @@ from collections.abc import Callable
 
 from zray.protocol.ids import ActorId, NodeId
 
-from ..actor_manager.manager import Dispatcher
-from ..actor_manager.subscriptions import ActorWatchers
-from ..processes.jobs import SHARED_HOST, ends_with, is_actor_id
+from ..actor_manager.manager import ActorManager
+from ..actor_manager.subscriptions import ActorSubscriptions
+from ..processes.jobs import SHARED_WORKER, ends_with, is_actor_id
 from ..processes.registry import Process
 from ..scheduling.scheduler import Scheduler
 
 
-class Owners:
+class FateSharing:
     """The actors that own work on one node.
 
     Args:
@@ -29,28 +29,28 @@ class Owners:
         self,
         node: NodeId,
         scheduler: Scheduler,
-        actor_manager: Dispatcher,
+        actor_manager: ActorManager,
         on_end: Callable[[str], None],
     ) -> None:
         self._node = node
         self._scheduler = scheduler
-        self._dispatcher = actor_manager
+        self._actor_manager = actor_manager
         self._on_end = on_end
         self._watched: set[ActorId] = set()
-        self.watchers: ActorWatchers | None = None
+        self.subscriptions: ActorSubscriptions | None = None
         """Set if the node is in a cluster."""
 
-    def of(self, process: Process, creator: ActorId = b"") -> str:
+    def owner_of(self, process: Process, creator: ActorId = b"") -> str:
         """Return the owner of what a process creates, in hex, and watch that owner.
 
         Args:
             process: a driver or a worker of this node.
             creator: the actor that runs there. It is needed only where actors share the worker.
         """
-        worker = self._scheduler.workers.get(process.identity)
-        owner = process.identity.hex() if worker is None else ends_with(worker.env)
-        if owner == SHARED_HOST:
-            owner = (creator or process.identity).hex()
+        worker = self._scheduler.workers.get(process.process_id)
+        owner = process.process_id.hex() if worker is None else ends_with(worker.env)
+        if owner == SHARED_WORKER:
+            owner = (creator or process.process_id).hex()
         self.watch(owner)
         return owner
 
@@ -59,14 +59,14 @@ class Owners:
         if not is_actor_id(owner) or (actor := bytes.fromhex(owner)) in self._watched:
             return
         self._watched.add(actor)
-        if self.watchers is not None and actor not in self._dispatcher.actors:
-            self.watchers.watch(self._node, actor)
+        if self.subscriptions is not None and actor not in self._actor_manager.actors:
+            self.subscriptions.watch(self._node, actor)
 
-    def sweep(self) -> None:
+    def tick(self) -> None:
         """End the work of the owners that have died since the last tick."""
         # The subscriptions drop an actor when it dies, or when this node becomes its owner node.
-        remote = () if self.watchers is None else self.watchers.by_actor
-        local = self._dispatcher.actors
+        remote = () if self.subscriptions is None else self.subscriptions.by_actor
+        local = self._actor_manager.actors
         dead = [each for each in self._watched if each not in local and each not in remote]
         for actor in sorted(dead):
             self._watched.remove(actor)

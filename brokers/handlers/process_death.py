@@ -16,26 +16,26 @@ from typing import TYPE_CHECKING
 from zray import errors
 from zray.host import node_directory
 from zray.protocol import messages
-from zray.protocol.at_most_once import NotedTasks
+from zray.protocol.at_most_once import AtMostOnceRecord
 from zray.protocol.ids import ActorId, ProcessId, node_of
 from zray.protocol.limits import WORKER_STARTS_FAILED_MAX
 from zray.protocol.roles import Role
 from zray.store.journal import journal_path
-from zray.store.started_calls import Begun
+from zray.store.started_calls import StartedCalls
 
-from ..processes.jobs import SHARED_HOST, ends_with, is_actor_id, job_of
+from ..processes.jobs import SHARED_WORKER, ends_with, is_actor_id, job_of
 from ..processes.worker_pool import describe_exit
 from ..scheduling.types import WorkerState
 from ..telemetry.task_stats import ACTOR_DIED, WORKER_DIED
 from .commands import perform_all
 
 if TYPE_CHECKING:
-    from ..interfaces import NodeParts
+    from ..interfaces import NodeInterface
     from ..processes.registry import Process
     from ..processes.worker_pool import WorkerProcess
 
 
-def process_gone(node: NodeParts, process_id: bytes, reason: str) -> None:
+def process_died(node: NodeInterface, process_id: bytes, reason: str) -> None:
     """Handle the death of a local driver or worker."""
     process = node.processes.by_id.get(process_id)
     if node.embedded and process is not None and set(node.processes.drivers) == {process_id}:
@@ -46,18 +46,18 @@ def process_gone(node: NodeParts, process_id: bytes, reason: str) -> None:
     # A stopping embedded node skips the cleanup of its workers too: no state survives it, and no
     # other node needs to know.
     skips_cleanup = node.embedded and node.cluster is None and node.loop.stopping is not None
-    if process is not None and process.calls is not None:
+    if process is not None and process.rpc_stream is not None:
         # The kernel accepted the process's last RPCs before it died, so they can still be read.
-        stream, process.calls = process.calls, None
+        stream, process.rpc_stream = process.rpc_stream, None
         node.loop.unwatch(stream.fileno())
         received: list[bytes] = []
         with contextlib.suppress(errors.RemoteProtocolError):
             received, _alive = stream.drain()
-        for packed in node.own_calls(process, received):
-            node.handle_call(process, packed)
-        node.early.hear_out(process)
+        for packed in node.filter_forwards(process, received):
+            node.handle_rpc(process, packed)
+        node.deferred_calls.flush_process(process)
         if node.cluster is not None:
-            node.cluster.relays.hear_out(process)
+            node.cluster.relays.flush_process(process)
         stream.close()
         if not skips_cleanup:
             # An actor that exited by itself has its own cause, which must be announced before the
@@ -72,56 +72,62 @@ def process_gone(node: NodeParts, process_id: bytes, reason: str) -> None:
         status = worker.status
         killed = status is not None and os.WIFSIGNALED(status)
         worker_state.blameless = killed and os.WTERMSIG(status or 0) == signal.SIGKILL
-    if worker is not None and worker.refusal:
-        reason = f"it could not be forked: {worker.refusal}"
-    elif worker_state is not None and worker_state.ended_for:
-        reason = worker_state.ended_for
+    if worker is not None and worker.fork_error:
+        reason = f"it could not be forked: {worker.fork_error}"
+    elif worker_state is not None and worker_state.oom_reason:
+        reason = worker_state.oom_reason
     elif worker is not None and not reason:
         reason = describe_exit(worker.status, worker.last_line)
     elif process is not None and not reason:
-        reason = "it has closed its session" if process.said_goodbye else "it has ended"
+        reason = "it has closed its session" if process.sent_goodbye else "it has ended"
     node.processes.leave(process_id)
-    node.process_questions.process_left(process_id)
+    node.process_queries.process_died(process_id)
     node.processes.by_routing_id.pop(node.routing_id(process_id), None)
     if process is not None:
-        node.loop.unwatch(process.lifeline.fileno())
-        process.lifeline.close()
+        node.loop.unwatch(process.control_channel.fileno())
+        process.control_channel.close()
     if process is not None and process.role == "observer":
         return
-    started_calls = None if worker is None else _begun_calls(node, worker)
+    started_calls = None if worker is None else _read_started_calls(node, worker)
     task_log = None
     if worker is not None and worker_state is not None:
-        if _has_run_once(node, worker_state):
-            task_log = node.workers.noted_tasks(worker)
-        if _has_crashed(worker, worker_state) and _is_told_of(node, process_id):
-            _died(node, WORKER_DIED, worker.label, reason, worker=process_id, process=process)
+        if _had_at_most_once_tasks(node, worker_state):
+            task_log = node.workers.task_log(worker)
+        if _has_crashed(worker, worker_state) and _should_record_crash(node, process_id):
+            _record_death(
+                node, WORKER_DIED, worker.label, reason, worker=process_id, process=process
+            )
     if not skips_cleanup:
-        tell_of_death(node, process_id, reason, process, begun=started_calls, noted=task_log)
-    if node.scheduler.failed_starts >= WORKER_STARTS_FAILED_MAX and not (worker and worker.refusal):
+        announce_death(
+            node, process_id, reason, process, started_calls=started_calls, task_log=task_log
+        )
+    if node.scheduler.failed_starts >= WORKER_STARTS_FAILED_MAX and not (
+        worker and worker.fork_error
+    ):
         # A failed fork does not stop the node, because the resources may soon be available.
         node.loop.stop(
             f"{WORKER_STARTS_FAILED_MAX} workers in a row died while they started; the"
             f" last one: {reason}"
         )
     node.peers.drop(process_id)
-    node_directory.remove_mailbox(node.directory, process_id)
+    node_directory.remove_sockets(node.directory, process_id)
 
 
 def _has_crashed(worker: WorkerProcess, worker_state: WorkerState) -> bool:
     """Return whether a worker has failed, rather than been told to end."""
     if worker.killed or worker_state.blameless or worker_state.retiring:
         return False
-    return bool(worker.status or worker.refusal or worker_state.outstanding)
+    return bool(worker.status or worker.fork_error or worker_state.outstanding)
 
 
-def _is_told_of(node: NodeParts, worker: bytes) -> bool:
+def _should_record_crash(node: NodeInterface, worker: bytes) -> bool:
     """Return whether to record the crash as a worker death. Otherwise its actors' deaths cover
     it."""
-    return not node.dispatcher.by_worker.get(worker) or node.dispatcher.may_restart(worker)
+    return not node.actor_manager.by_worker.get(worker) or node.actor_manager.may_restart(worker)
 
 
-def _died(
-    node: NodeParts,
+def _record_death(
+    node: NodeInterface,
     kind: str,
     function: str,
     reason: str,
@@ -130,45 +136,49 @@ def _died(
     process: Process | None,
 ) -> None:
     pid = 0 if process is None else process.pid
-    node.catalog.failures.died(kind, function, reason, worker=worker, pid=pid, now=node.clock())
+    node.local_tables.failures.add_death(
+        kind, function, reason, worker=worker, pid=pid, now=node.clock()
+    )
 
 
-def _has_run_once(node: NodeParts, worker: WorkerState) -> bool:
+def _had_at_most_once_tasks(node: NodeInterface, worker: WorkerState) -> bool:
     """Return whether a worker was given any task that must run at most once."""
     classes = node.scheduler.classes
-    return any(key in classes and classes[key].runs_once for key in worker.known)
+    return any(key in classes and classes[key].runs_once for key in worker.known_classes)
 
 
-def _begun_calls(node: NodeParts, worker: WorkerProcess) -> Begun | None:
+def _read_started_calls(node: NodeInterface, worker: WorkerProcess) -> StartedCalls | None:
     """Return the actor calls that had started in a dead worker, if its actors may restart."""
-    is_granted = node.cluster is not None and node.cluster.loans.hosts_for_others(worker.process)
-    if not is_granted and not node.dispatcher.may_restart(worker.process):
+    is_granted = node.cluster is not None and node.cluster.spillback_handlers.runs_remote_actor(
+        worker.process
+    )
+    if not is_granted and not node.actor_manager.may_restart(worker.process):
         return None
-    started_calls = node.workers.begun_calls(worker)
+    started_calls = node.workers.started_calls(worker)
     if is_granted and node.cluster is not None:
-        node.cluster.loans.had_begun(worker.process, started_calls)
+        node.cluster.spillback_handlers.keep_started_calls(worker.process, started_calls)
     return started_calls
 
 
-def _may_tell(node: NodeParts, process_id: bytes, other: bytes) -> bool:
+def _may_report(node: NodeInterface, process_id: bytes, other: bytes) -> bool:
     """Return whether this node may report a death to `other`.
 
     Other nodes trust a client only about its own processes. The callers of a client's actors learn
     of a worker's death from the actors' state instead.
     """
-    is_foreign = node_of(process_id) != node.process != node_of(other)
+    is_foreign = node_of(process_id) != node.node_id != node_of(other)
     return not is_foreign or node.role is Role.NODE
 
 
-def tell_of_death(
-    node: NodeParts,
+def announce_death(
+    node: NodeInterface,
     process_id: bytes,
     reason: str,
     process: Process | None,
     *,
     may_run: bool = False,
-    begun: Begun | None = None,
-    noted: NotedTasks | None = None,
+    started_calls: StartedCalls | None = None,
+    task_log: AtMostOnceRecord | None = None,
 ) -> None:
     """Notify the state machines and all interested processes of a death.
 
@@ -185,55 +195,61 @@ def tell_of_death(
         text = f"driver {process_id.hex()} is gone: {reason}"
         cause = f"the program that served it (pid {process.pid}) is gone: {reason}"
     if node.cluster is not None:
-        node.cluster.process_left(process_id)
+        node.cluster.process_died(process_id)
     if process is not None:
-        for other in sorted(process.acquainted):
-            if _may_tell(node, process_id, other):
-                node.post.send(other, messages.PROCESS_DIED, process_id, text)
+        for other in sorted(process.death_subscribers):
+            if _may_report(node, process_id, other):
+                node.sender.send(other, messages.PROCESS_DIED, process_id, text)
     worker = node.scheduler.workers.get(process_id)
-    node.scheduler.worker_died(process_id, text, noted)
+    node.scheduler.worker_died(process_id, text, task_log)
     if worker is not None:
-        _worker_left(node, job_of(worker.env))
-        if ends_with(worker.env) == SHARED_HOST and node_of(process_id) == node.process:
+        _drop_lineage_if_last(node, job_of(worker.env))
+        if ends_with(worker.env) == SHARED_WORKER and node_of(process_id) == node.node_id:
             # The worker owns the tasks that its actors submitted.
             _announce_end(node, process_id.hex())
-    actors = node.dispatcher.actors
-    hosted = [each for each in node.dispatcher.by_worker.get(process_id, ()) if each in actors]
-    node.dispatcher.worker_died(process_id, cause, may_run=may_run, begun=begun)
+    actors = node.actor_manager.actors
+    hosted = [each for each in node.actor_manager.by_worker.get(process_id, ()) if each in actors]
+    node.actor_manager.worker_died(process_id, cause, may_run=may_run, started_calls=started_calls)
     for each in hosted:
-        death = node.dispatcher.dead.get(each)
+        death = node.actor_manager.dead.get(each)
         if each not in actors and death is not None and death.crashed:
             class_name = death.class_name
-            _died(node, ACTOR_DIED, class_name, cause, worker=process_id, process=process)
-    node.dispatcher.process_died(process_id, f"its creator died before its arguments came: {text}")
+            _record_death(node, ACTOR_DIED, class_name, cause, worker=process_id, process=process)
+    node.actor_manager.process_died(
+        process_id, f"its creator died before its arguments came: {text}"
+    )
     node.scheduler.client_died(process_id, is_done=process is not None and process.is_done)
     restarting = [each for each in hosted if each in actors and actors[each].is_journaled]
-    restarting = restarting or _heirs_elsewhere(node, begun)
+    restarting = restarting or _journaled_remote_actors(node, started_calls)
     if restarting:
-        if node.cluster is not None and node_of(process_id) != node.process:
+        if node.cluster is not None and node_of(process_id) != node.node_id:
             for actor in restarting:
-                node.estates.recorded(actor, node.cluster.journals.objects_of(actor))
-        node.estates.left(process_id, restarting)
+                node.restart_pins.pin_journal_objects(
+                    actor, node.cluster.journals.objects_of(actor)
+                )
+        node.restart_pins.worker_died(process_id, restarting)
     else:
         node.objects.process_died(process_id)
     node.store.process_died(process_id)
-    node.processes.drop_classes(process_id)
-    node.catalog.last_tasks.pop(process_id, None)
-    node.catalog.metrics.process_died(process_id)
+    node.processes.drop_function_waits(process_id)
+    node.local_tables.last_tasks.pop(process_id, None)
+    node.local_tables.metrics.process_died(process_id)
     if process is not None and process.role == "driver":
-        _driver_left(node, process)
+        _driver_ended(node, process)
 
 
-def _heirs_elsewhere(node: NodeParts, started_calls: Begun | None) -> list[ActorId]:
+def _journaled_remote_actors(
+    node: NodeInterface, started_calls: StartedCalls | None
+) -> list[ActorId]:
     """Return the other nodes' actors that ran in a dead worker and have a journal on this node."""
     return [
         actor
         for actor in started_calls or ()
-        if node_of(actor) != node.process and os.path.exists(journal_path(node.directory, actor))
+        if node_of(actor) != node.node_id and os.path.exists(journal_path(node.directory, actor))
     ]
 
 
-def _worker_left(node: NodeParts, job: str) -> None:
+def _drop_lineage_if_last(node: NodeInterface, job: str) -> None:
     """Drop an ended job's lineage with its last worker, which may have added to it since the
     end."""
     if job in node.scheduler.ended_jobs and not any(
@@ -242,57 +258,59 @@ def _worker_left(node: NodeParts, job: str) -> None:
         _forget_lineage(node, job)
 
 
-def _driver_left(node: NodeParts, process: Process) -> None:
-    if process.said_goodbye and not process.has_failed:
-        node.exits.left(process.identity, partial(_job_ended, node, process.identity))
+def _driver_ended(node: NodeInterface, process: Process) -> None:
+    if process.sent_goodbye and not process.has_failed:
+        node.driver_exits.when_exited(
+            process.process_id, partial(_job_ended, node, process.process_id)
+        )
     else:
-        _job_ended(node, process.identity, True)
-    _announce_end(node, process.identity.hex())
+        _job_ended(node, process.process_id, True)
+    _announce_end(node, process.process_id.hex())
 
 
-def _announce_end(node: NodeParts, owner: str) -> None:
+def _announce_end(node: NodeInterface, owner: str) -> None:
     """End the work that a dead local process owned, on every node."""
-    job_left(node, owner)
+    end_job(node, owner)
     if node.cluster is not None:  # It may have had workers on other nodes.
-        node.cluster.driver_left(owner)
+        node.cluster.job_ended(owner)
 
 
-def _job_ended(node: NodeParts, driver: ProcessId, failed: bool) -> None:
+def _job_ended(node: NodeInterface, driver: ProcessId, failed: bool) -> None:
     state, now = "failed" if failed else "succeeded", node.clock()
-    node.catalog.job_ended(driver, state, now)
+    node.local_tables.job_ended(driver, state, now)
     node.shared_tables.job_ended(driver, state, now)
 
 
-def job_left(node: NodeParts, job: str) -> None:
+def end_job(node: NodeInterface, job: str) -> None:
     """End the actors and workers of a job whose local or remote driver is gone."""
-    owner_left(node, job)
+    end_owned_work(node, job)
     # Detached actors still write to their job's lineage, so it stays until their last worker ends.
     used = {worker.env for worker in node.scheduler.workers.values()}
     if not any(job_of(env) == job != ends_with(env) for env in used):
         _forget_lineage(node, job)
 
 
-def owner_left(node: NodeParts, owner: str) -> None:
+def end_owned_work(node: NodeInterface, owner: str) -> None:
     """End the actors, placement groups and idle workers of a dead driver or other owner."""
     owner_text = "the actor that owns it" if is_actor_id(owner) else "its driver"
-    for actor in [each for each in node.dispatcher.actors.values() if each.ends_with == owner]:
-        node.dispatcher.kill(actor.actor, f"{owner_text} has ended", no_restart=True)
+    for actor in [each for each in node.actor_manager.actors.values() if each.ends_with == owner]:
+        node.actor_manager.kill(actor.actor, f"{owner_text} has ended", no_restart=True)
     node.scheduler.job_ended(owner)
-    node.placement_groups.owner_left(bytes.fromhex(owner), f"{owner_text} has ended")
+    node.placement_groups.owner_died(bytes.fromhex(owner), f"{owner_text} has ended")
 
 
-def _forget_lineage(node: NodeParts, job: str) -> None:
+def _forget_lineage(node: NodeInterface, job: str) -> None:
     node.objects.reconstruction.job_ended(job)
-    node.catalog.forget_lineage(job)
+    node.local_tables.drop_lineage(job)
     if node.cluster is not None:
         node.cluster.lineage.job_ended(job)
 
 
-def jobs_left(node: NodeParts, lost_node: bytes) -> None:
+def end_jobs_of_node(node: NodeInterface, lost_node: bytes) -> None:
     """End the jobs whose drivers were on a lost node."""
-    jobs = {ends_with(worker.env) for worker in node.scheduler.workers.values()} - {SHARED_HOST}
+    jobs = {ends_with(worker.env) for worker in node.scheduler.workers.values()} - {SHARED_WORKER}
     jobs.update(job_of(worker.env) for worker in node.scheduler.workers.values())
-    jobs.update(actor.ends_with for actor in node.dispatcher.actors.values())
+    jobs.update(actor.ends_with for actor in node.actor_manager.actors.values())
     for job in sorted(jobs):
         if job and not is_actor_id(job) and node_of(bytes.fromhex(job)) == lost_node:
-            job_left(node, job)
+            end_job(node, job)

@@ -16,59 +16,63 @@ from ..objects.locality import inputs_at
 from ..processes.registry import Process
 
 if TYPE_CHECKING:
-    from ..interfaces import NodeParts
+    from ..interfaces import NodeInterface
 
-Rule = Callable[..., None]
+Handler = Callable[..., None]
 
 
-def _submit(node: NodeParts, process: Process, payloads: list[bytes], batches: list[Any]) -> None:
+def _submit(
+    node: NodeInterface, process: Process, payloads: list[bytes], batches: list[Any]
+) -> None:
     if len(batches) != len(payloads):
         raise RemoteProtocolError("SUBMIT needs one payload for each batch")
     job = node.job_of(process)
-    record = node.catalog.tasks_submitted(
-        job, process.identity, batches, payloads, is_alone=not node.objects.home
+    record = node.local_tables.tasks_submitted(
+        job, process.process_id, batches, payloads, is_alone=not node.objects.node_id
     )
-    node.scheduler.books.now = node.loop.now
+    node.scheduler.state.now = node.loop.now
     inputs = {
-        at: inputs_at(node.objects, batch[BATCH_INPUTS], node.process)
+        at: inputs_at(node.objects, batch[BATCH_INPUTS], node.node_id)
         for at, batch in enumerate(batches)
         if len(batch) > BATCH_INPUTS
     }
-    node.scheduler.submit(process.identity, batches, payloads, inputs, record=record)
+    node.scheduler.submit(process.process_id, batches, payloads, inputs, record=record)
 
 
-def _finished(node: NodeParts, process: Process, _: list[bytes], reports: list[Any]) -> None:
-    names = node.scheduler.books.function_names(process.identity, reports)
+def _finished(node: NodeInterface, process: Process, _: list[bytes], reports: list[Any]) -> None:
+    names = node.scheduler.state.function_names(process.process_id, reports)
     functions = [name for name in names if name is not None]
     if functions:
         recorded = [each for each, name in zip(reports, names, strict=True) if name is not None]
-        node.catalog.tasks_finished(process.identity, process.pid, recorded, functions)
-    node.scheduler.finished(process.identity, reports, node.loop.now)
+        node.local_tables.tasks_finished(process.process_id, process.pid, recorded, functions)
+    node.scheduler.finished(process.process_id, reports, node.loop.now)
 
 
-def _made_again(node: NodeParts, _process: Process, _: list[bytes], *fields: Any) -> None:
-    node.objects.reconstruction.ran(*fields)
+def _reconstructed(node: NodeInterface, _process: Process, _: list[bytes], *fields: Any) -> None:
+    node.objects.reconstruction.on_reconstructed(*fields)
 
 
-def _actor_started(node: NodeParts, process: Process, _: list[bytes], started: list[Any]) -> None:
+def _actor_started(
+    node: NodeInterface, process: Process, _: list[bytes], started: list[Any]
+) -> None:
     for actor_id, incarnation, error in started:
-        node.dispatcher.started(process.identity, actor_id, incarnation, error)
+        node.actor_manager.started(process.process_id, actor_id, incarnation, error)
 
 
-def _reconcile(node: NodeParts, process: Process, _: list[bytes], tasks: list[Any]) -> None:
+def _reconcile(node: NodeInterface, process: Process, _: list[bytes], tasks: list[Any]) -> None:
     def answer() -> None:
-        node.scheduler.reconcile(process.identity, tasks)
+        node.scheduler.reconcile(process.process_id, tasks)
 
     if node.cluster is None:
         answer()
     else:  # Relayed results of these tasks may still be queued here, from a worker that is gone.
-        node.cluster.relays.call_behind(process.identity, answer)
+        node.cluster.relays.when_delivered(process.process_id, answer)
 
 
-MAIL_RULES: dict[int, Rule] = {
+MESSAGE_HANDLERS: dict[int, Handler] = {
     messages.SUBMIT: _submit,
     messages.FINISHED: _finished,
-    messages.MADE_AGAIN: _made_again,
+    messages.RECONSTRUCTED: _reconstructed,
     messages.ACTOR_STARTED: _actor_started,
     messages.RECONCILE: _reconcile,
     messages.PING: lambda *_: None,

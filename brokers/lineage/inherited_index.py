@@ -16,18 +16,18 @@ from zray.protocol.packing import unpackb
 from ..storage.lineage_log import unpack_blob
 
 
-class _Copy(Protocol):
+class _Replica(Protocol):
     """The part of LineageLog that the index reads."""
 
-    def blobs_behind(self, position: int) -> list[tuple[int, bytes]]: ...
+    def blobs_from(self, position: int) -> list[tuple[int, bytes]]: ...
     def read_blobs(self, position: int) -> list[tuple[int, bytes]]: ...
 
 
-class SealedLineage:
+class LineageIndex:
     """The index of the tasks and values that one job recorded on a dead node."""
 
-    def __init__(self, replica: _Copy) -> None:
-        self._copy = replica
+    def __init__(self, replica: _Replica) -> None:
+        self._replica = replica
         self.classes: dict[tuple[ProcessId, int], list[Any]] = {}
         """The spec of each task class, by (client, class number)."""
         self._batches: dict[ProcessId, list[tuple[int, int, int]]] = {}
@@ -37,26 +37,26 @@ class SealedLineage:
         """The position of each small value whose reference was shared."""
         self._blobs: deque[tuple[int, bytes]] = deque()
         self._next = 0
-        self._near: dict[int, bytes] = {}
+        self._cache: dict[int, bytes] = {}
         """The records of the last read, by position. The next record is usually among them."""
-        self.is_read = False
+        self.is_complete = False
         """Whether the whole replica has been indexed."""
 
-    def read_on(self) -> None:
+    def index_next_blob(self) -> None:
         """Index one more blob, which takes a few milliseconds at most."""
         if not self._blobs:
-            self._blobs.extend(self._copy.blobs_behind(self._next))
+            self._blobs.extend(self._replica.blobs_from(self._next))
         if not self._blobs:
-            self.is_read = True
+            self.is_complete = True
             for batches in self._batches.values():
                 batches.sort()
             return
         first, blob = self._blobs.popleft()
         self._next = first + 1
         for position, record in enumerate(unpack_blob(blob) or (), start=first):
-            self._note(position, unpackb(record))
+            self._index_record(position, unpackb(record))
 
-    def _note(self, position: int, record: list[Any]) -> None:
+    def _index_record(self, position: int, record: list[Any]) -> None:
         kind, client, *rest = record
         if kind == "class":
             number, spec = rest
@@ -87,11 +87,11 @@ class SealedLineage:
         return bytes(outcome)
 
     def _record(self, position: int) -> bytes | None:
-        if position not in self._near:
-            blobs = self._copy.read_blobs(position)
-            self._near = {
+        if position not in self._cache:
+            blobs = self._replica.read_blobs(position)
+            self._cache = {
                 begin + offset: record
                 for begin, blob in blobs
                 for offset, record in enumerate(unpack_blob(blob) or ())
             }
-        return self._near.get(position)
+        return self._cache.get(position)

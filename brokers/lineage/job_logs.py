@@ -19,11 +19,11 @@ from pathlib import Path
 from zray._records import frozen
 from zray.errors import GcsError
 
-from ..storage.lineage_log import Ledger, unpack_blob
+from ..storage.lineage_log import LineageLog, unpack_blob
 
 
 @frozen
-class Written:
+class FlushedRange:
     """The range [first, end) of a job's records that is on disk."""
 
     job: str
@@ -31,7 +31,7 @@ class Written:
     end: int
 
 
-class Lineage:
+class JobLogs:
     """The lineage logs of one node's jobs.
 
     Args:
@@ -43,7 +43,7 @@ class Lineage:
     def __init__(self, path: str | Path, *, job_bytes_max: int) -> None:
         self._path = Path(path)
         self.job_bytes_max = job_bytes_max
-        self._ledgers: dict[str, Ledger] = {}
+        self._logs: dict[str, LineageLog] = {}
         self._base = 0
         """The first position of a new log. Positions of ended logs are not reused, so that stale
         ones match nothing."""
@@ -64,27 +64,27 @@ class Lineage:
         """
         if not self.job_bytes_max:
             return -1
-        log = self._ledgers.get(job)
+        log = self._logs.get(job)
         if log is None:
-            log = Ledger(self._path / (job or "none"), max_bytes=self.job_bytes_max)
+            log = LineageLog(self._path / (job or "none"), max_bytes=self.job_bytes_max)
             log.skip_to(self._base)
-            self._ledgers[job] = log
+            self._logs[job] = log
         self.records += len(records)
         return log.append(records)
 
-    def flush(self) -> list[Written]:
+    def flush(self) -> list[FlushedRange]:
         """Write the queued records, and return the range that each job has on disk.
 
         Raises:
             GcsError: the disk is full or broken. The failed job's records stay queued, and the logs
                 of the other jobs were written.
         """
-        written: list[Written] = []
+        written: list[FlushedRange] = []
         failure: GcsError | None = None
-        for job, log in self._ledgers.items():
+        for job, log in self._logs.items():
             try:
                 end = log.flush()
-                written.append(Written(job, log.first_position, end))
+                written.append(FlushedRange(job, log.first_position, end))
             except GcsError as error:
                 failure = error
         if failure is not None:
@@ -97,12 +97,12 @@ class Lineage:
         The list is empty if there are none. The first blob starts after the position if the records
         between were dropped.
         """
-        log = self._ledgers.get(job)
+        log = self._logs.get(job)
         return [] if log is None else log.read_blobs(position)
 
-    def soon_cut(self) -> dict[str, int]:
+    def eviction_positions(self) -> dict[str, int]:
         """Return, by job near its size limit, the position below which records will be lost."""
-        cuts = {job: log.cut_position for job, log in self._ledgers.items()}
+        cuts = {job: log.eviction_position for job, log in self._logs.items()}
         return {job: position for job, position in cuts.items() if position}
 
     def records_from(self, job: str, position: int) -> dict[int, bytes]:
@@ -112,9 +112,9 @@ class Lineage:
             records.update(enumerate(unpack_blob(blob) or (), start=first))
         return records
 
-    def ledgers(self) -> list[tuple[str, Ledger]]:
+    def logs(self) -> list[tuple[str, LineageLog]]:
         """Return (job, log) for each job."""
-        return list(self._ledgers.items())
+        return list(self._logs.items())
 
     def record(self, job: str, position: int) -> bytes | None:
         """Return one record of a job, or None if it is no longer stored.
@@ -122,12 +122,12 @@ class Lineage:
         Raises:
             GcsError: the disk is full or broken.
         """
-        log = self._ledgers.get(job)
+        log = self._logs.get(job)
         return None if log is None else log.read(position)
 
     def drop(self, job: str) -> None:
         """Delete the log of an ended job."""
-        log = self._ledgers.pop(job, None)
+        log = self._logs.pop(job, None)
         if log is not None:
             self.dropped_records += log.statistics().dropped_records
             self._base = max(self._base, log.next_position)
@@ -135,7 +135,7 @@ class Lineage:
 
     def statistics(self) -> dict[str, int]:
         """Return counts over all jobs, for status and metrics."""
-        per_log = [log.statistics() for log in self._ledgers.values()]
+        per_log = [log.statistics() for log in self._logs.values()]
         return {
             "ledgers": len(per_log),
             "ledger_records": self.records,
@@ -146,5 +146,5 @@ class Lineage:
 
     def close(self) -> None:
         """Delete all logs, because their jobs end with this node."""
-        for job in list(self._ledgers):
+        for job in list(self._logs):
             self.drop(job)

@@ -28,18 +28,18 @@ from ..gcs import code_gc
 from ..gcs.apply import function_commands
 from ..gcs.commands import Command, check_command
 from ..gcs.records import ActorRecord, JobRecord
-from ..gcs.standalone import function_of, read, read_all, run
-from ..storage.fsync_thread import Syncing
-from ..storage.lineage_log import Ledger
+from ..gcs.standalone import read, read_all, read_function, run
+from ..storage.fsync_thread import FsyncThread
+from ..storage.lineage_log import LineageLog
 from ..storage.lmdb_store import LmdbStore
-from ..storage.recovery import recovered
+from ..storage.recovery import open_with_recovery
 from ..storage.store import Delete, Put
 from ..storage.write_batch import write
 from ..storage.write_behind import WriteBehind
 from ..telemetry.events import EventRing, packed_len
 from ..telemetry.metrics import Metrics
-from ..telemetry.task_stats import Failures, Functions
-from .job_logs import Lineage, Written
+from ..telemetry.task_stats import Failures, FunctionStats
+from .job_logs import FlushedRange, JobLogs
 
 STATES = {
     "PENDING": "pending",
@@ -59,17 +59,17 @@ KV_COMMANDS = {
 
 _LONG_ARGUMENTS_BYTES = 512
 """From this size per task on, writing the arguments takes longer than extracting their refs."""
-_FAILURES_SHOWN = 20
+_LOGGED_FAILURES_MAX = 20
 _DEAD_ACTORS_MAX = 10_000
 _ENDED_JOBS_MAX = 1_000
 _CODE_SLICES = 8
-_ACTORS_TOGETHER = 100
+_ACTOR_PAGE_LEN = 100
 _UNWRITTEN_MAX = 20_000
-_BURIED_TOGETHER = 2_000
+_DEAD_IDS_PER_GROUP = 2_000
 _STOPPED = "its node was stopped"
 
 
-class Catalog:
+class LocalTables:
     """The tables, the lineage and the events of one node, in one directory.
 
     Args:
@@ -94,48 +94,50 @@ class Catalog:
         self.node = node
         self.durable = durable
         # These tables have no watchers, so a history would only waste memory.
-        on_disk = recovered(Path(path), lambda: LmdbStore(path, history_len_max=0))
+        on_disk = open_with_recovery(Path(path), lambda: LmdbStore(path, history_len_max=0))
         self.store = WriteBehind(on_disk)
-        self.lineage = Lineage(path + "/ledger", job_bytes_max=lineage_bytes_max)
+        self.lineage = JobLogs(path + "/ledger", job_bytes_max=lineage_bytes_max)
         self.last_tasks: dict[bytes, int] = {}
         """The last task number that each client has submitted."""
-        self.lineage_written: list[Written] = []
+        self.flushed_lineage: list[FlushedRange] = []
         """The range of each job's lineage that was on disk after the last flush."""
         ring = path + "/events"
-        self.events = recovered(
+        self.events = open_with_recovery(
             Path(ring), lambda: EventRing(ring, len_max=EVENTS_MAX), salvage=False
         )
         self._actors: dict[bytes, ActorRecord] = {}
         """The last written record of each living actor."""
         self._unwritten: dict[bytes, dict[str, Any]] = {}
         self._dead: dict[bytes, ActorRecord] = {}
-        self._unkept: dict[bytes, GcsUnavailableError] = {}
+        self._store_errors: dict[bytes, GcsUnavailableError] = {}
         """The functions that could be stored neither on disk nor in memory."""
         self._urgent = False
-        self._buried: deque[bytes] = deque()
+        self._dead_ids: deque[bytes] = deque()
         """The ids of the table's dead actors, the oldest first, which saves a scan for pruning.
 
         They are packed by the thousand: individual ids would fragment the heap, and keep the memory
         that was allocated with them from being returned.
         """
-        self._buried_len = 0
+        self._dead_ids_len = 0
         self.write_failures = 0
         """The number of failed writes of lineage or events."""
-        self.sums, self.failures = Functions(), Failures()
+        self.function_stats, self.failures = FunctionStats(), Failures()
         self.metrics = Metrics()
         self._new_code_rows = 0
         self.events_unsent = 0
         """The number of tasks and calls whose events the workers dropped."""
         if in_cluster:
-            self._forget_actors()
+            self._delete_old_actors()
         self._end_leftovers()
         jobs = sorted(self.store.scan("jobs").entries, key=lambda row: row[1].modify_revision)
         self._ended_jobs = deque(job for job, _entry in jobs)
         """The ended jobs of the table, the oldest first."""
         self.events.record("node_started", time.time(), node.hex(), str(resources))
-        self._syncing = Syncing(on_disk.checkpoint, self.events.checkpoint) if durable else None
+        self._fsync_thread = (
+            FsyncThread(on_disk.checkpoint, self.events.checkpoint) if durable else None
+        )
 
-    def _forget_actors(self) -> None:
+    def _delete_old_actors(self) -> None:
         """Delete the actor records of earlier incarnations.
 
         This node can't know which of them are dead: a successor may run them, and they may come
@@ -169,9 +171,9 @@ class Catalog:
         names = self.store.scan("names").entries
         if names:
             write(self.store, [Delete("names", key) for key, _entry in names])
-        self._bury([actor for _revision, actor in sorted(dead)] + living)
+        self._add_dead_ids([actor for _revision, actor in sorted(dead)] + living)
 
-    def _do(self, name: str, *fields: Any) -> Any:
+    def _run_command(self, name: str, *fields: Any) -> Any:
         """Run one GCS command on the local tables."""
         return run(self.store, ((name, fields),))[0]
 
@@ -187,12 +189,12 @@ class Catalog:
             "namespace": details.get("namespace") or "",
             "started_at": now,
         }
-        self._do("JOB_START", record)
+        self._run_command("JOB_START", record)
         self.events.record("job_started", now, driver.hex(), pid, entrypoint)
 
     def job_ended(self, driver: bytes, state: str, now: float) -> None:
         """Record the end of a job, and prune the oldest ended jobs."""
-        self._do("JOB_FINISH", driver, state, now, "")
+        self._run_command("JOB_FINISH", driver, state, now, "")
         self._ended_jobs.append(driver)
         excess = len(self._ended_jobs) - _ENDED_JOBS_MAX
         if excess > 0:
@@ -221,7 +223,7 @@ class Catalog:
             "detached": details["detached"],
         }
         if details["name"] is not None:
-            holder: bytes | None = self._do("ACTOR_REGISTER", record)
+            holder: bytes | None = self._run_command("ACTOR_REGISTER", record)
             if holder is not None:
                 return holder
         self._actors[actor] = ActorRecord(**record)
@@ -249,8 +251,8 @@ class Catalog:
             return
         self._unwritten.pop(actor, None)
         if record.name:
-            self._do("ACTOR_END", actor, False)
-            self._bury([actor])
+            self._run_command("ACTOR_END", actor, False)
+            self._add_dead_ids([actor])
         else:
             self._dead[actor] = replace(record, state="dead")
 
@@ -268,13 +270,13 @@ class Catalog:
         self._urgent = False
         records = [self._current(actor, change) for actor, change in self._unwritten.items()]
         records.extend(self._dead.values())
-        self._bury(list(self._dead))
+        self._add_dead_ids(list(self._dead))
         self._unwritten.clear()
         self._dead.clear()
         now = time.time()
         if records:
             write(self.store, [Put("actors", each.actor_id, each.pack()) for each in records])
-        self._forget_dead()
+        self._prune_dead()
         for record in records:
             self.events.record(
                 "actor_state",
@@ -286,20 +288,20 @@ class Catalog:
                 record.death_cause,
             )
 
-    def _bury(self, actors: list[bytes]) -> None:
-        for start in range(0, len(actors), _BURIED_TOGETHER):
-            self._buried.append(msgpack.packb(actors[start : start + _BURIED_TOGETHER]))
-        self._buried_len += len(actors)
+    def _add_dead_ids(self, actors: list[bytes]) -> None:
+        for start in range(0, len(actors), _DEAD_IDS_PER_GROUP):
+            self._dead_ids.append(msgpack.packb(actors[start : start + _DEAD_IDS_PER_GROUP]))
+        self._dead_ids_len += len(actors)
 
-    def _forget_dead(self) -> None:
+    def _prune_dead(self) -> None:
         """Delete the oldest records of dead actors beyond the limit."""
-        while self._buried_len > _DEAD_ACTORS_MAX:
-            oldest: list[bytes] = msgpack.unpackb(self._buried[0])
-            if self._buried_len - len(oldest) < _DEAD_ACTORS_MAX:
+        while self._dead_ids_len > _DEAD_ACTORS_MAX:
+            oldest: list[bytes] = msgpack.unpackb(self._dead_ids[0])
+            if self._dead_ids_len - len(oldest) < _DEAD_ACTORS_MAX:
                 return  # A packed group is deleted only as a whole.
             write(self.store, [Delete("actors", actor) for actor in oldest])
-            self._buried.popleft()
-            self._buried_len -= len(oldest)
+            self._dead_ids.popleft()
+            self._dead_ids_len -= len(oldest)
 
     def _current(self, actor: bytes, change: dict[str, Any]) -> ActorRecord:
         record = self._actors[actor]
@@ -312,7 +314,7 @@ class Catalog:
         self.write()
         after, more = b"", True
         while more:
-            page = self.store.scan("actors", limit=_ACTORS_TOGETHER, after=after)
+            page = self.store.scan("actors", limit=_ACTOR_PAGE_LEN, after=after)
             for _actor, entry in page.entries:
                 yield ActorRecord.unpack(entry.value)
             more = page.more and bool(page.entries)
@@ -336,13 +338,13 @@ class Catalog:
 
     # -- functions ---------------------------------------------------------------------------------
 
-    def keep_function(self, function: bytes, code: bytes) -> None:
+    def store_function(self, function: bytes, code: bytes) -> None:
         """Store code. If that fails, function() raises the error later."""
         try:
             self._new_code_rows += sum(run(self.store, function_commands(function, code)))
-            self._unkept.pop(function, None)
+            self._store_errors.pop(function, None)
         except GcsUnavailableError as error:
-            self._unkept[function] = error
+            self._store_errors[function] = error
 
     def collect_code(self) -> None:
         """Delete some stored code if a collection is due. This node must need none of it."""
@@ -363,19 +365,19 @@ class Catalog:
             GcsUnavailableError: the code has arrived but could not be stored.
         """
         code = self.code_of(function)
-        if code is None and function in self._unkept:
-            raise self._unkept[function]
+        if code is None and function in self._store_errors:
+            raise self._store_errors[function]
         return code
 
     def code_of(self, function: bytes) -> bytes | None:
         """Return the code of a function, or None if it is not stored here."""
-        return function_of(self.store, function)
+        return read_function(self.store, function)
 
     # -- lineage and events ------------------------------------------------------------------------
 
     def class_declared(self, job: str, client: bytes, number: int, spec: Sequence[Any]) -> None:
         """Append a task class to the lineage. Later batches refer to it only by its number."""
-        self._remember(job, [msgpack.packb(("class", client, number, spec))])
+        self._append_lineage(job, [msgpack.packb(("class", client, number, spec))])
 
     def tasks_submitted(
         self,
@@ -408,22 +410,22 @@ class Catalog:
                 )
             else:
                 records.append(msgpack.packb(("tasks", client, row, payload)))
-        return self._remember(job, records)
+        return self._append_lineage(job, records)
 
-    def origins_told(self, job: str, client: bytes, notes: bytes, dropped: int) -> None:
+    def record_origins(self, job: str, client: bytes, notes: bytes, dropped: int) -> None:
         """Append a client's packed notes on the inputs and parents of its calls."""
-        self._remember(job, [msgpack.packb(("origins", client, notes, dropped))])
+        self._append_lineage(job, [msgpack.packb(("origins", client, notes, dropped))])
 
     def value_shared(self, job: str, object_id: bytes, outcome: bytes) -> None:
         """Append the small value of an object whose reference was shared."""
-        self._remember(job, [msgpack.packb(("value", object_id, outcome))])
+        self._append_lineage(job, [msgpack.packb(("value", object_id, outcome))])
 
-    def submitted(self, job: str, position: int) -> bytes | None:
+    def read_lineage_record(self, job: str, position: int) -> bytes | None:
         """Return the record of a batch, or None if it is no longer stored."""
         try:
             return self.lineage.record(job, position)
         except GcsError as error:
-            self._unwritable("lineage", error)
+            self._log_write_failure("lineage", error)
             return None
 
     @property
@@ -431,35 +433,35 @@ class Catalog:
         """The size limit of each job's lineage."""
         return self.lineage.job_bytes_max
 
-    def lineage_soon_cut(self) -> dict[str, int]:
+    def lineage_eviction_positions(self) -> dict[str, int]:
         """Return, by job near its size limit, the position below which records will be lost."""
-        return self.lineage.soon_cut()
+        return self.lineage.eviction_positions()
 
-    def submissions(self, job: str, position: int) -> dict[int, bytes]:
+    def read_lineage_records(self, job: str, position: int) -> dict[int, bytes]:
         """Return some records by position, including this one if it is still stored."""
         try:
             return self.lineage.records_from(job, position)
         except GcsError as error:
-            self._unwritable("lineage", error)
+            self._log_write_failure("lineage", error)
             return {}
 
-    def new_ledger(self, path: Path) -> Ledger:
+    def open_replica_log(self, path: Path) -> LineageLog:
         """Open a log for a replica of another node's lineage."""
-        return Ledger(path, max_bytes=LINEAGE_BYTES_MAX)
+        return LineageLog(path, max_bytes=LINEAGE_BYTES_MAX)
 
-    def renew(self, job: str, record: bytes) -> int:
+    def reappend_lineage(self, job: str, record: bytes) -> int:
         """Append a copy of an old record that is still needed, and return its new position."""
-        return self._remember(job, [record])
+        return self._append_lineage(job, [record])
 
-    def forget_lineage(self, job: str) -> None:
+    def drop_lineage(self, job: str) -> None:
         """Delete the lineage of an ended job."""
         self.lineage.drop(job)
 
-    def _remember(self, job: str, records: list[bytes]) -> int:
+    def _append_lineage(self, job: str, records: list[bytes]) -> int:
         try:
             return self.lineage.append(job, records)
         except GcsError as error:
-            self._unwritable("lineage", error)
+            self._log_write_failure("lineage", error)
             return -1
 
     def tasks_finished(
@@ -494,14 +496,16 @@ class Catalog:
         ):
             items = failed[0] if failed else ()
             sums = {"ran": high - low, "failed": len(items), "busy_s": busy_us / 1e6}
-            self.sums.ran(function, False, **sums)
+            self.function_stats.add(function, False, **sums)
             for item in items:
                 self.task_failed(client, first + item, function, "it raised")
 
     def task_failed(self, client: bytes, number: int, function: str, reason: str) -> None:
         self.events.record("task_failed", time.time(), object_id(client, number), function, reason)
 
-    def ran(self, worker: bytes, pid: int, packed: bytes, stats: list[Any]) -> None:
+    def record_worker_events(
+        self, worker: bytes, pid: int, packed: bytes, stats: list[Any]
+    ) -> None:
         """Record a worker's packed events and its task statistics.
 
         Raises:
@@ -516,10 +520,10 @@ class Catalog:
                 raise RemoteProtocolError(f"EVENTS with {batch_len} events")
             self.events.record_batch(packed)
         dropped, functions, raised, left_out = stats[:4]
-        self.sums.summed(functions)
+        self.function_stats.add_rows(functions)
         if raised:
-            self.failures.raised(worker, pid, raised, time.time())
-        self.failures.left_out += left_out
+            self.failures.add_errors(worker, pid, raised, time.time())
+        self.failures.dropped += left_out
         if dropped:
             self.events_unsent += dropped
             self.events.record("events_dropped", time.time(), worker.hex(), pid, dropped)
@@ -528,7 +532,7 @@ class Catalog:
 
     def kv(self, op: str, arguments: list[Any]) -> Any:
         """Run one key-value request: put, get, delete, exists or keys."""
-        return self.store.on_disk(partial(self._kv, op, arguments))
+        return self.store.with_reopen(partial(self._kv, op, arguments))
 
     def _kv(self, op: str, arguments: list[Any]) -> Any:
         on_disk = self.store.store  # Bypass the write-behind buffer: users rely on a stored value.
@@ -555,19 +559,19 @@ class Catalog:
         try:
             self.events.flush(now)
         except GcsError as error:
-            self._unwritable("events", error)
+            self._log_write_failure("events", error)
 
     def flush_lineage(self) -> None:
         """Write only the queued lineage."""
         try:
-            self.lineage_written = []
-            self.lineage_written = self.lineage.flush()
+            self.flushed_lineage = []
+            self.flushed_lineage = self.lineage.flush()
         except GcsError as error:
-            self._unwritable("lineage", error)
+            self._log_write_failure("lineage", error)
 
-    def _unwritable(self, subject: str, error: GcsError) -> None:
+    def _log_write_failure(self, subject: str, error: GcsError) -> None:
         self.write_failures += 1
-        if self.write_failures <= _FAILURES_SHOWN:
+        if self.write_failures <= _LOGGED_FAILURES_MAX:
             print(f"{subject} can't be written: {error}", flush=True)
 
     def statistics(self) -> dict[str, Any]:
@@ -580,12 +584,12 @@ class Catalog:
             "events_dropped": events.dropped,
             "events_unsent": self.events_unsent,
             "write_failures": self.write_failures,
-            "unwritten_keys": self.store.late,
+            "unwritten_keys": self.store.buffered_keys,
         }
 
     def close(self, now: float) -> None:
         """Flush and close. A node that is not durable skips the final write of its tables."""
-        if self._syncing is not None and not self._syncing.close():
+        if self._fsync_thread is not None and not self._fsync_thread.close():
             print(
                 "the disk hangs: the data that it has not written yet is lost with this node",
                 flush=True,
@@ -595,7 +599,10 @@ class Catalog:
         if self.durable:
             self.write()
             if not self.store.flush():
-                print(f"{self.store.late} keys are lost: the disk accepts no writes", flush=True)
+                print(
+                    f"{self.store.buffered_keys} keys are lost: the disk accepts no writes",
+                    flush=True,
+                )
         self.lineage.close()
         for close in (partial(self.events.close, now), self.store.store.close):
             try:

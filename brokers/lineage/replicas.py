@@ -27,29 +27,29 @@ from ..peers.members import Members
 from ..peers.membership import Membership
 from ..peers.relay import Relays
 from ..processes.loop import Loop
-from ..storage.lineage_log import Ledger, record_count, unpack_blob
-from .inherited_index import SealedLineage
-from .local_tables import Catalog
-from .replication import SETTLE_S, Copying, EndLineage, SendLineage
+from ..storage.lineage_log import LineageLog, record_count, unpack_blob
+from .inherited_index import LineageIndex
+from .local_tables import LocalTables
+from .replication import SETTLE_S, EndLineage, LineageReplication, SendLineage
 
-_UNREAD_S = 0.002
-_LOOK_S = 0.05
+_SUBMISSION_WAIT_S = 0.002
+_BARRIER_POLL_S = 0.05
 """The polling interval while messages wait at the barrier."""
 SEALED_MAX = 16
 """The number of dead nodes whose lineage is retained. Beyond it the oldest is deleted."""
 
 
 @define
-class _Copy:
+class _Replica:
     """The replica of one job's lineage, from one incarnation of another node."""
 
-    ledger: Ledger
+    log: LineageLog
     sealed: bool = False
-    index: SealedLineage | None = None
+    index: LineageIndex | None = None
     """The replica's index, once this node uses it for reconstruction."""
 
 
-class LineageCopies:
+class LineageReplicas:
     """The sending and the receiving side of lineage replication on one node.
 
     Args:
@@ -66,7 +66,7 @@ class LineageCopies:
         node: NodeId,
         members: Members,
         membership: Membership,
-        local_tables: Catalog,
+        local_tables: LocalTables,
         *,
         relays: Relays,
         loop: Loop,
@@ -75,25 +75,25 @@ class LineageCopies:
     ) -> None:
         self._members = members
         self._membership = membership
-        self._catalog = local_tables
+        self._local_tables = local_tables
         self._loop = loop
         self._path = Path(path)
-        self.copying = Copying(node, copies, SETTLE_S)
-        self.kept: dict[tuple[NodeId, int], dict[str, _Copy]] = {}
+        self.replication = LineageReplication(node, copies, SETTLE_S)
+        self.replicas: dict[tuple[NodeId, int], dict[str, _Replica]] = {}
         """The replicas by (node, incarnation), and then by job."""
         self.failures = 0
         """The number of failed writes to replicas."""
         self._relays = relays
         self._is_urgent = False
-        self._unread: dict[ProcessId, tuple[int, float]] = {}
+        self._awaited_submissions: dict[ProcessId, tuple[int, float]] = {}
         """By process: a task whose reference arrived before its submission, which takes another
         route, and the deadline for that submission. An actor call never has one."""
-        self._round: dict[str, int] = {}
+        self._barrier_positions: dict[str, int] = {}
         """By job, the position that must be replicated before the barrier opens."""
-        self._keeper: NodeId = b""
-        self.on_keeper: Callable[[], None] = lambda: None
+        self._first_backup: NodeId = b""
+        self.on_first_backup_changed: Callable[[], None] = lambda: None
         """Called when the first backup changes, so that the node can register it with the GCS."""
-        self.is_named: Callable[[], bool] = lambda: True
+        self.is_successor_registered: Callable[[], bool] = lambda: True
         """Returns whether the GCS knows that backup as the successor, or can't be reached."""
         if self._path.exists():
             shutil.rmtree(self._path)
@@ -102,113 +102,122 @@ class LineageCopies:
 
     def node_joined(self, node: NodeId) -> None:
         """Consider a newly linked node as a backup."""
-        self.copying.node_joined(node, self._loop.now)
+        self.replication.node_joined(node, self._loop.now)
         self._perform()
 
     def node_lost(self, node: NodeId) -> None:
         """Replace a backup whose link has closed. Only the GCS decides whether it is dead."""
-        self.copying.node_lost(node, self._loop.now)
+        self.replication.node_lost(node, self._loop.now)
         self._perform()
 
     def job_ended(self, job: str) -> None:
         """Delete the replicas of an ended job's lineage."""
-        self.copying.job_ended(job)
+        self.replication.job_ended(job)
         self._perform()
-        for (node, incarnation), replicas in list(self.kept.items()):
-            if job in replicas and incarnation <= self._membership.ended.get(node, 0):
-                self.ended(node, incarnation, job)  # The dead writer can't send LINEAGE_ENDED.
+        for (node, incarnation), replicas in list(self.replicas.items()):
+            if job in replicas and incarnation <= self._membership.dead_incarnations.get(node, 0):
+                # The dead writer can't send LINEAGE_ENDED.
+                self.handle_lineage_ended(node, incarnation, job)
 
-    def met_all(self) -> None:
+    def on_all_linked(self) -> None:
         """Choose the backups now, because all living nodes are linked."""
-        self.copying.met_all(self._loop.now)
+        self.replication.on_all_linked(self._loop.now)
         self._perform()
 
-    def shared(self, process: ProcessId, number: int = 0) -> None:
+    def on_ref_shared(self, process: ProcessId, number: int = 0) -> None:
         """Hold back a process's messages until the lineage of its shared ref is replicated.
 
         Args:
             number: the ref's task number if its task has no result yet, else 0.
         """
-        if self.copying.has_others:
+        if self.replication.has_candidates:
             self._is_urgent = True
-            self._relays.fence.shared(process)
-            if number > self._catalog.last_tasks.get(process, 0):
-                self._unread[process] = number, self._loop.now + _UNREAD_S
+            self._relays.lineage_barrier.reference_shared(process)
+            if number > self._local_tables.last_tasks.get(process, 0):
+                self._awaited_submissions[process] = number, self._loop.now + _SUBMISSION_WAIT_S
 
-    def _unread_s(self) -> float:
+    def _submission_wait_s(self) -> float:
         """Return how long to wait for submissions whose references arrived first."""
-        if self._unread:
-            now, last = self._loop.now, self._catalog.last_tasks
-            self._unread = {
+        if self._awaited_submissions:
+            now, last = self._loop.now, self._local_tables.last_tasks
+            self._awaited_submissions = {
                 process: (number, until)
-                for process, (number, until) in self._unread.items()
+                for process, (number, until) in self._awaited_submissions.items()
                 if number > last.get(process, 0) and until > now
             }
-            return max((until - now for _number, until in self._unread.values()), default=0.0)
+            return max(
+                (until - now for _number, until in self._awaited_submissions.values()), default=0.0
+            )
         return 0.0
 
     @property
     def due_s(self) -> float:
         """The seconds until serve() has work to do."""
-        barrier = self._relays.fence
-        if self._is_urgent and not barrier.is_copying:
-            return self._unread_s()
-        return float("inf") if barrier.is_open else _LOOK_S
+        barrier = self._relays.lineage_barrier
+        if self._is_urgent and not barrier.is_replicating:
+            return self._submission_wait_s()
+        return float("inf") if barrier.is_open else _BARRIER_POLL_S
 
     def serve(self) -> None:
         """Replicate the lineage that the barrier awaits, and release the unblocked messages."""
-        barrier = self._relays.fence
-        if not (self._is_urgent or barrier.is_copying):
+        barrier = self._relays.lineage_barrier
+        if not (self._is_urgent or barrier.is_replicating):
             return
-        if barrier.is_copying and self._has_round():
-            barrier.ends()
-        if self._is_urgent and not barrier.is_copying and not self._unread_s():
+        if barrier.is_replicating and self._is_barrier_satisfied():
+            barrier.finish_round()
+        if self._is_urgent and not barrier.is_replicating and not self._submission_wait_s():
             self._is_urgent = False
-            self._catalog.flush_lineage()
-            self._round = {each.job: each.end for each in self._catalog.lineage_written}
-            barrier.begins()
-            self._written()
-            if self._has_round():
-                barrier.ends()
-        for message in barrier.ready():
-            self._relays.pass_on(message)
+            self._local_tables.flush_lineage()
+            self._barrier_positions = {
+                each.job: each.end for each in self._local_tables.flushed_lineage
+            }
+            barrier.start_round()
+            self._replicate_flushed()
+            if self._is_barrier_satisfied():
+                barrier.finish_round()
+        for message in barrier.pop_ready():
+            self._relays.send_now(message)
 
-    def _has_round(self) -> bool:
+    def _is_barrier_satisfied(self) -> bool:
         """Return whether the successor has the awaited lineage, or no node can store it."""
-        replication = self.copying
-        return not replication.can_keep or (self.is_named() and replication.has(self._round))
+        replication = self.replication
+        return not replication.can_replicate or (
+            self.is_successor_registered() and replication.is_replicated(self._barrier_positions)
+        )
 
-    def _written(self) -> None:
+    def _replicate_flushed(self) -> None:
         now = self._loop.now
-        for each in self._catalog.lineage_written:
-            self.copying.written(each.job, each.first, each.end, now)
+        for each in self._local_tables.flushed_lineage:
+            self.replication.on_flushed(each.job, each.first, each.end, now)
         self._perform()
 
-    def sweep(self) -> None:
+    def tick(self) -> None:
         """Send new lineage and seal replicas. Call this a few times a second, after a flush."""
-        self.copying.tick(self._loop.now)
-        self._written()
+        self.replication.tick(self._loop.now)
+        self._replicate_flushed()
         self._seal()
 
     def _perform(self) -> None:
-        while self.copying.commands:
-            commands, self.copying.commands = self.copying.commands, []
+        while self.replication.commands:
+            commands, self.replication.commands = self.replication.commands, []
             for command in commands:
                 if isinstance(command, SendLineage):
                     self._send(command)
                 elif isinstance(command, EndLineage):
                     incarnation = self._membership.incarnation
-                    self._tell(command.node, peer_messages.LINEAGE_ENDED, incarnation, command.job)
-        if self.copying.keeper != self._keeper:
-            self._keeper = self.copying.keeper
-            self.on_keeper()
+                    self._send_message(
+                        command.node, peer_messages.LINEAGE_ENDED, incarnation, command.job
+                    )
+        if self.replication.first_backup != self._first_backup:
+            self._first_backup = self.replication.first_backup
+            self.on_first_backup_changed()
 
     def _send(self, command: SendLineage) -> None:
         positions: list[int] = []
         blobs: list[bytes] = []
         size = 0
         end = command.position
-        for position, blob in self._catalog.lineage.read(command.job, command.position):
+        for position, blob in self._local_tables.lineage.read(command.job, command.position):
             if size and size + len(blob) > LINEAGE_MESSAGE_BYTES_MAX:
                 break
             size += len(blob)
@@ -217,7 +226,7 @@ class LineageCopies:
                 positions.append(position)
                 blobs.append(blob)
         incarnation = self._membership.incarnation
-        if size and not self._tell(
+        if size and not self._send_message(
             command.node,
             peer_messages.LINEAGE,
             incarnation,
@@ -226,21 +235,21 @@ class LineageCopies:
             payloads=tuple(blobs),
         ):
             size = 0
-        self.copying.sent(command.node, command.job, size)
+        self.replication.on_sent(command.node, command.job, size)
 
-    def _tell(
+    def _send_message(
         self, node: NodeId, kind: int, *fields: Any, payloads: tuple[bytes, ...] = ()
     ) -> bool:
         return self._members.send(node, kind, *fields, payloads=payloads)
 
-    def acknowledged(self, node: NodeId, job: str, position: int) -> None:
+    def handle_ack(self, node: NodeId, job: str, position: int) -> None:
         """Handle LINEAGE_ACK: a backup has written the lineage below this position."""
-        self.copying.kept(node, job, position, self._loop.now)
+        self.replication.on_ack(node, job, position, self._loop.now)
         self._perform()
 
     # -- replicas of other nodes' lineage --------------------------------------------------------
 
-    def received(
+    def handle_lineage(
         self, node: NodeId, incarnation: int, job: str, positions: list[int], *blobs: Payload
     ) -> None:
         """Handle LINEAGE: store blobs at these positions. The extra last position is their end.
@@ -256,7 +265,7 @@ class LineageCopies:
         if any(each is None for each in records):
             raise errors.RemoteProtocolError("LINEAGE that is damaged")
         try:
-            log = self._copy_of(node, incarnation, job).ledger
+            log = self._replica_of(node, incarnation, job).log
             for position, each in zip(positions, records, strict=False):
                 assert each is not None
                 if position > log.next_position:
@@ -269,38 +278,38 @@ class LineageCopies:
             self.failures += 1
             print(f"lineage of node {node.hex()} can't be kept: {error}", flush=True)
             stored_end = positions[0]
-        self._tell(node, peer_messages.LINEAGE_KEPT, job, stored_end)
+        self._send_message(node, peer_messages.LINEAGE_ACK, job, stored_end)
 
-    def _copy_of(self, node: NodeId, incarnation: int, job: str) -> _Copy:
-        replicas = self.kept.setdefault((node, incarnation), {})
+    def _replica_of(self, node: NodeId, incarnation: int, job: str) -> _Replica:
+        replicas = self.replicas.setdefault((node, incarnation), {})
         replica = replicas.get(job)
         if replica is None:
             path = self._path / f"{node.hex()}-{incarnation}" / (job or "none")
-            replica = replicas[job] = _Copy(self._catalog.new_ledger(path))
+            replica = replicas[job] = _Replica(self._local_tables.open_replica_log(path))
         return replica
 
-    def ended(self, node: NodeId, incarnation: int, job: str) -> None:
+    def handle_lineage_ended(self, node: NodeId, incarnation: int, job: str) -> None:
         """Handle LINEAGE_ENDED: delete the replica of another node's ended job."""
-        replicas = self.kept.get((node, incarnation), {})
+        replicas = self.replicas.get((node, incarnation), {})
         replica = replicas.pop(job, None)
         if replica is not None:
-            replica.ledger.discard()
+            replica.log.discard()
         if not replicas:
-            self.kept.pop((node, incarnation), None)
+            self.replicas.pop((node, incarnation), None)
 
-    def of_dead(self, node: NodeId) -> dict[str, SealedLineage]:
+    def indexes_of(self, node: NodeId) -> dict[str, LineageIndex]:
         """Return an index of each job's replica of a dead node's lineage."""
-        indexes: dict[str, SealedLineage] = {}
-        for (writer, _incarnation), replicas in self.kept.items():
+        indexes: dict[str, LineageIndex] = {}
+        for (writer, _incarnation), replicas in self.replicas.items():
             for job, replica in replicas.items() if writer == node else ():
-                replica.index = replica.index or SealedLineage(replica.ledger)
+                replica.index = replica.index or LineageIndex(replica.log)
                 indexes[job] = replica.index
         return indexes
 
     def _seal(self) -> None:
         """Seal the replicas of the incarnations that the GCS has declared dead."""
-        ended = self._membership.ended
-        for (node, incarnation), replicas in self.kept.items():
+        ended = self._membership.dead_incarnations
+        for (node, incarnation), replicas in self.replicas.items():
             if incarnation <= ended.get(node, 0) and not all(
                 each.sealed for each in replicas.values()
             ):
@@ -308,15 +317,17 @@ class LineageCopies:
                     replica.sealed = True
                     print(
                         f"the lineage of job {job or 'none'} on node {node.hex()}, incarnation"
-                        f" {incarnation}, ends at {replica.ledger.next_position}: its node is dead",
+                        f" {incarnation}, ends at {replica.log.next_position}: its node is dead",
                         flush=True,
                     )
         sealed = [
-            key for key, replicas in self.kept.items() if any(c.sealed for c in replicas.values())
+            key
+            for key, replicas in self.replicas.items()
+            if any(c.sealed for c in replicas.values())
         ]
         for key in sealed[: max(0, len(sealed) - SEALED_MAX)]:
-            for replica in self.kept.pop(key).values():
-                replica.ledger.discard()
+            for replica in self.replicas.pop(key).values():
+                replica.log.discard()
 
     # -- inspection ------------------------------------------------------------------------------
 
@@ -327,26 +338,26 @@ class LineageCopies:
                 "node": node.hex(),
                 "incarnation": incarnation,
                 "job": job,
-                "records": replica.ledger.next_position,
-                "bytes": replica.ledger.statistics().stored_bytes,
+                "records": replica.log.next_position,
+                "bytes": replica.log.statistics().stored_bytes,
                 "sealed": replica.sealed,
             }
-            for (node, incarnation), replicas in self.kept.items()
+            for (node, incarnation), replicas in self.replicas.items()
             for job, replica in replicas.items()
         ]
 
     def statistics(self) -> dict[str, Any]:
         """Return the state of this node's backups and of the replicas that it stores."""
         return {
-            "kept_by": sorted(each.hex() for each in self.copying.backups),
-            "not_kept_yet": self.copying.behind(),
+            "kept_by": sorted(each.hex() for each in self.replication.backups),
+            "not_kept_yet": self.replication.lag(),
             "failures": self.failures,
             "copies": self.rows(),
         }
 
     def close(self) -> None:
         """Delete all replicas."""
-        for replicas in self.kept.values():
+        for replicas in self.replicas.values():
             for replica in replicas.values():
-                replica.ledger.discard()
-        self.kept.clear()
+                replica.log.discard()
+        self.replicas.clear()

@@ -44,14 +44,14 @@ Command = SendLineage | EndLineage
 class _Backup:
     """The replication state of one backup."""
 
-    kept: dict[str, int]
+    acked: dict[str, int]
     """By job: the position below which the backup has all available records."""
     sending: str | None = None
     """The job whose records are in flight to the backup."""
-    left_alone_until: float = 0.0
+    retry_at: float = 0.0
 
 
-class Copying:
+class LineageReplication:
     """The replication state of one node's lineage.
 
     Args:
@@ -69,7 +69,7 @@ class Copying:
         self.full: set[NodeId] = set()
         """The nodes that could not store their last message."""
         self.backups: dict[NodeId, _Backup] = {}
-        self.ledgers: dict[str, tuple[int, int]] = {}
+        self.ranges: dict[str, tuple[int, int]] = {}
         """By job: the range [first, end) of records to replicate."""
         self.commands: list[Command] = []
 
@@ -81,7 +81,7 @@ class Copying:
         self.nodes.add(node)
         self._choose(now)
 
-    def met_all(self, now: float) -> None:
+    def on_all_linked(self, now: float) -> None:
         """Choose the backups now, because all living nodes are linked."""
         if now < self._chooses_at:
             self._chooses_at = now
@@ -104,78 +104,78 @@ class Copying:
         )
         for node in others[: max(0, self.copies - len(self.backups))]:
             self.backups[node] = _Backup({})
-            self._next(node, now)
+            self._send_next(node, now)
 
     @property
-    def keeper(self) -> NodeId:
+    def first_backup(self) -> NodeId:
         """The backup that was chosen first and is this node's successor, or b""."""
         return next(iter(self.backups), b"")
 
-    def has(self, ends: dict[str, int]) -> bool:
+    def is_replicated(self, ends: dict[str, int]) -> bool:
         """Return whether the first backup has these jobs' records up to these positions."""
         for backup in self.backups.values():
             return all(
-                backup.kept.get(job, 0) >= end for job, end in ends.items() if job in self.ledgers
+                backup.acked.get(job, 0) >= end for job, end in ends.items() if job in self.ranges
             )
         return False
 
     @property
-    def has_others(self) -> bool:
+    def has_candidates(self) -> bool:
         """Whether replication is enabled and there is another node."""
         return bool(self.nodes and self.copies)
 
     @property
-    def can_keep(self) -> bool:
+    def can_replicate(self) -> bool:
         """Whether some node is believed to have space for a replica."""
         return bool(self.nodes - self.full and self.copies)
 
     # -- this node's logs ------------------------------------------------------------------------
 
-    def written(self, job: str, first: int, end: int, now: float) -> None:
+    def on_flushed(self, job: str, first: int, end: int, now: float) -> None:
         """Record that a job's records [first, end) are on this node's disk, and replicate them."""
-        if self.ledgers.get(job) != (first, end):
-            self.ledgers[job] = first, end
+        if self.ranges.get(job) != (first, end):
+            self.ranges[job] = first, end
             for node in self.backups:
-                self._next(node, now)
+                self._send_next(node, now)
 
     def job_ended(self, job: str) -> None:
         """Stop replicating an ended job, and have its replicas deleted."""
-        self.ledgers.pop(job, None)
+        self.ranges.pop(job, None)
         for node, backup in self.backups.items():
-            if backup.kept.pop(job, None) is not None or backup.sending == job:
+            if backup.acked.pop(job, None) is not None or backup.sending == job:
                 self.commands.append(EndLineage(node, job))
 
     # -- sends and acknowledgements --------------------------------------------------------------
 
-    def sent(self, node: NodeId, job: str, nbytes: int) -> None:
+    def on_sent(self, node: NodeId, job: str, nbytes: int) -> None:
         """Record the bytes sent for a SendLineage. 0 means that there was no data or no link."""
         backup = self.backups.get(node)
         if backup is not None and backup.sending == job and not nbytes:
             backup.sending = None
 
-    def kept(self, node: NodeId, job: str, position: int, now: float) -> None:
+    def on_ack(self, node: NodeId, job: str, position: int, now: float) -> None:
         """Record that a backup has all of a job's records below a position."""
         backup = self.backups.get(node)
         if backup is None:
             return
-        if job in self.ledgers:
-            if position <= backup.kept.get(job, 0):
-                backup.left_alone_until = now + RETRY_S  # Its disk is probably full.
+        if job in self.ranges:
+            if position <= backup.acked.get(job, 0):
+                backup.retry_at = now + RETRY_S  # Its disk is probably full.
                 self.full.add(node)
             else:
                 self.full.discard(node)
-            backup.kept[job] = position
+            backup.acked[job] = position
         if backup.sending == job:
             backup.sending = None
         if node in self.full and self.nodes - self.full - self.backups.keys():
             self._replace(node, now)
         else:
-            self._next(node, now)
+            self._send_next(node, now)
 
     def _replace(self, node: NodeId, now: float) -> None:
         """Replace a backup that can't write, because a process may be waiting at the barrier."""
         backup = self.backups.pop(node)
-        self.commands.extend(EndLineage(node, job) for job in backup.kept)
+        self.commands.extend(EndLineage(node, job) for job in backup.acked)
         self._choose(now)
 
     def tick(self, now: float) -> None:
@@ -183,29 +183,29 @@ class Copying:
         if not self.backups:
             self._choose(now)
         for node in self.backups:
-            self._next(node, now)
+            self._send_next(node, now)
 
-    def _next(self, node: NodeId, now: float) -> None:
+    def _send_next(self, node: NodeId, now: float) -> None:
         backup = self.backups[node]
-        if backup.sending is not None or now < backup.left_alone_until:
+        if backup.sending is not None or now < backup.retry_at:
             return
-        for job, (first, end) in self.ledgers.items():
-            position = max(first, backup.kept.get(job, 0))
+        for job, (first, end) in self.ranges.items():
+            position = max(first, backup.acked.get(job, 0))
             if position < end:
                 # Move the job to the end, so that jobs are served round-robin.
-                self.ledgers[job] = self.ledgers.pop(job)
+                self.ranges[job] = self.ranges.pop(job)
                 backup.sending = job
                 self.commands.append(SendLineage(node, job, position))
                 return
 
     # -- inspection ------------------------------------------------------------------------------
 
-    def behind(self) -> int:
+    def lag(self) -> int:
         """Return the number of records that the backups lack, summed over all backups."""
         return sum(
-            max(0, end - max(first, backup.kept.get(job, 0)))
+            max(0, end - max(first, backup.acked.get(job, 0)))
             for backup in self.backups.values()
-            for job, (first, end) in self.ledgers.items()
+            for job, (first, end) in self.ranges.items()
         )
 
     def check(self) -> None:
@@ -215,8 +215,8 @@ class Copying:
         if self.backups or not self._settle_s:
             assert len(self.backups) == min(self.copies, len(self.nodes))
         for backup in self.backups.values():
-            assert backup.kept.keys() <= self.ledgers.keys(), (
+            assert backup.acked.keys() <= self.ranges.keys(), (
                 "a backup position for a job that has ended"
             )
-        for first, end in self.ledgers.values():
+        for first, end in self.ranges.values():
             assert 0 <= first <= end

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-_LOOK_BACK = 64
+_SEARCH_DEPTH = 64
 """The number of free-list entries that are searched for a block of the same process. The search
 takes microseconds, and the first touch of another process's pages takes 100. With 8 workers, a
 depth of 16 would miss twice as often."""
@@ -44,7 +44,7 @@ class Allocator:
         self._capacity = capacity_bytes // page_bytes
         self._used: dict[int, int] = {}
         self._quick: dict[int, list[int]] = {}
-        self._had: dict[int, bytes] = {}
+        self._last_user: dict[int, bytes] = {}
         """The process that last got the extent at each start page, while it is used or in a quick
         list."""
         self._blocks = _FreeBlocks()
@@ -71,14 +71,14 @@ class Allocator:
         pages = -(-nbytes // self._page_bytes)
         quick = self._quick.get(pages)
         if quick:
-            return self._hand_out(self._take_quick(quick, process), pages, process)
+            return self._mark_used(self._take_quick(quick, process), pages, process)
         start = self._blocks.take(pages)
         if start is None and self._quick:
             self._empty_quick_lists()
             start = self._blocks.take(pages)
         if start is None:
             start = self._take_frontier(pages, may_grow)
-        return None if start is None else self._hand_out(start, pages, process)
+        return None if start is None else self._mark_used(start, pages, process)
 
     def free(self, offset: int) -> int:
         """Free an extent and return its length in bytes.
@@ -114,23 +114,23 @@ class Allocator:
             )
             end, before = start + pages, kind
         assert end == self._frontier <= self._capacity
-        assert len(self._had) == len(blocks) - len(self._blocks.items())
+        assert len(self._last_user) == len(blocks) - len(self._blocks.items())
         assert self.used_bytes == sum(self._used.values()) * self._page_bytes
         assert 0 <= self._committed <= self._capacity
 
     # -- internals -------------------------------------------------------------------------------
 
     def _take_quick(self, quick: list[int], process: bytes) -> int:
-        last_user = self._had
+        last_user = self._last_user
         if last_user[quick[-1]] != process:
-            for at in range(len(quick) - 2, max(-1, len(quick) - _LOOK_BACK - 1), -1):
+            for at in range(len(quick) - 2, max(-1, len(quick) - _SEARCH_DEPTH - 1), -1):
                 if last_user[quick[at]] == process:
                     return quick.pop(at)
         return quick.pop()
 
-    def _hand_out(self, start: int, pages: int, process: bytes) -> Extent:
+    def _mark_used(self, start: int, pages: int, process: bytes) -> Extent:
         self._used[start] = pages
-        self._had[start] = process
+        self._last_user[start] = process
         nbytes = pages * self._page_bytes
         self.used_bytes += nbytes
         fresh = start + pages > self._committed
@@ -153,7 +153,7 @@ class Allocator:
         """Coalesce the blocks in the quick lists. The amortized cost is one step for each free."""
         for pages, starts in self._quick.items():
             for start in starts:
-                del self._had[start]
+                del self._last_user[start]
                 self._blocks.add(start, pages)
         self._quick.clear()
 
@@ -165,7 +165,7 @@ class _FreeBlocks:
         self._pages_at: dict[int, int] = {}
         self._start_before: dict[int, int] = {}
         self._bins: dict[int, dict[int, int]] = {}
-        self._filled = 0  # Bit b is set if bin b has a block.
+        self._nonempty_bins = 0  # Bit b is set if bin b has a block.
 
     def items(self) -> list[tuple[int, int]]:
         """Return (start, pages) of every block."""
@@ -191,7 +191,7 @@ class _FreeBlocks:
         self._start_before[start + pages] = start
         index = _bin_of(pages)
         self._bins.setdefault(index, {})[start] = pages
-        self._filled |= 1 << index
+        self._nonempty_bins |= 1 << index
 
     def remove(self, start: int, pages: int) -> None:
         del self._pages_at[start]
@@ -200,7 +200,7 @@ class _FreeBlocks:
         blocks = self._bins[index]
         del blocks[start]
         if not blocks:
-            self._filled &= ~(1 << index)
+            self._nonempty_bins &= ~(1 << index)
 
     def take(self, pages: int) -> int | None:
         """Cut `pages` from a block that fits well, and return the start; None if none fits."""
@@ -218,7 +218,7 @@ class _FreeBlocks:
         for start, size in reversed(self._bins.get(index, {}).items()):
             if size >= pages:  # Blocks of one bin differ by a quarter at most.
                 return start, size
-        larger = self._filled >> (index + 1)
+        larger = self._nonempty_bins >> (index + 1)
         if not larger:
             return None
         index += (larger & -larger).bit_length()
@@ -228,7 +228,7 @@ class _FreeBlocks:
         """Assert that the three indexes of the blocks agree."""
         seen = 0
         for index, blocks in self._bins.items():
-            assert bool(blocks) == bool(self._filled >> index & 1), (
+            assert bool(blocks) == bool(self._nonempty_bins >> index & 1), (
                 f"bin {index} disagrees with its bit"
             )
             for start, pages in blocks.items():

@@ -22,13 +22,13 @@ from typing import Any
 from zray.protocol.ids import NodeId
 
 
-class HoldFence:
+class BorrowBarrier:
     """The unacknowledged ADD_REF messages of one node, and the messages that wait for them."""
 
     def __init__(self) -> None:
         self._sent = 0
         """The number of ADD_REF messages sent, which is also the sequence number of the latest."""
-        self._unanswered: dict[NodeId, deque[int]] = {}
+        self._unacked: dict[NodeId, deque[int]] = {}
         """The unacknowledged sequence numbers by owner node, oldest first. No queue is empty."""
         self._waiting: dict[NodeId, deque[tuple[int, Any]]] = {}
         """(latest earlier sequence number, message) by receiver, in order. No queue is empty."""
@@ -36,21 +36,21 @@ class HoldFence:
     @property
     def is_open(self) -> bool:
         """Return whether every message may be sent at once."""
-        return not self._unanswered and not self._waiting
+        return not self._unacked and not self._waiting
 
-    def held(self, owner_node: NodeId) -> None:
+    def ref_added(self, owner_node: NodeId) -> None:
         """Record an ADD_REF that is sent to this node now, or as soon as it is connected."""
         self._sent += 1
-        self._unanswered.setdefault(owner_node, deque()).append(self._sent)
+        self._unacked.setdefault(owner_node, deque()).append(self._sent)
 
-    def counted(self, owner_node: NodeId, count: int) -> None:
+    def acknowledged(self, owner_node: NodeId, count: int) -> None:
         """Record that an owner node has acknowledged ``count`` more ADD_REF messages."""
-        unacked = self._unanswered.get(owner_node)
+        unacked = self._unacked.get(owner_node)
         while unacked and count > 0:
             unacked.popleft()
             count -= 1
         if not unacked:
-            self._unanswered.pop(owner_node, None)
+            self._unacked.pop(owner_node, None)
 
     def admit(self, receiver: NodeId, message: Any) -> bool:
         """Return whether a message may be sent now. If not, queue it for ready()."""
@@ -76,28 +76,24 @@ class HoldFence:
     def _oldest(self, receiver: NodeId) -> int:
         """Return the oldest sequence number that blocks messages to this receiver."""
         return min(
-            (
-                numbers[0]
-                for owner_node, numbers in self._unanswered.items()
-                if owner_node != receiver
-            ),
+            (numbers[0] for owner_node, numbers in self._unacked.items() if owner_node != receiver),
             default=self._sent + 1,
         )
 
     def node_lost(self, node: NodeId) -> None:
         """Stop waiting for a lost node, and drop the messages for it."""
-        self._unanswered.pop(node, None)
+        self._unacked.pop(node, None)
         self._waiting.pop(node, None)
 
     def statistics(self) -> dict[str, int]:
         return {
-            "unanswered_holds": sum(map(len, self._unanswered.values())),
+            "unanswered_holds": sum(map(len, self._unacked.values())),
             "waiting_messages": sum(map(len, self._waiting.values())),
         }
 
     def check(self) -> None:
         """Assert that every queued message is still blocked."""
-        assert all(self._unanswered.values())
+        assert all(self._unacked.values())
         for receiver, waiting in self._waiting.items():
             assert waiting
             assert waiting[0][0] >= self._oldest(receiver), "a message waits for nothing"

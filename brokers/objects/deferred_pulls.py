@@ -17,7 +17,7 @@ WAIT_S = 5.0
 """A pull fails if none of its sources has connected within this time."""
 
 
-class UnreachedPulls:
+class DeferredPulls:
     """The deferred pulls of one node."""
 
     def __init__(self) -> None:
@@ -26,7 +26,7 @@ class UnreachedPulls:
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def wait(self, pull: Pull, now: float) -> None:
+    def defer(self, pull: Pull, now: float) -> None:
         """Defer a pull. Deferring it again updates its sources but not its deadline."""
         until = now + WAIT_S
         before = self._waiting.get(pull.object)
@@ -34,7 +34,7 @@ class UnreachedPulls:
             until = before[0]
         self._waiting[pull.object] = until, pull
 
-    def joined(self, node: NodeId) -> list[Pull]:
+    def node_joined(self, node: NodeId) -> list[Pull]:
         """Remove and return the pulls that can start now that this node is connected."""
         ready = [pull for _until, pull in self._waiting.values() if node in pull.sources]
         for pull in ready:
@@ -45,7 +45,7 @@ class UnreachedPulls:
         """Cancel a pull. Return False if it was not deferred."""
         return self._waiting.pop(object_id, None) is not None
 
-    def failed(self, now: float, is_connecting: Callable[[NodeId], bool]) -> list[ObjectId]:
+    def take_failed(self, now: float, is_connecting: Callable[[NodeId], bool]) -> list[ObjectId]:
         """Remove and return the pulls that have timed out or have no source left to wait for."""
         failed = [
             object_id

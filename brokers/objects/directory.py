@@ -46,25 +46,25 @@ from zray.protocol.ids import NodeId, ObjectId, ProcessId, owner_of
 from zray.protocol.purposes import Purpose
 
 from .drain import Evacuation
-from .orphaned_results import left_behind
-from .ownership import Homes
+from .orphaned_results import orphaned_results
+from .ownership import Ownership
 from .reconstruction import Reconstruction
-from .replication import SecondCopies
+from .replication import ObjectReplication
 from .types import (
-    ESTATE,
+    FAILOVER_HOLDER,
     LINEAGE,
-    TAKEOVER,
+    RESTART_HOLDER,
     Absent,
     CancelPull,
     Command,
-    CopyGone,
+    CopyDropped,
     DeleteSpilled,
-    Entry,
-    Found,
     FreeExtent,
     Locate,
+    LocateReply,
+    ObjectEntry,
     Pull,
-    ReleaseAt,
+    RemoveRemoteRef,
     Restore,
     Serve,
     StoredHere,
@@ -79,57 +79,64 @@ class ObjectDirectory:
     """The entries of all shared objects that one node knows."""
 
     def __init__(self, node_id: NodeId = b"") -> None:
-        self.home = node_id
+        self.node_id = node_id
         """This node's id, or b"" if the node is not in a cluster."""
-        self.entries: dict[ObjectId, Entry] = {}
-        self.alive: set[ProcessId] = {LINEAGE, TAKEOVER, ESTATE}
+        self.entries: dict[ObjectId, ObjectEntry] = {}
+        self.alive: set[ProcessId] = {LINEAGE, FAILOVER_HOLDER, RESTART_HOLDER}
         """The holders whose references count: local processes, other nodes and internal holders."""
         self.nodes: set[NodeId] = set()
         """The other nodes that are connected."""
-        self.gone: set[NodeId] = set()
+        self.lost_nodes: set[NodeId] = set()
         self.held_by: dict[ProcessId, set[ObjectId]] = {}
         self._awaited_by: dict[ProcessId, set[ObjectId]] = {}
         """The objects that each process waits for, usually far fewer than it holds."""
         self.actors: set[ObjectId] = set()
         """The live actors that this node owns."""
         self.commands: list[Command] = []
-        self.homes = Homes(self, resolve=self._resolve, settle=self._settle)
-        self.is_foreign = self.homes.is_foreign
+        self.ownership = Ownership(
+            self, resolve=self._resolve, drop_if_unreferenced=self._drop_if_unreferenced
+        )
+        self.is_foreign = self.ownership.is_foreign
         """Returns whether another node is an object's owner node."""
         self.evacuation = Evacuation(self)
-        self.copies = SecondCopies(self, resolve=self._resolve)
+        self.replication = ObjectReplication(self, resolve=self._resolve)
         self.reconstruction = Reconstruction(
-            self, resolve=self._resolve, refuse=self._refuse, settle=self._settle
+            self,
+            resolve=self._resolve,
+            fail_waiters=self._fail_waiters,
+            drop_if_unreferenced=self._drop_if_unreferenced,
         )
         self.owner_died_outcome = b""
         """The error for an object whose owner died before it had a value. The node sets these
         four."""
         self.lost_outcome = b""
-        self.home_died_outcome = b""
+        self.owner_node_died_outcome = b""
         """The error for an object whose owner node has died, if there is no local copy."""
-        self.copies_died_outcome = b""
+        self.all_copies_lost_outcome = b""
         """The error for an object whose copies were all on dead nodes."""
 
     def process_joined(self, process: ProcessId) -> None:
         """Start counting the references of a process."""
         self.alive.add(process)
 
-    def entry(self, object_id: ObjectId) -> Entry:
+    def entry(self, object_id: ObjectId) -> ObjectEntry:
         """Return the entry of an object, creating it if necessary."""
         entry = self.entries.get(object_id)
         if entry is None:
-            entry = self.entries[object_id] = Entry()
+            entry = self.entries[object_id] = ObjectEntry()
             entry.known = self.is_foreign(object_id)  # Only its owner node knows whether it exists.
-            if self.homes.is_inherited(object_id):
+            if self.ownership.is_taken_over(object_id):
                 entry.known = True
-                if not self.homes.gathers(object_id):
-                    entry.outcome = self.copies_died_outcome
+                if not self.ownership.awaits_reports(object_id):
+                    entry.outcome = self.all_copies_lost_outcome
             if object_id in self.actors:
                 # All handles were released, but a process found the actor by name before it ended.
-                entry.counts_handles()
+                entry.mark_as_actor()
         return entry
 
-    def add(self, object_id: ObjectId, entry: Entry, holder: bytes, delta: int) -> None:
+    def adjust_refs(
+        self, object_id: ObjectId, entry: ObjectEntry, holder: bytes, delta: int
+    ) -> None:
         """Change a holder's reference count by ``delta``. Dead holders are ignored."""
         if len(holder) == 8 and holder not in self.alive:
             return
@@ -142,34 +149,34 @@ class ObjectDirectory:
             entry.holders.pop(holder, None)
             if len(holder) == 8:
                 self.held_by.get(holder, set()).discard(object_id)
-                if entry.registered != holder:
+                if entry.registered_for != holder:
                     entry.pinned.discard(holder)
-        self.homes.tell(object_id, entry)
+        self.ownership.sync_remote_ref(object_id, entry)
 
-    def _settle(self, object_id: ObjectId, entry: Entry) -> None:
+    def _drop_if_unreferenced(self, object_id: ObjectId, entry: ObjectEntry) -> None:
         """Drop an entry if nothing references it or waits for it."""
-        if entry.holders or entry.waiters or entry.registered is not None:
+        if entry.holders or entry.waiters or entry.registered_for is not None:
             return
         if self.entries.pop(object_id, None) is None:
             return
         self.evacuation.dropped(object_id)
         self.reconstruction.dropped(object_id)
-        self.copies.dropped(object_id)
+        self.replication.dropped(object_id)
         if entry.is_actor:
             self.commands.append(Unreferenced(object_id))
-        if entry.held_at_home:
-            self.commands.append(ReleaseAt(self.homes.of(object_id), object_id))
+        if entry.counted_by_owner:
+            self.commands.append(RemoveRemoteRef(self.ownership.owner_node(object_id), object_id))
         if entry.pulling is not None:
             self.commands.append(CancelPull(object_id))
-        for node in sorted(entry.kept_at):
-            self.commands.append(ReleaseAt(node, object_id))
+        for node in sorted(entry.primary_nodes):
+            self.commands.append(RemoveRemoteRef(node, object_id))
         self._drop_value(object_id, entry)
 
-    def _drop_value(self, object_id: ObjectId, entry: Entry) -> None:
+    def _drop_value(self, object_id: ObjectId, entry: ObjectEntry) -> None:
         if entry.offset >= 0:
             self.commands.append(FreeExtent(entry.offset))
             entry.offset = -1
-        copies, entry.copies = entry.copies, []
+        copies, entry.duplicate_offsets = entry.duplicate_offsets, []
         self.commands.extend(map(FreeExtent, copies))
         if entry.file is not None:
             self.commands.append(DeleteSpilled(object_id, entry.file))
@@ -178,8 +185,8 @@ class ObjectDirectory:
         for inner in contained:
             inner_entry = self.entries.get(inner)
             if inner_entry is not None:
-                self.add(inner, inner_entry, object_id, -1)
-                self._settle(inner, inner_entry)
+                self.adjust_refs(inner, inner_entry, object_id, -1)
+                self._drop_if_unreferenced(inner, inner_entry)
 
     # -- messages from processes -----------------------------------------------------------------
 
@@ -196,22 +203,24 @@ class ObjectDirectory:
         if first:
             entry = self.entry(object_id)
             entry.known = True
-            self.add(object_id, entry, process, 1)
+            self.adjust_refs(object_id, entry, process, 1)
         else:
             existing = self.entries.get(object_id)
             if existing is None:
                 return  # All references were released before the value existed.
             entry = existing
         if result is not None and entry.outcome is None:
-            self.contain(object_id, entry, contained)
+            self.add_nested_refs(object_id, entry, contained)
             self._resolve(object_id, entry, result)
-        self._settle(object_id, entry)
+        self._drop_if_unreferenced(object_id, entry)
 
-    def contain(self, object_id: ObjectId, entry: Entry, contained: list[ObjectId]) -> None:
+    def add_nested_refs(
+        self, object_id: ObjectId, entry: ObjectEntry, contained: list[ObjectId]
+    ) -> None:
         """Make an object a holder of the references nested in its value."""
         entry.contained.extend(contained)
         for inner in contained:
-            self.add(inner, self.entry(inner), object_id, 1)
+            self.adjust_refs(inner, self.entry(inner), object_id, 1)
 
     def register(
         self,
@@ -223,19 +232,19 @@ class ObjectDirectory:
         holder: ProcessId,
     ) -> None:
         """Handle REGISTER: an extent contains this sealed object, which is for ``holder``."""
-        entry = self._made(process, object_id, contained, holder)
-        if entry.outcome is not None and entry.outcome != self.copies_died_outcome:
+        entry = self._register_result(process, object_id, contained, holder)
+        if entry.outcome is not None and entry.outcome != self.all_copies_lost_outcome:
             # A worker stored the object before it crashed, and may have told its caller that
             # location. All extents therefore stay until the entry is dropped.
-            entry.copies.append(offset)
+            entry.duplicate_offsets.append(offset)
         else:
             entry.offset, entry.nbytes = offset, nbytes
             self._resolve(object_id, entry, outcome.stored(offset, nbytes))
-        if self.homes.of(holder) in entry.holders:
+        if self.ownership.owner_node(holder) in entry.holders:
             self.commands.append(StoredHere(object_id, nbytes, holder))
-        self._settle(object_id, entry)
+        self._drop_if_unreferenced(object_id, entry)
 
-    def hold_for(
+    def register_inline_result(
         self,
         process: ProcessId,
         object_id: ObjectId,
@@ -244,79 +253,83 @@ class ObjectDirectory:
     ) -> None:
         """Handle ADD_NESTED_REFS: an inline result for ``holder`` contains these references."""
         holder = holder or owner_of(object_id)
-        entry = self._made(process, object_id, contained, holder)
-        if self.homes.of(object_id) in entry.holders:
+        entry = self._register_result(process, object_id, contained, holder)
+        if self.ownership.owner_node(object_id) in entry.holders:
             self.commands.append(StoredHere(object_id, -1, holder))
-        self._settle(object_id, entry)
+        self._drop_if_unreferenced(object_id, entry)
 
-    def _made(
+    def _register_result(
         self, producer: ProcessId, object_id: ObjectId, contained: list[ObjectId], owner: ProcessId
-    ) -> Entry:
+    ) -> ObjectEntry:
         entry = self.entry(object_id)
-        entry.known, entry.maker = True, producer
-        self.contain(object_id, entry, contained)
-        owner_node = self.homes.of(object_id)
-        if self.is_foreign(object_id) and self.homes.of(owner) != self.home:
-            if owner_node not in entry.holders and owner_node not in self.gone:
+        entry.known, entry.producer = True, producer
+        self.add_nested_refs(object_id, entry, contained)
+        owner_node = self.ownership.owner_node(object_id)
+        if self.is_foreign(object_id) and self.ownership.owner_node(owner) != self.node_id:
+            if owner_node not in entry.holders and owner_node not in self.lost_nodes:
                 self.alive.add(owner_node)  # Its link to this node may not be established yet.
-                self.add(object_id, entry, owner_node, 1)
+                self.adjust_refs(object_id, entry, owner_node, 1)
         elif owner in self.alive:
-            entry.registered = owner
+            entry.registered_for = owner
             entry.pinned.add(owner)
         return entry
 
-    def _resolve(self, object_id: ObjectId, entry: Entry, result: bytes) -> None:
+    def _resolve(self, object_id: ObjectId, entry: ObjectEntry, result: bytes) -> None:
         entry.outcome = result
         waiters, entry.waiters = entry.waiters, {}
         for process, purpose in sorted(waiters.items()):
             self._awaited_by[process].discard(object_id)
-            self._tell(process, object_id, entry, purpose)
+            self._notify(process, object_id, entry, purpose)
 
-    def _tell(self, process: ProcessId, object_id: ObjectId, entry: Entry, purpose: int) -> None:
+    def _notify(
+        self, process: ProcessId, object_id: ObjectId, entry: ObjectEntry, purpose: int
+    ) -> None:
         """Send a waiter the outcome, or start to make the value available on this node."""
         assert entry.outcome is not None
-        if entry.outcome is self.copies_died_outcome and not self.is_foreign(object_id):
-            self.awaits(process, object_id, entry, purpose)
-            if not self.homes.gathers(object_id):
-                self.reconstruction.wanted(object_id, entry)
+        if entry.outcome is self.all_copies_lost_outcome and not self.is_foreign(object_id):
+            self.add_waiter(process, object_id, entry, purpose)
+            if not self.ownership.awaits_reports(object_id):
+                self.reconstruction.request(object_id, entry)
         elif process in self.nodes:
-            self._answer_node(process, object_id, entry, purpose)
+            self._reply_to_node(process, object_id, entry, purpose)
         elif entry.offset >= 0:
-            if process == self.home:
+            if process == self.node_id:
                 self.commands.append(Serve(object_id, entry.offset, entry.nbytes))
                 return
-            if process in entry.holders or process == entry.registered:
+            if process in entry.holders or process == entry.registered_for:
                 entry.pinned.add(process)
             self.commands.append(Locate(process, object_id, entry.outcome))
-        elif purpose == Purpose.PLACE and (entry.file is not None or entry.places):
-            self.commands.append(Locate(process, object_id, outcome.ELSEWHERE_OUTCOME))
+        elif purpose == Purpose.PLACE and (entry.file is not None or entry.locations):
+            self.commands.append(Locate(process, object_id, outcome.REMOTE_OUTCOME))
         elif entry.file is not None:
-            self.awaits(process, object_id, entry, purpose)
+            self.add_waiter(process, object_id, entry, purpose)
             if not entry.restoring:
                 entry.restoring = True
                 self.commands.append(Restore(object_id))
-        elif process == self.home:
+        elif process == self.node_id:
             self.commands.append(Absent(object_id))
-        elif entry.places:
-            self.awaits(process, object_id, entry, purpose)
+        elif entry.locations:
+            self.add_waiter(process, object_id, entry, purpose)
             self.pull(object_id, entry)
         else:
             self.commands.append(Locate(process, object_id, entry.outcome))
 
-    def awaits(self, process: ProcessId, object_id: ObjectId, entry: Entry, purpose: int) -> None:
+    def add_waiter(
+        self, process: ProcessId, object_id: ObjectId, entry: ObjectEntry, purpose: int
+    ) -> None:
         """Notify a process when the object has a value."""
-        entry.awaits(process, purpose)
+        entry.add_waiter(process, purpose)
         self._awaited_by.setdefault(process, set()).add(object_id)
 
-    def _refuse(self, object_id: ObjectId, entry: Entry, result: bytes) -> None:
+    def _fail_waiters(self, object_id: ObjectId, entry: ObjectEntry, result: bytes) -> None:
         """Send an error to the current waiters without storing it: a later request may succeed."""
         waiters, entry.waiters = entry.waiters, {}
         for process in sorted(waiters):
             self._awaited_by[process].discard(object_id)
-            if process == self.home:
+            if process == self.node_id:
                 self.commands.append(Absent(object_id))
             elif process in self.nodes:
-                self.commands.append(Found(process, object_id, result, -1, ()))
+                self.commands.append(LocateReply(process, object_id, result, -1, ()))
             else:
                 self.commands.append(Locate(process, object_id, result))
 
@@ -330,92 +343,97 @@ class ObjectDirectory:
         """
         self.nodes.add(node)
         self.alive.add(node)
-        if node in self.gone:
-            self.gone.discard(node)
-            self.homes.came_back(node)
+        if node in self.lost_nodes:
+            self.lost_nodes.discard(node)
+            self.ownership.owner_reconnected(node)
 
-    def pull(self, object_id: ObjectId, entry: Entry) -> None:
+    def pull(self, object_id: ObjectId, entry: ObjectEntry) -> None:
         """Pull a value with the priority of its most urgent waiter, or raise that priority."""
         purpose = min(entry.waiters.values(), default=Purpose.GET)
         if entry.pulling is None or purpose < entry.pulling:
             entry.pulling = purpose
-            self.commands.append(Pull(object_id, entry.nbytes, tuple(entry.places), purpose))
+            self.commands.append(Pull(object_id, entry.nbytes, tuple(entry.locations), purpose))
 
-    def _answer_node(self, node: NodeId, object_id: ObjectId, entry: Entry, purpose: int) -> None:
+    def _reply_to_node(
+        self, node: NodeId, object_id: ObjectId, entry: ObjectEntry, purpose: int
+    ) -> None:
         """Reply to another node with the nodes that have the value or are pulling it.
 
         The requester becomes a source for later requesters, so pullers forward what they have.
         """
         assert entry.outcome is not None
-        sources = entry.sources_for(node, self.home)
+        sources = entry.sources_for(node, self.node_id)
         if sources:
-            self.commands.append(Found(node, object_id, None, entry.nbytes, sources))
+            self.commands.append(LocateReply(node, object_id, None, entry.nbytes, sources))
             if purpose < Purpose.PLACE:
-                entry.places[node] = None
-        elif entry.outcome == outcome.ELSEWHERE_OUTCOME and not entry.kept_at.get(node):
-            entry.outcome = self.copies_died_outcome  # The requester was the only known location.
-            self._tell(node, object_id, entry, purpose)
-        elif entry.outcome == outcome.ELSEWHERE_OUTCOME:  # It stored the value after it asked.
-            self.commands.append(Found(node, object_id, self.copies_died_outcome, -1, ()))
+                entry.locations[node] = None
+        elif entry.outcome == outcome.REMOTE_OUTCOME and not entry.primary_nodes.get(node):
+            # The requester was the only known location.
+            entry.outcome = self.all_copies_lost_outcome
+            self._notify(node, object_id, entry, purpose)
+        elif entry.outcome == outcome.REMOTE_OUTCOME:  # It stored the value after it asked.
+            self.commands.append(LocateReply(node, object_id, self.all_copies_lost_outcome, -1, ()))
         else:
-            self.commands.append(Found(node, object_id, entry.outcome, -1, ()))
+            self.commands.append(LocateReply(node, object_id, entry.outcome, -1, ()))
 
-    def found(
+    def on_locate_reply(
         self, object_id: ObjectId, result: bytes | None, nbytes: int, sources: list[NodeId]
     ) -> None:
         """Handle LOCATE_REPLY from the owner node."""
         entry = self.entries.get(object_id)
-        if entry is None or entry.asked is None:
+        if entry is None or entry.locating is None:
             return
-        entry.asked = None
+        entry.locating = None
         if entry.outcome is not None:
             return  # The object was produced here in the meantime.
         if result is None:
-            entry.nbytes, entry.places = nbytes, dict.fromkeys(sources)
-            result = outcome.ELSEWHERE_OUTCOME if sources else self.copies_died_outcome
+            entry.nbytes, entry.locations = nbytes, dict.fromkeys(sources)
+            result = outcome.REMOTE_OUTCOME if sources else self.all_copies_lost_outcome
         self._resolve(object_id, entry, result)
-        self._settle(object_id, entry)
+        self._drop_if_unreferenced(object_id, entry)
 
-    def stored_at(self, node: NodeId, object_id: ObjectId, nbytes: int, holder: ProcessId) -> None:
+    def on_stored_at(
+        self, node: NodeId, object_id: ObjectId, nbytes: int, holder: ProcessId
+    ) -> None:
         """Handle STORED_AT: another node has the primary copy, or holds the nested references."""
         entry = self.entry(object_id)
         entry.known = True
-        entry.kept_at.setdefault(node, False)
+        entry.primary_nodes.setdefault(node, False)
         if holder in self.alive:
-            entry.registered, entry.maker = holder, node
-        if nbytes >= 0 and entry.outcome in (None, self.copies_died_outcome):
+            entry.registered_for, entry.producer = holder, node
+        if nbytes >= 0 and entry.outcome in (None, self.all_copies_lost_outcome):
             entry.nbytes = nbytes
-            entry.kept_at[node] = True
-            entry.places[node] = None
-            entry.unserved = 0
-            self._resolve(object_id, entry, outcome.ELSEWHERE_OUTCOME)
-        elif nbytes >= 0 and not entry.kept_at[node]:
+            entry.primary_nodes[node] = True
+            entry.locations[node] = None
+            entry.dropped_copies = 0
+            self._resolve(object_id, entry, outcome.REMOTE_OUTCOME)
+        elif nbytes >= 0 and not entry.primary_nodes[node]:
             # A second execution may produce other bytes, which a pull must not mix with the
             # first's.
-            self._drop_place(object_id, entry, node)
-        self._settle(object_id, entry)
+            self._drop_location(object_id, entry, node)
+        self._drop_if_unreferenced(object_id, entry)
 
-    def copy_gone(self, node: NodeId, object_ids: list[ObjectId]) -> None:
+    def on_copy_dropped(self, node: NodeId, object_ids: list[ObjectId]) -> None:
         """Handle COPY_DROPPED: a node has evicted these objects or failed to pull them."""
         for object_id in object_ids:
             entry = self.entries.get(object_id)
-            if entry is not None and not entry.kept_at.get(node):
-                entry.unserved += 1
-                has_primary = any(map(entry.kept_at.get, entry.places))
+            if entry is not None and not entry.primary_nodes.get(node):
+                entry.dropped_copies += 1
+                has_primary = any(map(entry.primary_nodes.get, entry.locations))
                 if (
-                    entry.unserved >= _PULLS_MAX
+                    entry.dropped_copies >= _PULLS_MAX
                     and not has_primary
                     and not self.is_foreign(object_id)
                 ):
                     # The remaining nodes may all have partial copies and be waiting for each other.
-                    can_reconstruct = self.reconstruction.can_make(object_id)
-                    entry.places = {} if can_reconstruct else entry.places
-                self._drop_place(object_id, entry, node)
+                    can_reconstruct = self.reconstruction.can_reconstruct(object_id)
+                    entry.locations = {} if can_reconstruct else entry.locations
+                self._drop_location(object_id, entry, node)
 
-    def _drop_place(self, object_id: ObjectId, entry: Entry, node: NodeId) -> None:
-        entry.places.pop(node, None)
+    def _drop_location(self, object_id: ObjectId, entry: ObjectEntry, node: NodeId) -> None:
+        entry.locations.pop(node, None)
         if entry.is_lost and not self.is_foreign(object_id):
-            self._resolve(object_id, entry, self.copies_died_outcome)
+            self._resolve(object_id, entry, self.all_copies_lost_outcome)
 
     def pulled(self, object_id: ObjectId, offset: int, nbytes: int) -> None:
         """Record that a pull has completed."""
@@ -424,40 +442,46 @@ class ObjectDirectory:
             self.commands.append(FreeExtent(offset))
             return
         entry.pulling = None
-        entry.failures = 0
+        entry.pull_failures = 0
         entry.offset, entry.nbytes = offset, nbytes
         if self.is_foreign(object_id):
-            entry.places.clear()
+            entry.locations.clear()
         self.evacuation.arrived(object_id, entry)
         self._resolve(object_id, entry, outcome.stored(offset, nbytes))
-        self._settle(object_id, entry)
+        self._drop_if_unreferenced(object_id, entry)
 
-    def pull_failed(self, object_id: ObjectId, result: bytes, *, no_room: bool) -> None:
+    def pull_failed(self, object_id: ObjectId, result: bytes, *, store_full: bool) -> None:
         """Handle a pull that failed for lack of local memory or of a working source."""
         entry = self.entries.get(object_id)
         if entry is None or entry.pulling is None:
             return
         entry.pulling = None
         self.evacuation.dropped(object_id)
-        entry.failures = 0 if no_room else entry.failures + 1
-        retry = 0 < entry.failures < _PULLS_MAX and bool(entry.waiters)
+        entry.pull_failures = 0 if store_full else entry.pull_failures + 1
+        retry = 0 < entry.pull_failures < _PULLS_MAX and bool(entry.waiters)
         keep_waiting = False
         if self.is_foreign(object_id):
-            keep_waiting = self.homes.pull_failed(object_id, entry, again=retry, no_room=no_room)
-        elif not no_room:
-            entry.places = {node: None for node in entry.places if entry.kept_at.get(node)}
-            if not entry.places or (
-                entry.waiters and not retry and self.reconstruction.can_make(object_id)
+            keep_waiting = self.ownership.pull_failed(
+                object_id, entry, retry=retry, store_full=store_full
+            )
+        elif not store_full:
+            entry.locations = {
+                node: None for node in entry.locations if entry.primary_nodes.get(node)
+            }
+            if not entry.locations or (
+                entry.waiters and not retry and self.reconstruction.can_reconstruct(object_id)
             ):
-                entry.places.clear()  # The sources are unreachable, so the object counts as lost.
-                self._resolve(object_id, entry, self.copies_died_outcome)
+                # The sources are unreachable, so the object counts as lost.
+                entry.locations.clear()
+                self._resolve(object_id, entry, self.all_copies_lost_outcome)
             elif retry:
                 self.pull(object_id, entry)
         if not keep_waiting and entry.pulling is None:
-            entry.failures = 0
-            if entry.outcome is not self.copies_died_outcome:  # Otherwise _resolve() handled them.
-                self._refuse(object_id, entry, result)
-        self._settle(object_id, entry)
+            entry.pull_failures = 0
+            # Otherwise _resolve() handled them.
+            if entry.outcome is not self.all_copies_lost_outcome:
+                self._fail_waiters(object_id, entry, result)
+        self._drop_if_unreferenced(object_id, entry)
 
     def node_lost(self, node: NodeId) -> None:
         """Mark the objects that only a lost node had as lost.
@@ -465,44 +489,51 @@ class ObjectDirectory:
         The node's references still count until process_died() is called for it.
         """
         self.nodes.discard(node)
-        self.gone.add(node)
-        self.copies.node_lost(node)
+        self.lost_nodes.add(node)
+        self.replication.node_lost(node)
         for object_id, entry in list(self.entries.items()):
             entry.waiters.pop(node, None)
-            entry.kept_at.pop(node, None)
-            entry.places.pop(node, None)
-            if self.is_foreign(object_id) and self.homes.of(object_id) == node:
-                self.homes.lost(object_id, entry)
+            entry.primary_nodes.pop(node, None)
+            entry.locations.pop(node, None)
+            if self.is_foreign(object_id) and self.ownership.owner_node(object_id) == node:
+                self.ownership.owner_lost(object_id, entry)
             elif entry.is_lost:
                 if self.is_foreign(object_id):
                     entry.outcome = None  # The next request asks the owner node again.
                 else:
-                    self._resolve(object_id, entry, self.copies_died_outcome)
-            self._settle(object_id, entry)
+                    self._resolve(object_id, entry, self.all_copies_lost_outcome)
+            self._drop_if_unreferenced(object_id, entry)
         self._awaited_by.pop(node, None)
-        self.commands += left_behind(self.entries, node)
+        self.commands += orphaned_results(self.entries, node)
 
-    def is_copy(self, object_id: ObjectId, entry: Entry) -> bool:
+    def is_copy(self, object_id: ObjectId, entry: ObjectEntry) -> bool:
         """Return whether the local value is a secondary copy of one on a connected node."""
-        owner_node = self.homes.of(object_id)
+        owner_node = self.ownership.owner_node(object_id)
         if self.is_foreign(object_id):
             return owner_node in self.nodes and owner_node not in entry.holders
-        return any(has_value and node in entry.places for node, has_value in entry.kept_at.items())
+        return any(
+            has_value and node in entry.locations for node, has_value in entry.primary_nodes.items()
+        )
 
     def drop_copy(self, object_id: ObjectId) -> bool:
         """Evict an unpinned secondary copy. Return False if it must stay."""
         entry = self.entries[object_id]
-        if entry.pinned or entry.copies or entry.offset < 0 or not self.is_copy(object_id, entry):
+        if (
+            entry.pinned
+            or entry.duplicate_offsets
+            or entry.offset < 0
+            or not self.is_copy(object_id, entry)
+        ):
             return False
-        if object_id in self.copies.other:
+        if object_id in self.replication.replica_nodes:
             return False  # It is a required replica.
         self.commands.append(FreeExtent(entry.offset))
         entry.offset = -1
         if self.is_foreign(object_id):
             entry.outcome = None
-            self.commands.append(CopyGone(object_id))
+            self.commands.append(CopyDropped(object_id))
         else:
-            entry.outcome = outcome.ELSEWHERE_OUTCOME
+            entry.outcome = outcome.REMOTE_OUTCOME
         return True
 
     def serve(self, object_id: ObjectId) -> None:
@@ -511,7 +542,7 @@ class ObjectDirectory:
         if entry is None or (entry.offset < 0 and entry.file is None):
             self.commands.append(Absent(object_id))
         else:
-            self._tell(self.home, object_id, entry, Purpose.GET)
+            self._notify(self.node_id, object_id, entry, Purpose.GET)
 
     # -- more messages from processes ------------------------------------------------------------
 
@@ -523,23 +554,25 @@ class ObjectDirectory:
             for object_id in object_ids
         )
 
-    def hold(self, process: ProcessId, object_ids: list[ObjectId]) -> None:
+    def add_refs(self, process: ProcessId, object_ids: list[ObjectId]) -> None:
         """Handle ADD_REF: add one reference of a process to each object."""
         for object_id in object_ids:
-            self.add(object_id, self.entry(object_id), process, 1)
+            self.adjust_refs(object_id, self.entry(object_id), process, 1)
 
-    def transfer(self, sender: ProcessId, receiver: ProcessId, object_ids: list[ObjectId]) -> None:
+    def transfer_refs(
+        self, sender: ProcessId, receiver: ProcessId, object_ids: list[ObjectId]
+    ) -> None:
         """Handle TRANSFER_REFS: a holder adds a reference to each object for the receiver."""
         for object_id in object_ids:
             entry = self.entries.get(object_id)
-            if entry is None or not (sender in entry.holders or sender == entry.registered):
+            if entry is None or not (sender in entry.holders or sender == entry.registered_for):
                 continue  # The sender does not hold this object.
-            self.add(object_id, entry, receiver, 1)
+            self.adjust_refs(object_id, entry, receiver, 1)
             if entry.offset >= 0 and receiver in entry.holders:
                 entry.pinned.add(receiver)
-            self._settle(object_id, entry)
+            self._drop_if_unreferenced(object_id, entry)
 
-    def hold_certain(
+    def add_refs_and_locate(
         self, process: ProcessId, object_ids: list[ObjectId]
     ) -> list[tuple[ObjectId, bytes | None]]:
         """Handle ADD_REF as a request: return each outcome, and pin the values in memory.
@@ -554,9 +587,9 @@ class ObjectDirectory:
             if entry is None or not entry.known:
                 replies.append((object_id, None))
                 continue
-            self.add(object_id, entry, process, 1)
-            if entry.outcome in (None, self.copies_died_outcome) or entry.is_away:
-                replies.append((object_id, outcome.ELSEWHERE_OUTCOME))
+            self.adjust_refs(object_id, entry, process, 1)
+            if entry.outcome in (None, self.all_copies_lost_outcome) or entry.needs_fetch:
+                replies.append((object_id, outcome.REMOTE_OUTCOME))
                 continue
             if entry.offset >= 0:
                 entry.pinned.add(process)
@@ -571,18 +604,18 @@ class ObjectDirectory:
             entry = self.entries.get(object_id)
             if entry is None:
                 continue
-            self.add(object_id, entry, process, -count)
-            has_copy = process in entry.places and not entry.kept_at.get(process)
+            self.adjust_refs(object_id, entry, process, -count)
+            has_copy = process in entry.locations and not entry.primary_nodes.get(process)
             if has_copy and process not in entry.holders:
-                self._drop_place(object_id, entry, process)
-            self._settle(object_id, entry)
+                self._drop_location(object_id, entry, process)
+            self._drop_if_unreferenced(object_id, entry)
         for object_id in results:
             entry = self.entries.get(object_id)
-            if entry is not None and entry.registered == process:
-                entry.registered = None
+            if entry is not None and entry.registered_for == process:
+                entry.registered_for = None
                 if process not in entry.holders:
                     entry.pinned.discard(process)
-                self._settle(object_id, entry)
+                self._drop_if_unreferenced(object_id, entry)
 
     def locate(
         self, process: ProcessId, object_ids: list[ObjectId], purpose: int = Purpose.GET
@@ -592,30 +625,30 @@ class ObjectDirectory:
             entry = self.entries.get(object_id)
             if entry is None or not entry.known:
                 if process in self.nodes:
-                    self.commands.append(Found(process, object_id, self.lost_outcome, -1, ()))
+                    self.commands.append(LocateReply(process, object_id, self.lost_outcome, -1, ()))
                     continue
                 alive = owner_of(object_id) in self.alive or self.is_foreign(object_id)
                 result = self.lost_outcome if alive else self.owner_died_outcome
                 self.commands.append(Locate(process, object_id, result))
             elif entry.outcome is None:
                 if self.is_foreign(object_id):
-                    self.homes.ask(object_id, entry, process, purpose)
-                elif owner_of(object_id) in self.alive or self.homes.gathers(object_id):
-                    self.awaits(process, object_id, entry, purpose)
+                    self.ownership.locate_remote(object_id, entry, process, purpose)
+                elif owner_of(object_id) in self.alive or self.ownership.awaits_reports(object_id):
+                    self.add_waiter(process, object_id, entry, purpose)
                 elif process in self.nodes:
                     result = self.owner_died_outcome
-                    self.commands.append(Found(process, object_id, result, -1, ()))
+                    self.commands.append(LocateReply(process, object_id, result, -1, ()))
                 else:
                     self.commands.append(Locate(process, object_id, self.owner_died_outcome))
             else:
-                self._tell(process, object_id, entry, purpose)
+                self._notify(process, object_id, entry, purpose)
 
-    def is_awaited_by(self, process: ProcessId) -> bool:
+    def is_waiting(self, process: ProcessId) -> bool:
         """Return whether a process is waiting for an object that it holds."""
         held = self.held_by.get(process, ())
         return any(process in self.entries[each].waiters for each in held)
 
-    def is_being_served(self, process: ProcessId) -> bool:
+    def is_waiting_for_transfers(self, process: ProcessId) -> bool:
         """Return whether a process waits only for values that are being restored or pulled."""
         awaited = [self.entries[each] for each in self._awaited_by.get(process, ())]
         return bool(awaited) and all(
@@ -629,32 +662,32 @@ class ObjectDirectory:
             entry = self.entries.get(object_id)
             if entry is not None:
                 entry.holders.pop(process, None)
-                self.homes.tell(object_id, entry)
+                self.ownership.sync_remote_ref(object_id, entry)
         for object_id, entry in list(self.entries.items()):
             entry.pinned.discard(process)
             entry.waiters.pop(process, None)
-            if entry.registered == process:
-                entry.registered = None
+            if entry.registered_for == process:
+                entry.registered_for = None
             is_owned = owner_of(object_id) == process and not self.is_foreign(object_id)
             if is_owned and entry.outcome is None and not entry.is_actor:
                 self._resolve(object_id, entry, self.owner_died_outcome)
-            self._settle(object_id, entry)
+            self._drop_if_unreferenced(object_id, entry)
         self._awaited_by.pop(process, None)
-        self.commands += left_behind(self.entries, process)
+        self.commands += orphaned_results(self.entries, process)
 
     # -- actors ----------------------------------------------------------------------------------
 
     def actor_created(self, process: ProcessId, actor: ObjectId) -> None:
         """Start counting the handles of an actor. Its creator has the first."""
         self.actors.add(actor)
-        (entry := self.entry(actor)).counts_handles()
-        self.add(actor, entry, process, 1)
-        self._settle(actor, entry)  # The creator may already have died.
+        (entry := self.entry(actor)).mark_as_actor()
+        self.adjust_refs(actor, entry, process, 1)
+        self._drop_if_unreferenced(actor, entry)  # The creator may already have died.
 
-    def actor_inherited(self, actor: ObjectId) -> None:
+    def actor_taken_over(self, actor: ObjectId) -> None:
         """Start counting the handles of an actor that this node has taken over."""
         self.actors.add(actor)
-        self.entry(actor).counts_handles()
+        self.entry(actor).mark_as_actor()
 
     def actor_ended(self, actor: ObjectId) -> None:
         """Record that an actor is dead, so that a lookup by name no longer revives its entry."""
@@ -662,7 +695,7 @@ class ObjectDirectory:
 
     # -- spilling --------------------------------------------------------------------------------
 
-    def stored(self) -> list[tuple[ObjectId, Entry]]:
+    def objects_in_memory(self) -> list[tuple[ObjectId, ObjectEntry]]:
         """Return the objects in memory in eviction order: lineage-only first, then oldest first."""
         here = [
             (object_id, entry) for object_id, entry in self.entries.items() if entry.offset >= 0
@@ -681,12 +714,12 @@ class ObjectDirectory:
         entry = self.entries.get(object_id)
         if entry is None or entry.pinned or entry.offset < 0:
             return False
-        if entry.copies:
+        if entry.duplicate_offsets:
             return False  # A process may have been told of a duplicate extent.
         entry.file = file
         self.commands.append(FreeExtent(entry.offset))
         entry.offset = -1
-        entry.outcome = outcome.ELSEWHERE_OUTCOME
+        entry.outcome = outcome.REMOTE_OUTCOME
         return True
 
     def restored(self, object_id: ObjectId, offset: int) -> bool:
@@ -699,7 +732,8 @@ class ObjectDirectory:
         self.commands.append(DeleteSpilled(object_id, entry.file))
         entry.file = None
         self._resolve(object_id, entry, outcome.stored(offset, entry.nbytes))
-        self._settle(object_id, entry)  # The waiters may have released it in the meantime.
+        # The waiters may have released it in the meantime.
+        self._drop_if_unreferenced(object_id, entry)
         return True
 
     def restore_failed(self, object_id: ObjectId, result: bytes) -> None:
@@ -708,8 +742,8 @@ class ObjectDirectory:
         if entry is None:
             return
         entry.restoring = False
-        self._refuse(object_id, entry, result)
-        self._settle(object_id, entry)
+        self._fail_waiters(object_id, entry, result)
+        self._drop_if_unreferenced(object_id, entry)
 
     # -- invariants ------------------------------------------------------------------------------
 
@@ -718,26 +752,26 @@ class ObjectDirectory:
         for object_id, entry in self.entries.items():
             entry.check(object_id.hex())
             assert all(object_id in self._awaited_by[each] for each in entry.waiters)
-            assert entry.registered is None or entry.registered in self.alive
+            assert entry.registered_for is None or entry.registered_for in self.alive
             for holder in entry.holders:
                 assert len(holder) == 16 or holder in self.alive
                 assert len(holder) == 8 or holder in self.entries
             for inner in entry.contained:
                 assert self.entries[inner].holders.get(object_id), "a contained object is not held"
             assert entry.pinned <= self.alive
-            if entry.outcome not in (None, self.copies_died_outcome):
+            if entry.outcome not in (None, self.all_copies_lost_outcome):
                 assert Purpose.PLACE not in entry.waiters.values()
-            assert self.home not in entry.places
+            assert self.node_id not in entry.locations
             # The owner node may reach nodes that this one cannot.
             if not self.is_foreign(object_id):
-                assert not entry.places.keys() & self.gone
-            owner_node = self.homes.of(object_id)
-            if self.is_foreign(object_id) and owner_node not in self.gone:
+                assert not entry.locations.keys() & self.lost_nodes
+            owner_node = self.ownership.owner_node(object_id)
+            if self.is_foreign(object_id) and owner_node not in self.lost_nodes:
                 held = any(holder != owner_node for holder in entry.holders)
-                assert entry.held_at_home == held, (
+                assert entry.counted_by_owner == held, (
                     f"the owner node's count of {object_id.hex()} is wrong"
                 )
-        self.copies.check()
+        self.replication.check()
         offsets = [entry.offset for entry in self.entries.values() if entry.offset >= 0]
-        offsets += [offset for entry in self.entries.values() for offset in entry.copies]
+        offsets += [offset for entry in self.entries.values() for offset in entry.duplicate_offsets]
         assert len(offsets) == len(set(offsets)), "two objects in one extent"

@@ -12,21 +12,23 @@ from typing import Protocol
 
 from zray.protocol.ids import NodeId, ObjectId, node_of
 
-from .types import Command, Entry, ReleaseAt
+from .types import Command, ObjectEntry, RemoveRemoteRef
 
-Row = tuple[ObjectId, list[ObjectId]]
+EvacuationRow = tuple[ObjectId, list[ObjectId]]
 """An object and the references nested in its value."""
 
 
 class _Directory(Protocol):
     """The part of ObjectDirectory that this module uses."""
 
-    entries: dict[ObjectId, Entry]
+    entries: dict[ObjectId, ObjectEntry]
     commands: list[Command]
 
     def is_foreign(self, object_id: ObjectId) -> bool: ...
-    def contain(self, object_id: ObjectId, entry: Entry, contained: list[ObjectId]) -> None: ...
-    def pull(self, object_id: ObjectId, entry: Entry) -> None: ...
+    def add_nested_refs(
+        self, object_id: ObjectId, entry: ObjectEntry, contained: list[ObjectId]
+    ) -> None: ...
+    def pull(self, object_id: ObjectId, entry: ObjectEntry) -> None: ...
 
 
 class Evacuation:
@@ -34,12 +36,12 @@ class Evacuation:
 
     def __init__(self, directory: _Directory) -> None:
         self._directory = directory
-        self._leaving: dict[ObjectId, set[NodeId]] = {}
+        self._draining: dict[ObjectId, set[NodeId]] = {}
         """The objects that are being pulled, with the draining nodes that store them until then."""
 
-    def kept_for(self, nodes: set[NodeId]) -> dict[NodeId, list[Row]]:
+    def stored_for(self, nodes: set[NodeId]) -> dict[NodeId, list[EvacuationRow]]:
         """Return the objects that this node stores for these nodes, by owner node."""
-        rows: dict[NodeId, list[Row]] = {}
+        rows: dict[NodeId, list[EvacuationRow]] = {}
         for object_id, entry in self._directory.entries.items():
             owner_node = node_of(object_id)
             if (
@@ -50,33 +52,33 @@ class Evacuation:
                 rows.setdefault(owner_node, []).append((object_id, list(entry.contained)))
         return rows
 
-    def take_over(self, node: NodeId, rows: list[Row]) -> None:
+    def on_evacuate(self, node: NodeId, rows: list[EvacuationRow]) -> None:
         """Handle EVACUATE: pull the objects, then release the node's copies. Idempotent."""
         directory = self._directory
         for object_id, contained in rows:
             entry = directory.entries.get(object_id)
-            if entry is None or node not in entry.kept_at:
+            if entry is None or node not in entry.primary_nodes:
                 continue  # Already released.
             # The value of an earlier execution may have contained other references.
             missing = [inner for inner in contained if inner not in entry.contained]
-            directory.contain(object_id, entry, missing)
-            if not entry.kept_at[node] or entry.offset >= 0 or entry.file is not None:
-                self._give_up(object_id, entry, node)
+            directory.add_nested_refs(object_id, entry, missing)
+            if not entry.primary_nodes[node] or entry.offset >= 0 or entry.file is not None:
+                self._release_copy(object_id, entry, node)
             else:
-                self._leaving.setdefault(object_id, set()).add(node)
+                self._draining.setdefault(object_id, set()).add(node)
                 directory.pull(object_id, entry)
 
-    def arrived(self, object_id: ObjectId, entry: Entry) -> None:
+    def arrived(self, object_id: ObjectId, entry: ObjectEntry) -> None:
         """Release the draining nodes' copies of an object that is now in local memory."""
-        for node in sorted(self._leaving.pop(object_id, ())):
-            if node in entry.kept_at:
-                self._give_up(object_id, entry, node)
+        for node in sorted(self._draining.pop(object_id, ())):
+            if node in entry.primary_nodes:
+                self._release_copy(object_id, entry, node)
 
     def dropped(self, object_id: ObjectId) -> None:
         """Forget an object that was dropped or could not be pulled."""
-        self._leaving.pop(object_id, None)
+        self._draining.pop(object_id, None)
 
-    def _give_up(self, object_id: ObjectId, entry: Entry, node: NodeId) -> None:
-        del entry.kept_at[node]
-        entry.places.pop(node, None)
-        self._directory.commands.append(ReleaseAt(node, object_id))
+    def _release_copy(self, object_id: ObjectId, entry: ObjectEntry, node: NodeId) -> None:
+        del entry.primary_nodes[node]
+        entry.locations.pop(node, None)
+        self._directory.commands.append(RemoveRemoteRef(node, object_id))

@@ -10,37 +10,37 @@ from zray.protocol.outcome import ON_DISK
 from .allocator import Extent
 
 
-class DiskRoom:
+class FallbackAllocator:
     """The extents in the fallback file of one node."""
 
     def __init__(self, page_bytes: int) -> None:
         self._page_bytes = page_bytes
-        self._taken: dict[int, int] = {}
+        self._allocated: dict[int, int] = {}
         """The size of each extent by offset, in file order."""
 
     def allocate(self, nbytes: int) -> Extent:
         """Allocate an extent, which has no disk space reserved yet."""
         size = -(-nbytes // self._page_bytes) * self._page_bytes
         begin = ON_DISK
-        for offset, length in self._taken.items():
+        for offset, length in self._allocated.items():
             if offset - begin >= size:
                 break
             begin = offset + length
-        self._taken[begin] = size
-        self._taken = dict(sorted(self._taken.items()))
+        self._allocated[begin] = size
+        self._allocated = dict(sorted(self._allocated.items()))
         return Extent(begin, size, fresh=True)
 
     def length(self, offset: int) -> int:
         """Return the length of the extent at an offset. Raise KeyError if there is none."""
-        return self._taken[offset]
+        return self._allocated[offset]
 
     def free(self, offset: int) -> None:
         """Free the extent at an offset. Raise KeyError if there is none."""
-        del self._taken[offset]
+        del self._allocated[offset]
 
     def check(self) -> None:
         """Assert that no extents overlap."""
         end = ON_DISK
-        for offset, nbytes in self._taken.items():
+        for offset, nbytes in self._allocated.items():
             assert offset >= end, f"the extent at {offset} begins before another one ends"
             end = offset + nbytes

@@ -27,11 +27,11 @@ from .directory import ObjectDirectory
 from .store import Store
 from .types import Pull
 
-ALONG_BYTES = (1 << 20) + 4096
+INLINE_TRANSFER_BYTES_MAX = (1 << 20) + 4096
 """The largest value that is sent inline: 1 MiB of data plus its serialization overhead."""
 
 
-class ValuesAlong:
+class InlineTransfer:
     """The inline transfers of one node."""
 
     def __init__(
@@ -41,100 +41,104 @@ class ValuesAlong:
         self._members = members
         self._directory = directory
         self._store = store
-        self._come: tuple[ObjectId, Payload] | None = None
+        self._received: tuple[ObjectId, Payload] | None = None
         """The value that arrived with the message that is being handled."""
-        self._asked: dict[ObjectId, tuple[NodeId, Pull]] = {}
+        self._requested: dict[ObjectId, tuple[NodeId, Pull]] = {}
         """The pulls for which this node has sent a VALUE request, with the node that it asked."""
         self.counts = {"received_bytes": 0, "sent_bytes": 0}
 
     # -- sending with LOCATE_REPLY ---------------------------------------------------------------
 
-    def to_send(self, node: NodeId, rows: list[Any]) -> tuple[Payload, ...]:
+    def value_for_reply(self, node: NodeId, rows: list[Any]) -> tuple[Payload, ...]:
         """Return the value to attach to a LOCATE_REPLY, if any, and move its row to the front."""
         member = self._members.get(node)
-        if member is None or self._members.is_clogged(member.link):
+        if member is None or self._members.is_congested(member.link):
             return ()
         for index, (object_id, result, nbytes, sources) in enumerate(rows):
             entry = self._directory.entries.get(object_id)
             if (
                 result is None
-                and nbytes <= ALONG_BYTES
+                and nbytes <= INLINE_TRANSFER_BYTES_MAX
                 and sources[0] == self._node
                 and entry is not None
                 and 0 <= entry.offset < ON_DISK  # Reading from disk would block the event loop.
-                and node in entry.places  # Otherwise it asked only for the location.
+                and node in entry.locations  # Otherwise it asked only for the location.
             ):
                 rows[0], rows[index] = rows[index], rows[0]
-                return self._copied(entry.offset, nbytes)
+                return self._copy_value(entry.offset, nbytes)
         return ()
 
-    def _copied(self, offset: int, nbytes: int) -> tuple[Payload, ...]:
+    def _copy_value(self, offset: int, nbytes: int) -> tuple[Payload, ...]:
         """Copy a value, because its extent may be reused before the link has sent it."""
         self.counts["sent_bytes"] += nbytes
-        return (self._store.segment.copied(offset, nbytes),)
+        return (self._store.segment.read_copy(offset, nbytes),)
 
     # -- VALUE requests to the node with the primary copy ----------------------------------------
 
-    def ask(self, pull: Pull, sources: Sequence[NodeId]) -> bool:
+    def request(self, pull: Pull, sources: Sequence[NodeId]) -> bool:
         """Request the value of an owned object inline. Return False if it must be pulled.
 
         Args:
             sources: those of the pull's sources that are allowed to send values.
         """
-        if pull.object in self._asked:
+        if pull.object in self._requested:
             return True
-        if pull.nbytes > ALONG_BYTES or not sources or self._directory.is_foreign(pull.object):
+        if (
+            pull.nbytes > INLINE_TRANSFER_BYTES_MAX
+            or not sources
+            or self._directory.is_foreign(pull.object)
+        ):
             return False
-        self._asked[pull.object] = sources[0], pull
+        self._requested[pull.object] = sources[0], pull
         self._members.send(sources[0], peer_messages.VALUE, pull.object)
         return True
 
-    def answered(self, node: NodeId, object_id: ObjectId) -> Pull | None:
+    def take_request(self, node: NodeId, object_id: ObjectId) -> Pull | None:
         """Return the pull that this node's reply is for, or None if it is not pending."""
-        source, pull = self._asked.get(object_id, (b"", None))
+        source, pull = self._requested.get(object_id, (b"", None))
         if source != node:
             return None
-        del self._asked[object_id]
+        del self._requested[object_id]
         return pull
 
     def cancel(self, object_id: ObjectId) -> bool:
         """Cancel a request. Return False if none was pending."""
-        return self._asked.pop(object_id, None) is not None
+        return self._requested.pop(object_id, None) is not None
 
     def node_lost(self, node: NodeId) -> list[Pull]:
         """Return the pulls that waited for a lost node, and must now use other sources."""
-        lost = [pull for source, pull in self._asked.values() if source == node]
+        lost = [pull for source, pull in self._requested.values() if source == node]
         for pull in lost:
-            del self._asked[pull.object]
+            del self._requested[pull.object]
         return lost
 
-    def kept(self, node: NodeId, object_id: ObjectId) -> tuple[Payload, ...]:
+    def value_for_owner(self, node: NodeId, object_id: ObjectId) -> tuple[Payload, ...]:
         """Return the value that an owner node has requested, or nothing if it must pull."""
         member, entry = self._members.get(node), self._directory.entries.get(object_id)
-        if member is None or entry is None or self._members.is_clogged(member.link):
+        if member is None or entry is None or self._members.is_congested(member.link):
             return ()
-        if not 0 <= entry.offset < ON_DISK or entry.nbytes > ALONG_BYTES:
+        if not 0 <= entry.offset < ON_DISK or entry.nbytes > INLINE_TRANSFER_BYTES_MAX:
             return ()
-        return self._copied(entry.offset, entry.nbytes)
+        return self._copy_value(entry.offset, entry.nbytes)
 
     # -- receiving -------------------------------------------------------------------------------
 
-    def came(self, object_id: ObjectId, value: Payload) -> None:
+    def set_received(self, object_id: ObjectId, value: Payload) -> None:
         """Make a received value available to take(), until clear_received() is called."""
-        self._come = object_id, value
+        self._received = object_id, value
 
-    def let_go(self) -> None:
-        self._come = None
+    def clear_received(self) -> None:
+        self._received = None
 
     def take(self, pull: Pull) -> bool:
         """Complete a pull with the received value. Return False if it must use the bulk port."""
-        if self._come is None or self._come[0] != pull.object:
+        if self._received is None or self._received[0] != pull.object:
             return False
         entry = self._directory.entries.get(pull.object)
         if entry is None or entry.pulling is None:
             return True  # This command only raised the priority of a pull that has completed.
         extent = self._store.lease_now(self._node, pull.nbytes)
-        if extent is None or not self._write(extent, pull.nbytes, self._come[1]):
+        if extent is None or not self._write(extent, pull.nbytes, self._received[1]):
             return False
         self.counts["received_bytes"] += pull.nbytes
         self._store.registered(extent.offset)

@@ -24,7 +24,7 @@ def inputs_at(objects: ObjectDirectory, inputs: Iterable[ObjectId], local_node: 
         if entry is None or entry.nbytes <= 0:
             continue
         total += entry.nbytes
-        nodes = set(entry.places)
+        nodes = set(entry.locations)
         if entry.offset >= 0 or entry.file is not None:
             nodes.add(local_node)
         for node in nodes:

@@ -12,17 +12,17 @@ from collections.abc import Mapping
 
 from zray.protocol.ids import NodeId, ObjectId, ProcessId, node_of, owner_of
 
-from .types import Entry, LeftBehind
+from .types import NotifyOrphaned, ObjectEntry
 
 
-def left_behind(
-    entries: Mapping[ObjectId, Entry], producer: ProcessId | NodeId
-) -> list[LeftBehind]:
+def orphaned_results(
+    entries: Mapping[ObjectId, ObjectEntry], producer: ProcessId | NodeId
+) -> list[NotifyOrphaned]:
     """Return the notifications for the owners of the results of a dead process or lost node."""
     by_owner: dict[ProcessId, list[ObjectId]] = {}
     for object_id, entry in entries.items():
-        if entry.maker == producer:
-            entry.maker = None
-            if entry.registered is not None or node_of(object_id) in entry.holders:
+        if entry.producer == producer:
+            entry.producer = None
+            if entry.registered_for is not None or node_of(object_id) in entry.holders:
                 by_owner.setdefault(owner_of(object_id), []).append(object_id)
-    return [LeftBehind(owner, object_ids) for owner, object_ids in by_owner.items()]
+    return [NotifyOrphaned(owner, object_ids) for owner, object_ids in by_owner.items()]

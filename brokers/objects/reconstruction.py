@@ -44,10 +44,10 @@ from zray.protocol import outcome
 from zray.protocol.ids import TASK_NUMBER_BITS, ObjectId, ProcessId, number_of, object_id, task_of
 from zray.protocol.purposes import Purpose
 
-from .ownership import Homes
-from .types import LINEAGE, Command, DeleteSpilled, Entry, Reconstruct, RunAgain
+from .ownership import Ownership
+from .types import LINEAGE, Command, DeleteSpilled, ObjectEntry, Reconstruct, Resubmit
 
-_RESTS, _WANTED, _WAITS, _RUNS = range(4)
+_IDLE, _REQUESTED, _WAITING, _RUNNING = range(4)
 
 BEYOND_CAP = (
     "its lineage exceeded the cap: raise --lineage-bytes or the size of the object store"
@@ -62,12 +62,12 @@ OWNER_DIED = (
     " second copy, or have a task return it"
 )
 RUNS_ONCE = "its task has max_retries=0: allow retries so that it can run again"
-_GONE_INPUT = "an input of its task is no longer available: object "
-_NOT_MADE = "its task ran again but did not produce it"
+_INPUT_LOST = "an input of its task is no longer available: object "
+_NOT_PRODUCED = "its task ran again but did not produce it"
 
 
 @define
-class Batch:
+class LineageBatch:
     """A batch of submitted tasks in the lineage log.
 
     Args:
@@ -88,51 +88,51 @@ class Batch:
     task_class: Any
     first: int
     inputs: Sequence[Sequence[ObjectId]]
-    why_not: str = ""
+    unrepeatable_reason: str = ""
     nbytes: int = 0
-    origins: int = 0
+    task_count: int = 0
 
 
-class Origin:
+class TaskLineage:
     """The lineage and the reconstruction state of one task."""
 
     __slots__ = (
-        *("awaited", "batch", "held", "item", "kept"),
-        *("made", "outputs", "state", "task", "uses"),
+        *("missing_inputs", "batch", "active_inputs", "item", "pinned_inputs"),
+        *("reconstructible_inputs", "outputs", "state", "task", "ref_count"),
     )
 
-    def __init__(self, task: ObjectId, batch: Batch, item: int) -> None:
+    def __init__(self, task: ObjectId, batch: LineageBatch, item: int) -> None:
         self.task = task
         self.batch = batch
         self.item = item
         self.outputs: list[ObjectId] = []
         """The task's results that are still referenced."""
-        self.uses = 0
+        self.ref_count = 0
         """The number of those results, plus the number of uses as another task's input."""
-        self.made: list[ObjectId] = []
+        self.reconstructible_inputs: list[ObjectId] = []
         """The inputs that have lineage of their own."""
-        self.kept: list[ObjectId] = []
+        self.pinned_inputs: list[ObjectId] = []
         """The inputs that have none, and are pinned for this task."""
-        self.state = _RESTS
-        self.held: list[ObjectId] = []
+        self.state = _IDLE
+        self.active_inputs: list[ObjectId] = []
         """The inputs that are referenced until the task has run again."""
-        self.awaited: set[ObjectId] = set()
+        self.missing_inputs: set[ObjectId] = set()
         """The inputs that do not exist yet."""
 
 
-_Tell = Callable[[ObjectId, Entry, bytes], None]
+_SetOutcome = Callable[[ObjectId, ObjectEntry, bytes], None]
 
 
 class _Directory(Protocol):
     """The part of ObjectDirectory that this module uses."""
 
-    entries: dict[ObjectId, Entry]
+    entries: dict[ObjectId, ObjectEntry]
     held_by: dict[ProcessId, set[ObjectId]]
     commands: list[Command]
-    copies_died_outcome: bytes
-    homes: Homes
+    all_copies_lost_outcome: bytes
+    ownership: Ownership
 
-    def hold(self, process: ProcessId, object_ids: list[ObjectId]) -> None: ...
+    def add_refs(self, process: ProcessId, object_ids: list[ObjectId]) -> None: ...
     def unpinned(self, process: ProcessId, object_ids: list[ObjectId]) -> None: ...
     def release(
         self, process: ProcessId, deltas: list[tuple[ObjectId, int]], results: list[ObjectId]
@@ -140,9 +140,11 @@ class _Directory(Protocol):
     def locate(self, process: ProcessId, object_ids: list[ObjectId], purpose: int) -> None: ...
 
 
-def count_not_repeatable(lineages: Iterable[Origin]) -> int:
+def count_not_repeatable(lineages: Iterable[TaskLineage]) -> int:
     """Count the outputs that cannot be reconstructed because their lineage was evicted."""
-    return sum(len(each.outputs) for each in lineages if each.batch.why_not == BEYOND_CAP)
+    return sum(
+        len(each.outputs) for each in lineages if each.batch.unrepeatable_reason == BEYOND_CAP
+    )
 
 
 class Reconstruction:
@@ -157,335 +159,347 @@ class Reconstruction:
         self,
         directory: _Directory,
         *,
-        resolve: _Tell,
-        refuse: _Tell,
-        settle: Callable[[ObjectId, Entry], None],
+        resolve: _SetOutcome,
+        fail_waiters: _SetOutcome,
+        drop_if_unreferenced: Callable[[ObjectId, ObjectEntry], None],
     ) -> None:
         self._directory = directory
-        self._resolve, self._refuse, self._settle = resolve, refuse, settle
-        self.explain: Callable[[str], bytes] = lambda _reason: directory.copies_died_outcome
+        self._resolve, self._fail_waiters, self._drop_if_unreferenced = (
+            resolve,
+            fail_waiters,
+            drop_if_unreferenced,
+        )
+        self.lost_error: Callable[[str], bytes] = lambda _reason: directory.all_copies_lost_outcome
         """Set by the node. Returns the error outcome of a lost object, given the reason."""
-        self.recall: Callable[[ObjectId], bool] = lambda _object_id: False
+        self.recover_lineage: Callable[[ObjectId], bool] = lambda _object_id: False
         """Set by the node. Starts to search a dead owner node's lineage for an object's task, and
         calls request() again afterwards. Returns False if there is nothing to search."""
-        self.origins: dict[ObjectId, Origin] = {}
+        self.tasks: dict[ObjectId, TaskLineage] = {}
         """The lineage of each task, by task id."""
-        self.made_by: dict[ObjectId, Origin] = {}
+        self.producers: dict[ObjectId, TaskLineage] = {}
         """The lineage of each referenced object, by object id."""
-        self.runs: dict[ObjectId, Origin] = {}
+        self.running: dict[ObjectId, TaskLineage] = {}
         """The tasks that the scheduler has, by task id."""
-        self.batches: dict[ObjectId, Batch] = {}
+        self.batches: dict[ObjectId, LineageBatch] = {}
         """The batches that have lineage, by the id of their first task."""
         self.run_count = 0
         """The number of tasks that have run again."""
-        self._unused: list[Origin] = []
-        self._wanted: list[Origin] = []
-        self._ready: list[Origin] = []
-        self._awaited: dict[ObjectId, list[Origin]] = {}
-        self._is_roused = False
+        self._unused: list[TaskLineage] = []
+        self._requested: list[TaskLineage] = []
+        self._ready: list[TaskLineage] = []
+        self._waiting_for: dict[ObjectId, list[TaskLineage]] = {}
+        self._is_scheduled = False
 
     # -- recording lineage -----------------------------------------------------------------------
 
-    def made(self, object_id: ObjectId, batch: Batch, item: int) -> None:
+    def record_output(self, object_id: ObjectId, batch: LineageBatch, item: int) -> None:
         """Record that a task has produced a large object that this node owns."""
-        if object_id in self.made_by or object_id not in self._directory.entries:
+        if object_id in self.producers or object_id not in self._directory.entries:
             return
-        self._use(object_id, self.origin(task_of(object_id), batch, item))
+        self._add_output(object_id, self.record_task(task_of(object_id), batch, item))
 
-    def origin(self, task: ObjectId, batch: Batch, item: int) -> Origin:
+    def record_task(self, task: ObjectId, batch: LineageBatch, item: int) -> TaskLineage:
         """Return the lineage of a task. A new one keeps the task's inputs recoverable."""
-        lineage = self.origins.get(task)
+        lineage = self.tasks.get(task)
         if lineage is None:
-            lineage = self.origins[task] = Origin(task, batch, item)
-            batch.origins += 1
+            lineage = self.tasks[task] = TaskLineage(task, batch, item)
+            batch.task_count += 1
             self.batches[batch.task] = batch
-            if not batch.why_not:
+            if not batch.unrepeatable_reason:
                 for each in batch.inputs[item]:
-                    self._need(lineage, each)
+                    self._add_input(lineage, each)
         return lineage
 
-    def _use(self, object_id: ObjectId, lineage: Origin) -> None:
-        self.made_by[object_id] = lineage
+    def _add_output(self, object_id: ObjectId, lineage: TaskLineage) -> None:
+        self.producers[object_id] = lineage
         lineage.outputs.append(object_id)
-        lineage.uses += 1
+        lineage.ref_count += 1
 
-    def _need(self, lineage: Origin, object_id: ObjectId) -> None:
-        producer = self.origins.get(task_of(object_id))
-        if producer is not None and not producer.batch.why_not:
-            producer.uses += 1
-            lineage.made.append(object_id)
+    def _add_input(self, lineage: TaskLineage, object_id: ObjectId) -> None:
+        producer = self.tasks.get(task_of(object_id))
+        if producer is not None and not producer.batch.unrepeatable_reason:
+            producer.ref_count += 1
+            lineage.reconstructible_inputs.append(object_id)
         else:
-            self._directory.hold(LINEAGE, [object_id])
-            lineage.kept.append(object_id)
+            self._directory.add_refs(LINEAGE, [object_id])
+            lineage.pinned_inputs.append(object_id)
 
     def dropped(self, object_id: ObjectId) -> None:
         """Handle an object whose last reference was released."""
-        self._awaited.pop(object_id, None)
-        lineage = self.made_by.pop(object_id, None)
+        self._waiting_for.pop(object_id, None)
+        lineage = self.producers.pop(object_id, None)
         if lineage is not None:
             lineage.outputs.remove(object_id)
             self._unused.append(lineage)
-            self._rouse()
+            self._schedule()
 
     def job_ended(self, job: str) -> None:
         """Drop the lineage of a job, and fail its reconstructions in progress."""
-        for lineage in list(self.origins.values()):
+        for lineage in list(self.tasks.values()):
             if lineage.batch.job == job:
-                is_awaited = lineage.state != _RESTS
-                self._forget(lineage)
+                is_awaited = lineage.state != _IDLE
+                self._drop_lineage(lineage)
                 for output in lineage.outputs:
-                    del self.made_by[output]
+                    del self.producers[output]
                 if is_awaited:
-                    self._fail(lineage, self.explain(NO_TASK))
+                    self._fail(lineage, self.lost_error(NO_TASK))
                 lineage.outputs = []
 
-    def _forget(self, lineage: Origin) -> None:
+    def _drop_lineage(self, lineage: TaskLineage) -> None:
         """Drop a task's lineage and release its inputs."""
-        del self.origins[lineage.task]
-        lineage.batch.origins -= 1
-        if not lineage.batch.origins:
+        del self.tasks[lineage.task]
+        lineage.batch.task_count -= 1
+        if not lineage.batch.task_count:
             self.batches.pop(lineage.batch.task, None)
-        if lineage.state == _WAITS:
-            self._rest(lineage)
+        if lineage.state == _WAITING:
+            self._set_idle(lineage)
         self._drop_inputs(lineage)
 
-    def _drop_inputs(self, lineage: Origin) -> None:
-        for each in lineage.made:
-            producer = self.origins.get(task_of(each))
+    def _drop_inputs(self, lineage: TaskLineage) -> None:
+        for each in lineage.reconstructible_inputs:
+            producer = self.tasks.get(task_of(each))
             if producer is not None:
                 self._unused.append(producer)
-        pinned, lineage.made, lineage.kept = lineage.kept, [], []
-        self._give_up(pinned)
-        self._rouse()
+        pinned, lineage.reconstructible_inputs, lineage.pinned_inputs = (
+            lineage.pinned_inputs,
+            [],
+            [],
+        )
+        self._release(pinned)
+        self._schedule()
 
     # -- limits ----------------------------------------------------------------------------------
 
-    def living(self, job: str) -> list[Batch]:
+    def needed_batches(self, job: str) -> list[LineageBatch]:
         """Return the batches of a job whose log records are still needed, oldest first."""
-        return [each for each in self.batches.values() if each.job == job and not each.why_not]
+        return [
+            each
+            for each in self.batches.values()
+            if each.job == job and not each.unrepeatable_reason
+        ]
 
-    def forget(self, batch: Batch) -> None:
+    def evict(self, batch: LineageBatch) -> None:
         """Evict the lineage of a batch, so that its results can no longer be reconstructed."""
-        batch.why_not = BEYOND_CAP
+        batch.unrepeatable_reason = BEYOND_CAP
         for item in range(len(batch.inputs)):
-            lineage = self.origins.get(object_id(batch.task_class.client, batch.first + item))
+            lineage = self.tasks.get(object_id(batch.task_class.client, batch.first + item))
             if lineage is not None:
                 self._drop_inputs(lineage)
 
-    def spare_values(self) -> dict[ObjectId, int]:
+    def lineage_only_values(self) -> dict[ObjectId, int]:
         """Return the sizes of the objects that only lineage keeps alive."""
         entries = self._directory.entries
         held = ((each, entries[each]) for each in self._directory.held_by.get(LINEAGE, ()))
         return {
             object_id: entry.nbytes
             for object_id, entry in held
-            if entry.holders.keys() == {LINEAGE} and entry.registered is None
+            if entry.holders.keys() == {LINEAGE} and entry.registered_for is None
         }
 
-    def forget_values(self, excess_bytes: int) -> None:
+    def evict_values(self, excess_bytes: int) -> None:
         """Evict the oldest lineage that pins values, until ``excess_bytes`` are released."""
-        spare = self.spare_values()
-        for lineage in list(self.origins.values()):
+        spare = self.lineage_only_values()
+        for lineage in list(self.tasks.values()):
             if excess_bytes <= 0:
                 return
-            excess_bytes -= sum(spare.pop(each, 0) for each in lineage.kept)
-            if lineage.kept:
-                self.forget(lineage.batch)
+            excess_bytes -= sum(spare.pop(each, 0) for each in lineage.pinned_inputs)
+            if lineage.pinned_inputs:
+                self.evict(lineage.batch)
 
-    def _give_up(self, object_ids: list[ObjectId]) -> None:
+    def _release(self, object_ids: list[ObjectId]) -> None:
         self._directory.release(LINEAGE, [(each, 1) for each in object_ids], [])
 
     # -- reconstructing lost objects -------------------------------------------------------------
 
-    def wanted(self, object_id: ObjectId, entry: Entry) -> None:
+    def request(self, object_id: ObjectId, entry: ObjectEntry) -> None:
         """Start to reconstruct a lost object, or fail its waiters if that is impossible."""
-        if object_id not in self.made_by and self.recall(object_id):
+        if object_id not in self.producers and self.recover_lineage(object_id):
             return
-        lineage = self.made_by.get(object_id)
-        is_taken_over = self._directory.homes.is_inherited(object_id)
+        lineage = self.producers.get(object_id)
+        is_taken_over = self._directory.ownership.is_taken_over(object_id)
         no_task = OWNER_DIED if is_taken_over else NO_TASK
-        reason = no_task if lineage is None else lineage.batch.why_not
+        reason = no_task if lineage is None else lineage.batch.unrepeatable_reason
         if lineage is None or reason:
-            self._refuse(object_id, entry, self.explain(reason))
-        elif lineage.state == _RESTS:
-            lineage.state = _WANTED
-            self._wanted.append(lineage)
-            self._rouse()
+            self._fail_waiters(object_id, entry, self.lost_error(reason))
+        elif lineage.state == _IDLE:
+            lineage.state = _REQUESTED
+            self._requested.append(lineage)
+            self._schedule()
 
-    def can_make(self, object_id: ObjectId) -> bool:
-        lineage = self.made_by.get(object_id)
-        return lineage is not None and not lineage.batch.why_not
+    def can_reconstruct(self, object_id: ObjectId) -> bool:
+        lineage = self.producers.get(object_id)
+        return lineage is not None and not lineage.batch.unrepeatable_reason
 
-    def unreadable(self, object_id: ObjectId) -> bool:
+    def on_spill_unreadable(self, object_id: ObjectId) -> bool:
         """Treat an object with an unreadable spill file as lost, if it can be reconstructed.
 
         Returns whether it can.
         """
         entry = self._directory.entries.get(object_id)
-        if entry is None or not self.can_make(object_id):
+        if entry is None or not self.can_reconstruct(object_id):
             return False
         self._directory.commands.append(DeleteSpilled(object_id, entry.file))
         entry.restoring, entry.file = False, None
-        self._resolve(object_id, entry, self._directory.copies_died_outcome)
-        self._settle(object_id, entry)
+        self._resolve(object_id, entry, self._directory.all_copies_lost_outcome)
+        self._drop_if_unreferenced(object_id, entry)
         return True
 
-    def _rouse(self) -> None:
-        if not self._is_roused:
-            self._is_roused = True
+    def _schedule(self) -> None:
+        if not self._is_scheduled:
+            self._is_scheduled = True
             self._directory.commands.append(Reconstruct())
 
-    def serve(self) -> None:
+    def advance(self) -> None:
         """Perform the Reconstruct command: drain the work lists, and resubmit the ready tasks."""
-        self._is_roused = False
-        while self._unused or self._wanted:
+        self._is_scheduled = False
+        while self._unused or self._requested:
             while self._unused:
                 lineage = self._unused.pop()
-                lineage.uses -= 1
-                if not lineage.uses and self.origins.get(lineage.task) is lineage:
-                    self._forget(lineage)
-            if self._wanted:
-                self._prepare(self._wanted.pop())
+                lineage.ref_count -= 1
+                if not lineage.ref_count and self.tasks.get(lineage.task) is lineage:
+                    self._drop_lineage(lineage)
+            if self._requested:
+                self._prepare(self._requested.pop())
         ready, self._ready = self._ready, []
-        self._directory.commands.extend(self._together(ready))
+        self._directory.commands.extend(self._coalesce(ready))
 
-    def _prepare(self, lineage: Origin) -> None:
+    def _prepare(self, lineage: TaskLineage) -> None:
         """Reference and request the inputs of a task that must run again."""
         directory = self._directory
-        inputs = list(dict.fromkeys((*lineage.kept, *lineage.made)))
+        inputs = list(dict.fromkeys((*lineage.pinned_inputs, *lineage.reconstructible_inputs)))
         if not lineage.outputs:
-            lineage.state = _RESTS  # Its outputs are no longer referenced.
+            lineage.state = _IDLE  # Its outputs are no longer referenced.
             return
-        lineage.state, lineage.held, lineage.awaited = _WAITS, inputs, set(inputs)
+        lineage.state, lineage.active_inputs, lineage.missing_inputs = _WAITING, inputs, set(inputs)
         for each in inputs:
             was_dropped = each not in directory.entries
-            directory.hold(LINEAGE, [each])
-            producer = self.origins.get(task_of(each))
+            directory.add_refs(LINEAGE, [each])
+            producer = self.tasks.get(task_of(each))
             if was_dropped and producer is not None:
                 entry = directory.entries[each]
-                entry.known, entry.outcome = True, directory.copies_died_outcome
-                self._use(each, producer)
-            self._awaited.setdefault(each, []).append(lineage)
+                entry.known, entry.outcome = True, directory.all_copies_lost_outcome
+                self._add_output(each, producer)
+            self._waiting_for.setdefault(each, []).append(lineage)
         directory.locate(LINEAGE, inputs, Purpose.PLACE)
         if not inputs:
-            self._begin(lineage)
+            self._start(lineage)
 
-    def arrived(self, object_id: ObjectId, result: bytes) -> None:
+    def on_input_ready(self, object_id: ObjectId, result: bytes) -> None:
         """Handle an input that now exists on some node, or has failed."""
         self._directory.unpinned(LINEAGE, [object_id])
-        for lineage in self._awaited.pop(object_id, ()):
-            if object_id not in lineage.awaited:
+        for lineage in self._waiting_for.pop(object_id, ()):
+            if object_id not in lineage.missing_inputs:
                 continue  # The task no longer waits for this input.
-            lineage.awaited.discard(object_id)
+            lineage.missing_inputs.discard(object_id)
             if result[0] == outcome.ERROR:
-                self._fail(lineage, self.explain(_GONE_INPUT + object_id.hex()))
-            elif not lineage.awaited:
-                self._begin(lineage)
+                self._fail(lineage, self.lost_error(_INPUT_LOST + object_id.hex()))
+            elif not lineage.missing_inputs:
+                self._start(lineage)
 
-    def _begin(self, lineage: Origin) -> None:
-        lineage.state = _RUNS
-        self.runs[lineage.task] = lineage
+    def _start(self, lineage: TaskLineage) -> None:
+        lineage.state = _RUNNING
+        self.running[lineage.task] = lineage
         self._ready.append(lineage)
-        self._rouse()
+        self._schedule()
 
-    def _together(self, lineages: list[Origin]) -> Iterator[RunAgain]:
+    def _coalesce(self, lineages: list[TaskLineage]) -> Iterator[Resubmit]:
         """Yield the commands that run these tasks, one for each range of adjacent tasks."""
         order = sorted(lineages, key=lambda each: each.task)
-        run: RunAgain | None = None
+        run: Resubmit | None = None
         for lineage in order:
-            returns = 1 + max(map(_index, lineage.outputs), default=0)
+            returns = 1 + max(map(_return_index, lineage.outputs), default=0)
             if run is not None and run.batch is lineage.batch and run.high == lineage.item:
                 run.high += 1
                 run.returns = max(run.returns, returns)
                 continue
             if run is not None:
                 yield run
-            run = RunAgain(lineage.batch, lineage.item, lineage.item + 1, returns)
+            run = Resubmit(lineage.batch, lineage.item, lineage.item + 1, returns)
         if run is not None:
             yield run
 
     # -- results ---------------------------------------------------------------------------------
 
-    def ran(
+    def on_reconstructed(
         self, client: ProcessId, first: int, low: int, count: int, outcomes: list[bytes]
     ) -> None:
         """Handle RECONSTRUCTED. The tasks' large results have already been registered."""
         returns = len(outcomes) // count
         for offset in range(count):
-            lineage = self.runs.pop(object_id(client, first + low + offset), None)
+            lineage = self.running.pop(object_id(client, first + low + offset), None)
             if lineage is None:
                 continue  # A duplicate: the task was retried after a worker died.
             self.run_count += 1
-            self._rest(lineage)
+            self._set_idle(lineage)
             results = outcomes[offset * returns : (offset + 1) * returns]
             for output in list(lineage.outputs):
-                index = _index(output)
+                index = _return_index(output)
                 was_produced = index < len(results)
-                value = results[index] if was_produced else self.explain(_NOT_MADE)
-                self._tell(output, value)
+                value = results[index] if was_produced else self.lost_error(_NOT_PRODUCED)
+                self._complete(output, value)
 
-    def _tell(self, object_id: ObjectId, result: bytes) -> None:
+    def _complete(self, object_id: ObjectId, result: bytes) -> None:
         """Apply the outcome of a reconstruction to an object that is still lost."""
-        lost = self._directory.copies_died_outcome
+        lost = self._directory.all_copies_lost_outcome
         entry = self._directory.entries.get(object_id)
         if entry is None or entry.outcome is not lost:
             return  # Its value was registered, or the object was dropped.
-        if result[0] == outcome.HOLDING:
-            _contained, result = outcome.held(result)
+        if result[0] == outcome.WITH_REFS:
+            _contained, result = outcome.split_refs(result)
         if result[0] == outcome.ERROR:
-            self._refuse(object_id, entry, result)
+            self._fail_waiters(object_id, entry, result)
         else:
-            is_stored = result[0] in (outcome.STORED, outcome.ELSEWHERE)
+            is_stored = result[0] in (outcome.STORED, outcome.REMOTE)
             # A stored result that is not registered has been lost again, with another node.
             self._resolve(object_id, entry, lost if is_stored else result)
-        self._settle(object_id, entry)
+        self._drop_if_unreferenced(object_id, entry)
 
     def failed(self, client: ProcessId, numbers: Sequence[int], reason: str) -> None:
         """Fail the reconstructions whose tasks could not run or did not finish."""
         for number in numbers:
-            lineage = self.runs.get(object_id(client, number))
+            lineage = self.running.get(object_id(client, number))
             if lineage is not None:
-                self._fail(lineage, self.explain(reason))
+                self._fail(lineage, self.lost_error(reason))
 
-    def _fail(self, lineage: Origin, result: bytes) -> None:
-        self._rest(lineage)
+    def _fail(self, lineage: TaskLineage, result: bytes) -> None:
+        self._set_idle(lineage)
         for output in list(lineage.outputs):
-            self._tell(output, result)
+            self._complete(output, result)
 
-    def _rest(self, lineage: Origin) -> None:
+    def _set_idle(self, lineage: TaskLineage) -> None:
         """Return a task to the IDLE state and release its inputs."""
-        self.runs.pop(lineage.task, None)
-        lineage.state = _RESTS
-        held, lineage.held, lineage.awaited = lineage.held, [], set()
-        self._give_up(held)
+        self.running.pop(lineage.task, None)
+        lineage.state = _IDLE
+        held, lineage.active_inputs, lineage.missing_inputs = lineage.active_inputs, [], set()
+        self._release(held)
 
     # -- statistics and invariants ---------------------------------------------------------------
 
     def counts(self) -> dict[str, int]:
         return {
             "made_again": self.run_count,
-            "not_repeatable": count_not_repeatable(self.origins.values()),
+            "not_repeatable": count_not_repeatable(self.tasks.values()),
         }
 
     def check(self) -> None:
         """Raise AssertionError if an invariant is violated."""
-        for output, lineage in self.made_by.items():
+        for output, lineage in self.producers.items():
             assert output in self._directory.entries, f"{output.hex()} has lineage but no entry"
             assert output in lineage.outputs
-        if self._is_roused:
+        if self._is_scheduled:
             return
-        uses = {id(lineage): len(lineage.outputs) for lineage in self.origins.values()}
-        for lineage in self.origins.values():
-            for each in lineage.made:
-                producer = self.origins.get(task_of(each))
+        uses = {id(lineage): len(lineage.outputs) for lineage in self.tasks.values()}
+        for lineage in self.tasks.values():
+            for each in lineage.reconstructible_inputs:
+                producer = self.tasks.get(task_of(each))
                 if producer is not None:
                     uses[id(producer)] += 1
-        for task, lineage in self.origins.items():
-            assert lineage.uses == uses[id(lineage)] > 0, (
+        for task, lineage in self.tasks.items():
+            assert lineage.ref_count == uses[id(lineage)] > 0, (
                 f"the lineage of {task.hex()} has a wrong reference count"
             )
 
 
-def _index(object_id: ObjectId) -> int:
+def _return_index(object_id: ObjectId) -> int:
     """Return the index of an object among its task's return values."""
     return number_of(object_id) >> TASK_NUMBER_BITS

@@ -17,18 +17,18 @@ from zray.protocol.ids import ActorId, NodeId, ObjectId, ProcessId, owner_of
 from zray.protocol.specs import ActorSpec
 
 from .directory import ObjectDirectory
-from .types import ESTATE
+from .types import RESTART_HOLDER
 
 
-class Estates:
+class RestartPins:
     """The references that one node keeps for actors that may restart."""
 
     def __init__(self, objects: ObjectDirectory) -> None:
         self._objects = objects
-        self._left: dict[ActorId, list[ProcessId]] = {}
-        self._recorded: dict[ActorId, list[ObjectId]] = {}
+        self._dead_workers: dict[ActorId, list[ProcessId]] = {}
+        self._journal_objects: dict[ActorId, list[ObjectId]] = {}
         """The objects named in the journal of each actor whose node was lost."""
-        self._heirs: dict[ProcessId, int] = {}
+        self._pending_restarts: dict[ProcessId, int] = {}
         """For each dead worker, the number of its actors that have not restarted yet."""
         self._arguments: dict[ActorId, list[ObjectId]] = {}
 
@@ -36,20 +36,20 @@ class Estates:
         """Reference the objects that an actor's constructor needs, until unpin_arguments()."""
         if pins := spec.get("pins"):
             self._arguments[actor] = pins
-            self._objects.hold(ESTATE, pins)
+            self._objects.add_refs(RESTART_HOLDER, pins)
             if spec["restarts"] and (spec["detached"] or spec.get("survives") == "node"):
-                self._objects.copies.replicate(pins)  # It may restart after this node is lost.
+                self._objects.replication.replicate(pins)  # It may restart after this node is lost.
 
     def unpin_arguments(self, actor: ActorId) -> list[tuple[ObjectId, int]]:
         """Return the references to release for an actor that will not start again."""
         return [(object_id, 1) for object_id in self._arguments.pop(actor, ())]
 
-    def left(self, process: ProcessId, actors: list[ActorId]) -> None:
+    def worker_died(self, process: ProcessId, actors: list[ActorId]) -> None:
         """Keep the references of a dead worker whose actors will restart."""
         objects = self._objects
-        self._heirs[process] = len(actors)
+        self._pending_restarts[process] = len(actors)
         for actor in actors:
-            self._left.setdefault(actor, []).append(process)
+            self._dead_workers.setdefault(actor, []).append(process)
         for object_id, entry in list(objects.entries.items()):
             entry.pinned.discard(process)
             entry.waiters.pop(process, None)
@@ -57,30 +57,32 @@ class Estates:
             if is_owned and entry.outcome is None:
                 objects.share(process, object_id, objects.owner_died_outcome, [], first=False)
 
-    def recorded(self, actor: ActorId, objects: list[ObjectId]) -> None:
+    def pin_journal_objects(self, actor: ActorId, objects: list[ObjectId]) -> None:
         """Reference the objects in the journal of an actor whose executing node was lost."""
-        self._recorded.setdefault(actor, []).extend(objects)
-        self._objects.hold(ESTATE, objects)
+        self._journal_objects.setdefault(actor, []).extend(objects)
+        self._objects.add_refs(RESTART_HOLDER, objects)
 
-    def started(self, rows: list[list[Any]]) -> None:
+    def on_actors_started(self, rows: list[list[Any]]) -> None:
         """Handle ACTOR_STARTED for actors that other nodes own."""
         for actor, _incarnation, _error in rows:
-            self.settled(actor)
+            self.release(actor)
 
-    def look(self, owner_node_of: Callable[[ActorId], NodeId | None]) -> None:
+    def release_ownerless(self, owner_node_of: Callable[[ActorId], NodeId | None]) -> None:
         """Release the pins of the actors that have no owner node (b"") and so cannot restart."""
         for actor in [
-            each for each in (*self._left, *self._recorded) if owner_node_of(each) == b""
+            each
+            for each in (*self._dead_workers, *self._journal_objects)
+            if owner_node_of(each) == b""
         ]:
-            self.settled(actor)
+            self.release(actor)
 
-    def settled(self, actor: ActorId) -> None:
+    def release(self, actor: ActorId) -> None:
         """Release the pins of an actor that has restarted or is dead."""
-        held = self._recorded.pop(actor, ())
+        held = self._journal_objects.pop(actor, ())
         if held:
-            self._objects.release(ESTATE, [(object_id, 1) for object_id in held], [])
-        for process in self._left.pop(actor, ()):
-            self._heirs[process] -= 1
-            if not self._heirs[process]:
-                del self._heirs[process]
+            self._objects.release(RESTART_HOLDER, [(object_id, 1) for object_id in held], [])
+        for process in self._dead_workers.pop(actor, ()):
+            self._pending_restarts[process] -= 1
+            if not self._pending_restarts[process]:
+                del self._pending_restarts[process]
                 self._objects.process_died(process)

@@ -26,7 +26,7 @@ _STEP_BYTES = 8 << 20
 cache."""
 
 _SUFFIX = ".blob"
-_FOLDER_PREFIX = "zray-spill-"
+_SUBDIRECTORY_PREFIX = "zray-spill-"
 _LOCK_NAME = "lock"
 _NO_SPACE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
@@ -64,7 +64,7 @@ class SpillStore:
         """
         self._lock_fd = -1
         if shared:
-            directory, self._lock_fd = _claim_folder(directory)
+            directory, self._lock_fd = _claim_subdirectory(directory)
         self.directory = directory
         self.capacity_bytes = capacity_bytes
         self._files: dict[str, SpilledFile] = {}
@@ -145,13 +145,13 @@ class SpillStore:
                     step = dest[done : done + _STEP_BYTES]
                     count = source.readinto(step)
                     if not count:
-                        raise _lost(file, f"it ends after {done} of {file.nbytes} bytes")
+                        raise _lost_error(file, f"it ends after {done} of {file.nbytes} bytes")
                     crc32 = zlib.crc32(step[:count], crc32)
                     done += count
         except OSError as error:
-            raise _lost(file, str(error)) from error
+            raise _lost_error(file, str(error)) from error
         if crc32 != file.crc32:
-            raise _lost(file, "its checksum does not match")
+            raise _lost_error(file, "its checksum does not match")
 
     def delete(self, file: SpilledFile) -> None:
         """Delete a file. Idempotent."""
@@ -184,13 +184,13 @@ class SpillStore:
         )
 
 
-def _claim_folder(parent: str) -> tuple[str, int]:
+def _claim_subdirectory(parent: str) -> tuple[str, int]:
     """Create a subdirectory that is locked while this process lives, and delete dead ones."""
     os.makedirs(parent, mode=0o700, exist_ok=True)
     for name in os.listdir(parent):
-        if name.startswith(_FOLDER_PREFIX):
+        if name.startswith(_SUBDIRECTORY_PREFIX):
             _remove_if_dead(os.path.join(parent, name))
-    directory = tempfile.mkdtemp(prefix=_FOLDER_PREFIX, dir=parent)
+    directory = tempfile.mkdtemp(prefix=_SUBDIRECTORY_PREFIX, dir=parent)
     lock_fd = os.open(
         os.path.join(directory, _LOCK_NAME), os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600
     )
@@ -230,7 +230,7 @@ def _write_file(path: str, view: memoryview) -> int:
         os.close(fd)
 
 
-def _lost(file: SpilledFile, reason: str) -> ObjectLostError:
+def _lost_error(file: SpilledFile, reason: str) -> ObjectLostError:
     return ObjectLostError(
         f"object {file.object_id.hex()} was spilled to {file.path} and cannot be read back: "
         f"{reason}. Nothing but its node may touch the spill directory",

@@ -31,11 +31,11 @@ from zray.store.segment import Segment
 
 from .allocator import Allocator, Extent
 from .directory import ObjectDirectory
-from .fallback_allocator import DiskRoom
-from .reclaim_requests import Asked
+from .fallback_allocator import FallbackAllocator
+from .reclaim_requests import ReclaimRequests
 from .spill import SpillStore
 from .spill_thread import SpillThread
-from .types import Entry, FreeExtent
+from .types import FreeExtent, ObjectEntry
 
 _SPARES_MAX = 63
 _SPARES_BYTES = 4 << 20
@@ -47,24 +47,24 @@ _SPARE_BYTES_MAX = 8 << 20
 _PREFAULT_BYTES = 64 << 20
 _DISK_RETRY_S = 0.2
 """The backoff after the disk was found full."""
-_ROOM_SHARE = 8
+_EVICTION_SHARE = 8
 """One round evicts at most 1/8 of the store, unless the first request needs more."""
-_PASSED_SHARE = 16
+_SPILL_SHARE = 16
 """One byte of old objects is spilled for every 16 bytes of fallback allocation. Spilling and
 restoring an object costs about three times as much as allocating it on disk."""
 _RETAINED_POLL_S = 0.02
 """The locks of disconnected clients are checked at most this often."""
-_ANSWER_S = 0.05
+_RECLAIM_WAIT_S = 0.05
 """The time that an allocation waits for clients to release memory."""
 
 
 @dataclass(slots=True)
-class Request:
+class AllocationRequest:
     """An allocation that is waiting for free space."""
 
     process: bytes
     nbytes: int
-    began: float
+    requested_at: float
     done: Callable[[Extent | None, Exception | None], None]
 
 
@@ -92,7 +92,7 @@ class Store:
         thread: SpillThread,
         *,
         directory: ObjectDirectory,
-        ask_clients: Callable[[], None],
+        request_reclaim: Callable[[], None],
         unpin: Callable[[dict[bytes, list[bytes]]], None],
         wake: Callable[[], None],
     ) -> None:
@@ -103,10 +103,10 @@ class Store:
         self.spill = spill
         self.leased: dict[int, tuple[bytes, int, bool]] = {}
         """(process, bytes, fresh) of each leased extent, by offset."""
-        self.waiting: deque[Request] = deque()
-        self.disk_room = DiskRoom(PAGE_BYTES)
+        self.waiting: deque[AllocationRequest] = deque()
+        self.fallback = FallbackAllocator(PAGE_BYTES)
         """The allocator for extents on disk."""
-        self._passed_bytes = 0
+        self._fallback_bytes = 0
         """The bytes of fallback allocation that spilling has not matched yet."""
         self._has_copies = False
         """Whether the last round evicted enough copies, so that more may be left."""
@@ -128,10 +128,10 @@ class Store:
         self._shortage = ""
         """The reason why the store could not grow at the last attempt, or "" if it could."""
         self._spill_again_at = 0.0
-        self._ask_clients = ask_clients
+        self._request_reclaim = request_reclaim
         self._unpin = unpin
         self._wake = wake
-        self._asked = Asked()
+        self._reclaim_requests = ReclaimRequests()
         self._thread = thread
         self._done: deque[Callable[[], None]] = deque()
         segment.prefault(min(_PREFAULT_BYTES, segment.capacity_bytes // 4), self._prefaulted)
@@ -162,12 +162,12 @@ class Store:
         def leased(extent: Extent | None, error: Exception | None) -> None:
             done(None if extent is None else self._lease(extent, process), error)
 
-        self.waiting.append(Request(process, nbytes, now, leased))
-        self.serve(now)
+        self.waiting.append(AllocationRequest(process, nbytes, now, leased))
+        self.serve_waiting(now)
 
     def lease_now(self, process: bytes, nbytes: int) -> Extent | None:
         """Lease an extent to a process, or return None if the request would have to wait."""
-        extent = None if self.waiting else self._take(nbytes, process)
+        extent = None if self.waiting else self._try_allocate(nbytes, process)
         return None if extent is None else self._lease(extent, process)
 
     def _lease(self, extent: Extent, process: bytes) -> Extent:
@@ -176,23 +176,23 @@ class Store:
         self.leased[extent.offset] = (process, extent.nbytes, extent.fresh)
         return extent
 
-    def _take(self, nbytes: int, process: bytes) -> Extent | None:
+    def _try_allocate(self, nbytes: int, process: bytes) -> Extent | None:
         """Allocate an extent. Committed memory is preferred, and growth needs free host memory."""
         extent = self.allocator.allocate(nbytes, may_grow=False, process=process)
         if extent is None:
-            self._shortage = self.segment.room.shortage(nbytes, reserves=2)
+            self._shortage = self.segment.available_memory.shortage(nbytes, reserves=2)
             if not self._shortage:
                 extent = self.allocator.allocate(nbytes, process=process)
         return extent
 
-    def ahead(self, process: bytes, nbytes: int) -> tuple[list[int], list[int]]:
+    def lease_ahead(self, process: bytes, nbytes: int) -> tuple[list[int], list[int]]:
         """Lease extents for a process's next objects, and return the warm and the fresh offsets.
 
         Both lists are empty unless memory is plentiful. The process commits fresh extents on use.
         """
-        warm, fresh = self.spares(process, nbytes), list[int]()
+        warm, fresh = self.lease_spares(process, nbytes), list[int]()
         while len(warm) + len(fresh) < _spares_max(nbytes) and self._is_plentiful():
-            extent = self._take(nbytes, process)
+            extent = self._try_allocate(nbytes, process)
             if extent is None:
                 break
             is_fresh = extent.fresh or self._has_hole(extent)
@@ -203,14 +203,14 @@ class Store:
     def _is_plentiful(self) -> bool:
         return not self.waiting and self.allocator.free_bytes * 2 > self.segment.capacity_bytes
 
-    def is_awaited_by(self, process: bytes) -> bool:
+    def is_waiting_for_space(self, process: bytes) -> bool:
         """Return whether a process waits for free space, either directly or for incoming values."""
         if self._is_plentiful() or not (self.waiting or self.spill.used_bytes):
             return False  # Incoming values fit.
         is_allocating = any(request.process == process for request in self.waiting)
-        return is_allocating or self.directory.is_being_served(process)
+        return is_allocating or self.directory.is_waiting_for_transfers(process)
 
-    def spares(self, process: bytes, nbytes: int) -> list[int]:
+    def lease_spares(self, process: bytes, nbytes: int) -> list[int]:
         """Lease a few more warm extents of this size for the process's next objects.
 
         The result is empty unless memory is plentiful. It has no fresh pages, which need a commit.
@@ -228,45 +228,49 @@ class Store:
             spares.append(extent.offset)
         return spares
 
-    def serve(self, now: float) -> None:
+    def serve_waiting(self, now: float) -> None:
         """Serve the waiting allocations in order, on disk if they do not fit into memory."""
         while self.waiting:
             request = self.waiting[0]
-            extent = self._take(request.nbytes, request.process)
+            extent = self._try_allocate(request.nbytes, request.process)
             fits = request.nbytes <= self.segment.capacity_bytes
             if extent is None and fits:
-                self._make_room(now)
-                if self._may_have_room(request, now):
+                self._reclaim(now)
+                if self._may_free_soon(request, now):
                     return
             if extent is None:
-                extent = self._take_on_disk(request.nbytes, now)
-                self._passed_bytes += request.nbytes if extent is not None and fits else 0
-            if extent is None and fits and now < request.began + STORE_FULL_WAIT_S:
+                extent = self._allocate_on_disk(request.nbytes, now)
+                self._fallback_bytes += request.nbytes if extent is not None and fits else 0
+            if extent is None and fits and now < request.requested_at + STORE_FULL_WAIT_S:
                 return  # The disk is full, but a process may still free something.
             self.waiting.popleft()
-            request.done(extent, None if extent is not None else self._full(request.nbytes))
+            request.done(extent, None if extent is not None else self._full_error(request.nbytes))
 
-    def _may_have_room(self, request: Request, now: float) -> bool:
+    def _may_free_soon(self, request: AllocationRequest, now: float) -> bool:
         """Return whether memory may become free very soon."""
         if any(type(command) is FreeExtent for command in self.directory.commands):
             return True
-        return not self._asked.all_answered and now < request.began + _ANSWER_S
+        return (
+            not self._reclaim_requests.all_replied and now < request.requested_at + _RECLAIM_WAIT_S
+        )
 
-    def _make_room(self, now: float) -> None:
+    def _reclaim(self, now: float) -> None:
         """Ask clients to free memory, evict copies, and spill some old objects.
 
         A copy needs no spilling, because it can be pulled again.
         """
         leased = [lease for offset, lease in self.leased.items() if offset < ON_DISK]
-        needed = self._wanted_bytes()
+        needed = self._needed_bytes()
         could_suffice = sum(nbytes for _process, nbytes, _fresh in leased) >= needed
-        if self._asked.is_due(now, (process for process, *_ in leased) if could_suffice else ()):
-            self._ask_clients()
+        if self._reclaim_requests.start_round_if_due(
+            now, (process for process, *_ in leased) if could_suffice else ()
+        ):
+            self._request_reclaim()
         elif not self._has_copies:
             return  # All objects were scanned a moment ago.
         stored = [
             (object_id, entry)
-            for object_id, entry in self.directory.stored()
+            for object_id, entry in self.directory.objects_in_memory()
             if entry.offset < ON_DISK
             and entry.offset not in self.pins
             and object_id not in self.spilling
@@ -278,37 +282,37 @@ class Store:
             if self.directory.drop_copy(object_id):
                 needed -= entry.nbytes
             elif entry.pinned and self.directory.is_copy(object_id, entry):
-                _add(pinned, object_id, entry)
+                _add_unpin_request(pinned, object_id, entry)
         self._has_copies = needed <= 0
         if pinned:
-            self._unpin(self._asked.about(pinned))
+            self._unpin(self._reclaim_requests.new_unpin_requests(pinned))
         if now >= self._spill_again_at:
-            self._write_old(stored)
+            self._spill_oldest(stored)
 
-    def _write_old(self, stored: list[tuple[bytes, Entry]]) -> None:
+    def _spill_oldest(self, stored: list[tuple[bytes, ObjectEntry]]) -> None:
         """Spill the oldest objects, in proportion to the recent fallback allocations."""
-        needed = self._passed_bytes // _PASSED_SHARE - sum(self.spilling.values())
+        needed = self._fallback_bytes // _SPILL_SHARE - sum(self.spilling.values())
         pinned: dict[bytes, list[bytes]] = {}
         for object_id, entry in stored:
             if needed < entry.nbytes:
                 break
-            if entry.copies or entry.offset < 0:
+            if entry.duplicate_offsets or entry.offset < 0:
                 continue
             if not entry.pinned:
                 self._spill(object_id, entry.offset, entry.nbytes)
-                self._passed_bytes -= entry.nbytes * _PASSED_SHARE
-            elif self._asked.was_in_use(object_id):
-                _add(pinned, object_id, entry)
+                self._fallback_bytes -= entry.nbytes * _SPILL_SHARE
+            elif self._reclaim_requests.was_in_use(object_id):
+                _add_unpin_request(pinned, object_id, entry)
                 continue
             else:
-                _add(pinned, object_id, entry)  # Spilled in the next round.
+                _add_unpin_request(pinned, object_id, entry)  # Spilled in the next round.
             needed -= entry.nbytes
         if pinned:
-            self._unpin(self._asked.about(pinned, is_awaited=False))
+            self._unpin(self._reclaim_requests.new_unpin_requests(pinned, is_awaited=False))
 
-    def _wanted_bytes(self) -> int:
+    def _needed_bytes(self) -> int:
         """Return the size of the first few waiting allocations, to serve them in one round."""
-        limit = self.segment.capacity_bytes // _ROOM_SHARE
+        limit = self.segment.capacity_bytes // _EVICTION_SHARE
         needed = self.waiting[0].nbytes
         for request in islice(self.waiting, 1, None):
             if needed + request.nbytes > limit:
@@ -316,21 +320,21 @@ class Store:
             needed += request.nbytes
         return needed
 
-    def _take_on_disk(self, nbytes: int, now: float) -> Extent | None:
+    def _allocate_on_disk(self, nbytes: int, now: float) -> Extent | None:
         """Allocate an extent on disk, or return None if the disk is full."""
         if now < self._spill_again_at and self.spill.used_bytes >= self._full_disk_bytes:
             return None  # It was full a moment ago.
-        extent = self.disk_room.allocate(nbytes)
+        extent = self.fallback.allocate(nbytes)
         try:
             self.spill.reserve(extent.nbytes)
         except OutOfDiskError as error:
-            self._disk_is_full(error)
-            self.disk_room.free(extent.offset)
+            self._on_disk_full(error)
+            self.fallback.free(extent.offset)
             return None
         self.disk_error = None
         return extent
 
-    def _disk_is_full(self, error: OutOfDiskError) -> None:
+    def _on_disk_full(self, error: OutOfDiskError) -> None:
         self.disk_error, self._full_disk_bytes = error, self.spill.used_bytes
         self._spill_again_at = time.monotonic() + _DISK_RETRY_S
 
@@ -338,21 +342,21 @@ class Store:
         if offset < ON_DISK:
             self.allocator.free(offset)
             return
-        nbytes = self.disk_room.length(offset)
+        nbytes = self.fallback.length(offset)
         self.spill.reserve(-nbytes)
 
         def give_back() -> Callable[[], None]:
             self.segment.disk.free(offset, nbytes)
-            return partial(self.disk_room.free, offset)  # Only now may it be reused.
+            return partial(self.fallback.free, offset)  # Only now may it be reused.
 
         self._submit(give_back)
 
-    def _full(self, nbytes: int) -> Exception:
+    def _full_error(self, nbytes: int) -> Exception:
         held: dict[str, int] = {}
         for process, extent_bytes, _fresh in self.leased.values():
             name = f"private to or cached by process {process.hex()}"
             held[name] = held.get(name, 0) + extent_bytes
-        for _object_id, entry in self.directory.stored():
+        for _object_id, entry in self.directory.objects_in_memory():
             for process in sorted(entry.pinned):
                 name = f"mapped by process {process.hex()}"
                 held[name] = held.get(name, 0) + entry.nbytes
@@ -379,7 +383,7 @@ class Store:
         """End the lease of an extent that now holds a registered object."""
         _process, nbytes, fresh = self.leased.pop(offset, (b"", 0, False))
         if fresh and self._holes:
-            self._fill_holes(offset, nbytes)
+            self._forget_holes(offset, nbytes)
 
     def owns(self, process: bytes, offset: int) -> bool:
         """Return whether this extent is leased to this process."""
@@ -390,13 +394,13 @@ class Store:
         """Handle FREE. Extents that are not leased to the process are ignored."""
         for offset in offsets:
             if self.owns(process, offset):
-                self._take_back(offset)
-        self._asked.freed(process)
+                self._free_leased(offset)
+        self._reclaim_requests.freed(process)
 
     def unpinned(self, process: bytes, object_ids: list[bytes]) -> None:
         """Handle UNPINNED. The process still uses the queried objects that it does not list."""
         self.directory.unpinned(process, object_ids)
-        self._asked.unpinned(process)
+        self._reclaim_requests.unpinned(process)
 
     def free_extent(self, offset: int) -> None:
         """Free an extent now, or after its last unpin()."""
@@ -428,7 +432,9 @@ class Store:
         offsets = {offset for offset, (owner, _, _) in self.leased.items() if owner == process}
         for entry in self.directory.entries.values():
             if process in entry.pinned or process in entry.holders:
-                offsets.update(offset for offset in (entry.offset, *entry.copies) if offset >= 0)
+                offsets.update(
+                    offset for offset in (entry.offset, *entry.duplicate_offsets) if offset >= 0
+                )
         for offset in offsets:
             self.pin(offset)
         self._retained[process] = _Retained(offsets)
@@ -454,21 +460,21 @@ class Store:
 
     def process_died(self, process: bytes) -> None:
         """Free the leased extents of a dead process, and cancel its waiting allocations."""
-        self._asked.process_died(process)
+        self._reclaim_requests.process_died(process)
         if any(request.process == process for request in self.waiting):
             self.waiting = deque(request for request in self.waiting if request.process != process)
         for offset in [offset for offset, (owner, _, _) in self.leased.items() if owner == process]:
-            self._take_back(offset)
+            self._free_leased(offset)
 
-    def _take_back(self, offset: int) -> None:
+    def _free_leased(self, offset: int) -> None:
         """Free a leased extent, and record the holes of a fresh one that was never committed."""
         _process, nbytes, fresh = self.leased.pop(offset)
         if fresh and offset < ON_DISK:
-            self._fill_holes(offset, nbytes)
+            self._forget_holes(offset, nbytes)
             self._holes.update(self.segment.holes(offset, nbytes))
         self.free_extent(offset)
 
-    def _fill_holes(self, offset: int, nbytes: int) -> None:
+    def _forget_holes(self, offset: int, nbytes: int) -> None:
         """Forget the holes in an extent that has been committed or will be scanned again."""
         for at in [at for at in self._holes if offset <= at < offset + nbytes]:
             del self._holes[at]
@@ -492,7 +498,7 @@ class Store:
                 failure = error  # Python unbinds the name after the except clause.
 
                 def failed() -> None:
-                    self._disk_is_full(failure)
+                    self._on_disk_full(failure)
                     self.spilling.pop(object_id, None)
 
                 return failed
@@ -556,7 +562,7 @@ class Store:
 
         self._thread.run(run)
 
-    def settle(self) -> None:
+    def apply_completed(self) -> None:
         """Apply the results of the spill thread. The node calls this in each loop iteration."""
         while self._done:
             self._done.popleft()()
@@ -586,7 +592,9 @@ class Store:
         self.segment.close()
 
 
-def _add(pinned: dict[bytes, list[bytes]], object_id: bytes, entry: Entry) -> None:
+def _add_unpin_request(
+    pinned: dict[bytes, list[bytes]], object_id: bytes, entry: ObjectEntry
+) -> None:
     """Add an object to the unpin request of each process that has it pinned."""
     for process in sorted(entry.pinned):
         pinned.setdefault(process, []).append(object_id)

@@ -10,11 +10,11 @@ from zray.protocol.ids import ActorId, NodeId, ObjectId, ProcessId
 
 LINEAGE: ProcessId = b"lineage\0"
 """The internal holder of the inputs that lineage reconstruction needs."""
-TAKEOVER: ProcessId = b"takeover"
+FAILOVER_HOLDER: ProcessId = b"takeover"
 """The internal holder of a dead or draining node's objects, until its failover is complete."""
-ESTATE: ProcessId = b"estate\0\0"
+RESTART_HOLDER: ProcessId = b"estate\0\0"
 """The internal holder of the objects that actors need in order to restart."""
-COPIES: ProcessId = b"copies\0\0"
+REPLICATION_WAITER: ProcessId = b"copies\0\0"
 """The internal waiter for the replicas that this node is pulling."""
 
 _SOURCES_MAX = 8
@@ -64,7 +64,7 @@ class Restore:
 
 
 @define
-class LeftBehind:
+class NotifyOrphaned:
     """Send an owner the list of results that a dead producer stored for it."""
 
     owner: ProcessId
@@ -84,7 +84,7 @@ class Reconstruct:
 
 
 @define
-class RunAgain:
+class Resubmit:
     """Run tasks [low, high) of a batch again, to recreate their first `returns` results."""
 
     batch: Any
@@ -97,14 +97,14 @@ class RunAgain:
 
 
 @define
-class HoldAt:
+class AddRemoteRef:
     """Add this node's reference to a foreign object at its owner node."""
 
     object: ObjectId
 
 
 @define
-class ReleaseAt:
+class RemoveRemoteRef:
     """Release this node's reference to an object at another node."""
 
     node: NodeId
@@ -112,7 +112,7 @@ class ReleaseAt:
 
 
 @define
-class LocateAt:
+class LocateRemote:
     """Ask the owner node for the location of a foreign object."""
 
     object: ObjectId
@@ -129,14 +129,14 @@ class StoredHere:
 
 
 @define
-class CopyGone:
+class CopyDropped:
     """Tell an owner node that this node has no copy of an object."""
 
     object: ObjectId
 
 
 @define
-class Found:
+class LocateReply:
     """Reply to another node's LOCATE_REMOTE with an outcome or with the sources of the value."""
 
     node: NodeId
@@ -147,7 +147,7 @@ class Found:
 
 
 @define
-class EntrustTo:
+class Replicate:
     """Ask a node to keep a replica of an object."""
 
     node: NodeId
@@ -156,7 +156,7 @@ class EntrustTo:
 
 
 @define
-class TellEntrusted:
+class AckReplicated:
     """Tell a node that the replica it asked for is here."""
 
     node: NodeId
@@ -164,11 +164,11 @@ class TellEntrusted:
 
 
 @define
-class Copied:
+class Replicated:
     """Report that the objects of an actor's requests up to this one are on two nodes."""
 
     actor: ActorId
-    question: int
+    request: int
 
 
 @define
@@ -210,19 +210,19 @@ Command = (
     | FreeExtent
     | DeleteSpilled
     | Restore
-    | LeftBehind
+    | NotifyOrphaned
     | Unreferenced
     | Reconstruct
-    | RunAgain
-    | HoldAt
-    | ReleaseAt
-    | LocateAt
+    | Resubmit
+    | AddRemoteRef
+    | RemoveRemoteRef
+    | LocateRemote
     | StoredHere
-    | CopyGone
-    | Found
-    | EntrustTo
-    | TellEntrusted
-    | Copied
+    | CopyDropped
+    | LocateReply
+    | Replicate
+    | AckReplicated
+    | Replicated
     | Pull
     | CancelPull
     | Serve
@@ -230,30 +230,30 @@ Command = (
 )
 
 
-class Entry:
+class ObjectEntry:
     """The directory's entry for one object."""
 
     __slots__ = (
-        "asked",
         "contained",
-        "copies",
-        "failures",
+        "counted_by_owner",
+        "dropped_copies",
+        "duplicate_offsets",
         "file",
-        "held_at_home",
         "holders",
         "is_actor",
-        "kept_at",
         "known",
-        "maker",
+        "locating",
+        "locations",
         "nbytes",
         "offset",
         "outcome",
         "pinned",
-        "places",
+        "primary_nodes",
+        "producer",
+        "pull_failures",
         "pulling",
-        "registered",
+        "registered_for",
         "restoring",
-        "unserved",
         "waiters",
     )
 
@@ -274,66 +274,66 @@ class Entry:
         self.known = False
         """Whether the owner or a producer has announced it. A reference alone revives no object."""
         self.restoring = False
-        self.registered: ProcessId | None = None
+        self.registered_for: ProcessId | None = None
         """The owner, until it releases the result that was stored for it. This counts as one
         reference however often the task ran, because a crash may lose the report of any run."""
-        self.maker: ProcessId | NodeId | None = None
+        self.producer: ProcessId | NodeId | None = None
         """The worker that last produced the value or, if that worker is remote, its node."""
-        self.copies: list[int] = []
+        self.duplicate_offsets: list[int] = []
         """The extents of duplicate executions. A process may have been told of any of them."""
-        self.held_at_home = False
+        self.counted_by_owner = False
         """For a foreign object: whether its owner node counts this node as a holder."""
-        self.asked: int | None = None
+        self.locating: int | None = None
         """For a foreign object: the purpose of the pending LOCATE_REMOTE, if there is one."""
-        self.kept_at: dict[NodeId, bool] = {}
+        self.primary_nodes: dict[NodeId, bool] = {}
         """The nodes that keep the value (True) or only its nested references (False) until this
         node releases them."""
-        self.places: dict[NodeId, None] = {}
+        self.locations: dict[NodeId, None] = {}
         """The other nodes that have the value or are pulling it, oldest first. An owner node knows
         all of them, and another node knows those that the owner node has named."""
         self.pulling: int | None = None
         """The purpose of the pull in progress, if there is one."""
-        self.failures = 0
+        self.pull_failures = 0
         """The number of consecutive failed pulls."""
-        self.unserved = 0
+        self.dropped_copies = 0
         """For an owned object: the number of COPY_DROPPED messages since the last STORED_AT."""
 
-    def awaits(self, process: ProcessId, purpose: int) -> None:
+    def add_waiter(self, process: ProcessId, purpose: int) -> None:
         """Add a waiter, or raise the urgency of an existing one."""
         self.waiters[process] = min(purpose, self.waiters.get(process, purpose))
 
-    def counts_handles(self) -> None:
+    def mark_as_actor(self) -> None:
         """Make this the entry of an actor, which counts its handles."""
         self.is_actor, self.known, self.outcome = True, True, b"\0"
 
     def sources_for(self, node: NodeId, local_node: NodeId) -> tuple[NodeId, ...]:
         """Return the sources for a node's pull: primary copies first, then recent pullers."""
         is_local = self.offset >= 0 or self.file is not None
-        others = [location for location in self.places if location != node]
-        primaries = [location for location in others if self.kept_at.get(location)]
-        secondaries = [location for location in others if not self.kept_at.get(location)]
+        others = [location for location in self.locations if location != node]
+        primaries = [location for location in others if self.primary_nodes.get(location)]
+        secondaries = [location for location in others if not self.primary_nodes.get(location)]
         first = [local_node, *primaries] if is_local else primaries
         return tuple((first + secondaries[-_SOURCES_MAX:])[:_SOURCES_MAX])
 
     def check(self, name: str) -> None:
         """Raise AssertionError if the entry is inconsistent."""
-        assert self.holders or self.waiters or self.registered, f"{name} is loose"
+        assert self.holders or self.waiters or self.registered_for, f"{name} is loose"
         assert self.known or not self.waiters, "an unknown object has waiters"
         assert 0 not in self.holders.values()
         assert self.pulling is None or self.offset < 0, "a local object is being pulled"
 
     @property
-    def is_away(self) -> bool:
+    def needs_fetch(self) -> bool:
         """Return whether the value must be restored or pulled before it can be read."""
-        return self.offset < 0 and (self.file is not None or bool(self.places))
+        return self.offset < 0 and (self.file is not None or bool(self.locations))
 
     @property
-    def is_elsewhere(self) -> bool:
+    def is_remote(self) -> bool:
         """Return whether the value exists but is neither in local memory nor on the local disk."""
         is_local = self.offset >= 0 or self.file is not None
-        return self.outcome == outcome.ELSEWHERE_OUTCOME and not is_local
+        return self.outcome == outcome.REMOTE_OUTCOME and not is_local
 
     @property
     def is_lost(self) -> bool:
         """Return whether the value has no known location and is not being pulled."""
-        return self.is_elsewhere and not self.places and self.pulling is None
+        return self.is_remote and not self.locations and self.pulling is None

@@ -16,7 +16,7 @@ from typing import Any
 
 from zray import errors
 from zray.net.curve import ClusterKeys
-from zray.net.peer_router import LinkInbox, Sender
+from zray.net.peer_router import PeerRouter, Sender
 from zray.protocol import peer_messages
 from zray.protocol.roles import Role
 
@@ -26,7 +26,7 @@ from .validation import BreachError
 _ADDRESSES_MAX = 10_000
 
 
-class RosterSharing:
+class KeyListSharing:
     """Sends and receives the key list for one node.
 
     Args:
@@ -38,7 +38,7 @@ class RosterSharing:
     def __init__(
         self,
         members: Members,
-        inbox: LinkInbox,
+        inbox: PeerRouter,
         keys: ClusterKeys | None,
         *,
         role: Role,
@@ -49,9 +49,9 @@ class RosterSharing:
         self._keys = keys
         self._role = role
         self._key_role = key_role
-        self._told = 0 if keys is None else keys.roster.version
-        self._shown: OrderedDict[str, bytes] = OrderedDict()
-        self.trouble = ""
+        self._sent_version = 0 if keys is None else keys.acl.version
+        self._key_at: OrderedDict[str, bytes] = OrderedDict()
+        self.error = ""
         """The reason why the keys cannot be read, or "". No new peer is admitted meanwhile."""
 
     # -- distribution ----------------------------------------------------------------------------
@@ -63,25 +63,25 @@ class RosterSharing:
         dial those peers.
         """
         keys = self._keys
-        if keys is None or keys.roster.version == self._told or keys.changes:
+        if keys is None or keys.acl.version == self._sent_version or keys.pending_changes:
             return  # Local changes that the GCS has not accepted may still get another version.
-        self._told = keys.roster.version
+        self._sent_version = keys.acl.version
         for member in list(self._members.values()):
-            self.joined(member)
+            self.send_to(member)
 
-    def joined(self, member: Member) -> None:
+    def send_to(self, member: Member) -> None:
         """Send the list to a member if it is a client or a gateway."""
         keys = self._keys
         if keys is None or not keys.is_authority or self._role is not Role.NODE:
             return
         if member.role is Role.NODE:
             return
-        roster = keys.roster
+        roster = keys.acl
         if keys.role_of(member.key, retired=True) is not Role.NODE:
-            roster = roster.of_nodes_and(keys.member_of(member.key))
-        self._members.send(member.node, peer_messages.ROSTER, roster.plain())
+            roster = roster.visible_to(keys.member_of(member.key))
+        self._members.send(member.node, peer_messages.ACL_UPDATE, roster.to_plain())
 
-    def heard(self, sender: Sender, plain: Any) -> None:
+    def on_key_list(self, sender: Sender, plain: Any) -> None:
         """Handle ACL_UPDATE: accept the list if it is newer.
 
         Raises BreachError if the sender may not change the list, and SecurityError if the list
@@ -99,47 +99,47 @@ class RosterSharing:
             print(
                 f"the list of keys stays as it is: {sender.address} may not change it", flush=True
             )
-        elif keys.adopt(plain, sender.key):
-            print(f"version {keys.roster.version} of the list of keys is in force", flush=True)
+        elif keys.apply_received(plain, sender.key):
+            print(f"version {keys.acl.version} of the list of keys is in force", flush=True)
 
     def is_authority(self, key: bytes) -> bool:
         """Return whether the holder of a key may change the list."""
         keys = self._keys
-        return keys is None or keys.member_of(key) in keys.roster.authorities
+        return keys is None or keys.member_of(key) in keys.acl.authorities
 
     # -- reloading -------------------------------------------------------------------------------
 
-    def sweep(self) -> None:
+    def tick(self) -> None:
         """Reload changed keys, and close the connections of revoked keys."""
         try:
-            self._inbox.sweep()
+            self._inbox.tick()
         except errors.SecurityError as error:
-            if str(error) != self.trouble:
+            if str(error) != self.error:
                 print(f"no new peer is let in: {error}", flush=True)
-            self.trouble = str(error)
+            self.error = str(error)
         else:
-            self.trouble = ""
-        self._members.links.sweep()
+            self.error = ""
+        self._members.links.tick()
 
     # -- expected keys ---------------------------------------------------------------------------
 
-    def shows(self, address: str, key: bytes) -> None:
+    def record_key(self, address: str, key: bytes) -> None:
         """Record the key that the node at an address has presented or announced."""
         if self._keys is not None and key:
-            self._shown.pop(address, None)
-            self._shown[address] = key
-            if len(self._shown) > _ADDRESSES_MAX:
-                self._shown.popitem(last=False)
+            self._key_at.pop(address, None)
+            self._key_at[address] = key
+            if len(self._key_at) > _ADDRESSES_MAX:
+                self._key_at.popitem(last=False)
 
     def expected_at(self, address: str) -> list[bytes]:
         """Return the key expected at an address. An empty list admits any node's key."""
-        key = self._shown.get(address)
+        key = self._key_at.get(address)
         return [] if key is None else [key]
 
     def members_at(self, addresses: Collection[str]) -> set[str]:
         """Return the names of the members at these addresses, or none if any of them is unknown."""
         keys = self._keys
-        if keys is None or not all(address in self._shown for address in addresses):
+        if keys is None or not all(address in self._key_at for address in addresses):
             return set()
-        names = {keys.member_of(self._shown[address]) for address in addresses}
+        names = {keys.member_of(self._key_at[address]) for address in addresses}
         return set() if "" in names else names

@@ -84,7 +84,7 @@ def refused_calls(payloads: Sequence[Any]) -> RefusedCalls | None:
         raise RoleError("a gateway's calls have a malformed incarnation")
     refused = RefusedCalls()
     for row in rows:
-        number, returns, reason = _look(row)
+        number, returns, reason = _inspect_call(row)
         refused.reason = refused.reason or reason
         # Refuse all calls of the message, because they must run in order.
         refused.numbers += [return_number(number, index) for index in range(max(1, returns))]
@@ -97,7 +97,7 @@ def _check_consumed(inner: Sequence[Any]) -> None:
         raise RoleError("CONSUMED of a gateway with malformed fields")
 
 
-def _look(row: Any) -> tuple[int, int, str]:
+def _inspect_call(row: Any) -> tuple[int, int, str]:
     """Return one call's number, its number of returns, and the reason to refuse it or ""."""
     if type(row) is not list or len(row) != 5:
         raise RoleError("a call of a gateway with malformed fields")

@@ -15,30 +15,30 @@ from zray.protocol.ids import NODE_PREFIX_BYTES, ProcessId
 from zray.protocol.limits import ACTOR_BACKLOG_BYTES_MAX
 from zray.protocol.relay import kind_of, source_of
 
-BEHIND_BYTES = 32 * 1024 * 1024
+HIGH_WATER_BYTES = 32 * 1024 * 1024
 """The backlog at which callers are told to pause."""
-_CAUGHT_UP_BYTES = 8 * 1024 * 1024
+_LOW_WATER_BYTES = 8 * 1024 * 1024
 _NODE_BYTES_MAX = 2 * ACTOR_BACKLOG_BYTES_MAX
 """The most that one node may send to a process that is behind. A caller gets an error once half of
 this is unanswered, so more cannot be explained by a late pause message."""
-_EACH_BYTES = 256
+_OVERHEAD_BYTES = 256
 """The overhead charged for each message, to cover the state kept about its caller."""
 
 
 class _Backlog:
     """The traffic to a process since it fell behind."""
 
-    __slots__ = ("nbytes", "told")
+    __slots__ = ("nbytes", "paused")
 
     def __init__(self) -> None:
-        self.told: dict[ProcessId, None] = {}
+        self.paused: dict[ProcessId, None] = {}
         """The callers that have been told to pause."""
         self.nbytes: Counter[bytes] = Counter()
         """The bytes received from each node. A limit per process would not work, because a node can
         claim any number of processes."""
 
 
-class Backlogs:
+class Backpressure:
     """The local processes that are behind, and their paused callers.
 
     Args:
@@ -54,29 +54,29 @@ class Backlogs:
         end: Callable[[ProcessId], None],
     ) -> None:
         self._nbytes = nbytes
-        self._tell = notify
+        self._notify = notify
         self._end = end
         self.behind: dict[ProcessId, _Backlog] = {}
 
-    def grew(self, process: ProcessId, sealed: Sequence[bytes | memoryview]) -> None:
+    def backlog_grew(self, process: ProcessId, sealed: Sequence[bytes | memoryview]) -> None:
         """Account for envelopes that were added to a backlog above HIGH_WATER_BYTES."""
         backlog = self.behind.get(process) or self.behind.setdefault(process, _Backlog())
         for envelope in sealed:
             source = source_of(envelope)
-            if source not in backlog.told and kind_of(envelope) == messages.CALL:
-                backlog.told[source] = None
-                self._tell(source, process, True)
+            if source not in backlog.paused and kind_of(envelope) == messages.CALL:
+                backlog.paused[source] = None
+                self._notify(source, process, True)
             node = source[:NODE_PREFIX_BYTES]
-            backlog.nbytes[node] += len(envelope) + _EACH_BYTES
+            backlog.nbytes[node] += len(envelope) + _OVERHEAD_BYTES
             if backlog.nbytes[node] > _NODE_BYTES_MAX:
                 del self.behind[process]
                 self._end(process)
                 return
 
-    def look(self) -> None:
+    def tick(self) -> None:
         """Resume the callers of processes that have caught up or died."""
         for process, backlog in list(self.behind.items()):
-            if self._nbytes(process) <= _CAUGHT_UP_BYTES:
+            if self._nbytes(process) <= _LOW_WATER_BYTES:
                 del self.behind[process]
-                for source in backlog.told:
-                    self._tell(source, process, False)
+                for source in backlog.paused:
+                    self._notify(source, process, False)

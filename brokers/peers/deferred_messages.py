@@ -30,14 +30,14 @@ Message = tuple[_Sender, bytes, Sequence[Any]]
 
 
 @define
-class _Early:
+class _Buffer:
     """The buffered messages of one node."""
 
     messages: list[Message]
     nbytes: int = 0
 
 
-class EarlyWords:
+class DeferredMessages:
     """The buffered messages of all peers.
 
     Args:
@@ -47,14 +47,14 @@ class EarlyWords:
 
     def __init__(self, catch_up: Callable[[Callable[[], None]], bool]) -> None:
         self._catch_up = catch_up
-        self.waiting: dict[NodeId, _Early] = {}
-        self._heard: NodeId = b""
+        self.waiting: dict[NodeId, _Buffer] = {}
+        self._replaying: NodeId = b""
         """The node whose first buffered message is being revalidated. That message may not be
         deferred again."""
-        self.ready: list[tuple[NodeId, _Early]] = []
+        self.ready: list[tuple[NodeId, _Buffer]] = []
         """The buffers for which the node table is now up to date."""
 
-    def follows(self, message: Message) -> bool:
+    def append_if_deferring(self, message: Message) -> bool:
         """Buffer a message if earlier ones of its sender are buffered. Return whether it was."""
         sender, header, payloads = message
         buffer = self.waiting.get(sender.peer)
@@ -64,16 +64,16 @@ class EarlyWords:
         buffer.nbytes += len(header) + sum(map(len, payloads))
         return True
 
-    def begins(self, message: Message) -> bool:
+    def defer(self, message: Message) -> bool:
         """Start buffering with a message that may be early. Return False if it is surely
         invalid."""
-        node, buffer = message[0].peer, _Early([message])
-        if node == self._heard or not self._catch_up(lambda: self.ready.append((node, buffer))):
+        node, buffer = message[0].peer, _Buffer([message])
+        if node == self._replaying or not self._catch_up(lambda: self.ready.append((node, buffer))):
             return False
         self.waiting[node] = buffer
         return True
 
-    def hear(self, handle: Callable[..., None]) -> None:
+    def replay(self, handle: Callable[..., None]) -> None:
         """Handle the messages that are ready."""
         ready, self.ready = self.ready, []
         for node, buffer in ready:
@@ -81,9 +81,9 @@ class EarlyWords:
                 continue  # The node has been lost meanwhile.
             del self.waiting[node]
             first, *others = buffer.messages
-            self._heard = node
+            self._replaying = node
             handle(*first)
-            self._heard = b""
+            self._replaying = b""
             # These may be deferred again, because they may be newer than the table.
             for message in others:
                 handle(*message)

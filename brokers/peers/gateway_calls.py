@@ -47,7 +47,7 @@ class GatewayCalls:
         self._refuse = refuse
         self._gateways: dict[NodeId, _Gateway] = {}
 
-    def admitted(self, peer: NodeId, sealed: Sequence[bytes | memoryview]) -> list[bytes]:
+    def admit(self, peer: NodeId, sealed: Sequence[bytes | memoryview]) -> list[bytes]:
         """Return the envelopes of a gateway that may be relayed now, in order.
 
         Raises:
@@ -58,19 +58,19 @@ class GatewayCalls:
         passed: list[bytes] = []
         for each in sealed:
             check_envelope(each, peer[:NODE_PREFIX_BYTES])
-            passed += self._look(gateway, bytes(each))
+            passed += self._add_envelope(gateway, bytes(each))
         if not gateway.held:
             del self._gateways[peer]
         return passed
 
-    def _look(self, gateway: _Gateway, envelope: bytes) -> list[bytes]:
+    def _add_envelope(self, gateway: _Gateway, envelope: bytes) -> list[bytes]:
         source = source_of(envelope)
         before = gateway.held.pop(source, [])
         try:
             message = gateway.reassembly.add(envelope)
         except RemoteProtocolError as error:
             raise RoleError(f"a gateway's message in pieces that do not fit: {error}") from None
-        if not gateway.reassembly.continues(envelope):
+        if not gateway.reassembly.is_continuation(envelope):
             before = []  # A new message starts, so the source's incomplete one is discarded.
         held = [*before, envelope]
         if any(destination_of(each) != destination_of(envelope) for each in before):

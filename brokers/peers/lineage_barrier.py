@@ -16,19 +16,19 @@ from typing import Generic, TypeVar
 
 from zray.protocol.ids import ProcessId
 
-Said = TypeVar("Said")
+Outgoing = TypeVar("Outgoing")
 """An outgoing message of a process."""
 
 
-class LineageFence(Generic[Said]):
+class LineageBarrier(Generic[Outgoing]):
     """The outgoing messages of local processes that must not leave the node yet."""
 
     def __init__(self) -> None:
-        self.until: dict[ProcessId, int] = {}
+        self.awaited_round: dict[ProcessId, int] = {}
         """The round that each process waits for after it has shared a reference."""
-        self._begun = self._over = 0
+        self._started_round = self._finished_round = 0
         """The last round that has started, and the last round that has been replicated."""
-        self._waiting: dict[ProcessId, deque[tuple[int, int, Said]]] = {}
+        self._waiting: dict[ProcessId, deque[tuple[int, int, Outgoing]]] = {}
         """The (round, size, message) entries of each process, in order."""
         self._nbytes: dict[ProcessId, int] = {}
 
@@ -38,59 +38,59 @@ class LineageFence(Generic[Said]):
         return not self._waiting
 
     @property
-    def is_copying(self) -> bool:
+    def is_replicating(self) -> bool:
         """Whether a round is in progress."""
-        return self._begun > self._over
+        return self._started_round > self._finished_round
 
-    def shared(self, process: ProcessId) -> None:
+    def reference_shared(self, process: ProcessId) -> None:
         """Make a process that has shared a reference wait for the next round."""
-        self.until[process] = self._begun + 1
+        self.awaited_round[process] = self._started_round + 1
 
-    def met(self, process: ProcessId) -> None:
+    def references_received(self, process: ProcessId) -> None:
         """Make a process that has received local references wait too: they may just have been
         shared.
         """
-        if self.until:
-            self.until[process] = max(self.until.values())
+        if self.awaited_round:
+            self.awaited_round[process] = max(self.awaited_round.values())
 
-    def keep(self, process: ProcessId, message: Said, nbytes: int) -> None:
+    def hold_back(self, process: ProcessId, message: Outgoing, nbytes: int) -> None:
         """Hold back a message of a process that is in `awaited_round`."""
         waiting = self._waiting.setdefault(process, deque())
-        waiting.append((self.until[process], nbytes, message))
+        waiting.append((self.awaited_round[process], nbytes, message))
         self._nbytes[process] = self.nbytes(process) + nbytes
 
     def nbytes(self, process: ProcessId) -> int:
         """Return the size of a process's held messages."""
         return self._nbytes.get(process, 0)
 
-    def begins(self) -> None:
+    def start_round(self) -> None:
         """Start a round, which includes all lineage recorded so far."""
-        self._begun += 1
+        self._started_round += 1
 
-    def ends(self) -> None:
+    def finish_round(self) -> None:
         """Finish the round: another node has the lineage, or no node could take it."""
-        self._over = self._begun
+        self._finished_round = self._started_round
 
-    def ready(self) -> list[Said]:
+    def pop_ready(self) -> list[Outgoing]:
         """Remove and return the messages that may leave, in order for each process."""
-        ready: list[Said] = []
-        for process, awaited in list(self.until.items()):
+        ready: list[Outgoing] = []
+        for process, awaited in list(self.awaited_round.items()):
             waiting = self._waiting.get(process)
-            while waiting and waiting[0][0] <= self._over:
+            while waiting and waiting[0][0] <= self._finished_round:
                 _round, nbytes, message = waiting.popleft()
                 self._nbytes[process] -= nbytes
                 ready.append(message)
             if not waiting:
                 self._waiting.pop(process, None)
                 self._nbytes.pop(process, None)
-                if awaited <= self._over:
-                    del self.until[process]
+                if awaited <= self._finished_round:
+                    del self.awaited_round[process]
         return ready
 
-    def hear_out(self, process: ProcessId) -> list[Said]:
+    def flush_process(self, process: ProcessId) -> list[Outgoing]:
         """Remove and return all messages of a dead process. They must precede the notice of its
         death.
         """
-        self.until.pop(process, None)
+        self.awaited_round.pop(process, None)
         self._nbytes.pop(process, None)
         return [message for _round, _nbytes, message in self._waiting.pop(process, ())]

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import Any, Protocol
 
 from zray._records import define
-from zray.net.peer_dealers import Links
+from zray.net.peer_dealers import PeerDealers
 from zray.net.peer_router import Payload
 from zray.protocol import frames, peer_messages
 from zray.protocol.ids import NodeId
@@ -19,8 +19,8 @@ from zray.protocol.roles import Role
 
 from ..processes.loop import Loop
 
-_CLOGGED_MESSAGES = 100
-_CLOGGED_BYTES = 1 << 20
+_CONGESTED_MESSAGES = 100
+_CONGESTED_BYTES = 1 << 20
 
 
 @define
@@ -52,13 +52,15 @@ class LostNode:
     details: dict[str, Any]
 
 
-class Fence(Protocol):
+class SendBarrier(Protocol):
     """A barrier that may hold back messages to other nodes."""
 
-    def may_go(self, node: NodeId, header: bytes, payloads: tuple[Payload, ...]) -> bool:
+    def admit(self, node: NodeId, header: bytes, payloads: tuple[Payload, ...]) -> bool:
         """Return whether a message may be sent now. If not, the barrier sends it later."""
 
-    def keep_early(self, node: NodeId, header: bytes, payloads: tuple[Payload, ...]) -> bool:
+    def buffer_until_joined(
+        self, node: NodeId, header: bytes, payloads: tuple[Payload, ...]
+    ) -> bool:
         """Buffer a message for a node that is not a member yet. Return False for a former
         member."""
 
@@ -66,10 +68,10 @@ class Fence(Protocol):
 class Members(dict[NodeId, Member]):
     """The linked nodes, by node id."""
 
-    fence: Fence
+    barrier: SendBarrier
     """Must be set before anything is sent."""
 
-    def __init__(self, links: Links, loop: Loop) -> None:
+    def __init__(self, links: PeerDealers, loop: Loop) -> None:
         super().__init__()
         self.links = links
         self.joining: dict[bytes, str] = {}
@@ -89,14 +91,14 @@ class Members(dict[NodeId, Member]):
     ) -> bool:
         """Send to another node. Return False if it is gone or its link is full."""
         header = frames.pack(kind, *fields, payloads=len(payloads))
-        if kind in peer_messages.UNFENCED:
+        if kind in peer_messages.BARRIER_EXEMPT:
             return self.deliver(node, header, payloads)
         return self.send_header(node, header, payloads)
 
     def send_header(self, node: NodeId, header: bytes, payloads: tuple[Payload, ...]) -> bool:
         """Send a packed message, after earlier references have been counted by their owner
         nodes."""
-        if self.fence.may_go(node, header, payloads):
+        if self.barrier.admit(node, header, payloads):
             return self.deliver(node, header, payloads)
         return True
 
@@ -104,24 +106,24 @@ class Members(dict[NodeId, Member]):
         """Send past the barrier, or buffer the message if the node has no link yet."""
         member = self.get(node)
         if member is None:
-            return self.fence.keep_early(node, header, tuple(payloads))
+            return self.barrier.buffer_until_joined(node, header, tuple(payloads))
         sent = self.links.send(member.link, header, payloads)
         if not sent:
-            self.overflows(node)
+            self.mark_overflowed(node)
         return sent
 
-    def overflows(self, node: NodeId) -> None:
+    def mark_overflowed(self, node: NodeId) -> None:
         """Mark a node whose link is full. It is treated as lost after this iteration."""
         self.overflowed.add(node)
-        self._loop.stirred = True
+        self._loop.is_dirty = True
 
-    def send_by(
+    def send_on_link(
         self, link: bytes, kind: int, *fields: Any, payloads: tuple[Payload, ...] = ()
     ) -> bool:
         """Send on a link whose peer need not be a member. Return False if it is full or gone."""
         return self.links.send(link, frames.pack(kind, *fields, payloads=len(payloads)), payloads)
 
-    def is_clogged(self, link: bytes) -> bool:
+    def is_congested(self, link: bytes) -> bool:
         """Return whether a link's queue is so long that messages that can wait should wait."""
         messages_len, nbytes = self.links.queued(link)
-        return messages_len > _CLOGGED_MESSAGES or nbytes > _CLOGGED_BYTES
+        return messages_len > _CONGESTED_MESSAGES or nbytes > _CONGESTED_BYTES

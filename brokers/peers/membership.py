@@ -41,14 +41,14 @@ class Dial:
 
 
 @frozen
-class Forget:
+class StopDialling:
     """Stop dialling an address, because its node is dead."""
 
     address: str
 
 
 @frozen
-class Lost:
+class DropMember:
     """Drop a member that the GCS has declared dead, even if its link still works."""
 
     node: NodeId
@@ -56,20 +56,20 @@ class Lost:
 
 
 @frozen
-class Inherit:
+class TakeOver:
     """Take over a dead node, including the nodes that it had taken over itself."""
 
     node: NodeId
 
 
 @frozen
-class End:
+class EndIncarnation:
     """End this incarnation with its actors and workers, because the cluster considers it dead."""
 
     reason: str
 
 
-Command = Dial | Forget | Lost | Inherit | End
+Command = Dial | StopDialling | DropMember | TakeOver | EndIncarnation
 
 
 @frozen
@@ -113,7 +113,7 @@ class Membership:
         be declared dead before that, and run its actors until then."""
         self.living: dict[NodeId, NodeRow] = {}
         """The live nodes in the table, including this one."""
-        self.ended: dict[NodeId, int] = {}
+        self.dead_incarnations: dict[NodeId, int] = {}
         """The last dead incarnation of each node. All earlier incarnations are dead too."""
         self.successors: dict[NodeId, NodeId] = {}
         """The successor of each dead node. A successor may itself be dead and have a successor."""
@@ -132,7 +132,7 @@ class Membership:
         self._ticked_at = float("-inf")
         self._grace_used_s = 0.0
         self._dial_at: dict[NodeId, float] = {}
-        self.is_over = False
+        self.must_end = False
         """Whether this incarnation must end."""
 
     # -- the node table --------------------------------------------------------------------------
@@ -140,14 +140,14 @@ class Membership:
     def table_read(self, rows: Iterable[NodeRow], now: float) -> None:
         """Replace the whole table. A node that is missing from it is unknown rather than dead."""
         self.living.clear()
-        self.ended.clear()
+        self.dead_incarnations.clear()
         for row in rows:
             self.table_changed(row, now)
         self._dial_at = {node: at for node, at in self._dial_at.items() if node in self.living}
 
     def table_changed(self, row: NodeRow, now: float) -> None:
         """Apply one row: a node has joined, rejoined or died."""
-        if row.incarnation <= self.ended.get(row.node, 0):
+        if row.incarnation <= self.dead_incarnations.get(row.node, 0):
             return
         if row.alive:
             self.living[row.node] = row
@@ -157,7 +157,7 @@ class Membership:
             self._dial_at.setdefault(row.node, now)
             self._dial(row.node, now)
             return
-        self.ended[row.node] = row.incarnation
+        self.dead_incarnations[row.node] = row.incarnation
         self.dead_leases_end_at = max(self.dead_leases_end_at, now + row.lease_s)
         before = self.living.pop(row.node, None)
         self._dial_at.pop(row.node, None)
@@ -166,20 +166,20 @@ class Membership:
                 self._end("the GCS has declared it dead")
             return
         if before is not None and row.node not in self.linked:
-            self._forget(before.address)
+            self._stop_dialling(before.address)
         if self.linked.get(row.node, row.incarnation + 1) <= row.incarnation:
-            self.commands.append(Lost(row.node, "the GCS has declared it dead"))
-        self._succeed(row)
+            self.commands.append(DropMember(row.node, "the GCS has declared it dead"))
+        self._record_successor(row)
 
-    def _succeed(self, row: NodeRow) -> None:
+    def _record_successor(self, row: NodeRow) -> None:
         """Record a dead node's successor. This is idempotent, because the table may be read
         again."""
         if row.successor and self.successors.get(row.node) != row.successor:
             self.successors[row.node] = row.successor
             if row.successor == self.own:
-                self.commands.append(Inherit(row.node))
+                self.commands.append(TakeOver(row.node))
 
-    def home_of(self, any_id: bytes) -> NodeId:
+    def owner_node_of(self, any_id: bytes) -> NodeId:
         """Return the current owner node of a process, object or actor id.
 
         The result is a dead node if no successor has taken it over.
@@ -189,38 +189,40 @@ class Membership:
             owner_node = self.successors[owner_node]
         return owner_node
 
-    def has_keeper(self, node: NodeId, head: NodeId) -> bool:
+    def has_live_owner(self, node: NodeId, head: NodeId) -> bool:
         """Return whether a live node is responsible for a node's ids, or will be after a failover.
 
         The head does not count: the GCS ends with it, so no failover would follow. Before the table
         has been read the answer is True, because no node is known to be missing.
         """
-        if not (self.living or self.ended):
+        if not (self.living or self.dead_incarnations):
             return True
-        owner_node = self.home_of(node)
+        owner_node = self.owner_node_of(node)
         return owner_node in self.living and owner_node != head
 
-    def homes_of(self, node: NodeId) -> tuple[NodeId, ...]:
+    def nodes_represented_by(self, node: NodeId) -> tuple[NodeId, ...]:
         """Return a node together with the dead nodes that it has taken over."""
         if not self.successors:
             return (node,)
-        return (node, *(dead for dead in self.successors if self.home_of(dead) == node))
+        return (node, *(dead for dead in self.successors if self.owner_node_of(dead) == node))
 
-    def table_forgot(self, node: NodeId) -> None:
+    def row_pruned(self, node: NodeId) -> None:
         """Forget a long-dead node whose row has been pruned. Its id is never reused."""
         self.living.pop(node, None)
-        self.ended.pop(node, None)
+        self.dead_incarnations.pop(node, None)
         self._dial_at.pop(node, None)
 
     def is_dead(self, node: NodeId) -> bool:
         """Return whether the GCS has declared a node dead."""
-        return node in self.ended and node not in self.living
+        return node in self.dead_incarnations and node not in self.living
 
     # -- links -----------------------------------------------------------------------------------
 
     def admits(self, node: NodeId, incarnation: int) -> bool:
         """Return whether a node that starts a handshake may become a member."""
-        return node != self.own and (node not in self.ended or incarnation > self.ended[node])
+        return node != self.own and (
+            node not in self.dead_incarnations or incarnation > self.dead_incarnations[node]
+        )
 
     def linked_to(self, node: NodeId, incarnation: int, address: str) -> None:
         """Record a completed handshake."""
@@ -235,12 +237,12 @@ class Membership:
             self._dial_at[node] = now + REDIAL_S
 
     @property
-    def is_whole(self) -> bool:
+    def is_fully_linked(self) -> bool:
         """Whether this node has a link to every live full node."""
         nodes = {node for node, row in self.living.items() if row.role is Role.NODE}
         return nodes - {self.own} <= self.linked.keys()
 
-    def is_on_its_way(self, node: NodeId) -> bool:
+    def is_partitioned(self, node: NodeId) -> bool:
         """Return whether a node is alive but has no link to this one."""
         return node in self.living and node not in self.linked
 
@@ -253,11 +255,11 @@ class Membership:
         self._dial_at[node] = now + REDIAL_S
         self.commands.append(Dial(node, row.address))
 
-    def _forget(self, address: str) -> None:
+    def _stop_dialling(self, address: str) -> None:
         """Stop dialling an address, unless a live node uses it."""
         awaited = any(row.address == address for row in self.living.values())
         if not awaited and address not in self._addresses.values():
-            self.commands.append(Forget(address))
+            self.commands.append(StopDialling(address))
 
     # -- this node's lease -----------------------------------------------------------------------
 
@@ -304,20 +306,26 @@ class Membership:
             self._end(f"its lease at the GCS expired {now - self.lease_until:.1f} s ago")
 
     def _end(self, reason: str) -> None:
-        if not self.is_over:
-            self.is_over = True
-            self.commands.append(End(reason))
+        if not self.must_end:
+            self.must_end = True
+            self.commands.append(EndIncarnation(reason))
 
     def check(self) -> None:
         for node, row in self.living.items():
             assert row.alive
             assert row.node == node
-            assert row.incarnation > self.ended.get(node, 0), "a dead incarnation is listed as live"
+            assert row.incarnation > self.dead_incarnations.get(node, 0), (
+                "a dead incarnation is listed as live"
+            )
         assert self._dial_at.keys() == self.living.keys()
         assert not self.successors.keys() & self.living.keys(), "a live node has a successor"
         assert self.own not in self.linked
         assert self._addresses.keys() == self.linked.keys()
-        lost = {command.node for command in self.commands if isinstance(command, Lost)}
+        lost = {command.node for command in self.commands if isinstance(command, DropMember)}
         for node, incarnation in self.linked.items():
             # A node that has rejoined over an existing link has not sent its new incarnation.
-            assert node in lost or incarnation == 0 or incarnation > self.ended.get(node, 0)
+            assert (
+                node in lost
+                or incarnation == 0
+                or incarnation > self.dead_incarnations.get(node, 0)
+            )

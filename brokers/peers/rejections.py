@@ -12,9 +12,9 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from zray.net.peer_router import LinkInbox, Sender
+from zray.net.peer_router import PeerRouter, Sender
 from zray.protocol import frames, messages, peer_messages
-from zray.protocol.frames import other_version
+from zray.protocol.frames import parse_other_version
 from zray.protocol.ids import NodeId, ProcessId
 from zray.protocol.roles import Role, may_claim
 from zray.protocol.version import release_name
@@ -27,13 +27,13 @@ from .members import Members
 from .validation import RoleError
 
 _MISMATCH = "it runs {there}, and this is {here}: install the same release on both"
-_TELL_S = 2.0
-_TELLING_MAX = 16
+_REJECTION_LINK_S = 2.0
+_REJECTION_LINKS_MAX = 16
 """The number of rejections that are sent at a time. Further peers just time out."""
-_SHUT_OUT_MAX = 1000
+_BANNED_MAX = 1000
 
 
-class Refusals:
+class Rejections:
     """The rejections that one node has sent and received.
 
     Args:
@@ -45,43 +45,43 @@ class Refusals:
     def __init__(
         self,
         members: Members,
-        inbox: LinkInbox,
+        inbox: PeerRouter,
         loop: Loop,
         *,
         role: Role,
         lost: Callable[[NodeId, str], None],
-        say: Callable[[ProcessId, Sequence[bytes], ProcessId], object],
+        send_to_process: Callable[[ProcessId, Sequence[bytes], ProcessId], object],
     ) -> None:
         self._members = members
         self._inbox = inbox
         self._loop = loop
         self._role = role
         self._lost = lost
-        self._say = say
+        self._send_to_process = send_to_process
         self.by_address: dict[str, str] = {}
         """The reason for the last rejection by each address that this node dials."""
         self.silent: set[str] = set()
         """The addresses that have accepted this node's key but not sent LINK_HELLO yet."""
         self.count = 0
         """The number of messages that were rejected as invalid or unauthorized."""
-        self._shut_out: OrderedDict[tuple[bytes, bytes], str] = OrderedDict()
+        self._banned: OrderedDict[tuple[bytes, bytes], str] = OrderedDict()
         """The reason for each ban, by node id and key. The key is included so that a peer cannot
         get another one banned by using its id."""
-        self._telling: dict[bytes, float] = {}
+        self._rejection_links: dict[bytes, float] = {}
         self.gateways = GatewayCalls(self.refuse_calls)
 
     # -- rejections by other nodes ---------------------------------------------------------------
 
-    def refused_us(self, link: bytes, reason: str) -> None:
+    def rejected_by_peer(self, link: bytes, reason: str) -> None:
         """Record that a peer has rejected this node's key or its LINK_HELLO."""
-        if link in self._telling:
+        if link in self._rejection_links:
             return
         if link in self._members.joining:
             self.by_address[self._members.joining[link]] = reason
         where = link.decode() if link.startswith(b"tcp:") else link.hex()
         print(f"the link to {where} was refused: {reason}", flush=True)
 
-    def let_us_in(self, link: bytes) -> None:
+    def accepted_by_peer(self, link: bytes) -> None:
         """Record that a dialled peer has accepted this node's key."""
         address = self._members.joining[link]
         self.by_address.pop(address, None)
@@ -95,7 +95,7 @@ class Refusals:
         If the sender may not have that role, this notifies the sender and raises RoleError.
         """
         claimed = Role(details["role"])
-        why = self._shut_out.get((sender.peer, sender.key), "")
+        why = self._banned.get((sender.peer, sender.key), "")
         if not why and not may_claim(sender.role, claimed):
             why = f"its key is that of a {sender.role}, and it comes as a {claimed}"
         known = self._members.get(details["node"])
@@ -104,68 +104,68 @@ class Refusals:
         if not why and claimed is not Role.NODE and self._role is not Role.NODE:
             why = "clients and gateways know nodes only"
         if why:
-            self._tell(sender, details, why)
+            self._send_rejection(sender, details, why)
             raise RoleError(f"{sender.peer.hex()} is refused: {why}")
         return claimed
 
     def read_other_version(self, sender: Sender, header: bytes) -> bool:
         """Handle a LINK_HELLO of another protocol version. Return False for any other message."""
-        parsed = other_version(header)
+        parsed = parse_other_version(header)
         if parsed is None or parsed[1] != peer_messages.LINK_HELLO:
             return False
         version, _kind, details = parsed
         ours, theirs = release_name(), release_name(version)
         if "refused" in details:
             # The text of an older release does not name the releases.
-            self.heard({**details, "refused": _MISMATCH.format(there=theirs, here=ours)})
+            self.on_rejection({**details, "refused": _MISMATCH.format(there=theirs, here=ours)})
         else:
-            self._tell(sender, details, _MISMATCH.format(there=ours, here=theirs))
+            self._send_rejection(sender, details, _MISMATCH.format(there=ours, here=theirs))
         return True
 
-    def heard(self, details: dict[str, Any]) -> None:
+    def on_rejection(self, details: dict[str, Any]) -> None:
         """Handle a LINK_HELLO that carries a rejection."""
-        self.refused_us(str(details["answers"]).encode(), str(details["refused"])[:500])
+        self.rejected_by_peer(str(details["answers"]).encode(), str(details["refused"])[:500])
 
-    def _tell(self, sender: Sender, details: dict[str, Any], why: str) -> None:
+    def _send_rejection(self, sender: Sender, details: dict[str, Any], why: str) -> None:
         address = str(details["address"])
         link = b"refusal of " + address.encode()
-        if link in self._telling or len(self._telling) >= _TELLING_MAX:
+        if link in self._rejection_links or len(self._rejection_links) >= _REJECTION_LINKS_MAX:
             return
-        self._telling[link] = self._loop.now + _TELL_S
+        self._rejection_links[link] = self._loop.now + _REJECTION_LINK_S
         self._members.links.connect(link, address, [sender.key] if sender.key else [])
         reply = {"refused": why, "answers": str(details["to"])}
         self._members.links.send(link, frames.pack(peer_messages.LINK_HELLO, reply))
 
-    def sweep(self) -> None:
+    def tick(self) -> None:
         """Close the links that were opened only to send a rejection."""
         now = self._loop.now
-        for link in [each for each, until in self._telling.items() if now > until]:
-            del self._telling[link]
+        for link in [each for each, until in self._rejection_links.items() if now > until]:
+            del self._rejection_links[link]
             self._members.links.drop(link)
 
     # -- bans ------------------------------------------------------------------------------------
 
-    def shut_out(self, sender: Sender, reason: str) -> None:
+    def ban(self, sender: Sender, reason: str) -> None:
         """Disconnect and ban a peer that has sent a message that no correct program sends."""
         self.count += 1
         peer = sender.peer, sender.key
-        if peer not in self._shut_out:
+        if peer not in self._banned:
             print(f"{sender.peer.hex()} at {sender.address} is shut out: {reason}", flush=True)
-        self._shut_out[peer] = reason
-        while len(self._shut_out) > _SHUT_OUT_MAX:
-            self._shut_out.popitem(last=False)
+        self._banned[peer] = reason
+        while len(self._banned) > _BANNED_MAX:
+            self._banned.popitem(last=False)
         self._lost(sender.peer, f"it was shut out: {reason}")
         self._inbox.refuse(sender, "shut out")
 
-    def is_shut_out(self, node: bytes) -> bool:
+    def is_banned(self, node: bytes) -> bool:
         """Return whether a node id is banned. Such a node is not dialled."""
-        return any(name == node for name, _key in self._shut_out)
+        return any(name == node for name, _key in self._banned)
 
     def rows(self) -> list[dict[str, str]]:
         """Return the banned peers and the reasons, for display."""
         return [
             {"node": name.hex(), "key": key.decode(), "reason": reason}
-            for (name, key), reason in self._shut_out.items()
+            for (name, key), reason in self._banned.items()
         ]
 
     # -- calls of gateways -----------------------------------------------------------------------
@@ -187,5 +187,5 @@ class Refusals:
         )
         outcomes = [error_outcome(error)] * len(refused.numbers)
         replies = frames.pack(messages.REPLIES, refused.numbers, outcomes, True)
-        self._say(source, [replies], destination)
+        self._send_to_process(source, [replies], destination)
         return True

@@ -15,7 +15,7 @@ from zray.errors import RemoteProtocolError
 from zray.net.peer_dealers import LINK_BACKLOG_BYTES_MAX
 from zray.net.peer_router import Payload
 from zray.net.poller import READABLE, WRITABLE
-from zray.net.relay_sender import Deliveries
+from zray.net.relay_sender import RelaySender
 from zray.protocol import frames, messages, peer_messages, relay
 from zray.protocol.ids import NODE_PREFIX_BYTES, NodeId, ProcessId, node_of
 from zray.protocol.limits import ENVELOPE_BYTES_MAX
@@ -23,8 +23,8 @@ from zray.protocol.relay import check_envelope, destination_node, destination_of
 
 from ..processes.loop import Loop
 from ..processes.registry import Process, Processes
-from .backpressure import BEHIND_BYTES, Backlogs
-from .lineage_barrier import LineageFence
+from .backpressure import HIGH_WATER_BYTES, Backpressure
+from .lineage_barrier import LineageBarrier
 from .members import Members
 
 _ENVELOPES_MAX = 256
@@ -39,7 +39,7 @@ _FORWARD = bytes((messages.FORWARD,))
 RELAY_ONE = frames.pack(peer_messages.RELAY, payloads=1)
 """The header of a RELAY with one envelope, which is the common case."""
 
-Said = tuple[Process, list[bytes], NodeId | None]
+Outgoing = tuple[Process, list[bytes], NodeId | None]
 """A process's FORWARDs; or its report as a granted worker, with the requester to send it to."""
 
 
@@ -56,7 +56,7 @@ class Relays:
         self,
         node: NodeId,
         members: Members,
-        deliveries: Deliveries,
+        deliveries: RelaySender,
         *,
         processes: Processes,
         loop: Loop,
@@ -69,28 +69,28 @@ class Relays:
         self._processes = processes
         self._loop = loop
         self._refuse = refuse
-        self.backlogs = Backlogs(deliveries.backlog_bytes, self._tell_behind, end)
-        self.fence: LineageFence[Said] = LineageFence()
+        self.backpressure = Backpressure(deliveries.backlog_bytes, self._send_flow_control, end)
+        self.lineage_barrier: LineageBarrier[Outgoing] = LineageBarrier()
         """Holds messages back until the lineage of their references is replicated."""
         self.paused: list[tuple[Process, NodeId]] = []
         """The processes that are not being read, each with the node whose link must drain first, or
         with b"" if it waits for the lineage barrier."""
 
-    def passed(self, process: Process, calls: list[bytes]) -> Iterable[bytes]:
+    def filter_forwards(self, process: Process, calls: list[bytes]) -> Iterable[bytes]:
         """Relay the FORWARDs among a process's RPCs and yield the others, keeping their order."""
-        is_held = process.identity in self.fence.until
+        is_held = process.process_id in self.lineage_barrier.awaited_round
         if len(calls) == 1 and calls[0][_KIND_AT] == _FORWARD and not is_held:
             # The fast path, for a synchronous caller.
-            opened = self._opened(process, calls[0])
+            opened = self._unwrap(process, calls[0])
             if opened is not None:
                 node, envelope = opened
                 self._members.send_header(node, RELAY_ONE, (envelope,))
                 if len(envelope) >= _LARGE_BYTES:
                     self._pause_if_full(process, node)
             return ()
-        return self._passed(process, calls)
+        return self._filter_forwards(process, calls)
 
-    def _passed(self, process: Process, calls: list[bytes]) -> Iterator[bytes]:
+    def _filter_forwards(self, process: Process, calls: list[bytes]) -> Iterator[bytes]:
         forwards: list[bytes] = []
         for packed in calls:
             if packed[_KIND_AT] == _FORWARD:
@@ -105,50 +105,53 @@ class Relays:
 
     def forward(self, process: Process, calls: list[bytes]) -> None:
         """Relay consecutive FORWARDs of a local process, in one RELAY per node."""
-        self._say_in_turn((process, calls, None))
+        self._send_or_hold((process, calls, None))
 
     def report(self, process: Process, requester: NodeId, packed: bytes) -> None:
         """Forward a granted worker's report to its requester, after the worker's earlier
         results."""
-        self._say_in_turn((process, [packed], requester))
+        self._send_or_hold((process, [packed], requester))
 
-    def _say_in_turn(self, outgoing: Said) -> None:
+    def _send_or_hold(self, outgoing: Outgoing) -> None:
         process, calls, _requester = outgoing
-        process_id = process.identity
-        if process_id in self.fence.until:
-            self.fence.keep(process_id, outgoing, sum(map(len, calls)))
-            if self.fence.nbytes(process_id) > _PAUSE_BYTES and process.calls is not None:
+        process_id = process.process_id
+        if process_id in self.lineage_barrier.awaited_round:
+            self.lineage_barrier.hold_back(process_id, outgoing, sum(map(len, calls)))
+            if (
+                self.lineage_barrier.nbytes(process_id) > _PAUSE_BYTES
+                and process.rpc_stream is not None
+            ):
                 self._pause(process, b"")
         else:
-            self.pass_on(outgoing)
+            self.send_now(outgoing)
 
-    def hear_out(self, process: Process) -> None:
+    def flush_process(self, process: Process) -> None:
         """Relay all held messages of a dead process, ahead of the notice of its death."""
-        for outgoing in self.fence.hear_out(process.identity):
-            self.pass_on(outgoing)
+        for outgoing in self.lineage_barrier.flush_process(process.process_id):
+            self.send_now(outgoing)
 
-    def pass_on(self, outgoing: Said) -> None:
+    def send_now(self, outgoing: Outgoing) -> None:
         """Send a process's FORWARDs, in one RELAY per node, or send its report."""
         process, calls, requester = outgoing
         if requester is not None:
-            self._members.send(requester, peer_messages.FROM_WORKER, process.identity, *calls)
+            self._members.send(requester, peer_messages.FROM_WORKER, process.process_id, *calls)
             return
         by_node: dict[NodeId, list[bytes]] = {}
         for packed in calls:
-            opened = self._opened(process, packed)
+            opened = self._unwrap(process, packed)
             if opened is not None:
                 node, envelope = opened
                 by_node.setdefault(node, []).append(envelope)
         for node, sealed in by_node.items():
-            self._send(node, sealed)
+            self._send_envelopes(node, sealed)
             if len(sealed) > 1 or len(sealed[0]) >= _LARGE_BYTES:
                 self._pause_if_full(process, node)
 
-    def _opened(self, process: Process, packed: bytes) -> tuple[NodeId, bytes] | None:
+    def _unwrap(self, process: Process, packed: bytes) -> tuple[NodeId, bytes] | None:
         """Return the destination node and the envelope of a FORWARD, or None if it is invalid."""
         try:
             (envelope,) = frames.unpack(packed)[frames.FIELDS]
-            check_envelope(envelope, process.identity)
+            check_envelope(envelope, process.process_id)
             node = destination_node(envelope)
             if node == self._node:
                 raise RemoteProtocolError("FORWARD to a process of this node")
@@ -161,13 +164,13 @@ class Relays:
 
     def _pause_if_full(self, process: Process, node: NodeId) -> None:
         """Pause a sender whose link is filling up, so that a burst does not overflow the link."""
-        if self._queued_bytes(node) > _PAUSE_BYTES and process.calls is not None:
+        if self._queued_bytes(node) > _PAUSE_BYTES and process.rpc_stream is not None:
             self._pause(process, node)
 
     def _pause(self, process: Process, node: NodeId) -> None:
-        assert process.calls is not None
+        assert process.rpc_stream is not None
         self.paused.append((process, node))
-        self._loop.modify(process.calls.fileno(), 0)
+        self._loop.modify(process.rpc_stream.fileno(), 0)
 
     def _queued_bytes(self, node: NodeId) -> int:
         member = self._members.get(node)
@@ -177,23 +180,26 @@ class Relays:
         """Resume reading from the processes whose link has drained or is gone."""
         still_paused: list[tuple[Process, NodeId]] = []
         for process, node in self.paused:
-            if self._processes.by_id.get(process.identity) is not process:
+            if self._processes.by_id.get(process.process_id) is not process:
                 continue
-            if max(self._queued_bytes(node), self.fence.nbytes(process.identity)) > _RESUME_BYTES:
+            if (
+                max(self._queued_bytes(node), self.lineage_barrier.nbytes(process.process_id))
+                > _RESUME_BYTES
+            ):
                 still_paused.append((process, node))
             else:
-                self._listen_again(process)
+                self._resume_reading(process)
         self.paused = still_paused
 
-    def _listen_again(self, process: Process) -> None:
-        stream = process.calls
+    def _resume_reading(self, process: Process) -> None:
+        stream = process.rpc_stream
         if stream is not None:
             events = READABLE | WRITABLE if stream.outbound_bytes else READABLE
             self._loop.modify(stream.fileno(), events)
 
     # -- sending ---------------------------------------------------------------------------------
 
-    def say(
+    def send(
         self, destination: ProcessId, parts: Sequence[bytes], source: ProcessId | None = None
     ) -> bool:
         """Send a message from this node to a remote process. Return False if its node is gone.
@@ -203,9 +209,9 @@ class Relays:
             source: a local process on whose behalf the node sends, or None for the node itself.
         """
         sealed = relay.seal(destination, source or self._node, parts)
-        return self._send(node_of(destination), sealed)
+        return self._send_envelopes(node_of(destination), sealed)
 
-    def _send(self, node: NodeId, sealed: list[bytes]) -> bool:
+    def _send_envelopes(self, node: NodeId, sealed: list[bytes]) -> bool:
         send = self._members.send_header
         if len(sealed) == 1:
             return send(node, RELAY_ONE, tuple(sealed))
@@ -215,7 +221,7 @@ class Relays:
             sent = send(node, header, tuple(group)) and sent
         return sent
 
-    def hand_over(self, peer: NodeId, sealed: Sequence[Payload]) -> None:
+    def deliver(self, peer: NodeId, sealed: Sequence[Payload]) -> None:
         """Deliver another node's envelopes to local processes.
 
         Raises RemoteProtocolError if the source of an envelope is not a process of that node.
@@ -238,20 +244,20 @@ class Relays:
         if process is not None:  # Otherwise it has died, and its callers will be notified.
             endpoint = process.details["endpoint"]
             self._deliveries.send(destination, endpoint, envelopes)
-            if self._deliveries.backlog_bytes(destination) > BEHIND_BYTES:
-                self.backlogs.grew(destination, envelopes)
+            if self._deliveries.backlog_bytes(destination) > HIGH_WATER_BYTES:
+                self.backpressure.backlog_grew(destination, envelopes)
 
-    def call_behind(self, process: ProcessId, callback: Callable[[], None]) -> None:
+    def when_delivered(self, process: ProcessId, callback: Callable[[], None]) -> None:
         """Call back once a local process can read everything that was relayed to it so far."""
 
         def mark_dirty() -> None:
-            self._loop.stirred = True  # This iteration may otherwise only relay.
+            self._loop.is_dirty = True  # This iteration may otherwise only relay.
             callback()
 
-        self._deliveries.call_behind(process, mark_dirty)
+        self._deliveries.call_when_flushed(process, mark_dirty)
 
-    def _tell_behind(self, sender: ProcessId, process: ProcessId, is_behind: bool) -> None:
-        self.say(sender, [frames.pack(messages.KEEPS_UP, process, not is_behind)])
+    def _send_flow_control(self, sender: ProcessId, process: ProcessId, is_behind: bool) -> None:
+        self.send(sender, [frames.pack(messages.FLOW_CONTROL, process, not is_behind)])
 
 
 def _grouped(sealed: list[bytes]) -> Iterator[list[bytes]]:

@@ -28,23 +28,23 @@ class Successors:
         self._membership = membership
         self._linked = linked
         self._head = head
-        self._said: dict[NodeId, NodeId] = {}
+        self._announced: dict[NodeId, NodeId] = {}
         """For each dead node, the successor that has announced its failover."""
 
-    def said(self, node: NodeId, dead_nodes: Iterable[NodeId]) -> None:
+    def announced(self, node: NodeId, dead_nodes: Iterable[NodeId]) -> None:
         """Record that a node, possibly this one, has taken over dead nodes."""
-        self._said.update(dict.fromkeys(dead_nodes, node))
+        self._announced.update(dict.fromkeys(dead_nodes, node))
 
-    def home(self, any_id: bytes) -> NodeId | None:
+    def owner_node_of(self, any_id: bytes) -> NodeId | None:
         """Return the node to ask about an id: b"" if there is none, and None if it is not known
         yet.
         """
         original = node_of(any_id)
         if original in self._linked or original == self._membership.own:
             return original
-        owner_node = self._membership.home_of(original)
+        owner_node = self._membership.owner_node_of(original)
         if owner_node == self._membership.own:  # This node may not have finished the failover yet.
-            return owner_node if self._said.get(original) == owner_node else None
+            return owner_node if self._announced.get(original) == owner_node else None
         if owner_node in self._linked:
-            return owner_node if self._said.get(original) == owner_node else None
-        return None if self._membership.has_keeper(original, self._head()) else b""
+            return owner_node if self._announced.get(original) == owner_node else None
+        return None if self._membership.has_live_owner(original, self._head()) else b""

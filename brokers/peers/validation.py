@@ -13,12 +13,12 @@ from typing import Any
 
 from zray.errors import RemoteProtocolError
 from zray.protocol import frames
-from zray.protocol.authorization import Homes
+from zray.protocol.authorization import OwnedNodes
 from zray.protocol.ids import NodeId
 from zray.protocol.messages import NAMES
-from zray.protocol.peer_messages import LINK_ROWS
+from zray.protocol.peer_messages import PEER_ROWS
 from zray.protocol.roles import Role
-from zray.protocol.schema import LinkMessage
+from zray.protocol.schema import PeerMessage
 
 
 class BreachError(RemoteProtocolError):
@@ -50,8 +50,8 @@ def check_link_message(
     sender: NodeId,
     receiver: NodeId,
     *,
-    homes_of: Callable[[NodeId], Homes] = lambda node: (node,),
-) -> LinkMessage:
+    nodes_represented_by: Callable[[NodeId], OwnedNodes] = lambda node: (node,),
+) -> PeerMessage:
     """Validate a message and return its schema row. Raises BreachError if it is invalid.
 
     Args:
@@ -61,7 +61,7 @@ def check_link_message(
         nodes_represented_by: returns a node together with the dead nodes that it has taken over.
     """
     kind = message[frames.KIND]
-    row = LINK_ROWS.get(kind)
+    row = PEER_ROWS.get(kind)
     if row is None:
         raise BreachError(f"{NAMES.get(kind, kind)} is not for a node")
     least, most = row.payloads
@@ -74,19 +74,19 @@ def check_link_message(
         if not check(message[at]):
             raise BreachError(f"{row.name} with a malformed field {name!r}")
         at += 1
-    is_authorized = row.speaks
+    is_authorized = row.authorize
     if is_authorized is not None and not is_authorized(
-        message[frames.FIELDS], homes_of(sender), homes_of(receiver)
+        message[frames.FIELDS], nodes_represented_by(sender), nodes_represented_by(receiver)
     ):
         raise ForeignError(f"{row.name} names an id that is not the sender's, or not this node's")
     return row
 
 
-def check_role(row: LinkMessage, role: Role, message: Sequence[Any], sender: NodeId) -> None:
+def check_role(row: PeerMessage, role: Role, message: Sequence[Any], sender: NodeId) -> None:
     """Raise RoleError if the sender's role does not allow an already validated message."""
     if role not in row.senders:
         raise RoleError(f"a {role} may not send {row.name} to a node")
-    is_authorized = row.speaks_as_client
+    is_authorized = row.authorize_client
     if (
         is_authorized is not None
         and role is not Role.NODE

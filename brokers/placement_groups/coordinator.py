@@ -22,12 +22,12 @@ from typing import Any
 from zray.errors import OptionError
 
 from ..resources.load_table import LoadTable
-from ..resources.node_selection import Request
+from ..resources.node_selection import PlacementRequest
 from .strategies import PACK, SPREAD, STRATEGIES, Plan, plan
 
 PENDING, CREATED, RESCHEDULING, REMOVED = "PENDING", "CREATED", "RESCHEDULING", "REMOVED"
 
-_AGAIN_S = 1.0
+_RESEND_S = 1.0
 """An unanswered message is resent after this time."""
 
 _SEEDS = 8
@@ -39,7 +39,7 @@ _RETRY_S, _RETRY_MAX_S = 0.02, 1.0
 
 
 @dataclass(frozen=True, slots=True)
-class Seat:
+class BundleLocation:
     """The location of a bundle: a node incarnation, and the attempt that placed it there."""
 
     node: bytes
@@ -63,8 +63,8 @@ class GroupRecord:
 
     group: bytes
     strategy: str
-    bundles: tuple[Request, ...]
-    seats: Mapping[int, Seat] = field(default_factory=dict)
+    bundles: tuple[PlacementRequest, ...]
+    locations: Mapping[int, BundleLocation] = field(default_factory=dict)
     attempt: int = 0
     ready_once: bool = False
     removed: bool = False
@@ -86,14 +86,14 @@ class Save:
 
 
 @dataclass(frozen=True, slots=True)
-class Forget:
+class DeleteRecord:
     """Delete the record of a group that all nodes have released."""
 
     group: bytes
 
 
 @dataclass(frozen=True, slots=True)
-class Ask:
+class NodeRequest:
     """Send a node PREPARE, COMMIT, CANCEL, UNDO or REMOVE for an attempt.
 
     Args:
@@ -101,11 +101,11 @@ class Ask:
         bundles: for PREPARE, the units of each bundle by index.
     """
 
-    what: str
+    op: str
     node: bytes
     group: bytes
     attempt: int
-    wanted: Mapping[int, Mapping[str, int]] = field(default_factory=dict)
+    bundles: Mapping[int, Mapping[str, int]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +116,7 @@ class Changed:
     state: str
 
 
-GroupCommand = Save | Forget | Ask | Changed
+GroupCommand = Save | DeleteRecord | NodeRequest | Changed
 
 
 class _Group:
@@ -129,24 +129,24 @@ class _Group:
         self.state = ""
         self.plan: Plan = {}
         """The plan that is being prepared; empty if there is none."""
-        self.lives: dict[bytes, int] = {}
+        self.incarnations: dict[bytes, int] = {}
         """The incarnation of each node in the plan at the time of planning."""
-        self.agreed: set[bytes] = set()
-        self.confirmed: set[Seat] = set()
+        self.prepared: set[bytes] = set()
+        self.confirmed: set[BundleLocation] = set()
         """The locations whose nodes have confirmed the commit."""
-        self.undone: set[Seat] = set()
+        self.undone: set[BundleLocation] = set()
         """During a rollback, the locations that have been released so far."""
         self.released: set[bytes] = set()
         self.retry_at = 0.0
         self.retry_s = _RETRY_S
-        self.again_at = 0.0
+        self.resend_at = 0.0
         self.demand: Hashable = None
         """The key of the queue in which the group waits for resources, or None."""
         self.missing: Counter[str] = Counter()
         """While the group waits, the sum of its unplaced bundles."""
 
 
-class Groups:
+class Coordinator:
     """The coordinator's state for all placement groups of the cluster.
 
     Args:
@@ -169,11 +169,13 @@ class Groups:
         self._waiting: dict[Hashable, OrderedDict[bytes, _Group]] = {}
         self._free: list[tuple[bytes, int, dict[str, int]]] | None = None
         """The free resources of each node incarnation when no waiting group last fitted."""
-        self._lives: set[tuple[bytes, int]] = set()
+        self._incarnations: set[tuple[bytes, int]] = set()
         for record in records:
             group = self._groups[record.group] = self._active[record.group] = _Group(record)
-            self._lives.update((location.node, location.incarnation) for location in _seats(group))
-            self._tell(group)
+            self._incarnations.update(
+                (location.node, location.incarnation) for location in _locations(group)
+            )
+            self._publish_state(group)
 
     # -- user requests ---------------------------------------------------------------------------
 
@@ -191,12 +193,12 @@ class Groups:
         if group is not None and not group.record.removed:
             # Nodes that were only asked to prepare must release too, so record them as well.
             planned = {
-                index: Seat(node, group.lives[node], self._attempt)
+                index: BundleLocation(node, group.incarnations[node], self._attempt)
                 for index, node in group.plan.items()
             }
             group.plan = {}
-            locations = {**planned, **group.record.seats}
-            self._save(group, replace(group.record, seats=locations, removed=True))
+            locations = {**planned, **group.record.locations}
+            self._save(group, replace(group.record, locations=locations, removed=True))
 
     def state(self, group_id: bytes) -> str:
         """Return PENDING, CREATED, RESCHEDULING or REMOVED. An unknown group is REMOVED."""
@@ -206,9 +208,9 @@ class Groups:
     def knows(self, group_id: bytes) -> bool:
         return group_id in self._groups
 
-    def lives_expected(self) -> set[tuple[bytes, int]]:
+    def incarnations_in_use(self) -> set[tuple[bytes, int]]:
         """Return each (node, incarnation) that was given bundles and has not been reported dead."""
-        return set(self._lives)
+        return set(self._incarnations)
 
     @property
     def is_busy(self) -> bool:
@@ -223,8 +225,8 @@ class Groups:
         group = self._groups.get(group_id)
         if group is not None and group.saving and group.version == version:
             group.saving = False
-            group.again_at = 0.0
-            self._go_on(group)
+            group.resend_at = 0.0
+            self._advance(group)
 
     def prepared(self, node: bytes, group_id: bytes, attempt: int, ok: bool, now: float) -> None:
         """Handle a node's vote: it has reserved its bundles of an attempt, or lacks the
@@ -236,16 +238,18 @@ class Groups:
                 self.inquired(node, group_id, attempt, now)
             return
         if not ok:
-            self._abandon(group)
+            self._abort_attempt(group)
             return
-        group.agreed.add(node)
-        if group.agreed == set(group.plan.values()):
+        group.prepared.add(node)
+        if group.prepared == set(group.plan.values()):
             locations = {
-                index: Seat(planned_node, group.lives[planned_node], attempt)
+                index: BundleLocation(planned_node, group.incarnations[planned_node], attempt)
                 for index, planned_node in group.plan.items()
             }
             group.plan, group.retry_s = {}, _RETRY_S
-            self._save(group, replace(group.record, seats={**group.record.seats, **locations}))
+            self._save(
+                group, replace(group.record, locations={**group.record.locations, **locations})
+            )
 
     def committed(self, node: bytes, group_id: bytes, attempt: int, ok: bool, now: float) -> None:
         """Handle a node's reply to COMMIT or UNDO. If not `ok`, the node has none of these
@@ -256,14 +260,14 @@ class Groups:
             return
         locations = {
             index: location
-            for index, location in group.record.seats.items()
+            for index, location in group.record.locations.items()
             if location.node == node and location.attempt == attempt
         }
         if ok:
             group.confirmed.update(locations.values())
-            self._go_on(group)
+            self._advance(group)
         elif locations:
-            self._lose(group, locations)
+            self._bundles_lost(group, locations)
 
     def released(self, node: bytes, group_id: bytes, now: float) -> None:
         """Record that a node has released a removed group."""
@@ -271,7 +275,7 @@ class Groups:
         group = self._groups.get(group_id)
         if group is not None and group.record.removed:
             group.released.add(node)
-            self._go_on(group)
+            self._advance(group)
 
     def inquired(self, node: bytes, group_id: bytes, attempt: int, now: float) -> None:
         """Tell a node the result of an attempt that it has prepared.
@@ -285,34 +289,38 @@ class Groups:
         if group is not None and group.saving:
             return  # The decision is being saved, and will be sent afterwards.
         if group is None or group.record.removed:
-            self.commands.append(Ask("REMOVE", node, group_id, attempt))
+            self.commands.append(NodeRequest("REMOVE", node, group_id, attempt))
             return
-        if any(location.node == node and location.attempt == attempt for location in _seats(group)):
-            self.commands.append(Ask("COMMIT", node, group_id, attempt))
+        if any(
+            location.node == node and location.attempt == attempt for location in _locations(group)
+        ):
+            self.commands.append(NodeRequest("COMMIT", node, group_id, attempt))
         elif not (node in group.plan.values() and attempt == group.record.attempt):
-            self.commands.append(Ask("CANCEL", node, group_id, attempt))
+            self.commands.append(NodeRequest("CANCEL", node, group_id, attempt))
 
     # -- node failures and timers ----------------------------------------------------------------
 
     def node_died(self, node: bytes, incarnation: int, now: float) -> None:
         """Place the bundles of a dead node incarnation again."""
         self.now = now
-        self._lives -= {
-            member for member in self._lives if member[0] == node and member[1] <= incarnation
+        self._incarnations -= {
+            member
+            for member in self._incarnations
+            if member[0] == node and member[1] <= incarnation
         }
         for group in list(self._groups.values()):
-            if node in group.plan.values() and group.lives[node] <= incarnation:
-                self._abandon(group)
+            if node in group.plan.values() and group.incarnations[node] <= incarnation:
+                self._abort_attempt(group)
             lost = {
                 index: location
-                for index, location in group.record.seats.items()
+                for index, location in group.record.locations.items()
                 if location.node == node and location.incarnation <= incarnation
             }
             if lost and group.record.removed:
                 group.released.add(node)
-                self._go_on(group)
+                self._advance(group)
             elif lost:
-                self._lose(group, lost)
+                self._bundles_lost(group, lost)
 
     def tick(self, now: float) -> None:
         """Retry plans and resend messages, after time has passed or the load table has changed."""
@@ -320,7 +328,7 @@ class Groups:
         if self._waiting:
             self._plan_waiting()
         for group in list(self._active.values()):
-            self._go_on(group)
+            self._advance(group)
 
     def _free_now(self) -> list[tuple[bytes, int, dict[str, int]]]:
         table = self.table
@@ -347,31 +355,33 @@ class Groups:
 
     # -- the protocol ----------------------------------------------------------------------------
 
-    def _go_on(self, group: _Group) -> None:
+    def _advance(self, group: _Group) -> None:
         """Take a group's next protocol step, unless the current one is still within its timeout."""
         if group.saving:
             return
-        self._tell(group)
+        self._publish_state(group)
         if group.record.removed:
-            self._let_go(group)
+            self._release(group)
             return
-        if _is_undone(group.record):
+        if _needs_rollback(group.record):
             self._undo(group)
             return
         unconfirmed = sorted(
             {
                 (location.node, location.attempt)
-                for location in _seats(group)
+                for location in _locations(group)
                 if location not in group.confirmed
             }
         )
         if unconfirmed:
-            if self.now >= group.again_at:
-                group.again_at = self.now + _AGAIN_S
+            if self.now >= group.resend_at:
+                group.resend_at = self.now + _RESEND_S
                 group_id = group.record.group
-                self.commands += [Ask("COMMIT", node, group_id, n) for node, n in unconfirmed]
+                self.commands += [
+                    NodeRequest("COMMIT", node, group_id, n) for node, n in unconfirmed
+                ]
             return
-        if len(group.record.seats) < len(group.record.bundles):
+        if len(group.record.locations) < len(group.record.bundles):
             self._prepare(group)
         elif not group.record.ready_once:
             self._save(group, replace(group.record, ready_once=True))
@@ -381,12 +391,14 @@ class Groups:
     def _prepare(self, group: _Group) -> None:
         record = group.record
         if group.plan:
-            if self.now >= group.again_at:
-                self._ask_to_prepare(group)
+            if self.now >= group.resend_at:
+                self._send_prepare(group)
             return
         if self.now < group.retry_at or group.demand is not None:
             return
-        placed = tuple(sorted((index, location.node) for index, location in record.seats.items()))
+        placed = tuple(
+            sorted((index, location.node) for index, location in record.locations.items())
+        )
         bundles = tuple((*sorted(each.amounts.items()), each.rules) for each in record.bundles)
         demand = (record.strategy, bundles, placed)
         if demand in self._waiting or not self._plan(group):
@@ -399,7 +411,7 @@ class Groups:
             queue.move_to_end(record.group, last=not record.attempt)
             group.demand, group.missing = demand, Counter()
             for index, bundle in enumerate(record.bundles):
-                if index not in record.seats:
+                if index not in record.locations:
                     group.missing.update(bundle.amounts)
 
     def _activate(self, group: _Group) -> None:
@@ -410,7 +422,7 @@ class Groups:
     def _plan(self, group: _Group) -> bool:
         """Find nodes for the unplaced bundles and send PREPARE. Return False if they do not fit."""
         record = group.record
-        placed = {index: location.node for index, location in record.seats.items()}
+        placed = {index: location.node for index, location in record.locations.items()}
         is_heuristic = record.strategy in (PACK, SPREAD) and len(record.bundles) > 1
         new_plan = None
         for _ in range(_SEEDS if is_heuristic and len(self.table.candidates) > 1 else 1):
@@ -425,75 +437,79 @@ class Groups:
         self._activate(group)
         group.record = replace(record, attempt=self._attempt)
         group.plan = new_plan
-        group.lives = {node: self.table.rows[node].incarnation for node in new_plan.values()}
-        self._lives.update(group.lives.items())
-        group.agreed = set()
+        group.incarnations = {node: self.table.rows[node].incarnation for node in new_plan.values()}
+        self._incarnations.update(group.incarnations.items())
+        group.prepared = set()
         for index, node in new_plan.items():
-            self.table.sent(node, 0.0, self.now, record.bundles[index].amounts)
-        self._ask_to_prepare(group)
+            self.table.record_sent(node, 0.0, self.now, record.bundles[index].amounts)
+        self._send_prepare(group)
         return True
 
-    def _ask_to_prepare(self, group: _Group) -> None:
-        group.again_at = self.now + _AGAIN_S
+    def _send_prepare(self, group: _Group) -> None:
+        group.resend_at = self.now + _RESEND_S
         record = group.record
-        for node in sorted(set(group.plan.values()) - group.agreed):
+        for node in sorted(set(group.plan.values()) - group.prepared):
             bundles = {
                 index: record.bundles[index].amounts
                 for index, planned_node in group.plan.items()
                 if planned_node == node
             }
-            self.commands.append(Ask("PREPARE", node, record.group, record.attempt, bundles))
+            self.commands.append(
+                NodeRequest("PREPARE", node, record.group, record.attempt, bundles)
+            )
 
-    def _abandon(self, group: _Group) -> None:
+    def _abort_attempt(self, group: _Group) -> None:
         """Cancel an attempt on all its nodes, and plan again after a backoff."""
         record = group.record
         for node in sorted(set(group.plan.values())):
-            self.commands.append(Ask("CANCEL", node, record.group, record.attempt))
+            self.commands.append(NodeRequest("CANCEL", node, record.group, record.attempt))
         for index, node in group.plan.items():
-            self.table.taken_back(node, record.bundles[index].amounts)
+            self.table.undo_sent(node, record.bundles[index].amounts)
         group.plan = {}
         group.retry_at = self.now + group.retry_s
         group.retry_s = min(_RETRY_MAX_S, group.retry_s * 2)
 
-    def _lose(self, group: _Group, lost: Mapping[int, Seat]) -> None:
+    def _bundles_lost(self, group: _Group, lost: Mapping[int, BundleLocation]) -> None:
         """Remove lost bundles from the record, so that they are placed again."""
         if group.plan:
-            self._abandon(group)  # The plan assumed the old locations of the other bundles.
+            self._abort_attempt(group)  # The plan assumed the old locations of the other bundles.
         self._activate(group)
-        if _is_undone(group.record):
+        if _needs_rollback(group.record):
             group.undone.update(lost.values())
-            if not group.undone.issuperset(_seats(group)):
+            if not group.undone.issuperset(_locations(group)):
                 return  # Save once when all are released, rather than once for each node.
-            lost = group.record.seats
+            lost = group.record.locations
         locations = {
-            index: location for index, location in group.record.seats.items() if index not in lost
+            index: location
+            for index, location in group.record.locations.items()
+            if index not in lost
         }
         group.confirmed -= set(lost.values())
         group.undone.clear()
-        self._save(group, replace(group.record, seats=locations))
+        self._save(group, replace(group.record, locations=locations))
 
     def _undo(self, group: _Group) -> None:
         """Roll back a group that was never ready, because other groups may need its resources."""
-        if self.now >= group.again_at:
-            group.again_at = self.now + _AGAIN_S
+        if self.now >= group.resend_at:
+            group.resend_at = self.now + _RESEND_S
             held = {
                 (location.node, location.attempt)
-                for location in _seats(group)
+                for location in _locations(group)
                 if location not in group.undone
             }
             group_id = group.record.group
-            self.commands += [Ask("UNDO", node, group_id, n) for node, n in sorted(held)]
+            self.commands += [NodeRequest("UNDO", node, group_id, n) for node, n in sorted(held)]
 
-    def _let_go(self, group: _Group) -> None:
+    def _release(self, group: _Group) -> None:
         record = group.record
-        nodes = {location.node for location in _seats(group)} - group.released
+        nodes = {location.node for location in _locations(group)} - group.released
         if not nodes:
             del self._groups[record.group], self._active[record.group]
-            self.commands.append(Forget(record.group))
-        elif self.now >= group.again_at:
-            group.again_at = self.now + _AGAIN_S
+            self.commands.append(DeleteRecord(record.group))
+        elif self.now >= group.resend_at:
+            group.resend_at = self.now + _RESEND_S
             for node in sorted(nodes):
-                self.commands.append(Ask("REMOVE", node, record.group, record.attempt))
+                self.commands.append(NodeRequest("REMOVE", node, record.group, record.attempt))
 
     def _save(self, group: _Group, record: GroupRecord) -> None:
         self._activate(group)
@@ -506,12 +522,12 @@ class Groups:
         record = group.record
         if record.removed:
             return REMOVED
-        is_placed = len(record.seats) == len(record.bundles) and not group.saving
-        if is_placed and record.ready_once and group.confirmed.issuperset(_seats(group)):
+        is_placed = len(record.locations) == len(record.bundles) and not group.saving
+        if is_placed and record.ready_once and group.confirmed.issuperset(_locations(group)):
             return CREATED
         return RESCHEDULING if record.ready_once else PENDING
 
-    def _tell(self, group: _Group) -> None:
+    def _publish_state(self, group: _Group) -> None:
         state = self._state(group)
         if state != group.state:
             group.state = state
@@ -520,15 +536,17 @@ class Groups:
     def check(self) -> None:
         for group in self._groups.values():
             record = group.record
-            assert record.seats.keys() <= set(range(len(record.bundles)))
-            assert not (group.plan.keys() & record.seats.keys()), "a bundle is placed twice"
+            assert record.locations.keys() <= set(range(len(record.bundles)))
+            assert not (group.plan.keys() & record.locations.keys()), "a bundle is placed twice"
             assert not (group.plan and record.removed)
             is_active, waits = record.group in self._active, group.demand is not None
             assert not (is_active and waits)
             assert is_active or waits or self._state(group) == CREATED, "a group is stuck"
-            assert group.confirmed <= set(_seats(group)), "a bundle is confirmed and lost"
-            assert not (group.plan and _is_undone(record)), "a group is planned during a rollback"
-            nodes = [*(location.node for location in _seats(group)), *group.plan.values()]
+            assert group.confirmed <= set(_locations(group)), "a bundle is confirmed and lost"
+            assert not (group.plan and _needs_rollback(record)), (
+                "a group is planned during a rollback"
+            )
+            nodes = [*(location.node for location in _locations(group)), *group.plan.values()]
             if record.strategy == "STRICT_SPREAD" and not record.removed:
                 assert len(set(nodes)) == len(nodes), "two bundles of a STRICT_SPREAD on one node"
             if record.strategy == "STRICT_PACK" and not record.removed:
@@ -543,10 +561,10 @@ def discard(index: dict[Any, Any], key: Hashable, group: bytes) -> None:
             del index[key]
 
 
-def _is_undone(record: GroupRecord) -> bool:
+def _needs_rollback(record: GroupRecord) -> bool:
     """Return whether a group lost a bundle before it was ever ready, and still holds others."""
-    return not record.ready_once and 0 < len(record.seats) < len(record.bundles)
+    return not record.ready_once and 0 < len(record.locations) < len(record.bundles)
 
 
-def _seats(group: _Group) -> list[Seat]:
-    return list(group.record.seats.values())
+def _locations(group: _Group) -> list[BundleLocation]:
+    return list(group.record.locations.values())

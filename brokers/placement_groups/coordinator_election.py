@@ -20,14 +20,14 @@ from zray.protocol.roles import Role
 from ..peers.members import Members
 from ..peers.membership import Membership
 from ..processes.loop import Loop
-from ..scheduling.spillback import Borrowing
+from ..scheduling.spillback import Spillback
 from . import coordinator, transactions
-from .coordinator import Groups
+from .coordinator import Coordinator
 from .store import GroupStore
 from .table import GroupTable, Term
 
 
-class Coordination:
+class CoordinatorElection:
     """This node's role as a candidate and as the coordinator.
 
     Args:
@@ -45,34 +45,34 @@ class Coordination:
         table: GroupTable,
         *,
         loop: Loop,
-        borrowing: Borrowing,
+        spillback: Spillback,
         store: Callable[[], GroupStore | None],
-        ask: Callable[[coordinator.Ask], None],
-        end: Callable[[bytes, str], None],
-        rouse: Callable[[], None],
+        send_request: Callable[[coordinator.NodeRequest], None],
+        remove_groups_of: Callable[[bytes, str], None],
+        wake: Callable[[], None],
     ) -> None:
         self._node = node
         self._table = table
         self._loop = loop
-        self._borrowing = borrowing
+        self._spillback = spillback
         self._store = store
-        self._ask = ask
-        self._end = end
-        self._rouse = rouse
+        self._send_request = send_request
+        self._remove_groups_of = remove_groups_of
+        self._wake = wake
         self._members: Members | None = None
         self._membership: Membership | None = None
         """Both are None on a standalone node."""
-        self.machine: Groups | None = None
+        self.coordinator: Coordinator | None = None
         """The state machine, while this node is the coordinator."""
         self._term: Term | None = None
         """The term that this node holds or has just won."""
-        self._seeks_term = False
+        self._is_campaigning = False
         self._changed: dict[bytes, None] = {}
         """The groups whose changed rows the coordinator has not seen yet."""
 
     def changed(self, groups: Iterable[bytes]) -> None:
         """Note that the rows of these groups have changed."""
-        if self.machine is not None:
+        if self.coordinator is not None:
             self._changed.update(dict.fromkeys(groups))
 
     def join(self, members: Members, membership: Membership) -> None:
@@ -81,47 +81,47 @@ class Coordination:
 
     def tick(self, now: float) -> None:
         """Campaign if the term is vacant, and advance the coordinator if this node has the term."""
-        self._seek()
-        if self.machine is not None:
-            self._take_in(self.machine)
-            self._borrowing.report(now)
-            self.machine.tick(now)
+        self._campaign()
+        if self.coordinator is not None:
+            self._apply_changes(self.coordinator)
+            self._spillback.load_report(now)
+            self.coordinator.tick(now)
 
     def perform(self) -> None:
         """Carry out the coordinator's commands until there are none left."""
-        while self.machine is not None and self.machine.commands:
-            leader = self.machine
+        while self.coordinator is not None and self.coordinator.commands:
+            leader = self.coordinator
             commands, leader.commands = leader.commands, []
             for command in commands:
-                self._obey(leader, command)
+                self._perform_command(leader, command)
 
     # -- election --------------------------------------------------------------------------------
 
-    def _seek(self) -> None:
+    def _campaign(self) -> None:
         term, own, store = self._table.term, self._node, self._store()
         if not self._table.is_read or store is None:
             return
         if term is not None and term.node == own and term == self._term:
-            if self.machine is None and not self._seeks_term:
-                self._begin(term)
+            if self.coordinator is None and not self._is_campaigning:
+                self._become_coordinator(term)
             return
-        self.machine = None
+        self.coordinator = None
         if self._term is not None and (term is None or term.epoch < self._term.epoch):
             return  # This node has won, but its mirror of the table is behind.
-        if self._seeks_term or not self._table.specs or not self._is_next():
+        if self._is_campaigning or not self._table.specs or not self._is_candidate():
             return
-        new_term, transaction = transactions.succession(term, own)
+        new_term, transaction = transactions.start_term(term, own)
 
         def on_result(succeeded: Any, _error: Exception | None) -> None:
-            self._seeks_term = False
+            self._is_campaigning = False
             self._term = new_term if succeeded else None
             if succeeded:
-                self._rouse()
+                self._wake()
 
-        self._seeks_term = True
+        self._is_campaigning = True
         store.transact(transaction, on_result)
 
-    def _is_next(self) -> bool:
+    def _is_candidate(self) -> bool:
         """Return whether the term is vacant and this node has the smallest id of the live nodes."""
         term = self._table.term
         if term is not None and term.node != self._node and not self.is_dead(term.node):
@@ -140,38 +140,38 @@ class Coordination:
             return False
         return bool(living)
 
-    def _begin(self, term: Term) -> None:
-        self.machine = Groups(
-            self._borrowing.table, epoch=term.epoch, records=self._table.records()
+    def _become_coordinator(self, term: Term) -> None:
+        self.coordinator = Coordinator(
+            self._spillback.table, epoch=term.epoch, records=self._table.records()
         )
         self._changed = dict.fromkeys(self._table.specs)
         print(f"this node coordinates placement groups, in term {term.epoch}", flush=True)
 
-    def _lost_term(self) -> None:
+    def _step_down(self) -> None:
         """Step down, after another node has won the term or a write had an unknown result."""
-        self.machine = self._term = None
-        self._rouse()
+        self.coordinator = self._term = None
+        self._wake()
 
     # -- coordinating ----------------------------------------------------------------------------
 
-    def _take_in(self, leader: Groups) -> None:
+    def _apply_changes(self, leader: Coordinator) -> None:
         now, table = self._loop.now, self._table
         changed, self._changed = self._changed, {}
         for group in filter(table.specs.__contains__, changed):
-            if group not in table.decided and not leader.knows(group):
+            if group not in table.decisions and not leader.knows(group):
                 leader.create(table.specs[group].record(), now)
             if group in table.removals:
                 leader.remove(group, now)
         for owner in list(table.by_owner):
             if len(owner) == PROCESS_ID_BYTES and self.is_dead(node_of(owner)):
-                self._end(owner, "its driver's node is gone")
-        for node, incarnation in leader.lives_expected():
+                self._remove_groups_of(owner, "its driver's node is gone")
+        for node, incarnation in leader.incarnations_in_use():
             if self.is_dead(node):
                 leader.node_died(node, incarnation, now)
 
-    def said(self, peer: NodeId, op: str, group: bytes, attempt: int, ok: bool) -> None:
+    def on_reply(self, peer: NodeId, op: str, group: bytes, attempt: int, ok: bool) -> None:
         """Handle GROUP_REPLY: a node's reply or inquiry."""
-        leader, now = self.machine, self._loop.now
+        leader, now = self.coordinator, self._loop.now
         if leader is None:
             return
         if op == "PREPARED":
@@ -182,14 +182,14 @@ class Coordination:
             leader.released(peer, group, now)
         else:
             leader.inquired(peer, group, attempt, now)
-        self._rouse()
+        self._wake()
 
-    def _obey(self, leader: Groups, command: coordinator.GroupCommand) -> None:
+    def _perform_command(self, leader: Coordinator, command: coordinator.GroupCommand) -> None:
         store = self._store()
         assert self._term is not None
         assert store is not None
-        if isinstance(command, coordinator.Ask):
-            self._ask(command)
+        if isinstance(command, coordinator.NodeRequest):
+            self._send_request(command)
         elif isinstance(command, coordinator.Save):
             record, version = command.record, command.version
             if not record.attempt and not record.removed:
@@ -197,21 +197,26 @@ class Coordination:
                 leader.saved(record.group, version, self._loop.now)
                 return
             store.transact(
-                transactions.decision(self._term, record),
+                transactions.save_decision(self._term, record),
                 partial(self._saved, leader, record.group, version),
-                patient=True,
+                no_timeout=True,
             )
-        elif isinstance(command, coordinator.Forget):
-            transaction = transactions.forgetting(self._term, command.group)
-            store.transact(transaction, partial(self._saved, leader, b"", 0), patient=True)
+        elif isinstance(command, coordinator.DeleteRecord):
+            transaction = transactions.delete_group(self._term, command.group)
+            store.transact(transaction, partial(self._saved, leader, b"", 0), no_timeout=True)
 
     def _saved(
-        self, leader: Groups, group: bytes, version: int, succeeded: Any, error: Exception | None
+        self,
+        leader: Coordinator,
+        group: bytes,
+        version: int,
+        succeeded: Any,
+        error: Exception | None,
     ) -> None:
-        if leader is not self.machine:
+        if leader is not self.coordinator:
             return
         if not succeeded or error is not None:
-            self._lost_term()
+            self._step_down()
         elif group:
             leader.saved(group, version, self._loop.now)
-        self._rouse()
+        self._wake()

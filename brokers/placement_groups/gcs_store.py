@@ -11,7 +11,7 @@ from typing import Any
 from zray.errors import ZrayError
 
 from ..gcs.commands import Command
-from ..gcs_client.session import ASK_TIMEOUT_S, GcsSession
+from ..gcs_client.session import REQUEST_TIMEOUT_S, GcsSession
 from ..gcs_client.watches import RangeUpdate
 from .store import Done, OnChange
 from .transactions import TABLE, Transaction
@@ -33,7 +33,7 @@ class GcsStore:
     def _changed(self, update: RangeUpdate) -> None:
         self._on_change(update.reset, [(change.key, change.value) for change in update.changes])
 
-    def transact(self, transaction: Transaction, done: Done, *, patient: bool = False) -> None:
+    def transact(self, transaction: Transaction, done: Done, *, no_timeout: bool = False) -> None:
         """Apply the writes if all comparisons hold, and call `done` with whether they did.
 
         Args:
@@ -45,7 +45,9 @@ class GcsStore:
             done(None if error is not None else bool(result[0]), error)
 
         compare, operations = transaction
-        self._ask(Command("TRANSACT", (compare, operations, [])), on_result, patient=patient)
+        self._request(
+            Command("TRANSACT", (compare, operations, [])), on_result, no_timeout=no_timeout
+        )
 
     def get(self, key: bytes, done: Done) -> None:
         """Call `done` with the value of a key, or with None."""
@@ -53,12 +55,12 @@ class GcsStore:
         def on_result(row: Any, error: Exception | None) -> None:
             done(None if error is not None or row is None else row[0], error)
 
-        self._ask(Command("GET", (TABLE, key)), on_result, patient=False)
+        self._request(Command("GET", (TABLE, key)), on_result, no_timeout=False)
 
-    def _ask(self, command: Command, done: Done, *, patient: bool) -> None:
-        timeout_s = float("inf") if patient else ASK_TIMEOUT_S
+    def _request(self, command: Command, done: Done, *, no_timeout: bool) -> None:
+        timeout_s = float("inf") if no_timeout else REQUEST_TIMEOUT_S
         try:
-            self._session.ask(command, done, timeout_s=timeout_s)
+            self._session.request(command, done, timeout_s=timeout_s)
         except ZrayError as error:
             done(None, error)
         else:

@@ -16,22 +16,22 @@ from zray import errors
 from zray.protocol import peer_messages
 from zray.protocol.ids import GROUP_ID_BYTES, OBJECT_ID_BYTES, NodeId, node_of
 
-from ..actor_manager.manager import Dispatcher
+from ..actor_manager.manager import ActorManager
 from ..peers.members import Members
 from ..peers.membership import Membership
-from ..processes.log_forwarding import PrintedLines
+from ..processes.log_forwarding import LogForwarder
 from ..processes.loop import Loop
 from ..processes.outcomes import error_outcome
 from ..processes.registry import Process, Processes
-from ..processes.sender import Post
-from ..resources.bundles import Accounts
+from ..processes.sender import ProcessSender
+from ..resources.bundles import ResourcePools
 from ..scheduling.scheduler import Scheduler
 from . import coordinator, reservations, transactions
 from . import table as group_table
-from .coordinator_election import Coordination
+from .coordinator_election import CoordinatorElection
 from .reservations import Reservations
-from .store import GroupStore, OwnStore
-from .strategies import why_impossible
+from .store import GroupStore, LocalStore
+from .strategies import why_group_infeasible
 from .table import GroupSpec, GroupTable
 
 _TICK_S = 0.05
@@ -39,14 +39,14 @@ _TICK_S = 0.05
 _WAITING_S = 0.25
 """While groups wait for resources, the tick interval doubles up to this."""
 _QUIET_S = 0.5
-_LEAVING_S = 0.005
+_EVICTING_S = 0.005
 """The tick interval while the workers of a removed group are ending."""
-_IMPOSSIBLE_S = 2.0
+_INFEASIBLE_WARNING_S = 2.0
 """The driver is warned after a group has been infeasible for this long. Suitable nodes may be about
 to join."""
 _KINDS_MAX = 8
 """Warnings consider this many kinds of waiting groups per job, which bounds the cost of a check."""
-_ENDS_MAX = 1000
+_REMOVALS_MAX = 1000
 """The limit on concurrent removals of one owner's groups. The GCS session's queue is bounded."""
 
 
@@ -60,7 +60,7 @@ class WaitingGroup(NamedTuple):
     """The number of further groups with this demand."""
 
 
-class PlacementGroups:
+class PlacementGroupManager:
     """The placement groups as one node sees and serves them.
 
     Args:
@@ -73,27 +73,27 @@ class PlacementGroups:
     def __init__(
         self,
         node: NodeId,
-        resources: Accounts,
+        resources: ResourcePools,
         *,
         loop: Loop,
-        post: Post,
+        sender: ProcessSender,
         processes: Processes,
         scheduler: Scheduler,
-        dispatcher: Dispatcher,
-        printed: PrintedLines,
+        actor_manager: ActorManager,
+        log_forwarder: LogForwarder,
         job_of: Callable[[Process], str],
         owner_of: Callable[[Process, bytes], str],
         watch_owner: Callable[[str], None],
         random_bytes: Callable[[int], bytes],
     ) -> None:
         self._node = node
-        self._accounts = resources
+        self._resources = resources
         self._loop = loop
-        self._post = post
+        self._sender = sender
         self._processes = processes
         self._scheduler = scheduler
-        self._dispatcher = dispatcher
-        self._printed = printed
+        self._actor_manager = actor_manager
+        self._log_forwarder = log_forwarder
         self._job_of = job_of
         self._owner_of = owner_of
         self._watch_owner = watch_owner
@@ -105,34 +105,34 @@ class PlacementGroups:
         self.store: GroupStore | None = None
         """None until the first request on a standalone node, or until the cluster's GCS is known.
         """
-        self.coordination = Coordination(
+        self.election = CoordinatorElection(
             node,
             self.table,
             loop=loop,
-            borrowing=scheduler.borrowing,
+            spillback=scheduler.spillback,
             store=lambda: self.store,
-            ask=self._ask_node,
-            end=self._end_groups_of,
-            rouse=self.rouse,
+            send_request=self._send_request,
+            remove_groups_of=self._remove_groups_of,
+            wake=self.wake,
         )
         self._awaited: dict[bytes, list[Callable[[], None]]] = {}
         """For each group, the callbacks to run when this node sees its creation or removal."""
-        self._looked_up: set[bytes] = set()
-        self._ending: set[bytes] = set()
-        self._impossible: dict[bytes, float | None] = {}
+        self._pending_lookups: set[bytes] = set()
+        self._removing: set[bytes] = set()
+        self._infeasible_since: dict[bytes, float | None] = {}
         """For each local driver with an infeasible group, since when; None after it has been
         warned."""
         self.is_due = False
         """Something has changed, so serve() must run at once."""
-        self._next = self._warn_at = 0.0
+        self._next_tick_at = self._warn_at = 0.0
         self._waiting_s = _TICK_S
 
     def join(self, members: Members, membership: Membership) -> None:
         """Switch to cluster mode."""
         self._members = members
-        self.coordination.join(members, membership)
+        self.election.join(members, membership)
 
-    def rouse(self) -> None:
+    def wake(self) -> None:
         """Have serve() run at once."""
         self.is_due = True
 
@@ -140,20 +140,20 @@ class PlacementGroups:
         """Use the table in the cluster's GCS from now on."""
         from .gcs_store import GcsStore
 
-        self.store = GcsStore(session, self._changed)
+        self.store = GcsStore(session, self._table_changed)
 
     # -- client requests -------------------------------------------------------------------------
 
-    def ask(self, process: Process, op: str, arguments: list[Any]) -> None:
+    def on_client_request(self, process: Process, op: str, arguments: list[Any]) -> None:
         """Handle GROUP. The reply may wait for the table."""
-        reply = partial(self._post.answer, process)
+        reply = partial(self._sender.reply, process)
         handler = _OPS.get(op)
         if handler is None:
             raise errors.RemoteProtocolError(f"there is no request {op!r} about placement groups")
         handler(self, process, arguments, reply)
 
-    def _create(self, process: Process, fields: list[Any], reply: _Answer) -> None:
-        group = process.identity + self._random_bytes(GROUP_ID_BYTES - len(process.identity))
+    def _create(self, process: Process, fields: list[Any], reply: _Reply) -> None:
+        group = process.process_id + self._random_bytes(GROUP_ID_BYTES - len(process.process_id))
         job = bytes.fromhex(self._job_of(process))
         options, creator = fields[:5], fields[5:]
         owner = self._owner_of(process, _creator(*creator) if len(creator) == 1 else b"")
@@ -171,39 +171,39 @@ class PlacementGroups:
 
         # Reply only once the mirror has the group, so that the client's next request finds it.
         self._awaited[group] = [lambda: reply(group, None)]
-        self._get_store().transact(transactions.creation(spec), on_result)
+        self._get_store().transact(transactions.create_group(spec), on_result)
 
-    def _remove(self, _process: Process, fields: list[Any], reply: _Answer) -> None:
+    def _remove(self, _process: Process, fields: list[Any], reply: _Reply) -> None:
         group = _group_id(fields[0])
         reason = f"placement group {group.hex()} was removed"
 
         def on_result(_existed: Any, error: Exception | None) -> None:
             if error is None:
-                self._is_gone(group, reason)
+                self._group_removed(group, reason)
             reply(None, error)
 
-        self._ask_for_end(group, reason, on_result)
+        self._request_removal(group, reason, on_result)
 
-    def _await(self, process: Process, fields: list[Any], reply: _Answer) -> None:
+    def _await(self, process: Process, fields: list[Any], reply: _Reply) -> None:
         """Reply once this node has seen a creation or removal that was made through another
         node."""
         group, is_removed = _group_id(fields[0]), fields[1]
         exists = self.table.state(group) != coordinator.REMOVED
-        has_existed = exists or bool(self._scheduler.borrowing.groups.gone_of(group))
+        has_existed = exists or bool(self._scheduler.spillback.groups.if_removed(group))
         if (is_removed and not exists) or (has_existed and not is_removed):
             reply(None, None)
         else:
             self._awaited.setdefault(group, []).append(partial(self._await, process, fields, reply))
 
-    def _ask_for_end(
+    def _request_removal(
         self, group: bytes, reason: str, done: Callable[[Any, Exception | None], None]
     ) -> None:
         store, spec = self._get_store(), self.table.specs.get(group)
         if spec is not None and spec.name:
-            store.transact(transactions.freeing(spec), _ignore, patient=True)
-        store.transact(transactions.removal(group, reason), done)
+            store.transact(transactions.release_name(spec), _ignore, no_timeout=True)
+        store.transact(transactions.request_removal(group, reason), done)
 
-    def _find(self, _process: Process, fields: list[Any], reply: _Answer) -> None:
+    def _find(self, _process: Process, fields: list[Any], reply: _Reply) -> None:
         store = self._get_store()
 
         def on_name(group: Any, error: Exception | None) -> None:
@@ -220,7 +220,7 @@ class PlacementGroups:
 
         store.get(group_table.name_key(str(fields[0]), str(fields[1])), on_name)
 
-    def _rows(self, _process: Process, fields: list[Any], reply: _Answer) -> None:
+    def _rows(self, _process: Process, fields: list[Any], reply: _Reply) -> None:
         self._get_store()
         reply(self.rows(None if fields[0] is None else [_group_id(fields[0])]), None)
 
@@ -237,7 +237,7 @@ class PlacementGroups:
             group = bytes.fromhex(row["group"])
             kind = self.table.kinds.get(group)
             if kind not in problems:
-                problems[kind] = self._why_impossible(group)
+                problems[kind] = self._why_infeasible(group)
             row["problem"] = problems[kind]
         return rows
 
@@ -248,121 +248,123 @@ class PlacementGroups:
                     "this node has not found the GCS of its cluster yet, which keeps placement"
                     " groups: start one node with `zray-node start --head`, and try again"
                 )
-            self.store = OwnStore(self._changed)
+            self.store = LocalStore(self._table_changed)
         return self.store
 
     # -- changes of the table --------------------------------------------------------------------
 
-    def _changed(self, is_snapshot: bool, changes: list[tuple[bytes, bytes | None]]) -> None:
-        table, states = self.table, self._scheduler.borrowing.groups
+    def _table_changed(self, is_snapshot: bool, changes: list[tuple[bytes, bytes | None]]) -> None:
+        table, states = self.table, self._scheduler.spillback.groups
         before = sorted(states.known | table.specs.keys()) if is_snapshot else []
         if is_snapshot:
             table.clear()
             table.is_read = True
         # Keep the order of the changes, because waiting groups are served in that order.
-        touched = dict.fromkeys([*before, *(table.changed(key, value) for key, value in changes)])
+        touched = dict.fromkeys([*before, *(table.apply(key, value) for key, value in changes)])
         touched.pop(b"", None)
-        self.coordination.changed(touched)
+        self.election.changed(touched)
         for group in touched:
             state = table.state(group)
             if state == coordinator.REMOVED:
                 reason = f"placement group {group.hex()} was removed"
-                self._is_gone(group, table.removals.get(group, reason))
+                self._group_removed(group, table.removals.get(group, reason))
             else:
-                states.is_there(group)
+                states.mark_known(group)
                 if state != coordinator.PENDING:
                     self._unpark(group)
-                elif not states.gone_of(group):
+                elif not states.if_removed(group):
                     self._scheduler.group_pending(group)
             for callback in self._awaited.pop(group, ()):
                 callback()
         self.is_due = True
 
-    def _is_gone(self, group: bytes, reason: str) -> None:
+    def _group_removed(self, group: bytes, reason: str) -> None:
         """Fail this node's tasks and actors in a removed group. This is idempotent."""
-        spillback, actor_manager = self._scheduler.borrowing, self._dispatcher
-        if spillback.groups.gone_of(group):
+        spillback, actor_manager = self._scheduler.spillback, self._actor_manager
+        if spillback.groups.if_removed(group):
             return
-        spillback.group_gone(group, reason)
-        self._ending.discard(group)
+        spillback.group_removed(group, reason)
+        self._removing.discard(group)
         for actor in list(actor_manager.by_group.get(group, ())):
             cause = error_outcome(errors.ActorPlacementGroupRemovedError(reason))
             actor_manager.kill(actor, cause, no_restart=True)
         self._unpark(group)
 
     def _unpark(self, group: bytes) -> None:
-        self._scheduler.group_settled(group, self._dispatcher.by_group.get(group, ()))
+        self._scheduler.group_settled(group, self._actor_manager.by_group.get(group, ()))
 
-    def gone_elsewhere(self, group: bytes, reason: str) -> None:
+    def on_group_gone(self, group: bytes, reason: str) -> None:
         """Handle GROUP_REMOVED: a grantor is about to kill the workers that it leased out of a
         group."""
-        self._is_gone(group, reason)
+        self._group_removed(group, reason)
 
     def _look_up(self) -> None:
         """Look up the unknown groups that work refers to. Each is either new or long removed."""
-        for group in self._scheduler.borrowing.groups.unknown - self._looked_up:
-            self._looked_up.add(group)
-            self._get_store().get(group_table.spec_key(group), partial(self._looked, group))
+        for group in self._scheduler.spillback.groups.unknown - self._pending_lookups:
+            self._pending_lookups.add(group)
+            self._get_store().get(group_table.spec_key(group), partial(self._on_lookup, group))
 
-    def _looked(self, group: bytes, packed: Any, error: Exception | None) -> None:
-        self._looked_up.discard(group)
+    def _on_lookup(self, group: bytes, packed: Any, error: Exception | None) -> None:
+        self._pending_lookups.discard(group)
         if error is not None:
             return  # The group is still unknown, so the lookup will be repeated.
         if packed is None:
-            self._is_gone(group, f"there is no placement group {group.hex()} (any more)")
+            self._group_removed(group, f"there is no placement group {group.hex()} (any more)")
         else:
-            self._scheduler.borrowing.groups.is_there(group)
+            self._scheduler.spillback.groups.mark_known(group)
 
     # -- periodic work ---------------------------------------------------------------------------
 
     @property
     def due_s(self) -> float:
         """The number of seconds until serve() is due."""
-        if self.is_due or self._scheduler.borrowing.groups.unknown - self._looked_up:
+        if self.is_due or self._scheduler.spillback.groups.unknown - self._pending_lookups:
             return 0.0 if self._is_usable() else _QUIET_S
         if not self.table.specs and not self.reservations.bundles:
             return 60.0
-        return max(0.0, self._next - self._loop.now)
+        return max(0.0, self._next_tick_at - self._loop.now)
 
     def serve(self) -> None:
         """Do the work that a change of the table or a timer has made due."""
-        now, states = self._loop.now, self._scheduler.borrowing.groups
-        if states.unknown - self._looked_up and self._is_usable():
+        now, states = self._loop.now, self._scheduler.spillback.groups
+        if states.unknown - self._pending_lookups and self._is_usable():
             self._look_up()
-        if not self.is_due and now < self._next:
+        if not self.is_due and now < self._next_tick_at:
             return
         if not self.table.specs and not self.reservations.bundles and not self.is_due:
-            self._next = now + _QUIET_S
+            self._next_tick_at = now + _QUIET_S
             return
         self._waiting_s = _TICK_S if self.is_due else min(_WAITING_S, 2 * self._waiting_s)
         self.is_due = False
         self._open_ready()
-        if self._scheduler.books.runs_work:  # A client's node may not write the table.
+        if self._scheduler.state.runs_work:  # A client's node may not write the table.
             self._check_owners()
-            self.coordination.tick(now)
+            self.election.tick(now)
         self.reservations.tick(now)
-        self._answer_coordinator(None)
-        self.coordination.perform()
+        self._flush_reservations(None)
+        self.election.perform()
         self._release_evicted()
         if now >= self._warn_at:
             self._warn_at = now + _QUIET_S
-            self._warn_of_impossible()
-        leader = self.coordination.machine
+            self._warn_of_infeasible()
+        leader = self.election.coordinator
         wait_s = self._waiting_s if self.table.waiting or self.table.removals else _QUIET_S
         if leader is not None and leader.is_busy:
             wait_s = _TICK_S
-        self._next = now + (_LEAVING_S if self.reservations.leaving() else wait_s)
+        self._next_tick_at = now + (_EVICTING_S if self.reservations.evicting() else wait_s)
 
     def _is_usable(self) -> bool:
         return self.store is not None or self._members is None
 
     # -- this node's bundles ---------------------------------------------------------------------
 
-    def asked(self, peer: NodeId, op: str, group: bytes, attempt: int, bundles: Any) -> None:
+    def on_coordinator_request(
+        self, peer: NodeId, op: str, group: bytes, attempt: int, bundles: Any
+    ) -> None:
         """Handle GROUP_REQUEST: pass a request of the coordinator to this node's reservations."""
         local, now = self.reservations, self._loop.now
         if op == "PREPARE":
-            local.prepare(group, attempt, bundles, now, asker=peer)
+            local.prepare(group, attempt, bundles, now, coordinator=peer)
         elif op == "COMMIT":
             local.commit(group, attempt)
         elif op == "CANCEL":
@@ -371,11 +373,12 @@ class PlacementGroups:
             local.undo(group, attempt)
         else:
             local.remove(group, attempt)
-        self._answer_coordinator(peer)
-        self._scheduler.pump()  # Other work may be waiting for resources that were just released.
+        self._flush_reservations(peer)
+        # Other work may be waiting for resources that were just released.
+        self._scheduler.schedule()
         self.is_due = True
 
-    def _is_void(self, prepared: reservations.Inquire) -> bool:
+    def _is_undecidable(self, prepared: reservations.Inquire) -> bool:
         """Return whether no coordinator can ever decide a prepared attempt.
 
         That is so if the table lacks the group, or if it lacks this attempt and the attempt's
@@ -384,15 +387,15 @@ class PlacementGroups:
         """
         if self.store is None:
             return True
-        group, decided = prepared.group, self.table.decided.get(prepared.group)
+        group, decided = prepared.group, self.table.decisions.get(prepared.group)
         if not self.table.is_read or group not in self.table.specs:
             return self.table.is_read
-        seats = () if decided is None else decided.seats.values()
+        seats = () if decided is None else decided.locations.values()
         if any((seat.node, seat.attempt) == (self._node, prepared.attempt) for seat in seats):
             return False
-        return self.coordination.is_dead(prepared.asker)
+        return self.election.is_dead(prepared.coordinator)
 
-    def _answer_coordinator(self, requester: NodeId | None) -> None:
+    def _flush_reservations(self, requester: NodeId | None) -> None:
         """Carry out the reservations' commands. Replies go to `requester`, or else to the
         coordinator.
         """
@@ -402,56 +405,56 @@ class PlacementGroups:
                 if isinstance(command, reservations.Evict):
                     self._evict(command.group, command.indexes)
                     continue
-                if isinstance(command, reservations.Inquire) and self._is_void(command):
+                if isinstance(command, reservations.Inquire) and self._is_undecidable(command):
                     self.reservations.cancel(command.group, command.attempt)
-                    self._scheduler.pump()
+                    self._scheduler.schedule()
                     continue
                 term = self.table.term
                 peer = requester or (None if term is None else term.node)
                 if peer is not None:  # Otherwise the next coordinator will ask again.
-                    self._say(peer, _said(command))
+                    self._send_reply(peer, _reply_fields(command))
 
-    def _say(self, peer: NodeId, fields: tuple[Any, ...]) -> None:
+    def _send_reply(self, peer: NodeId, fields: tuple[Any, ...]) -> None:
         if peer == self._node:
-            self.coordination.said(peer, *fields)
+            self.election.on_reply(peer, *fields)
         elif self._members is not None:
-            self._members.send(peer, peer_messages.GROUP_SAID, *fields)
+            self._members.send(peer, peer_messages.GROUP_REPLY, *fields)
 
-    def _ask_node(self, request: coordinator.Ask) -> None:
+    def _send_request(self, request: coordinator.NodeRequest) -> None:
         """Deliver a request of the local coordinator to this node or to another."""
-        node, op, group, attempt = request.node, request.what, request.group, request.attempt
+        node, op, group, attempt = request.node, request.op, request.group, request.attempt
         if node == self._node:
-            self.asked(node, op, group, attempt, request.wanted)
+            self.on_coordinator_request(node, op, group, attempt, request.bundles)
         elif self._members is not None:
-            bundles = [[index, dict(units)] for index, units in request.wanted.items()]
-            self._members.send(node, peer_messages.GROUP_ASK, op, group, attempt, bundles)
+            bundles = [[index, dict(units)] for index, units in request.bundles.items()]
+            self._members.send(node, peer_messages.GROUP_REQUEST, op, group, attempt, bundles)
 
     def _open_ready(self) -> None:
-        before = self._accounts.offered
+        before = self._resources.offered
         for group in dict.fromkeys(each.group for each in self.reservations.bundles.values()):
             if self.table.is_ready(group):
                 self.reservations.ready(group)
-        if self._accounts.offered != before:
-            self._scheduler.pump()
+        if self._resources.offered != before:
+            self._scheduler.schedule()
 
     def _evict(self, group: bytes, indexes: tuple[int, ...]) -> None:
         """Kill the workers in a removed group's bundles. Requesters learn the reason before the
         deaths.
         """
         reason = self.table.removals.get(group, f"placement group {group.hex()} was removed")
-        self._is_gone(group, reason)
-        grants = self.reservations.resources.drawn_from(group, indexes)
+        self._group_removed(group, reason)
+        grants = self.reservations.resources.grants_in(group, indexes)
         requesters = self._scheduler.evict(grants, reason)
         for requester in sorted(set(requesters)):
             assert self._members is not None
-            self._members.send(requester, peer_messages.GROUP_GONE, group, reason)
+            self._members.send(requester, peer_messages.GROUP_REMOVED, group, reason)
 
     def _release_evicted(self) -> None:
-        for group, indexes in self.reservations.leaving().items():
-            if not self.reservations.resources.drawn_from(group, indexes):
+        for group, indexes in self.reservations.evicting().items():
+            if not self.reservations.resources.grants_in(group, indexes):
                 self.reservations.evicted(group)
-                self._answer_coordinator(None)
-                self._scheduler.pump()
+                self._flush_reservations(None)
+                self._scheduler.schedule()
                 self.is_due = True
 
     # -- owners and warnings ---------------------------------------------------------------------
@@ -460,66 +463,66 @@ class PlacementGroups:
         """Remove the groups of dead local processes. The coordinator watches the owning actors."""
         for owner in list(self.table.by_owner):
             if len(owner) == OBJECT_ID_BYTES:
-                if self.coordination.machine is not None:
+                if self.election.coordinator is not None:
                     self._watch_owner(owner.hex())
             elif node_of(owner) == self._node and owner not in self._processes.by_id:
-                self._end_groups_of(owner, "its driver has ended")
+                self._remove_groups_of(owner, "its driver has ended")
 
-    def owner_left(self, owner: bytes, why: str) -> None:
+    def owner_died(self, owner: bytes, why: str) -> None:
         """Remove the groups of a dead driver or owning actor."""
-        if self.coordination.machine is not None:
-            self._end_groups_of(owner, why)
-        self.rouse()
+        if self.election.coordinator is not None:
+            self._remove_groups_of(owner, why)
+        self.wake()
 
-    def _end_groups_of(self, owner: bytes, why: str) -> None:
-        for group in list(islice(self.table.by_owner.get(owner, ()), _ENDS_MAX)):
-            self._end(group, why)
+    def _remove_groups_of(self, owner: bytes, why: str) -> None:
+        for group in list(islice(self.table.by_owner.get(owner, ()), _REMOVALS_MAX)):
+            self._remove_ownerless(group, why)
 
-    def _end(self, group: bytes, why: str) -> None:
+    def _remove_ownerless(self, group: bytes, why: str) -> None:
         """Start removing a group whose owner has died. After an error, a later tick tries again."""
-        if group in self._ending:
+        if group in self._removing:
             return
-        self._ending.add(group)
+        self._removing.add(group)
 
         def on_result(_existed: Any, error: Exception | None) -> None:
             if error is not None:
-                self._ending.discard(group)
+                self._removing.discard(group)
 
-        self._ask_for_end(group, f"placement group {group.hex()} was removed: {why}", on_result)
+        self._request_removal(group, f"placement group {group.hex()} was removed: {why}", on_result)
 
-    def _why_impossible(self, group: bytes) -> str:
+    def _why_infeasible(self, group: bytes) -> str:
         if self.table.state(group) not in (coordinator.PENDING, coordinator.RESCHEDULING):
             return ""
-        spec, load = self.table.specs[group], self._scheduler.borrowing.table
-        return why_impossible(spec.requests, spec.strategy, load, self.table.placed(group))
+        spec, load = self.table.specs[group], self._scheduler.spillback.table
+        return why_group_infeasible(spec.requests, spec.strategy, load, self.table.placed(group))
 
     def waiting(self, job: bytes) -> Iterator[WaitingGroup]:
         """Yield the oldest kinds of groups that a job waits for."""
         for groups in islice(self.table.waiting.get(job, {}).values(), _KINDS_MAX):
             first = next(iter(groups))
             yield WaitingGroup(
-                self.table.specs[first], self._why_impossible(first), len(groups) - 1
+                self.table.specs[first], self._why_infeasible(first), len(groups) - 1
             )
 
-    def _warn_of_impossible(self) -> None:
+    def _warn_of_infeasible(self) -> None:
         """Warn a driver of an infeasible group, at most once while any of its groups wait."""
-        now, before = self._loop.now, self._impossible
-        self._impossible = {}
+        now, before = self._loop.now, self._infeasible_since
+        self._infeasible_since = {}
         for job in self.table.waiting.keys() & self._processes.drivers.keys():
             since = before.get(job, now)
             if since is not None:
                 group = next((each for each in self.waiting(job) if each.problem), None)
                 if group is None:
                     continue
-                if now - since >= _IMPOSSIBLE_S:
+                if now - since >= _INFEASIBLE_WARNING_S:
                     since = None
-                    self._printed.show(
+                    self._log_forwarder.show(
                         job.hex(), [("node", True, _warning(group))], option="errors"
                     )
-            self._impossible[job] = since
+            self._infeasible_since[job] = since
 
 
-def _said(
+def _reply_fields(
     command: reservations.Prepared
     | reservations.Committed
     | reservations.Inquire
@@ -535,7 +538,7 @@ def _said(
     return "RELEASED", command.group, 0, True
 
 
-_Answer = Callable[[Any, "Exception | None"], None]
+_Reply = Callable[[Any, "Exception | None"], None]
 
 
 def _bundles(packed: bytes) -> list[list[Any]]:
@@ -568,10 +571,10 @@ def _ignore(_result: Any, _error: Exception | None) -> None:
     """Ignore the result. The next tick acts on the state of the table."""
 
 
-_OPS: dict[str, Callable[[PlacementGroups, Process, list[Any], _Answer], None]] = {
-    "create": PlacementGroups._create,
-    "remove": PlacementGroups._remove,
-    "await": PlacementGroups._await,
-    "find": PlacementGroups._find,
-    "rows": PlacementGroups._rows,
+_OPS: dict[str, Callable[[PlacementGroupManager, Process, list[Any], _Reply], None]] = {
+    "create": PlacementGroupManager._create,
+    "remove": PlacementGroupManager._remove,
+    "await": PlacementGroupManager._await,
+    "find": PlacementGroupManager._find,
+    "rows": PlacementGroupManager._rows,
 }

@@ -17,10 +17,10 @@ from collections.abc import Mapping
 from zray._records import define, frozen
 from zray.protocol.ids import NodeId
 
-from ..resources.bundles import Accounts
+from ..resources.bundles import ResourcePools
 from ..resources.node_resources import Grant
 
-_ASK_AFTER_S = 2.0
+_INQUIRE_AFTER_S = 2.0
 """The interval at which the node asks the coordinator about a bundle that is still only prepared.
 """
 
@@ -35,12 +35,12 @@ class Bundle:
     group: bytes
     index: int
     attempt: int
-    asker: NodeId
+    coordinator: NodeId
     """The node that coordinates this attempt."""
     grant: Grant
     committed: bool
-    ask_at: float
-    leaving: bool = False
+    inquire_at: float
+    is_evicting: bool = False
     """The group has been removed. The bundle is released when its workers have ended."""
 
 
@@ -68,7 +68,7 @@ class Inquire:
 
     group: bytes
     attempt: int
-    asker: NodeId
+    coordinator: NodeId
 
 
 @frozen
@@ -96,7 +96,7 @@ class Reservations:
         resources: the node's resources, from which the bundles are taken.
     """
 
-    def __init__(self, resources: Accounts) -> None:
+    def __init__(self, resources: ResourcePools) -> None:
         self.resources = resources
         self.commands: list[ReservationCommand] = []
         self.bundles: dict[tuple[bytes, int], Bundle] = {}
@@ -111,7 +111,7 @@ class Reservations:
         requested: Mapping[int, Mapping[str, int]],
         now: float,
         *,
-        asker: NodeId,
+        coordinator: NodeId,
     ) -> None:
         """Reserve all bundles of an attempt or none. Those prepared for older attempts are
         released.
@@ -124,8 +124,8 @@ class Reservations:
         if attempt <= self._settled.get(group, -1):
             self.commands.append(Prepared(group, attempt, False))
             return
-        existing = self._of(group)
-        if any(_stands_in_the_way(bundle, attempt, requested) for bundle in existing):
+        existing = self._bundles_of(group)
+        if any(_conflicts(bundle, attempt, requested) for bundle in existing):
             self.commands.append(Prepared(group, attempt, False))
             return
         if requested.keys() <= {bundle.index for bundle in existing if bundle.attempt == attempt}:
@@ -139,7 +139,9 @@ class Reservations:
             grant = self.resources.acquire(amounts)
             if grant is None:
                 break
-            taken.append(Bundle(group, index, attempt, asker, grant, False, now + _ASK_AFTER_S))
+            taken.append(
+                Bundle(group, index, attempt, coordinator, grant, False, now + _INQUIRE_AFTER_S)
+            )
         if len(taken) < len(requested):
             for bundle in taken:
                 self.resources.release(bundle.grant)
@@ -151,27 +153,27 @@ class Reservations:
 
     def commit(self, group: bytes, attempt: int) -> None:
         """Commit the bundles of an attempt that the coordinator has recorded."""
-        bundles = [bundle for bundle in self._of(group) if bundle.attempt == attempt]
+        bundles = [bundle for bundle in self._bundles_of(group) if bundle.attempt == attempt]
         for bundle in bundles:
             bundle.committed = True
         self._open(group)
-        ok = bool(bundles) and not any(bundle.leaving for bundle in bundles)
+        ok = bool(bundles) and not any(bundle.is_evicting for bundle in bundles)
         self.commands.append(Committed(group, attempt, ok))
 
     def ready(self, group: bytes) -> None:
         """Open the bundles of a group that is ready, or has been."""
-        if group not in self._ready and self._of(group):
+        if group not in self._ready and self._bundles_of(group):
             self._ready.add(group)
             self._open(group)
 
     def _open(self, group: bytes) -> None:
-        for bundle in self._of(group):
-            if group in self._ready and bundle.committed and not bundle.leaving:
+        for bundle in self._bundles_of(group):
+            if group in self._ready and bundle.committed and not bundle.is_evicting:
                 self.resources.open(group, bundle.index, bundle.grant)
 
     def cancel(self, group: bytes, attempt: int) -> None:
         """Release the bundles that were prepared for a failed attempt, or for an earlier one."""
-        for bundle in self._of(group):
+        for bundle in self._bundles_of(group):
             if bundle.attempt <= attempt and not bundle.committed:
                 self._release(bundle)
         self._settle(group, attempt)
@@ -182,7 +184,7 @@ class Reservations:
 
         No work runs in them, because a bundle opens only after its group is ready.
         """
-        for bundle in self._of(group):
+        for bundle in self._bundles_of(group):
             if bundle.attempt == attempt:
                 self._release(bundle)
         self._settle(group, attempt)
@@ -196,21 +198,21 @@ class Reservations:
         """
         self._settle(group, attempt)
         working = []
-        for bundle in self._of(group):
+        for bundle in self._bundles_of(group):
             if bundle.committed:
-                working += [] if bundle.leaving else [bundle.index]
-                bundle.leaving = True
-                self.resources.shut(group, bundle.index)
+                working += [] if bundle.is_evicting else [bundle.index]
+                bundle.is_evicting = True
+                self.resources.start_closing(group, bundle.index)
             else:
                 self._release(bundle)
         if working:
             self.commands.append(Evict(group, tuple(sorted(working))))
-        elif not self._of(group):
+        elif not self._bundles_of(group):
             self.commands.append(Removed(group))
 
     def evicted(self, group: bytes) -> None:
         """Release the bundles of a removed group whose workers have ended."""
-        evicting = [bundle for bundle in self._of(group) if bundle.leaving]
+        evicting = [bundle for bundle in self._bundles_of(group) if bundle.is_evicting]
         for bundle in evicting:
             self._release(bundle)
         if evicting:
@@ -220,19 +222,19 @@ class Reservations:
         """Ask the coordinator about the bundles that have been prepared for too long."""
         inquiries: set[tuple[bytes, int, NodeId]] = set()
         for bundle in self.bundles.values():
-            if not bundle.committed and now >= bundle.ask_at:
-                bundle.ask_at = now + _ASK_AFTER_S
-                inquiries.add((bundle.group, bundle.attempt, bundle.asker))
+            if not bundle.committed and now >= bundle.inquire_at:
+                bundle.inquire_at = now + _INQUIRE_AFTER_S
+                inquiries.add((bundle.group, bundle.attempt, bundle.coordinator))
         self.commands += [Inquire(*each) for each in sorted(inquiries)]
 
-    def _of(self, group: bytes) -> list[Bundle]:
+    def _bundles_of(self, group: bytes) -> list[Bundle]:
         return [bundle for bundle in self.bundles.values() if bundle.group == group]
 
-    def leaving(self) -> dict[bytes, list[int]]:
+    def evicting(self) -> dict[bytes, list[int]]:
         """Return the indexes of the bundles that wait for their workers to end, by group."""
         indexes: dict[bytes, list[int]] = {}
         for bundle in self.bundles.values():
-            if bundle.leaving:
+            if bundle.is_evicting:
                 indexes.setdefault(bundle.group, []).append(bundle.index)
         return indexes
 
@@ -240,7 +242,7 @@ class Reservations:
         del self.bundles[(bundle.group, bundle.index)]
         self.resources.close(bundle.group, bundle.index)
         self.resources.release(bundle.grant)
-        if not self._of(bundle.group):
+        if not self._bundles_of(bundle.group):
             self._ready.discard(bundle.group)
 
     def _settle(self, group: bytes, attempt: int) -> None:
@@ -253,14 +255,14 @@ class Reservations:
         for key, bundle in self.bundles.items():
             assert key == (bundle.group, bundle.index)
             assert bundle.committed or bundle.attempt > self._settled.get(bundle.group, -1)
-            assert bundle.committed or not bundle.leaving
+            assert bundle.committed or not bundle.is_evicting
         numbers = [bundle.grant.number for bundle in self.bundles.values()]
         assert len(set(numbers)) == len(numbers), "a grant holds two bundles"
         self.resources.check()
 
 
-def _stands_in_the_way(bundle: Bundle, attempt: int, requested: Mapping[int, object]) -> bool:
+def _conflicts(bundle: Bundle, attempt: int, requested: Mapping[int, object]) -> bool:
     """Return whether a bundle blocks an attempt: it is newer, being evicted, or already
     committed."""
     is_duplicate = bundle.committed and bundle.index in requested and bundle.attempt != attempt
-    return bundle.attempt > attempt or bundle.leaving or is_duplicate
+    return bundle.attempt > attempt or bundle.is_evicting or is_duplicate

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from ..gcs.apply import RULES
+from ..gcs.apply import HANDLERS
 from ..storage.memory_store import MemoryStore
-from ..storage.write_batch import Overlay
+from ..storage.write_batch import WriteBatch
 from .transactions import TABLE, Transaction
 
 Done = Callable[[Any, Exception | None], None]
@@ -25,7 +25,7 @@ key is None."""
 class GroupStore(Protocol):
     """The storage of the placement group table."""
 
-    def transact(self, transaction: Transaction, done: Done, *, patient: bool = False) -> None:
+    def transact(self, transaction: Transaction, done: Done, *, no_timeout: bool = False) -> None:
         """Apply the writes if all comparisons hold, and call `done` with whether they did."""
         ...
 
@@ -34,7 +34,7 @@ class GroupStore(Protocol):
         ...
 
 
-class OwnStore:
+class LocalStore:
     """The GroupStore of a standalone node. It evaluates transactions with the GCS's own code.
 
     Args:
@@ -46,9 +46,9 @@ class OwnStore:
         self._on_change = on_change
         on_change(True, [])
 
-    def transact(self, transaction: Transaction, done: Done, *, patient: bool = False) -> None:
-        state = Overlay(self._store)
-        (succeeded, _results), writes = RULES["TRANSACT"](state, (*transaction, []), 0.0)
+    def transact(self, transaction: Transaction, done: Done, *, no_timeout: bool = False) -> None:
+        state = WriteBatch(self._store)
+        (succeeded, _results), writes = HANDLERS["TRANSACT"](state, (*transaction, []), 0.0)
         state.write(writes)
         self._store.commit(state.changes)
         if state.changes:

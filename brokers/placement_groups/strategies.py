@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from ..resources.load_table import LoadTable
-from ..resources.node_selection import Request, chance, shortage
+from ..resources.node_selection import PlacementRequest, hash_fraction, why_infeasible
 
 PACK, STRICT_PACK = "PACK", "STRICT_PACK"
 SPREAD, STRICT_SPREAD = "SPREAD", "STRICT_SPREAD"
@@ -23,7 +23,7 @@ Plan = dict[int, bytes]
 
 
 def plan(
-    bundles: Sequence[Request],
+    bundles: Sequence[PlacementRequest],
     strategy: str,
     table: LoadTable,
     *,
@@ -41,27 +41,27 @@ def plan(
         seed: breaks ties between equivalent nodes.
     """
     placed = placed or {}
-    capacity = _Room(bundles, table, placed if by_total else {}, by_total)
-    nodes = sorted(table.candidates, key=lambda node: chance(seed, node))
+    capacity = _Capacity(bundles, table, placed if by_total else {}, by_total)
+    nodes = sorted(table.candidates, key=lambda node: hash_fraction(seed, node))
     missing = [index for index in range(len(bundles)) if index not in placed]
     missing.sort(key=lambda index: (-capacity.size(index), index))
     match strategy:
         case "STRICT_PACK":
-            return _on_one(missing, sorted(set(placed.values())) or nodes, capacity)
+            return _strict_pack(missing, sorted(set(placed.values())) or nodes, capacity)
         case "STRICT_SPREAD":
             used = set(placed.values())
-            return _on_different(missing, [node for node in nodes if node not in used], capacity)
+            return _strict_spread(missing, [node for node in nodes if node not in used], capacity)
         case "PACK":
-            return _on_few(missing, nodes, list(dict.fromkeys(placed.values())), capacity)
+            return _pack(missing, nodes, list(dict.fromkeys(placed.values())), capacity)
         case _:
             counts = dict.fromkeys(nodes, 0)
             for node in placed.values():
                 counts[node] = counts.get(node, 0) + 1
-            return _on_many(missing, nodes, counts, capacity)
+            return _spread(missing, nodes, counts, capacity)
 
 
-def why_impossible(
-    bundles: Sequence[Request],
+def why_group_infeasible(
+    bundles: Sequence[PlacementRequest],
     strategy: str,
     table: LoadTable,
     placed: Mapping[int, bytes],
@@ -74,7 +74,7 @@ def why_impossible(
         return ""
     nodes = len(table.candidates)
     for index, bundle in enumerate(bundles):
-        missing = "" if index in placed else shortage(bundle, table)
+        missing = "" if index in placed else why_infeasible(bundle, table)
         if missing:
             return f"bundle {index}: {missing}"
     if strategy == STRICT_SPREAD:
@@ -84,12 +84,12 @@ def why_impossible(
     return f"its {len(bundles)} bundles are more than {nodes} nodes have, even idle"
 
 
-class _Room:
+class _Capacity:
     """The remaining resources of each node while a plan is being made."""
 
     def __init__(
         self,
-        bundles: Sequence[Request],
+        bundles: Sequence[PlacementRequest],
         table: LoadTable,
         placed: Mapping[int, bytes],
         by_total: bool,
@@ -102,7 +102,7 @@ class _Room:
             if node in table.rows:
                 self.take(index, node)
 
-    def _of(self, node: bytes) -> dict[str, int]:
+    def _free_of(self, node: bytes) -> dict[str, int]:
         if node not in self._free:
             rows = self._table.rows
             self._free[node] = (
@@ -127,20 +127,20 @@ class _Room:
         bundle = self._bundles[index]
         if node not in self._table.rows or not bundle.may_run_on(self._table, node):
             return False
-        free = self._of(node)
+        free = self._free_of(node)
         return all(units <= free.get(name, 0) for name, units in bundle.amounts.items())
 
     def take(self, index: int, node: bytes) -> None:
-        free = self._of(node)
+        free = self._free_of(node)
         for name, units in self._bundles[index].amounts.items():
             free[name] = free.get(name, 0) - units
 
-    def give_back(self, index: int, node: bytes) -> None:
-        free = self._of(node)
+    def release(self, index: int, node: bytes) -> None:
+        free = self._free_of(node)
         for name, units in self._bundles[index].amounts.items():
             free[name] += units
 
-    def how_many(self, missing: Sequence[int], node: bytes) -> list[int]:
+    def fitting_bundles(self, missing: Sequence[int], node: bytes) -> list[int]:
         """Return the bundles that one node could take together, chosen greedily in order."""
         taken = []
         for index in missing:
@@ -148,19 +148,19 @@ class _Room:
                 self.take(index, node)
                 taken.append(index)
         for index in taken:
-            self.give_back(index, node)
+            self.release(index, node)
         return taken
 
 
-def _on_one(missing: list[int], nodes: list[bytes], capacity: _Room) -> Plan | None:
+def _strict_pack(missing: list[int], nodes: list[bytes], capacity: _Capacity) -> Plan | None:
     for node in nodes:
-        if len(capacity.how_many(missing, node)) == len(missing):
+        if len(capacity.fitting_bundles(missing, node)) == len(missing):
             return dict.fromkeys(missing, node)
     return None
 
 
-def _on_few(
-    missing: list[int], nodes: list[bytes], used: list[bytes], capacity: _Room
+def _pack(
+    missing: list[int], nodes: list[bytes], used: list[bytes], capacity: _Capacity
 ) -> Plan | None:
     """PACK: fill the nodes that the group already uses, then the node that takes the most
     bundles."""
@@ -169,7 +169,7 @@ def _on_few(
         taken: list[int] = []
         best_node = b""
         for node in [*used, *nodes]:
-            fitting = capacity.how_many(missing, node)
+            fitting = capacity.fitting_bundles(missing, node)
             if len(fitting) > len(taken):
                 taken, best_node = fitting, node
             if len(taken) == len(missing) or (taken and node in used):
@@ -183,8 +183,8 @@ def _on_few(
     return result
 
 
-def _on_many(
-    missing: list[int], nodes: list[bytes], counts: dict[bytes, int], capacity: _Room
+def _spread(
+    missing: list[int], nodes: list[bytes], counts: dict[bytes, int], capacity: _Capacity
 ) -> Plan | None:
     result: Plan = {}
     for index in missing:
@@ -198,7 +198,7 @@ def _on_many(
     return result
 
 
-def _on_different(missing: list[int], nodes: list[bytes], capacity: _Room) -> Plan | None:
+def _strict_spread(missing: list[int], nodes: list[bytes], capacity: _Capacity) -> Plan | None:
     """STRICT_SPREAD: find a bipartite matching by augmenting paths (Kuhn's algorithm)."""
     matched: dict[bytes, int] = {}
 

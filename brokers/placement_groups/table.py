@@ -12,13 +12,21 @@ from typing import Any
 from zray._records import frozen
 from zray.errors import OptionError, RemoteProtocolError
 from zray.protocol.ids import NodeId
-from zray.protocol.labels import read_selector
+from zray.protocol.labels import parse_selector
 from zray.protocol.limits import BUNDLES_MAX
 from zray.protocol.packing import packb, unpackb
 
 from ..resources.node_resources import read_request
-from ..resources.node_selection import Request
-from .coordinator import CREATED, PENDING, REMOVED, RESCHEDULING, GroupRecord, Seat, discard
+from ..resources.node_selection import PlacementRequest
+from .coordinator import (
+    CREATED,
+    PENDING,
+    REMOVED,
+    RESCHEDULING,
+    BundleLocation,
+    GroupRecord,
+    discard,
+)
 from .strategies import STRATEGIES
 
 TERM, SPEC, RECORD, REMOVAL, _NAME = b"e", b"g", b"r", b"x", b"n"
@@ -68,10 +76,11 @@ class GroupSpec:
         return self.owner or self.job
 
     @property
-    def requests(self) -> tuple[Request, ...]:
+    def requests(self) -> tuple[PlacementRequest, ...]:
         """The bundles as input for plan()."""
         return tuple(
-            Request(amounts, read_selector(selector)) for amounts, selector in self.bundles
+            PlacementRequest(amounts, parse_selector(selector))
+            for amounts, selector in self.bundles
         )
 
     @property
@@ -123,7 +132,7 @@ def _read_bundle(fields: object) -> tuple[dict[str, int], dict[str, str]]:
         raise RemoteProtocolError("a label selector maps strings to strings")
     if not amounts:
         raise OptionError("a bundle without resources reserves nothing", option="bundles")
-    read_selector(selector)
+    parse_selector(selector)
     return amounts, selector
 
 
@@ -135,10 +144,10 @@ def unpack_spec(packed: bytes) -> GroupSpec:
 
 
 @frozen
-class Decided:
+class Decision:
     """The stored part of a GroupRecord: the coordinator's decisions so far."""
 
-    seats: Mapping[int, Seat]
+    locations: Mapping[int, BundleLocation]
     attempt: int
     ready_once: bool
     removed: bool
@@ -147,15 +156,15 @@ class Decided:
 def pack_record(record: GroupRecord) -> bytes:
     """Return the stored form of a record's decisions."""
     locations = [
-        [at, each.node, each.incarnation, each.attempt] for at, each in record.seats.items()
+        [at, each.node, each.incarnation, each.attempt] for at, each in record.locations.items()
     ]
     return packb([locations, record.attempt, record.ready_once, record.removed])
 
 
-def _unpack_record(packed: bytes) -> Decided:
+def _unpack_record(packed: bytes) -> Decision:
     locations, attempt, ready_once, removed = unpackb(packed)
-    return Decided(
-        {at: Seat(*location) for at, *location in locations}, attempt, ready_once, removed
+    return Decision(
+        {at: BundleLocation(*location) for at, *location in locations}, attempt, ready_once, removed
     )
 
 
@@ -175,7 +184,7 @@ class GroupTable:
         """False until the whole table has been read once."""
         self.term: Term | None = None
         self.specs: dict[bytes, GroupSpec] = {}
-        self.decided: dict[bytes, Decided] = {}
+        self.decisions: dict[bytes, Decision] = {}
         self.removals: dict[bytes, str] = {}
         """The groups whose removal was requested, with the reason."""
         self.by_owner: dict[bytes, dict[bytes, None]] = {}
@@ -189,13 +198,13 @@ class GroupTable:
         """Empty the mirror before a full snapshot is applied."""
         self.term = None
         self.specs.clear()
-        self.decided.clear()
+        self.decisions.clear()
         self.removals.clear()
         self.by_owner.clear()
         self.waiting.clear()
         self.kinds.clear()
 
-    def changed(self, key: bytes, value: bytes | None) -> bytes:
+    def apply(self, key: bytes, value: bytes | None) -> bytes:
         """Apply a changed or deleted (None) row. Return its group, or b"" if it has none."""
         kind, group = key[:1], key[1:]
         if kind == TERM:
@@ -207,7 +216,7 @@ class GroupTable:
         if kind == SPEC:
             _put(self.specs, group, None if value is None else unpack_spec(value))
         elif kind == RECORD:
-            _put(self.decided, group, None if value is None else _unpack_record(value))
+            _put(self.decisions, group, None if value is None else _unpack_record(value))
         else:
             _put(self.removals, group, None if value is None else value.decode())
         self._index(group)
@@ -237,19 +246,21 @@ class GroupTable:
 
     def placed(self, group: bytes) -> dict[int, NodeId]:
         """Return the node of each bundle that has one."""
-        decided = self.decided.get(group)
+        decided = self.decisions.get(group)
         return (
-            {} if decided is None else {at: location.node for at, location in decided.seats.items()}
+            {}
+            if decided is None
+            else {at: location.node for at, location in decided.locations.items()}
         )
 
     def state(self, group: bytes) -> str:
         """Return PENDING, CREATED, RESCHEDULING or REMOVED. An unknown group is REMOVED."""
-        spec, decided = self.specs.get(group), self.decided.get(group)
+        spec, decided = self.specs.get(group), self.decisions.get(group)
         if spec is None or group in self.removals or (decided is not None and decided.removed):
             return REMOVED
         if decided is None or not decided.ready_once:
             return PENDING
-        return CREATED if len(decided.seats) == len(spec.bundles) else RESCHEDULING
+        return CREATED if len(decided.locations) == len(spec.bundles) else RESCHEDULING
 
     def is_ready(self, group: bytes) -> bool:
         """Return whether a group is ready or has been, so that work may start in it."""
@@ -259,13 +270,13 @@ class GroupTable:
         """Return the records from which a new coordinator continues."""
         records = []
         for group, spec in self.specs.items():
-            record, decided = spec.record(), self.decided.get(group)
+            record, decided = spec.record(), self.decisions.get(group)
             if decided is not None:
                 record = GroupRecord(
                     group,
                     spec.strategy,
                     record.bundles,
-                    dict(decided.seats),
+                    dict(decided.locations),
                     decided.attempt,
                     decided.ready_once,
                     decided.removed,
@@ -277,10 +288,10 @@ class GroupTable:
         """Return a row of plain types, with ids in hex, for each of these groups or for all."""
         rows = []
         for group in self.specs if groups is None else groups:
-            spec, decided = self.specs.get(group), self.decided.get(group)
+            spec, decided = self.specs.get(group), self.decisions.get(group)
             if spec is None:
                 continue
-            locations = {} if decided is None else decided.seats
+            locations = {} if decided is None else decided.locations
             rows.append(
                 {
                     "group": group.hex(),

@@ -19,7 +19,7 @@ Transaction = tuple[list[list[Any]], list[list[Any]]]
 """The comparisons that must hold, and the writes to apply if they do."""
 
 
-def creation(spec: GroupSpec) -> Transaction:
+def create_group(spec: GroupSpec) -> Transaction:
     """Create a group, if its name is free."""
     compare = [[TABLE, spec_key(spec.group), "missing", None]]
     writes = [["put", TABLE, spec_key(spec.group), spec.pack()]]
@@ -29,19 +29,19 @@ def creation(spec: GroupSpec) -> Transaction:
     return compare, writes
 
 
-def removal(group: bytes, reason: str) -> Transaction:
+def request_removal(group: bytes, reason: str) -> Transaction:
     """Request the removal of a group."""
     compare = [[TABLE, spec_key(group), "exists", None]]
     return compare, [["put", TABLE, REMOVAL + group, reason.encode()]]
 
 
-def freeing(spec: GroupSpec) -> Transaction:
+def release_name(spec: GroupSpec) -> Transaction:
     """Release the name of a removed group, unless another group has taken it meanwhile."""
     key = spec.name_key
     return [[TABLE, key, "value", spec.group]], [["delete", TABLE, key]]
 
 
-def succession(before: Term | None, own: NodeId) -> tuple[Term, Transaction]:
+def start_term(before: Term | None, own: NodeId) -> tuple[Term, Transaction]:
     """Start the term after `before`, unless another node has done so first."""
     term = Term(1 if before is None else before.epoch + 1, own)
     if before is None:
@@ -51,16 +51,16 @@ def succession(before: Term | None, own: NodeId) -> tuple[Term, Transaction]:
     return term, (compare, [["put", TABLE, TERM, term.pack()]])
 
 
-def decision(term: Term, record: GroupRecord) -> Transaction:
+def save_decision(term: Term, record: GroupRecord) -> Transaction:
     """Save a coordinator's decision, if its term is still current."""
-    return _in(term), [["put", TABLE, RECORD + record.group, pack_record(record)]]
+    return _term_is(term), [["put", TABLE, RECORD + record.group, pack_record(record)]]
 
 
-def forgetting(term: Term, group: bytes) -> Transaction:
+def delete_group(term: Term, group: bytes) -> Transaction:
     """Delete the rows of a group, if the coordinator's term is still current."""
     assert len(group) == GROUP_ID_BYTES
-    return _in(term), [["delete", TABLE, kind + group] for kind in (SPEC, RECORD, REMOVAL)]
+    return _term_is(term), [["delete", TABLE, kind + group] for kind in (SPEC, RECORD, REMOVAL)]
 
 
-def _in(term: Term) -> list[list[Any]]:
+def _term_is(term: Term) -> list[list[Any]]:
     return [[TABLE, TERM, "value", term.pack()]]

@@ -15,7 +15,7 @@ Call = tuple[Process, bytes]
 """The calling process and the packed message."""
 
 
-class EarlyCalls:
+class DeferredRpcs:
     """The deferred RPCs of one node.
 
     Args:
@@ -28,23 +28,23 @@ class EarlyCalls:
         """The RPCs that wait for the next read of the streams."""
         self._due: list[Call] = []
         """The RPCs that are handled after the read that is in progress."""
-        self._is_second = False
+        self._is_retrying = False
 
-    def put_off(self, process: Process, packed: bytes) -> bool:
+    def defer(self, process: Process, packed: bytes) -> bool:
         """Defer an RPC. Return False if it was deferred before and must be handled now."""
-        if self._is_second:
+        if self._is_retrying:
             return False
         self.waiting.append((process, packed))
         return True
 
-    def look_again(self, read: Callable[[], None]) -> None:
+    def retry(self, read: Callable[[], None]) -> None:
         """Read the streams, then handle the RPCs that waited for that."""
         self._due, self.waiting = self.waiting, []
         read()
         due, self._due = self._due, []
         self._handle_now(due)
 
-    def hear_out(self, process: Process) -> None:
+    def flush_process(self, process: Process) -> None:
         """Handle the deferred RPCs of a dead process while it still counts as alive."""
         own = [call for call in (*self._due, *self.waiting) if call[0] is process]
         if own:
@@ -53,7 +53,7 @@ class EarlyCalls:
             self._handle_now(own)
 
     def _handle_now(self, calls: list[Call]) -> None:
-        before, self._is_second = self._is_second, True
+        before, self._is_retrying = self._is_retrying, True
         for process, packed in calls:
             self._handle(process, packed)
-        self._is_second = before
+        self._is_retrying = before

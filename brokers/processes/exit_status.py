@@ -20,51 +20,51 @@ from .loop import Loop
 
 _PIDFD_GET_INFO = 0xC050FF0B
 _INFO_BYTES = 80
-_ASKS_EXIT = 1 << 3
+_PIDFD_INFO_EXIT = 1 << 3
 _EXIT_CODE_AT = 60
 
-Ended = Callable[[bool], None]
+OnExit = Callable[[bool], None]
 """Called with whether the driver has failed."""
 
 
-class Exits:
+class DriverExits:
     """The exiting drivers of one node."""
 
     def __init__(self, loop: Loop) -> None:
         self._loop = loop
         self._descriptors: dict[bytes, tuple[int, int]] = {}
         """The pidfd and the pid of each driver."""
-        self._awaited: dict[bytes, Ended] = {}
+        self._callbacks: dict[bytes, OnExit] = {}
 
-    def ends(self, driver: bytes, pid: int) -> None:
+    def watch(self, driver: bytes, pid: int) -> None:
         """Open a pidfd for a driver that has said GOODBYE and is still alive."""
         # Some containers forbid pidfds, and old kernels lack them.
         with contextlib.suppress(OSError):
             self._descriptors[driver] = pidfd_open(pid), pid
 
-    def left(self, driver: bytes, callback: Ended) -> None:
+    def when_exited(self, driver: bytes, callback: OnExit) -> None:
         """Call back when a disconnected driver has exited, or at once if that cannot be
         observed."""
         if driver not in self._descriptors:
             callback(False)
             return
-        self._awaited[driver] = callback
-        self._loop.watch(self._descriptors[driver][0], partial(self._has_ended, driver))
+        self._callbacks[driver] = callback
+        self._loop.watch(self._descriptors[driver][0], partial(self._on_exit, driver))
 
-    def _has_ended(self, driver: bytes) -> None:
+    def _on_exit(self, driver: bytes) -> None:
         descriptor, pid = self._descriptors.pop(driver)
         self._loop.unwatch(descriptor)
         failed = _status(descriptor, pid) != 0
         os.close(descriptor)
-        self._awaited.pop(driver)(failed)
+        self._callbacks.pop(driver)(failed)
 
     def close(self) -> None:
         """Stop waiting, and report the remaining drivers as successful."""
         for driver, (descriptor, _pid) in self._descriptors.items():
             self._loop.unwatch(descriptor)
             os.close(descriptor)
-            if driver in self._awaited:
-                self._awaited.pop(driver)(False)
+            if driver in self._callbacks:
+                self._callbacks.pop(driver)(False)
         self._descriptors.clear()
 
 
@@ -74,9 +74,9 @@ def _status(descriptor: int, pid: int) -> int:
         fields = file.read().rpartition(b")")[2].split()
         if fields[0] == b"Z":
             return int(fields[-1])
-    info = bytearray(struct.pack("<Q", _ASKS_EXIT).ljust(_INFO_BYTES, b"\0"))
+    info = bytearray(struct.pack("<Q", _PIDFD_INFO_EXIT).ljust(_INFO_BYTES, b"\0"))
     with contextlib.suppress(OSError):
         fcntl.ioctl(descriptor, _PIDFD_GET_INFO, info)
-        if info[0] & _ASKS_EXIT:
+        if info[0] & _PIDFD_INFO_EXIT:
             return int(struct.unpack_from("<i", info, _EXIT_CODE_AT)[0])
     return 0

@@ -15,7 +15,7 @@ from typing import Any
 
 from zray import errors
 from zray.net import node_sockets, unix_stream
-from zray.net.retry import is_shortage
+from zray.net.retry import is_resource_error
 from zray.protocol import frames, messages
 from zray.protocol.ids import NodeId, node_of
 from zray.protocol.limits import (
@@ -27,7 +27,7 @@ from zray.protocol.limits import (
 
 from .loop import Loop
 from .registry import Processes
-from .worker_pool import Workers
+from .worker_pool import WorkerPool
 
 _REPORTED_MAX = 5
 _REASONS_MAX = 20
@@ -44,7 +44,7 @@ class _DiedEarlyError(errors.RemoteProtocolError):
     rejection."""
 
 
-class Reception:
+class Handshakes:
     """The connections that have not completed the handshake.
 
     Args:
@@ -61,7 +61,7 @@ class Reception:
         loop: Loop,
         listener: unix_stream.Listener,
         processes: Processes,
-        workers: Workers,
+        workers: WorkerPool,
     ) -> None:
         self._node = node
         self._directory = directory
@@ -122,7 +122,7 @@ class Reception:
         try:
             self._joined(stream, role, process_id, pid, details)
         except OSError as error:
-            if not is_shortage(error):
+            if not is_resource_error(error):
                 raise
             return
         del self._waiting[stream], self._hellos[stream]
@@ -154,15 +154,15 @@ class Reception:
         if type(details) is not dict or not all(type(name) is str for name in details):
             raise errors.RemoteProtocolError("HELLO with malformed details")
         processes = self._processes
-        if processes.has_left(process_id):
+        if processes.died_recently(process_id):
             raise _DiedEarlyError("its other connection has already reported its death")
         known = processes.by_id.get(process_id)
         if role == "calls":
-            if known is None or known.calls is not None:
+            if known is None or known.rpc_stream is not None:
                 raise errors.RemoteProtocolError(
                     "HELLO for the RPC stream of an unknown process, or a second time"
                 )
-            if peer_pid != known.lifeline.peer_pid:
+            if peer_pid != known.control_channel.peer_pid:
                 raise errors.RemoteProtocolError(
                     f"HELLO for the RPC stream of {known}, by another process"
                 )
@@ -216,7 +216,7 @@ class Reception:
             self._reported[reason] = reported + 1
             print(f"refused {count} connections: {reason}", flush=True)
 
-    def sweep(self, now: float) -> None:
+    def tick(self, now: float) -> None:
         """Retry waiting HELLOs and reject connections that have timed out. Called twice a
         second."""
         self._reported.clear()

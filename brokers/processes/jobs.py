@@ -15,7 +15,7 @@ from zray.protocol.ids import OWNER_VARIABLE as OWNER_VARIABLE
 
 Environment = tuple[tuple[str, str], ...]
 
-SHARED_HOST = "host"
+SHARED_WORKER = "host"
 """The placeholder for the owner of a shared worker whose actors have different owners."""
 _SET_BY_NODE = (JOB_VARIABLE, OWNER_VARIABLE)
 
@@ -35,7 +35,7 @@ def is_actor_id(owner: str) -> bool:
     return len(owner) == 2 * OBJECT_ID_BYTES
 
 
-def stamped(variables: Mapping[str, str], job: str, owner: str) -> dict[str, str]:
+def with_job_and_owner(variables: Mapping[str, str], job: str, owner: str) -> dict[str, str]:
     """Add the job and the owner to the variables of new work. Only a node may set these two."""
     result = {**variables, JOB_VARIABLE: job, OWNER_VARIABLE: owner}
     if owner == job:

@@ -12,11 +12,11 @@ from collections.abc import Callable, Mapping
 from zray.protocol import messages, peer_messages
 from zray.protocol.ids import NodeId, ProcessId, node_of
 from zray.protocol.limits import OUTPUT_BACKLOG_BYTES_MAX
-from zray.protocol.log_lines import MARK, split
+from zray.protocol.log_lines import PROGRESS_PREFIX, split
 
 from .log_rotation import OutputLog
 from .registry import Process
-from .sender import Post
+from .sender import ProcessSender
 from .worker_pool import WorkerProcess
 
 Line = tuple[str, bool, str]
@@ -32,7 +32,7 @@ class RepeatedLines:
 
     def __init__(self) -> None:
         self._last: Line | None = None
-        self._more = 0
+        self._repeats = 0
         """The number of repetitions since the line was last shown."""
 
     def fold(self, lines: list[Line]) -> list[Line]:
@@ -40,31 +40,31 @@ class RepeatedLines:
         shown: list[Line] = []
         for line in lines:
             _label, _is_stderr, text = line
-            is_text = text.strip() and not text.startswith(MARK)
-            if self._last is not None and _said(line) == _said(self._last) and is_text:
+            is_text = text.strip() and not text.startswith(PROGRESS_PREFIX)
+            if self._last is not None and _fold_key(line) == _fold_key(self._last) and is_text:
                 self._last = line
-                self._more += 1
+                self._repeats += 1
                 continue
-            shown += (*self.counted(), line)
+            shown += (*self.flush(), line)
             self._last = line
         return shown
 
-    def counted(self) -> list[Line]:
+    def flush(self) -> list[Line]:
         """Return a line that summarizes the repetitions held back, if there are any."""
-        more, self._more = self._more, 0
+        more, self._repeats = self._repeats, 0
         if not more or self._last is None:
             return []
         label, is_stderr, text = self._last
         return [(label, is_stderr, text if more == 1 else f"{text} [{more} times more]")]
 
 
-def _said(line: Line) -> tuple[str, bool, str]:
+def _fold_key(line: Line) -> tuple[str, bool, str]:
     """Return the key for comparing lines. It omits the pid, which is the label's last word."""
     label, is_stderr, text = line
     return label.rpartition(" ")[0], is_stderr, text
 
 
-class PrintedLines:
+class LogForwarder:
     """Routes the output of one node's workers.
 
     Args:
@@ -75,18 +75,18 @@ class PrintedLines:
     def __init__(
         self,
         node: NodeId,
-        sender: Post,
+        sender: ProcessSender,
         drivers: Mapping[ProcessId, Process],
         *,
         job_of: Callable[[ProcessId], str],
         log: OutputLog | None,
     ) -> None:
         self._node = node
-        self._post = sender
+        self._sender = sender
         self._drivers = drivers
         self._job_of = job_of
         self._log = log
-        self.gathered: dict[str, list[Line]] = {}
+        self.unsent: dict[str, list[Line]] = {}
         """The unsent lines, by job."""
         self._repeated: dict[str, RepeatedLines] = {}
         """By job, for the jobs whose driver is on this node."""
@@ -95,20 +95,20 @@ class PrintedLines:
         """Collect lines that a worker has printed."""
         # Output of C code has no name, so use the last task's.
         default_name = worker.label or "worker"
-        self.gathered.setdefault(self._job_of(worker.process), []).extend(
+        self.unsent.setdefault(self._job_of(worker.process), []).extend(
             (f"{name or default_name} {worker.pid}", is_stderr, text)
             for name, text in map(split, lines)
         )
 
-    def send(self) -> None:
+    def flush(self) -> None:
         """Send the collected lines to their drivers."""
-        gathered, self.gathered = self.gathered, {}
+        gathered, self.unsent = self.unsent, {}
         for job, lines in gathered.items():
             if self._log is not None:
                 self._log.write(lines)
             driver_node = node_of(bytes.fromhex(job)) if job else self._node
             if driver_node != self._node:
-                self._post.send(driver_node, peer_messages.OUTPUT, job, lines)
+                self._sender.send(driver_node, peer_messages.OUTPUT, job, lines)
             else:
                 self.show(job, lines)
 
@@ -120,20 +120,20 @@ class PrintedLines:
                 return
         for driver in self._drivers.values():
             # Output of a worker without a job is about zray itself, so all drivers get it.
-            if driver.details.get(option, True) and job in ("", driver.identity.hex()):
-                self._tell(driver, lines)
+            if driver.details.get(option, True) and job in ("", driver.process_id.hex()):
+                self._send_to(driver, lines)
 
-    def count(self, job: str = "") -> None:
+    def flush_repeats(self, job: str = "") -> None:
         """Report the repetitions that are held back, for one job or for all."""
         for each in [job] if job else list(self._repeated):
             driver = self._drivers.get(bytes.fromhex(each))
             if driver is None:
                 self._repeated.pop(each, None)
-            elif each in self._repeated and (lines := self._repeated[each].counted()):
-                self._tell(driver, lines)
+            elif each in self._repeated and (lines := self._repeated[each].flush()):
+                self._send_to(driver, lines)
 
-    def _tell(self, driver: Process, lines: list[Line]) -> None:
-        if driver.lifeline.outbound_bytes > OUTPUT_BACKLOG_BYTES_MAX:
+    def _send_to(self, driver: Process, lines: list[Line]) -> None:
+        if driver.control_channel.outbound_bytes > OUTPUT_BACKLOG_BYTES_MAX:
             driver.dropped_lines += len(lines)
             return
         if driver.dropped_lines:
@@ -142,4 +142,4 @@ class PrintedLines:
             )
             lines = [("node", True, note), *lines]
             driver.dropped_lines = 0
-        self._post.tell(driver.identity, messages.LOG, lines)
+        self._sender.notify(driver.process_id, messages.LOG, lines)

@@ -10,7 +10,7 @@ import time
 from zray.host.log_stream import TIME_FORMAT
 from zray.protocol.limits import LOG_BYTES_MAX
 
-_KEPT_BYTES = 64 * 1024
+_TAIL_BYTES = 64 * 1024
 
 
 class OutputLog:
@@ -52,7 +52,7 @@ class OutputLog:
         self._file.close()
 
 
-def bound_log(path: str, max_bytes: int = LOG_BYTES_MAX) -> None:
+def rotate_log(path: str, max_bytes: int = LOG_BYTES_MAX) -> None:
     """Rotate a log that is open for appending, by copying it to ``path.1`` and truncating it.
 
     If the disk has no space for the copy, the log keeps only its last lines, so that it does not
@@ -67,8 +67,8 @@ def bound_log(path: str, max_bytes: int = LOG_BYTES_MAX) -> None:
             shutil.copyfile(path, path + ".1")
         except OSError as error:
             with open(path, "rb") as log:
-                log.seek(max(0, size - _KEPT_BYTES))
-                last = log.read(_KEPT_BYTES)
+                log.seek(max(0, size - _TAIL_BYTES))
+                last = log.read(_TAIL_BYTES)
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(path + ".1")
             last += f"\n{path}: lines before these are lost: {error}\n".encode()

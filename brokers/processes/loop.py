@@ -6,7 +6,7 @@ import select
 from collections.abc import Callable
 
 from zray.net.poller import READABLE
-from zray.net.wakeup_fd import Wake
+from zray.net.wakeup_fd import WakeupFd
 
 
 class Loop:
@@ -18,16 +18,16 @@ class Loop:
         now: the value of time.monotonic().
     """
 
-    def __init__(self, poller: select.epoll, wakeup: Wake, now: float) -> None:
+    def __init__(self, poller: select.epoll, wakeup: WakeupFd, now: float) -> None:
         self.now = now
         """The time at which this iteration began. All parts of the node use it as their clock."""
         self.stopping: str | None = None
         """The reason why the node stops after this iteration, or None."""
-        self.stirred = False
+        self.is_dirty = False
         """Whether an iteration that only relayed messages has changed local state after all."""
-        self.carriers: set[int] = set()
+        self.relay_descriptors: set[int] = set()
         """The descriptors whose events usually only relay messages. See watch()."""
-        self.wake = wakeup
+        self.wakeup = wakeup
         self.poll = poller.poll
         self.register, self.modify = poller.register, poller.modify
         self.callbacks: dict[int, Callable[[], None]] = {}
@@ -35,7 +35,7 @@ class Loop:
         self.watch(wakeup.fileno(), wakeup.clear)
 
     def watch(
-        self, descriptor: int, callback: Callable[[], None], *, carries: bool = False
+        self, descriptor: int, callback: Callable[[], None], *, may_only_relay: bool = False
     ) -> None:
         """Call back whenever the descriptor is readable. The callback must not block.
 
@@ -45,17 +45,17 @@ class Loop:
                 iteration.
         """
         self.callbacks[descriptor] = callback
-        if carries:
-            self.carriers.add(descriptor)
+        if may_only_relay:
+            self.relay_descriptors.add(descriptor)
         self._poller.register(descriptor, READABLE)
 
     def unwatch(self, descriptor: int) -> None:
         """Stop watching a descriptor that is about to be closed."""
         if self.callbacks.pop(descriptor, None) is not None:
             self._poller.unregister(descriptor)
-            self.carriers.discard(descriptor)
+            self.relay_descriptors.discard(descriptor)
 
-    def call_back(self, ready: list[tuple[int, int]]) -> None:
+    def run_callbacks(self, ready: list[tuple[int, int]]) -> None:
         """Run the callbacks of the descriptors that poll() has returned."""
         for descriptor, _events in ready:
             callback = self.callbacks.get(descriptor)

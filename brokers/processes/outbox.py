@@ -15,7 +15,7 @@ Command = TypeVar("Command")
 
 
 @define
-class Tell:
+class Notify:
     """A message on a process's control channel."""
 
     peer: bytes
@@ -33,20 +33,20 @@ class Send:
     payloads: tuple[bytes, ...] = ()
 
 
-class Outbox(list[Command | Tell | Send], Generic[Command]):
+class Outbox(list[Command | Notify | Send], Generic[Command]):
     """The pending commands of one state machine."""
 
     __slots__ = ()
 
-    def tell(self, process: bytes, kind: int, *fields: Any) -> None:
+    def notify(self, process: bytes, kind: int, *fields: Any) -> None:
         """Queue a message for a process's control channel."""
-        self.append(Tell(process, kind, fields))
+        self.append(Notify(process, kind, fields))
 
     def send(self, peer: bytes, kind: int, *fields: Any, payloads: tuple[bytes, ...] = ()) -> None:
         """Queue a message for a process's transport, or for another node."""
         self.append(Send(peer, kind, fields, payloads))
 
-    def take(self) -> list[Command | Tell | Send]:
+    def take(self) -> list[Command | Notify | Send]:
         """Remove and return all commands."""
         taken = self[:]
         self.clear()

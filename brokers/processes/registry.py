@@ -7,26 +7,26 @@ from typing import Any
 
 from zray.net.unix_stream import Channel
 
-_GONE_MAX = 1000
+_RECENTLY_DEAD_MAX = 1000
 
 
 class Process:
     """A driver, worker or observer that has completed the handshake."""
 
     __slots__ = (
-        "acquainted",
-        "calls",
+        "control_channel",
+        "death_subscribers",
         "details",
         "dropped_lines",
         "has_failed",
-        "identity",
         "is_done",
         "knows_job",
-        "lifeline",
         "locate_ticket",
         "pid",
+        "process_id",
         "role",
-        "said_goodbye",
+        "rpc_stream",
+        "sent_goodbye",
     )
 
     def __init__(
@@ -37,16 +37,16 @@ class Process:
         control_channel: Channel,
         details: dict[str, Any],
     ) -> None:
-        self.identity = process_id
+        self.process_id = process_id
         self.role = role
         self.pid = pid
-        self.lifeline = control_channel
-        self.calls: Channel | None = None
+        self.control_channel = control_channel
+        self.rpc_stream: Channel | None = None
         self.details = details
-        self.acquainted: set[bytes] = set()
+        self.death_subscribers: set[bytes] = set()
         """The processes to notify of this one's death: those that were given its endpoint, and
         those whose tasks it ran."""
-        self.said_goodbye = False
+        self.sent_goodbye = False
         self.has_failed = False
         self.is_done = False
         """The process has reported that all its submitted tasks have an outcome."""
@@ -56,7 +56,7 @@ class Process:
         """The worker has been sent its job's details, such as the import path."""
 
     def __repr__(self) -> str:
-        return f"{self.role} {self.identity.hex()} (pid {self.pid})"
+        return f"{self.role} {self.process_id.hex()} (pid {self.pid})"
 
 
 class Processes:
@@ -66,7 +66,7 @@ class Processes:
         self.by_id: dict[bytes, Process] = {}
         self.by_routing_id: dict[bytes, Process] = {}
         """The processes that send to the node's inbox, by the routing id on their messages."""
-        self._gone: deque[bytes] = deque(maxlen=_GONE_MAX)
+        self._recently_dead: deque[bytes] = deque(maxlen=_RECENTLY_DEAD_MAX)
         self.drivers: dict[bytes, Process] = {}
         self.starting: dict[bytes, float] = {}
         self.waiting_for_function: dict[bytes, list[Process]] = {}
@@ -84,22 +84,22 @@ class Processes:
 
     def join(
         self,
-        identity: bytes,
+        process_id: bytes,
         role: str,
         pid: int,
         control_channel: Channel,
         details: dict[str, Any],
     ) -> Process:
         """Register a process that has sent a valid HELLO."""
-        process = Process(identity, role, pid, control_channel, details)
-        self.by_id[identity] = process
-        self.starting.pop(identity, None)
+        process = Process(process_id, role, pid, control_channel, details)
+        self.by_id[process_id] = process
+        self.starting.pop(process_id, None)
         return process
 
     def driver_joined(self, process: Process) -> None:
         """Register a driver and start its job."""
-        self.drivers[process.identity] = process
-        job = process.identity.hex()
+        self.drivers[process.process_id] = process
+        job = process.process_id.hex()
         self.jobs[job] = {
             "job": job,
             "path": process.details.get("path", []),
@@ -118,15 +118,15 @@ class Processes:
         """Forget a dead process."""
         started = self.starting.pop(process_id, None) is not None
         if self.by_id.pop(process_id, None) is not None or started:
-            self._gone.append(process_id)
+            self._recently_dead.append(process_id)
         self.drivers.pop(process_id, None)
 
-    def has_left(self, process_id: bytes) -> bool:
+    def died_recently(self, process_id: bytes) -> bool:
         """Return whether a process has died recently, so that its last messages may still
         arrive."""
-        return process_id in self._gone
+        return process_id in self._recently_dead
 
-    def drop_classes(self, process_id: bytes) -> None:
+    def drop_function_waits(self, process_id: bytes) -> None:
         """Remove a dead process from the lists of those that wait for a function."""
         for waiters in self.waiting_for_function.values():
-            waiters[:] = [process for process in waiters if process.identity != process_id]
+            waiters[:] = [process for process in waiters if process.process_id != process_id]

@@ -10,12 +10,12 @@ from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 from zray import errors
-from zray.net.node_sockets import Peers
+from zray.net.node_sockets import ProcessDealers
 from zray.net.poller import READABLE, WRITABLE
 from zray.net.unix_stream import Channel
 from zray.protocol import frames, messages
 from zray.protocol.ids import NodeId, ProcessId, node_of
-from zray.protocol.limits import CHANNEL_MESSAGE_BYTES_MAX, LIFELINE_BACKLOG_BYTES_MAX
+from zray.protocol.limits import CHANNEL_MESSAGE_BYTES_MAX, CONTROL_BACKLOG_BYTES_MAX
 from zray.protocol.sizes import check_size
 from zray.serialization.exceptions import encode_exception
 
@@ -27,18 +27,18 @@ class Packed(bytes):
     """A reply value that has already been packed incrementally."""
 
 
-class Elsewhere(Protocol):
+class RemoteSender(Protocol):
     """The route to processes on other nodes."""
 
     @property
-    def borrowed(self) -> Mapping[bytes, Process]:
+    def remote_workers(self) -> Mapping[bytes, Process]:
         """The workers that this node has leased from other nodes."""
 
     def to_process(self, peer: bytes, header: bytes, payloads: tuple[bytes, ...]) -> bool:
         """Send to another node, or to one of its processes."""
 
 
-class Post:
+class ProcessSender:
     """Routes the messages of one node to processes.
 
     Args:
@@ -51,77 +51,81 @@ class Post:
         self,
         node: NodeId,
         loop: Loop,
-        peers: Peers,
+        peers: ProcessDealers,
         processes: Processes,
         *,
-        read_lifeline: Callable[[Process], None],
-        read_calls: Callable[[Process], None],
+        read_control_channel: Callable[[Process], None],
+        read_rpc_stream: Callable[[Process], None],
     ) -> None:
-        self.elsewhere: Elsewhere | None = None
+        self.remote: RemoteSender | None = None
         """Set if the node is in a cluster."""
         self._node = node
         self._loop = loop
         self._peers = peers
         self._processes = processes
-        self._read_lifeline = read_lifeline
-        self._read_calls = read_calls
+        self._read_control_channel = read_control_channel
+        self._read_rpc_stream = read_rpc_stream
 
     def process_of(self, process_id: ProcessId) -> Process | None:
         """Return a local process or a leased remote worker."""
         process = self._processes.by_id.get(process_id)
-        if process is None and self.elsewhere is not None:
-            return self.elsewhere.borrowed.get(process_id)
+        if process is None and self.remote is not None:
+            return self.remote.remote_workers.get(process_id)
         return process
 
     def send(self, peer: bytes, kind: int, *fields: Any, payloads: tuple[bytes, ...] = ()) -> None:
         """Send to a process's transport, or to another node."""
         header = frames.pack(kind, *fields, payloads=len(payloads))
-        if self.elsewhere is not None and node_of(peer) != self._node:
-            self.elsewhere.to_process(peer, header, payloads)
+        if self.remote is not None and node_of(peer) != self._node:
+            self.remote.to_process(peer, header, payloads)
         else:
             self._peers.send(peer, header, payloads)
 
-    def tell(self, process_id: ProcessId, kind: int, *fields: Any) -> None:
+    def notify(self, process_id: ProcessId, kind: int, *fields: Any) -> None:
         """Send on a process's control channel."""
         process = self.process_of(process_id)
         if process is not None:
-            process.lifeline.queue(frames.pack(kind, *fields))
-            if process.lifeline.outbound_bytes:
-                self._flush_later(process.lifeline, lambda: self._read_lifeline(process))
+            process.control_channel.queue(frames.pack(kind, *fields))
+            if process.control_channel.outbound_bytes:
+                self._flush_later(
+                    process.control_channel, lambda: self._read_control_channel(process)
+                )
 
-    def remind(self, process_id: ProcessId, kind: int, *fields: Any) -> None:
+    def notify_best_effort(self, process_id: ProcessId, kind: int, *fields: Any) -> None:
         """Send a notification that will be repeated. Skip it if the control channel has a
         backlog."""
         process = self._processes.by_id.get(process_id)
-        if process and process.lifeline.outbound_bytes <= LIFELINE_BACKLOG_BYTES_MAX:
-            self.tell(process_id, kind, *fields)
+        if process and process.control_channel.outbound_bytes <= CONTROL_BACKLOG_BYTES_MAX:
+            self.notify(process_id, kind, *fields)
 
-    def answer(self, process: Process, value: Any, error: Exception | None = None) -> None:
+    def reply(self, process: Process, value: Any, error: Exception | None = None) -> None:
         """Reply to an RPC on the stream that it came from."""
-        if process.calls is None:
+        if process.rpc_stream is None:
             return
         if isinstance(error, errors.GcsFencedError):
             # The node is about to end. The program gets the same error whether this reply or the
             # end comes first.
             error = errors.NodeDiedError(
                 "the cluster has declared this node dead, and it restarts: call zray.init() again",
-                node_id=node_of(process.identity).hex(),
+                node_id=node_of(process.process_id).hex(),
             )
         packed = None if error is None else encode_exception(error, where="node")
         try:
             reply = (
-                _with(value)
+                _packed_reply(value)
                 if type(value) is Packed
-                else frames.pack(messages.ANSWER, packed, value)
+                else frames.pack(messages.RPC_REPLY, packed, value)
             )
         except errors.LocalProtocolError as too_long:
             size_error = errors.ClusterError(
                 f"there is too much to answer at once; ask for less: {too_long}"
             )
-            reply = frames.pack(messages.ANSWER, encode_exception(size_error, where="node"), None)
-        process.calls.queue(reply)
-        if process.calls.outbound_bytes:
-            self._flush_later(process.calls, lambda: self._read_calls(process))
+            reply = frames.pack(
+                messages.RPC_REPLY, encode_exception(size_error, where="node"), None
+            )
+        process.rpc_stream.queue(reply)
+        if process.rpc_stream.outbound_bytes:
+            self._flush_later(process.rpc_stream, lambda: self._read_rpc_stream(process))
 
     def _flush_later(self, stream: Channel, read: Callable[[], None]) -> None:
         """Send the rest of a stream's data when the socket becomes writable."""
@@ -137,9 +141,9 @@ class Post:
         loop.callbacks[descriptor] = ready
 
 
-def _with(value: Packed) -> bytes:
+def _packed_reply(value: Packed) -> bytes:
     """Return a reply with a packed value. The value replaces the last byte, which encodes None."""
-    reply = frames.pack(messages.ANSWER, None, None)[:-1] + value
+    reply = frames.pack(messages.RPC_REPLY, None, None)[:-1] + value
     name = "the answer"
-    check_size(name, len(reply), CHANNEL_MESSAGE_BYTES_MAX, refusal=errors.LocalProtocolError)
+    check_size(name, len(reply), CHANNEL_MESSAGE_BYTES_MAX, error_type=errors.LocalProtocolError)
     return reply

@@ -23,11 +23,11 @@ from zray.net.fds import FORK_RESERVE, WORKER_DESCRIPTORS, is_scarce
 from zray.net.poller import is_readable
 from zray.net.unix_stream import Channel
 from zray.protocol import frames, messages
-from zray.protocol.at_most_once import NotedTasks
+from zray.protocol.at_most_once import AtMostOnceRecord
 from zray.protocol.ids import worker_id
 from zray.protocol.log_lines import split
 from zray.store.lease_table import LeaseTable
-from zray.store.started_calls import Begun, BegunCalls
+from zray.store.started_calls import StartedCalls, StartedCallsFile
 
 _LINE_BYTES_MAX = 64 * 1024
 _LAST_LINE_MAX = 300
@@ -46,6 +46,7 @@ class WorkerProcess:
     __slots__ = (
         "buffers",
         "env",
+        "fork_error",
         "killed",
         "label",
         "last_line",
@@ -53,7 +54,6 @@ class WorkerProcess:
         "pid",
         "pipes",
         "process",
-        "refusal",
         "region",
         "status",
     )
@@ -77,7 +77,7 @@ class WorkerProcess:
         """A signal that waits until the zygote has reported the pid; 0 for none."""
         self.region = region
         """The shared memory region in which the worker logs the calls and tasks that it starts."""
-        self.refusal = ""
+        self.fork_error = ""
         """The error text if the fork failed."""
         self.last_line = ""
         """The last line on stderr. A worker that exits by itself usually explains why there."""
@@ -94,16 +94,16 @@ class Zygote:
 
     def __init__(self, directory: str, environment: dict[str, str]) -> None:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
-        self.begun = BegunCalls()
+        self.started_calls = StartedCallsFile()
         self.process = subprocess.Popen(
             [
                 # -P keeps a module in the current directory from shadowing one of Python's.
                 *(sys.executable, "-P", "-m", "zray.actors", "zygote"),
                 *("--fd", str(theirs.fileno()), "--dir", directory),
-                *("--begun-fd", str(self.begun.descriptor)),
+                *("--begun-fd", str(self.started_calls.descriptor)),
             ],
             env=environment,
-            pass_fds=(theirs.fileno(), self.begun.descriptor),
+            pass_fds=(theirs.fileno(), self.started_calls.descriptor),
             stdin=subprocess.DEVNULL,
         )
         theirs.close()
@@ -127,12 +127,12 @@ class NoZygote:
     def __init__(self) -> None:
         ours, self._theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
         ours.setblocking(False)
-        self.begun = BegunCalls()
+        self.started_calls = StartedCallsFile()
         self.process = NoProcess()
         self.channel = Channel(ours)
 
 
-class Workers:
+class WorkerPool:
     """The zygote and the workers that it has forked.
 
     Args:
@@ -159,15 +159,15 @@ class Workers:
         fork."""
         self._watch = watch
         self._unwatch = unwatch
-        self._early: dict[int, int] = {}
+        self._early_statuses: dict[int, int] = {}
         self.exited: deque[WorkerProcess] = deque()
         """The reaped workers that the node has not processed yet."""
         self.zygote = zygote.process
         self.channel = zygote.channel
-        self._begun = zygote.begun
-        self._gone: list[WorkerProcess] = []
+        self._started_calls = zygote.started_calls
+        self._forgotten: list[WorkerProcess] = []
         """The forgotten workers whose regions are freed once they have been reaped."""
-        self.zygote_gone = False
+        self.zygote_died = False
         self._has_table = False
         watch(self.channel.fileno(), self._read_zygote)
 
@@ -182,11 +182,11 @@ class Workers:
 
         Raises OSError if this process is running out of descriptors.
         """
-        (out_read, out_write), (err_read, err_write) = _two_pipes(starting)
-        self._give_back_regions()
+        (out_read, out_write), (err_read, err_write) = _output_pipes(starting)
+        self._free_regions()
         self._forked += 1
         process = worker_id(self.node, self._forked)
-        worker = WorkerProcess(process, env, (out_read, err_read), self._begun.take())
+        worker = WorkerProcess(process, env, (out_read, err_read), self._started_calls.allocate())
         self.by_process[process] = worker
         for descriptor in worker.pipes:
             os.set_blocking(descriptor, False)
@@ -200,13 +200,13 @@ class Workers:
         os.close(err_write)
         return worker
 
-    def _give_back_regions(self) -> None:
-        forgotten, self._gone = self._gone, []
+    def _free_regions(self) -> None:
+        forgotten, self._forgotten = self._forgotten, []
         for worker in forgotten:
-            if worker.status is None and not worker.refusal:
-                self._gone.append(worker)
+            if worker.status is None and not worker.fork_error:
+                self._forgotten.append(worker)
             else:
-                self._begun.give_back(worker.region)
+                self._started_calls.free(worker.region)
 
     def _wait_writable(self) -> None:
         # A descriptor cannot be queued after unsent bytes. Flushing them takes microseconds.
@@ -221,12 +221,12 @@ class Workers:
         for packed in received:
             message = frames.unpack(packed)
             self._handle(message)
-        if not alive and not self.zygote_gone:
-            self.zygote_gone = True
+        if not alive and not self.zygote_died:
+            self.zygote_died = True
             self._unwatch(self.channel.fileno())
-            self._end_families()
+            self._kill_process_trees()
 
-    def _end_families(self) -> None:
+    def _kill_process_trees(self) -> None:
         """Kill all workers and their descendants after the zygote has died.
 
         The zygote normally kills the processes that a worker leaves behind. Without it they can be
@@ -248,16 +248,16 @@ class Workers:
             self.ready = True
         elif kind == messages.FORKED:
             process, pid = fields
-            forgotten = (each for each in self._gone if each.process == process)
+            forgotten = (each for each in self._forgotten if each.process == process)
             worker = self.by_process.get(process) or next(forgotten, None)
             if worker is not None and pid < 0:
-                worker.refusal = os.strerror(-pid)
+                worker.fork_error = os.strerror(-pid)
                 self.exited.append(worker)
             elif worker is not None:
                 worker.pid = pid
                 self.by_pid[worker.pid] = worker
-                if worker.pid in self._early:
-                    worker.status = self._early.pop(worker.pid)
+                if worker.pid in self._early_statuses:
+                    worker.status = self._early_statuses.pop(worker.pid)
                     self.exited.append(worker)
                 if worker.pending_signal:
                     _signal(worker, worker.pending_signal)
@@ -268,7 +268,7 @@ class Workers:
                 worker.status = status
                 self.exited.append(worker)
             else:
-                self._early[pid] = status
+                self._early_statuses[pid] = status
 
     # -- output ----------------------------------------------------------------------------------
 
@@ -280,7 +280,7 @@ class Workers:
         if not data:
             self._close_pipe(worker, descriptor)
             return
-        self._lines(worker, descriptor, data)
+        self._emit_lines(worker, descriptor, data)
 
     def read_output(self) -> None:
         """Read what every worker has printed so far, partial lines included."""
@@ -296,7 +296,7 @@ class Workers:
                 data = os.read(descriptor, _LINE_BYTES_MAX)
                 if not data:
                     break  # The poll will report the end of file.
-                self._lines(worker, descriptor, data)
+                self._emit_lines(worker, descriptor, data)
         except BlockingIOError:
             pass  # The pipe is empty.
         rest = worker.buffers.get(descriptor)
@@ -304,7 +304,7 @@ class Workers:
             worker.buffers[descriptor] = b""
             self.on_lines(worker, descriptor == worker.pipes[1], [rest.decode(errors="replace")])
 
-    def _lines(self, worker: WorkerProcess, descriptor: int, data: bytes) -> None:
+    def _emit_lines(self, worker: WorkerProcess, descriptor: int, data: bytes) -> None:
         *lines, rest = (worker.buffers[descriptor] + data).split(b"\n")
         if len(rest) > _LINE_BYTES_MAX:
             lines.append(rest)
@@ -340,7 +340,7 @@ class Workers:
         self._has_table = True
         while not self.channel.flush():
             self._wait_writable()
-        self.channel.queue(frames.pack(messages.GUARD, process, slot), descriptors)
+        self.channel.queue(frames.pack(messages.FENCE_WORKER, process, slot), descriptors)
 
     def is_stopped(self, process: bytes, pid: int = 0) -> bool:
         """Return whether /proc shows that a signal or a debugger has stopped a process.
@@ -387,9 +387,9 @@ class Workers:
         self._read_zygote()
         worker = self.by_process.pop(process, None)
         if worker is not None:
-            self._gone.append(worker)
+            self._forgotten.append(worker)
             has_status = worker.status is not None or worker.killed or not worker.pid
-            if not has_status and not self._await_status(worker) and not self.zygote_gone:
+            if not has_status and not self._await_status(worker) and not self.zygote_died:
                 # The worker is alive but has closed its connections, as a daemonizing process does.
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(worker.pid, signal.SIGKILL)
@@ -397,15 +397,19 @@ class Workers:
                 self._drain_pipe(worker, descriptor)
         return worker
 
-    def begun_calls(self, worker: WorkerProcess) -> Begun | None:
+    def started_calls(self, worker: WorkerProcess) -> StartedCalls | None:
         """Return the actor calls that had started in a dead worker, or None if unknown."""
-        return self._begun.read(worker.region) if self._is_over(worker) else None
+        return self._started_calls.read(worker.region) if self._is_reaped(worker) else None
 
-    def noted_tasks(self, worker: WorkerProcess) -> NotedTasks | None:
+    def task_log(self, worker: WorkerProcess) -> AtMostOnceRecord | None:
         """Return a dead worker's log of at-most-once tasks, or None if unknown."""
-        return self._begun.noted_tasks(worker.region) if self._is_over(worker) else None
+        return (
+            self._started_calls.read_at_most_once(worker.region)
+            if self._is_reaped(worker)
+            else None
+        )
 
-    def _is_over(self, worker: WorkerProcess) -> bool:
+    def _is_reaped(self, worker: WorkerProcess) -> bool:
         """Return whether a worker was reaped. Until then it may start work that is not logged
         yet."""
         if worker.status is None and worker.pid:
@@ -418,7 +422,7 @@ class Workers:
         After a crash, the end of file arrives before the zygote has reaped the worker.
         """
         deadline = time.monotonic() + _STATUS_S
-        while worker.status is None and not self.zygote_gone:
+        while worker.status is None and not self.zygote_died:
             left = deadline - time.monotonic()
             if left <= 0 or not is_readable(self.channel.fileno(), left):
                 return False
@@ -434,7 +438,7 @@ class Workers:
                 data = os.read(descriptor, _LINE_BYTES_MAX)
                 if not data:
                     break
-                self._lines(worker, descriptor, data)
+                self._emit_lines(worker, descriptor, data)
         self._close_pipe(worker, descriptor)
 
     def close(self) -> bool:
@@ -443,7 +447,7 @@ class Workers:
         for process in list(self.by_process):
             self.kill(process)
         self.channel.close()
-        self._begun.close()
+        self._started_calls.close()
         try:
             self.zygote.wait(1.0)
         except subprocess.TimeoutExpired:
@@ -465,7 +469,7 @@ def _signal(worker: WorkerProcess, signum: int) -> None:
             os.kill(worker.pid, signum)
 
 
-def _two_pipes(starting: int) -> tuple[tuple[int, int], tuple[int, int]]:
+def _output_pipes(starting: int) -> tuple[tuple[int, int], tuple[int, int]]:
     """Create a worker's stdout and stderr pipes, or raise OSError if descriptors are scarce."""
     first = os.pipe()
     try:

@@ -23,62 +23,62 @@ _CLUSTERS_MAX = 8
 
 
 @frozen
-class Member:
+class RaftMember:
     """A voter or a learner. `address` is the address of the node that runs it."""
 
     voter_id: bytes
     address: str
-    votes: bool
+    is_voter: bool
 
 
 @dataclass(frozen=True)
-class Group:
+class Configuration:
     """An immutable set of members. Derived values are cached because every message needs them."""
 
-    members: tuple[Member, ...] = ()
-    clusters: tuple[bytes, ...] = ()
+    members: tuple[RaftMember, ...] = ()
+    cluster_ids: tuple[bytes, ...] = ()
     """The cluster's id, followed by the ids of the clusters from which its tables descend."""
 
     @cached_property
     def voters(self) -> frozenset[bytes]:
         """The ids of the voting members."""
-        return frozenset(member.voter_id for member in self.members if member.votes)
+        return frozenset(member.voter_id for member in self.members if member.is_voter)
 
     @cached_property
     def addresses(self) -> Mapping[bytes, str]:
         """The address of each member, by id."""
         return {member.voter_id: member.address for member in self.members}
 
-    def with_member(self, member: Member) -> Group:
+    def with_member(self, member: RaftMember) -> Configuration:
         """Return a copy with this member added or updated."""
         others = [other for other in self.members if other.voter_id != member.voter_id]
-        return Group((*others, member), self.clusters)
+        return Configuration((*others, member), self.cluster_ids)
 
-    def without(self, voter_id: bytes) -> Group:
+    def without(self, voter_id: bytes) -> Configuration:
         """Return a copy without this member."""
         others = tuple(member for member in self.members if member.voter_id != voter_id)
-        return Group(others, self.clusters)
+        return Configuration(others, self.cluster_ids)
 
-    def begun_by(self, voter_id: bytes) -> Group:
+    def as_new_cluster(self, voter_id: bytes) -> Configuration:
         """Return a copy for a new cluster that this voter founds from the present tables."""
-        ancestors = tuple(cluster_id for cluster_id in self.clusters if cluster_id != voter_id)
-        return Group(self.members, (voter_id, *ancestors)[:_CLUSTERS_MAX])
+        ancestors = tuple(cluster_id for cluster_id in self.cluster_ids if cluster_id != voter_id)
+        return Configuration(self.members, (voter_id, *ancestors)[:_CLUSTERS_MAX])
 
     def pack(self) -> bytes:
         """Serialize the configuration as the value of its row."""
-        rows = [(member.voter_id, member.address, member.votes) for member in self.members]
-        return packb((self.clusters, rows))
+        rows = [(member.voter_id, member.address, member.is_voter) for member in self.members]
+        return packb((self.cluster_ids, rows))
 
     @classmethod
-    def unpack(cls, packed: bytes) -> Group:
+    def unpack(cls, packed: bytes) -> Configuration:
         """Parse the output of pack(), or the older format that has no cluster ids."""
         fields = unpackb(packed)
         has_id = len(fields) == 2 and all(type(item) is bytes for item in fields[0])
         cluster_ids, rows = fields if has_id else ((), fields)
-        return cls(tuple(Member(*row) for row in rows), tuple(cluster_ids))
+        return cls(tuple(RaftMember(*row) for row in rows), tuple(cluster_ids))
 
 
-def goes_on(clusters: Sequence[bytes], other: Sequence[bytes]) -> bool:
+def descends_from(clusters: Sequence[bytes], other: Sequence[bytes]) -> bool:
     """Return whether a cluster is the other cluster, or was founded from its tables.
 
     Both arguments have the form of Configuration.cluster_ids. A cluster without an id matches every
@@ -87,7 +87,7 @@ def goes_on(clusters: Sequence[bytes], other: Sequence[bytes]) -> bool:
     return not clusters or not other or other[0] in clusters
 
 
-def foreign(clusters: Sequence[bytes], own: Sequence[bytes]) -> str:
+def cluster_mismatch_text(clusters: Sequence[bytes], own: Sequence[bytes]) -> str:
     """Return the error text for a node whose own tables belong to another cluster."""
     return (
         f"the cluster there is {clusters[0].hex()}, and the tables here are those of cluster"
@@ -96,15 +96,15 @@ def foreign(clusters: Sequence[bytes], own: Sequence[bytes]) -> str:
     )
 
 
-def votes_wanted(members: int) -> int:
+def target_voter_count(members: int) -> int:
     """Return how many of this many members should vote: one, three or five."""
     count = min(VOTERS_MAX, members)
     return count - (count % 2 == 0)
 
 
-def next_group(
-    config: Group, leader: bytes, ready: Set[bytes], unreachable: Set[bytes] = frozenset()
-) -> Group | None:
+def next_configuration(
+    config: Configuration, leader: bytes, ready: Set[bytes], unreachable: Set[bytes] = frozenset()
+) -> Configuration | None:
     """Return the configuration after the next single-member change, or None if none is needed.
 
     Args:
@@ -115,30 +115,30 @@ def next_group(
             a learner is ready to replace it.
     """
     for member in config.members:
-        if not member.votes and member.voter_id in ready:
+        if not member.is_voter and member.voter_id in ready:
             for other in config.members:
                 if other.address == member.address and other.voter_id != member.voter_id:
                     # The member lost its disk and came back with a new id.
                     return config.without(other.voter_id)
-    voters = [member for member in config.members if member.votes]
+    voters = [member for member in config.members if member.is_voter]
     ready_learners = [
-        member for member in config.members if not member.votes and member.voter_id in ready
+        member for member in config.members if not member.is_voter and member.voter_id in ready
     ]
-    target = votes_wanted(len(voters) + len(ready_learners))
+    target = target_voter_count(len(voters) + len(ready_learners))
     for member in voters:
         if ready_learners and member.voter_id in unreachable:
-            return config.with_member(Member(member.voter_id, member.address, votes=False))
+            return config.with_member(RaftMember(member.voter_id, member.address, is_voter=False))
     if len(voters) < target:
         return config.with_member(
-            Member(ready_learners[0].voter_id, ready_learners[0].address, votes=True)
+            RaftMember(ready_learners[0].voter_id, ready_learners[0].address, is_voter=True)
         )
     # A learner that only lags will soon be promoted. Until then keep the extra voter, so that every
     # write is on two disks and not only on the leader's.
     has_lagging_learner = any(
-        not member.votes and member.voter_id not in unreachable for member in config.members
+        not member.is_voter and member.voter_id not in unreachable for member in config.members
     )
     if len(voters) > target and not has_lagging_learner:
         others = [member for member in voters if member.voter_id != leader]
         demoted = next((member for member in others if member.voter_id not in ready), others[-1])
-        return config.with_member(Member(demoted.voter_id, demoted.address, votes=False))
+        return config.with_member(RaftMember(demoted.voter_id, demoted.address, is_voter=False))
     return None

@@ -13,13 +13,13 @@ from zray._records import frozen
 
 VOTER_ID_BYTES = 8
 
-ENTRY = 1
+ENTRY_NORMAL = 1
 """The kind of an entry that changes the GCS tables."""
 
-VOTE = 2
+HARD_STATE = 2
 """The kind of a write-ahead log record that holds a HardState instead of an entry."""
 
-VOTERS = 3
+ENTRY_CONF_CHANGE = 3
 """The kind of an entry that also changes the configuration. The new configuration applies as soon
 as the entry is in the log, even before it is committed."""
 
@@ -31,18 +31,18 @@ class LogEntry:
     index: int
     body: bytes
     term: int = 0
-    kind: int = ENTRY
+    kind: int = ENTRY_NORMAL
 
 
 @frozen
-class Vote:
+class HardState:
     """The Raft state that must survive a restart: the current term and the vote (b"": none)."""
 
     term: int = 0
-    voter: bytes = b""
+    voted_for: bytes = b""
 
 
-class Entries:
+class RaftLog:
     """The entries that follow the last compacted one.
 
     Args:
@@ -51,76 +51,80 @@ class Entries:
     """
 
     def __init__(self, index: int, term: int) -> None:
-        self._kept: list[LogEntry] = []
-        self.restart(index, term)
+        self._entries: list[LogEntry] = []
+        self.reset(index, term)
 
-    def restart(self, index: int, term: int) -> None:
+    def reset(self, index: int, term: int) -> None:
         """Drop all entries and treat the entry at `index` as the last compacted one."""
-        self._kept.clear()
-        self._before, self._before_term = index, term
+        self._entries.clear()
+        self._compacted_index, self._compacted_term = index, term
         self.nbytes = 0
 
     @property
-    def before(self) -> int:
+    def compacted_index(self) -> int:
         """The index of the last entry that is no longer in memory."""
-        return self._before
+        return self._compacted_index
 
     @property
-    def last(self) -> int:
-        return self._before + len(self._kept)
+    def last_index(self) -> int:
+        return self._compacted_index + len(self._entries)
 
     @property
     def last_term(self) -> int:
-        return self._kept[-1].term if self._kept else self._before_term
+        return self._entries[-1].term if self._entries else self._compacted_term
 
     def term_at(self, index: int) -> int | None:
         """Return the term of an entry, or None if the log does not have it."""
-        if index == self._before:
-            return self._before_term
-        offset = index - self._before - 1
-        return self._kept[offset].term if 0 <= offset < len(self._kept) else None
+        if index == self._compacted_index:
+            return self._compacted_term
+        offset = index - self._compacted_index - 1
+        return self._entries[offset].term if 0 <= offset < len(self._entries) else None
 
-    def since(self, index: int, nbytes_max: int | None = None) -> list[LogEntry]:
+    def entries_after(self, index: int, nbytes_max: int | None = None) -> list[LogEntry]:
         """Return the entries after `index`, stopping once they total `nbytes_max`."""
-        start = index - self._before
+        start = index - self._compacted_index
         if nbytes_max is None:
-            return self._kept[start:]
+            return self._entries[start:]
         end, size = start, 0
-        while end < len(self._kept) and (end == start or size < nbytes_max):
-            size += len(self._kept[end].body)
+        while end < len(self._entries) and (end == start or size < nbytes_max):
+            size += len(self._entries[end].body)
             end += 1
-        return self._kept[start:end]
+        return self._entries[start:end]
 
     def append(self, entries: Sequence[LogEntry]) -> None:
-        assert not entries or entries[0].index == self.last + 1, (
+        assert not entries or entries[0].index == self.last_index + 1, (
             "the new entries would leave a gap in the log"
         )
-        self._kept += entries
+        self._entries += entries
         self.nbytes += sum(len(entry.body) for entry in entries)
 
-    def cut(self, index: int) -> None:
+    def truncate(self, index: int) -> None:
         """Delete the entries from `index` on, because they conflict with the leader's."""
-        start = index - self._before - 1
-        self.nbytes -= sum(len(entry.body) for entry in self._kept[start:])
-        del self._kept[start:]
+        start = index - self._compacted_index - 1
+        self.nbytes -= sum(len(entry.body) for entry in self._entries[start:])
+        del self._entries[start:]
 
-    def forget(self, index: int, nbytes_max: int) -> None:
+    def compact(self, index: int, nbytes_max: int) -> None:
         """Drop the oldest entries, at most up to `index`, if the log exceeds `nbytes_max`."""
         if self.nbytes <= nbytes_max:
             return
         # Drop a quarter at a time, because deleting from the front of a list moves all other items.
         count = 0
-        while count < index - self._before and self.nbytes > nbytes_max * 3 // 4:
-            self.nbytes -= len(self._kept[count].body)
+        while count < index - self._compacted_index and self.nbytes > nbytes_max * 3 // 4:
+            self.nbytes -= len(self._entries[count].body)
             count += 1
         if count:
-            self._before, self._before_term = self._before + count, self._kept[count - 1].term
-            del self._kept[:count]
+            self._compacted_index, self._compacted_term = (
+                self._compacted_index + count,
+                self._entries[count - 1].term,
+            )
+            del self._entries[:count]
 
     def check(self) -> None:
         """Raise AssertionError if an invariant is violated."""
-        assert self.nbytes == sum(len(entry.body) for entry in self._kept)
+        assert self.nbytes == sum(len(entry.body) for entry in self._entries)
         assert all(
-            entry.index == self._before + offset for offset, entry in enumerate(self._kept, 1)
+            entry.index == self._compacted_index + offset
+            for offset, entry in enumerate(self._entries, 1)
         )
-        assert all(earlier.term <= later.term for earlier, later in pairwise(self._kept))
+        assert all(earlier.term <= later.term for earlier, later in pairwise(self._entries))

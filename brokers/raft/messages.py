@@ -29,17 +29,27 @@ from zray.errors import RemoteProtocolError
 from zray.protocol.packing import packb, unpack_plain
 from zray.protocol.validators import Check, is_count, is_flag, list_of, or_none
 
-from .log import ENTRY, VOTER_ID_BYTES, VOTERS
+from .log import ENTRY_CONF_CHANGE, ENTRY_NORMAL, VOTER_ID_BYTES
 
 VERSION = 2
 
-ASK, GIVEN, BEAT, HEARD, APPEND, APPENDED, LEAD, PAGE, PAGE_TAKEN = range(1, 10)
-ANSWERS = frozenset((HEARD, APPENDED, PAGE_TAKEN))
+(
+    REQUEST_VOTE,
+    VOTE_RESPONSE,
+    HEARTBEAT,
+    HEARTBEAT_RESPONSE,
+    APPEND_ENTRIES,
+    APPEND_ENTRIES_RESPONSE,
+    TIMEOUT_NOW,
+    INSTALL_SNAPSHOT,
+    INSTALL_SNAPSHOT_RESPONSE,
+) = range(1, 10)
+RESPONSES = frozenset((HEARTBEAT_RESPONSE, APPEND_ENTRIES_RESPONSE, INSTALL_SNAPSHOT_RESPONSE))
 """The kinds that a follower sends only to its leader."""
 
 
 @frozen
-class VoterMessage:
+class RaftMessage:
     """A Raft message with the routing fields that it has on the wire."""
 
     sender: bytes
@@ -48,10 +58,10 @@ class VoterMessage:
     term: int
     kind: int
     fields: list[Any]
-    clusters: Sequence[bytes] = ()
+    cluster_ids: Sequence[bytes] = ()
 
 
-def _index(value: Any) -> bool:
+def _is_match_index(value: Any) -> bool:
     return type(value) is int and -1 <= value < 1 << 62
 
 
@@ -59,7 +69,7 @@ def _is_entry(row: Any) -> bool:
     if type(row) is not list or len(row) != 3:
         return False
     term, kind, body = row
-    return is_count(term) and kind in (ENTRY, VOTERS) and type(body) is bytes
+    return is_count(term) and kind in (ENTRY_NORMAL, ENTRY_CONF_CHANGE) and type(body) is bytes
 
 
 def _is_snapshot_row(row: Any) -> bool:
@@ -93,25 +103,28 @@ _rows = list_of(_is_snapshot_row)
 _changes = or_none(list_of(_is_change))
 
 _FIELDS: dict[int, tuple[str, tuple[Check, ...]]] = {
-    ASK: ("REQUEST_VOTE", (is_flag, is_count, is_count, is_flag)),
-    GIVEN: ("VOTE_RESPONSE", (is_flag, is_flag)),
-    BEAT: ("HEARTBEAT", (is_count, is_count)),
-    HEARD: ("HEARTBEAT_RESPONSE", (is_count,)),
-    APPEND: ("APPEND_ENTRIES", (is_count, is_count, is_count, is_count, _entries)),
-    APPENDED: ("APPEND_ENTRIES_RESPONSE", (is_flag, _index, is_count)),
-    LEAD: ("TIMEOUT_NOW", ()),
-    PAGE: ("INSTALL_SNAPSHOT", (is_count, is_count, is_count, is_count, _rows, _changes)),
-    PAGE_TAKEN: ("INSTALL_SNAPSHOT_RESPONSE", (is_count,)),
+    REQUEST_VOTE: ("REQUEST_VOTE", (is_flag, is_count, is_count, is_flag)),
+    VOTE_RESPONSE: ("VOTE_RESPONSE", (is_flag, is_flag)),
+    HEARTBEAT: ("HEARTBEAT", (is_count, is_count)),
+    HEARTBEAT_RESPONSE: ("HEARTBEAT_RESPONSE", (is_count,)),
+    APPEND_ENTRIES: ("APPEND_ENTRIES", (is_count, is_count, is_count, is_count, _entries)),
+    APPEND_ENTRIES_RESPONSE: ("APPEND_ENTRIES_RESPONSE", (is_flag, _is_match_index, is_count)),
+    TIMEOUT_NOW: ("TIMEOUT_NOW", ()),
+    INSTALL_SNAPSHOT: (
+        "INSTALL_SNAPSHOT",
+        (is_count, is_count, is_count, is_count, _rows, _changes),
+    ),
+    INSTALL_SNAPSHOT_RESPONSE: ("INSTALL_SNAPSHOT_RESPONSE", (is_count,)),
 }
 
 
-def pack_voter_message(message: VoterMessage) -> bytes:
+def pack_raft_message(message: RaftMessage) -> bytes:
     """Serialize a message into one frame."""
-    header = (message.sender, message.address, message.to, message.clusters)
+    header = (message.sender, message.address, message.to, message.cluster_ids)
     return packb((VERSION, *header, message.term, message.kind, *message.fields))
 
 
-def unpack_voter_message(frame: bytes) -> VoterMessage:
+def unpack_raft_message(frame: bytes) -> RaftMessage:
     """Parse and validate a frame.
 
     Raises:
@@ -138,4 +151,4 @@ def unpack_voter_message(frame: bytes) -> VoterMessage:
     for position, field in enumerate(fields):
         if not checks[position](field):
             raise RemoteProtocolError(f"{name} with a malformed field {position}")
-    return VoterMessage(sender, address, to, term, kind, fields, tuple(cluster_ids))
+    return RaftMessage(sender, address, to, term, kind, fields, tuple(cluster_ids))

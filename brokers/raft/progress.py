@@ -16,7 +16,7 @@ RESEND_BYTES_PER_S = 16 << 20
 
 
 @define
-class Follower:
+class Progress:
     """The replication state of one follower.
 
     `match_index` is the index up to which the follower's log matches the leader's. `sent_index` is
@@ -24,33 +24,33 @@ class Follower:
     that the follower has acknowledged.
     """
 
-    sent: int
-    heard_at: float
-    has: int = 0
-    round: int = 0
-    is_known: bool = False
+    sent_index: int
+    last_response_at: float
+    match_index: int = 0
+    read_round: int = 0
+    is_match_known: bool = False
     """Whether the follower has confirmed `match_index`. Until then the leader probes for it."""
     resend_at: float = 0.0
-    needs_copy: bool = False
+    needs_snapshot: bool = False
     is_disconnected: bool = False
     """Whether the follower's connection has closed since its last response."""
 
-    def was_sent(self, index: int, nbytes: int, now: float) -> None:
+    def on_sent(self, index: int, nbytes: int, now: float) -> None:
         """Record that entries up to `index` are in flight, and set the retransmission deadline."""
-        self.sent = index
+        self.sent_index = index
         self.resend_at = now + RESEND_S + nbytes / RESEND_BYTES_PER_S
 
-    def answered(self, match_index: int, read_round: int, now: float) -> None:
+    def on_acknowledged(self, match_index: int, read_round: int, now: float) -> None:
         """Record that the follower's log matches the leader's up to `match_index`."""
-        self.is_known = True
-        self.needs_copy = False
-        self.has = max(self.has, match_index)
-        self.sent = max(self.sent, self.has)
-        self.round = max(self.round, read_round)
-        self.heard_at = now
+        self.is_match_known = True
+        self.needs_snapshot = False
+        self.match_index = max(self.match_index, match_index)
+        self.sent_index = max(self.sent_index, self.match_index)
+        self.read_round = max(self.read_round, read_round)
+        self.last_response_at = now
 
 
-def majority_value(values: Iterable[float]) -> float:
+def quorum_value(values: Iterable[float]) -> float:
     """Return the highest value that a quorum has reached, given one value per voter."""
     ordered = sorted(values)
     return ordered[(len(ordered) - 1) // 2]

@@ -45,18 +45,27 @@ from typing import Any, Literal, NamedTuple
 
 from zray._records import frozen
 
-from .configuration import Group
-from .log import ENTRY, VOTERS, Entries, LogEntry, Vote
-from .messages import APPEND, APPENDED, ASK, BEAT, GIVEN, HEARD, LEAD, PAGE
-from .progress import Follower, majority_value
+from .configuration import Configuration
+from .log import ENTRY_CONF_CHANGE, ENTRY_NORMAL, HardState, LogEntry, RaftLog
+from .messages import (
+    APPEND_ENTRIES,
+    APPEND_ENTRIES_RESPONSE,
+    HEARTBEAT,
+    HEARTBEAT_RESPONSE,
+    INSTALL_SNAPSHOT,
+    REQUEST_VOTE,
+    TIMEOUT_NOW,
+    VOTE_RESPONSE,
+)
+from .progress import Progress, quorum_value
 
-BEAT_S = 0.1
+HEARTBEAT_INTERVAL_S = 0.1
 """The interval between the leader's heartbeats."""
 
-SILENT_S = 0.4
+ELECTION_TIMEOUT_S = 0.4
 """The minimum election timeout. Each follower picks a random one of up to twice this value."""
 
-HURRY_S = SILENT_S / 8
+PRE_VOTE_RETRY_S = ELECTION_TIMEOUT_S / 8
 """The initial backoff after a failed PreVote; it doubles with each attempt. It is short because the
 usual causes pass quickly: two voters campaigned at once, or the others had not yet noticed that the
 leader was gone."""
@@ -64,10 +73,10 @@ leader was gone."""
 APPEND_BYTES_MAX = 1 << 20
 """An APPEND_ENTRIES message ends with the entry that reaches this size."""
 
-NO_CHANGES = b"\x90"
+NOOP = b"\x90"
 """The body of the entry with which a leader starts its term: an empty msgpack list."""
 
-NO_LOG = -1
+NEEDS_SNAPSHOT = -1
 """The match index that a follower reports if it needs a snapshot."""
 
 Role = Literal["follower", "trial", "candidate", "leader"]
@@ -75,7 +84,7 @@ Role = Literal["follower", "trial", "candidate", "leader"]
 
 
 @frozen
-class Words:
+class Message:
     """An outgoing message to another member."""
 
     to: bytes
@@ -84,11 +93,11 @@ class Words:
     fields: list[Any]
 
 
-class _Configuration(NamedTuple):
+class _IndexedConfig(NamedTuple):
     """A configuration, and the index of the log entry from which it applies."""
 
     log_index: int
-    group: Group
+    config: Configuration
 
 
 class _LeadershipTransfer(NamedTuple):
@@ -98,7 +107,7 @@ class _LeadershipTransfer(NamedTuple):
     deadline: float
 
 
-class Consensus:
+class Raft:
     """The Raft state of one voter or learner.
 
     Args:
@@ -116,72 +125,74 @@ class Consensus:
     def __init__(
         self,
         voter_id: bytes,
-        log: Entries,
-        config: Group,
+        log: RaftLog,
+        config: Configuration,
         *,
-        group_of: Callable[[LogEntry], Group],
-        vote: Vote,
+        config_of_entry: Callable[[LogEntry], Configuration],
+        hard_state: HardState,
         now: float,
-        chance: Callable[[], float],
-        is_founded: bool,
+        random: Callable[[], float],
+        is_initialized: bool,
     ) -> None:
-        self.me = voter_id
-        self._entries = log
-        self._group_of = group_of
-        self._chance = chance
-        self.is_founded = is_founded
+        self.voter_id = voter_id
+        self._log = log
+        self._config_of_entry = config_of_entry
+        self._random = random
+        self.is_initialized = is_initialized
         """Whether this member can accept entries without first installing a snapshot."""
-        self._groups = [_Configuration(log.before, config)]
+        self._configs = [_IndexedConfig(log.compacted_index, config)]
         """The configurations in log order. The last one is in force."""
-        self._add_groups(log.since(log.before))
-        self.term, self._voted_for = vote.term, vote.voter
-        self._has_new_vote = False
-        self.committed = log.before
-        self._saved = log.last
+        self._append_configs(log.entries_after(log.compacted_index))
+        self.term, self._voted_for = hard_state.term, hard_state.voted_for
+        self._is_hard_state_dirty = False
+        self.commit_index = log.compacted_index
+        self._stable_index = log.last_index
         self.role: Role = "follower"
         self.leader = b""
-        self._heard_at = float("-inf")
-        self._given: dict[bytes, bool] = {}
-        self.followers: dict[bytes, Follower] = {}
-        self.round = 0
+        self._leader_contact_at = float("-inf")
+        self._votes: dict[bytes, bool] = {}
+        self.progress: dict[bytes, Progress] = {}
+        self.read_round = 0
         """The number of the last ReadIndex round that this member started as the leader."""
-        self._begins_at = 0
+        self._term_start_index = 0
         """The index of this leader's first entry. The leader may serve clients and change the
         configuration once that entry is committed."""
-        self._heir: _LeadershipTransfer | None = None
-        self._messages: list[Words] = []
-        self._answers: list[Words] = []
+        self._transfer: _LeadershipTransfer | None = None
+        self._messages: list[Message] = []
+        self._messages_after_sync: list[Message] = []
         # After a restart, the former leader or candidate campaigns at once: it is unlikely that
         # another voter leads.
-        campaigns_at_once = self._voted_for == voter_id or self.is_alone
-        self._asks_at = now if campaigns_at_once else self._patience(now)
-        self._pause_s = HURRY_S
+        campaigns_at_once = self._voted_for == voter_id or self.is_sole_voter
+        self._election_deadline = now if campaigns_at_once else self._random_election_deadline(now)
+        self._pre_vote_backoff_s = PRE_VOTE_RETRY_S
         """The minimum wait before the next PreVote."""
-        self._tries_until = now
+        self._tie_break_until = now
         """Until this time, this pre-candidate breaks ties with other pre-candidates."""
-        self._beats_at = now
+        self._heartbeat_deadline = now
 
-    def _patience(self, now: float) -> float:
-        return now + SILENT_S * (1 + self._chance())
+    def _random_election_deadline(self, now: float) -> float:
+        return now + ELECTION_TIMEOUT_S * (1 + self._random())
 
     # -- configuration ---------------------------------------------------------------------------
 
     @property
-    def group(self) -> Group:
+    def config(self) -> Configuration:
         """The configuration in force, which may be uncommitted."""
-        return self._groups[-1].group
+        return self._configs[-1].config
 
     @property
-    def committed_group(self) -> Group:
+    def committed_config(self) -> Configuration:
         """The last committed configuration."""
-        index, last = self._groups[-1]
-        if index <= self.committed:
+        index, last = self._configs[-1]
+        if index <= self.commit_index:
             return last
-        return next(config for index, config in reversed(self._groups) if index <= self.committed)
+        return next(
+            config for index, config in reversed(self._configs) if index <= self.commit_index
+        )
 
     @property
-    def is_alone(self) -> bool:
-        return self.group.voters == {self.me}
+    def is_sole_voter(self) -> bool:
+        return self.config.voters == {self.voter_id}
 
     @property
     def _may_campaign(self) -> bool:
@@ -190,93 +201,93 @@ class Consensus:
         A voter that an uncommitted entry removes or demotes still may, without counting its own
         vote: it can be the only one that has that entry (Raft thesis, section 4.2.2).
         """
-        index, config = self._groups[-1]
-        return self.me in config.voters or (
-            index > self.committed and self.me in self._groups[-2].group.voters
+        index, config = self._configs[-1]
+        return self.voter_id in config.voters or (
+            index > self.commit_index and self.voter_id in self._configs[-2].config.voters
         )
 
-    def unresponsive(self, config: Group, now: float) -> list[bytes]:
+    def unresponsive(self, config: Configuration, now: float) -> list[bytes]:
         """Return the unresponsive voters of `config`, or [] if the others form a quorum."""
-        live = {self.me} | {
+        live = {self.voter_id} | {
             voter
-            for voter, progress in self.followers.items()
-            if progress.is_known
+            for voter, progress in self.progress.items()
+            if progress.is_match_known
             and not progress.is_disconnected
-            and progress.heard_at >= now - 2 * SILENT_S
+            and progress.last_response_at >= now - 2 * ELECTION_TIMEOUT_S
         }
         has_quorum = len(config.voters & live) > len(config.voters) // 2
         return [] if has_quorum else sorted(config.voters - live)
 
-    def _add_groups(self, entries: list[LogEntry]) -> None:
+    def _append_configs(self, entries: list[LogEntry]) -> None:
         for entry in entries:
-            if entry.kind == VOTERS:
-                self._groups.append(_Configuration(entry.index, self._group_of(entry)))
+            if entry.kind == ENTRY_CONF_CHANGE:
+                self._configs.append(_IndexedConfig(entry.index, self._config_of_entry(entry)))
 
-    def _follow_group(self, now: float) -> None:
+    def _update_progress(self, now: float) -> None:
         """Keep one Progress for each other member of the configuration."""
-        others = self.group.addresses.keys() - {self.me}
-        for voter in self.followers.keys() - others:
-            del self.followers[voter]
-        for voter in sorted(others - self.followers.keys()):
-            self.followers[voter] = Follower(sent=self._entries.last, heard_at=now)
+        others = self.config.addresses.keys() - {self.voter_id}
+        for voter in self.progress.keys() - others:
+            del self.progress[voter]
+        for voter in sorted(others - self.progress.keys()):
+            self.progress[voter] = Progress(sent_index=self._log.last_index, last_response_at=now)
 
     # -- outgoing messages and persistence -------------------------------------------------------
 
-    def take_messages(self) -> list[Words]:
+    def take_messages(self) -> list[Message]:
         """Return the messages that can be sent before the disk write.
 
         They are held back while the hard state is not on disk, because this member could reuse the
         term after a crash.
         """
-        if self._has_new_vote:
+        if self._is_hard_state_dirty:
             return []
         messages, self._messages = self._messages, []
         return messages
 
-    def take_answers(self) -> list[Words]:
+    def take_messages_after_sync(self) -> list[Message]:
         """Return the messages that may be sent only once the result of unstable() is on disk."""
-        messages, self._answers = self._answers, []
+        messages, self._messages_after_sync = self._messages_after_sync, []
         return messages
 
-    def not_saved(self) -> None:
+    def discard_messages(self) -> None:
         """Discard the outgoing messages after a failed disk write.
 
         They would otherwise accumulate for as long as the disk is full. The other members
         retransmit.
         """
-        self._messages, self._answers = [], []
+        self._messages, self._messages_after_sync = [], []
 
-    def to_save(self) -> tuple[list[LogEntry], Vote | None]:
+    def unstable(self) -> tuple[list[LogEntry], HardState | None]:
         """Return the entries and the hard state that are not yet on disk; see mark_stable()."""
-        hard_state = Vote(self.term, self._voted_for) if self._has_new_vote else None
-        return self._entries.since(self._saved), hard_state
+        hard_state = HardState(self.term, self._voted_for) if self._is_hard_state_dirty else None
+        return self._log.entries_after(self._stable_index), hard_state
 
-    def saved(self) -> None:
+    def mark_stable(self) -> None:
         """Record that the result of unstable() is on disk."""
-        self._saved = self._entries.last
-        self._has_new_vote = False
+        self._stable_index = self._log.last_index
+        self._is_hard_state_dirty = False
         if self.role == "leader":
-            self._advance()
+            self._maybe_commit()
 
     @property
-    def settled(self) -> int:
+    def applicable_index(self) -> int:
         """The last index that is both committed and on this disk, and so may be applied."""
-        return min(self.committed, self._saved)
+        return min(self.commit_index, self._stable_index)
 
     def withdraw(self, now: float) -> None:
         """Withdraw proposed entries that could not be written. None of them may have been sent."""
-        self._cut(self._saved + 1)
-        self._follow_group(now)
+        self._truncate(self._stable_index + 1)
+        self._update_progress(now)
 
-    def committed_alone(self) -> None:
+    def on_direct_commit(self) -> None:
         """Record that the store committed an entry directly, as this is the only member."""
-        self.committed = self._saved = self._entries.last
+        self.commit_index = self._stable_index = self._log.last_index
 
-    def _answer(self, to: bytes, kind: int, *fields: Any) -> None:
-        self._answers.append(Words(to, self.term, kind, list(fields)))
+    def _send_after_sync(self, to: bytes, kind: int, *fields: Any) -> None:
+        self._messages_after_sync.append(Message(to, self.term, kind, list(fields)))
 
-    def _say(self, to: bytes, kind: int, *fields: Any) -> None:
-        self._messages.append(Words(to, self.term, kind, list(fields)))
+    def _send(self, to: bytes, kind: int, *fields: Any) -> None:
+        self._messages.append(Message(to, self.term, kind, list(fields)))
 
     # -- leader election -------------------------------------------------------------------------
 
@@ -284,346 +295,372 @@ class Consensus:
         """Run the timers. Pass received messages to step() first: they may prevent a timeout."""
         if self.role == "leader":
             self._tick_leader(now)
-        elif now >= self._asks_at:
-            self._ask_for_votes(now, is_trial=True)
+        elif now >= self._election_deadline:
+            self._campaign(now, pre_vote=True)
 
     @property
-    def due_at(self) -> float:
+    def next_deadline(self) -> float:
         """The time at which tick() must next be called."""
         if self.role == "leader":
-            return self._beats_at if self.followers else float("inf")
-        return self._asks_at if self._may_campaign else float("inf")
+            return self._heartbeat_deadline if self.progress else float("inf")
+        return self._election_deadline if self._may_campaign else float("inf")
 
-    def _enter(self, term: int, voted_for: bytes = b"") -> None:
+    def _set_hard_state(self, term: int, voted_for: bytes = b"") -> None:
         """Advance to a later term, or record the vote of the current term."""
         if (term, voted_for) == (self.term, self._voted_for):
             return  # A voter that is known under two addresses receives each request twice.
         self.term, self._voted_for = term, voted_for
-        self._has_new_vote = True
+        self._is_hard_state_dirty = True
 
-    def _follow(self, leader: bytes, now: float) -> None:
+    def _become_follower(self, leader: bytes, now: float) -> None:
         self.role = "follower"
         self.leader = leader
-        self._heir = None
-        self.followers.clear()
-        self._asks_at = self._patience(now)
+        self._transfer = None
+        self.progress.clear()
+        self._election_deadline = self._random_election_deadline(now)
 
-    def _ask_for_votes(self, now: float, *, is_trial: bool, is_called: bool = False) -> None:
+    def _campaign(self, now: float, *, pre_vote: bool, force: bool = False) -> None:
         # A real vote needs a disk write, which may be slow. A candidate that retried too soon would
         # miss the responses.
-        timeout_s = self._pause_s if is_trial else SILENT_S
-        self._asks_at = now + timeout_s * (1 + self._chance())
-        if is_trial:
-            self._tries_until = now + HURRY_S
-            self._pause_s = min(2 * self._pause_s, SILENT_S)
+        timeout_s = self._pre_vote_backoff_s if pre_vote else ELECTION_TIMEOUT_S
+        self._election_deadline = now + timeout_s * (1 + self._random())
+        if pre_vote:
+            self._tie_break_until = now + PRE_VOTE_RETRY_S
+            self._pre_vote_backoff_s = min(2 * self._pre_vote_backoff_s, ELECTION_TIMEOUT_S)
         if not self._may_campaign:
             return
         self.leader = b""
-        self.role = "trial" if is_trial else "candidate"
-        if not is_trial:
-            self._enter(self.term + 1, self.me)
-        term = self.term + is_trial
-        self._given = {self.me: True}
-        fields = [is_trial, self._entries.last, self._entries.last_term, is_called]
-        for voter in sorted(self.group.voters - {self.me}):
-            self._answers.append(Words(voter, term, ASK, fields))
+        self.role = "trial" if pre_vote else "candidate"
+        if not pre_vote:
+            self._set_hard_state(self.term + 1, self.voter_id)
+        term = self.term + pre_vote
+        self._votes = {self.voter_id: True}
+        fields = [pre_vote, self._log.last_index, self._log.last_term, force]
+        for voter in sorted(self.config.voters - {self.voter_id}):
+            self._messages_after_sync.append(Message(voter, term, REQUEST_VOTE, fields))
         self._count_votes(now)
 
     def _count_votes(self, now: float) -> None:
-        voters = self.group.voters
+        voters = self.config.voters
         quorum = len(voters) // 2 + 1
-        granted = sum(self._given.get(voter, False) for voter in voters)
-        rejected = sum(not self._given.get(voter, True) for voter in voters)
+        granted = sum(self._votes.get(voter, False) for voter in voters)
+        rejected = sum(not self._votes.get(voter, True) for voter in voters)
         if granted >= quorum:
             if self.role == "trial":
-                self._ask_for_votes(now, is_trial=False)
+                self._campaign(now, pre_vote=False)
             else:
-                self._lead(now)
+                self._become_leader(now)
         elif rejected >= quorum:
-            self._follow(b"", now)
+            self._become_follower(b"", now)
         elif rejected == quorum - 1 and self.role == "candidate":
             # Split vote: with the former leader gone, neither candidate can win. Retry early.
-            self._asks_at = min(self._asks_at, now + self._pause_s * (1 + self._chance()))
+            self._election_deadline = min(
+                self._election_deadline, now + self._pre_vote_backoff_s * (1 + self._random())
+            )
 
-    def _asked(self, sender: bytes, term: int, fields: list[Any], now: float) -> None:
+    def _handle_request_vote(self, sender: bytes, term: int, fields: list[Any], now: float) -> None:
         pre_vote, last_log_index, last_log_term, force = fields
         has_live_leader = self.role == "leader" or (
-            self.leader not in (b"", sender) and now - self._heard_at < SILENT_S
+            self.leader not in (b"", sender) and now - self._leader_contact_at < ELECTION_TIMEOUT_S
         )
         if has_live_leader and not force:
             return
         if term > self.term and not pre_vote:
-            self._enter(term)
-            self._follow(b"", now)
-        can_vote = term > self.term if pre_vote else self._is_free_for(sender, term)
+            self._set_hard_state(term)
+            self._become_follower(b"", now)
+        can_vote = term > self.term if pre_vote else self._can_vote_for(sender, term)
         granted = can_vote and (last_log_term, last_log_index) >= (
-            self._entries.last_term,
-            self._entries.last,
+            self._log.last_term,
+            self._log.last_index,
         )
-        if granted and pre_vote and self.role == "trial" and now < self._tries_until:
+        if granted and pre_vote and self.role == "trial" and now < self._tie_break_until:
             # Both would win the PreVote and then split the vote, so one of them yields.
-            own_rank = (self._entries.last_term, self._entries.last, self.me)
+            own_rank = (self._log.last_term, self._log.last_index, self.voter_id)
             granted = (last_log_term, last_log_index, sender) > own_rank
             self.role = "follower" if granted else "trial"
         if granted and not pre_vote:
-            self._enter(term, sender)
-            self._asks_at = self._patience(now)
+            self._set_hard_state(term, sender)
+            self._election_deadline = self._random_election_deadline(now)
         response = [pre_vote, granted]
-        self._answers.append(Words(sender, term if granted else self.term, GIVEN, response))
+        self._messages_after_sync.append(
+            Message(sender, term if granted else self.term, VOTE_RESPONSE, response)
+        )
 
-    def _is_free_for(self, sender: bytes, term: int) -> bool:
+    def _can_vote_for(self, sender: bytes, term: int) -> bool:
         return term == self.term and self._voted_for in (b"", sender) and self.role != "leader"
 
     # -- incoming messages -----------------------------------------------------------------------
 
-    def received(self, sender: bytes, term: int, kind: int, fields: list[Any], now: float) -> None:
+    def step(self, sender: bytes, term: int, kind: int, fields: list[Any], now: float) -> None:
         """Process a message from another member."""
-        if kind == ASK:
-            self._asked(sender, term, fields, now)
+        if kind == REQUEST_VOTE:
+            self._handle_request_vote(sender, term, fields, now)
             return
-        is_from_leader = kind in (BEAT, APPEND, PAGE, LEAD)
-        if term > self.term and not (kind == GIVEN and all(fields)):
-            self._enter(term)
-            self._follow(sender if is_from_leader else b"", now)
+        is_from_leader = kind in (HEARTBEAT, APPEND_ENTRIES, INSTALL_SNAPSHOT, TIMEOUT_NOW)
+        if term > self.term and not (kind == VOTE_RESPONSE and all(fields)):
+            self._set_hard_state(term)
+            self._become_follower(sender if is_from_leader else b"", now)
         elif term < self.term:
             if is_from_leader:
-                self._answer(sender, HEARD, 0)  # The higher term makes the stale leader step down.
+                # The higher term makes the stale leader step down.
+                self._send_after_sync(sender, HEARTBEAT_RESPONSE, 0)
             return
         if is_from_leader:
             if self.role != "follower" or self.leader != sender:
-                self._follow(sender, now)
-            self._heard_at, self._asks_at = now, self._patience(now)
-            self._pause_s = HURRY_S
-            self._obey(sender, kind, fields, now)
-        elif kind == GIVEN:
+                self._become_follower(sender, now)
+            self._leader_contact_at, self._election_deadline = (
+                now,
+                self._random_election_deadline(now),
+            )
+            self._pre_vote_backoff_s = PRE_VOTE_RETRY_S
+            self._handle_leader_message(sender, kind, fields, now)
+        elif kind == VOTE_RESPONSE:
             pre_vote, granted = fields
             if self.role == ("trial" if pre_vote else "candidate"):
-                self._given[sender] = granted
+                self._votes[sender] = granted
                 self._count_votes(now)
-        elif self.role == "leader" and sender in self.followers:
-            self._take_answer(sender, kind, fields, now)
+        elif self.role == "leader" and sender in self.progress:
+            self._handle_response(sender, kind, fields, now)
 
-    def _obey(self, sender: bytes, kind: int, fields: list[Any], now: float) -> None:
-        if kind == BEAT:
+    def _handle_leader_message(
+        self, sender: bytes, kind: int, fields: list[Any], now: float
+    ) -> None:
+        if kind == HEARTBEAT:
             leader_commit, read_round = fields
-            self.committed = max(self.committed, min(leader_commit, self._entries.last))
-            self._answer(sender, HEARD, read_round)
-        elif kind == APPEND:
-            self._append(sender, *fields)
-        elif kind == LEAD:
-            self._ask_for_votes(now, is_trial=False, is_called=True)
+            self.commit_index = max(self.commit_index, min(leader_commit, self._log.last_index))
+            self._send_after_sync(sender, HEARTBEAT_RESPONSE, read_round)
+        elif kind == APPEND_ENTRIES:
+            self._handle_append_entries(sender, *fields)
+        elif kind == TIMEOUT_NOW:
+            self._campaign(now, pre_vote=False, force=True)
 
-    def lost(self, voter: bytes, now: float) -> None:
+    def on_disconnected(self, voter: bytes, now: float) -> None:
         """Handle a closed connection. If the peer was the leader, start an election early."""
-        if voter in self.followers:
-            self.followers[voter].is_disconnected = True
+        if voter in self.progress:
+            self.progress[voter].is_disconnected = True
         if voter == self.leader and self.role == "follower":
             self.leader = b""
-            self._asks_at = min(self._asks_at, now + SILENT_S / 4 * self._chance())
+            self._election_deadline = min(
+                self._election_deadline, now + ELECTION_TIMEOUT_S / 4 * self._random()
+            )
 
-    def _append(
+    def _handle_append_entries(
         self, sender: bytes, prev_log_index: int, prev_log_term: int, leader_commit: int, *rest: Any
     ) -> None:
         read_round, rows = rest
-        log = self._entries
+        log = self._log
         new_entries = [
             LogEntry(index, body, entry_term, kind)
             for index, (entry_term, kind, body) in enumerate(rows, prev_log_index + 1)
         ]
-        if prev_log_index < self.committed and self.is_founded:
+        if prev_log_index < self.commit_index and self.is_initialized:
             # Committed entries are identical on all members, so they need no check.
-            new_entries = new_entries[self.committed - prev_log_index :]
-        elif log.term_at(prev_log_index) != prev_log_term or not self.is_founded:
-            self._answer(sender, APPENDED, False, self._hint(prev_log_index), read_round)
+            new_entries = new_entries[self.commit_index - prev_log_index :]
+        elif log.term_at(prev_log_index) != prev_log_term or not self.is_initialized:
+            self._send_after_sync(
+                sender,
+                APPEND_ENTRIES_RESPONSE,
+                False,
+                self._conflict_hint(prev_log_index),
+                read_round,
+            )
             return
         for offset, entry in enumerate(new_entries):
             term = log.term_at(entry.index)
             if term == entry.term:
                 continue
             if term is not None:
-                self._cut(entry.index)
+                self._truncate(entry.index)
             log.append(new_entries[offset:])
-            self._add_groups(new_entries[offset:])
+            self._append_configs(new_entries[offset:])
             break
-        match_index = max(prev_log_index + len(rows), self.committed)
-        self.committed = max(self.committed, min(leader_commit, match_index))
-        self._answer(sender, APPENDED, True, match_index, read_round)
+        match_index = max(prev_log_index + len(rows), self.commit_index)
+        self.commit_index = max(self.commit_index, min(leader_commit, match_index))
+        self._send_after_sync(sender, APPEND_ENTRIES_RESPONSE, True, match_index, read_round)
 
-    def _hint(self, prev_log_index: int) -> int:
+    def _conflict_hint(self, prev_log_index: int) -> int:
         """Return the last index at which the logs may match, skipping a whole conflicting term."""
-        if not self.is_founded:
-            return NO_LOG
-        index = min(prev_log_index, self._entries.last)
-        conflict_term = self._entries.term_at(index) if index == prev_log_index else None
-        while conflict_term is not None and index > self.committed:
-            if self._entries.term_at(index) != conflict_term:
+        if not self.is_initialized:
+            return NEEDS_SNAPSHOT
+        index = min(prev_log_index, self._log.last_index)
+        conflict_term = self._log.term_at(index) if index == prev_log_index else None
+        while conflict_term is not None and index > self.commit_index:
+            if self._log.term_at(index) != conflict_term:
                 break
             index -= 1
         return index
 
-    def _cut(self, index: int) -> None:
-        assert index > self.committed, "a committed entry would be replaced"
-        self._entries.cut(index)
-        self._saved = min(self._saved, index - 1)
-        while self._groups[-1].log_index >= index:
-            self._groups.pop()
+    def _truncate(self, index: int) -> None:
+        assert index > self.commit_index, "a committed entry would be replaced"
+        self._log.truncate(index)
+        self._stable_index = min(self._stable_index, index - 1)
+        while self._configs[-1].log_index >= index:
+            self._configs.pop()
 
-    def copied(self, voter: bytes) -> None:
+    def on_snapshot_sent(self, voter: bytes) -> None:
         """Record that a follower has installed a snapshot, and probe its log again."""
-        progress = self.followers[voter]
-        progress.needs_copy = progress.is_known = False
-        progress.sent, progress.resend_at = self._entries.last, 0.0
+        progress = self.progress[voter]
+        progress.needs_snapshot = progress.is_match_known = False
+        progress.sent_index, progress.resend_at = self._log.last_index, 0.0
 
-    def replaced(self, config: Group) -> None:
+    def on_snapshot_installed(self, config: Configuration) -> None:
         """Record that a snapshot from the leader has replaced the tables and the log."""
-        self.committed = self._saved = self._entries.last
-        self.is_founded = True
-        self._groups = [_Configuration(self.committed, config)]
+        self.commit_index = self._stable_index = self._log.last_index
+        self.is_initialized = True
+        self._configs = [_IndexedConfig(self.commit_index, config)]
 
     # -- leader ----------------------------------------------------------------------------------
 
-    def _lead(self, now: float) -> None:
-        self.role, self.leader = "leader", self.me
-        self._pause_s = HURRY_S
-        self.followers.clear()
-        self._follow_group(now)
-        self._begins_at = self._entries.last
-        if self.is_alone:
+    def _become_leader(self, now: float) -> None:
+        self.role, self.leader = "leader", self.voter_id
+        self._pre_vote_backoff_s = PRE_VOTE_RETRY_S
+        self.progress.clear()
+        self._update_progress(now)
+        self._term_start_index = self._log.last_index
+        if self.is_sole_voter:
             # The sole voter is the quorum, so every entry in its log is committed.
-            self.committed = self._entries.last
+            self.commit_index = self._log.last_index
         else:
-            self._begins_at += 1
-            self._entries.append([LogEntry(self._begins_at, NO_CHANGES, self.term)])
-        self._beat(now)
+            self._term_start_index += 1
+            self._log.append([LogEntry(self._term_start_index, NOOP, self.term)])
+        self._broadcast_heartbeat(now)
 
     @property
     def may_serve(self) -> bool:
         """Whether this member is the leader and has committed all entries of earlier terms."""
-        return self.role == "leader" and self.committed >= self._begins_at
+        return self.role == "leader" and self.commit_index >= self._term_start_index
 
     def propose(self, body: bytes, kind: int, now: float) -> int:
         """Append an entry and return its index. Requires `may_serve`."""
         assert self.may_serve, "only a serving leader may propose entries"
-        entry = LogEntry(self._entries.last + 1, body, self.term, kind)
-        self._entries.append([entry])
-        if kind != ENTRY:
-            assert self._groups[-1].log_index <= self.committed, (
+        entry = LogEntry(self._log.last_index + 1, body, self.term, kind)
+        self._log.append([entry])
+        if kind != ENTRY_NORMAL:
+            assert self._configs[-1].log_index <= self.commit_index, (
                 "two configuration changes are uncommitted at once"
             )
-            self._add_groups([entry])
-            self._follow_group(now)
+            self._append_configs([entry])
+            self._update_progress(now)
         return entry.index
 
-    def ask_round(self, now: float) -> int:
+    def request_read_index(self, now: float) -> int:
         """Start a ReadIndex round and return its number. The heartbeats also carry new entries."""
-        self.round += 1
-        self._beat(now)
-        return self.round
+        self.read_round += 1
+        self._broadcast_heartbeat(now)
+        return self.read_round
 
-    def has_answered(self, read_round: int) -> bool:
+    def is_read_confirmed(self, read_round: int) -> bool:
         """Return whether a quorum has acknowledged this ReadIndex round or a later one."""
         rounds = [
-            self.round if voter == self.me else self.followers[voter].round
-            for voter in self.group.voters
+            self.read_round if voter == self.voter_id else self.progress[voter].read_round
+            for voter in self.config.voters
         ]
-        return majority_value(rounds) >= read_round
+        return quorum_value(rounds) >= read_round
 
     def _tick_leader(self, now: float) -> None:
-        if now < self._beats_at:
+        if now < self._heartbeat_deadline:
             return
         response_times = [
-            now if voter == self.me else self.followers[voter].heard_at
-            for voter in self.group.voters
+            now if voter == self.voter_id else self.progress[voter].last_response_at
+            for voter in self.config.voters
         ]
         is_removed = (
-            self.me not in self.group.voters and self._groups[-1].log_index <= self.committed
+            self.voter_id not in self.config.voters
+            and self._configs[-1].log_index <= self.commit_index
         )
-        if is_removed or majority_value(response_times) < now - 2 * SILENT_S:
-            self._follow(b"", now)
+        if is_removed or quorum_value(response_times) < now - 2 * ELECTION_TIMEOUT_S:
+            self._become_follower(b"", now)
             return
-        if self._heir is not None and now >= self._heir.deadline:
-            self._heir = None
-        self._beat(now)
+        if self._transfer is not None and now >= self._transfer.deadline:
+            self._transfer = None
+        self._broadcast_heartbeat(now)
 
-    def _beat(self, now: float) -> None:
-        self._beats_at = now + BEAT_S
-        for voter, progress in self.followers.items():
-            is_resend_due = progress.has < self._entries.last and now >= progress.resend_at
-            if is_resend_due and not progress.needs_copy:
-                progress.sent = max(progress.has, 0) if progress.is_known else progress.sent
+    def _broadcast_heartbeat(self, now: float) -> None:
+        self._heartbeat_deadline = now + HEARTBEAT_INTERVAL_S
+        for voter, progress in self.progress.items():
+            is_resend_due = (
+                progress.match_index < self._log.last_index and now >= progress.resend_at
+            )
+            if is_resend_due and not progress.needs_snapshot:
+                progress.sent_index = (
+                    max(progress.match_index, 0) if progress.is_match_known else progress.sent_index
+                )
             if not self._send_entries(voter, progress, now):
-                commit_index = min(self.committed, progress.has)
-                self._say(voter, BEAT, commit_index, self.round)
+                commit_index = min(self.commit_index, progress.match_index)
+                self._send(voter, HEARTBEAT, commit_index, self.read_round)
 
-    def _send_entries(self, voter: bytes, progress: Follower, now: float) -> bool:
+    def _send_entries(self, voter: bytes, progress: Progress, now: float) -> bool:
         """Send a follower its unsent entries or a probe. Return whether a message was sent."""
-        is_probed = progress.is_known or now < progress.resend_at
-        if progress.needs_copy or (is_probed and progress.sent >= self._entries.last):
+        is_probed = progress.is_match_known or now < progress.resend_at
+        if progress.needs_snapshot or (is_probed and progress.sent_index >= self._log.last_index):
             return False
         while True:
-            prev_log_term = self._entries.term_at(progress.sent)
+            prev_log_term = self._log.term_at(progress.sent_index)
             if prev_log_term is None:
-                progress.needs_copy = True
+                progress.needs_snapshot = True
                 return False
-            entries = self._entries.since(progress.sent, APPEND_BYTES_MAX)
+            entries = self._log.entries_after(progress.sent_index, APPEND_BYTES_MAX)
             rows = [(entry.term, entry.kind, entry.body) for entry in entries]
-            fields = (progress.sent, prev_log_term, self.committed, self.round, rows)
-            self._say(voter, APPEND, *fields)
+            fields = (progress.sent_index, prev_log_term, self.commit_index, self.read_round, rows)
+            self._send(voter, APPEND_ENTRIES, *fields)
             nbytes = sum(len(entry.body) for entry in entries)
-            progress.was_sent(progress.sent + len(entries), nbytes, now)
-            if progress.sent >= self._entries.last:
+            progress.on_sent(progress.sent_index + len(entries), nbytes, now)
+            if progress.sent_index >= self._log.last_index:
                 return True
 
-    def _take_answer(self, sender: bytes, kind: int, fields: list[Any], now: float) -> None:
-        progress = self.followers[sender]
-        progress.heard_at, progress.is_disconnected = now, False
-        if kind == HEARD:
+    def _handle_response(self, sender: bytes, kind: int, fields: list[Any], now: float) -> None:
+        progress = self.progress[sender]
+        progress.last_response_at, progress.is_disconnected = now, False
+        if kind == HEARTBEAT_RESPONSE:
             (read_round,) = fields
-            progress.round = max(progress.round, read_round)
-        elif kind == APPENDED:
+            progress.read_round = max(progress.read_round, read_round)
+        elif kind == APPEND_ENTRIES_RESPONSE:
             success, match_index, read_round = fields
-            progress.round = max(progress.round, read_round)
+            progress.read_round = max(progress.read_round, read_round)
             if success:
-                progress.answered(match_index, read_round, now)
+                progress.on_acknowledged(match_index, read_round, now)
             # A follower that has restarted may need a snapshot again.
-            elif match_index == NO_LOG or not progress.is_known:
-                progress.sent, progress.resend_at = match_index, 0.0
+            elif match_index == NEEDS_SNAPSHOT or not progress.is_match_known:
+                progress.sent_index, progress.resend_at = match_index, 0.0
             self._send_entries(sender, progress, now)
-        self._advance()
+        self._maybe_commit()
 
-    def _advance(self) -> None:
+    def _maybe_commit(self) -> None:
         """Commit the entries that a quorum has, and complete a pending leadership transfer."""
         match_indexes = [
-            self._saved if voter == self.me else self.followers[voter].has
-            for voter in self.group.voters
+            self._stable_index if voter == self.voter_id else self.progress[voter].match_index
+            for voter in self.config.voters
         ]
-        index = int(majority_value(match_indexes))
-        if index > self.committed and self._entries.term_at(index) == self.term:
-            self.committed = index
-        transfer = self._heir
-        if transfer is not None and self.followers[transfer.transferee].has == self._entries.last:
-            self._say(transfer.transferee, LEAD)
+        index = int(quorum_value(match_indexes))
+        if index > self.commit_index and self._log.term_at(index) == self.term:
+            self.commit_index = index
+        transfer = self._transfer
+        if (
+            transfer is not None
+            and self.progress[transfer.transferee].match_index == self._log.last_index
+        ):
+            self._send(transfer.transferee, TIMEOUT_NOW)
 
-    def resign(self, now: float) -> None:
+    def step_down(self, now: float) -> None:
         """Give up the leadership, for example because the disk is full."""
         if self.role == "leader":
-            self._follow(b"", now)
+            self._become_follower(b"", now)
 
     # -- leadership transfer ---------------------------------------------------------------------
 
-    def hand_over(self, voter: bytes, now: float) -> None:
+    def transfer_leadership(self, voter: bytes, now: float) -> None:
         """Make `voter` the leader once it has all entries. No proposal is allowed meanwhile."""
-        self._heir = _LeadershipTransfer(voter, now + 2 * SILENT_S)
-        self._advance()
+        self._transfer = _LeadershipTransfer(voter, now + 2 * ELECTION_TIMEOUT_S)
+        self._maybe_commit()
 
     @property
-    def is_handing_over(self) -> bool:
+    def is_transferring(self) -> bool:
         """Whether a leadership transfer is pending, during which the caller must not propose."""
-        return self._heir is not None
+        return self._transfer is not None
 
     def check(self) -> None:
         """Raise AssertionError if an invariant is violated."""
-        self._entries.check()
-        assert self._entries.before <= self.committed <= self._entries.last
-        assert self._saved <= self._entries.last
-        assert (self.role == "leader") == (self.leader == self.me)
+        self._log.check()
+        assert self._log.compacted_index <= self.commit_index <= self._log.last_index
+        assert self._stable_index <= self._log.last_index
+        assert (self.role == "leader") == (self.leader == self.voter_id)

@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from zray._records import define
 from zray.errors import InternalError
-from zray.protocol.units import VISIBLE
+from zray.protocol.units import VISIBLE_DEVICES_VARIABLES
 
 from .node_resources import Grant, ResourceSet
 
@@ -57,9 +57,9 @@ def group_of(amounts: Iterable[str]) -> bytes:
     return b""
 
 
-def names_devices(amounts: Iterable[str]) -> bool:
+def needs_devices(amounts: Iterable[str]) -> bool:
     """Return whether a request, inside a group or not, asks for GPUs or other devices."""
-    return any(name.partition(_SEPARATOR)[0] in VISIBLE for name in amounts)
+    return any(name.partition(_SEPARATOR)[0] in VISIBLE_DEVICES_VARIABLES for name in amounts)
 
 
 def outside_groups(amounts: Mapping[str, int]) -> dict[str, int]:
@@ -67,7 +67,7 @@ def outside_groups(amounts: Mapping[str, int]) -> dict[str, int]:
     return {name: units for name, units in amounts.items() if _SEPARATOR not in name}
 
 
-def as_asked(amounts: Mapping[str, int]) -> dict[str, int]:
+def without_group(amounts: Mapping[str, int]) -> dict[str, int]:
     """Undo in_group(): return a request under the resource names that the user wrote."""
     plain = {name.partition(_SEPARATOR)[0]: units for name, units in amounts.items()}
     if group_of(amounts):
@@ -76,15 +76,15 @@ def as_asked(amounts: Mapping[str, int]) -> dict[str, int]:
 
 
 @define
-class _Open:
+class _OpenBundle:
     """A bundle that is open for requests."""
 
-    account: ResourceSet
-    is_shut: bool = False
+    pool: ResourceSet
+    is_closing: bool = False
     """The group has been removed, so the bundle accepts no new requests."""
 
 
-class Accounts(ResourceSet):
+class ResourcePools(ResourceSet):
     """The resource pool of one node, together with the pools of its bundles.
 
     Args:
@@ -94,8 +94,8 @@ class Accounts(ResourceSet):
 
     def __init__(self, total: Mapping[str, int], gpu_ids: Sequence[str] = ()) -> None:
         super().__init__(total, gpu_ids)
-        self._open: dict[tuple[bytes, int], _Open] = {}
-        self._drawn: dict[int, tuple[tuple[bytes, int], Grant]] = {}
+        self._open: dict[tuple[bytes, int], _OpenBundle] = {}
+        self._bundle_grants: dict[int, tuple[tuple[bytes, int], Grant]] = {}
         """For each grant from a bundle, by its number: the bundle and the grant within that
         bundle's pool."""
 
@@ -106,27 +106,27 @@ class Accounts(ResourceSet):
         if (group, index) not in self._open:
             amounts = {**grant.amounts, _BUNDLE: _BUNDLE_UNITS}
             account = ResourceSet(amounts, grant.gpu_ids, is_part=True)
-            self._open[group, index] = _Open(account)
+            self._open[group, index] = _OpenBundle(account)
 
-    def shut(self, group: bytes, index: int) -> None:
+    def start_closing(self, group: bytes, index: int) -> None:
         """Refuse new requests for a bundle."""
         if (group, index) in self._open:
-            self._open[group, index].is_shut = True
+            self._open[group, index].is_closing = True
 
     def close(self, group: bytes, index: int) -> None:
         """Delete a bundle's pool. Its reservation in the node's pool remains.
 
         Raises InternalError if the bundle is still in use.
         """
-        if any(key == (group, index) for key, _grant in self._drawn.values()):
+        if any(key == (group, index) for key, _grant in self._bundle_grants.values()):
             raise InternalError(f"bundle {index} of group {group.hex()} is closed while in use")
         self._open.pop((group, index), None)
 
-    def drawn_from(self, group: bytes, indexes: Collection[int]) -> set[int]:
+    def grants_in(self, group: bytes, indexes: Collection[int]) -> set[int]:
         """Return the numbers of the grants that draw from these bundles."""
         return {
             number
-            for number, ((drawn, index), _grant) in self._drawn.items()
+            for number, ((drawn, index), _grant) in self._bundle_grants.items()
             if drawn == group and index in indexes
         }
 
@@ -147,19 +147,19 @@ class Accounts(ResourceSet):
             return own
         amounts = dict(own)
         for (group, index), bundle in self._open.items():
-            if bundle.is_shut:
+            if bundle.is_closing:
                 continue
-            for name, units in amounts_of(bundle.account).items():
+            for name, units in amounts_of(bundle.pool).items():
                 for full_name in (name + _suffix(group, -1), name + _suffix(group, index)):
                     amounts[full_name] = amounts.get(full_name, 0) + units
         return amounts
 
-    def shortage(self, request: Mapping[str, int]) -> dict[str, tuple[int, int]]:
+    def infeasible(self, request: Mapping[str, int]) -> dict[str, tuple[int, int]]:
         """Return the amounts that this node could never supply, as {name: (requested, total)}."""
         if not group_of(request):
-            return super().shortage(request)
+            return super().infeasible(request)
         bundles, plain = self._bundles_for(request)
-        if any(not each.account.shortage(plain) for each in bundles.values()):
+        if any(not each.pool.infeasible(plain) for each in bundles.values()):
             return {}
         total = self.offered_total
         return {name: (units, total.get(name, 0)) for name, units in request.items()}
@@ -167,100 +167,102 @@ class Accounts(ResourceSet):
     def fits(self, request: Mapping[str, int]) -> bool:
         # Try the common case first. It fails for a group's request, whose names the node's pool
         # lacks.
-        return super().fits(request) or (bool(self._open) and self._place(request) is not None)
+        return super().fits(request) or (
+            bool(self._open) and self._choose_bundle(request) is not None
+        )
 
     def acquire(self, request: Mapping[str, int]) -> Grant | None:
         if not group_of(request):
             return super().acquire(request)
-        key = self._place(request)
+        key = self._choose_bundle(request)
         if key is None:
             return None
         _bundles, plain = self._bundles_for(request)
-        return self._draw(key, request, self._open[key].account.acquire(plain))
+        return self._grant_from_bundle(key, request, self._open[key].pool.acquire(plain))
 
-    def fits_beside(self, request: Mapping[str, int], holders: Collection[Grant]) -> bool:
+    def fits_overcommitted(self, request: Mapping[str, int], holders: Collection[Grant]) -> bool:
         if not group_of(request):
-            return super().fits_beside(request, self._outside(holders))
-        return self._place_beside(request, holders) is not None
+            return super().fits_overcommitted(request, self._node_grants(holders))
+        return self._choose_bundle_overcommitted(request, holders) is not None
 
-    def acquire_beside(
+    def acquire_overcommitted(
         self, request: Mapping[str, int], holders: Collection[Grant]
     ) -> Grant | None:
         """Like ResourceSet.acquire_overcommitted(), but only holders in the same pool count."""
         if not group_of(request):
-            return super().acquire_beside(request, self._outside(holders))
-        key = self._place_beside(request, holders)
+            return super().acquire_overcommitted(request, self._node_grants(holders))
+        key = self._choose_bundle_overcommitted(request, holders)
         if key is None:
             return None
         _bundles, plain = self._bundles_for(request)
-        inner = self._open[key].account.acquire_beside(plain, self._drawn_by(holders, key))
-        return self._draw(key, request, inner)
+        inner = self._open[key].pool.acquire_overcommitted(plain, self._inner_grants(holders, key))
+        return self._grant_from_bundle(key, request, inner)
 
-    def _draw(
+    def _grant_from_bundle(
         self, key: tuple[bytes, int], request: Mapping[str, int], inner: Grant | None
     ) -> Grant:
         assert inner is not None, "the request was checked to fit"
         grant = Grant(self._next_number, dict(request), inner.gpu_ids)
         self._next_number += 1
-        self._drawn[grant.number] = key, inner
+        self._bundle_grants[grant.number] = key, inner
         return grant
 
-    def _outside(self, holders: Collection[Grant]) -> list[Grant]:
+    def _node_grants(self, holders: Collection[Grant]) -> list[Grant]:
         """Return the grants from the node's own pool. The node may not give away a bundle's
         resources.
         """
-        return [each for each in holders if each.number not in self._drawn]
+        return [each for each in holders if each.number not in self._bundle_grants]
 
-    def _drawn_by(self, holders: Collection[Grant], key: tuple[bytes, int]) -> list[Grant]:
-        drawn = (self._drawn.get(each.number) for each in holders)
+    def _inner_grants(self, holders: Collection[Grant], key: tuple[bytes, int]) -> list[Grant]:
+        drawn = (self._bundle_grants.get(each.number) for each in holders)
         return [inner for bundle, inner in filter(None, drawn) if bundle == key]
 
     def release(self, grant: Grant) -> None:
-        drawn = self._drawn.pop(grant.number, None)
+        drawn = self._bundle_grants.pop(grant.number, None)
         if drawn is None:
             super().release(grant)
         else:
             key, inner = drawn
-            self._open[key].account.release(inner)
+            self._open[key].pool.release(inner)
 
     @property
-    def lent_count(self) -> int:
-        return super().lent_count + sum(each.account.lent_count for each in self._open.values())
+    def blocked_count(self) -> int:
+        return super().blocked_count + sum(each.pool.blocked_count for each in self._open.values())
 
-    def lend(self, grant: Grant) -> None:
+    def release_cpus(self, grant: Grant) -> None:
         """Release the CPUs of a blocked worker into the pool that they came from."""
-        drawn = self._drawn.get(grant.number)
+        drawn = self._bundle_grants.get(grant.number)
         if drawn is None:
-            super().lend(grant)
+            super().release_cpus(grant)
         else:
             key, inner = drawn
-            self._open[key].account.lend(inner)
+            self._open[key].pool.release_cpus(inner)
 
-    def reclaim(self, grant: Grant) -> None:
-        drawn = self._drawn.get(grant.number)
+    def reacquire_cpus(self, grant: Grant) -> None:
+        drawn = self._bundle_grants.get(grant.number)
         if drawn is None:
-            super().reclaim(grant)
+            super().reacquire_cpus(grant)
         else:
             key, inner = drawn
-            self._open[key].account.reclaim(inner)
+            self._open[key].pool.reacquire_cpus(inner)
 
     def check(self) -> None:
         """Raise InternalError unless every unit in every pool is free or held exactly once."""
         super().check()
         for each in self._open.values():
-            each.account.check()
-        for number, (key, inner) in self._drawn.items():
-            if key not in self._open or inner.number not in self._open[key].account._grants:
+            each.pool.check()
+        for number, (key, inner) in self._bundle_grants.items():
+            if key not in self._open or inner.number not in self._open[key].pool._grants:
                 raise InternalError(f"grant {number} is drawn from a bundle that does not know it")
             if number in self._grants:
                 raise InternalError(f"grant {number} is held in both the node's pool and a bundle")
-        drawn = sum(len(each.account._grants) for each in self._open.values())
-        if drawn != len(self._drawn):
+        drawn = sum(len(each.pool._grants) for each in self._open.values())
+        if drawn != len(self._bundle_grants):
             raise InternalError("a bundle has a grant without a holder")
 
     def _bundles_for(
         self, request: Mapping[str, int]
-    ) -> tuple[dict[tuple[bytes, int], _Open], dict[str, int]]:
+    ) -> tuple[dict[tuple[bytes, int], _OpenBundle], dict[str, int]]:
         """Return the bundles that a request may use, and the request under its plain names."""
         plain: dict[str, int] = {}
         suffix = ""
@@ -271,33 +273,33 @@ class Accounts(ResourceSet):
         bundles = {
             key: bundle
             for key, bundle in sorted(self._open.items())
-            if key[0].hex() == group and index in ("", str(key[1])) and not bundle.is_shut
+            if key[0].hex() == group and index in ("", str(key[1])) and not bundle.is_closing
         }
         return bundles, plain
 
-    def _place(self, request: Mapping[str, int]) -> tuple[bytes, int] | None:
+    def _choose_bundle(self, request: Mapping[str, int]) -> tuple[bytes, int] | None:
         if not group_of(request):
             return None
         bundles, plain = self._bundles_for(request)
-        return _most_alike(plain, {k: v for k, v in bundles.items() if v.account.fits(plain)})
+        return _best_fit(plain, {k: v for k, v in bundles.items() if v.pool.fits(plain)})
 
-    def _place_beside(
+    def _choose_bundle_overcommitted(
         self, request: Mapping[str, int], holders: Collection[Grant]
     ) -> tuple[bytes, int] | None:
         bundles, plain = self._bundles_for(request)
         fitting = {
             key: bundle
             for key, bundle in bundles.items()
-            if bundle.account.fits_beside(plain, self._drawn_by(holders, key))
+            if bundle.pool.fits_overcommitted(plain, self._inner_grants(holders, key))
         }
-        return _most_alike(plain, fitting)
+        return _best_fit(plain, fitting)
 
 
-def _most_alike(
-    plain: Mapping[str, int], bundles: Mapping[tuple[bytes, int], _Open]
+def _best_fit(
+    plain: Mapping[str, int], bundles: Mapping[tuple[bytes, int], _OpenBundle]
 ) -> tuple[bytes, int] | None:
     """Return the first of the bundles with the fewest resource types that the request does not
     need.
     """
-    unused = {key: len(bundle.account.total.keys() - plain) for key, bundle in bundles.items()}
+    unused = {key: len(bundle.pool.total.keys() - plain) for key, bundle in bundles.items()}
     return min(unused, key=unused.__getitem__, default=None)

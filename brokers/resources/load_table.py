@@ -20,10 +20,10 @@ from zray.protocol.units import CPU, RESOURCE_UNITS
 
 ALIVE, DRAINING, DEAD = "ALIVE", "DRAINING", "DEAD"
 
-_REPORTS_UNTIL_SETTLED = 2
+_REPORTS_UNTIL_COUNTED = 2
 """The first report after a send may predate the work's arrival. The second one includes the work.
 """
-_SENT_S = 1.0
+_UNREPORTED_TTL_S = 1.0
 """The time after which sent work stops counting even without a new report. A node sends no report
 if its load is unchanged or the GCS is down."""
 
@@ -65,7 +65,7 @@ class NodeLoad:
         object.__setattr__(self, "slots", self.total.get(CPU, 0) / RESOURCE_UNITS or 1.0)
 
     @property
-    def age(self) -> tuple[int, int]:
+    def version(self) -> tuple[int, int]:
         """A value that orders the rows of one node: the newer row has the larger version."""
         return self.incarnation, self.revision
 
@@ -120,7 +120,7 @@ def estimate_wait_us(queued_us: float, busy_us: Iterable[float]) -> float:
     return level + remaining_us / open_cpus if open_cpus else remaining_us
 
 
-class _Sent:
+class _UnreportedWork:
     """Work that this node has sent to another node and that its reports do not show yet."""
 
     __slots__ = ("amounts", "at", "reports", "work_us")
@@ -131,7 +131,7 @@ class _Sent:
         self.at = now
         self.reports = 0
 
-    def drained_us(self, slots: float, now: float) -> float:
+    def remaining_us(self, slots: float, now: float) -> float:
         """Return the work that remains, assuming that the other node has been running it."""
         return max(0.0, self.work_us - slots * (now - self.at) * 1e6)
 
@@ -148,14 +148,14 @@ class LoadTable:
         self.revision = 0
         """Counts the publications, so that a randomized decision is made once for each."""
         self.rows: dict[bytes, NodeLoad] = {}
-        self._ended: dict[bytes, int] = {}
+        self._dead_incarnations: dict[bytes, int] = {}
         """The last dead incarnation of each node. Late rows of it are ignored."""
-        self._sent: dict[bytes, _Sent] = {}
+        self._unreported: dict[bytes, _UnreportedWork] = {}
         self._candidates: list[bytes] | None = None
 
     # -- updates ---------------------------------------------------------------------------------
 
-    def published(self, rows: Iterable[NodeLoad]) -> None:
+    def apply_published(self, rows: Iterable[NodeLoad]) -> None:
         """Apply rows that the GCS has published.
 
         This node's own row is skipped, because the local copy is always newer.
@@ -165,63 +165,65 @@ class LoadTable:
             if row.node != self.own:
                 self._replace(row)
 
-    def heard(self, row: NodeLoad) -> None:
+    def update_from_peer(self, row: NodeLoad) -> None:
         """Apply a row that came directly from its node."""
         if row.node != self.own:
             self._replace(row)
 
-    def changed_here(self, row: NodeLoad) -> None:
+    def update_own(self, row: NodeLoad) -> None:
         assert row.node == self.own, "the row belongs to another node"
         self._replace(row)
 
-    def died(self, node: bytes, incarnation: int) -> None:
+    def node_died(self, node: bytes, incarnation: int) -> None:
         """Remove a dead incarnation of a node, and ignore its rows from now on."""
-        if incarnation < self._ended.get(node, 0):
+        if incarnation < self._dead_incarnations.get(node, 0):
             return
-        self._ended[node] = incarnation
+        self._dead_incarnations[node] = incarnation
         row = self.rows.get(node)
         if row is not None and row.incarnation <= incarnation:
             del self.rows[node]
-            self._sent.pop(node, None)
+            self._unreported.pop(node, None)
             self._candidates = None
 
-    def left(self, node: bytes) -> None:
+    def node_unreachable(self, node: bytes) -> None:
         """Remove an unreachable node. Its rows count again if it reconnects."""
         self.rows.pop(node, None)
-        self._sent.pop(node, None)
+        self._unreported.pop(node, None)
         self._candidates = None
 
     def _replace(self, row: NodeLoad) -> None:
         node = row.node
         known = self.rows.get(node)
         if known is None:
-            if row.incarnation <= self._ended.get(node, -1):
+            if row.incarnation <= self._dead_incarnations.get(node, -1):
                 return
             self._candidates = None
         else:
-            if row.age <= known.age:
+            if row.version <= known.version:
                 return
             if known.state != row.state:
                 self._candidates = None
         self.rows[node] = row
-        if node in self._sent:
-            self._settle(node, new_life=known is not None and row.incarnation > known.incarnation)
+        if node in self._unreported:
+            self._count_report(
+                node, restarted=known is not None and row.incarnation > known.incarnation
+            )
         if row.state == DEAD:
-            self.died(node, row.incarnation)
+            self.node_died(node, row.incarnation)
 
-    def _settle(self, node: bytes, *, new_life: bool) -> None:
+    def _count_report(self, node: bytes, *, restarted: bool) -> None:
         """Count a new report: the first is assumed to include half of the sent work, the second all
         of it.
         """
-        sent = self._sent[node]
+        sent = self._unreported[node]
         sent.reports += 1
-        if new_life or sent.reports >= _REPORTS_UNTIL_SETTLED:
-            del self._sent[node]
+        if restarted or sent.reports >= _REPORTS_UNTIL_COUNTED:
+            del self._unreported[node]
             return
         sent.work_us /= 2
         sent.amounts = {name: units // 2 for name, units in sent.amounts.items()}
 
-    def sent(
+    def record_sent(
         self, node: bytes, work_us: float, now: float, amounts: Mapping[str, int] | None = None
     ) -> None:
         """Count work that this node has just sent to another node, until that node reports it.
@@ -234,10 +236,10 @@ class LoadTable:
         row = self.rows.get(node)
         if row is None or node == self.own:
             return
-        sent = self._sent.get(node)
+        sent = self._unreported.get(node)
         if sent is None:
-            sent = self._sent[node] = _Sent(now)
-        sent.work_us = sent.drained_us(row.slots, now) + work_us
+            sent = self._unreported[node] = _UnreportedWork(now)
+        sent.work_us = sent.remaining_us(row.slots, now) + work_us
         sent.at = now
         # Earlier sends now count for one more report. That overestimates, but needs no list of
         # sends.
@@ -245,15 +247,17 @@ class LoadTable:
         for name, units in (amounts or {}).items():
             sent.amounts[name] = sent.amounts.get(name, 0) + units
 
-    def forget_sent(self, now: float) -> None:
+    def expire_sent(self, now: float) -> None:
         """Stop counting work that was sent long ago. Called a few times a second."""
-        for node, sent in list(self._sent.items()):
-            if now - sent.at > _SENT_S and not sent.drained_us(self.rows[node].slots, now):
-                del self._sent[node]
+        for node, sent in list(self._unreported.items()):
+            if now - sent.at > _UNREPORTED_TTL_S and not sent.remaining_us(
+                self.rows[node].slots, now
+            ):
+                del self._unreported[node]
 
-    def taken_back(self, node: bytes, amounts: Mapping[str, int]) -> None:
+    def undo_sent(self, node: bytes, amounts: Mapping[str, int]) -> None:
         """Undo record_sent() for amounts that the node did not grant."""
-        sent = self._sent.get(node)
+        sent = self._unreported.get(node)
         if sent is not None:
             for name, units in amounts.items():
                 # A report may have halved the amount already.
@@ -278,8 +282,8 @@ class LoadTable:
         """Return the work queued at a node in CPU microseconds, including unreported work."""
         row = self.rows[node]
         work_us = row.wait_us * row.slots
-        sent = self._sent.get(node)
-        return work_us if sent is None else work_us + sent.drained_us(row.slots, now)
+        sent = self._unreported.get(node)
+        return work_us if sent is None else work_us + sent.remaining_us(row.slots, now)
 
     def wait_us(self, node: bytes, now: float) -> float:
         """Return how long a task sent to the node now would wait for a worker."""
@@ -288,7 +292,7 @@ class LoadTable:
     def available(self, node: bytes) -> dict[str, int]:
         """Return a node's free units, less the unreported amounts that were sent there."""
         free = dict(self.rows[node].available)
-        sent = self._sent.get(node)
+        sent = self._unreported.get(node)
         if sent is not None:
             for name, units in sent.amounts.items():
                 free[name] = free.get(name, 0) - units
@@ -297,7 +301,7 @@ class LoadTable:
     def fits_now(self, node: bytes, amounts: Mapping[str, int]) -> bool:
         """Return whether a node is believed to have these units free."""
         free = self.rows[node].available
-        sent = self._sent.get(node)
+        sent = self._unreported.get(node)
         if sent is None or not sent.amounts:
             return _covers(free, amounts)
         held = sent.amounts
@@ -314,18 +318,20 @@ class LoadTable:
         return _covers(self.rows[node].total, amounts)
 
     def check(self) -> None:
-        assert self._sent.keys() <= self.rows.keys(), "sent work is counted for a removed node"
-        assert self.own not in self._sent, "local work is counted as sent"
+        assert self._unreported.keys() <= self.rows.keys(), (
+            "sent work is counted for a removed node"
+        )
+        assert self.own not in self._unreported, "local work is counted as sent"
         alive = sorted(node for node, row in self.rows.items() if row.state == ALIVE)
         assert self.candidates == alive
         for node, row in self.rows.items():
             assert row.node == node
-            assert row.incarnation > self._ended.get(node, -1), (
+            assert row.incarnation > self._dead_incarnations.get(node, -1), (
                 "the table has a row of a dead incarnation"
             )
-        for node, sent in self._sent.items():
+        for node, sent in self._unreported.items():
             assert sent.work_us >= 0, node.hex()
-            assert 0 <= sent.reports < _REPORTS_UNTIL_SETTLED
+            assert 0 <= sent.reports < _REPORTS_UNTIL_COUNTED
 
 
 def _covers(have: Mapping[str, int], amounts: Mapping[str, int]) -> bool:

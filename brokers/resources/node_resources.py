@@ -62,16 +62,16 @@ class ResourceSet:
             raise OptionError(message, option="num_gpus")
         self.total: dict[str, int] = dict(total)
         self._free: dict[str, int] = dict(total)
-        self._whole = {
+        self._device_total = {
             device: min(total.get(device_kind(device), 0), RESOURCE_UNITS)
             for device in (*ids, *other_devices)
         }
         """The units of each device that belong to this pool: the whole device, or a fraction."""
-        self._device_free = dict(self._whole)
-        self._kinds = sorted(set(map(device_kind, self._whole)))
+        self._device_free = dict(self._device_total)
+        self._device_kinds = sorted(set(map(device_kind, self._device_total)))
         self._grants: dict[int, Grant] = {}
-        self._lent: set[int] = set()
-        self._owed: dict[str, int] = {}
+        self._blocked_grants: set[int] = set()
+        self._debt: dict[str, int] = {}
         """The overcommitted units by resource name. Zeros are left out."""
         self._next_number = 1
 
@@ -95,7 +95,7 @@ class ResourceSet:
         """The total units under every name that a request may use."""
         return self.total
 
-    def shortage(self, request: Mapping[str, int]) -> dict[str, tuple[int, int]]:
+    def infeasible(self, request: Mapping[str, int]) -> dict[str, tuple[int, int]]:
         """Return the amounts that this node could never supply, as {name: (requested, total)}.
 
         The result is empty if the request fits the idle node. An unknown resource has a total of 0.
@@ -103,7 +103,7 @@ class ResourceSet:
         return {
             name: (units, self.total.get(name, 0))
             for name, units in request.items()
-            if units > self.total.get(name, 0) or (name == GPU and _is_ragged(units))
+            if units > self.total.get(name, 0) or (name == GPU and _is_invalid_gpu_amount(units))
         }
 
     def fits(self, request: Mapping[str, int]) -> bool:
@@ -112,7 +112,7 @@ class ResourceSet:
         for name, units in request.items():
             if units > free.get(name, 0):
                 return False
-        return not self._kinds or self._choose(request) is not None
+        return not self._device_kinds or self._choose_devices(request) is not None
 
     def acquire(self, request: Mapping[str, int]) -> Grant | None:
         """Take the whole request, or take nothing and return None."""
@@ -122,17 +122,17 @@ class ResourceSet:
             raise InternalError(f"a resource request has a negative amount: {request}")
         for name, units in request.items():
             self._free[name] -= units
-        return self._grant(request, self._choose(request) or ())
+        return self._grant(request, self._choose_devices(request) or ())
 
-    def fits_beside(self, request: Mapping[str, int], holders: Collection[Grant]) -> bool:
+    def fits_overcommitted(self, request: Mapping[str, int], holders: Collection[Grant]) -> bool:
         """Return whether the request would fit if the resources of `holders` were free."""
-        spare, devices = self._spare(holders)
+        spare, devices = self._overcommittable(holders)
         for name, units in request.items():
             if units > self._free.get(name, 0) + spare.get(name, 0):
                 return False
-        return self._choose(request, devices) is not None
+        return self._choose_devices(request, devices) is not None
 
-    def acquire_beside(
+    def acquire_overcommitted(
         self, request: Mapping[str, int], holders: Collection[Grant]
     ) -> Grant | None:
         """Like acquire(), but count the resources of `holders` as free.
@@ -140,29 +140,29 @@ class ResourceSet:
         The holders are blocked, possibly on the very task that makes this request. The units taken
         from them are a debt until one of the two grants is released.
         """
-        if not self.fits_beside(request, holders):
+        if not self.fits_overcommitted(request, holders):
             return None
-        gpu_ids = self._choose(request, self._spare(holders)[1]) or ()
+        gpu_ids = self._choose_devices(request, self._overcommittable(holders)[1]) or ()
         for name, units in request.items():
             self._take(name, units)
         return self._grant(request, gpu_ids)
 
-    def _spare(self, holders: Collection[Grant]) -> tuple[dict[str, int], dict[str, int]]:
+    def _overcommittable(self, holders: Collection[Grant]) -> tuple[dict[str, int], dict[str, int]]:
         """Return the units of these holders that are not overcommitted yet, by name and by
         device."""
-        spare = {name: -units for name, units in self._owed.items()}
+        spare = {name: -units for name, units in self._debt.items()}
         devices: dict[str, int] = {}
         for grant in holders:
             for name, units in grant.amounts.items():
-                if name != CPU or grant.number not in self._lent:
+                if name != CPU or grant.number not in self._blocked_grants:
                     spare[name] = spare.get(name, 0) + units
             for device in grant.gpu_ids:
-                devices[device] = devices.get(device, 0) + _share(grant.amounts, device)
+                devices[device] = devices.get(device, 0) + _device_share(grant.amounts, device)
         return spare, devices
 
     def _grant(self, request: Mapping[str, int], gpu_ids: tuple[str, ...]) -> Grant:
         for device in gpu_ids:
-            self._device_free[device] -= _share(request, device)
+            self._device_free[device] -= _device_share(request, device)
         grant = Grant(self._next_number, dict(request), gpu_ids)
         self._next_number += 1
         self._grants[grant.number] = grant
@@ -175,54 +175,54 @@ class ResourceSet:
                 f"grant {grant.number} was released twice, or belongs to another node"
             )
         for name, units in grant.amounts.items():
-            if name != CPU or grant.number not in self._lent:
+            if name != CPU or grant.number not in self._blocked_grants:
                 self._return(name, units)
-        self._lent.discard(grant.number)
+        self._blocked_grants.discard(grant.number)
         for device in grant.gpu_ids:
-            self._device_free[device] += _share(grant.amounts, device)
+            self._device_free[device] += _device_share(grant.amounts, device)
 
     @property
-    def lent_count(self) -> int:
+    def blocked_count(self) -> int:
         """The number of grants whose CPUs are currently released."""
-        return len(self._lent)
+        return len(self._blocked_grants)
 
-    def lend(self, grant: Grant) -> None:
+    def release_cpus(self, grant: Grant) -> None:
         """Release a grant's CPUs while its worker is blocked. This is idempotent."""
         self._check_held(grant)
-        if grant.number not in self._lent:
-            self._lent.add(grant.number)
+        if grant.number not in self._blocked_grants:
+            self._blocked_grants.add(grant.number)
             self._return(CPU, grant.amounts.get(CPU, 0))
 
-    def reclaim(self, grant: Grant) -> None:
+    def reacquire_cpus(self, grant: Grant) -> None:
         """Take released CPUs back at once, because the worker resumes without asking.
 
         The node may then run more tasks than it has CPUs. The excess is a debt, so nothing new
         starts until it is repaid.
         """
         self._check_held(grant)
-        if grant.number in self._lent:
-            self._lent.discard(grant.number)
+        if grant.number in self._blocked_grants:
+            self._blocked_grants.discard(grant.number)
             self._take(CPU, grant.amounts.get(CPU, 0))
 
     def check(self) -> None:
         """Raise InternalError unless every unit is free or held exactly once."""
         held = dict.fromkeys(self.total, 0)
-        device_held = dict.fromkeys(self._whole, 0)
+        device_held = dict.fromkeys(self._device_total, 0)
         for grant in self._grants.values():
             for name, units in grant.amounts.items():
-                held[name] += 0 if name == CPU and grant.number in self._lent else units
+                held[name] += 0 if name == CPU and grant.number in self._blocked_grants else units
             for device in grant.gpu_ids:
-                device_held[device] += _share(grant.amounts, device)
+                device_held[device] += _device_share(grant.amounts, device)
         for name, total in self.total.items():
-            owed = self._owed.get(name, 0)
+            owed = self._debt.get(name, 0)
             free = self._free[name]
             if free < 0 or owed < 0 or (owed and free) or free + held[name] - owed != total:
                 balance = f"free {free} + held {held[name]} - owed {owed}, total {total}"
                 raise InternalError(f"the pool of {name} does not balance: {balance}")
         for device, free in self._device_free.items():
-            if free != self._whole[device] - device_held[device]:
+            if free != self._device_total[device] - device_held[device]:
                 raise InternalError(f"device {device} has {free} free, {device_held[device]} held")
-        if not self._lent <= self._grants.keys():
+        if not self._blocked_grants <= self._grants.keys():
             raise InternalError("a released grant is still marked as blocked")
 
     def _take(self, name: str, units: int) -> None:
@@ -230,15 +230,15 @@ class ResourceSet:
         if taken:
             self._free[name] -= taken
         if units > taken:
-            self._owed[name] = self._owed.get(name, 0) + units - taken
+            self._debt[name] = self._debt.get(name, 0) + units - taken
 
     def _return(self, name: str, units: int) -> None:
-        if self._owed and name in self._owed:
-            paid = min(units, self._owed[name])
+        if self._debt and name in self._debt:
+            paid = min(units, self._debt[name])
             units -= paid
-            self._owed[name] -= paid
-            if not self._owed[name]:
-                del self._owed[name]
+            self._debt[name] -= paid
+            if not self._debt[name]:
+                del self._debt[name]
         if units:
             self._free[name] += units
 
@@ -246,7 +246,7 @@ class ResourceSet:
         if grant.number not in self._grants:
             raise InternalError(f"grant {grant.number} is not held at this node")
 
-    def _choose(
+    def _choose_devices(
         self, request: Mapping[str, int], spare: Mapping[str, int] | None = None
     ) -> tuple[str, ...] | None:
         """Return the devices for a request, or None if there are too few.
@@ -258,7 +258,7 @@ class ResourceSet:
             spare: additional units of each device that count as free.
         """
         chosen: tuple[str, ...] = ()
-        for kind in self._kinds:
+        for kind in self._device_kinds:
             units = request.get(kind, 0)
             if not units:
                 continue
@@ -275,7 +275,7 @@ class ResourceSet:
                 continue
             whole = [device for device, units_free in free.items() if units_free == RESOURCE_UNITS]
             count = units // RESOURCE_UNITS
-            if count > len(whole) or (kind == GPU and _is_ragged(units)):
+            if count > len(whole) or (kind == GPU and _is_invalid_gpu_amount(units)):
                 return None
             chosen += tuple(whole[:count])
         return chosen
@@ -291,11 +291,11 @@ def read_request(fields: Any) -> dict[str, int]:
     return {name: units for name, units in fields.items() if units}
 
 
-def _share(amounts: Mapping[str, int], device: str) -> int:
+def _device_share(amounts: Mapping[str, int], device: str) -> int:
     """Return the units of one assigned device that a holder of these amounts uses."""
     return min(amounts[device_kind(device)], RESOURCE_UNITS)
 
 
-def _is_ragged(gpu_units: int) -> bool:
+def _is_invalid_gpu_amount(gpu_units: int) -> bool:
     """Return whether the amount is more than one GPU but not a whole number."""
     return gpu_units > RESOURCE_UNITS and gpu_units % RESOURCE_UNITS != 0

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from zray.errors import RemoteProtocolError
-from zray.protocol.labels import LabelRule, read_selector
+from zray.protocol.labels import LabelCondition, parse_selector
 from zray.protocol.units import CPU, RESOURCE_UNITS
 
 from .bundles import in_group
@@ -23,31 +23,31 @@ from .load_table import ALIVE, LoadTable
 
 DEFAULT, SPREAD = "DEFAULT", "SPREAD"
 
-MOVE_US = 500.0
+MOVE_COST_US = 500.0
 """The cost of moving work to another node: two messages, and a place at the back of its queue."""
 
-_HELD_US = 10_000.0
+_BUSY_RESOURCE_US = 10_000.0
 """The assumed wait for a resource other than CPU that is in use. The real wait is unknown."""
 
 _BYTES_PER_US = 500.0
 """The assumed bandwidth between nodes for fetching inputs: 500 MB/s."""
 
-LOOK_AT_MAX = 64
+SAMPLE_MAX = 64
 """The number of nodes that one decision compares. A sample of this size is as good as comparing all
 nodes, and its cost does not grow with the cluster."""
 
-_SCAN_MAX = 4 * LOOK_AT_MAX
+_SCAN_MAX = 4 * SAMPLE_MAX
 """The number of nodes to scan in search of free resources."""
 
 _BEST_MAX = 8
 """A request goes to a random one of this many best nodes, because many nodes decide from the same
 table at the same time."""
 
-_ROUND = 1 << 64
+_MODULUS = 1 << 64
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class PlacementRequest:
     """The requirements that a task, an actor or a bundle has of a node.
 
     Args:
@@ -60,11 +60,11 @@ class Request:
     """
 
     amounts: Mapping[str, int]
-    rules: tuple[LabelRule, ...] = ()
+    rules: tuple[LabelCondition, ...] = ()
     node: bytes = b""
     soft: bool = False
     strategy: str = DEFAULT
-    preferred: tuple[LabelRule, ...] = ()
+    preferred: tuple[LabelCondition, ...] = ()
 
     def __post_init__(self) -> None:
         if self.strategy not in (DEFAULT, SPREAD):
@@ -79,14 +79,14 @@ class Request:
         """Return whether the node has the required labels and total resources. Ignores affinity."""
         if self.rules:
             labels = table.rows[node].labels
-            if not all(rule.holds(labels) for rule in self.rules):
+            if not all(rule.matches(labels) for rule in self.rules):
                 return False
         return table.fits_ever(node, self.amounts)
 
     def prefers(self, table: LoadTable, node: bytes) -> bool:
         """Return whether the node meets the soft label conditions."""
         labels = table.rows[node].labels
-        return all(rule.holds(labels) for rule in self.preferred)
+        return all(rule.matches(labels) for rule in self.preferred)
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,11 +106,11 @@ class Locality:
         return max(0, self.total_bytes - self.at.get(node, 0)) / _BYTES_PER_US
 
 
-NOWHERE = Locality()
+NO_LOCALITY = Locality()
 
 
 @dataclass(frozen=True, slots=True)
-class Where:
+class NodeConstraints:
     """The placement constraints in the options of a task or an actor.
 
     Args:
@@ -124,76 +124,78 @@ class Where:
         for_locality: the scheduler chose `node` for data locality; the user did not ask for it.
     """
 
-    rules: tuple[LabelRule, ...] = ()
+    rules: tuple[LabelCondition, ...] = ()
     node: bytes = b""
     soft: bool = False
     strategy: str = DEFAULT
-    preferred: tuple[LabelRule, ...] = ()
+    preferred: tuple[LabelCondition, ...] = ()
     group: bytes = b""
     bundle: int = -1
-    near: bool = False
+    for_locality: bool = False
 
-    def request(self, amounts: Mapping[str, int]) -> Request:
+    def request(self, amounts: Mapping[str, int]) -> PlacementRequest:
         """Return the request for these amounts under these constraints."""
-        return Request(amounts, self.rules, self.node, self.soft, self.strategy, self.preferred)
+        return PlacementRequest(
+            amounts, self.rules, self.node, self.soft, self.strategy, self.preferred
+        )
 
     def amounts(self, amounts: Mapping[str, int]) -> dict[str, int]:
         """Return the amounts under the resource names of the pool that they are drawn from."""
         return in_group(amounts, self.group, self.bundle)
 
-    def without_wishes(self) -> Where:
+    def without_preferences(self) -> NodeConstraints:
         """Return the constraints without soft node affinity and soft label conditions."""
         if not (self.preferred or (self.node and self.soft)):
             return self
         node = b"" if self.soft else self.node
-        required = Where(self.rules, node, group=self.group, bundle=self.bundle)
+        required = NodeConstraints(self.rules, node, group=self.group, bundle=self.bundle)
         return ANYWHERE if required == ANYWHERE else required
 
 
-ANYWHERE = Where()
+ANYWHERE = NodeConstraints()
 
 
-def read_where(fields: Sequence[Any] | None) -> Where:
+def read_where(fields: Sequence[Any] | None) -> NodeConstraints:
     """Decode the placement constraints in a message. None means ANYWHERE.
 
     Args:
-        fields: a value that is_where() in zray/protocol/task_validators.py accepts.
+        fields: a value that is_placement() in zray/protocol/task_validators.py accepts.
     """
     if fields is None:
         return ANYWHERE
     strategy, node, soft, selector, group, preferred = (*fields, None, None)[:6]
     group_id, bundle, _captures = group or (b"", -1, False)
-    where = Where(
-        read_selector(selector),
+    where = NodeConstraints(
+        parse_selector(selector),
         node,
         soft,
         strategy,
-        read_selector(preferred or {}),
+        parse_selector(preferred or {}),
         group_id,
         bundle,
     )
     return ANYWHERE if where == ANYWHERE else where
 
 
-def chance(*parts: bytes | int) -> float:
+def hash_fraction(*parts: bytes | int) -> float:
     """Return a pseudo-random number in [0, 1) that depends only on the arguments."""
     state = 0x9E3779B97F4A7C15
     for part in parts:
         number = int.from_bytes(part, "big") if isinstance(part, bytes) else part
-        state = ((state ^ number) * 0xBF58476D1CE4E5B9) % _ROUND
-        state = ((state ^ state >> 31) * 0x94D049BB133111EB) % _ROUND
+        state = ((state ^ number) * 0xBF58476D1CE4E5B9) % _MODULUS
+        state = ((state ^ state >> 31) * 0x94D049BB133111EB) % _MODULUS
         state ^= state >> 29
-    return state / _ROUND
+    return state / _MODULUS
 
 
 # -- choosing a node -----------------------------------------------------------------------------
 
 
 def choose(
-    request: Request,
+    request: PlacementRequest,
     table: LoadTable,
     *,
-    locality: Locality = NOWHERE,
+    locality: Locality = NO_LOCALITY,
     seed: int,
     now: float,
     avoid: Collection[bytes] = (),
@@ -220,42 +222,42 @@ def choose(
             continue
         cost_us = table.wait_us(node, now)
         if not table.fits_now(node, request.amounts):
-            cost_us = max(cost_us, _held_us(node, request, table))
+            cost_us = max(cost_us, _busy_wait_us(node, request, table))
         if locality.total_bytes:
             cost_us += locality.fetch_us(node)
         costs.append((cost_us, node))
     if not costs:
         return None
     lowest = min(cost for cost, _node in costs)
-    nearly_best = sorted(pair for pair in costs if pair[0] <= lowest + MOVE_US)
+    nearly_best = sorted(pair for pair in costs if pair[0] <= lowest + MOVE_COST_US)
     if any(node == table.own for _cost, node in nearly_best):
         return table.own
     best = nearly_best[:_BEST_MAX]
-    return best[int(chance(seed, table.own, 1) * len(best))][1]
+    return best[int(hash_fraction(seed, table.own, 1) * len(best))][1]
 
 
-def _held_us(node: bytes, request: Request, table: LoadTable) -> float:
+def _busy_wait_us(node: bytes, request: PlacementRequest, table: LoadTable) -> float:
     """Return the minimum wait at a node that lacks free resources.
 
     CPUs become free soon. Other resources usually do not.
     """
     others = {name: units for name, units in request.amounts.items() if name != CPU}
-    return MOVE_US if table.fits_now(node, others) else _HELD_US
+    return MOVE_COST_US if table.fits_now(node, others) else _BUSY_RESOURCE_US
 
 
-def _spread(request: Request, table: LoadTable, counter: int) -> bytes | None:
+def _spread(request: PlacementRequest, table: LoadTable, counter: int) -> bytes | None:
     """Choose a node round robin, and skip those that lack free resources if possible."""
     nodes = [node for node in table.candidates if request.may_run_on(table, node)]
     if not nodes:
         return None
     # The offset keeps nodes whose counters are equal from choosing the same target.
-    start = counter + int(chance(table.own) * len(nodes))
+    start = counter + int(hash_fraction(table.own) * len(nodes))
     rotation = [nodes[(start + step) % len(nodes)] for step in range(len(nodes))]
     return next((node for node in rotation if table.fits_now(node, request.amounts)), rotation[0])
 
 
 def _sample(
-    request: Request, table: LoadTable, locality: Locality, seed: int, *, free_only: bool
+    request: PlacementRequest, table: LoadTable, locality: Locality, seed: int, *, free_only: bool
 ) -> Iterator[bytes]:
     """Yield eligible nodes: this node, the nodes with inputs, and then others from a random
     start."""
@@ -278,7 +280,7 @@ def _sample(
         if request.may_run_on(table, node):
             count += 1
             yield node
-    start = int(chance(seed, table.own) * len(nodes))
+    start = int(hash_fraction(seed, table.own) * len(nodes))
     # Bound the scan. If all of a thousand nodes are busy, full scans would overload this node.
     for step in range(min(len(nodes), _SCAN_MAX) if free_only else len(nodes)):
         node = nodes[(start + step) % len(nodes)]
@@ -287,11 +289,11 @@ def _sample(
         if node not in first and request.may_run_on(table, node):
             count += 1
             yield node
-            if count >= LOOK_AT_MAX:
+            if count >= SAMPLE_MAX:
                 return
 
 
-def shortage(request: Request, table: LoadTable) -> str:
+def why_infeasible(request: PlacementRequest, table: LoadTable) -> str:
     """Return a message that explains why no node can run a request, or "" if one can."""
     nodes = table.candidates
     if request.node and not request.soft:
@@ -299,7 +301,9 @@ def shortage(request: Request, table: LoadTable) -> str:
             return f"node {request.node.hex()} is not alive, or is unreachable"
         nodes = [request.node]
     labelled = [
-        node for node in nodes if all(rule.holds(table.rows[node].labels) for rule in request.rules)
+        node
+        for node in nodes
+        if all(rule.matches(table.rows[node].labels) for rule in request.rules)
     ]
     if not labelled:
         return f"none of {len(nodes)} nodes has the labels it asks for"

@@ -14,44 +14,44 @@ from zray._records import define
 from zray.protocol.limits import FUNCTION_NAME_CHARACTERS_MAX, FUNCTIONS_COUNTED_MAX
 from zray.protocol.units import CPU, MEMORY, RESOURCE_UNITS
 
-_LOOKS = 32
+_SAMPLES_MAX = 32
 """The number of recent samples that are kept for each function or class."""
-_HIGH = 0.95
+_SIZING_QUANTILE = 0.95
 """The quantile used for sizing: the second highest of 32 samples, or the highest of a few."""
-_USUAL = 0.75
+_TYPICAL_QUANTILE = 0.75
 _MEMORY_MARGIN = 1.2
 _CPU_STEP = 0.25
 """The granularity of CPU estimates. More than four processes per CPU gain nothing."""
 _CPU_TOLERANCE = 0.1
 """Allows for clock differences and for a thread that ends late, which needs no second CPU."""
-_NOTED_MEMORY_SHARE = 32
+_ADVICE_MEMORY_DIVISOR = 32
 """A peak below 1/32 of the node's memory does not need a memory request, so it gets no advice."""
-_NOTES_MAX = 20
+_ADVICE_MAX = 20
 
 
 @define
-class Use:
+class Usage:
     """The request and the usage samples of one function or class."""
 
-    asked: Mapping[str, int]
+    requested: Mapping[str, int]
     """The units by name in the latest declaration, without the automatically sized resources."""
-    learns: tuple[str, ...]
+    auto_resources: tuple[str, ...]
     """The resources that are sized automatically."""
     cpus: deque[float]
     peaks: deque[int]
-    usual_bytes: int = 0
+    typical_bytes: int = 0
     """The peak memory that three out of four runs stay within."""
 
 
-class Uses:
+class UsageEstimates:
     """The usage samples that one node has collected."""
 
     def __init__(self) -> None:
-        self._by_name: OrderedDict[tuple[str, bool], Use] = OrderedDict()
-        self.most_bytes = 0
+        self._by_name: OrderedDict[tuple[str, bool], Usage] = OrderedDict()
+        self.peak_bytes = 0
         """The highest peak so far. While it is small, the scheduler can ignore memory."""
 
-    def asks(
+    def record_request(
         self,
         name: str,
         amounts: Mapping[str, int],
@@ -60,49 +60,51 @@ class Uses:
         is_class: bool,
     ) -> None:
         """Record the resources that a function or an actor class requests."""
-        usage = self._of(name, is_class=is_class)
-        usage.asked, usage.learns = amounts, auto_resources
+        usage = self._usage_of(name, is_class=is_class)
+        usage.requested, usage.auto_resources = amounts, auto_resources
 
-    def _of(self, name: str, *, is_class: bool) -> Use:
+    def _usage_of(self, name: str, *, is_class: bool) -> Usage:
         key = (name[:FUNCTION_NAME_CHARACTERS_MAX], is_class)
         usage = self._by_name.get(key)
         if usage is None:
-            usage = self._by_name[key] = Use({}, (), deque(maxlen=_LOOKS), deque(maxlen=_LOOKS))
+            usage = self._by_name[key] = Usage(
+                {}, (), deque(maxlen=_SAMPLES_MAX), deque(maxlen=_SAMPLES_MAX)
+            )
             if len(self._by_name) > FUNCTIONS_COUNTED_MAX:
                 self._by_name.popitem(last=False)
         else:
             self._by_name.move_to_end(key)
         return usage
 
-    def saw(self, name: str, used: list[int], *, is_class: bool = False) -> None:
+    def record_usage(self, name: str, used: list[int], *, is_class: bool = False) -> None:
         """Record the usage of a finished run, in the format of FINISHED."""
         took_us, cpu_us, peak_bytes = used
-        usage = self._of(name, is_class=is_class)
+        usage = self._usage_of(name, is_class=is_class)
         if cpu_us >= 0 and took_us:
             usage.cpus.append(cpu_us / took_us)
         usage.peaks.append(peak_bytes)
-        usage.usual_bytes = int(_quantile(usage.peaks, _USUAL))
-        self.most_bytes = max(self.most_bytes, peak_bytes)
+        usage.typical_bytes = int(_quantile(usage.peaks, _TYPICAL_QUANTILE))
+        self.peak_bytes = max(self.peak_bytes, peak_bytes)
 
-    def usual_bytes(self, name: str) -> int:
+    def typical_bytes(self, name: str) -> int:
         """Return the peak memory that three out of four tasks stay within, or 0 if unknown."""
         usage = self._by_name.get((name[:FUNCTION_NAME_CHARACTERS_MAX], False))
-        return 0 if usage is None else usage.usual_bytes
+        return 0 if usage is None else usage.typical_bytes
 
-    def needs(self, name: str, *, is_class: bool = False) -> dict[str, int] | None:
+    def estimate(self, name: str, *, is_class: bool = False) -> dict[str, int] | None:
         """Return the units of CPU and memory for the next run, or None if there are no samples."""
         usage = self._by_name.get((name[:FUNCTION_NAME_CHARACTERS_MAX], is_class))
         if usage is None or not usage.peaks:
             return None
-        cpus = _quantile(usage.cpus, _HIGH) if usage.cpus else 1.0
+        cpus = _quantile(usage.cpus, _SIZING_QUANTILE) if usage.cpus else 1.0
         steps = max(1, -int(-(cpus - _CPU_TOLERANCE) // _CPU_STEP))
-        nbytes = _rounded_up(int(_quantile(usage.peaks, _HIGH) * _MEMORY_MARGIN))
+        nbytes = _rounded_up(int(_quantile(usage.peaks, _SIZING_QUANTILE) * _MEMORY_MARGIN))
         return {
             CPU: int(steps * _CPU_STEP * RESOURCE_UNITS),
             MEMORY: nbytes * RESOURCE_UNITS,
         }
 
-    def notes(self, memory_bytes: int) -> list[dict[str, Any]]:
+    def advice(self, memory_bytes: int) -> list[dict[str, Any]]:
         """Return {"name", "text"} for each function or class whose request and usage differ widely.
 
         The most recently used come first.
@@ -112,18 +114,18 @@ class Uses:
         """
         advice: list[dict[str, Any]] = []
         for (name, _is_class), usage in reversed(self._by_name.items()):
-            parts = [*_cpu_note(usage), *_memory_note(usage, memory_bytes)]
+            parts = [*_cpu_advice(usage), *_memory_advice(usage, memory_bytes)]
             if parts:
                 advice.append({"name": name, "text": ", and ".join(parts)})
-            if len(advice) == _NOTES_MAX:
+            if len(advice) == _ADVICE_MAX:
                 break
         return advice
 
 
-def _cpu_note(usage: Use) -> list[str]:
-    if CPU in usage.learns or not usage.cpus:
+def _cpu_advice(usage: Usage) -> list[str]:
+    if CPU in usage.auto_resources or not usage.cpus:
         return []
-    requested, used = usage.asked.get(CPU, 0) / RESOURCE_UNITS, _quantile(usage.cpus, 0.5)
+    requested, used = usage.requested.get(CPU, 0) / RESOURCE_UNITS, _quantile(usage.cpus, 0.5)
     if used < 1.5 * requested + _CPU_STEP and not (requested >= 2 and used < requested / 2):
         return []
     if not requested and used < 1 + _CPU_STEP:
@@ -134,13 +136,16 @@ def _cpu_note(usage: Use) -> list[str]:
     return [f"asks for {request_text} and uses {used:.1f}"]
 
 
-def _memory_note(usage: Use, memory_bytes: int) -> list[str]:
-    if MEMORY in usage.learns or not usage.peaks:
+def _memory_advice(usage: Usage, memory_bytes: int) -> list[str]:
+    if MEMORY in usage.auto_resources or not usage.peaks:
         return []
-    requested, peak = usage.asked.get(MEMORY, 0) // RESOURCE_UNITS, max(usage.peaks)
-    if peak * _NOTED_MEMORY_SHARE < memory_bytes or peak <= requested * _MEMORY_MARGIN:
+    requested, peak = usage.requested.get(MEMORY, 0) // RESOURCE_UNITS, max(usage.peaks)
+    if peak * _ADVICE_MEMORY_DIVISOR < memory_bytes or peak <= requested * _MEMORY_MARGIN:
         return []
-    return [f"peaks at {_size(peak)} and asks for {_size(requested) if requested else 'none'}"]
+    return [
+        f"peaks at {_format_size(peak)} and asks for"
+        f" {_format_size(requested) if requested else 'none'}"
+    ]
 
 
 def _quantile(values: deque[Any], share: float) -> float:
@@ -154,6 +159,6 @@ def _rounded_up(nbytes: int) -> int:
     return -(-nbytes // step) * step
 
 
-def _size(nbytes: int) -> str:
+def _format_size(nbytes: int) -> str:
     gib = nbytes / 2**30
     return f"{gib:.1f} GiB" if gib >= 0.95 else f"{max(1, nbytes >> 20)} MiB"

@@ -11,45 +11,45 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from ..resources.node_resources import Grant
-from .state import Books
+from .state import SchedulerState
 from .types import WorkerState
 
-OBJECT_S = 1.0
+OBJECT_WAIT_S = 1.0
 """Recovery work may use the resources of a task that has waited this long for an object. By then
 the object is probably lost."""
-ANYTHING_S = 30.0
+ANY_WAIT_S = 30.0
 """The same limit for any other wait, such as for a task that in turn waits for the lost object."""
 
 
-class Room:
+class Admission:
     """The admission control of one node."""
 
-    def __init__(self, state: Books) -> None:
-        self._books = state
+    def __init__(self, state: SchedulerState) -> None:
+        self._state = state
         self.awaits_object: Callable[[bytes], bool] = lambda _process: False
         """Returns whether a process waits for an object that is not on this node. Set by the node.
         """
         self.awaits_memory: Callable[[bytes], bool] = lambda _process: False
         """Returns whether a process waits only for space in the object store. Set by the node."""
-        self._keeping: dict[bytes, bool] = {}
+        self._keeping_cpus: dict[bytes, bool] = {}
         """The blocked workers that keep their CPUs. The value is True if the last tick() found the
         worker waiting for something other than memory."""
 
-    def has(self, amounts: Mapping[str, int], *, was_lost: bool) -> bool:
+    def fits(self, amounts: Mapping[str, int], *, is_recovery: bool) -> bool:
         """Return whether acquire() would succeed."""
-        resources = self._books.resources
+        resources = self._state.resources
         return resources.fits(amounts) or (
-            was_lost and resources.fits_beside(amounts, self._held_by_waiting())
+            is_recovery and resources.fits_overcommitted(amounts, self._long_blocked_grants())
         )
 
-    def take(self, amounts: Mapping[str, int], *, was_lost: bool) -> Grant | None:
+    def acquire(self, amounts: Mapping[str, int], *, is_recovery: bool) -> Grant | None:
         """Take all of these amounts, or take nothing and return None."""
-        grant = self._books.resources.acquire(amounts)
-        if grant is None and was_lost:
-            return self._books.resources.acquire_beside(amounts, self._held_by_waiting())
+        grant = self._state.resources.acquire(amounts)
+        if grant is None and is_recovery:
+            return self._state.resources.acquire_overcommitted(amounts, self._long_blocked_grants())
         return grant
 
-    def waits(self, worker: WorkerState) -> None:
+    def worker_blocked(self, worker: WorkerState) -> None:
         """Release the CPUs of a blocked worker, unless it waits for space in the object store.
 
         In that case each task that started in its place would need memory for its own arguments,
@@ -58,38 +58,38 @@ class Room:
         if worker.grant is None:
             return
         if self.awaits_memory(worker.process):
-            self._keeping[worker.process] = False
+            self._keeping_cpus[worker.process] = False
         else:
-            self._books.resources.lend(worker.grant)
+            self._state.resources.release_cpus(worker.grant)
 
-    def look(self) -> bool:
+    def tick(self) -> bool:
         """Release the CPUs of workers that no longer wait for memory. Return whether any were.
 
         A worker must be seen so twice, because the first time it may be about to report that it is
         unblocked.
         """
         released = False
-        for process, seen_before in list(self._keeping.items()):
-            worker = self._books.workers.get(process)
+        for process, seen_before in list(self._keeping_cpus.items()):
+            worker = self._state.workers.get(process)
             if worker is None or not worker.blocked or worker.grant is None:
-                del self._keeping[process]
+                del self._keeping_cpus[process]
             elif self.awaits_memory(process):
-                self._keeping[process] = False
+                self._keeping_cpus[process] = False
             elif seen_before:
-                del self._keeping[process]
-                self._books.resources.lend(worker.grant)
+                del self._keeping_cpus[process]
+                self._state.resources.release_cpus(worker.grant)
                 released = True
             else:
-                self._keeping[process] = True
+                self._keeping_cpus[process] = True
         return released
 
-    def _held_by_waiting(self) -> list[Grant]:
-        now = self._books.now
+    def _long_blocked_grants(self) -> list[Grant]:
+        now = self._state.now
         return [
             worker.grant
-            for worker in self._books.workers.values()
+            for worker in self._state.workers.values()
             if worker.blocked
             and worker.grant is not None
-            and now - worker.blocked_at >= OBJECT_S
-            and (now - worker.blocked_at >= ANYTHING_S or self.awaits_object(worker.process))
+            and now - worker.blocked_at >= OBJECT_WAIT_S
+            and (now - worker.blocked_at >= ANY_WAIT_S or self.awaits_object(worker.process))
         ]

@@ -13,38 +13,38 @@ from typing import Any
 from zray.protocol.units import CPU, MEMORY
 
 from ..resources.node_resources import read_request
-from ..resources.node_selection import Where
-from ..resources.usage_estimates import Uses
-from .feasibility import Places
-from .state import Books
-from .types import TRIAL, Claim, Range, Shape, TaskClass
+from ..resources.node_selection import NodeConstraints
+from ..resources.usage_estimates import UsageEstimates
+from .feasibility import Feasibility
+from .state import SchedulerState
+from .types import TRIAL, Range, SchedulingKey, TaskClass, WorkerRequest
 
 
-class Fitting:
+class AutoResources:
     """The automatic resource sizing of one node."""
 
-    def __init__(self, state: Books, feasibility: Places) -> None:
-        self._books = state
-        self._places = feasibility
-        self.uses = Uses()
-        self._learning: dict[str, list[TaskClass]] = {}
+    def __init__(self, state: SchedulerState, feasibility: Feasibility) -> None:
+        self._state = state
+        self._feasibility = feasibility
+        self.usage = UsageEstimates()
+        self._auto_classes: dict[str, list[TaskClass]] = {}
         """The automatically sized task classes, by function name."""
 
-    def declared(self, task_class: TaskClass) -> None:
+    def class_declared(self, task_class: TaskClass) -> None:
         """Register a task class, and size it if it has automatic resources."""
-        name, auto_resources = task_class.name, task_class.learns
-        self.uses.asks(name, task_class.spec.resources, auto_resources, is_class=False)
+        name, auto_resources = task_class.name, task_class.auto_resources
+        self.usage.record_request(name, task_class.spec.resources, auto_resources, is_class=False)
         if auto_resources:
-            self._learning.setdefault(name, []).append(task_class)
-            task_class.shape = self._shape_of(task_class)
+            self._auto_classes.setdefault(name, []).append(task_class)
+            task_class.scheduling_key = self._key_of(task_class)
 
     def client_died(self, client: bytes) -> None:
-        for name, classes in list(self._learning.items()):
-            self._learning[name] = [each for each in classes if each.client != client]
-            if not self._learning[name]:
-                del self._learning[name]
+        for name, classes in list(self._auto_classes.items()):
+            self._auto_classes[name] = [each for each in classes if each.client != client]
+            if not self._auto_classes[name]:
+                del self._auto_classes[name]
 
-    def saw(self, task_class: TaskClass, used: list[int] | None) -> None:
+    def task_finished(self, task_class: TaskClass, used: list[int] | None) -> None:
         """Record the usage of a finished task, and resize the queued tasks of its function.
 
         `used` is None if the task ended too soon to be sampled, so it cannot have used much memory.
@@ -53,64 +53,64 @@ class Fitting:
         """
         name = task_class.name
         if used is None:
-            if task_class.learns or not self.uses.usual_bytes(name):
+            if task_class.auto_resources or not self.usage.typical_bytes(name):
                 return
             used = [0, -1, 0]
-        self.uses.saw(name, used)
-        for each in self._learning.get(name, ()):
-            self._fit(each)
+        self.usage.record_usage(name, used)
+        for each in self._auto_classes.get(name, ()):
+            self._resize(each)
 
-    def claimed(self, request: Claim, details: Mapping[str, Any]) -> None:
+    def size_actor(self, request: WorkerRequest, details: Mapping[str, Any]) -> None:
         """Size an actor's request by the measured usage of its class."""
         name, auto_resources = details["class"], tuple(details.get("learns", ()))
-        self.uses.asks(name, details["placement"], auto_resources, is_class=True)
+        self.usage.record_request(name, details["placement"], auto_resources, is_class=True)
         if not auto_resources:
             return
-        estimates = self._needs(
-            name, auto_resources, request.where, named=request.placement, is_class=True
+        estimates = self._estimate(
+            name, auto_resources, request.where, explicit=request.placement, is_class=True
         )
         for amounts in (request.placement, request.resources) if estimates else ():
-            _take_over(amounts, estimates or {})
+            _apply_estimates(amounts, estimates or {})
 
     @property
-    def tries(self) -> bool:
+    def has_trials(self) -> bool:
         """Whether any queued tasks wait for the trial run of their function."""
-        return bool(self._learning) and any(
-            key.care == TRIAL for key in self._books.queues.shapes_waiting()
+        return bool(self._auto_classes) and any(
+            key.throttle == TRIAL for key in self._state.queues.waiting_keys()
         )
 
-    def look_again(self) -> None:
+    def resize_all(self) -> None:
         """Recompute all sizes. If the largest node has left, a request may no longer fit any
         node."""
-        for classes in self._learning.values():
+        for classes in self._auto_classes.values():
             for each in classes:
-                self._fit(each)
+                self._resize(each)
 
-    def _fit(self, task_class: TaskClass) -> None:
-        key = self._shape_of(task_class)
-        if key != task_class.shape:
-            task_class.shape = key
-            self._refit(task_class)
+    def _resize(self, task_class: TaskClass) -> None:
+        key = self._key_of(task_class)
+        if key != task_class.scheduling_key:
+            task_class.scheduling_key = key
+            self._requeue(task_class)
 
-    def _shape_of(self, task_class: TaskClass) -> Shape:
-        where, env = task_class.where, task_class.shape.env
+    def _key_of(self, task_class: TaskClass) -> SchedulingKey:
+        where, env = task_class.where, task_class.scheduling_key.env
         amounts = read_request(task_class.spec.resources)
         if where.group:  # The user has fixed the amounts of the bundles.
-            return Shape(where.amounts(amounts), env, where)
-        name, auto_resources = task_class.name, task_class.learns
-        estimates = self._needs(name, auto_resources, where, named=amounts, is_class=False)
+            return SchedulingKey(where.amounts(amounts), env, where)
+        name, auto_resources = task_class.name, task_class.auto_resources
+        estimates = self._estimate(name, auto_resources, where, explicit=amounts, is_class=False)
         if estimates is None:
-            return Shape(amounts, env, where, care=TRIAL)
-        _take_over(amounts, estimates)
-        return Shape(amounts, env, where)
+            return SchedulingKey(amounts, env, where, throttle=TRIAL)
+        _apply_estimates(amounts, estimates)
+        return SchedulingKey(amounts, env, where)
 
-    def _needs(
+    def _estimate(
         self,
         name: str,
         auto_resources: tuple[str, ...],
-        where: Where,
+        where: NodeConstraints,
         *,
-        named: Mapping[str, int],
+        explicit: Mapping[str, int],
         is_class: bool,
     ) -> dict[str, int] | None:
         """Return the automatically sized amounts, or None if there are no samples yet.
@@ -123,11 +123,11 @@ class Fitting:
             auto_resources: the resources to size.
             explicit: the amounts that the user has given.
         """
-        estimates = self.uses.needs(name, is_class=is_class)
+        estimates = self.usage.estimate(name, is_class=is_class)
         if estimates is None or where.group:
             return None
-        table = self._places.table
-        others = {each: units for each, units in named.items() if each not in auto_resources}
+        table = self._feasibility.table
+        others = {each: units for each, units in explicit.items() if each not in auto_resources}
         request = where.request(others)
         nodes = [where.node] if where.node in table.rows and not where.soft else table.candidates
         # Memory goes first: a task with too few CPUs is only slower, but one with too little memory
@@ -140,27 +140,29 @@ class Fitting:
         ]
         return dict(zip(resources, max(capped), strict=True)) if capped else {}
 
-    def _refit(self, task_class: TaskClass) -> None:
+    def _requeue(self, task_class: TaskClass) -> None:
         """Move the queued tasks of a task class to its new scheduling key."""
-        queues = self._books.queues
-        for key in queues.shapes_waiting():
-            if any(work.task_class is task_class for work in queues.by_shape[key]):
-                for work in queues.take(key):
+        queues = self._state.queues
+        for key in queues.waiting_keys():
+            if any(work.task_class is task_class for work in queues.by_key[key]):
+                for work in queues.take_all(key):
                     if work.task_class is task_class:
-                        _reshape(work)
+                        _rekey(work)
                     queues.add(work)
 
 
-def _reshape(work: Range) -> None:
+def _rekey(work: Range) -> None:
     """Give a range the new amounts of its task class, but keep the node that it was assigned to."""
-    old, new = work.shape, work.task_class.shape
-    if old.care == TRIAL:
-        work.alone = work.retries == 0 and not work.task_class.runs_once
-    throttle = old.care if old.care != TRIAL else new.care
-    work.shape = Shape(new.amounts, new.env, old.where, was_lost=old.was_lost, care=throttle)
+    old, new = work.scheduling_key, work.task_class.scheduling_key
+    if old.throttle == TRIAL:
+        work.one_at_a_time = work.retries == 0 and not work.task_class.runs_once
+    throttle = old.throttle if old.throttle != TRIAL else new.throttle
+    work.scheduling_key = SchedulingKey(
+        new.amounts, new.env, old.where, is_recovery=old.is_recovery, throttle=throttle
+    )
 
 
-def _take_over(amounts: dict[str, int], estimates: Mapping[str, int]) -> None:
+def _apply_estimates(amounts: dict[str, int], estimates: Mapping[str, int]) -> None:
     """Overwrite the requested amounts with the estimates. A request must not contain zeros."""
     for resource, units in estimates.items():
         amounts.pop(resource, None)

@@ -9,17 +9,17 @@ from __future__ import annotations
 from ..resources.node_resources import Grant, ResourceSet
 from .types import WorkerState
 
-LEAVING_S = 2.0
+EXIT_TIMEOUT_S = 2.0
 """A worker that takes longer to exit is waiting for tasks that it submitted, which may need its
 GPU."""
 
 
-class Leaving:
+class ExitingWorkers:
     """The resource grants of workers that have been told to exit."""
 
     def __init__(self, resources: ResourceSet) -> None:
         self._resources = resources
-        self._kept: dict[bytes, tuple[Grant, float]] = {}
+        self._grants: dict[bytes, tuple[Grant, float]] = {}
 
     def release(self, worker: WorkerState, now: float) -> None:
         """Release an idle worker's resources. If the worker is about to exit, keep its GPUs
@@ -28,18 +28,20 @@ class Leaving:
         grant, worker.grant = worker.grant, None
         assert grant is not None
         if worker.retiring and grant.gpu_ids:
-            self._resources.lend(grant)
-            self._kept[worker.process] = (grant, now)
+            self._resources.release_cpus(grant)
+            self._grants[worker.process] = (grant, now)
         else:
             self._resources.release(grant)
 
-    def ended(self, process: bytes) -> None:
-        if process in self._kept:
-            self._resources.release(self._kept.pop(process)[0])
+    def worker_died(self, process: bytes) -> None:
+        if process in self._grants:
+            self._resources.release(self._grants.pop(process)[0])
 
-    def release_late(self, now: float) -> bool:
+    def release_overdue(self, now: float) -> bool:
         """Release the grants that have exceeded EXIT_TIMEOUT_S. Return whether there were any."""
-        late = [process for process, (_, since) in self._kept.items() if now - since > LEAVING_S]
+        late = [
+            process for process, (_, since) in self._grants.items() if now - since > EXIT_TIMEOUT_S
+        ]
         for process in late:
-            self.ended(process)
+            self.worker_died(process)
         return bool(late)

@@ -10,65 +10,65 @@ from collections.abc import Callable, Mapping
 from zray.protocol.units import CPU
 
 from ..resources.load_table import ALIVE, LoadTable
-from ..resources.node_selection import ANYWHERE, Where
-from .admission import Room
-from .state import SHAPES_MANY, Books
-from .types import Claim, Shape
+from ..resources.node_selection import ANYWHERE, NodeConstraints
+from .admission import Admission
+from .state import MANY_KEYS, SchedulerState
+from .types import SchedulingKey, WorkerRequest
 
 
-class Places:
+class Feasibility:
     """The placement checks of one node."""
 
-    def __init__(self, state: Books, node: bytes, labels: Mapping[str, str]) -> None:
-        self._books = state
+    def __init__(self, state: SchedulerState, node: bytes, labels: Mapping[str, str]) -> None:
+        self._state = state
         self.labels = dict(labels)
-        self.room = Room(state)
+        self.admission = Admission(state)
         self.table = LoadTable(node)
-        self.may_begin: Callable[[Shape], bool] = lambda _key: True
+        self.memory_allows: Callable[[SchedulingKey], bool] = lambda _key: True
         """Returns whether there is memory for one more task. Set by the OOM policy."""
-        self.holds_claims: Callable[[], bool] = lambda: False
+        self.memory_blocks_requests: Callable[[], bool] = lambda: False
         """Returns whether worker requests must wait for memory. Set by the OOM policy."""
         self.refused_until: dict[bytes, float] = {}
         """The nodes that have refused a worker request, and when each may be asked again."""
 
-    def fits_here(self, key: Shape) -> bool:
+    def fits_here(self, key: SchedulingKey) -> bool:
         """Return whether a task with this key may start here now, given an idle worker."""
-        if (self._books.is_careful or key.care) and not self.may_begin(key):
+        if (self._state.checks_memory or key.throttle) and not self.memory_allows(key):
             return False
         # The common case comes first, because this runs for every batch.
         return (
-            self._books.resources.fits(key.amounts)
-            or (key.was_lost and self.room.has(key.amounts, was_lost=True))
+            self._state.resources.fits(key.amounts)
+            or (key.is_recovery and self.admission.fits(key.amounts, is_recovery=True))
         ) and (key.where is ANYWHERE or self.may_run_here(key.where, key.amounts))
 
-    def claim_fits_here(self, request: Claim) -> bool:
+    def request_fits_here(self, request: WorkerRequest) -> bool:
         """Return whether a worker request may be served on this node now."""
         return (
-            not (self._books.is_short and self.holds_claims())
-            and self.room.has(request.placement, was_lost=request.was_lost)
-            and self.room.has(request.resources, was_lost=request.was_lost)
+            not (self._state.memory_is_low and self.memory_blocks_requests())
+            and self.admission.fits(request.placement, is_recovery=request.is_recovery)
+            and self.admission.fits(request.resources, is_recovery=request.is_recovery)
             and self.may_run_here(request.where, request.placement)
         )
 
-    def may_run_here(self, where: Where, amounts: Mapping[str, int]) -> bool:
+    def may_run_here(self, where: NodeConstraints, amounts: Mapping[str, int]) -> bool:
         """Return whether this node meets the constraints and would have the resources if it were
         idle.
         """
-        state = self._books
-        if not state.takes_work and (not state.runs_work or self.table.has_others()):
+        state = self._state
+        if not state.accepts_work and (not state.runs_work or self.table.has_others()):
             return False
         is_remote = where.node not in (b"", self.table.own)
         # Soft affinity to a dead or draining node is ignored.
         row = self.table.rows.get(where.node) if is_remote else None
         if is_remote and (not where.soft or (row is not None and row.state == ALIVE)):
             return False
-        if where.rules and not all(rule.holds(self.labels) for rule in where.rules):
+        if where.rules and not all(rule.matches(self.labels) for rule in where.rules):
             return False
-        if where.preferred and self._is_preferred_elsewhere(where, amounts):
+        if where.preferred and self._prefers_other_node(where, amounts):
             return False
-        return not state.resources.shortage(amounts)
+        return not state.resources.infeasible(amounts)
 
-    def could_run(self, key: Shape) -> bool:
+    def is_feasible(self, key: SchedulingKey) -> bool:
         """Return whether any current node could run a task with this key if it were idle."""
         request, table = key.where.request(key.amounts), self.table
         return (
@@ -78,27 +78,28 @@ class Places:
             or any(request.may_run_on(table, node) for node in table.candidates)
         )
 
-    def others_wait(self, key: Shape) -> bool:
+    def others_wait(self, key: SchedulingKey) -> bool:
         """Return whether feasible tasks with another key are queued."""
-        by_key = self._books.queues.by_shape
+        by_key = self._state.queues.by_key
         return len(by_key) > 1 and any(
-            queue and other is not key and self.could_run(other) for other, queue in by_key.items()
+            queue and other is not key and self.is_feasible(other)
+            for other, queue in by_key.items()
         )
 
-    def stops_others(self, key: Shape) -> bool:
+    def cpus_exhausted(self, key: SchedulingKey) -> bool:
         """Return whether this key waits for a CPU, so that the many other keys need not be
         tried."""
-        state = self._books
+        state = self._state
         return (
-            len(state.queues.by_shape) >= SHAPES_MANY
+            len(state.queues.by_key) >= MANY_KEYS
             and CPU in key.amounts
-            and not (key.was_lost or key.where.group or state.resources.fits({CPU: 1}))
+            and not (key.is_recovery or key.where.group or state.resources.fits({CPU: 1}))
             and self.may_run_here(key.where, key.amounts)
-            and all(worker.lender is None for worker in state.workers.values())
+            and all(worker.grantor is None for worker in state.workers.values())
         )
 
-    def _is_preferred_elsewhere(self, where: Where, amounts: Mapping[str, int]) -> bool:
-        if all(rule.holds(self.labels) for rule in where.preferred):
+    def _prefers_other_node(self, where: NodeConstraints, amounts: Mapping[str, int]) -> bool:
+        if all(rule.matches(self.labels) for rule in where.preferred):
             return False
         request, table = where.request(amounts), self.table
         return any(
@@ -106,7 +107,7 @@ class Places:
             for node in table.candidates
         )
 
-    def has_room_elsewhere(self, key: Shape, now: float) -> bool:
+    def fits_on_other_node(self, key: SchedulingKey, now: float) -> bool:
         """Return whether another node could start a task with this key at once."""
         table = self.table
         if not table.has_others():

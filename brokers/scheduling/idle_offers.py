@@ -14,69 +14,69 @@ from __future__ import annotations
 from zray.protocol.units import CPU, RESOURCE_UNITS
 
 from ..resources.load_table import LoadTable
-from ..resources.node_selection import LOOK_AT_MAX, chance
-from .state import Books
+from ..resources.node_selection import SAMPLE_MAX, hash_fraction
+from .state import SchedulerState
 from .types import Offer
 
-_LONG_US = 2_000.0
+_LONG_QUEUE_US = 2_000.0
 """A shorter queue empties before an offer could help."""
-_AGAIN_S, _AGAIN_MAX_S = 0.01, 0.5
+_BACKOFF_MIN_S, _BACKOFF_MAX_S = 0.01, 0.5
 """The first and the longest delay between offers. The delay doubles while no offer is taken."""
-_REMEMBERED_S = 0.25
+_REFUSAL_TTL_S = 0.25
 """A node that was refused longer ago has found another worker, or will ask again."""
-_LOOK_S = 0.05
+_RECHECK_S = 0.05
 """The delay before the next check if no node needs help, or if other nodes are to offer it."""
 
 
-class Offering:
+class IdleOffers:
     """The offers of one node."""
 
-    def __init__(self, state: Books, table: LoadTable) -> None:
-        self._books = state
+    def __init__(self, state: SchedulerState, table: LoadTable) -> None:
+        self._state = state
         self._table = table
-        self._next = 0.0
-        self._again_s = _AGAIN_S
-        self._looks = 0
+        self._next_offer_at = 0.0
+        self._backoff_s = _BACKOFF_MIN_S
+        self._seed = 0
         self._refused: dict[bytes, float] = {}
         """The nodes whose requests this node has refused, with the time of the refusal."""
 
-    def refused(self, node: bytes, now: float) -> None:
+    def request_refused(self, node: bytes, now: float) -> None:
         """Remember a refused requester, to send it an offer when a worker is free."""
         self._refused[node] = now
 
-    def taken(self) -> None:
+    def worker_granted(self) -> None:
         """Reset the backoff, because a node has taken a worker."""
-        self._again_s = _AGAIN_S
+        self._backoff_s = _BACKOFF_MIN_S
 
     @property
     def is_idle(self) -> bool:
         """Whether this node has a free CPU that no local or remote work waits for."""
-        state = self._books
-        return not state.is_wanted and self._table.has_others() and state.resources.fits({CPU: 1})
+        state = self._state
+        return not state.has_demand and self._table.has_others() and state.resources.fits({CPU: 1})
 
     def due_s(self, now: float) -> float:
         """Return the number of seconds until tick() is due."""
         if not self.is_idle:
             return float("inf")
-        return 0.0 if self._refused else max(0.0, self._next - now)
+        return 0.0 if self._refused else max(0.0, self._next_offer_at - now)
 
     def tick(self, now: float) -> None:
         """Offer free workers to nodes that have queued work."""
         if not self.is_idle:
             return
-        self._tell_refused(now)
-        if now < self._next:
+        self._offer_to_refused(now)
+        if now < self._next_offer_at:
             return
-        self._looks += 1
-        node = whom_to_help(self._table, seed=self._looks)
+        self._seed += 1
+        node = choose_overloaded_node(self._table, seed=self._seed)
         if node is None:
-            self._next = now + _LOOK_S
+            self._next_offer_at = now + _RECHECK_S
             return
-        self._next = now + self._again_s
-        self._again_s = min(_AGAIN_MAX_S, self._again_s * 2)
-        self._books.commands.append(Offer(node))
+        self._next_offer_at = now + self._backoff_s
+        self._backoff_s = min(_BACKOFF_MAX_S, self._backoff_s * 2)
+        self._state.commands.append(Offer(node))
 
-    def _tell_refused(self, now: float) -> None:
+    def _offer_to_refused(self, now: float) -> None:
         """Send an offer to recently refused nodes, one for each free CPU."""
         if not self._refused:
             return
@@ -84,17 +84,17 @@ class Offering:
         waiting = [
             node
             for node, refused_at in self._refused.items()
-            if node in rows and now - refused_at < _REMEMBERED_S
+            if node in rows and now - refused_at < _REFUSAL_TTL_S
         ]
-        self._looks += 1
-        waiting.sort(key=lambda node: chance(self._looks, self._table.own, node))
-        free = max(1, self._books.resources.available.get(CPU, 0) // RESOURCE_UNITS)
+        self._seed += 1
+        waiting.sort(key=lambda node: hash_fraction(self._seed, self._table.own, node))
+        free = max(1, self._state.resources.available.get(CPU, 0) // RESOURCE_UNITS)
         for node in waiting[:free]:
-            self._books.commands.append(Offer(node))
+            self._state.commands.append(Offer(node))
         self._refused = {node: self._refused[node] for node in waiting[free:]}
 
 
-def whom_to_help(table: LoadTable, *, seed: int) -> bytes | None:
+def choose_overloaded_node(table: LoadTable, *, seed: int) -> bytes | None:
     """Return a node with a long queue, or None if there is none or other idle nodes will help.
 
     Args:
@@ -103,21 +103,21 @@ def whom_to_help(table: LoadTable, *, seed: int) -> bytes | None:
     nodes = table.candidates
     if table.own not in nodes:
         return None
-    start = int(chance(seed, table.own, 2) * len(nodes))
+    start = int(hash_fraction(seed, table.own, 2) * len(nodes))
     waiting: list[tuple[bytes, float]] = []
     tasks, idle = 0, 1
-    for step in range(min(len(nodes), LOOK_AT_MAX)):
+    for step in range(min(len(nodes), SAMPLE_MAX)):
         row = table.rows[nodes[(start + step) % len(nodes)]]
         if row.node == table.own:
             continue
-        if row.queue_tasks and row.wait_us > _LONG_US:
+        if row.queue_tasks and row.wait_us > _LONG_QUEUE_US:
             waiting.append((row.node, row.wait_us * row.slots))
             tasks += row.queue_tasks
         idle += not row.queue_tasks
     # Offer only with a probability, so that a hundred idle nodes do not all help with five tasks.
-    if not waiting or chance(seed, table.own, 4) * idle > tasks:
+    if not waiting or hash_fraction(seed, table.own, 4) * idle > tasks:
         return None
-    point = chance(seed, table.own, 3) * sum(work for _node, work in waiting)
+    point = hash_fraction(seed, table.own, 3) * sum(work for _node, work in waiting)
     for node, work in waiting:
         point -= work
         if point < 0:

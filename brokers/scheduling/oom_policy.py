@@ -18,39 +18,39 @@ from itertools import islice
 
 from zray.protocol import messages
 
-from ..resources.usage_estimates import Uses
-from .feasibility import Places
-from .state import Books
-from .types import ALONE, LEASED, TRIAL, Kill, Shape, WorkerState
+from ..resources.usage_estimates import UsageEstimates
+from .feasibility import Feasibility
+from .state import SchedulerState
+from .types import ALONE, LEASED, TRIAL, Kill, SchedulingKey, WorkerState
 
-_RESERVE_SHARE, _RESERVE_BYTES_MAX = 16, 512 << 20
+_RESERVE_DIVISOR, _RESERVE_BYTES_MAX = 16, 512 << 20
 """The reserve is 1/16 of the memory limit, and at most 512 MiB."""
-_WORTH_SHARE = 4
+_VICTIM_DIVISOR = 4
 """Killing a worker that uses less than 1/4 of the reserve would not help."""
-_LAST_SHARE = 4
+_CRITICAL_DIVISOR = 4
 """A task that runs alone or cannot be retried is killed only if less than 1/4 of the reserve is
 left, because the memory may be just enough for it."""
-_WATCHED_SHARE = 4
+_MEASURE_DIVISOR = 4
 """Workers are not measured while more than 1/4 of the limit is free."""
-_FILLED_S = 2e9
+_FILL_BYTES_PER_S = 2e9
 """The highest rate at which one worker can fill memory."""
-_LOOK_MIN_S, _LOOK_MAX_S = 0.02, 0.5
-_LOOK_WAITING_S = 0.05
+_SAMPLE_MIN_S, _SAMPLE_MAX_S = 0.02, 0.5
+_SAMPLE_WAITING_S = 0.05
 """The longest sampling interval while tasks wait for memory."""
-_AHEAD_MAX = 64
+_LOOKAHEAD_MAX = 64
 """The number of ranges at the front of a queue to search for one that fits into memory."""
 _DRAIN_S = 10.0
 """Other tasks yield to an isolated task for this long, and then get a turn of the same length."""
-_SOON_S = 10.0
+_LONG_RUNNING_S = 10.0
 """A small task that has run this long may run forever, so other tasks do not wait for its end."""
 
 
 def reserve_of(limit_bytes: int) -> int:
     """Return the memory to keep free under a limit."""
-    return min(limit_bytes // _RESERVE_SHARE, _RESERVE_BYTES_MAX)
+    return min(limit_bytes // _RESERVE_DIVISOR, _RESERVE_BYTES_MAX)
 
 
-class Shortage:
+class OomPolicy:
     """The OOM policy of one node.
 
     Args:
@@ -59,165 +59,177 @@ class Shortage:
     """
 
     def __init__(
-        self, state: Books, feasibility: Places, usage: Uses, *, is_lent: Callable[[bytes], bool]
+        self,
+        state: SchedulerState,
+        feasibility: Feasibility,
+        usage: UsageEstimates,
+        *,
+        is_granted: Callable[[bytes], bool],
     ) -> None:
-        self._books = state
-        self._places = feasibility
-        feasibility.may_begin, feasibility.holds_claims = self.may_begin, self.holds_claims
-        self._uses = usage
-        self._is_lent = is_lent
-        self.stopped: Counter[str] = Counter()
+        self._state = state
+        self._feasibility = feasibility
+        feasibility.memory_allows, feasibility.memory_blocks_requests = (
+            self.may_start,
+            self.blocks_requests,
+        )
+        self._usage = usage
+        self._is_granted = is_granted
+        self.kill_counts: Counter[str] = Counter()
         """The number of killed tasks, by function name."""
-        self._ending: dict[bytes, int] = {}
+        self._dying_bytes: dict[bytes, int] = {}
         """The memory of each worker that has been told to end and is still alive."""
         self._left_bytes = self._reserve_bytes = 0
         self._sizes: Mapping[bytes, int] = {}
         """The memory of each worker. Like the two values above, it is from the last sample."""
-        self.is_held = False
+        self.has_held_back = False
         """A task has been held back since the last sample."""
         self._alone_bytes = 0
         """The free memory that an isolated task needs to start next to other tasks: twice its size
         when it was killed."""
-        self._has_turn = False
+        self._alone_has_turn = False
         """An isolated task currently has priority."""
-        self._waits_since: float | None = None
+        self._alone_waits_since: float | None = None
         """The time since which an isolated task has been waiting."""
 
     # -- sampling --------------------------------------------------------------------------------
 
-    def watched(self, left_bytes: int, limit_bytes: int) -> list[bytes]:
+    def workers_to_measure(self, left_bytes: int, limit_bytes: int) -> list[bytes]:
         """Return the workers whose memory must be measured, given the free memory."""
-        if left_bytes * _WATCHED_SHARE > limit_bytes and not self._books.is_careful:
+        if left_bytes * _MEASURE_DIVISOR > limit_bytes and not self._state.checks_memory:
             return []
-        idle = [worker.process for pool in self._books.idle.values() for worker in pool]
+        idle = [worker.process for pool in self._state.idle.values() for worker in pool]
         return [*idle, *(worker.process for worker in self._running())]
 
-    def looked(
+    def on_sample(
         self, left_bytes: int, limit_bytes: int, sizes: Mapping[bytes, int], now: float
     ) -> float:
         """Act on a sample of free memory and worker sizes. Return the seconds until the next
         sample.
         """
-        state = self._books
+        state = self._state
         state.now = now
         workers = state.workers
-        self._ending = {each: size for each, size in self._ending.items() if each in workers}
+        self._dying_bytes = {
+            each: size for each, size in self._dying_bytes.items() if each in workers
+        }
         self._left_bytes, self._reserve_bytes = left_bytes, reserve_of(limit_bytes)
         self._sizes = sizes
-        is_short = left_bytes + sum(self._ending.values()) < self._reserve_bytes
+        is_short = left_bytes + sum(self._dying_bytes.values()) < self._reserve_bytes
         if is_short and not self._end_idle(sizes):
-            self._stop_one(sizes)
+            self._kill_one(sizes)
         running = sum(1 for _worker in self._running())
-        self._hold_back(is_busy=bool(self._awaited()))
+        self._update_pressure(is_busy=bool(self._worth_waiting_for()))
         spare = max(0, left_bytes - self._reserve_bytes)
-        fill_time_s = spare / (_FILLED_S * running) if running else _LOOK_MAX_S
-        interval_max_s = _LOOK_WAITING_S if state.is_short or self.is_held else _LOOK_MAX_S
-        self.is_held = False
-        return min(interval_max_s, max(_LOOK_MIN_S, fill_time_s))
+        fill_time_s = spare / (_FILL_BYTES_PER_S * running) if running else _SAMPLE_MAX_S
+        interval_max_s = (
+            _SAMPLE_WAITING_S if state.memory_is_low or self.has_held_back else _SAMPLE_MAX_S
+        )
+        self.has_held_back = False
+        return min(interval_max_s, max(_SAMPLE_MIN_S, fill_time_s))
 
     def _running(self) -> Iterator[WorkerState]:
         """Yield the local workers that run a task and are not blocked."""
-        for worker in self._books.workers.values():
-            runs = worker.outstanding or worker.state == LEASED or self._is_lent(worker.process)
-            if runs and worker.lender is None and not worker.blocked:
+        for worker in self._state.workers.values():
+            runs = worker.outstanding or worker.state == LEASED or self._is_granted(worker.process)
+            if runs and worker.grantor is None and not worker.blocked:
                 yield worker
 
-    def _awaited(self) -> list[WorkerState]:
+    def _worth_waiting_for(self) -> list[WorkerState]:
         """Return the running workers whose end is worth waiting for: they are large, or will end
         soon.
 
         Otherwise a small task that serves or monitors forever would hold up all other tasks.
         """
-        now = self._books.now
+        now = self._state.now
         return [
             worker
             for worker in self._running()
-            if now - worker.reported < _SOON_S
-            or self._sizes.get(worker.process, 0) * _WORTH_SHARE > self._reserve_bytes
-            or self._expected_bytes(worker) * _WORTH_SHARE > self._reserve_bytes
+            if now - worker.reported_at < _LONG_RUNNING_S
+            or self._sizes.get(worker.process, 0) * _VICTIM_DIVISOR > self._reserve_bytes
+            or self._expected_bytes(worker) * _VICTIM_DIVISOR > self._reserve_bytes
         ]
 
-    def _hold_back(self, *, is_busy: bool) -> None:
+    def _update_pressure(self, *, is_busy: bool) -> None:
         """Update the flags that tell the scheduler whether new tasks may start."""
-        state = self._books
-        waits = self._waits_alone()
+        state = self._state
+        waits = self._alone_task_waits()
         if not waits:
-            self._waits_since = None
-        elif self._waits_since is None:
-            self._waits_since = state.now
-        self._has_turn = (
-            self._waits_since is not None
-            and (state.now - self._waits_since) % (2 * _DRAIN_S) < _DRAIN_S
+            self._alone_waits_since = None
+        elif self._alone_waits_since is None:
+            self._alone_waits_since = state.now
+        self._alone_has_turn = (
+            self._alone_waits_since is not None
+            and (state.now - self._alone_waits_since) % (2 * _DRAIN_S) < _DRAIN_S
         )
         alone = [worker for worker in self._running() if _is_alone(worker)]
-        if not (self._to_run_alone() or alone or self._ending):
+        if not (self._alone_keys() or alone or self._dying_bytes):
             self._alone_bytes = 0
-        needed = 2 * self._reserve_bytes + self._owed(alone)
+        needed = 2 * self._reserve_bytes + self._expected_growth(alone)
         # If no worker is worth waiting for, tasks would wait for memory that other programs hold.
-        state.is_short = is_busy and (self._left_bytes < needed or self._has_turn)
-        state.is_careful = state.is_short or self._uses.most_bytes > self._reserve_bytes
+        state.memory_is_low = is_busy and (self._left_bytes < needed or self._alone_has_turn)
+        state.checks_memory = state.memory_is_low or self._usage.peak_bytes > self._reserve_bytes
 
-    def _to_run_alone(self) -> list[Shape]:
-        return [key for key in self._books.queues.shapes_waiting() if key.care == ALONE]
+    def _alone_keys(self) -> list[SchedulingKey]:
+        return [key for key in self._state.queues.waiting_keys() if key.throttle == ALONE]
 
-    def _waits_alone(self) -> bool:
+    def _alone_task_waits(self) -> bool:
         """Return whether an isolated task is queued that could start once the running tasks end."""
-        keys = self._to_run_alone()
+        keys = self._alone_keys()
         if not keys:
             return False
         held = [worker.grant for worker in self._running() if worker.grant is not None]
         return any(
-            self._places.may_run_here(key.where, key.amounts)
-            and self._books.resources.fits_beside(key.amounts, held)
+            self._feasibility.may_run_here(key.where, key.amounts)
+            and self._state.resources.fits_overcommitted(key.amounts, held)
             for key in keys
         )
 
     # -- holding tasks back ----------------------------------------------------------------------
 
-    def may_begin(self, key: Shape) -> bool:
+    def may_start(self, key: SchedulingKey) -> bool:
         """Return whether there is enough memory to start a task with this key."""
-        state = self._books
-        if key.care == TRIAL and state.is_tried(key):
+        state = self._state
+        if key.throttle == TRIAL and state.has_running_trial(key):
             return False
-        if not key.care and not state.is_short and self._is_small(key):
+        if not key.throttle and not state.memory_is_low and self._is_small(key):
             # The fast path: once any task has used much memory, every batch comes here.
             return True
-        running = self._awaited()
+        running = self._worth_waiting_for()
         if not running:  # Waiting would not help, because other programs hold the memory.
-            return key.care == ALONE or not self._has_turn or not self._waits_alone()
-        if key.care == ALONE:
+            return key.throttle == ALONE or not self._alone_has_turn or not self._alone_task_waits()
+        if key.throttle == ALONE:
             free_bytes = self._left_bytes - self._alone_bytes - 2 * self._reserve_bytes
             return free_bytes > 0 and not any(map(_is_alone, running))
-        return not state.is_short and self._has_room(key, running)
+        return not state.memory_is_low and self._fits_in_memory(key, running)
 
-    def holds_claims(self) -> bool:
+    def blocks_requests(self) -> bool:
         """Return whether the worker requests of actors and other nodes must wait for memory."""
-        return self._books.is_short and bool(self._awaited())
+        return self._state.memory_is_low and bool(self._worth_waiting_for())
 
-    def _is_small(self, key: Shape) -> bool:
-        queue = self._books.queues.by_shape.get(key)
+    def _is_small(self, key: SchedulingKey) -> bool:
+        queue = self._state.queues.by_key.get(key)
         name = queue[0].task_class.name if queue else ""
-        return self._uses.usual_bytes(name) <= self._reserve_bytes
+        return self._usage.typical_bytes(name) <= self._reserve_bytes
 
-    def _has_room(self, key: Shape, running: list[WorkerState]) -> bool:
+    def _fits_in_memory(self, key: SchedulingKey, running: list[WorkerState]) -> bool:
         """Return whether a queued task fits into memory, allowing for the growth of running tasks.
 
         A blocked task counts only with its current size, because it may be waiting for this very
         task.
         """
-        queue = self._books.queues.by_shape.get(key)
+        queue = self._state.queues.by_key.get(key)
         if not queue:
             return True
-        free_bytes = self._left_bytes - self._owed(running) - self._reserve_bytes
-        for at, work in enumerate(islice(queue, _AHEAD_MAX)):
-            needed = self._uses.usual_bytes(work.task_class.name)
+        free_bytes = self._left_bytes - self._expected_growth(running) - self._reserve_bytes
+        for at, work in enumerate(islice(queue, _LOOKAHEAD_MAX)):
+            needed = self._usage.typical_bytes(work.task_class.name)
             if needed <= max(free_bytes, self._reserve_bytes):
                 queue.rotate(-at)  # Small tasks may overtake the large ones in front of them.
                 return True
-        self.is_held = True
+        self.has_held_back = True
         return False
 
-    def _owed(self, running: Iterable[WorkerState]) -> int:
+    def _expected_growth(self, running: Iterable[WorkerState]) -> int:
         """Return how much more memory the running tasks are expected to take."""
         return sum(
             max(0, self._expected_bytes(worker) - self._sizes.get(worker.process, 0))
@@ -225,57 +237,57 @@ class Shortage:
         )
 
     def _expected_bytes(self, worker: WorkerState) -> int:
-        return self._alone_bytes if _is_alone(worker) else self._usual_bytes(worker)
+        return self._alone_bytes if _is_alone(worker) else self._typical_bytes(worker)
 
     # -- killing workers -------------------------------------------------------------------------
 
     def _end_idle(self, sizes: Mapping[bytes, int]) -> bool:
         """End the largest idle worker if it exceeds the reserve. Return whether one was ended."""
-        idle = [worker for pool in self._books.idle.values() for worker in pool]
+        idle = [worker for pool in self._state.idle.values() for worker in pool]
         largest = max(idle, key=lambda worker: sizes.get(worker.process, 0), default=None)
         size = 0 if largest is None else sizes.get(largest.process, 0)
         if largest is None or size <= self._reserve_bytes:
             return False
-        self._books.idle[largest.env].remove(largest)
+        self._state.idle[largest.env].remove(largest)
         largest.blameless = True
-        self._ending[largest.process] = size
-        self._books.commands.tell(largest.process, messages.EXIT, "memory is short")
+        self._dying_bytes[largest.process] = size
+        self._state.commands.notify(largest.process, messages.EXIT, "memory is short")
         return True
 
-    def _stop_one(self, sizes: Mapping[bytes, int]) -> None:
+    def _kill_one(self, sizes: Mapping[bytes, int]) -> None:
         victims: list[tuple[bool, bool, int, bytes]] = []
         running = list(self._running())
-        is_critical = self._left_bytes * _LAST_SHARE < self._reserve_bytes
+        is_critical = self._left_bytes * _CRITICAL_DIVISOR < self._reserve_bytes
         for worker in running:
             size = sizes.get(worker.process, 0)
-            grown = size - self._usual_bytes(worker)
-            is_retriable = self._may_run_again(worker)
+            grown = size - self._typical_bytes(worker)
+            is_retriable = self._is_retriable(worker)
             is_spared = len(running) == 1 or _is_alone(worker) or not is_retriable
-            if worker.blameless or worker.ended_for or (is_spared and not is_critical):
+            if worker.blameless or worker.oom_reason or (is_spared and not is_critical):
                 continue
-            if size * _WORTH_SHARE > self._reserve_bytes:
+            if size * _VICTIM_DIVISOR > self._reserve_bytes:
                 victims.append((is_retriable, not _is_alone(worker), grown, worker.process))
         if not victims:
             return
         _is_retriable, _is_not_alone, _grown, process = max(victims)
-        worker, size = self._books.workers[process], sizes[process]
-        self._ending[process] = size
+        worker, size = self._state.workers[process], sizes[process]
+        self._dying_bytes[process] = size
         self._alone_bytes = max(self._alone_bytes, 2 * size)
         if worker.outstanding:
             name = worker.outstanding[0].task_class.name
-            self.stopped[name] += 1
-            self._uses.saw(name, [0, -1, size])  # The task needs at least this much.
-        worker.ended_for = (
+            self.kill_counts[name] += 1
+            self._usage.record_usage(name, [0, -1, size])  # The task needs at least this much.
+        worker.oom_reason = (
             f"memory ran short, and it had {size >> 20} MiB, so its node has stopped it"
         )
-        self._books.commands.append(Kill(process, worker.ended_for))
+        self._state.commands.append(Kill(process, worker.oom_reason))
 
-    def _usual_bytes(self, worker: WorkerState) -> int:
+    def _typical_bytes(self, worker: WorkerState) -> int:
         if not worker.outstanding:
             return 0
-        return self._uses.usual_bytes(worker.outstanding[0].task_class.name)
+        return self._usage.typical_bytes(worker.outstanding[0].task_class.name)
 
-    def _may_run_again(self, worker: WorkerState) -> bool:
+    def _is_retriable(self, worker: WorkerState) -> bool:
         """Return whether a worker's current task may be retried.
 
         Only the lessee knows what a leased worker runs. Its task counts as not retriable if the
@@ -283,9 +295,9 @@ class Shortage:
         """
         if worker.outstanding:
             return not worker.outstanding[0].task_class.runs_once
-        classes = self._books.classes.values() if worker.state == LEASED else ()
+        classes = self._state.classes.values() if worker.state == LEASED else ()
         return not any(each.runs_once and each.client == worker.lessee for each in classes)
 
 
 def _is_alone(worker: WorkerState) -> bool:
-    return bool(worker.outstanding) and worker.outstanding[0].shape.care == ALONE
+    return bool(worker.outstanding) and worker.outstanding[0].scheduling_key.throttle == ALONE

@@ -14,15 +14,15 @@ from collections.abc import Callable, Iterable
 from zray._records import frozen
 from zray.protocol.ids import NodeId, ProcessId
 
-WAIT_S = 10.0
+TAKEOVER_TIMEOUT_S = 10.0
 """A successor that has not named its workers by then cannot reach this node."""
 
 
 @frozen
-class _Left:
+class _Orphan:
     """An orphaned worker's former owner node, when it was lost, and when its lease expires."""
 
-    home: NodeId
+    owner_node: NodeId
     since: float
     lease_until: float
 
@@ -39,38 +39,42 @@ class Orphans:
         self, is_dead: Callable[[NodeId], bool], has_successor: Callable[[NodeId], bool]
     ) -> None:
         self._is_dead = is_dead
-        self._has_heir = has_successor
-        self._left: dict[ProcessId, _Left] = {}
+        self._has_successor = has_successor
+        self._orphans: dict[ProcessId, _Orphan] = {}
 
-    def home_lost(
+    def owner_node_lost(
         self, owner_node: NodeId, workers: Iterable[ProcessId], *, lease_until: float, now: float
     ) -> None:
         """Mark the workers that an unreachable node had leased for actors as orphans."""
         for worker in workers:
-            self._left[worker] = _Left(owner_node, now, lease_until)
+            self._orphans[worker] = _Orphan(owner_node, now, lease_until)
 
-    def taken(self, worker: ProcessId) -> bool:
+    def take_over(self, worker: ProcessId) -> bool:
         """Hand an orphan to a successor. Return False if the worker is not an orphan."""
-        return self._left.pop(worker, None) is not None
+        return self._orphans.pop(worker, None) is not None
 
-    def refused(self, owner_node: NodeId) -> list[ProcessId]:
+    def pop_remaining(self, owner_node: NodeId) -> list[ProcessId]:
         """Remove and return a node's remaining orphans, after it has reconnected or its successor
         has chosen.
         """
-        workers = [worker for worker, orphan in self._left.items() if orphan.home == owner_node]
+        workers = [
+            worker for worker, orphan in self._orphans.items() if orphan.owner_node == owner_node
+        ]
         for worker in workers:
-            del self._left[worker]
+            del self._orphans[worker]
         return workers
 
-    def over(self, now: float) -> list[ProcessId]:
+    def pop_expired(self, now: float) -> list[ProcessId]:
         """Remove and return the orphans that no node will take over. Called a few times a
         second."""
-        expired = [worker for worker, orphan in self._left.items() if self._is_over(orphan, now)]
+        expired = [
+            worker for worker, orphan in self._orphans.items() if self._is_expired(orphan, now)
+        ]
         for worker in expired:
-            del self._left[worker]
+            del self._orphans[worker]
         return expired
 
-    def _is_over(self, orphan: _Left, now: float) -> bool:
-        if not self._has_heir(orphan.home) or now - orphan.since >= WAIT_S:
+    def _is_expired(self, orphan: _Orphan, now: float) -> bool:
+        if not self._has_successor(orphan.owner_node) or now - orphan.since >= TAKEOVER_TIMEOUT_S:
             return True
-        return now >= orphan.lease_until and not self._is_dead(orphan.home)
+        return now >= orphan.lease_until and not self._is_dead(orphan.owner_node)

@@ -14,17 +14,17 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator
 from itertools import takewhile
 
-from .types import Range, Shape
+from .types import Range, SchedulingKey
 
 _CANCELS_MAX = 10_000
 """The number of batches whose cancellations are remembered. Tasks of older batches run after all.
 """
 
 
-_AHEAD_MAX = 16
+_NESTED_SCAN_MAX = 16
 """The number of nested ranges at the front to search for an insertion point. A task that submits
 more gets no priority for the rest."""
-_IN_TURN_MAX = 16
+_NESTED_TURNS_MAX = 16
 """The number of nested ranges that are dispatched before other work gets a turn."""
 
 
@@ -32,17 +32,17 @@ class TaskQueues:
     """The tasks that wait for a worker."""
 
     def __init__(self) -> None:
-        self.by_shape: dict[Shape, deque[Range]] = {}
-        self.counts: dict[Shape, int] = {}
+        self.by_key: dict[SchedulingKey, deque[Range]] = {}
+        self.counts: dict[SchedulingKey, int] = {}
         """The number of tasks in each queue."""
         self.parked: dict[bytes, list[Range]] = {}
         """The tasks of each pending placement group. Scheduling passes skip them."""
         self.cancelled: OrderedDict[tuple[bytes, int], set[int]] = OrderedDict()
-        self.begun = 0
+        self.start_count = 0
         """Counts how often an idle worker has been given queued work."""
-        self._has_lost = False
+        self._has_recovery_key = False
         """Whether any queue has a recovery key."""
-        self._turns: dict[Shape, int] = {}
+        self._nested_turns: dict[SchedulingKey, int] = {}
         """For each queue with nested tasks, the number of ranges dispatched since other work had a
         turn."""
 
@@ -50,26 +50,26 @@ class TaskQueues:
     def task_count(self) -> int:
         return sum(self.counts.values())
 
-    def shapes_waiting(self) -> list[Shape]:
+    def waiting_keys(self) -> list[SchedulingKey]:
         """Return the keys with queued tasks in round-robin order, with recovery work first."""
-        waiting = [key for key, queue in self.by_shape.items() if queue]
-        if self._has_lost and len(waiting) > 1:
-            waiting.sort(key=lambda key: not key.was_lost)
+        waiting = [key for key, queue in self.by_key.items() if queue]
+        if self._has_recovery_key and len(waiting) > 1:
+            waiting.sort(key=lambda key: not key.is_recovery)
         return waiting
 
     @property
-    def lost_waits(self) -> bool:
-        return self._has_lost and any(key.was_lost for key in self.shapes_waiting())
+    def has_recovery_work(self) -> bool:
+        return self._has_recovery_key and any(key.is_recovery for key in self.waiting_keys())
 
     def all_ranges(self) -> Iterator[Range]:
         """Yield every queued or parked range."""
-        for queue in (*self.by_shape.values(), *self.parked.values()):
+        for queue in (*self.by_key.values(), *self.parked.values()):
             yield from queue
 
     def add(self, work: Range, *, front: bool = False) -> list[int]:
         """Queue a range. Return the items that are left out because they were already cancelled."""
         items = self.cancelled.get((work.task_class.client, work.first)) if self.cancelled else None
-        if not items or work.is_again:
+        if not items or work.is_reconstruction:
             self._append(work, front=front)
             return []
         cancelled = sorted(item for item in items if work.low <= item < work.high)
@@ -79,46 +79,46 @@ class TaskQueues:
         return cancelled
 
     def _append(self, work: Range, *, front: bool) -> None:
-        key = work.shape
+        key = work.scheduling_key
         if self.parked and key.where.group in self.parked:
             self.parked[key.where.group].append(work)
             return
-        queue = self.by_shape.get(key)
+        queue = self.by_key.get(key)
         if queue is None:
-            queue = self.by_shape[key] = deque()
+            queue = self.by_key[key] = deque()
             self.counts[key] = 0
-            self._has_lost |= key.was_lost
+            self._has_recovery_key |= key.is_recovery
         if not queue:
             queue.append(work)
         elif work.nested and not front:
-            queue.insert(_behind(queue, work.task_class.client, len(queue)), work)
+            queue.insert(_index_after_nested(queue, work.task_class.client, len(queue)), work)
         elif front:
-            queue.insert(0 if work.nested else _behind(queue, None, 0), work)
+            queue.insert(0 if work.nested else _index_after_nested(queue, None, 0), work)
         else:
             queue.append(work)
         self.counts[key] += work.high - work.low
 
-    def handed(self, key: Shape, part: Range) -> None:
+    def dispatched(self, key: SchedulingKey, part: Range) -> None:
         """Update the counts after a range has left its queue for a worker."""
         self.counts[key] -= part.high - part.low
-        if part.nested or (self._turns and key in self._turns):
-            self._turns[key] = (self._turns.get(key, 0) + 1) % (_IN_TURN_MAX + 2)
+        if part.nested or (self._nested_turns and key in self._nested_turns):
+            self._nested_turns[key] = (self._nested_turns.get(key, 0) + 1) % (_NESTED_TURNS_MAX + 2)
 
-    def let_others(self, key: Shape) -> None:
+    def promote_starved(self, key: SchedulingKey) -> None:
         """Prevent starvation: move other work to the front once nested tasks have had their turns.
 
         The first extra turn goes to a task that is not nested, and the second to the oldest nested
         task. Otherwise a task that submits without end would hold up the children that another task
         waits for.
         """
-        turn = self._turns.get(key, 0)
-        if turn < _IN_TURN_MAX:
+        turn = self._nested_turns.get(key, 0)
+        if turn < _NESTED_TURNS_MAX:
             return
-        queue = self.by_shape[key]
+        queue = self.by_key[key]
         nested = list(takewhile(lambda work: work.nested, queue))
         at = len(nested)
-        if at == len(queue) or turn > _IN_TURN_MAX:
-            at = min(range(at), key=lambda each: nested[each].since)
+        if at == len(queue) or turn > _NESTED_TURNS_MAX:
+            at = min(range(at), key=lambda each: nested[each].submitted_at)
         work = queue[at]
         if work.high - work.low > 1:
             queue.appendleft(work.head(work.low + 1))
@@ -127,9 +127,9 @@ class TaskQueues:
             del queue[at]
             queue.appendleft(work)
 
-    def take(self, key: Shape) -> list[Range]:
+    def take_all(self, key: SchedulingKey) -> list[Range]:
         """Remove and return all ranges of a queue."""
-        queue = self.by_shape.get(key)
+        queue = self.by_key.get(key)
         if not queue:
             return []
         taken = list(queue)
@@ -137,18 +137,18 @@ class TaskQueues:
         self.counts[key] = 0
         return taken
 
-    def rotate(self, key: Shape) -> None:
+    def rotate(self, key: SchedulingKey) -> None:
         """Move a key to the end of the round-robin order."""
-        self.by_shape[key] = self.by_shape.pop(key)
+        self.by_key[key] = self.by_key.pop(key)
 
-    def holds(self, client: bytes, first: int, item: int) -> bool:
-        return any(work.holds(client, first, item) for work in self.all_ranges())
+    def contains(self, client: bytes, first: int, item: int) -> bool:
+        return any(work.contains(client, first, item) for work in self.all_ranges())
 
     def remove(self, client: bytes, first: int, item: int) -> bool:
         """Remove one task. Return False if it is not queued."""
-        for key, queue in self.by_shape.items():
+        for key, queue in self.by_key.items():
             for at, work in enumerate(queue):
-                if work.holds(client, first, item):
+                if work.contains(client, first, item):
                     del queue[at]
                     for part in reversed(work.without([item])):
                         queue.insert(at, part)
@@ -156,7 +156,7 @@ class TaskQueues:
                     return True
         for parked in self.parked.values():
             for at, work in enumerate(parked):
-                if work.holds(client, first, item):
+                if work.contains(client, first, item):
                     parked[at : at + 1] = work.without([item])
                     return True
         return False
@@ -172,9 +172,9 @@ class TaskQueues:
 
     def drop(self, predicate: Callable[[Range], bool]) -> None:
         """Drop the ranges that match the predicate."""
-        for key, queue in self.by_shape.items():
+        for key, queue in self.by_key.items():
             remaining = deque(work for work in queue if not predicate(work))
-            self.by_shape[key] = remaining
+            self.by_key[key] = remaining
             self.counts[key] = sum(work.high - work.low for work in remaining)
         for parked in filter(None, self.parked.values()):
             parked[:] = [work for work in parked if not predicate(work)]
@@ -184,23 +184,23 @@ class TaskQueues:
         for key in [key for key in self.cancelled if key[0] == client]:
             del self.cancelled[key]
 
-    def drop_shapes(self, predicate: Callable[[Shape], bool]) -> None:
+    def drop_keys(self, predicate: Callable[[SchedulingKey], bool]) -> None:
         """Delete the empty queues whose keys match the predicate."""
-        empty = [key for key, queue in self.by_shape.items() if not queue]
+        empty = [key for key, queue in self.by_key.items() if not queue]
         for key in filter(predicate, empty):
-            del self.by_shape[key]
+            del self.by_key[key]
             del self.counts[key]
-            self._turns.pop(key, None)
-        self._has_lost = any(key.was_lost for key in self.by_shape)
+            self._nested_turns.pop(key, None)
+        self._has_recovery_key = any(key.is_recovery for key in self.by_key)
 
     def check(self) -> None:
-        assert self.by_shape.keys() == self.counts.keys()
-        for key, queue in self.by_shape.items():
+        assert self.by_key.keys() == self.counts.keys()
+        for key, queue in self.by_key.items():
             assert self.counts[key] == sum(work.high - work.low for work in queue)
             assert all(work.low < work.high <= work.count for work in queue)
 
 
-def _behind(queue: deque[Range], client: bytes | None, default: int) -> int:
+def _index_after_nested(queue: deque[Range], client: bytes | None, default: int) -> int:
     """Return the index after the nested ranges at the front of a non-empty queue.
 
     Args:
@@ -210,7 +210,7 @@ def _behind(queue: deque[Range], client: bytes | None, default: int) -> int:
     for at, work in enumerate(queue):
         if not work.nested or client not in (None, work.task_class.client):
             return at
-        if at >= _AHEAD_MAX:
+        if at >= _NESTED_SCAN_MAX:
             return default
     return len(queue)
 

@@ -22,13 +22,13 @@ from .group_states import GroupStates
 from .types import ALONE, Command, Fail, Range, Withdrawn, WorkerState
 
 if TYPE_CHECKING:
-    from zray.protocol.at_most_once import NotedTasks
+    from zray.protocol.at_most_once import AtMostOnceRecord
 
 CRASHES_BEFORE_START_MAX = 5
 """A task with max_retries=0 fails once this many workers have died before they could start it."""
 
 
-class Crashes:
+class TaskRetries:
     """The retry policy for the tasks of dead workers.
 
     Args:
@@ -42,13 +42,13 @@ class Crashes:
         self._groups = groups
         self._queue = queue
 
-    def settle(
+    def worker_died(
         self,
         worker: WorkerState,
         outstanding: list[Range],
         *,
         reason: str,
-        noted: NotedTasks | None,
+        task_log: AtMostOnceRecord | None,
     ) -> None:
         """Requeue a dead worker's tasks, or fail those that have no retries left.
 
@@ -58,19 +58,19 @@ class Crashes:
             task_log: the worker's at-most-once log, or None if it has none or it is unreadable.
         """
         culprit = None
-        out_of_memory = bool(worker.ended_for)
-        if noted is not None:
-            for client, first, item, outcomes in noted.outcomes:
+        out_of_memory = bool(worker.oom_reason)
+        if task_log is not None:
+            for client, first, item, outcomes in task_log.outcomes:
                 # Send the result of one task, in the general form that fits any outcome.
                 self._commands.send(client, RESULTS, first, item, 1, True, 0, payloads=(outcomes,))
-            outstanding, culprit = _not_begun(outstanding, noted)
+            outstanding, culprit = _split_started(outstanding, task_log)
         outstanding = [work for work in outstanding if not isinstance(work, Withdrawn)]
-        if noted is None and worker.takes_notes:
+        if task_log is None and worker.has_task_log:
             for work in [work for work in outstanding if work.task_class.runs_once]:
                 outstanding.remove(work)
                 self._fail(work, range(work.low, work.high), reason, out_of_memory)
         if culprit is not None:
-            if self._has_lost_its_group(culprit):
+            if self._is_group_removed(culprit):
                 # Queueing fails the task with the reason for the group's removal.
                 self._queue(culprit)
             else:
@@ -78,7 +78,7 @@ class Crashes:
         for position, work in reversed(list(enumerate(outstanding))):
             is_blamed = position == 0 and culprit is None and not worker.blameless
             runs_once = work.task_class.runs_once
-            if noted is not None and runs_once:
+            if task_log is not None and runs_once:
                 # Count the crashes: an error between two tasks could kill every worker that gets
                 # this range.
                 work.crashes += is_blamed and not out_of_memory
@@ -86,12 +86,17 @@ class Crashes:
                     self._queue(work)
                 else:
                     self._fail(work, range(work.low, work.high), reason, out_of_memory)
-            elif is_blamed and out_of_memory and not runs_once and work.shape.care != ALONE:
-                self._run_alone(work)
+            elif (
+                is_blamed
+                and out_of_memory
+                and not runs_once
+                and work.scheduling_key.throttle != ALONE
+            ):
+                self._retry_alone(work)
             else:
-                self._again(work, is_blamed=is_blamed, reason=reason, lacks_memory=out_of_memory)
+                self._retry(work, is_blamed=is_blamed, reason=reason, out_of_memory=out_of_memory)
 
-    def _run_alone(self, work: Range) -> None:
+    def _retry_alone(self, work: Range) -> None:
         """Retry the first task in isolation after an OOM kill.
 
         This costs no retry, because the task shared the memory with others.
@@ -99,43 +104,45 @@ class Crashes:
         if work.low + 1 < work.high:
             self._queue(work.tail(work.low + 1))
         retry = work.head(work.low + 1)
-        retry.alone = True
-        retry.shape = retry.shape.alone()
+        retry.one_at_a_time = True
+        retry.scheduling_key = retry.scheduling_key.isolated()
         self._queue(retry)
 
-    def _again(self, work: Range, *, is_blamed: bool, reason: str, lacks_memory: bool) -> None:
+    def _retry(self, work: Range, *, is_blamed: bool, reason: str, out_of_memory: bool) -> None:
         """Requeue a range. If it is blamed, its first task was running and loses a retry."""
-        if not is_blamed or self._has_lost_its_group(work):
+        if not is_blamed or self._is_group_removed(work):
             self._queue(work.tail(work.low))
             return
         if work.low + 1 < work.high:
             rest = work.tail(work.low + 1)
-            rest.alone = True
+            rest.one_at_a_time = True
             self._queue(rest)
         if work.retries == 0:
-            self._fail(work, [work.low], reason, lacks_memory)
+            self._fail(work, [work.low], reason, out_of_memory)
             return
         retry = work.head(work.low + 1)
-        retry.alone = True
+        retry.one_at_a_time = True
         retry.retries -= 1 if retry.retries > 0 else 0
-        retry.shape = retry.shape.lost()
+        retry.scheduling_key = retry.scheduling_key.for_recovery()
         self._queue(retry)
 
-    def _has_lost_its_group(self, work: Range) -> bool:
+    def _is_group_removed(self, work: Range) -> bool:
         """Return whether the worker was killed because its placement group was removed."""
-        return bool(self._groups.gone_of(work.shape.where.group))
+        return bool(self._groups.if_removed(work.scheduling_key.where.group))
 
     def _fail(
         self, work: Range, items: list[int] | range, reason: str, out_of_memory: bool
     ) -> None:
         for name, named_items in work.by_name(items):
             fail = Fail(work.task_class.client, work.first, list(named_items), name, reason)
-            fail.is_again = work.is_again
-            fail.lacks_memory = out_of_memory
+            fail.is_reconstruction = work.is_reconstruction
+            fail.out_of_memory = out_of_memory
             self._commands.append(fail)
 
 
-def _not_begun(outstanding: list[Range], task_log: NotedTasks) -> tuple[list[Range], Range | None]:
+def _split_started(
+    outstanding: list[Range], task_log: AtMostOnceRecord
+) -> tuple[list[Range], Range | None]:
     """Remove the at-most-once tasks that had started.
 
     Returns the remaining ranges, and the at-most-once task that was running, if any.
@@ -157,7 +164,7 @@ def _not_begun(outstanding: list[Range], task_log: NotedTasks) -> tuple[list[Ran
         if position < latest:
             started = work.high  # The worker had finished this range.
         elif position == latest:
-            started = task_log.begun
+            started = task_log.started
             if task_log.is_running:
                 culprit = work.tail(started - 1).head(started)
         if started < work.high:
@@ -171,9 +178,9 @@ def _not_begun(outstanding: list[Range], task_log: NotedTasks) -> tuple[list[Ran
     return remaining, culprit
 
 
-def _is_latest(work: Range, task_log: NotedTasks) -> bool:
+def _is_latest(work: Range, task_log: AtMostOnceRecord) -> bool:
     """Return whether this may be the last range that the worker had reached."""
     if work.first != task_log.first or work.task_class.client != task_log.client:
         return False
     # Between two tasks, the end of one range cannot be told from the start of the next.
-    return work.low + task_log.is_running <= task_log.begun <= work.high
+    return work.low + task_log.is_running <= task_log.started <= work.high

@@ -45,7 +45,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from zray.protocol import messages
-from zray.protocol.ids import is_guest
+from zray.protocol.ids import is_external_process
 from zray.protocol.limits import (
     WORKER_BACKLOG_TASKS_MAX,
     WORKER_BACKLOG_US,
@@ -56,39 +56,39 @@ from zray.protocol.units import CPU
 from ..processes.jobs import ends_with, is_plain, job_of
 from ..resources.node_resources import ResourceSet
 from ..resources.node_selection import ANYWHERE, SPREAD, Locality
-from .auto_resources import Fitting
-from .exiting_workers import Leaving
-from .feasibility import Places
+from .auto_resources import AutoResources
+from .exiting_workers import ExitingWorkers
+from .feasibility import Feasibility
 from .group_states import GroupStates
-from .idle_offers import Offering
-from .oom_policy import Shortage
+from .idle_offers import IdleOffers
+from .oom_policy import OomPolicy
 from .queues import missing_ranges
-from .remote_grants import Lending
-from .retries import Crashes
-from .speculation import Stragglers
-from .spillback import Borrowing
-from .state import SHAPES_MANY, Books
+from .remote_grants import RemoteGrants
+from .retries import TaskRetries
+from .speculation import Speculation
+from .spillback import Spillback
+from .state import MANY_KEYS, SchedulerState
 from .types import (
     IDLE,
     RUNNING,
     STARTING,
     TRIAL,
     Cancelled,
-    Claim,
     Fork,
     Kill,
     Range,
     Run,
-    Shape,
+    SchedulingKey,
     TaskClass,
+    WorkerRequest,
     WorkerState,
 )
-from .work_stealing import LONG_STUCK_S, Rebalancing
+from .work_stealing import LONG_STUCK_S, WorkStealing
 from .worker_leases import WorkerLeases
-from .worker_requests import Claims
+from .worker_requests import WorkerRequestQueue
 
 if TYPE_CHECKING:
-    from zray.protocol.at_most_once import NotedTasks
+    from zray.protocol.at_most_once import AtMostOnceRecord
 
 NO_INPUTS: Mapping[int, Locality] = {}
 _JOB_ENDED = "its job has ended"
@@ -107,57 +107,73 @@ class Scheduler:
         runs_work: bool = True,
     ) -> None:
         self.pool_size = pool_size
-        self.books = state = Books(resources, runs_work=runs_work)
+        self.state = state = SchedulerState(resources, runs_work=runs_work)
         # Aliases of the shared state, which save an attribute lookup for each task.
         self.resources = resources
         self.commands = state.commands
         self.classes = state.classes
         self.queues = state.queues
-        self.claims = state.claims
+        self.worker_requests = state.worker_requests
         self.workers = state.workers
         self.idle = state.idle
         self.running = state.running
         self.forking = state.forking
         self.ended_jobs = state.ended_jobs
-        self.places = Places(state, node, labels or {})
+        self.feasibility = Feasibility(state, node, labels or {})
         groups = GroupStates()
         self.leases = WorkerLeases(state)
-        self.offering = Offering(state, self.places.table)
-        self.lending = Lending(
-            state, self.places, offering=self.offering, pump=self.pump, returned=self._returned
-        )
-        self._actor_claims = Claims(state, self.places, lending=self.lending, fork=self._fork)
-        self.rebalancing = Rebalancing(state, self.places)
-        self.stragglers = Stragglers(
+        self.idle_offers = IdleOffers(state, self.feasibility.table)
+        self.remote_grants = RemoteGrants(
             state,
-            self.places,
-            rebalancing=self.rebalancing,
+            self.feasibility,
+            offers=self.idle_offers,
+            schedule=self.schedule,
+            on_returned=self._worker_returned,
+        )
+        self._request_queue = WorkerRequestQueue(
+            state, self.feasibility, remote_grants=self.remote_grants, fork=self._fork
+        )
+        self.work_stealing = WorkStealing(state, self.feasibility)
+        self.speculation = Speculation(
+            state,
+            self.feasibility,
+            work_stealing=self.work_stealing,
             pool_size=pool_size,
             queue=self.queue,
         )
-        self.fitting = Fitting(state, self.places)
-        self.shortage = Shortage(
-            state, self.places, self.fitting.uses, is_lent=self.lending.runs_tasks
+        self.auto_resources = AutoResources(state, self.feasibility)
+        self.oom_policy = OomPolicy(
+            state,
+            self.feasibility,
+            self.auto_resources.usage,
+            is_granted=self.remote_grants.runs_tasks,
         )
-        self.times, self.resting = self.stragglers.times, self.stragglers.resting
-        self.borrowing = Borrowing(
-            state, self.places, groups, rebalancing=self.rebalancing, pump=self.pump
+        self.durations, self.slow_workers = (
+            self.speculation.durations,
+            self.speculation.slow_workers,
         )
-        self.leaving = Leaving(resources)
-        self.crashes = Crashes(self.commands, groups, partial(self.queue, front=True))
+        self.spillback = Spillback(
+            state,
+            self.feasibility,
+            groups,
+            work_stealing=self.work_stealing,
+            schedule=self.schedule,
+        )
+        self.exiting_workers = ExitingWorkers(resources)
+        self.retries = TaskRetries(self.commands, groups, partial(self.queue, front=True))
         self.failed_starts = 0
         """The number of consecutive workers that died during startup. It sets the backoff for
         forks."""
-        self.fork_again_at = 0.0
+        self.next_fork_at = 0.0
 
     # -- clients ---------------------------------------------------------------------------------
 
     def declare(self, client: bytes, number: int, spec: Sequence[Any]) -> None:
         """Handle REGISTER_TASK_SPEC: register a client's function with its options."""
         task_class = self.classes[(client, number)] = TaskClass(client, number, spec)
-        self.fitting.declared(task_class)
+        self.auto_resources.class_declared(task_class)
         if task_class.speculates:
-            self.times.declared(task_class)
+            self.durations.class_declared(task_class)
 
     def submit(
         self,
@@ -183,32 +199,38 @@ class Scheduler:
             class_number, first, count, low, high, mode, retries = row[:7]
             task_class = self.classes[(client, class_number)]
             work = Range(task_class, first, count, low, high, mode, payload, retries)
-            work.alone = (retries == 0 and not task_class.runs_once) or work.shape.care == TRIAL
-            work.since = self.books.now
+            work.one_at_a_time = (
+                retries == 0 and not task_class.runs_once
+            ) or work.scheduling_key.throttle == TRIAL
+            work.submitted_at = self.state.now
             work.nested = nested
             work.record = record + at if record >= 0 else -1
             if at in inputs:
-                work.shape = self.borrowing.near_inputs(work, inputs[at], self.books.now)
-            self._deal(work)
-        self.pump()
+                work.scheduling_key = self.spillback.key_near_inputs(
+                    work, inputs[at], self.state.now
+                )
+            self._spread_and_queue(work)
+        self.schedule()
 
-    def run_again(self, work: Range) -> None:
+    def resubmit(self, work: Range) -> None:
         """Queue tasks for lineage reconstruction. Their original submitter may be dead."""
-        work.shape = work.shape.lost()
-        self._deal(work)
-        self.pump()
+        work.scheduling_key = work.scheduling_key.for_recovery()
+        self._spread_and_queue(work)
+        self.schedule()
 
-    def _deal(self, work: Range) -> None:
-        is_spread = work.shape.where.strategy == SPREAD
-        for part in self.borrowing.deal(work) if is_spread else (work,):
+    def _spread_and_queue(self, work: Range) -> None:
+        is_spread = work.scheduling_key.where.strategy == SPREAD
+        for part in self.spillback.spread_range(work) if is_spread else (work,):
             self.queue(part)
 
     def queue(self, work: Range, *, front: bool = False) -> None:
         """Queue a range, or fail it if no node can ever run it."""
-        if work.shape.where is not ANYWHERE:
-            reason = self.borrowing.why_nowhere(work.shape.where, work.shape.amounts)
+        if work.scheduling_key.where is not ANYWHERE:
+            reason = self.spillback.why_unschedulable(
+                work.scheduling_key.where, work.scheduling_key.amounts
+            )
             if reason:
-                self.borrowing.refuse(work, reason)
+                self.spillback.fail_range(work, reason)
                 return
         cancelled = self.queues.add(work, front=front)
         if cancelled:
@@ -222,19 +244,21 @@ class Scheduler:
         FINISHED reports may only be in transit, and their senders may be running other clients'
         tasks.
         """
-        is_driver = is_guest(client)
+        is_driver = is_external_process(client)
         self.queues.forget_cancels(client)
         self.leases.client_died(client)
-        self.stragglers.client_died(client)
-        self.fitting.client_died(client)
-        self.books.end(
-            lambda work: work.task_class.client == client and (is_driver or not work.is_again),
+        self.speculation.client_died(client)
+        self.auto_resources.client_died(client)
+        self.state.abort_tasks(
+            lambda work: (
+                work.task_class.client == client and (is_driver or not work.is_reconstruction)
+            ),
             lessee=client,
-            runs=is_driver or not is_done,
+            may_be_running=is_driver or not is_done,
         )
         for class_key in [class_key for class_key in self.classes if class_key[0] == client]:
             del self.classes[class_key]
-        self.pump()
+        self.schedule()
 
     # -- workers ---------------------------------------------------------------------------------
 
@@ -243,37 +267,37 @@ class Scheduler:
 
     def stop_forking(self) -> None:
         """Stop replacing workers, because the node is shutting down."""
-        self.books.is_stopping = True
-        self.fork_again_at = float("inf")
+        self.state.is_stopping = True
+        self.next_fork_at = float("inf")
 
     def _fork(self, env: tuple[tuple[str, str], ...], count: int) -> None:
-        if self.books.now < self.fork_again_at or not self.books.runs_work:
+        if self.state.now < self.next_fork_at or not self.state.runs_work:
             return
-        have = len(self.workers) - len(self.borrowing.borrowed) + sum(self.forking.values())
+        have = len(self.workers) - len(self.spillback.remote_workers) + sum(self.forking.values())
         count = min(count, WORKERS_MAX - have)
         if count > 0:
             self.forking[env] = self.forking.get(env, 0) + count
             self.commands.append(Fork(env, count))
 
     def worker_forked(
-        self, process: bytes, env: tuple[tuple[str, str], ...], *, takes_notes: bool = False
+        self, process: bytes, env: tuple[tuple[str, str], ...], *, has_task_log: bool = False
     ) -> None:
         """Register a worker process that is starting."""
         self.workers[process] = worker = WorkerState(process, env)
-        worker.takes_notes = takes_notes
+        worker.has_task_log = has_task_log
 
     def worker_ready(self, process: bytes) -> None:
         """Handle a worker's HELLO: the worker can take work from now on."""
         worker = self.workers[process]
         if worker.state == STARTING:
             if self.failed_starts:
-                self.failed_starts, self.fork_again_at = 0, 0.0
-            self.books.started(worker)
-            self.books.put_idle(worker)
-            self.pump()
+                self.failed_starts, self.next_fork_at = 0, 0.0
+            self.state.startup_ended(worker)
+            self.state.put_idle(worker)
+            self.schedule()
 
     def worker_died(
-        self, process: bytes, reason: str, task_log: NotedTasks | None = None
+        self, process: bytes, reason: str, task_log: AtMostOnceRecord | None = None
     ) -> WorkerState | None:
         """Remove a dead worker, and retry or fail its tasks.
 
@@ -283,27 +307,27 @@ class Scheduler:
         worker = self.workers.pop(process, None)
         if worker is None:
             return None
-        self.leaving.ended(process)
-        self.lending.worker_died(process, reason, lacks_memory=bool(worker.ended_for))
-        self.borrowing.forget(process)
+        self.exiting_workers.worker_died(process)
+        self.remote_grants.worker_died(process, reason, lacks_memory=bool(worker.oom_reason))
+        self.spillback.forget(process)
         if worker.state == STARTING:
-            self.books.started(worker)
+            self.state.startup_ended(worker)
             if not worker.blameless:
                 self.failed_starts += 1
-                self.fork_again_at = self.books.now + min(5.0, 0.05 * 2**self.failed_starts)
+                self.next_fork_at = self.state.now + min(5.0, 0.05 * 2**self.failed_starts)
         pool = self.idle.get(worker.env)
         if pool is not None and worker in pool:
             pool.remove(worker)
-        if worker.shape is not None:
-            self.running.get(worker.shape, {}).pop(process, None)
+        if worker.scheduling_key is not None:
+            self.running.get(worker.scheduling_key, {}).pop(process, None)
         if worker.grant is not None:
             self.resources.release(worker.grant)
             worker.grant = None
-        self.stragglers.worker_died(worker)
+        self.speculation.worker_died(worker)
         outstanding, worker.outstanding = list(worker.outstanding), deque()
-        self.crashes.settle(worker, outstanding, reason=reason, noted=task_log)
-        self._keep_pool()
-        self.pump()
+        self.retries.worker_died(worker, outstanding, reason=reason, task_log=task_log)
+        self._refill_pool()
+        self.schedule()
         return worker
 
     def evict(self, grants: Collection[int], reason: str) -> list[bytes]:
@@ -314,34 +338,40 @@ class Scheduler:
                 continue
             worker.blameless = worker.retiring = True
             self.commands.append(Kill(process, reason))
-            lease = self.lending.lent.get(process)
+            lease = self.remote_grants.leases.get(process)
             if lease is not None:
-                requesters.append(lease.borrower)
+                requesters.append(lease.requester)
         return requesters
 
-    def _keep_pool(self) -> None:
-        have = sum(worker.pooled and worker.lender is None for worker in self.workers.values())
+    def _refill_pool(self) -> None:
+        have = sum(worker.pooled and worker.grantor is None for worker in self.workers.values())
         self._fork((), self.pool_size - have - self.forking.get((), 0))
 
-    def retire(self, now: float, idle_s: float) -> None:
+    def sweep(self, now: float, idle_s: float) -> None:
         """Do the periodic upkeep: retry blocked work, and end surplus workers that are idle for
         `idle_s`.
         """
-        self.books.now = now
-        self.resting.wake()
-        self.fitting.look_again()
-        if self.failed_starts and now >= self.fork_again_at:
-            self._keep_pool()
-            self.pump()
-        released_cpus = self.places.room.look()
+        self.state.now = now
+        self.slow_workers.resume()
+        self.auto_resources.resize_all()
+        if self.failed_starts and now >= self.next_fork_at:
+            self._refill_pool()
+            self.schedule()
+        released_cpus = self.feasibility.admission.tick()
         should_retry = (
-            self.leaving.release_late(now) or self.queues.lost_waits or self.fitting.tries
+            self.exiting_workers.release_overdue(now)
+            or self.queues.has_recovery_work
+            or self.auto_resources.has_trials
         )
-        if released_cpus or should_retry or any(request.was_lost for request in self.claims):
-            self.pump()  # The blocked tasks that hold the resources may have timed out by now.
+        if (
+            released_cpus
+            or should_retry
+            or any(request.is_recovery for request in self.worker_requests)
+        ):
+            self.schedule()  # The blocked tasks that hold the resources may have timed out by now.
         spare = sum(len(pool) for env, pool in self.idle.items() if is_plain(env)) - self.pool_size
         if self.ended_jobs:  # Forget an ended job once its last worker is gone.
-            self.books.drop_shapes(lambda key: ends_with(key.env) in self.ended_jobs)
+            self.state.drop_keys(lambda key: ends_with(key.env) in self.ended_jobs)
             used = {worker.env for worker in self.workers.values()}
             self.ended_jobs.intersection_update([*map(job_of, used), *map(ends_with, used)])
         for env, pool in list(self.idle.items()):
@@ -355,38 +385,40 @@ class Scheduler:
     def _end_idle(self, pool: list[WorkerState], reason: str = "") -> None:
         worker = pool.pop(0)
         worker.blameless = True
-        self.commands.tell(worker.process, messages.EXIT, reason)
+        self.commands.notify(worker.process, messages.EXIT, reason)
 
     def job_ended(self, job: str) -> None:
         """End the idle workers of a driver or other owner. No other job may see their imports."""
         self.ended_jobs.add(job)
-        self.resting.wake(job)
-        self.books.end(lambda work: work.is_again and ends_with(work.shape.env) == job)
+        self.slow_workers.resume(job)
+        self.state.abort_tasks(
+            lambda work: work.is_reconstruction and ends_with(work.scheduling_key.env) == job
+        )
         for worker in self.workers.values():
             if worker.state == IDLE and worker.blameless and ends_with(worker.env) == job:
                 # The worker was waiting to exit until the tasks that it submitted had finished.
-                self.commands.tell(worker.process, messages.EXIT, _JOB_ENDED)
+                self.commands.notify(worker.process, messages.EXIT, _JOB_ENDED)
         for env in [env for env in self.idle if ends_with(env) == job]:
             pool = self.idle.pop(env)
             while pool:
                 self._end_idle(pool, _JOB_ENDED)
-        self.borrowing.job_ended(job)
-        self.books.drop_shapes(lambda key: ends_with(key.env) == job)
+        self.spillback.job_ended(job)
+        self.state.drop_keys(lambda key: ends_with(key.env) == job)
 
     # -- worker requests of the actor manager ----------------------------------------------------
 
-    def claim(self, request: Claim) -> None:
+    def request_worker(self, request: WorkerRequest) -> None:
         """Queue an actor's request for a worker and resources, or refuse it if it is infeasible."""
         if request.where is not ANYWHERE:
-            request.where = self.borrowing.in_turn(request.where, request.placement)
-            reason = self.borrowing.why_nowhere(request.where, request.placement)
+            request.where = self.spillback.spread_actor(request.where, request.placement)
+            reason = self.spillback.why_unschedulable(request.where, request.placement)
             if reason:
-                self.borrowing.refuse_claim(request, reason)
+                self.spillback.fail_request(request, reason)
                 return
             if request.where.group in self.queues.parked:
-                self.books.parked_claims[request.actor] = request
+                self.state.parked_requests[request.actor] = request
                 return
-        self._actor_claims.add(request)
+        self._request_queue.add(request)
 
     def group_pending(self, group: bytes) -> None:
         """Park the tasks and actors that name this placement group, until group_settled()."""
@@ -398,103 +430,118 @@ class Scheduler:
         parked = self.queues.parked.pop(group, None)
         if parked is None:
             return
-        requests = [self.books.parked_claims.pop(actor, None) for actor in actors]
+        requests = [self.state.parked_requests.pop(actor, None) for actor in actors]
         for work in parked:
             self.queue(work)
         for request in filter(None, requests):
-            self.claim(request)
-        self.pump()
+            self.request_worker(request)
+        self.schedule()
 
-    def withdraw(self, actor: bytes) -> bool:
+    def cancel_request(self, actor: bytes) -> bool:
         """Cancel an actor's pending worker request. Return whether there was one."""
-        return self.books.withdraw(actor)
+        return self.state.cancel_request(actor)
 
     # -- dispatch --------------------------------------------------------------------------------
 
-    def pump(self) -> None:
+    def schedule(self) -> None:
         """Run a scheduling pass: dispatch everything that can be dispatched now."""
-        if self.claims:
-            self._actor_claims.serve()
-            if self.claims and not self.places.claim_fits_here(self.claims[0]):
-                self.leases.recall()  # A busy lessee would otherwise keep the resources forever.
-            self._keep_pool()
-        if self.leases.goes_first:
+        if self.worker_requests:
+            self._request_queue.serve()
+            if self.worker_requests and not self.feasibility.request_fits_here(
+                self.worker_requests[0]
+            ):
+                # A busy lessee would otherwise keep the resources forever.
+                self.leases.revoke_oldest()
+            self._refill_pool()
+        if self.leases.has_priority:
             self.leases.serve()
         is_full = False
-        for key in self.queues.shapes_waiting():
+        for key in self.queues.waiting_keys():
             if is_full and CPU in key.amounts:
                 # There may be thousands of keys, for example if each task has its own memory
                 # amount.
                 continue
-            queue = self.queues.by_shape[key]
+            queue = self.queues.by_key[key]
             served = False
             while queue:
                 if queue[0].nested:
-                    self.queues.let_others(key)
-                worker = self._place(key)
+                    self.queues.promote_starved(key)
+                worker = self._pick_worker(key)
                 if worker is None:
-                    self._make_room(key)
-                    is_full = is_full or self.places.stops_others(key)
+                    self._provide_worker(key)
+                    is_full = is_full or self.feasibility.cpus_exhausted(key)
                     break
-                self._hand(worker, key, queue)
-                served = self.leases.goes_first = True
+                self._dispatch(worker, key, queue)
+                served = self.leases.has_priority = True
             if served and queue:
                 self.queues.rotate(key)
         self.leases.serve()
 
-    def _place(self, key: Shape) -> WorkerState | None:
+    def _pick_worker(self, key: SchedulingKey) -> WorkerState | None:
         """Return the worker for the next range: an idle worker, or else the least busy one."""
-        worker = self.books.take_idle(key.env) if self.places.fits_here(key) else None
+        worker = self.state.take_idle(key.env) if self.feasibility.fits_here(key) else None
         if worker is not None:
             worker.grant = self.resources.acquire(key.amounts)
             if worker.grant is None:
-                worker.grant = self.places.room.take(key.amounts, was_lost=key.was_lost)
+                worker.grant = self.feasibility.admission.acquire(
+                    key.amounts, is_recovery=key.is_recovery
+                )
             worker.state = RUNNING
-            worker.shape = key
+            worker.scheduling_key = key
             worker.backlog_us = 0.0
-            self.queues.begun += 1
+            self.queues.start_count += 1
             self.running.setdefault(key, {})[worker.process] = worker
             return worker
-        if (self.books.is_careful or key.care) and not self.places.may_begin(key):
+        if (self.state.checks_memory or key.throttle) and not self.feasibility.memory_allows(key):
             return None  # Pipelining to a busy worker also starts a task.
         others_wait = self._others_wait(key)
-        if others_wait and not self.borrowing.borrowed:
+        if others_wait and not self.spillback.remote_workers:
             # A worker that is refilled before it is idle never frees resources for the others.
             return None
-        stays_local = bool(self.borrowing.borrowed) and self.borrowing.stays(key, self.books.now)
+        stays_local = bool(self.spillback.remote_workers) and self.spillback.stays_local(
+            key, self.state.now
+        )
         best = None
         for worker in self.running.get(key, {}).values():
-            if worker.lender is not None and stays_local:
+            if worker.grantor is not None and stays_local:
                 continue
-            if worker.blocked or worker.reclaiming or worker.backlog_us > WORKER_BACKLOG_US / 2:
+            if (
+                worker.blocked
+                or worker.is_being_stolen_from
+                or worker.backlog_us > WORKER_BACKLOG_US / 2
+            ):
                 continue
-            if worker.retiring or worker.recalled or worker.blameless:
+            if worker.retiring or worker.is_revoked or worker.blameless:
                 continue
-            if others_wait and (worker.outstanding or worker.lender is None):
+            if others_wait and (worker.outstanding or worker.grantor is None):
                 continue
             if worker.outstanding and (
-                worker.gets_alone(worker.outstanding[0])
-                or worker.gets_alone(self.queues.by_shape[key][0])
-                or self.books.now - worker.reported > LONG_STUCK_S
+                worker.gets_one_at_a_time(worker.outstanding[0])
+                or worker.gets_one_at_a_time(self.queues.by_key[key][0])
+                or self.state.now - worker.reported_at > LONG_STUCK_S
             ):
                 continue
             if best is None or worker.backlog_us < best.backlog_us:
                 best = worker
         return best
 
-    def _others_wait(self, key: Shape) -> bool:
-        return self.places.others_wait(key) or bool(self.leases.waiting) or bool(self.lending.asked)
+    def _others_wait(self, key: SchedulingKey) -> bool:
+        return (
+            self.feasibility.others_wait(key)
+            or bool(self.leases.waiting)
+            or bool(self.remote_grants.pending)
+        )
 
-    def _hand(self, worker: WorkerState, key: Shape, queue: deque[Range]) -> None:
+    def _dispatch(self, worker: WorkerState, key: SchedulingKey, queue: deque[Range]) -> None:
         work = queue[0]
         task_class = work.task_class
         estimate = task_class.estimate_us
         capacity = int((WORKER_BACKLOG_US - worker.backlog_us) / estimate)
         slots = len(self.running[key]) + self._more_slots(key)
         share = -(-self.queues.counts[key] // max(1, slots))
-        share = max(share, task_class.worth_a_run(is_near=worker.lender is None))
+        share = max(share, task_class.min_dispatch_count(is_local=worker.grantor is None))
         count = max(1, min(capacity, share, WORKER_BACKLOG_TASKS_MAX, work.high - work.low))
-        if worker.gets_alone(work):
+        if worker.gets_one_at_a_time(work):
             count = 1
         if task_class.max_calls:
             count = self._within_max_calls(worker, task_class, count)
@@ -503,14 +550,14 @@ class Scheduler:
             work.low += count
         else:
             part = queue.popleft()
-        part.alone = work.alone
-        self.queues.handed(key, part)
+        part.one_at_a_time = work.one_at_a_time
+        self.queues.dispatched(key, part)
         if not worker.outstanding:
-            worker.reported = self.books.now
+            worker.reported_at = self.state.now
         worker.outstanding.append(part)
         worker.backlog_us += count * estimate
-        known = task_class.key in worker.known
-        worker.known.add(task_class.key)
+        known = task_class.key in worker.known_classes
+        worker.known_classes.add(task_class.key)
         self.commands.append(
             Run(
                 worker.process,
@@ -532,9 +579,9 @@ class Scheduler:
         worker.retiring = dispatched + count >= task_class.max_calls
         return count
 
-    def _more_slots(self, key: Shape) -> int:
+    def _more_slots(self, key: SchedulingKey) -> int:
         """Return how many more workers with this key the free resources allow, up to 8."""
-        if not self.places.may_run_here(key.where, key.amounts):
+        if not self.feasibility.may_run_here(key.where, key.amounts):
             return 0
         free = self.resources.offered
         slots = 8
@@ -542,40 +589,40 @@ class Scheduler:
             slots = min(slots, free.get(name, 0) // units)
         return slots
 
-    def _make_room(self, key: Shape) -> None:
+    def _provide_worker(self, key: SchedulingKey) -> None:
         """Get a worker for a key that has none: fork one if resources are free, or else revoke a
         lease.
         """
-        if self.places.fits_here(key):
+        if self.feasibility.fits_here(key):
             count = min(self.queues.counts[key], max(1, self._more_slots(key)))
             env = () if is_plain(key.env) else key.env
             self._fork(env, count - self.forking.get(env, 0))
-        elif not key.where.group and self.places.may_run_here(key.where, key.amounts):
-            self.leases.recall_for_queue()
+        elif not key.where.group and self.feasibility.may_run_here(key.where, key.amounts):
+            self.leases.revoke_for_queue()
 
     # -- reports from workers --------------------------------------------------------------------
 
     def finished(self, process: bytes, reports: Iterable[list[Any]], now: float) -> None:
         """Handle FINISHED. Each report is [client, first, low, high, busy_us, …]."""
-        self.books.now = now
+        self.state.now = now
         worker = self.workers.get(process)
         if worker is None:
             return
-        worker.reported = now
-        if len(self.queues.by_shape) >= SHAPES_MANY:
-            self.books.drop_shapes(lambda _key: True)
+        worker.reported_at = now
+        if len(self.queues.by_key) >= MANY_KEYS:
+            self.state.drop_keys(lambda _key: True)
         for client, first, low, high, busy_us, *more in reports:
-            task_class = self._progress(worker, client, first, low, high, busy_us)
-            if task_class is not None and (len(more) > 1 or self.books.is_careful):
-                self.fitting.saw(task_class, more[1] if len(more) > 1 else None)
+            task_class = self._record_progress(worker, client, first, low, high, busy_us)
+            if task_class is not None and (len(more) > 1 or self.state.checks_memory):
+                self.auto_resources.task_finished(task_class, more[1] if len(more) > 1 else None)
         if not worker.outstanding:
-            self._drained(worker)
-        self.pump()
-        self._let_go(worker)
+            self._worker_drained(worker)
+        self.schedule()
+        self._free_if_drained(worker)
         if self.idle and not self.queues.task_count:
-            self.rebalancing.run(now)
+            self.work_stealing.tick(now)
 
-    def _progress(
+    def _record_progress(
         self, worker: WorkerState, client: bytes, first: int, low: int, high: int, busy_us: int
     ) -> TaskClass | None:
         for work in worker.outstanding:
@@ -591,55 +638,59 @@ class Scheduler:
         if work.low >= work.high:
             worker.outstanding.remove(work)
         if task_class.speculates:
-            self.stragglers.progressed(worker, task_class, (first, low, high), busy_us)
-        elif not work.is_again:
-            worker.has_ended(work, low, high)
+            self.speculation.tasks_finished(worker, task_class, (first, low, high), busy_us)
+        elif not work.is_reconstruction:
+            worker.record_finished(work, low, high)
         return task_class
 
-    def _drained(self, worker: WorkerState) -> None:
+    def _worker_drained(self, worker: WorkerState) -> None:
         worker.backlog_us = 0.0
-        if worker.state != RUNNING or not worker.pooled or worker.shape is None:
+        if worker.state != RUNNING or not worker.pooled or worker.scheduling_key is None:
             return
-        if worker.retiring or worker.recalled:
+        if worker.retiring or worker.is_revoked:
             self._free(worker)
             return
-        more = bool(self.queues.counts.get(worker.shape)) and not worker.blocked
-        if more and not self.places.others_wait(worker.shape) and not self.lending.asked:
+        more = bool(self.queues.counts.get(worker.scheduling_key)) and not worker.blocked
+        if (
+            more
+            and not self.feasibility.others_wait(worker.scheduling_key)
+            and not self.remote_grants.pending
+        ):
             return  # schedule() refills the worker, which keeps its resources meanwhile.
         self._free(worker)
 
-    def _let_go(self, worker: WorkerState) -> None:
+    def _free_if_drained(self, worker: WorkerState) -> None:
         """Free a drained worker that the scheduling pass did not refill after all."""
         if (
             not worker.outstanding
             and worker.state == RUNNING
             and worker.pooled
-            and worker.shape is not None
+            and worker.scheduling_key is not None
         ):
             self._free(worker)
-            self.pump()
+            self.schedule()
 
     def _free(self, worker: WorkerState) -> None:
-        if worker.lender is not None:
-            self.borrowing.idle(worker)
+        if worker.grantor is not None:
+            self.spillback.worker_drained(worker)
             return
-        if worker.shape is not None:
-            self.running.get(worker.shape, {}).pop(worker.process, None)
+        if worker.scheduling_key is not None:
+            self.running.get(worker.scheduling_key, {}).pop(worker.process, None)
         if worker.grant is not None:
-            self.leaving.release(worker, self.books.now)
+            self.exiting_workers.release(worker, self.state.now)
         worker.blocked = False
         if worker.retiring:
             worker.state = IDLE  # The worker joins no idle pool, so it gets no more work.
-            worker.shape = None
+            worker.scheduling_key = None
             worker.pooled = False
             worker.blameless = True
-            self.commands.tell(worker.process, messages.EXIT, "max_calls")
-            self._keep_pool()
+            self.commands.notify(worker.process, messages.EXIT, "max_calls")
+            self._refill_pool()
             return
-        if not (worker.recalled and self.resting.takes(worker)):
-            self.books.put_idle(worker)
+        if not (worker.is_revoked and self.slow_workers.suspend_if_slow(worker)):
+            self.state.put_idle(worker)
 
-    def _returned(self, process: bytes, *, spent: bool) -> None:
+    def _worker_returned(self, process: bytes, *, spent: bool) -> None:
         """Take back an idle worker that was leased to another node."""
         worker = self.workers.get(process)
         if worker is None or worker.pooled or worker.grant is None:
@@ -647,27 +698,29 @@ class Scheduler:
         worker.pooled = True
         worker.retiring = spent or ends_with(worker.env) in self.ended_jobs
         self._free(worker)
-        self.pump()
+        self.schedule()
 
     def tick(self, now: float) -> None:
         """Run work stealing and speculation, and then a scheduling pass."""
-        self.books.now = now
-        self.rebalancing.run(now)
-        self.stragglers.run()
-        self.pump()
+        self.state.now = now
+        self.work_stealing.tick(now)
+        self.speculation.tick()
+        self.schedule()
 
     def needs_tick(self) -> bool:
         """Return whether work stealing, worker leases or speculation need tick()."""
-        return self.rebalancing.needs_tick or self.leases.needs_tick or self.stragglers.needs_tick
+        return (
+            self.work_stealing.needs_tick or self.leases.needs_tick or self.speculation.needs_tick
+        )
 
-    def seize(self, process: bytes) -> None:
+    def steal_from_stopped(self, process: bytes) -> None:
         """Requeue the unstarted tasks of a worker that a signal or a debugger has stopped."""
         worker = self.workers.get(process)
         if worker is None:
             return
-        for work in self.rebalancing.seize(worker):
+        for work in self.work_stealing.steal_from_stopped(worker):
             self.queue(work, front=True)
-        self.pump()
+        self.schedule()
 
     def reclaimed(self, process: bytes, rows: list[list[Any]]) -> None:
         """Handle STEAL_REPLY: requeue the ranges [client, first, low, high] that a worker gave
@@ -675,13 +728,13 @@ class Scheduler:
         worker = self.workers.get(process)
         if worker is None:
             return
-        stolen = self.rebalancing.given_back(worker, rows)
-        for work in self.stragglers.given_back(worker, stolen):
+        stolen = self.work_stealing.take_stolen(worker, rows)
+        for work in self.speculation.filter_stolen(worker, stolen):
             self.queue(work, front=True)
         if not worker.outstanding:
-            self._drained(worker)
-        self.pump()
-        self._let_go(worker)
+            self._worker_drained(worker)
+        self.schedule()
+        self._free_if_drained(worker)
 
     def blocked(self, process: bytes) -> None:
         """Handle BLOCKED: release the worker's CPUs and steal the tasks queued behind the blocked
@@ -691,11 +744,11 @@ class Scheduler:
         if worker is None or worker.blocked:
             return
         worker.blocked = True
-        self.times.blocked(worker)
-        self.places.room.waits(worker)
-        self.rebalancing.blocked(worker)
-        self.pump()
-        self._fork((), self.books.forks_wanted(worker.env))
+        self.durations.blocked(worker)
+        self.feasibility.admission.worker_blocked(worker)
+        self.work_stealing.worker_blocked(worker)
+        self.schedule()
+        self._fork((), self.state.prefork_count(worker.env))
 
     def unblocked(self, process: bytes) -> None:
         """Handle UNBLOCKED. The task resumes at once, and new work waits until the CPU debt is
@@ -705,21 +758,21 @@ class Scheduler:
         if worker is None or not worker.blocked:
             return
         worker.blocked = False
-        self.times.unblocked(worker)
+        self.durations.unblocked(worker)
         if worker.grant is not None:
-            self.resources.reclaim(worker.grant)
+            self.resources.reacquire_cpus(worker.grant)
 
     # -- worker leases and cancellation ----------------------------------------------------------
 
     def lease(self, client: bytes, class_number: int) -> None:
         """Handle LEASE: grant a worker now or later, or refuse."""
-        self.leases.ask(client, class_number)
+        self.leases.request(client, class_number)
 
     def unlease(self, client: bytes, process: bytes) -> None:
         """Handle RETURN_LEASE: return the worker to the pool."""
-        if self.leases.has(client, process):
+        if self.leases.is_leased_to(client, process):
             self._free(self.workers[process])
-            self.pump()
+            self.schedule()
 
     def cancel(
         self, client: bytes, first: int, item: int, *, force: bool = False
@@ -729,18 +782,18 @@ class Scheduler:
         The cancellation of a task that is not queued is remembered, because its batch may be in
         transit or may be stolen back from a worker.
         """
-        self.stragglers.cancelled((client, first, item), force=force)
+        self.speculation.task_cancelled((client, first, item), force=force)
         if self.queues.remove(client, first, item):
             return True, None
         self.queues.remember_cancel(client, first, item)
         running = (each for each in self.workers.values() if each.runs((client, first, item)))
         return False, next((worker.process for worker in running), None)
 
-    def forgive(self, process: bytes, client: bytes, first: int, item: int) -> None:
+    def suppress_retry(self, process: bytes, client: bytes, first: int, item: int) -> None:
         """Make sure that a task is not retried after its worker is killed to cancel it."""
         worker = self.workers.get(process)
         if worker is not None:
-            worker.forgive(client, first, item)
+            worker.suppress_retry(client, first, item)
 
     def reconcile(self, client: bytes, rows: list[list[int]]) -> None:
         """Handle RECONCILE: tell a client which of its ranges [first, low, high] this node lacks.
@@ -750,17 +803,17 @@ class Scheduler:
         failure notices by then. It resubmits the remaining tasks or treats them as lost with a
         worker.
         """
-        missing = missing_ranges(self.books.known_of(client), rows)
+        missing = missing_ranges(self.state.known_ranges(client), rows)
         self.commands.send(client, messages.RECONCILED, missing)
 
     # -- statistics and invariants ---------------------------------------------------------------
 
     def statistics(self) -> dict[str, Any]:
         """Return counts for status and metrics."""
-        return {**self.books.statistics(), "second_runs": self.stragglers.statistics()}
+        return {**self.state.statistics(), "second_runs": self.speculation.statistics()}
 
     def check(self) -> None:
-        self.books.check()
-        self.borrowing.check()
-        self.lending.check()
-        self.stragglers.check()
+        self.state.check()
+        self.spillback.check()
+        self.remote_grants.check()
+        self.speculation.check()

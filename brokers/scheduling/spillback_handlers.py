@@ -14,7 +14,7 @@ from zray.protocol import messages, peer_messages
 from zray.protocol.ids import NodeId, ProcessId, node_of
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.roles import Role
-from zray.store.started_calls import Begun
+from zray.store.started_calls import StartedCalls
 
 from ..peers.members import Members
 from ..peers.membership import Membership
@@ -26,30 +26,30 @@ from ..resources.node_resources import read_request
 from . import types
 from .scheduler import Scheduler
 
-_LOAD_S = 0.1
+_REPORT_INTERVAL_S = 0.1
 _EARLY_ROWS_MAX = 4096
-_LOAD_SOON_S = 0.01
+_URGENT_REPORT_INTERVAL_S = 0.01
 """The shorter interval for load reports that show more free resources, which other nodes may be
 waiting for."""
-_SEEK_S = 0.001
+_REQUEST_INTERVAL_S = 0.001
 """The minimum interval between two searches for remote workers. A loaded node runs thousands of
 event loop iterations a second."""
 
-WORK_MAIL = frozenset((messages.FINISHED, messages.MADE_AGAIN, messages.ACTOR_STARTED))
-WORK_CALLS = frozenset(
+WORK_MESSAGES = frozenset((messages.FINISHED, messages.RECONSTRUCTED, messages.ACTOR_STARTED))
+WORK_RPCS = frozenset(
     (
-        *(messages.RECLAIMED, messages.ACTOR_EXIT, messages.ACTOR_KILLED),
+        *(messages.STEAL_REPLY, messages.ACTOR_EXIT, messages.ACTOR_KILLED),
         *(messages.BLOCKED, messages.UNBLOCKED),
     )
 )
 """The RPCs that a granted worker's node forwards to the requester. WORK_MESSAGES is the same for
 messages to the node's inbox."""
-_BOTH_CALLS = frozenset((messages.BLOCKED, messages.UNBLOCKED))
+_SHARED_RPCS = frozenset((messages.BLOCKED, messages.UNBLOCKED))
 """The RPCs that both nodes handle: the grantor accounts for the CPU, and the requester for the
 tasks."""
 
 
-class _Lifeline:
+class _RemoteControlChannel:
     """Stands in for the control channel of a remote worker, by sending through the worker's
     node."""
 
@@ -59,10 +59,12 @@ class _Lifeline:
         self.outbound_bytes = 0
 
     def queue(self, packed: bytes) -> None:
-        self._members.send(node_of(self._worker), peer_messages.TELL_WORKER, self._worker, packed)
+        self._members.send(
+            node_of(self._worker), peer_messages.CONTROL_WORKER, self._worker, packed
+        )
 
 
-class Loans:
+class SpillbackHandlers:
     """Connects the two spillback state machines to the other nodes.
 
     Args:
@@ -82,7 +84,7 @@ class Loans:
         scheduler: Scheduler,
         processes: Processes,
         report: Callable[[Process, NodeId, bytes], None],
-        on_host: Callable[[ProcessId, NodeId], None],
+        on_actor_worker: Callable[[ProcessId, NodeId], None],
         on_death: Callable[..., None],
     ) -> None:
         self._node = node
@@ -92,15 +94,15 @@ class Loans:
         self._scheduler = scheduler
         self._processes = processes
         self._report = report
-        self._on_host = on_host
+        self._on_actor_worker = on_actor_worker
         self._on_death = on_death
-        self.borrowed: dict[bytes, Process] = {}
-        self._load_at = self._sought_at = self._swept_at = 0.0
-        self._early: dict[NodeId, bytes] = {}
+        self.remote_workers: dict[bytes, Process] = {}
+        self._reported_at = self._requested_at = self._swept_at = 0.0
+        self._early_reports: dict[NodeId, bytes] = {}
         """The published load reports of nodes that this node has no link to yet."""
-        self._load: list[Any] = []
+        self._last_load: list[Any] = []
         """The significant fields of the last load report, to detect changes."""
-        self._begun: dict[bytes, Begun | None] = {}
+        self._started_calls: dict[bytes, StartedCalls | None] = {}
         """For each dead granted worker, the actor calls that had started. The requester is sent
         these."""
 
@@ -110,27 +112,31 @@ class Loans:
     def due_s(self) -> float:
         """The number of seconds until after_iteration() is due."""
         scheduler = self._scheduler
-        if scheduler.borrowing.needs_tick or scheduler.lending.needs_tick:
+        if scheduler.spillback.needs_tick or scheduler.remote_grants.needs_tick:
             return 0.005
-        due = scheduler.offering.due_s(self._loop.now)
-        return min(due, _LOAD_S) if self._members else 60.0
+        due = scheduler.idle_offers.due_s(self._loop.now)
+        return min(due, _REPORT_INTERVAL_S) if self._members else 60.0
 
-    def after_wake(self) -> bytes | None:
+    def after_iteration(self) -> bytes | None:
         """Request, offer, revoke and return workers as needed.
 
         Returns this node's packed load report if it has changed and the GCS should publish it.
         """
         scheduler, now = self._scheduler, self._loop.now
-        scheduler.lending.tick(now)
-        scheduler.offering.tick(now)
-        if now >= self._sought_at + _SEEK_S:
-            self._sought_at = now
-            scheduler.borrowing.seek(now)
-            scheduler.borrowing.sweep(now)
-        if now >= self._swept_at + _LOAD_S:
+        scheduler.remote_grants.tick(now)
+        scheduler.idle_offers.tick(now)
+        if now >= self._requested_at + _REQUEST_INTERVAL_S:
+            self._requested_at = now
+            scheduler.spillback.request_workers(now)
+            scheduler.spillback.tick(now)
+        if now >= self._swept_at + _REPORT_INTERVAL_S:
             self._swept_at = now
-            scheduler.borrowing.table.forget_sent(now)
-        if scheduler.books.runs_work and self._members and now >= self._load_at + _LOAD_SOON_S:
+            scheduler.spillback.table.expire_sent(now)
+        if (
+            scheduler.state.runs_work
+            and self._members
+            and now >= self._reported_at + _URGENT_REPORT_INTERVAL_S
+        ):
             return self._changed_load(now)
         return None
 
@@ -139,21 +145,21 @@ class Loans:
             return None  # This node has not joined the GCS yet.
         scheduler = self._scheduler
         available = scheduler.resources.offered
-        before: dict[str, int] = self._load[1] if self._load else {}
+        before: dict[str, int] = self._last_load[1] if self._last_load else {}
         has_more_free = any(units > before.get(name, 0) for name, units in available.items())
-        if not has_more_free and now < self._load_at + _LOAD_S:
+        if not has_more_free and now < self._reported_at + _REPORT_INTERVAL_S:
             return None
-        row = scheduler.borrowing.report(now)
+        row = scheduler.spillback.load_report(now)
         # The estimated wait drifts constantly, so only a change by a factor of two counts.
         wait = row.wait_us.bit_length()
         load = [row.incarnation, available, dict(row.total), row.queue_tasks, wait, row.state]
-        self._load_at = now
-        if load == self._load:
+        self._reported_at = now
+        if load == self._last_load:
             return None
-        self._load = load
+        self._last_load = load
         return packb(row.fields())
 
-    def published(self, rows: Mapping[bytes, bytes]) -> None:
+    def on_loads_published(self, rows: Mapping[bytes, bytes]) -> None:
         """Apply the load reports that the GCS has published. Those of non-members are kept for
         later.
 
@@ -170,10 +176,10 @@ class Loans:
                 if row.node == node and self._membership.admits(node, row.incarnation):
                     reports.append(row)
             elif node != self._node:
-                self._early[node] = packed
-        while len(self._early) > _EARLY_ROWS_MAX:
-            del self._early[next(iter(self._early))]
-        self._scheduler.borrowing.table.published(reports)
+                self._early_reports[node] = packed
+        while len(self._early_reports) > _EARLY_ROWS_MAX:
+            del self._early_reports[next(iter(self._early_reports))]
+        self._scheduler.spillback.table.apply_published(reports)
 
     def node_joined(self, node: NodeId, load: list[Any]) -> None:
         """Add a new member to the load table.
@@ -181,18 +187,18 @@ class Loans:
         Args:
             load: the report in the node's handshake. The GCS may have published a newer one since.
         """
-        self._scheduler.borrowing.heard(read_load(load))
-        early = self._early.pop(node, None)
+        self._scheduler.spillback.on_load_report(read_load(load))
+        early = self._early_reports.pop(node, None)
         if early is not None:
-            self.published({node: early})
+            self.on_loads_published({node: early})
 
     # -- messages from other nodes ---------------------------------------------------------------
 
-    def offered(self, _node: NodeId, row: list[Any]) -> None:
+    def on_offer(self, _node: NodeId, row: list[Any]) -> None:
         """Handle OFFER: a node has free workers."""
-        self._scheduler.borrowing.offered(read_load(row), self._loop.now)
+        self._scheduler.spillback.on_offer(read_load(row), self._loop.now)
 
-    def asked(
+    def on_request(
         self,
         node: NodeId,
         number: int,
@@ -204,19 +210,19 @@ class Loans:
         is_recovery: bool,
     ) -> None:
         """Handle REQUEST_WORKER: a node requests a worker."""
-        self._scheduler.lending.borrow(
+        self._scheduler.remote_grants.on_request(
             node,
             number,
             read_request(placement),
             read_request(resources),
             tuple((name, value) for name, value in environment),
             for_actor=for_actor,
-            patient=may_wait,
-            was_lost=is_recovery,
+            may_wait=may_wait,
+            is_recovery=is_recovery,
             now=self._loop.now,
         )
 
-    def answered(
+    def on_grant(
         self,
         node: NodeId,
         number: int,
@@ -227,50 +233,56 @@ class Loans:
     ) -> None:
         """Handle WORKER_GRANTED: a node grants a worker, or refuses and sends its current load."""
         if worker is not None:
-            self.came(worker, pid)
-        spillback = self._scheduler.borrowing
+            self.add_remote_worker(worker, pid)
+        spillback = self._scheduler.spillback
         if load is not None:
-            spillback.heard(read_load(load))
-        spillback.lent(node, number, worker, tuple(gpu_ids), self._loop.now)
+            spillback.on_load_report(read_load(load))
+        spillback.on_grant(node, number, worker, tuple(gpu_ids), self._loop.now)
 
     # -- remote workers --------------------------------------------------------------------------
 
-    def borrow(self, command: types.Borrow) -> None:
+    def send_request(self, command: types.RequestRemoteWorker) -> None:
         job, owner = job_of(command.env), ends_with(command.env)
         if owner != job and (details := self._processes.jobs.get(job)) is not None:
             actor = bytes.fromhex(owner) if is_actor_id(owner) else None
             self._members.send(command.node, peer_messages.OWNED_JOB, actor, details)
         sent = self._members.send(
             command.node,
-            peer_messages.BORROW,
+            peer_messages.REQUEST_WORKER,
             command.request,
             command.placement,
             command.resources,
             [list(pair) for pair in command.env],
             command.for_actor,
-            command.patient,
-            command.was_lost,
+            command.may_wait,
+            command.is_recovery,
         )
         if not sent:
-            self._scheduler.borrowing.lent(command.node, command.request, None, (), self._loop.now)
+            self._scheduler.spillback.on_grant(
+                command.node, command.request, None, (), self._loop.now
+            )
 
-    def came(self, worker: bytes, pid: int) -> None:
+    def add_remote_worker(self, worker: bytes, pid: int) -> None:
         """Register a remote worker as a process that this node can send to."""
         # The node only writes to it.
-        control_channel = cast(Channel, _Lifeline(self._members, worker))
-        self.borrowed[worker] = Process(worker, "borrowed", pid, control_channel, {"endpoint": ""})
+        control_channel = cast(Channel, _RemoteControlChannel(self._members, worker))
+        self.remote_workers[worker] = Process(
+            worker, "borrowed", pid, control_channel, {"endpoint": ""}
+        )
 
-    def give_back(self, command: types.GiveBack) -> None:
-        self.borrowed.pop(command.worker, None)
-        self._members.send(command.lender, peer_messages.GIVE_BACK, command.worker, command.spent)
+    def return_worker(self, command: types.ReturnWorker) -> None:
+        self.remote_workers.pop(command.worker, None)
+        self._members.send(
+            command.grantor, peer_messages.RETURN_WORKER, command.worker, command.spent
+        )
 
     def worker_died(
         self,
         worker: bytes,
         reason: str,
-        begun: Begun | None,
+        started_calls: StartedCalls | None,
         *,
-        lacks_memory: bool,
+        out_of_memory: bool,
         may_run: bool = False,
     ) -> None:
         """Handle the report of a grantor that a remote worker has died.
@@ -282,41 +294,46 @@ class Loans:
         """
         reason = f"{reason}, on node {node_of(worker).hex()}"
         worker_state = self._scheduler.workers.get(worker)
-        if lacks_memory and worker_state is not None:
-            worker_state.ended_for = reason
-        self._gone(worker, reason, may_run=may_run, begun=begun)
+        if out_of_memory and worker_state is not None:
+            worker_state.oom_reason = reason
+        self._remove_remote_worker(worker, reason, may_run=may_run, started_calls=started_calls)
 
     def worker_lost(self, worker: bytes, reason: str) -> None:
         """Handle the loss of the link to a remote worker's node. The worker may still be
         running."""
-        self._gone(worker, reason, may_run=True)
+        self._remove_remote_worker(worker, reason, may_run=True)
 
-    def _gone(
-        self, worker: bytes, reason: str, *, may_run: bool, begun: Begun | None = None
+    def _remove_remote_worker(
+        self,
+        worker: bytes,
+        reason: str,
+        *,
+        may_run: bool,
+        started_calls: StartedCalls | None = None,
     ) -> None:
-        process = self.borrowed.pop(worker, None)
+        process = self.remote_workers.pop(worker, None)
         if process is not None:
-            self._on_death(worker, reason, process, may_run=may_run, begun=begun)
+            self._on_death(worker, reason, process, may_run=may_run, begun=started_calls)
 
-    def suspect(self, worker: bytes) -> None:
+    def probe_worker(self, worker: bytes) -> None:
         """Ask the node of an unresponsive remote worker whether a signal has stopped the worker."""
-        self._members.send(node_of(worker), peer_messages.SUSPECTED, worker)
+        self._members.send(node_of(worker), peer_messages.PROBE_WORKER, worker)
 
     # -- granted workers -------------------------------------------------------------------------
 
-    def lend(self, command: types.Lend) -> None:
+    def send_grant(self, command: types.GrantWorker) -> None:
         """Send the reply to a worker request."""
         worker = command.worker
         scheduler = self._scheduler
         # A refused requester has a stale report of this node. A fresh one steers it to other nodes.
-        load = scheduler.borrowing.report(self._loop.now).fields() if worker is None else None
+        load = scheduler.spillback.load_report(self._loop.now).fields() if worker is None else None
         process = None if worker is None else self._processes.by_id.get(worker)
-        lease = None if worker is None else self._scheduler.lending.lent.get(worker)
+        lease = None if worker is None else self._scheduler.remote_grants.leases.get(worker)
         if worker is not None and lease is not None and lease.for_actor:
-            self._on_host(worker, command.node)
+            self._on_actor_worker(worker, command.node)
         self._members.send(
             command.node,
-            peer_messages.LENT,
+            peer_messages.WORKER_GRANTED,
             command.request,
             worker,
             0 if process is None else process.pid,
@@ -324,45 +341,45 @@ class Loans:
             load,
         )
 
-    def offer(self, command: types.Offer) -> None:
-        row = self._scheduler.borrowing.report(self._loop.now).fields()
+    def send_offer(self, command: types.Offer) -> None:
+        row = self._scheduler.spillback.load_report(self._loop.now).fields()
         self._members.send(command.node, peer_messages.OFFER, row)
 
-    def hosts_for_others(self, worker: bytes) -> bool:
+    def runs_remote_actor(self, worker: bytes) -> bool:
         """Return whether a local worker runs an actor of another node."""
-        lease = self._scheduler.lending.lent.get(worker)
+        lease = self._scheduler.remote_grants.leases.get(worker)
         return lease is not None and lease.for_actor
 
-    def had_begun(self, worker: bytes, started_calls: Begun | None) -> None:
+    def keep_started_calls(self, worker: bytes, started_calls: StartedCalls | None) -> None:
         """Keep the started calls of a dead granted worker for send_worker_died()."""
-        self._begun[worker] = started_calls
+        self._started_calls[worker] = started_calls
 
-    def lost(self, command: types.LoanLost) -> None:
+    def send_worker_died(self, command: types.GrantedWorkerDied) -> None:
         """Tell the requester that a granted worker has died."""
         worker = command.worker
         reason = command.reason.removeprefix(f"worker {worker.hex()} died: ")
-        died = (worker, reason, self._begun.pop(worker, None), command.lacks_memory)
+        died = (worker, reason, self._started_calls.pop(worker, None), command.out_of_memory)
         self._members.send(command.node, peer_messages.WORKER_DIED, *died)
 
-    def take_mail(self, process: Process, kind: int, header: bytes) -> bool:
+    def forward_message(self, process: Process, kind: int, header: bytes) -> bool:
         """Forward a granted worker's message to its requester. Return False if this node handles
         it.
         """
-        return kind in WORK_MAIL and self._pass_on(process, header)
+        return kind in WORK_MESSAGES and self._forward(process, header)
 
-    def take_call(self, process: Process, kind: int, packed: bytes) -> bool:
+    def forward_rpc(self, process: Process, kind: int, packed: bytes) -> bool:
         """Forward a granted worker's RPC to its requester. Return False if this node handles it
         too.
         """
         if kind == messages.ACTOR_EXIT:
-            lease = self._scheduler.lending.lent.get(process.identity)
+            lease = self._scheduler.remote_grants.leases.get(process.process_id)
             if lease is not None:
-                lease.last_words += (packed,)
-        return kind in WORK_CALLS and self._pass_on(process, packed) and kind not in _BOTH_CALLS
+                lease.exit_messages += (packed,)
+        return kind in WORK_RPCS and self._forward(process, packed) and kind not in _SHARED_RPCS
 
-    def _pass_on(self, process: Process, packed: bytes) -> bool:
-        lease = self._scheduler.lending.lent.get(process.identity)
+    def _forward(self, process: Process, packed: bytes) -> bool:
+        lease = self._scheduler.remote_grants.leases.get(process.process_id)
         if lease is None:
             return False
-        self._report(process, lease.borrower, packed)
+        self._report(process, lease.requester, packed)
         return True

@@ -16,29 +16,29 @@ from .types import (
     LEASED,
     RUNNING,
     STARTING,
-    Claim,
     Command,
     Kill,
     Range,
-    Shape,
+    SchedulingKey,
     TaskClass,
     Withdrawn,
+    WorkerRequest,
     WorkerState,
 )
 
-_FEW_WAIT, _AHEAD_OF_FEW = 2, 2
-_MANY_WAIT, _AHEAD_OF_MANY = 6, 4
+_FEW_BLOCKED, _SPARE_FOR_FEW = 2, 2
+_MANY_BLOCKED, _SPARE_FOR_MANY = 6, 4
 """Once _MANY_BLOCKED workers are blocked, _SPARE_FOR_MANY workers are kept idle or starting. The
 line above is the same rule for a few blocked workers."""
 
 _TRIAL_S = 2.0
 """If a trial task runs longer than this, another task of its function may start."""
 
-SHAPES_MANY = 32
+MANY_KEYS = 32
 """This many scheduling keys indicate a program that gives each task different amounts."""
 
 
-class Books:
+class SchedulerState:
     """The tasks, workers and resources of one node.
 
     Args:
@@ -48,11 +48,11 @@ class Books:
     def __init__(self, resources: ResourceSet, *, runs_work: bool = True) -> None:
         self.resources = resources
         self.runs_work = runs_work
-        self.is_leaving = False
+        self.is_draining = False
         """This node is draining. It takes no work that another node can run."""
-        self.is_short = False
+        self.memory_is_low = False
         """Memory is nearly exhausted, so no task starts until another has ended."""
-        self.is_careful = False
+        self.checks_memory = False
         """Each dispatch must consult the OOM policy, because memory is low or tasks use much of it.
         """
         self.is_stopping = False
@@ -61,34 +61,34 @@ class Books:
         self.commands: Outbox[Command] = Outbox()
         self.classes: dict[tuple[bytes, int], TaskClass] = {}
         self.queues = TaskQueues()
-        self.claims: deque[Claim] = deque()
-        self.parked_claims: dict[bytes, Claim] = {}
+        self.worker_requests: deque[WorkerRequest] = deque()
+        self.parked_requests: dict[bytes, WorkerRequest] = {}
         """The worker requests in pending placement groups, by actor. Scheduling passes skip them.
         """
         self.workers: dict[bytes, WorkerState] = {}
         """The local and the remote workers."""
         self.idle: dict[Environment, list[WorkerState]] = {}
-        self.running: dict[Shape, dict[bytes, WorkerState]] = {}
+        self.running: dict[SchedulingKey, dict[bytes, WorkerState]] = {}
         self.forking: dict[Environment, int] = {}
         """The number of workers that are starting, by environment."""
         self.ended_jobs: set[str] = set()
 
     @property
-    def takes_work(self) -> bool:
+    def accepts_work(self) -> bool:
         """Whether this node accepts work: it is neither a remote driver's node nor draining."""
-        return self.runs_work and not self.is_leaving
+        return self.runs_work and not self.is_draining
 
     # -- updates ---------------------------------------------------------------------------------
 
-    def drop_shapes(self, predicate: Callable[[Shape], bool]) -> None:
+    def drop_keys(self, predicate: Callable[[SchedulingKey], bool]) -> None:
         """Forget the unused keys that match the predicate. Every scheduling pass visits all
         keys."""
-        self.queues.drop_shapes(predicate)
+        self.queues.drop_keys(predicate)
         for key in [each for each, workers in self.running.items() if not workers]:
             if predicate(key):
                 del self.running[key]
 
-    def started(self, worker: WorkerState) -> None:
+    def startup_ended(self, worker: WorkerState) -> None:
         """Stop counting a worker as starting, because it is ready or dead."""
         left = self.forking.get(worker.env, 0) - 1
         if left > 0:
@@ -99,9 +99,9 @@ class Books:
     def put_idle(self, worker: WorkerState) -> None:
         """Put a worker into the idle pool of its environment."""
         worker.state = IDLE
-        worker.shape = None
+        worker.scheduling_key = None
         worker.lessee = None
-        worker.recalled = False
+        worker.is_revoked = False
         worker.idle_since = self.now
         self.idle.setdefault(worker.env, []).append(worker)
 
@@ -118,18 +118,22 @@ class Books:
         worker.env = env
         return worker
 
-    def withdraw(self, actor: bytes) -> bool:
+    def cancel_request(self, actor: bytes) -> bool:
         """Cancel an actor's pending worker request. Return whether there was one."""
-        if self.parked_claims.pop(actor, None) is not None:
+        if self.parked_requests.pop(actor, None) is not None:
             return True
-        for request in self.claims:
+        for request in self.worker_requests:
             if request.actor == actor:
-                self.claims.remove(request)
+                self.worker_requests.remove(request)
                 return True
         return False
 
-    def end(
-        self, predicate: Callable[[Range], bool], *, lessee: bytes | None = None, runs: bool = True
+    def abort_tasks(
+        self,
+        predicate: Callable[[Range], bool],
+        *,
+        lessee: bytes | None = None,
+        may_be_running: bool = True,
     ) -> None:
         """Drop the ranges that match the predicate, and kill the workers that run them.
 
@@ -144,7 +148,7 @@ class Books:
                 worker.outstanding = deque(
                     Withdrawn(work) if predicate(work) else work for work in worker.outstanding
                 )
-                if not runs:
+                if not may_be_running:
                     continue
             elif lessee is None or worker.state != LEASED or worker.lessee != lessee:
                 continue
@@ -154,33 +158,35 @@ class Books:
     # -- demand ----------------------------------------------------------------------------------
 
     @property
-    def is_wanted(self) -> bool:
+    def has_demand(self) -> bool:
         """Whether any waiting task or worker request could run on this node's resources."""
-        infeasible = self.resources.shortage
-        return self.has_claims or any(
-            not infeasible(key.amounts) for key in self.queues.shapes_waiting()
+        infeasible = self.resources.infeasible
+        return self.has_feasible_requests or any(
+            not infeasible(key.amounts) for key in self.queues.waiting_keys()
         )
 
     @property
-    def has_claims(self) -> bool:
+    def has_feasible_requests(self) -> bool:
         """Whether any waiting worker request could be met by this node's resources."""
-        infeasible = self.resources.shortage
-        return any(not infeasible({**each.placement, **each.resources}) for each in self.claims)
+        infeasible = self.resources.infeasible
+        return any(
+            not infeasible({**each.placement, **each.resources}) for each in self.worker_requests
+        )
 
     # -- queries ---------------------------------------------------------------------------------
 
-    def is_tried(self, key: Shape) -> bool:
+    def has_running_trial(self, key: SchedulingKey) -> bool:
         """Return whether the tasks with this key must wait for the measurements of a trial task.
 
         They do not wait for a blocked trial, which may depend on them, nor for longer than
         _TRIAL_S.
         """
         return any(
-            worker.outstanding and not worker.blocked and self.now - worker.reported < _TRIAL_S
+            worker.outstanding and not worker.blocked and self.now - worker.reported_at < _TRIAL_S
             for worker in self.running.get(key, {}).values()
         )
 
-    def known_of(self, client: bytes) -> list[tuple[int, int, int]]:
+    def known_ranges(self, client: bytes) -> list[tuple[int, int, int]]:
         """Return (first, low, high) of the client's tasks that need no resubmission.
 
         These are queued here, dispatched from here, or finished by a worker that is still alive.
@@ -189,23 +195,23 @@ class Books:
         known = [
             (work.first, work.low, work.high)
             for work in chain(self.queues.all_ranges(), *(worker.ranges() for worker in workers))
-            if work.task_class.client == client and not work.is_again
+            if work.task_class.client == client and not work.is_reconstruction
         ]
-        ended = chain.from_iterable(worker.ended for worker in workers)
+        ended = chain.from_iterable(worker.finished for worker in workers)
         return known + [
             (first, low, high) for submitter, first, low, high in ended if submitter == client
         ]
 
-    def forks_wanted(self, env: Environment) -> int:
+    def prefork_count(self, env: Environment) -> int:
         """Return how many workers to prefork for a chain of tasks that block on other tasks.
 
         If several workers are blocked, more are likely to follow, and the more so the longer the
         chain is. Starting a worker takes 10 ms, whereas dispatching to an idle one takes 0.3 ms.
         """
-        blocked = self.resources.lent_count
-        if blocked < _FEW_WAIT or not is_plain(env):
+        blocked = self.resources.blocked_count
+        if blocked < _FEW_BLOCKED or not is_plain(env):
             return 0
-        spare = _AHEAD_OF_FEW if blocked < _MANY_WAIT else _AHEAD_OF_MANY
+        spare = _SPARE_FOR_FEW if blocked < _MANY_BLOCKED else _SPARE_FOR_MANY
         idle = sum(len(self.idle.get(each, ())) for each in {(), env})
         return spare - idle - self.forking.get((), 0)
 
@@ -222,7 +228,7 @@ class Books:
             work = running.get((client, first))
             if work is None:
                 names.append("")
-            elif work.is_again:
+            elif work.is_reconstruction:
                 names.append(f"{work.name_of(low)} (made again)")
             else:
                 names.append(None if work.task_class.has_names else work.task_class.name)
@@ -238,7 +244,7 @@ class Books:
         return {
             "queued_tasks": self.queues.task_count + sum(work.high - work.low for work in parked),
             "workers": states,
-            "pending_actors": len(self.claims) + len(self.parked_claims),
+            "pending_actors": len(self.worker_requests) + len(self.parked_requests),
             "running_tasks": sum(
                 bool(worker.outstanding) or worker.state == LEASED
                 for worker in self.workers.values()
@@ -255,12 +261,12 @@ class Books:
             assert worker.grant is None
             assert not worker.outstanding
         for worker in self.workers.values():
-            counted = worker.lender is None and worker.state not in (IDLE, STARTING)
+            counted = worker.grantor is None and worker.state not in (IDLE, STARTING)
             assert (worker.grant is not None) == counted, worker.state
         for key, workers in self.running.items():
             for worker in workers.values():
-                assert worker.shape == key
+                assert worker.scheduling_key == key
                 assert worker.state == RUNNING
-                assert worker.outstanding or worker.blameless or worker.lender, (
+                assert worker.outstanding or worker.blameless or worker.grantor, (
                     "an idle worker holds resources"
                 )

@@ -14,31 +14,31 @@ from typing import Any
 from zray._records import define
 from zray.protocol.arguments import calls_in, task_name
 from zray.protocol.limits import (
-    EDGE_BACKLOG_BYTES_MAX,
+    DIRECT_BACKLOG_BYTES_MAX,
     INLINE_BYTES_MAX,
     TASK_ESTIMATE_US,
     WORKER_BACKLOG_US,
-    WORTH_A_WORKER_US,
+    WORKER_WAKEUP_US,
 )
 from zray.protocol.specs import TaskSpec
 
 from ..processes.jobs import Environment
 from ..resources.node_resources import Grant, read_request
-from ..resources.node_selection import ANYWHERE, Where, read_where
+from ..resources.node_selection import ANYWHERE, NodeConstraints, read_where
 
-_ENDED_MAX = EDGE_BACKLOG_BYTES_MAX // INLINE_BYTES_MAX
+_FINISHED_MAX = DIRECT_BACKLOG_BYTES_MAX // INLINE_BYTES_MAX
 """The number of finished ranges to remember for each worker. It matches the number of results that
 a worker can buffer."""
 SHORT_US = 1_000.0
 """If the mean duration exceeds this, all tasks of the class count as long, however short some are.
 """
-_RUN_US = 100.0
+_RUN_MIN_US = 100.0
 """The least work that justifies a RUN message, which with its replies costs about as much."""
-_QUICK_US, _QUICK_RUN_US = 10.0, WORTH_A_WORKER_US
+_QUICK_US, _QUICK_RUN_MIN_US = 10.0, WORKER_WAKEUP_US
 """Tasks shorter than _QUICK_US take no longer than their submission, so one worker keeps up with
 the caller. They are dispatched in larger ranges, because waking a second worker would cost more
 than it saves."""
-_FAR_RUN_US = WORKER_BACKLOG_US / 2
+_REMOTE_RUN_MIN_US = WORKER_BACKLOG_US / 2
 """The least work for a RUN to a remote worker, which costs all processes together 1 ms."""
 STARTING, IDLE, RUNNING, LEASED = "STARTING", "IDLE", "RUNNING", "LEASED"
 TRIAL, ALONE = "TRIAL", "ALONE"
@@ -46,7 +46,7 @@ TRIAL, ALONE = "TRIAL", "ALONE"
 node."""
 
 
-class Shape:
+class SchedulingKey:
     """The requirements of a task. Tasks with equal keys share a queue and can share a worker.
 
     Args:
@@ -59,39 +59,45 @@ class Shape:
             after an OOM kill (oom_policy.py), and otherwise "".
     """
 
-    __slots__ = ("_hash", "_key", "amounts", "care", "env", "was_lost", "where")
+    __slots__ = ("_hash", "_key", "amounts", "env", "is_recovery", "throttle", "where")
 
     def __init__(
         self,
         amounts: dict[str, int],
         env: Environment,
-        where: Where = ANYWHERE,
+        where: NodeConstraints = ANYWHERE,
         *,
-        was_lost: bool = False,
-        care: str = "",
+        is_recovery: bool = False,
+        throttle: str = "",
     ) -> None:
         self.amounts = amounts
         self.env = env
         self.where = where
-        self.was_lost = was_lost
-        self.care = care
-        self._key = (tuple(sorted(amounts.items())), env, where, was_lost, care)
+        self.is_recovery = is_recovery
+        self.throttle = throttle
+        self._key = (tuple(sorted(amounts.items())), env, where, is_recovery, throttle)
         self._hash = hash(self._key)
 
-    def at(self, where: Where) -> Shape:
-        return Shape(self.amounts, self.env, where, was_lost=self.was_lost, care=self.care)
+    def with_constraints(self, where: NodeConstraints) -> SchedulingKey:
+        return SchedulingKey(
+            self.amounts, self.env, where, is_recovery=self.is_recovery, throttle=self.throttle
+        )
 
-    def lost(self) -> Shape:
-        return Shape(self.amounts, self.env, self.where, was_lost=True, care=self.care)
+    def for_recovery(self) -> SchedulingKey:
+        return SchedulingKey(
+            self.amounts, self.env, self.where, is_recovery=True, throttle=self.throttle
+        )
 
-    def alone(self) -> Shape:
-        return Shape(self.amounts, self.env, self.where, was_lost=self.was_lost, care=ALONE)
+    def isolated(self) -> SchedulingKey:
+        return SchedulingKey(
+            self.amounts, self.env, self.where, is_recovery=self.is_recovery, throttle=ALONE
+        )
 
     def __hash__(self) -> int:
         return self._hash
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Shape) and other._key == self._key
+        return isinstance(other, SchedulingKey) and other._key == self._key
 
     def __repr__(self) -> str:
         return f"SchedulingKey({self.amounts}, {dict(self.env)})"
@@ -101,17 +107,17 @@ class TaskClass:
     """A client's function with its options and its measured duration."""
 
     __slots__ = (
+        "auto_resources",
         "client",
         "estimate_us",
         "has_names",
-        "has_run",
+        "is_measured",
         "key",
-        "learns",
-        "least_us",
         "max_calls",
+        "min_us",
         "name",
         "runs_once",
-        "shape",
+        "scheduling_key",
         "spec",
         "speculates",
         "where",
@@ -130,35 +136,35 @@ class TaskClass:
         self.speculates = spec.speculate and not self.runs_once and spec.returns >= 0
         """Stragglers get a speculative attempt. Generators never do, because the caller receives
         their items one by one."""
-        self.learns: tuple[str, ...] = tuple(spec.auto_resources)
+        self.auto_resources: tuple[str, ...] = tuple(spec.auto_resources)
         """The resources that are sized automatically."""
         self.where = where = read_where(spec.where)
         amounts = where.amounts(read_request(spec.resources))
-        self.shape = Shape(amounts, tuple(sorted(spec.env_vars.items())), where)
+        self.scheduling_key = SchedulingKey(amounts, tuple(sorted(spec.env_vars.items())), where)
         self.estimate_us = float(TASK_ESTIMATE_US)
-        self.has_run = False
+        self.is_measured = False
         """The estimate is based on a measurement."""
-        self.least_us = float("inf")
+        self.min_us = float("inf")
         """The recent minimum of the mean duration. It approximates the duration on an uncontended
         CPU."""
 
-    def is_quick(self, count: int) -> bool:
+    def fits_one_pipeline(self, count: int) -> bool:
         """Return whether this many tasks fit into the pipeline of one worker."""
         # Use the minimum, because on busy CPUs the estimate grows with the other load.
-        return count * self.least_us < WORKER_BACKLOG_US and self.estimate_us < SHORT_US
+        return count * self.min_us < WORKER_BACKLOG_US and self.estimate_us < SHORT_US
 
-    def worth_a_run(self, *, is_near: bool) -> int:
+    def min_dispatch_count(self, *, is_local: bool) -> int:
         """Return the smallest number of tasks that is worth a RUN message."""
-        if not self.has_run:
+        if not self.is_measured:
             return 1
-        least_us = _QUICK_RUN_US if self.estimate_us < _QUICK_US else _RUN_US
-        return int((least_us if is_near else _FAR_RUN_US) / self.estimate_us)
+        least_us = _QUICK_RUN_MIN_US if self.estimate_us < _QUICK_US else _RUN_MIN_US
+        return int((least_us if is_local else _REMOTE_RUN_MIN_US) / self.estimate_us)
 
     def observe(self, mean_us: float, count: int) -> None:
         """Move the estimate towards a measured mean, with a weight that grows with the sample
         size."""
-        self.has_run = True
-        self.least_us = min(mean_us, self.least_us * 1.05)
+        self.is_measured = True
+        self.min_us = min(mean_us, self.min_us * 1.05)
         weight = min(0.5, 0.1 * count)
         self.estimate_us = max(0.2, self.estimate_us + weight * (mean_us - self.estimate_us))
 
@@ -167,7 +173,6 @@ class Range:
     """Items [low, high) of a submitted batch."""
 
     __slots__ = (
-        "alone",
         "count",
         "crashes",
         "first",
@@ -175,11 +180,12 @@ class Range:
         "low",
         "mode",
         "nested",
+        "one_at_a_time",
         "payload",
         "record",
         "retries",
-        "shape",
-        "since",
+        "scheduling_key",
+        "submitted_at",
         "task_class",
     )
 
@@ -195,7 +201,7 @@ class Range:
         retries: int,
     ) -> None:
         self.task_class = task_class
-        self.shape = task_class.shape
+        self.scheduling_key = task_class.scheduling_key
         """The key of the task class, or a variant of it, for example with an assigned node."""
         self.first = first
         self.count = count
@@ -204,13 +210,13 @@ class Range:
         self.mode = mode
         self.payload = payload
         self.retries = retries
-        self.alone = False
+        self.one_at_a_time = False
         """The tasks are dispatched one at a time, so that a crash can be blamed on the right task.
         """
         self.crashes = 0
         """The number of consecutive workers that died before they started the first of these tasks.
         """
-        self.since = 0.0
+        self.submitted_at = 0.0
         """The event loop's time when the batch arrived, or 0 if unknown."""
         self.record = -1
         """The position of the batch in its job's lineage log, or -1."""
@@ -218,7 +224,7 @@ class Range:
         """A task submitted the batch, and may block its worker until these tasks have run."""
 
     @property
-    def is_again(self) -> bool:
+    def is_reconstruction(self) -> bool:
         """Whether the tasks run for lineage reconstruction rather than for their submitter."""
         return self.mode > 1
 
@@ -252,20 +258,20 @@ class Range:
             self.payload,
             self.retries,
         )
-        part.alone = self.alone
+        part.one_at_a_time = self.one_at_a_time
         part.crashes = self.crashes
-        part.shape = self.shape
+        part.scheduling_key = self.scheduling_key
         part.record = self.record
-        part.since = self.since
+        part.submitted_at = self.submitted_at
         part.nested = self.nested
         return part
 
-    def holds(self, client: bytes, first: int, item: int) -> bool:
+    def contains(self, client: bytes, first: int, item: int) -> bool:
         """Return whether the range contains a task. Reconstructions never match, so they cannot be
         cancelled.
         """
         return (
-            not self.is_again
+            not self.is_reconstruction
             and self.task_class.client == client
             and self.first == first
             and self.low <= item < self.high
@@ -303,7 +309,7 @@ class Withdrawn(Range):
             retries=0,
         )
 
-    def holds(self, client: bytes, first: int, item: int) -> bool:
+    def contains(self, client: bytes, first: int, item: int) -> bool:
         """Return False, because nothing is left to cancel."""
         return False
 
@@ -317,7 +323,7 @@ def without(ranges: Iterable[Range], task: Task) -> list[Range]:
     remaining: list[Range] = []
     _client, _first, item = task
     for work in ranges:
-        remaining += work.without([item]) if work.holds(*task) else [work]
+        remaining += work.without([item]) if work.contains(*task) else [work]
     return remaining
 
 
@@ -327,7 +333,7 @@ class Superseded:
 
     task: Task
     since: float
-    is_second: bool
+    is_speculative: bool
     """This was the speculative attempt, so its time counts against the budget."""
 
 
@@ -340,29 +346,29 @@ class WorkerState:
         "blocked",
         "blocked_at",
         "calls",
-        "ended",
-        "ended_for",
+        "empty_steal_at",
         "env",
+        "finished",
         "gpu_ids",
         "grant",
+        "grantor",
+        "has_task_log",
         "idle_since",
-        "known",
-        "lease",
-        "lender",
+        "is_being_stolen_from",
+        "is_revoked",
+        "known_classes",
+        "lease_number",
         "lessee",
+        "oom_reason",
         "outstanding",
         "pooled",
         "process",
-        "recalled",
-        "reclaiming",
-        "reclaiming_since",
-        "refused_at",
-        "reported",
+        "reported_at",
         "retiring",
-        "shape",
+        "scheduling_key",
         "state",
+        "steal_requested_at",
         "superseded",
-        "takes_notes",
     )
 
     def __init__(self, process: bytes, env: Environment) -> None:
@@ -371,48 +377,48 @@ class WorkerState:
         self.state = STARTING
         self.pooled = True
         """False if the worker is dedicated to an actor or leased to another node."""
-        self.takes_notes = False
+        self.has_task_log = False
         """Whether the worker logs the tasks that it starts (zray/store/at_most_once.py)."""
-        self.shape: Shape | None = None
+        self.scheduling_key: SchedulingKey | None = None
         self.grant: Grant | None = None
         self.outstanding: deque[Range] = deque()
-        self.ended: deque[list[Any]] = deque(maxlen=_ENDED_MAX)
+        self.finished: deque[list[Any]] = deque(maxlen=_FINISHED_MAX)
         """[client, first, low, high] of the recently finished ranges. While the worker is alive,
         their results will reach the client, which may not have read them yet."""
         self.backlog_us = 0.0
-        self.known: set[tuple[bytes, int]] = set()
+        self.known_classes: set[tuple[bytes, int]] = set()
         self.calls: dict[tuple[bytes, int], int] = {}
         """The number of dispatched tasks of each task class that has max_calls."""
         self.retiring = False
         """The worker exits after its current tasks, for example because it has reached max_calls.
         """
         self.blocked = False
-        self.reclaiming = False
-        self.reclaiming_since = 0.0
-        self.refused_at = -1.0
+        self.is_being_stolen_from = False
+        self.steal_requested_at = 0.0
+        self.empty_steal_at = -1.0
         """The last time that work stealing found no task to take."""
         self.blocked_at = 0.0
         self.blameless = False
         """The worker is being ended on purpose, so no task is blamed for its death."""
-        self.ended_for = ""
+        self.oom_reason = ""
         """The reason why the OOM policy killed the worker, or "". Its task is retried in isolation.
         """
         self.superseded: Superseded | None = None
         """The attempt that this worker has been told to abort."""
         self.lessee: bytes | None = None
-        self.recalled = False
+        self.is_revoked = False
         self.gpu_ids: tuple[str, ...] = ()
         """The GPUs that the grantor has assigned to a remote worker."""
-        self.lender: bytes | None = None
+        self.grantor: bytes | None = None
         """For a remote worker, the node that it runs on and that accounts for its resources."""
-        self.lease = 0
+        self.lease_number = 0
         """The sequence number of the worker's lease, used to find the oldest lease."""
-        self.reported = 0.0
+        self.reported_at = 0.0
         self.idle_since = 0.0
 
-    def has_ended(self, work: Range, low: int, high: int) -> None:
+    def record_finished(self, work: Range, low: int, high: int) -> None:
         """Record that the worker has run these items and sent their results."""
-        ended, client = self.ended, work.task_class.client
+        ended, client = self.finished, work.task_class.client
         if ended:
             last_client, last_first, last_low, last_high = ended[-1]
             if last_high == low and last_first == work.first and last_client == client:
@@ -420,21 +426,21 @@ class WorkerState:
                 return
         ended.append([client, work.first, low, high])
 
-    def gets_alone(self, work: Range) -> bool:
+    def gets_one_at_a_time(self, work: Range) -> bool:
         """Return whether this worker gets the tasks of a range one at a time."""
-        return work.alone or (work.task_class.runs_once and not self.takes_notes)
+        return work.one_at_a_time or (work.task_class.runs_once and not self.has_task_log)
 
     def runs(self, task: Task) -> bool:
         """Return whether this worker has a task and will report its outcome."""
         if self.superseded is not None and self.superseded.task == task:
             return False
-        return any(work.holds(*task) for work in self.outstanding)
+        return any(work.contains(*task) for work in self.outstanding)
 
-    def forgive(self, client: bytes, first: int, item: int) -> None:
+    def suppress_retry(self, client: bytes, first: int, item: int) -> None:
         """Withdraw a task that the worker is about to be killed for, so that it is not retried."""
         self.blameless = True
         for at, work in enumerate(self.outstanding):
-            if work.holds(client, first, item):
+            if work.contains(client, first, item):
                 killed = Withdrawn(work.tail(item).head(item + 1))
                 del self.outstanding[at]
                 parts = sorted([killed, *work.without([item])], key=lambda part: part.low)
@@ -450,22 +456,22 @@ class WorkerState:
 
 
 @define
-class Claim:
+class WorkerRequest:
     """An actor's request for resources and for a worker, or for a place in a shared worker."""
 
     actor: bytes
     placement: dict[str, int]
     resources: dict[str, int]
     env: Environment
-    shared_host: bytes | None = None
-    where: Where = ANYWHERE
-    is_loan: bool = False
+    shared_worker: bytes | None = None
+    where: NodeConstraints = ANYWHERE
+    is_remote: bool = False
     """The request comes from another node. `actor` is then only a unique name."""
-    was_lost: bool = False
+    is_recovery: bool = False
     """See SchedulingKey."""
-    is_again: bool = False
+    is_restart: bool = False
     """The actor is restarting, so it does not yield to queued tasks."""
-    turn: int = 0
+    yields_until: int = 0
     """The request yields to queued tasks until `TaskQueues.start_count` reaches this value."""
 
 
@@ -482,27 +488,27 @@ class Run:
 
 
 @define
-class Look:
+class SampleCpuTime:
     """Read a local worker's CPU time and pass it to TaskDurations.on_cpu_sample()."""
 
     worker: bytes
 
 
 @define
-class Suspect:
+class ProbeWorker:
     """Check an unresponsive worker. If it is stopped, call Scheduler.steal_from_stopped()."""
 
     worker: bytes
 
 
 @define
-class Granted:
+class LeaseReply:
     """Reply to a LEASE. `worker` is None for a refusal."""
 
     client: bytes
     class_number: int
     worker: bytes | None
-    recalled: bool
+    is_revoked: bool
     """Other clients or tasks wait for the worker, so the lease lasts for one turn only."""
 
 
@@ -531,21 +537,21 @@ class Fail:
     items: list[int]
     name: str
     reason: str
-    is_again: bool = False
+    is_reconstruction: bool = False
     """The tasks ran for lineage reconstruction, so their submitter is not notified."""
-    lacks_memory: bool = False
+    out_of_memory: bool = False
     """Memory ran out although no other task was running."""
 
 
 @define
-class Claimed:
+class WorkerAssigned:
     """Give an actor a worker or, with `in_shared_worker`, resources within a shared worker."""
 
     actor: bytes
     worker: bytes
     grant: Grant | None
     """None for a remote worker, whose own node accounts for its resources."""
-    in_host: bool = False
+    in_shared_worker: bool = False
 
 
 @define
@@ -557,7 +563,7 @@ class Cancelled:
 
 
 @define
-class Borrow:
+class RequestRemoteWorker:
     """Request a worker from another node."""
 
     node: bytes
@@ -568,23 +574,23 @@ class Borrow:
     """The resources that the worker holds during the lease."""
     env: Environment
     for_actor: bool
-    patient: bool
+    may_wait: bool
     """The work cannot run on this node, so the request may wait for its turn at the grantor."""
-    was_lost: bool = False
+    is_recovery: bool = False
     """See SchedulingKey."""
 
 
 @define
-class GiveBack:
+class ReturnWorker:
     """Return a remote worker to its node. If `spent`, the worker must exit."""
 
     worker: bytes
-    lender: bytes
+    grantor: bytes
     spent: bool = False
 
 
 @define
-class Lend:
+class GrantWorker:
     """Reply to another node's worker request. `worker` is None for a refusal."""
 
     node: bytes
@@ -601,13 +607,13 @@ class MoveActors:
 
 
 @define
-class LoanLost:
+class GrantedWorkerDied:
     """Tell the requester that a granted worker has died, possibly killed by the OOM policy."""
 
     node: bytes
     worker: bytes
     reason: str
-    lacks_memory: bool = False
+    out_of_memory: bool = False
 
 
 @define
@@ -628,12 +634,12 @@ class Unschedulable:
     reason: str
     group: bytes = b""
     """The removed placement group, if that is the reason."""
-    is_again: bool = False
+    is_reconstruction: bool = False
     """The tasks were to run for lineage reconstruction, so their submitter is not notified."""
 
 
 @define
-class ClaimRefused:
+class WorkerRequestRefused:
     """Fail an actor that requires a node or a placement group that does not exist."""
 
     actor: bytes
@@ -645,19 +651,19 @@ class ClaimRefused:
 Command = (
     Cancelled
     | Run
-    | Granted
+    | LeaseReply
     | Fork
     | Kill
     | Fail
-    | Claimed
-    | Look
-    | Suspect
-    | Borrow
-    | GiveBack
-    | Lend
+    | WorkerAssigned
+    | SampleCpuTime
+    | ProbeWorker
+    | RequestRemoteWorker
+    | ReturnWorker
+    | GrantWorker
     | MoveActors
-    | LoanLost
+    | GrantedWorkerDied
     | Offer
     | Unschedulable
-    | ClaimRefused
+    | WorkerRequestRefused
 )

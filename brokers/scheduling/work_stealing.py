@@ -12,28 +12,28 @@ from collections import deque
 from typing import Any
 
 from zray.protocol import messages
-from zray.protocol.limits import RECLAIM_TIMEOUT_S, WORKER_BACKLOG_US
+from zray.protocol.limits import STEAL_TIMEOUT_S, WORKER_BACKLOG_US
 
-from .feasibility import Places
-from .state import Books
-from .types import LEASED, Range, Shape, Suspect, Withdrawn, WorkerState
+from .feasibility import Feasibility
+from .state import SchedulerState
+from .types import LEASED, ProbeWorker, Range, SchedulingKey, Withdrawn, WorkerState
 
 _STUCK_S = 0.005
 """A worker that has not reported for this long is in a task that takes longer than estimated."""
-_FAR_STUCK_S = 2 * _STUCK_S
+_REMOTE_STUCK_S = 2 * _STUCK_S
 """The same limit for a remote worker, whose reports are coalesced and pass through two nodes."""
 LONG_STUCK_S = 4 * _STUCK_S
 """After this long the worker gets no new tasks, and its tasks may be stolen for other nodes."""
-_PAUSE_MAX_S = 1.0
+_BACKOFF_MAX_S = 1.0
 """The longest backoff after an attempt to steal that found no task."""
 
 
-class Rebalancing:
+class WorkStealing:
     """The work stealing of one node."""
 
-    def __init__(self, state: Books, feasibility: Places) -> None:
-        self._books = state
-        self._places = feasibility
+    def __init__(self, state: SchedulerState, feasibility: Feasibility) -> None:
+        self._state = state
+        self._feasibility = feasibility
 
     @property
     def needs_tick(self) -> bool:
@@ -41,78 +41,79 @@ class Rebalancing:
         return any(
             len(worker.outstanding) > 1
             or (worker.outstanding and worker.outstanding[0].high - worker.outstanding[0].low > 1)
-            for worker in self._books.workers.values()
+            for worker in self._state.workers.values()
             if worker.pooled
         )
 
-    def run(self, now: float) -> None:
+    def tick(self, now: float) -> None:
         """Steal tasks from stuck or overloaded workers if other resources are free to run them."""
-        state = self._books
+        state = self._state
         for key, workers in state.running.items():
             queue_is_empty = not state.queues.counts.get(key)
             spare = queue_is_empty and (
-                self._places.fits_here(key) or any(_is_free(worker) for worker in workers.values())
+                self._feasibility.fits_here(key)
+                or any(_is_idle_remote(worker) for worker in workers.values())
             )
             for worker in workers.values():
-                waiting = _behind(worker)
+                waiting = _unstarted_count(worker)
                 if waiting < 1:
                     continue
-                if worker.reclaiming:
-                    self._suspect(worker, now)
+                if worker.is_being_stolen_from:
+                    self._probe_if_unresponsive(worker, now)
                     continue
-                if _had_nothing(worker, now):
+                if _is_backing_off(worker, now):
                     continue
                 if worker.blocked:
                     # These tasks had not reached the worker when it was last asked. It may be
                     # blocked on one of them, and then no other event would free them.
-                    self.reclaim(worker, None)
+                    self.steal(worker, None)
                     continue
-                stuck = now - worker.reported > (
-                    _STUCK_S if worker.lender is None else _FAR_STUCK_S
+                stuck = now - worker.reported_at > (
+                    _STUCK_S if worker.grantor is None else _REMOTE_STUCK_S
                 )
                 if spare and (stuck or worker.backlog_us > WORKER_BACKLOG_US):
-                    self.reclaim(worker, None if stuck else waiting // 2)
+                    self.steal(worker, None if stuck else waiting // 2)
                 elif queue_is_empty and self._others_could_help(key, worker, now):
-                    self.reclaim(worker, None)
+                    self.steal(worker, None)
 
-    def _others_could_help(self, key: Shape, worker: WorkerState, now: float) -> bool:
-        return now - worker.reported > LONG_STUCK_S and (
-            self._places.has_room_elsewhere(key, now) or self._lease_could_end(key)
+    def _others_could_help(self, key: SchedulingKey, worker: WorkerState, now: float) -> bool:
+        return now - worker.reported_at > LONG_STUCK_S and (
+            self._feasibility.fits_on_other_node(key, now) or self._lease_could_end(key)
         )
 
-    def _lease_could_end(self, key: Shape) -> bool:
+    def _lease_could_end(self, key: SchedulingKey) -> bool:
         """Return whether a leased worker could be revoked to run tasks with this key."""
         return (
             not key.where.group
-            and self._places.may_run_here(key.where, key.amounts)
+            and self._feasibility.may_run_here(key.where, key.amounts)
             and any(
                 worker.state == LEASED and not worker.blocked
-                for worker in self._books.workers.values()
+                for worker in self._state.workers.values()
             )
         )
 
-    def _suspect(self, worker: WorkerState, now: float) -> None:
-        if now - worker.reclaiming_since > RECLAIM_TIMEOUT_S:
-            worker.reclaiming_since = now
-            self._books.commands.append(Suspect(worker.process))
+    def _probe_if_unresponsive(self, worker: WorkerState, now: float) -> None:
+        if now - worker.steal_requested_at > STEAL_TIMEOUT_S:
+            worker.steal_requested_at = now
+            self._state.commands.append(ProbeWorker(worker.process))
 
-    def reclaim(self, worker: WorkerState, count: int | None) -> None:
+    def steal(self, worker: WorkerState, count: int | None) -> None:
         """Ask a worker to give up `count` unstarted tasks, or all of them if `count` is None."""
-        worker.reclaiming = True
-        worker.reclaiming_since = self._books.now
-        self._books.commands.tell(worker.process, messages.RECLAIM, count)
+        worker.is_being_stolen_from = True
+        worker.steal_requested_at = self._state.now
+        self._state.commands.notify(worker.process, messages.STEAL_REQUEST, count)
 
-    def reclaim_rest(self, worker: WorkerState) -> None:
+    def steal_rest(self, worker: WorkerState) -> None:
         """Ask a worker to give up all tasks behind its current one, if it has any."""
-        if _behind(worker) >= 1:
-            self.reclaim(worker, None)
+        if _unstarted_count(worker) >= 1:
+            self.steal(worker, None)
 
-    def blocked(self, worker: WorkerState) -> None:
+    def worker_blocked(self, worker: WorkerState) -> None:
         """Steal the tasks behind a task that has blocked."""
-        worker.blocked_at = self._books.now
-        self.reclaim_rest(worker)
+        worker.blocked_at = self._state.now
+        self.steal_rest(worker)
 
-    def seize(self, worker: WorkerState) -> list[Range]:
+    def steal_from_stopped(self, worker: WorkerState) -> list[Range]:
         """Take the unstarted tasks of a stopped worker (SIGSTOP, a debugger) without asking it.
 
         The worker runs them too if it resumes, so only retriable tasks are taken. Returns the
@@ -132,13 +133,13 @@ class Rebalancing:
         worker.outstanding = remaining
         return stolen
 
-    def given_back(self, worker: WorkerState, rows: list[list[Any]]) -> list[Range]:
+    def take_stolen(self, worker: WorkerState, rows: list[list[Any]]) -> list[Range]:
         """Remove the ranges that a worker has given up from its state. Return them in reverse
         order.
         """
-        worker.reclaiming = False
+        worker.is_being_stolen_from = False
         if not rows:
-            worker.refused_at = self._books.now
+            worker.empty_steal_at = self._state.now
         stolen: list[Range] = []
         for client, first, low, high in reversed(rows):
             work = _range_of(worker, client, first, low, high)
@@ -159,21 +160,21 @@ class Rebalancing:
         return stolen
 
 
-def _behind(worker: WorkerState) -> int:
+def _unstarted_count(worker: WorkerState) -> int:
     """Return the number of tasks behind a worker's current task, or -1 if it has no task."""
     return sum(work.high - work.low for work in worker.outstanding) - 1
 
 
-def _had_nothing(worker: WorkerState, now: float) -> bool:
+def _is_backing_off(worker: WorkerState, now: float) -> bool:
     """Return whether the last attempt to steal found nothing and the next one is not due yet.
 
     The worker's tasks or its report are then in transit, which may take long, and asking in every
     event loop iteration would keep both processes busy. The next attempt is due when the worker's
     silence has doubled.
     """
-    since = max(worker.reported, worker.blocked_at)
-    silent_s = worker.refused_at - since
-    return silent_s >= 0 and now - worker.refused_at < min(_PAUSE_MAX_S, silent_s)
+    since = max(worker.reported_at, worker.blocked_at)
+    silent_s = worker.empty_steal_at - since
+    return silent_s >= 0 and now - worker.empty_steal_at < min(_BACKOFF_MAX_S, silent_s)
 
 
 def _range_of(worker: WorkerState, client: bytes, first: int, low: int, high: int) -> Range | None:
@@ -197,11 +198,11 @@ def _range_of(worker: WorkerState, client: bytes, first: int, low: int, high: in
     return candidate
 
 
-def _is_free(worker: WorkerState) -> bool:
+def _is_idle_remote(worker: WorkerState) -> bool:
     """Return whether this is a remote worker that waits for work."""
     return (
-        worker.lender is not None
+        worker.grantor is not None
         and not worker.outstanding
-        and not worker.recalled
+        and not worker.is_revoked
         and not worker.blameless
     )

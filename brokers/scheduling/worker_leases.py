@@ -20,40 +20,40 @@ from zray.protocol import messages
 from zray.protocol.limits import LEASE_TURN_S
 
 from ..processes.jobs import is_plain
-from ..resources.bundles import names_devices
+from ..resources.bundles import needs_devices
 from ..resources.node_selection import ANYWHERE
-from .state import Books
-from .types import LEASED, RUNNING, Granted, TaskClass, WorkerState
+from .state import SchedulerState
+from .types import LEASED, RUNNING, LeaseReply, TaskClass, WorkerState
 
 
 class WorkerLeases:
     """The leased workers of one node, and the clients that wait for a lease."""
 
-    def __init__(self, state: Books) -> None:
-        self._books = state
+    def __init__(self, state: SchedulerState) -> None:
+        self._state = state
         self.waiting: deque[TaskClass] = deque()
         """The lease requests in arrival order. A request waits only while a worker will be free
         soon."""
-        self.goes_first = False
+        self.has_priority = False
         """The next free worker goes to a waiting client rather than to the queues."""
-        self._given = 0
-        self._is_awaited = False
+        self._lease_count = 0
+        self._revoked_for_queue = False
         """A lease has been revoked for the queues. If its task is long, another lease may end
         sooner."""
 
-    def ask(self, client: bytes, class_number: int) -> None:
+    def request(self, client: bytes, class_number: int) -> None:
         """Handle LEASE: grant an idle worker, queue the request, or refuse it."""
-        state = self._books
+        state = self._state
         task_class = state.classes.get((client, class_number))
         if (
             task_class is None
             or task_class.max_calls
-            or task_class.learns
-            or state.has_claims
-            or names_devices(task_class.shape.amounts)
-            or task_class.shape.where is not ANYWHERE
+            or task_class.auto_resources
+            or state.has_feasible_requests
+            or needs_devices(task_class.scheduling_key.amounts)
+            or task_class.scheduling_key.where is not ANYWHERE
         ):
-            state.commands.append(Granted(client, class_number, None, False))
+            state.commands.append(LeaseReply(client, class_number, None, False))
             return
         if any(worker.lessee == client for worker in state.workers.values()):
             self._grant_another(task_class)
@@ -65,17 +65,17 @@ class WorkerLeases:
         """Grant an additional lease only if a worker is idle and no other client waits."""
         worker = None if self.waiting else self._idle_for(task_class)
         if worker is None:
-            self._books.commands.append(Granted(*task_class.key, None, False))
+            self._state.commands.append(LeaseReply(*task_class.key, None, False))
         else:
             self._grant(task_class, worker)
 
     def _idle_for(self, task_class: TaskClass) -> WorkerState | None:
-        state, key = self._books, task_class.shape
-        fits = state.resources.fits(key.amounts) and not state.is_short
+        state, key = self._state, task_class.scheduling_key
+        fits = state.resources.fits(key.amounts) and not state.memory_is_low
         return state.take_idle(key.env) if fits else None
 
-    def has(self, client: bytes, process: bytes) -> bool:
-        worker = self._books.workers.get(process)
+    def is_leased_to(self, client: bytes, process: bytes) -> bool:
+        worker = self._state.workers.get(process)
         return worker is not None and worker.state == LEASED and worker.lessee == client
 
     def client_died(self, client: bytes) -> None:
@@ -85,9 +85,9 @@ class WorkerLeases:
         """Grant leases to waiting clients. Refuse them if no worker will be free soon."""
         if not self.waiting:
             return
-        state = self._books
-        if state.has_claims:
-            self._refuse()
+        state = self._state
+        if state.has_feasible_requests:
+            self._refuse_waiting()
             return
         while self.waiting:
             task_class = self.waiting[0]
@@ -96,41 +96,41 @@ class WorkerLeases:
                 break
             self.waiting.popleft()
             self._grant(task_class, worker)
-            if self.goes_first:
+            if self.has_priority:
                 # The queues go next. The waiting clients get any workers that are left.
-                self.goes_first = False
+                self.has_priority = False
                 return
-        if self.waiting and not self._recall_for_waiting() and not self._is_free_soon():
-            self._refuse()
+        if self.waiting and not self._revoke_for_waiting() and not self._is_free_soon():
+            self._refuse_waiting()
 
     def _grant(self, task_class: TaskClass, worker: WorkerState) -> None:
-        state = self._books
-        worker.grant = state.resources.acquire(task_class.shape.amounts)
+        state = self._state
+        worker.grant = state.resources.acquire(task_class.scheduling_key.amounts)
         worker.state = LEASED
         worker.lessee = task_class.client
-        self._given += 1
-        worker.lease = self._given
-        worker.recalled = len(self.waiting) > self._recalled()
-        state.commands.append(Granted(*task_class.key, worker.process, worker.recalled))
+        self._lease_count += 1
+        worker.lease_number = self._lease_count
+        worker.is_revoked = len(self.waiting) > self._revoked_count()
+        state.commands.append(LeaseReply(*task_class.key, worker.process, worker.is_revoked))
 
-    def _recalled(self) -> int:
+    def _revoked_count(self) -> int:
         """Count the revoked leases whose end will free a CPU.
 
         A blocked task does not count: it has already released its CPU, and may depend on the very
         tasks that wait for a lease.
         """
         return sum(
-            worker.recalled and worker.state == LEASED and not worker.blocked
-            for worker in self._books.workers.values()
+            worker.is_revoked and worker.state == LEASED and not worker.blocked
+            for worker in self._state.workers.values()
         )
 
-    def _recall_for_waiting(self) -> bool:
+    def _revoke_for_waiting(self) -> bool:
         """Revoke one lease for each waiting client. Return False if no worker will become free."""
-        state = self._books
-        revoked = self._recalled()
-        while revoked < len(self.waiting) and self.recall():
+        state = self._state
+        revoked = self._revoked_count()
+        while revoked < len(self.waiting) and self.revoke_oldest():
             revoked += 1
-        head = self.waiting[0].shape
+        head = self.waiting[0].scheduling_key
         if state.resources.fits(head.amounts):
             # Only a process is missing, and dispatch from the queues will fork one.
             return bool(state.forking.get(() if is_plain(head.env) else head.env))
@@ -144,52 +144,52 @@ class WorkerLeases:
         costs a switch to another job's worker. Throughput would fall to a quarter, and some callers
         would starve.
         """
-        now = self._books.now
+        now = self._state.now
         busy = [
             worker
-            for worker in self._books.workers.values()
-            if worker.state == RUNNING and worker.outstanding and worker.lender is None
+            for worker in self._state.workers.values()
+            if worker.state == RUNNING and worker.outstanding and worker.grantor is None
         ]
         return bool(busy) and all(
-            now - worker.reported < LEASE_TURN_S and not worker.blocked for worker in busy
+            now - worker.reported_at < LEASE_TURN_S and not worker.blocked for worker in busy
         )
 
     @property
     def needs_tick(self) -> bool:
         """Whether a client or the queues wait for a lease whose task may turn out to be long."""
-        return bool(self.waiting) or (self._is_awaited and self._books.queues.task_count > 0)
+        return bool(self.waiting) or (self._revoked_for_queue and self._state.queues.task_count > 0)
 
-    def recall_for_queue(self) -> None:
+    def revoke_for_queue(self) -> None:
         """Revoke one lease for the queues. If that does not help, the next call revokes another."""
-        self._is_awaited = self.recall()
+        self._revoked_for_queue = self.revoke_oldest()
 
-    def recall(self) -> bool:
+    def revoke_oldest(self) -> bool:
         """Revoke the oldest lease that is neither revoked nor blocked. Return False if there is
         none.
         """
         oldest: WorkerState | None = None
-        for worker in self._books.workers.values():
+        for worker in self._state.workers.values():
             if (
                 worker.state == LEASED
-                and not worker.recalled
+                and not worker.is_revoked
                 and not worker.blocked
-                and (oldest is None or worker.lease < oldest.lease)
+                and (oldest is None or worker.lease_number < oldest.lease_number)
             ):
                 oldest = worker
         if oldest is None:
             return False
-        oldest.recalled = True
+        oldest.is_revoked = True
         assert oldest.lessee is not None
-        self._books.commands.tell(oldest.lessee, messages.RECALL, oldest.process)
+        self._state.commands.notify(oldest.lessee, messages.REVOKE_LEASE, oldest.process)
         return True
 
-    def _refuse(self) -> None:
+    def _refuse_waiting(self) -> None:
         """Refuse all waiting clients. Their tasks then go through the queues."""
         for task_class in self.waiting:
-            self._books.commands.append(Granted(*task_class.key, None, False))
+            self._state.commands.append(LeaseReply(*task_class.key, None, False))
         self.waiting.clear()
 
     def check(self) -> None:
-        assert not (self.waiting and self._books.has_claims), (
+        assert not (self.waiting and self._state.has_feasible_requests), (
             "a client waits for a lease while actors wait"
         )

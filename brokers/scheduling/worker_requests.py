@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ..processes.jobs import Environment, is_plain
-from .feasibility import Places
-from .remote_grants import Lending
-from .state import Books
-from .types import RUNNING, Claim, Claimed
+from .feasibility import Feasibility
+from .remote_grants import RemoteGrants
+from .state import SchedulerState
+from .types import RUNNING, WorkerAssigned, WorkerRequest
 
 
-class Claims:
+class WorkerRequestQueue:
     """Serves the worker requests in the scheduler's state.
 
     Args:
@@ -25,74 +25,85 @@ class Claims:
 
     def __init__(
         self,
-        state: Books,
-        feasibility: Places,
+        state: SchedulerState,
+        feasibility: Feasibility,
         *,
-        lending: Lending,
+        remote_grants: RemoteGrants,
         fork: Callable[[Environment, int], None],
     ) -> None:
-        self._books = state
-        self._places = feasibility
-        self._lending = lending
+        self._state = state
+        self._feasibility = feasibility
+        self._remote_grants = remote_grants
         self._fork = fork
 
-    def add(self, request: Claim) -> None:
+    def add(self, request: WorkerRequest) -> None:
         """Queue an actor's request behind the queued tasks that could start now.
 
         An actor keeps its resources, so those tasks might otherwise wait forever. A restarting
         actor does not yield to them, because its callers are waiting.
         """
-        if not request.is_again:
-            request.turn = self._books.queues.begun + self._count_before(request)
-        self._books.claims.append(request)
+        if not request.is_restart:
+            request.yields_until = self._state.queues.start_count + self._count_displaced_tasks(
+                request
+            )
+        self._state.worker_requests.append(request)
 
     def serve(self) -> None:
         """Make one pass over the requests, and serve those that fit."""
-        state, waiting, admission = self._books, self._books.claims, self._places.room
+        state, waiting, admission = (
+            self._state,
+            self._state.worker_requests,
+            self._feasibility.admission,
+        )
         for _ in range(len(waiting)):
             request = waiting.popleft()
-            if not self._places.claim_fits_here(request) or self._gives_way(request):
+            if not self._feasibility.request_fits_here(request) or self._yields_to_tasks(request):
                 waiting.append(request)
                 continue
-            if request.shared_host is not None:
-                grant = admission.take(request.resources, was_lost=False)
+            if request.shared_worker is not None:
+                grant = admission.acquire(request.resources, is_recovery=False)
                 assert grant is not None
                 state.commands.append(
-                    Claimed(request.actor, request.shared_host, grant, in_host=True)
+                    WorkerAssigned(
+                        request.actor, request.shared_worker, grant, in_shared_worker=True
+                    )
                 )
                 continue
             worker = state.take_idle(request.env)
             if worker is None:
                 waiting.append(request)
                 continue
-            grant = admission.take(request.resources, was_lost=request.was_lost)
+            grant = admission.acquire(request.resources, is_recovery=request.is_recovery)
             worker.state = RUNNING
             worker.pooled = False
-            worker.reported = state.now
+            worker.reported_at = state.now
             worker.grant = grant
             assert grant is not None
-            if request.is_loan:
-                self._lending.lend(request, worker.process, grant)
+            if request.is_remote:
+                self._remote_grants.grant(request, worker.process, grant)
             else:
-                state.commands.append(Claimed(request.actor, worker.process, grant))
-        self._fork_for_those_left()
+                state.commands.append(WorkerAssigned(request.actor, worker.process, grant))
+        self._fork_for_remaining()
 
-    def _gives_way(self, request: Claim) -> bool:
+    def _yields_to_tasks(self, request: WorkerRequest) -> bool:
         """Return whether a task that was queued before the request still goes first."""
-        return self._books.queues.begun < request.turn and self._count_before(request) > 0
+        return (
+            self._state.queues.start_count < request.yields_until
+            and self._count_displaced_tasks(request) > 0
+        )
 
-    def _count_before(self, request: Claim) -> int:
+    def _count_displaced_tasks(self, request: WorkerRequest) -> int:
         """Return the number of queued tasks that could start now but would not fit next to this
         actor.
         """
-        queues = self._books.queues
-        waiting = queues.shapes_waiting() if request.resources else ()
+        queues = self._state.queues
+        waiting = queues.waiting_keys() if request.resources else ()
         if not waiting:
             return 0
-        free, before = self._books.resources.offered, 0
+        free, before = self._state.resources.offered, 0
         for key in waiting:
             contended = [name for name in request.resources if key.amounts.get(name)]
-            if not contended or not self._places.fits_here(key):
+            if not contended or not self._feasibility.fits_here(key):
                 continue
             capacity = min(free.get(name, 0) // key.amounts[name] for name in contended)
             count = min(queues.counts[key], capacity)
@@ -101,11 +112,11 @@ class Claims:
                 before += count
         return before
 
-    def _fork_for_those_left(self) -> None:
-        state = self._books
+    def _fork_for_remaining(self) -> None:
+        state = self._state
         counts: dict[Environment, int] = {}
-        for request in state.claims:
-            if request.shared_host is None and self._places.claim_fits_here(request):
+        for request in state.worker_requests:
+            if request.shared_worker is None and self._feasibility.request_fits_here(request):
                 env = () if is_plain(request.env) else request.env
                 counts[env] = counts.get(env, 0) + 1
         for env, count in counts.items():

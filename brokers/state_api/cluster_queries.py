@@ -25,46 +25,46 @@ from zray.protocol.roles import Role
 from ..processes.registry import Process
 from ..processes.sender import Packed
 from . import gcs_rows, node_status, state_rows
-from .filters import Wanted, read_wanted
+from .filters import StateQuery, parse_query
 from .incremental import Steps, in_steps
-from .interfaces import Parts
-from .local_handlers import FOUND_MAX
-from .scatter_gather import Gathered, added_up
-from .wait_graph import Place, WhyWalk
+from .interfaces import NodeComponents
+from .local_handlers import MATCHES_MAX
+from .scatter_gather import GatherResult, merge_rows
+from .wait_graph import WaitGraphWalk, WaitTarget
 
 Done = Callable[[Any, Exception | None], None]
-Rule = Callable[[Parts, dict[str, Any], Done], None]
+Handler = Callable[[NodeComponents, dict[str, Any], Done], None]
 
 _NUMBERED = re.compile(r"([0-9a-f]{1,16}):([0-9a-f]{1,16})")
 _HEX = re.compile(r"[0-9a-f]+")
 _ID_DIGITS, _PROCESS_DIGITS = 32, 16
-_TOGETHER = 500
+_MERGE_STEP_ROWS = 500
 """The number of rows that are merged in one step."""
-_PACKED_TOGETHER = 100
+_PACK_STEP_ROWS = 100
 
 
-def inspect(node: Parts, process: Process, name: str, arguments: dict[str, Any]) -> None:
+def inspect(node: NodeComponents, process: Process, name: str, arguments: dict[str, Any]) -> None:
     """Handle INSPECT. The reply is sent at once, or after the other nodes have replied.
 
     Raises:
         RemoteProtocolError: the query is unknown or its arguments are invalid.
     """
-    handler = QUESTIONS.get(name)
+    handler = HANDLERS.get(name)
     if handler is None:
-        reply = partial(node.post.answer, process)
-        node.queries.slices.begin(node_status.inspect(node, name, arguments), reply)
+        reply = partial(node.sender.reply, process)
+        node.queries.slicer.start(node_status.inspect(node, name, arguments), reply)
         return
 
     def done(value: Any, error: Exception | None) -> None:
-        if node.processes.by_id.get(process.identity) is process:
-            node.post.answer(process, value, error)
+        if node.processes.by_id.get(process.process_id) is process:
+            node.sender.reply(process, value, error)
 
     handler(node, arguments, done)
 
 
-def everybody(node: Parts) -> list[NodeId]:
+def all_nodes(node: NodeComponents) -> list[NodeId]:
     """Return all live nodes, including those without a link, with this node first."""
-    cluster = node.others
+    cluster = node.cluster
     if cluster is None:
         return [node.process]
     # Remote drivers are not connected to each other, so only full nodes query them.
@@ -73,31 +73,33 @@ def everybody(node: Parts) -> list[NodeId]:
     return [node.process, *sorted({*cluster.members, *nodes} - {node.process})]
 
 
-def _ask_all(
-    node: Parts,
+def _query_all(
+    node: NodeComponents,
     name: str,
     arguments: dict[str, Any],
-    done: Callable[[Gathered], None],
+    done: Callable[[GatherResult], None],
     *,
     rows_max: int = QUERY_ROWS_MAX,
-    of: str = "",
-    own: dict[NodeId, dict[str, Any]] | None = None,
+    table: str = "",
+    per_node: dict[NodeId, dict[str, Any]] | None = None,
 ) -> None:
     """Query every node, and also the GCS if it has rows of the table."""
-    cluster, nodes = node.others, everybody(node)
-    gcs = None if cluster is None or of not in gcs_rows.CLASSES else cluster.gcs()
+    cluster, nodes = node.cluster, all_nodes(node)
+    gcs = None if cluster is None or table not in gcs_rows.GCS_TABLES else cluster.gcs()
     sources = nodes if gcs is None else [*nodes, gcs_rows.SOURCE]
-    number = node.queries.ask(sources, name, arguments, done, rows_max=rows_max, own=own)
+    number = node.queries.query(
+        sources, name, arguments, done, rows_max=rows_max, per_node=per_node
+    )
     if cluster is not None:
         for each in nodes[1:]:
             if each not in cluster.members:
                 error = errors.ClusterError("it is alive, and there is no link to it")
-                node.queries.took(number, each, [], error)
+                node.queries.add_reply(number, each, [], error)
     if gcs is not None:
-        gcs_rows.ask(gcs, of, partial(node.queries.took, number, gcs_rows.SOURCE))
+        gcs_rows.read_table(gcs, table, partial(node.queries.add_reply, number, gcs_rows.SOURCE))
 
 
-def _missing(gathered: Gathered) -> dict[str, str]:
+def _missing(gathered: GatherResult) -> dict[str, str]:
     """Return the nodes, processes and GCS that did not reply, each with the reason."""
     missing = {
         "gcs" if source == gcs_rows.SOURCE else source.hex(): reason
@@ -113,17 +115,17 @@ def _missing(gathered: Gathered) -> dict[str, str]:
 # -- listings and summaries ----------------------------------------------------------------------
 
 
-def _state(node: Parts, arguments: dict[str, Any], done: Done) -> None:
-    query = read_wanted(arguments)
-    table = query.of.name
+def _state(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
+    query = parse_query(arguments)
+    table = query.table.name
     node_query = query
-    if table == "nodes" or query.of.alike_by:
+    if table == "nodes" or query.table.merge_by:
         # Silent nodes get rows too, and rows must be merged before they are filtered. The filters
         # and the limit are therefore applied here instead of on each node.
-        node_query = Wanted(query.of, [], QUERY_ROWS_MAX, detail=True)
+        node_query = StateQuery(query.table, [], QUERY_ROWS_MAX, detail=True)
         node_query.at_once = query.at_once
 
-    def build_reply(result: Gathered) -> Steps[Packed]:
+    def build_reply(result: GatherResult) -> Steps[Packed]:
         rows = yield from _merged(node, query, result)
         metadata = {
             "missing": _missing(result),
@@ -131,20 +133,20 @@ def _state(node: Parts, arguments: dict[str, Any], done: Done) -> None:
             "clocks": {
                 each.hex(): clock.ahead_s
                 for each, clock in node.queries.clocks.items()
-                if clock.is_off
+                if clock.is_significant
             },
         }
         return (yield from _packed(rows[: query.limit], metadata))
 
-    def on_gathered(result: Gathered) -> None:
-        node.queries.slices.begin(build_reply(result), done)
+    def on_gathered(result: GatherResult) -> None:
+        node.queries.slicer.start(build_reply(result), done)
 
-    rows_max = min(QUERY_ROWS_MAX, node_query.limit + 1) + len(everybody(node))
+    rows_max = min(QUERY_ROWS_MAX, node_query.limit + 1) + len(all_nodes(node))
     if table == "events":
         rows_max = QUERY_ROWS_MAX
-    elif table in gcs_rows.CLASSES:
+    elif table in gcs_rows.GCS_TABLES:
         rows_max = QUERY_ROWS_MAX + gcs_rows.ROWS_MAX
-    _ask_all(node, "rows", node_query.fields(), on_gathered, rows_max=rows_max, of=table)
+    _query_all(node, "rows", node_query.fields(), on_gathered, rows_max=rows_max, table=table)
 
 
 def _packed(rows: list[dict[str, Any]], metadata: dict[str, Any]) -> Steps[Packed]:
@@ -152,7 +154,7 @@ def _packed(rows: list[dict[str, Any]], metadata: dict[str, Any]) -> Steps[Packe
     packer = Packer()
     parts = [packer.pack_map_header(1 + len(metadata)), packb("rows")]
     parts.append(packer.pack_array_header(len(rows)))
-    for part in in_steps(rows, _PACKED_TOGETHER):
+    for part in in_steps(rows, _PACK_STEP_ROWS):
         parts.extend(map(packb, part))
         yield
     for name, value in metadata.items():
@@ -160,18 +162,20 @@ def _packed(rows: list[dict[str, Any]], metadata: dict[str, Any]) -> Steps[Packe
     return Packed(b"".join(parts))
 
 
-def _merged(node: Parts, query: Wanted, result: Gathered) -> Steps[list[dict[str, Any]]]:
+def _merged(
+    node: NodeComponents, query: StateQuery, result: GatherResult
+) -> Steps[list[dict[str, Any]]]:
     """Merge the rows of all sources without duplicates. A node's row overrides the GCS's."""
-    table, key = query.of.name, query.of.key
+    table, key = query.table.name, query.table.key
     parts = [rows[1:] for source, rows in result.rows.items() if source != gcs_rows.SOURCE]
     if table == "events":
         # Workers report late, so even the events of one node are out of order.
         return sorted(chain.from_iterable(parts), key=itemgetter("time"), reverse=True)
-    if query.of.alike_by:
-        merged = added_up(query.of, chain.from_iterable(parts))
-        return [query.shown(row) for row in merged if query.admits(row)]
+    if query.table.merge_by:
+        merged = merge_rows(query.table, chain.from_iterable(parts))
+        return [query.project(row) for row in merged if query.matches(row)]
     rows: dict[Any, dict[str, Any]] = {}
-    for part in in_steps(chain.from_iterable(parts), _TOGETHER):
+    for part in in_steps(chain.from_iterable(parts), _MERGE_STEP_ROWS):
         for row in part:
             row_key = (row[key], row.get("node_id")) if table == "objects" else row[key]
             rows.setdefault(row_key, row)
@@ -180,19 +184,21 @@ def _merged(node: Parts, query: Wanted, result: Gathered) -> Steps[list[dict[str
         return sorted(rows.values(), key=lambda row: -row["size_bytes"])
     if table == "nodes":
         _complete_nodes(node, rows, result)
-        return [query.shown(row) for row in rows.values() if query.admits(row)]
+        return [query.project(row) for row in rows.values() if query.matches(row)]
     for row in result.rows.get(gcs_rows.SOURCE, ()):
-        if query.admits(row):
-            rows.setdefault(row[key], query.shown(row))
+        if query.matches(row):
+            rows.setdefault(row[key], query.project(row))
     return list(rows.values())
 
 
-def _complete_nodes(node: Parts, rows: dict[str, dict[str, Any]], result: Gathered) -> None:
+def _complete_nodes(
+    node: NodeComponents, rows: dict[str, dict[str, Any]], result: GatherResult
+) -> None:
     """Add clock skews to the node rows, and add rows for silent and dead nodes."""
     for node_id, clock in node.queries.clocks.items():
         row = rows.get(node_id.hex())
         if row is not None:
-            row["clock_ahead_s"] = round(clock.ahead_s, 6) if clock.is_off else 0.0
+            row["clock_ahead_s"] = round(clock.ahead_s, 6) if clock.is_significant else 0.0
     for source, reason in result.missing.items():
         if source != gcs_rows.SOURCE:
             rows[source.hex()] = state_rows.silent_node_row(node, source, reason)
@@ -204,19 +210,19 @@ def _complete_nodes(node: Parts, rows: dict[str, dict[str, Any]], result: Gather
             del rows[name]
 
 
-def _role_of(node: Parts, node_id: NodeId) -> Role:
+def _role_of(node: NodeComponents, node_id: NodeId) -> Role:
     """Return the role of a live node, according to its link or to the GCS."""
-    cluster = node.others
+    cluster = node.cluster
     if node_id == node.process or cluster is None:
         return node.role
     known = cluster.members.get(node_id) or cluster.membership.living.get(node_id)
     return Role.NODE if known is None else known.role
 
 
-def _summary(node: Parts, arguments: dict[str, Any], done: Done) -> None:
-    query = read_wanted({**arguments, "limit": 0})
+def _summary(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
+    query = parse_query({**arguments, "limit": 0})
 
-    def on_gathered(result: Gathered) -> None:
+    def on_gathered(result: GatherResult) -> None:
         counts: Counter[tuple[str, ...]] = Counter()
         oldest: dict[tuple[str, ...], list[Any]] = {}
         for source, rows in result.rows.items():
@@ -227,7 +233,7 @@ def _summary(node: Parts, arguments: dict[str, Any], done: Done) -> None:
                     oldest[tuple(group)] = [since, task_id]
         done(
             {
-                "by": list(query.of.counted_by),
+                "by": list(query.table.counted_by),
                 "counts": [[list(group), count] for group, count in sorted(counts.items())],
                 "oldest": [oldest[group] for group in sorted(counts)],
                 "missing": _missing(result),
@@ -235,39 +241,41 @@ def _summary(node: Parts, arguments: dict[str, Any], done: Done) -> None:
             None,
         )
 
-    _ask_all(node, "counts", query.fields(), on_gathered)
+    _query_all(node, "counts", query.fields(), on_gathered)
 
 
-def _events_since(node: Parts, arguments: dict[str, Any], done: Done) -> None:
+def _events_since(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
     """Return each node's event batches since its cursor. The caller decodes them."""
     cursors = arguments.get("marks")
     if type(cursors) is not dict:
         raise errors.RemoteProtocolError("marks must be a dict that maps node ids to numbers")
 
-    def on_gathered(result: Gathered) -> None:
+    def on_gathered(result: GatherResult) -> None:
         nodes = {
             source.hex(): {**rows[0], "batches": rows[1:]} for source, rows in result.rows.items()
         }
         done({"nodes": nodes, "missing": _missing(result)}, None)
 
-    per_node = {each: {"mark": cursors.get(each.hex())} for each in everybody(node)}
-    _ask_all(node, "news", {"limit": arguments.get("limit", 1000)}, on_gathered, own=per_node)
+    per_node = {each: {"mark": cursors.get(each.hex())} for each in all_nodes(node)}
+    _query_all(
+        node, "news", {"limit": arguments.get("limit", 1000)}, on_gathered, per_node=per_node
+    )
 
 
-def _metrics(node: Parts, _arguments: dict[str, Any], done: Done) -> None:
+def _metrics(node: NodeComponents, _arguments: dict[str, Any], done: Done) -> None:
     """Return the user-defined metrics of each node."""
 
-    def on_gathered(result: Gathered) -> None:
+    def on_gathered(result: GatherResult) -> None:
         done({"rows": list(result.rows.values()), "missing": _missing(result)}, None)
 
-    _ask_all(node, "metrics", {}, on_gathered)
+    _query_all(node, "metrics", {}, on_gathered)
 
 
 # -- cluster status ------------------------------------------------------------------------------
 
 
-def _cluster_status(node: Parts, _arguments: dict[str, Any], done: Done) -> None:
-    def on_gathered(result: Gathered) -> None:
+def _cluster_status(node: NodeComponents, _arguments: dict[str, Any], done: Done) -> None:
+    def on_gathered(result: GatherResult) -> None:
         statuses = {
             source: rows[0]
             for source, rows in result.rows.items()
@@ -293,10 +301,10 @@ def _cluster_status(node: Parts, _arguments: dict[str, Any], done: Done) -> None
             None,
         )
 
-    _ask_all(node, "status", {}, on_gathered, of="nodes")
+    _query_all(node, "status", {}, on_gathered, table="nodes")
 
 
-def _problems(node: Parts, statuses: dict[NodeId, Any]) -> Iterable[str]:
+def _problems(node: NodeComponents, statuses: dict[NodeId, Any]) -> Iterable[str]:
     """Yield each problem once, with its node if the cluster has several."""
     sources_of: dict[str, list[NodeId]] = {}
     for source, status in statuses.items():
@@ -314,7 +322,7 @@ def _problems(node: Parts, statuses: dict[NodeId, Any]) -> Iterable[str]:
 # -- why -------------------------------------------------------------------------------------------
 
 
-def _why(node: Parts, arguments: dict[str, Any], done: Done) -> None:
+def _why(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
     text = arguments.get("id")
     if type(text) is not str or not text:
         raise errors.RemoteProtocolError("the id must be given in hex")
@@ -325,13 +333,16 @@ def _why(node: Parts, arguments: dict[str, Any], done: Done) -> None:
         elif target_id == node_of(target_id):
             done(None, errors.UserError(f"{text} is a node: see `zray-node status`"))
         else:
-            _Why(node, Place(node_of(target_id), target_id), done)
+            _WhyQuery(node, WaitTarget(node_of(target_id), target_id), done)
 
-    identify(node, text.strip().lower(), text.strip(), on_resolved)
+    resolve_id(node, text.strip().lower(), text.strip(), on_resolved)
 
 
-def identify(
-    node: Parts, text: str, name: str, done: Callable[[bytes | None, Exception | None], None]
+def resolve_id(
+    node: NodeComponents,
+    text: str,
+    name: str,
+    done: Callable[[bytes | None, Exception | None], None],
 ) -> None:
     """Resolve a full id, an id prefix, PROCESS:NUMBER or an actor's name to one id.
 
@@ -344,14 +355,14 @@ def identify(
         def on_owner_resolved(owner: bytes | None, error: Exception | None) -> None:
             done(None if owner is None else owner[:8] + int(number, 16).to_bytes(8, "big"), error)
 
-        identify(node, process, process, on_owner_resolved)
+        resolve_id(node, process, process, on_owner_resolved)
         return
     if _HEX.fullmatch(text) and len(text) in (_ID_DIGITS, _PROCESS_DIGITS):
         done(bytes.fromhex(text), None)
         return
     search_text = text if _HEX.fullmatch(text) else name
 
-    def on_gathered(result: Gathered) -> None:
+    def on_gathered(result: GatherResult) -> None:
         rows = {row[0]: row for part in result.rows.values() for row in part}
         # A process id is a prefix of all ids that the process owns, so prefer the process.
         owners = [each for each in rows if len(each) == _PROCESS_DIGITS]
@@ -359,66 +370,68 @@ def identify(
         if len(chosen) == 1:
             done(bytes.fromhex(chosen[0]), None)
             return
-        done(None, _not_one(name, list(rows.values())))
+        done(None, _no_unique_match(name, list(rows.values())))
 
-    _ask_all(node, "find", {"text": search_text}, on_gathered, rows_max=4 * FOUND_MAX)
+    _query_all(node, "find", {"text": search_text}, on_gathered, rows_max=4 * MATCHES_MAX)
 
 
-def _not_one(text: str, rows: list[list[str]]) -> errors.UserError:
+def _no_unique_match(text: str, rows: list[list[str]]) -> errors.UserError:
     if not rows:
         return errors.UserError(
             f"no known id begins with {text!r}, and no live actor has that name: give the"
             " whole id (ref.hex()), or PROCESS:NUMBER"
         )
-    shown = "\n".join(f"  {hex_id}  {kind} {name}" for hex_id, kind, name in rows[:FOUND_MAX])
-    more = "\n  …" if len(rows) > FOUND_MAX else ""
+    shown = "\n".join(f"  {hex_id}  {kind} {name}" for hex_id, kind, name in rows[:MATCHES_MAX])
+    more = "\n  …" if len(rows) > MATCHES_MAX else ""
     return errors.UserError(f"{text!r} is ambiguous: give more of the id\n{shown}{more}")
 
 
-class _Why:
+class _WhyQuery:
     """The I/O layer of one `why` query, which asks the nodes for each step of the walk."""
 
-    def __init__(self, node: Parts, target: Place, done: Done) -> None:
+    def __init__(self, node: NodeComponents, target: WaitTarget, done: Done) -> None:
         self._node = node
         self._done = done
-        self._walk = WhyWalk(target, steps_max=WHY_STEPS_MAX)
-        self._go_on()
+        self._walk = WaitGraphWalk(target, steps_max=WHY_STEPS_MAX)
+        self._advance()
 
-    def _go_on(self) -> None:
+    def _advance(self) -> None:
         commands, self._walk.commands = self._walk.commands, []
         for command in commands:
-            self._look(command.step, command.place)
-        if self._walk.is_over and not self._walk.commands:
-            done, self._done = self._done, _nothing
+            self._query_step(command.step, command.target)
+        if self._walk.is_complete and not self._walk.commands:
+            done, self._done = self._done, _ignore
             done({"steps": self._walk.result()}, None)
 
-    def _look(self, step: int, target: Place) -> None:
+    def _query_step(self, step: int, target: WaitTarget) -> None:
         node = self._node
-        arguments = {"id": target.identity, "about": target.about}
-        cluster = node.others
-        owner_node = target.node if cluster is None else cluster.membership.home_of(target.node)
-        if owner_node not in everybody(node):
+        arguments = {"id": target.target_id, "about": target.about}
+        cluster = node.cluster
+        owner_node = (
+            target.node if cluster is None else cluster.membership.owner_node_of(target.node)
+        )
+        if owner_node not in all_nodes(node):
             self._walk.failed(
                 step, f"node {owner_node.hex()}, which would know, is not in the cluster"
             )
             return
 
-        def on_gathered(result: Gathered) -> None:
+        def on_gathered(result: GatherResult) -> None:
             rows = result.rows.get(owner_node)
             if not rows:
                 reason = result.missing.get(owner_node, "it sent an empty reply")
                 self._walk.failed(step, f"node {owner_node.hex()}: {reason}")
             else:
-                self._walk.took(step, *_explained(rows[0]))
-            self._go_on()
+                self._walk.explained(step, *_parse_explanation(rows[0]))
+            self._advance()
 
         try:
-            node.queries.ask([owner_node], "explain", arguments, on_gathered, rows_max=1)
+            node.queries.query([owner_node], "explain", arguments, on_gathered, rows_max=1)
         except errors.ClusterError as error:
             self._walk.failed(step, str(error))
 
 
-def _explained(row: Any) -> tuple[dict[str, Any], list[Place]]:
+def _parse_explanation(row: Any) -> tuple[dict[str, Any], list[WaitTarget]]:
     """Validate a node's explanation, and return it with the targets to visit next."""
     if not isinstance(row, dict) or type(row.get("text")) is not str:
         return {"state": "UNEXPLAINED", "text": "its node gave no explanation"}, []
@@ -426,34 +439,34 @@ def _explained(row: Any) -> tuple[dict[str, Any], list[Place]]:
     if not isinstance(next_steps, list):
         next_steps = []
     targets = [
-        Place(*each)
+        WaitTarget(*each)
         for each in next_steps
         if isinstance(each, list) and len(each) == 3 and all(type(field) is bytes for field in each)
     ]
     return {"state": "", **row}, targets
 
 
-def _nothing(_value: Any, _error: Exception | None) -> None:
+def _ignore(_value: Any, _error: Exception | None) -> None:
     """Replace a callback that has already been called."""
 
 
 # -- logs ------------------------------------------------------------------------------------------
 
 
-def _log(node: Parts, arguments: dict[str, Any], done: Done) -> None:
+def _log(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
     text = arguments.get("node", "")
     if type(text) is not str:
         raise errors.RemoteProtocolError("the node must be given as a prefix of its id")
-    matching = [each for each in everybody(node) if each.hex().startswith(text.lower())]
+    matching = [each for each in all_nodes(node) if each.hex().startswith(text.lower())]
     if len(matching) != 1:
-        known = ", ".join(each.hex() for each in everybody(node))
+        known = ", ".join(each.hex() for each in all_nodes(node))
         done(
             None,
             errors.UserError(f"{text!r} does not match exactly one node id; the nodes are {known}"),
         )
         return
 
-    def on_gathered(result: Gathered) -> None:
+    def on_gathered(result: GatherResult) -> None:
         rows = result.rows.get(matching[0])
         if rows:
             done([matching[0].hex(), *rows[0]], None)
@@ -461,44 +474,44 @@ def _log(node: Parts, arguments: dict[str, Any], done: Done) -> None:
             reason = result.missing.get(matching[0], "it has no log")
             done(None, errors.ClusterError(f"node {matching[0].hex()}: {reason}"))
 
-    node.queries.ask(matching, "log", arguments, on_gathered, rows_max=1)
+    node.queries.query(matching, "log", arguments, on_gathered, rows_max=1)
 
 
 # -- lineage ---------------------------------------------------------------------------------------
 
-_ABOUT_LINEAGE = ("ledgers", "ledger", "runs")
+_LINEAGE_QUERIES = ("ledgers", "ledger", "runs")
 
 
-def _lineage(node: Parts, arguments: dict[str, Any], done: Done) -> None:
+def _lineage(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
     """Send a lineage query to some or all nodes, and return the replies by node."""
     part, requested, about = (arguments.get(name) for name in ("part", "nodes", "about"))
-    if part not in _ABOUT_LINEAGE or type(requested) is not list or type(about) is not dict:
+    if part not in _LINEAGE_QUERIES or type(requested) is not list or type(about) is not dict:
         raise errors.RemoteProtocolError(
-            f"a lineage query must be one of {', '.join(_ABOUT_LINEAGE)}"
+            f"a lineage query must be one of {', '.join(_LINEAGE_QUERIES)}"
         )
-    live_nodes = everybody(node)
+    live_nodes = all_nodes(node)
     targets = [each for each in live_nodes if each in requested] if requested else live_nodes
 
-    def on_gathered(result: Gathered) -> None:
+    def on_gathered(result: GatherResult) -> None:
         rows = {source.hex(): each for source, each in result.rows.items()}
         missing = {source.hex(): reason for source, reason in result.missing.items()}
         done({"rows": rows, "missing": missing}, None)
 
-    number = node.queries.ask(targets, part, about, on_gathered, rows_max=QUERY_ROWS_MAX)
+    number = node.queries.query(targets, part, about, on_gathered, rows_max=QUERY_ROWS_MAX)
     for each in targets:
-        if each != node.process and (node.others is None or each not in node.others.members):
+        if each != node.process and (node.cluster is None or each not in node.cluster.members):
             error = errors.ClusterError("it is alive, and there is no link to it")
-            node.queries.took(number, each, [], error)
+            node.queries.add_reply(number, each, [], error)
 
 
-def _identify(node: Parts, arguments: dict[str, Any], done: Done) -> None:
+def _identify(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
     text = arguments.get("id")
     if type(text) is not str or not text.strip():
         raise errors.RemoteProtocolError("the id must be given in hex")
-    identify(node, text.strip().lower(), text.strip(), done)
+    resolve_id(node, text.strip().lower(), text.strip(), done)
 
 
-QUESTIONS: dict[str, Rule] = {
+HANDLERS: dict[str, Handler] = {
     "state": _state,
     "summary": _summary,
     "events_since": _events_since,

@@ -10,13 +10,13 @@ from collections.abc import Hashable, Iterable, Mapping
 from zray._records import frozen
 from zray.protocol.units import CPU
 
-PATIENCE_S = 2.0
+REPORT_DELAY_S = 2.0
 """The time before a deadlock is reported. The waiting program may be about to end an actor."""
-_TOLD_MAX = 1000
+_KEYS_MAX = 1000
 
 
 @frozen
-class Holder:
+class ResourceHolder:
     """A process that holds resources.
 
     Args:
@@ -27,10 +27,10 @@ class Holder:
 
     amounts: Mapping[str, int]
     is_actor: bool
-    waits: bool
+    is_blocked: bool
 
 
-def free_in_time(free: Mapping[str, int], holders: Iterable[Holder]) -> dict[str, int]:
+def eventually_free(free: Mapping[str, int], holders: Iterable[ResourceHolder]) -> dict[str, int]:
     """Return the units that will be free once every task that can finish has finished.
 
     Blocked tasks are assumed to finish as long as any task runs or any actor exists. Otherwise,
@@ -38,12 +38,12 @@ def free_in_time(free: Mapping[str, int], holders: Iterable[Holder]) -> dict[str
     """
     available = dict(free)
     held = list(holders)
-    can_progress = any(holder.is_actor or not holder.waits for holder in held)
+    can_progress = any(holder.is_actor or not holder.is_blocked for holder in held)
     for holder in held:
-        if holder.is_actor or (holder.waits and not can_progress):
+        if holder.is_actor or (holder.is_blocked and not can_progress):
             continue
         for name, units in holder.amounts.items():
-            if not (name == CPU and holder.waits):
+            if not (name == CPU and holder.is_blocked):
                 available[name] = available.get(name, 0) + units
     return available
 
@@ -53,14 +53,14 @@ def lacking(needs: Mapping[str, int], available: Mapping[str, int]) -> list[str]
     return sorted(name for name, units in needs.items() if units > available.get(name, 0))
 
 
-class Endless:
+class DeadlockDebouncer:
     """Debounces deadlock reports, so that each key is reported once, after a delay."""
 
     def __init__(self) -> None:
         self._since: dict[Hashable, float | None] = {}
         """The time at which each key was first seen, or None once it has been reported."""
 
-    def look(self, now: float, waiting: Iterable[Hashable]) -> list[Hashable]:
+    def update(self, now: float, waiting: Iterable[Hashable]) -> list[Hashable]:
         """Take the keys that are deadlocked now, and return those that are due for a report."""
         seen = set(waiting)
         for key in [key for key, since in self._since.items() if since is not None]:
@@ -69,9 +69,9 @@ class Endless:
         due = []
         for key in seen:
             since = self._since.setdefault(key, now)
-            if since is not None and now - since >= PATIENCE_S:
+            if since is not None and now - since >= REPORT_DELAY_S:
                 self._since[key] = None
                 due.append(key)
-        while len(self._since) > _TOLD_MAX:
+        while len(self._since) > _KEYS_MAX:
             del self._since[next(iter(self._since))]
         return due

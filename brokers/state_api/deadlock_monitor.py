@@ -15,73 +15,73 @@ from zray.protocol.ids import node_of, object_id
 from zray.protocol.units import RESOURCE_UNITS
 
 from ..processes.jobs import job_of
-from ..resources.node_selection import ANYWHERE, Where, shortage
+from ..resources.node_selection import ANYWHERE, NodeConstraints, why_infeasible
 from . import deadlock, pending_reasons
-from .interfaces import Parts
+from .interfaces import NodeComponents
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class _Wait:
+class _QueuedWork:
     """A group of queued items with the same requirements."""
 
     job: str
     name: str
     needs: tuple[tuple[str, int], ...]
-    identity: bytes
-    where: Where = ANYWHERE
+    work_id: bytes
+    where: NodeConstraints = ANYWHERE
     count: int = 1
 
     @property
     def key(self) -> Hashable:
         """Return the key that deduplicates warnings. All placement groups of a job share one."""
-        return (self.job, self.name, self.needs) if self.identity else self.job
+        return (self.job, self.name, self.needs) if self.work_id else self.job
 
 
-class EndlessWaits:
+class DeadlockMonitor:
     """The periodic deadlock check of one node."""
 
-    def __init__(self, node: Parts) -> None:
+    def __init__(self, node: NodeComponents) -> None:
         self._node = node
-        self._endless = deadlock.Endless()
+        self._debouncer = deadlock.DeadlockDebouncer()
 
-    def look(self) -> None:
+    def tick(self) -> None:
         """Warn about work that has been stuck for a while. Called twice a second."""
         node = self._node
-        waits = list(self._waits())
+        waits = list(self._queued_work())
         if not waits:
-            self._endless.look(node.loop.now, ())
+            self._debouncer.update(node.loop.now, ())
             return
-        available = self._free_in_time()
-        lacking: dict[Hashable, tuple[_Wait, list[str]]] = {}
+        available = self._eventually_free()
+        lacking: dict[Hashable, tuple[_QueuedWork, list[str]]] = {}
         for wait in waits:
             if wait.key not in lacking and (short := self._lacking(wait, available)) is not None:
                 lacking[wait.key] = wait, short
-        for key in self._endless.look(node.loop.now, lacking):
-            self._tell(*lacking[key])
+        for key in self._debouncer.update(node.loop.now, lacking):
+            self._warn(*lacking[key])
 
-    def _free_in_time(self) -> dict[str, int]:
+    def _eventually_free(self) -> dict[str, int]:
         node = self._node
         # An actor without handles exits after its queued calls.
-        actors, hosted = node.dispatcher.actors, node.dispatcher.by_worker.items()
+        actors, hosted = node.actor_manager.actors, node.actor_manager.by_worker.items()
         ending = {
             worker for worker, ids in hosted if any(actors[each].unreferenced for each in ids)
         }
         holders = [
-            deadlock.Holder(
+            deadlock.ResourceHolder(
                 worker.grant.amounts,
                 is_actor=not worker.pooled and worker_id not in ending,
-                waits=worker.blocked,
+                is_blocked=worker.blocked,
             )
             for worker_id, worker in node.scheduler.workers.items()
             if worker.grant is not None
         ]
-        return deadlock.free_in_time(node.resources.offered, holders)
+        return deadlock.eventually_free(node.resources.offered, holders)
 
-    def _lacking(self, wait: _Wait, available: Mapping[str, int]) -> list[str] | None:
+    def _lacking(self, wait: _QueuedWork, available: Mapping[str, int]) -> list[str] | None:
         """Return the insufficient resources, [] if infeasible, or None if the work can run."""
         needs = dict(wait.needs)
-        table = self._node.scheduler.borrowing.table
-        if not wait.where.group and shortage(wait.where.request(needs), table):
+        table = self._node.scheduler.spillback.table
+        if not wait.where.group and why_infeasible(wait.where.request(needs), table):
             return []
         if table.has_others():
             return None  # Only the other nodes know when their resources will be free.
@@ -89,11 +89,11 @@ class EndlessWaits:
 
     # -- queued work -----------------------------------------------------------------------------
 
-    def _waits(self) -> Iterator[_Wait]:
+    def _queued_work(self) -> Iterator[_QueuedWork]:
         scheduler = self._node.scheduler
-        for scheduling_key in scheduler.queues.shapes_waiting():
-            first = scheduler.queues.by_shape[scheduling_key][0]
-            yield _Wait(
+        for scheduling_key in scheduler.queues.waiting_keys():
+            first = scheduler.queues.by_key[scheduling_key][0]
+            yield _QueuedWork(
                 job_of(scheduling_key.env),
                 f"task {first.name_of(first.low)}",
                 tuple(sorted(scheduling_key.amounts.items())),
@@ -102,21 +102,21 @@ class EndlessWaits:
                 scheduler.queues.counts[scheduling_key],
             )
         for task_class in scheduler.leases.waiting:
-            scheduling_key = task_class.shape
-            yield _Wait(
+            scheduling_key = task_class.scheduling_key
+            yield _QueuedWork(
                 job_of(scheduling_key.env),
                 f"task {task_class.name}",
                 tuple(sorted(scheduling_key.amounts.items())),
                 task_class.client,
                 scheduling_key.where,
             )
-        for request in scheduler.claims:
-            actor = self._node.dispatcher.actors.get(request.actor)
-            if actor is not None and not request.is_loan:
+        for request in scheduler.worker_requests:
+            actor = self._node.actor_manager.actors.get(request.actor)
+            if actor is not None and not request.is_remote:
                 needs = dict(request.placement)
                 for name, units in request.resources.items():
                     needs[name] = max(units, needs.get(name, 0))
-                yield _Wait(
+                yield _QueuedWork(
                     job_of(request.env),
                     f"actor {actor.details['class']}",
                     tuple(sorted(needs.items())),
@@ -125,7 +125,7 @@ class EndlessWaits:
                 )
         yield from self._groups()
 
-    def _groups(self) -> Iterator[_Wait]:
+    def _groups(self) -> Iterator[_QueuedWork]:
         """Yield the feasible pending groups. The placement group manager reports the others."""
         groups = self._node.placement_groups
         for job in groups.table.waiting:
@@ -136,7 +136,7 @@ class EndlessWaits:
                     needs.update({} if index in placed else amounts)
                 if not problem:
                     name = f"placement group {spec.name or spec.group.hex()}"
-                    yield _Wait(
+                    yield _QueuedWork(
                         job.hex(), name, tuple(sorted(needs.items())), b"", count=others + 1
                     )
 
@@ -167,7 +167,7 @@ class EndlessWaits:
             " for the work that they wait for, or start the node with more"
         )
 
-    def _tell(self, wait: _Wait, short: list[str]) -> None:
+    def _warn(self, wait: _QueuedWork, short: list[str]) -> None:
         node = self._node
         more = f" and {wait.count - 1} more like it" if wait.count > 1 else ""
         reason, _next_steps = pending_reasons.lacking(node, dict(wait.needs), wait.where)
@@ -179,11 +179,11 @@ class EndlessWaits:
         else:
             advice = "ask for less, or add a node that has it"
         text = f"{wait.name}{more} can't begin: {reason}; {advice}"
-        if wait.identity:
-            text += f". `zray-node why {wait.identity.hex()}` says more"
+        if wait.work_id:
+            text += f". `zray-node why {wait.work_id.hex()}` says more"
         lines = [("node", True, text)]
         job_node = node_of(bytes.fromhex(wait.job)) if wait.job else node.process
-        if node.others is not None and job_node != node.process:
-            node.others.members.send(job_node, peer_messages.OUTPUT, wait.job, lines)
+        if node.cluster is not None and job_node != node.process:
+            node.cluster.members.send(job_node, peer_messages.OUTPUT, wait.job, lines)
         else:
-            node.printed.show(wait.job, lines, option="errors")
+            node.log_forwarder.show(wait.job, lines, option="errors")

@@ -26,19 +26,19 @@ from ..actor_manager.manager import ALIVE, STARTING
 from ..processes.registry import Process
 from ..resources.node_resources import read_request
 from . import pending_reasons
-from .interfaces import Parts
+from .interfaces import NodeComponents
 from .peer_queries import Done
 from .pending_reasons import Row, row
 
 if TYPE_CHECKING:
     from ..actor_manager.manager import Actor
-    from ..objects.types import Entry
+    from ..objects.types import ObjectEntry
 
 _FOLLOWED_MAX = 4
 _RUNS_SHOWN_MAX = 4
 
 
-def explain(node: Parts, arguments: dict[str, Any], done: Done) -> None:
+def explain(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
     """Handle the query "explain", with the arguments {"id": bytes, "about": bytes}.
 
     Raises:
@@ -48,17 +48,17 @@ def explain(node: Parts, arguments: dict[str, Any], done: Done) -> None:
     if type(target_id) is not bytes or type(about) is not bytes:
         raise RemoteProtocolError("the id to explain must be bytes")
     if target_id == node.process:
-        done([pending_reasons.here(node, _needs(about))], None)
+        done([pending_reasons.at_this_node(node, _needs(about))], None)
     elif len(target_id) == PROCESS_ID_BYTES:
         _explain_process(node, target_id, about, done)
     elif len(target_id) == OBJECT_ID_BYTES:
-        actor = node.dispatcher.actors.get(target_id)
+        actor = node.actor_manager.actors.get(target_id)
         if actor is not None and actor.arguments is not None:
             done([_placed_actor(node, actor)], None)
-        elif target_id in node.dispatcher.dead:
+        elif target_id in node.actor_manager.dead:
             done([_dead_actor(node, target_id)], None)
         else:
-            _ask_owner(node, target_id, actor, done)
+            _query_owner(node, target_id, actor, done)
     else:
         raise RemoteProtocolError("an id has 8 or 16 bytes")
 
@@ -70,7 +70,7 @@ def _needs(packed: bytes) -> dict[str, int]:
         raise RemoteProtocolError(f"the resource request is malformed: {error}") from None
 
 
-def _to(target_id: bytes, about: bytes = b"") -> list[bytes]:
+def _next_step(target_id: bytes, about: bytes = b"") -> list[bytes]:
     """Return the next target to explain: [owner node, id, the item of interest there]."""
     return [node_of(target_id), target_id, about]
 
@@ -78,7 +78,7 @@ def _to(target_id: bytes, about: bytes = b"") -> list[bytes]:
 # -- objects, tasks and calls ----------------------------------------------------------------------
 
 
-def _ask_owner(node: Parts, object_id: bytes, actor: Actor | None, done: Done) -> None:
+def _query_owner(node: NodeComponents, object_id: bytes, actor: Actor | None, done: Done) -> None:
     owner = owner_of(object_id)
 
     def on_states(replies: Mapping[bytes, Mapping[str, Any]], silent: dict[bytes, str]) -> None:
@@ -88,18 +88,20 @@ def _ask_owner(node: Parts, object_id: bytes, actor: Actor | None, done: Done) -
         else:
             done([_object(node, object_id, about, silent.get(owner, ""))], None)
 
-    node.process_questions.ask([owner], object_id, on_states)
+    node.process_queries.query([owner], object_id, on_states)
 
 
-def _object(node: Parts, object_id: bytes, about: Mapping[str, Any] | None, silent: str) -> Row:
+def _object(
+    node: NodeComponents, object_id: bytes, about: Mapping[str, Any] | None, silent: str
+) -> Row:
     entry = node.objects.entries.get(object_id)
     if about is None:
         return _ownerless(node, object_id, entry, silent)
-    explainer = _ABOUT.get(about.get("state", ""))
+    explainer = _EXPLAINERS.get(about.get("state", ""))
     if explainer is not None:
         return explainer(node, object_id, about)
     if entry is not None:
-        return _kept(node, object_id, entry)
+        return _from_entry(node, object_id, entry)
     return row(
         "object",
         "UNKNOWN",
@@ -108,7 +110,9 @@ def _object(node: Parts, object_id: bytes, about: Mapping[str, Any] | None, sile
     )
 
 
-def _ownerless(node: Parts, object_id: bytes, entry: Entry | None, silent: str) -> Row:
+def _ownerless(
+    node: NodeComponents, object_id: bytes, entry: ObjectEntry | None, silent: str
+) -> Row:
     owner = owner_of(object_id)
     if owner in node.processes.by_id:
         stopped = node.workers.is_stopped(owner)
@@ -120,7 +124,7 @@ def _ownerless(node: Parts, object_id: bytes, entry: Entry | None, silent: str) 
             "object", "UNKNOWN", f"its owner, process {owner.hex()}, does not reply: {reason}"
         )
     if entry is not None and entry.outcome is not None:
-        return _kept(node, object_id, entry)
+        return _from_entry(node, object_id, entry)
     return row(
         "object",
         "LOST",
@@ -128,18 +132,18 @@ def _ownerless(node: Parts, object_id: bytes, entry: Entry | None, silent: str) 
     )
 
 
-def _kept(node: Parts, object_id: bytes, entry: Entry) -> Row:
+def _from_entry(node: NodeComponents, object_id: bytes, entry: ObjectEntry) -> Row:
     """Explain an object from its entry in the object directory."""
     size = f"{entry.nbytes} bytes, " if entry.nbytes else ""
     if entry.pulling is not None:
-        locations = ", ".join(place.hex() for place in entry.places)
+        locations = ", ".join(place.hex() for place in entry.locations)
         return row("object", "FETCHED", f"{size}being fetched from node {locations}")
     if entry.restoring:
         return row("object", "RESTORED", f"{size}being restored from disk after it was spilled")
     if entry.outcome is not None:
         return row("object", "READY", f"{size}it is ready: get() returns at once, or fetches it")
-    if entry.asked is not None:
-        owner_node = node.objects.homes.of(object_id)
+    if entry.locating is not None:
+        owner_node = node.objects.ownership.owner_node(object_id)
         return row(
             "object",
             "ASKED",
@@ -149,7 +153,7 @@ def _kept(node: Parts, object_id: bytes, entry: Entry) -> Row:
     return row("object", "PENDING", "its owner has not reported a result yet")
 
 
-def _ready(_node: Parts, _object_id: bytes, about: Mapping[str, Any]) -> Row:
+def _ready(_node: NodeComponents, _object_id: bytes, about: Mapping[str, Any]) -> Row:
     how = about.get("how", "a value")
     if how == "error":
         return row(
@@ -160,7 +164,9 @@ def _ready(_node: Parts, _object_id: bytes, about: Mapping[str, Any]) -> Row:
     return row("object", "READY", f"it is ready ({how}): get() returns at once, or fetches it")
 
 
-def _held(_node: Parts, _object_id: bytes, about: Mapping[str, Any]) -> Row:
+def _waiting_for_arguments(
+    _node: NodeComponents, _object_id: bytes, about: Mapping[str, Any]
+) -> Row:
     awaited = about.get("waits_for", [])
     return row(
         "call" if about.get("actor") else "task",
@@ -168,11 +174,11 @@ def _held(_node: Parts, _object_id: bytes, about: Mapping[str, Any]) -> Row:
         f"waits for {_count(len(awaited), 'argument')}, in the process that submitted it",
         name=about.get("name", ""),
         since_s=about.get("since_s"),
-        next=[_to(each) for each in awaited[:_FOLLOWED_MAX]],
+        next=[_next_step(each) for each in awaited[:_FOLLOWED_MAX]],
     )
 
 
-def _gathering(_node: Parts, _object_id: bytes, about: Mapping[str, Any]) -> Row:
+def _being_batched(_node: NodeComponents, _object_id: bytes, about: Mapping[str, Any]) -> Row:
     return row(
         "task",
         "GATHERING",
@@ -182,22 +188,22 @@ def _gathering(_node: Parts, _object_id: bytes, about: Mapping[str, Any]) -> Row
     )
 
 
-def _lease(node: Parts, object_id: bytes, about: Mapping[str, Any]) -> Row:
+def _lease(node: NodeComponents, object_id: bytes, about: Mapping[str, Any]) -> Row:
     return pending_reasons.for_lease(node, owner_of(object_id), str(about.get("name", "")))
 
 
-def _at_worker(_node: Parts, object_id: bytes, about: Mapping[str, Any]) -> Row:
+def _at_worker(_node: NodeComponents, object_id: bytes, about: Mapping[str, Any]) -> Row:
     worker = about["worker"]
     return row(
         "task",
         "SUBMITTED_TO_WORKER",
         f"its caller has sent it to worker {worker.hex()}",
         name=about.get("name", ""),
-        next=[_to(worker, object_id)],
+        next=[_next_step(worker, object_id)],
     )
 
 
-def _submitted(node: Parts, object_id: bytes, about: Mapping[str, Any]) -> Row:
+def _submitted(node: NodeComponents, object_id: bytes, about: Mapping[str, Any]) -> Row:
     explanation = pending_reasons.scheduled(
         node, owner_of(object_id), task_number_of(number_of(object_id))
     )
@@ -212,28 +218,28 @@ def _submitted(node: Parts, object_id: bytes, about: Mapping[str, Any]) -> Row:
     )
 
 
-def _behind(_node: Parts, _object_id: bytes, about: Mapping[str, Any]) -> Row:
+def _behind_earlier_call(_node: NodeComponents, _object_id: bytes, about: Mapping[str, Any]) -> Row:
     return row(
         "call",
         "PENDING_ARGS_AVAIL",
         "calls to an actor keep their order: an earlier one of the same process waits for its"
         " arguments",
         name=about.get("name", ""),
-        next=[_to(each) for each in about.get("waits_for", [])],
+        next=[_next_step(each) for each in about.get("waits_for", [])],
     )
 
 
-def _waits_for_actor(_node: Parts, _object_id: bytes, about: Mapping[str, Any]) -> Row:
+def _waits_for_actor(_node: NodeComponents, _object_id: bytes, about: Mapping[str, Any]) -> Row:
     return row(
         "call",
         "WAITS_FOR_ACTOR",
         "it will be sent as soon as its actor has a worker",
         name=about.get("name", ""),
-        next=[_to(about["actor"])],
+        next=[_next_step(about["actor"])],
     )
 
 
-def _sent(node: Parts, object_id: bytes, about: Mapping[str, Any]) -> Row:
+def _sent(node: NodeComponents, object_id: bytes, about: Mapping[str, Any]) -> Row:
     worker, ahead = about["worker"], about.get("ahead", 0)
     behind = f", behind {_count(ahead, 'call')} of the same process" if ahead else ""
     process = node.processes.by_id.get(worker)
@@ -243,18 +249,18 @@ def _sent(node: Parts, object_id: bytes, about: Mapping[str, Any]) -> Row:
         "SUBMITTED_TO_WORKER",
         f"sent to {kind} {worker.hex()}, where its actor lives{behind}",
         name=about.get("name", ""),
-        next=[_to(worker, object_id)],
+        next=[_next_step(worker, object_id)],
     )
 
 
-_ABOUT = {
+_EXPLAINERS = {
     "READY": _ready,
-    "HELD": _held,
-    "GATHERING": _gathering,
+    "HELD": _waiting_for_arguments,
+    "GATHERING": _being_batched,
     "LEASE": _lease,
     "AT_WORKER": _at_worker,
     "SUBMITTED": _submitted,
-    "BEHIND": _behind,
+    "BEHIND": _behind_earlier_call,
     "WAITS_FOR_ACTOR": _waits_for_actor,
     "SENT": _sent,
 }
@@ -271,16 +277,16 @@ def _unready_actor(actor: Actor, about: Mapping[str, Any] | None) -> Row:
         f"its constructor waits for {_count(len(awaited), 'argument')}, in process"
         f" {actor.owner.hex()}, which created it",
         name=actor.details["class"],
-        next=[_to(each) for each in awaited[:_FOLLOWED_MAX]],
+        next=[_next_step(each) for each in awaited[:_FOLLOWED_MAX]],
     )
 
 
-def _placed_actor(node: Parts, actor: Actor) -> Row:
+def _placed_actor(node: NodeComponents, actor: Actor) -> Row:
     name = actor.details["class"]
     state = "RESTARTING" if actor.incarnation else "PENDING_CREATION"
     if actor.worker is not None:
         place = f"worker {actor.worker.hex()} of node {node_of(actor.worker).hex()}"
-        next_steps = [_to(actor.worker, actor.actor)]
+        next_steps = [_next_step(actor.worker, actor.actor)]
         if actor.is_served:
             process = node.processes.by_id.get(actor.worker)
             pid = "" if process is None else f", pid {process.pid}"
@@ -296,8 +302,8 @@ def _placed_actor(node: Parts, actor: Actor) -> Row:
     return pending_reasons.actor(node, actor, state)
 
 
-def _dead_actor(node: Parts, actor_id: bytes) -> Row:
-    record = node.catalog.actor(actor_id)
+def _dead_actor(node: NodeComponents, actor_id: bytes) -> Row:
+    record = node.tables.actor(actor_id)
     cause = "" if record is None or not record.death_cause else f": {record.death_cause}"
     name = "" if record is None else record.class_name
     return row("actor", "DEAD", f"it has ended{cause}", name=name)
@@ -306,7 +312,7 @@ def _dead_actor(node: Parts, actor_id: bytes) -> Row:
 # -- processes -------------------------------------------------------------------------------------
 
 
-def _explain_process(node: Parts, process_id: bytes, about: bytes, done: Done) -> None:
+def _explain_process(node: NodeComponents, process_id: bytes, about: bytes, done: Done) -> None:
     process = node.processes.by_id.get(process_id)
     if process is None:
         text = "no such process exists (any more): its work is retried or fails"
@@ -322,30 +328,32 @@ def _explain_process(node: Parts, process_id: bytes, about: bytes, done: Done) -
         journal_wait = ""
         if kind == "worker" or (about and "queued" in state):
             explanation = {**_worker(process.pid, state, about), "kind": kind}
-            journal_wait = "" if node.others is None else node.others.journals.why_held(process_id)
+            journal_wait = (
+                "" if node.cluster is None else node.cluster.journals.why_held(process_id)
+            )
         else:
             explanation = _driver(process.pid, state)
-        text = "; ".join(filter(None, (explanation["text"], journal_wait, _tables_wait(node))))
+        text = "; ".join(filter(None, (explanation["text"], journal_wait, _gcs_wait(node))))
         done([{**explanation, "text": text}], None)
 
-    node.process_questions.ask([process_id], b"", on_states)
+    node.process_queries.query([process_id], b"", on_states)
 
 
-def _tables_wait(node: Parts) -> str:
+def _gcs_wait(node: NodeComponents) -> str:
     """Return the reason why this node's requests to the GCS are stalled, or ""."""
-    gcs = None if node.others is None else node.others.gcs()
-    if gcs is None or not (gcs.session.trouble and gcs.session.unanswered):
+    gcs = None if node.cluster is None else node.cluster.gcs()
+    if gcs is None or not (gcs.session.outage_reason and gcs.session.unanswered):
         return ""
-    return f"this node's requests to the GCS are waiting: {gcs.session.trouble}"
+    return f"this node's requests to the GCS are waiting: {gcs.session.outage_reason}"
 
 
-def _silent(node: Parts, process: Process, reason: str) -> Row:
+def _silent(node: NodeComponents, process: Process, reason: str) -> Row:
     """Explain a process that did not reply."""
     state, text = (
         "SILENT",
         (f"does not reply: {reason}; native code may hold its interpreter, or the machine is busy"),
     )
-    if node.workers.is_stopped(process.identity, process.pid):
+    if node.workers.is_stopped(process.process_id, process.pid):
         text = "is stopped (SIGSTOP, or a debugger): `kill -CONT` resumes it"
     elif process.details.get("drives_itself"):
         state, text = (
@@ -370,14 +378,14 @@ def _driver(pid: int, state: Mapping[str, Any]) -> Row:
         f"pid {pid} waits for {_count(len(awaited), 'object')}" if awaited else f"pid {pid} runs",
         pid=pid,
         stack=[line for each in shown[:1] for line in each.get("stack", [])],
-        next=[_to(each) for each in awaited[:_FOLLOWED_MAX]],
+        next=[_next_step(each) for each in awaited[:_FOLLOWED_MAX]],
     )
 
 
 def _worker(pid: int, state: Mapping[str, Any], about: bytes) -> Row:
     running = state.get("running", [])
     relevant = [run for run in running if about in (run["task"], run["actor"], b"")] or running
-    text, position = _place_at(state, about)
+    text, position = _queue_position(state, about)
     unread = state.get("unread", [])
     tasks = [about] if about in unread else [run["task"] for run in relevant]
     if tasks and set(tasks) <= set(unread):
@@ -406,11 +414,11 @@ def _worker(pid: int, state: Mapping[str, Any], about: bytes) -> Row:
         queue_position=position,
         queue_len=state.get("queued_count", 0),
         stack=first.get("stack", []),
-        next=[_to(each) for each in awaited[:_FOLLOWED_MAX]],
+        next=[_next_step(each) for each in awaited[:_FOLLOWED_MAX]],
     )
 
 
-def _place_at(state: Mapping[str, Any], about: bytes) -> tuple[str, int | None]:
+def _queue_position(state: Mapping[str, Any], about: bytes) -> tuple[str, int | None]:
     """Return an item's position in the worker's queue, as text and as a number from 1 on."""
     queued = state.get("queued", [])
     for position, each in enumerate(queued, 1):

@@ -11,13 +11,13 @@ from typing import Any
 
 from zray.errors import RemoteProtocolError
 from zray.protocol.limits import QUERY_ROWS_MAX
-from zray.protocol.state_schema import CLASSES, OPERATORS, StateClass
+from zray.protocol.state_schema import OPERATORS, STATE_TABLES, StateTable
 
 _FILTERS_MAX = 32
 _VALUE_TYPES = (str, int, float, bool)
 
 
-class Wanted:
+class StateQuery:
     """A query for the rows of one table.
 
     Args:
@@ -25,18 +25,18 @@ class Wanted:
         largest: for objects, whether to return the largest ones.
     """
 
-    __slots__ = ("at_once", "detail", "filters", "is_count", "largest", "limit", "of")
+    __slots__ = ("at_once", "detail", "filters", "is_count", "largest", "limit", "table")
 
     def __init__(
         self,
-        table: StateClass,
+        table: StateTable,
         filters: list[tuple[str, str, Any]],
         limit: int,
         *,
         detail: bool,
         largest: bool = False,
     ) -> None:
-        self.of = table
+        self.table = table
         self.filters = filters
         self.limit = limit
         self.detail = detail
@@ -46,7 +46,7 @@ class Wanted:
         self.is_count = False
         """Whether only the number of rows is needed."""
 
-    def admits(self, row: Mapping[str, Any], *, without: str = "") -> bool:
+    def matches(self, row: Mapping[str, Any], *, without: str = "") -> bool:
         """Return whether a row matches the filters, ignoring those on column ``without``."""
         return all(
             _same(row.get(column), value) == (operator == "=")
@@ -54,7 +54,7 @@ class Wanted:
             if column != without
         )
 
-    def asks_for(self, column: str, value: Any) -> bool:
+    def may_match(self, column: str, value: Any) -> bool:
         """Return whether a row with this value in this column could match."""
         return all(
             _same(value, each) == (operator == "=")
@@ -72,15 +72,15 @@ class Wanted:
                 return value
         return None
 
-    def shown(self, row: Mapping[str, Any]) -> dict[str, Any]:
+    def project(self, row: Mapping[str, Any]) -> dict[str, Any]:
         """Return the requested columns of a row."""
-        columns = self.of.all_columns if self.detail else self.of.columns
+        columns = self.table.all_columns if self.detail else self.table.columns
         return {name: row[name] for name in columns if name in row}
 
     def fields(self) -> dict[str, Any]:
         """Return the query as the arguments of a message, which parse_query() reads."""
         return {
-            "of": self.of.name,
+            "of": self.table.name,
             "filters": [list(each) for each in self.filters],
             "limit": self.limit,
             "detail": self.detail,
@@ -89,17 +89,17 @@ class Wanted:
         }
 
 
-def read_wanted(arguments: Mapping[str, Any]) -> Wanted:
+def parse_query(arguments: Mapping[str, Any]) -> StateQuery:
     """Validate the arguments of a message and return their query.
 
     Raises:
         RemoteProtocolError: the arguments are malformed.
     """
     name = arguments.get("of")
-    table = CLASSES.get(name) if isinstance(name, str) else None
+    table = STATE_TABLES.get(name) if isinstance(name, str) else None
     if table is None:
         raise RemoteProtocolError(
-            f"there is no table {name!r}: ask for one of {', '.join(CLASSES)}"
+            f"there is no table {name!r}: ask for one of {', '.join(STATE_TABLES)}"
         )
     limit = arguments.get("limit", 100)
     if type(limit) is not int or not 0 <= limit <= QUERY_ROWS_MAX:
@@ -107,14 +107,16 @@ def read_wanted(arguments: Mapping[str, Any]) -> Wanted:
     raw_filters = arguments.get("filters", [])
     if type(raw_filters) is not list or len(raw_filters) > _FILTERS_MAX:
         raise RemoteProtocolError(f"filters must be a list of at most {_FILTERS_MAX}")
-    filters = [_read_filter(table, each) for each in raw_filters]
+    filters = [_parse_filter(table, each) for each in raw_filters]
     largest = arguments.get("largest") is True
-    query = Wanted(table, filters, limit, detail=arguments.get("detail") is True, largest=largest)
+    query = StateQuery(
+        table, filters, limit, detail=arguments.get("detail") is True, largest=largest
+    )
     query.at_once = arguments.get("at_once") is True
     return query
 
 
-def _read_filter(table: StateClass, raw_filter: Any) -> tuple[str, str, Any]:
+def _parse_filter(table: StateTable, raw_filter: Any) -> tuple[str, str, Any]:
     if type(raw_filter) is not list or len(raw_filter) != 3:
         raise RemoteProtocolError(f"a filter is [column, operator, value], not {raw_filter!r}")
     column, operator, value = raw_filter

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
-from zray.protocol.limits import QUERY_ANSWER_S
+from zray.protocol.limits import QUERY_REPLY_S
 
 from ..gcs.commands import PAGE_LEN_MAX, Command
 from ..gcs.records import ActorRecord, JobRecord, NodeRecord
@@ -47,7 +47,7 @@ def _node(packed: bytes) -> dict[str, Any]:
     )
 
 
-CLASSES: dict[str, tuple[str, Callable[[bytes], dict[str, Any]]]] = {
+GCS_TABLES: dict[str, tuple[str, Callable[[bytes], dict[str, Any]]]] = {
     "nodes": ("NODE_LIST", _node),
     "jobs": ("JOB_LIST", lambda packed: state_rows.job_row(JobRecord.unpack(packed))),
     "actors": ("ACTOR_LIST", lambda packed: state_rows.record_row(ActorRecord.unpack(packed))),
@@ -55,16 +55,16 @@ CLASSES: dict[str, tuple[str, Callable[[bytes], dict[str, Any]]]] = {
 """The tables that the GCS has rows of, each with its list command and its record parser."""
 
 
-def ask(gcs: GcsConnection, of: str, done: Done) -> None:
+def read_table(gcs: GcsConnection, table: str, done: Done) -> None:
     """Read up to ROWS_MAX rows of a table page by page, and pass them or an error to `done`."""
-    name, row_of = CLASSES[of]
+    name, row_of = GCS_TABLES[table]
     rows: list[Any] = []
 
     def read(after: bytes) -> None:
         fields = (PAGE_LEN_MAX, after)
-        command = Command(name, (None, None, *fields) if of == "actors" else fields)
+        command = Command(name, (None, None, *fields) if table == "actors" else fields)
         try:
-            gcs.session.ask(command, on_page, timeout_s=QUERY_ANSWER_S)
+            gcs.session.request(command, on_page, timeout_s=QUERY_REPLY_S)
         except errors.ZrayError as error:
             done([], error)
 

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 from zray.protocol.roles import Role
 from zray.protocol.units import RESOURCE_UNITS
 
-from ..resources.node_selection import shortage
-from .interfaces import Others, Parts
+from ..resources.node_selection import why_infeasible
+from .interfaces import ClusterComponents, NodeComponents
 
 if TYPE_CHECKING:
     from ..gcs_client.connection import GcsConnection
@@ -27,7 +27,7 @@ _STUCK_S = 1.0
 """If a busy worker has not reported for this long, the check tests whether it is stopped."""
 
 
-def problems(node: Parts, *, not_repeatable: int) -> Iterator[str]:
+def problems(node: NodeComponents, *, not_repeatable: int) -> Iterator[str]:
     """Yield a description of each problem.
 
     Args:
@@ -43,16 +43,16 @@ def problems(node: Parts, *, not_repeatable: int) -> Iterator[str]:
     malformed = node.malformed()
     if malformed:
         yield f"{malformed} malformed messages or connections were refused: see node.log"
-    if node.workers.zygote_gone:
+    if node.workers.zygote_died:
         yield "the process that forks workers has died: start the node again"
-    if node.others is not None:
-        yield from _others(node, node.others)
+    if node.cluster is not None:
+        yield from _cluster(node, node.cluster)
 
 
 # -- this node -------------------------------------------------------------------------------------
 
 
-def _work(node: Parts) -> Iterator[str]:
+def _work(node: NodeComponents) -> Iterator[str]:
     scheduler = node.scheduler
     counts = scheduler.statistics()
     if counts["queued_tasks"] and not counts["running_tasks"]:
@@ -60,8 +60,8 @@ def _work(node: Parts) -> Iterator[str]:
             f"{counts['queued_tasks']} tasks wait and none runs: actors or leases hold the"
             " resources they ask for"
         )
-    yield from _never_met(node)
-    stopped = scheduler.shortage.stopped
+    yield from _infeasible(node)
+    stopped = scheduler.oom_policy.kill_counts
     if stopped:
         names = ", ".join(f"{count} × {name}" for name, count in stopped.most_common(4))
         yield (
@@ -73,19 +73,19 @@ def _work(node: Parts) -> Iterator[str]:
     if scheduler.failed_starts > 1:
         yield f"the last {scheduler.failed_starts} workers died while they started: see node.log"
     for worker_id, worker in scheduler.workers.items():
-        late = worker.outstanding and node.loop.now - worker.reported > _STUCK_S
+        late = worker.outstanding and node.loop.now - worker.reported_at > _STUCK_S
         if late and node.workers.is_stopped(worker_id):
             yield f"worker {worker_id.hex()} is stopped (SIGSTOP, or a debugger) and has tasks"
 
 
-def _never_met(node: Parts) -> Iterator[str]:
+def _infeasible(node: NodeComponents) -> Iterator[str]:
     """Yield the queued work that is infeasible on all current nodes."""
     scheduler = node.scheduler
-    table = scheduler.borrowing.table
-    for scheduling_key in scheduler.queues.shapes_waiting():
+    table = scheduler.spillback.table
+    for scheduling_key in scheduler.queues.waiting_keys():
         if scheduling_key.where.group:
             continue  # The check of its placement group reports this.
-        reason = shortage(scheduling_key.where.request(scheduling_key.amounts), table)
+        reason = why_infeasible(scheduling_key.where.request(scheduling_key.amounts), table)
         if reason:
             needs = {name: units / RESOURCE_UNITS for name, units in scheduling_key.amounts.items()}
             yield (
@@ -94,12 +94,12 @@ def _never_met(node: Parts) -> Iterator[str]:
                 f" ({reason}): add a node with it, or cancel them"
             )
     by_request: dict[tuple[Any, ...], list[bytes]] = {}  # Thousands may have the same request.
-    for request in scheduler.claims:
-        if not request.where.group and not request.is_loan:
+    for request in scheduler.worker_requests:
+        if not request.where.group and not request.is_remote:
             key = (request.where, *sorted(request.placement.items()))
             by_request.setdefault(key, []).append(request.actor)
     for (where, *placement), actors in by_request.items():
-        reason = shortage(where.request(dict(placement)), table)
+        reason = why_infeasible(where.request(dict(placement)), table)
         if reason:
             more = f" and {len(actors) - 1} like it" if len(actors) > 1 else ""
             yield f"actor {actors[0].hex()}{more} can't be placed on any node: {reason}"
@@ -114,8 +114,8 @@ def _never_met(node: Parts) -> Iterator[str]:
                 )
 
 
-def _store(node: Parts) -> Iterator[str]:
-    store, gcs = node.store.statistics(), node.catalog.statistics()
+def _store(node: NodeComponents) -> Iterator[str]:
+    store, gcs = node.store.statistics(), node.tables.statistics()
     if store["waiting_allocations"]:
         yield (
             f"{store['waiting_allocations']} puts wait for space in the object store: drop"
@@ -135,17 +135,17 @@ def _store(node: Parts) -> Iterator[str]:
 # -- the cluster ---------------------------------------------------------------------------------
 
 
-def _others(node: Parts, cluster: Others) -> Iterator[str]:
+def _cluster(node: NodeComponents, cluster: ClusterComponents) -> Iterator[str]:
     if not cluster.members:
         for address in cluster.members.joining.values():
-            refusal = cluster.refusals.by_address.get(address, "no node answers there")
+            refusal = cluster.rejections.by_address.get(address, "no node answers there")
             yield f"it has not joined {address.removeprefix('tcp://')}: {refusal}"
-    if cluster.roster.trouble:
-        yield f"no new peer is admitted: {cluster.roster.trouble}"
-    key_list = cluster.key_list()
-    if key_list is not None and key_list.trouble:
-        yield f"key changes on this node have not reached the other nodes yet: {key_list.trouble}"
-    for refused_node in cluster.refusals.rows():
+    if cluster.acl_sync.error:
+        yield f"no new peer is admitted: {cluster.acl_sync.error}"
+    key_list = cluster.acl()
+    if key_list is not None and key_list.error:
+        yield f"key changes on this node have not reached the other nodes yet: {key_list.error}"
+    for refused_node in cluster.rejections.rows():
         yield f"{refused_node['node']} is shut out: {refused_node['reason']}"
     now = time.time()
     for lost in cluster.lost_nodes:
@@ -158,17 +158,17 @@ def _others(node: Parts, cluster: Others) -> Iterator[str]:
             yield f"{queued} bytes wait for node {member.node.hex()}: it reads too slowly"
     for other, row in cluster.membership.living.items():
         is_awaited = row.role is Role.NODE and other != node.process
-        if is_awaited and cluster.membership.is_on_its_way(other):
+        if is_awaited and cluster.membership.is_partitioned(other):
             yield f"node {other.hex()} is alive, and there is no link to it"
-    refused = cluster.inbox.refused
+    refused = cluster.router.refused
     if refused.total():
         reasons = ", ".join(f"{count} × {reason}" for reason, count in refused.most_common(4))
         yield f"{refused.total()} connections of other machines were refused: {reasons}"
-    refused_messages = cluster.refused()
+    refused_messages = cluster.rejected_messages()
     if refused_messages:
         yield f"{refused_messages} messages of other nodes were refused: see node.log"
     for other, clock in node.queries.clocks.items():
-        if clock.is_off and abs(clock.ahead_s) > _CLOCK_AHEAD_S:
+        if clock.is_significant and abs(clock.ahead_s) > _CLOCK_AHEAD_S:
             yield (
                 f"the clock of node {other.hex()} differs from this node's by"
                 f" {clock.ahead_s:+.1f} s"
@@ -178,9 +178,9 @@ def _others(node: Parts, cluster: Others) -> Iterator[str]:
         yield from _gcs(node, cluster, gcs)
 
 
-def _gcs(node: Parts, cluster: Others, gcs: GcsConnection) -> Iterator[str]:
+def _gcs(node: NodeComponents, cluster: ClusterComponents, gcs: GcsConnection) -> Iterator[str]:
     now, membership = node.loop.now, cluster.membership
-    silent_s = now - gcs.session.heard_at
+    silent_s = now - gcs.session.last_received_at
     if not gcs.is_joined:
         yield "the GCS has not admitted this node yet"
     if silent_s > _GCS_SILENT_S:
@@ -202,14 +202,14 @@ def _gcs(node: Parts, cluster: Others, gcs: GcsConnection) -> Iterator[str]:
             " joined before the head was given new values"
         )
     yield from _voters(cluster, gcs)
-    relay = cluster.gcs_relay()
+    relay = cluster.gcs_proxy()
     if relay is not None and relay.process.starts > 1:
         yield f"the GCS process was restarted {relay.process.starts - 1} times"
 
 
-def _voters(cluster: Others, gcs: GcsConnection) -> Iterator[str]:
+def _voters(cluster: ClusterComponents, gcs: GcsConnection) -> Iterator[str]:
     """Yield the problem of GCS voters that this node has no link to."""
     linked = {each.address for each in cluster.members.values()}
-    missing = gcs.whereabouts.missing(linked)
+    missing = gcs.leader_tracker.describe_missing_voters(linked)
     if missing:
         yield missing

@@ -22,37 +22,37 @@ Done = Callable[[Any, Exception | None], None]
 
 SLICE_S = 0.003
 """The time that computations may take in each iteration of the event loop."""
-_TOGETHER = 64
+_STEP_ROWS = 64
 
 
-class Slices:
+class TimeSlicer:
     """Runs the computations of one node round-robin."""
 
     def __init__(self) -> None:
-        self._open: deque[tuple[Steps[Any], Done]] = deque()
+        self._running: deque[tuple[Steps[Any], Done]] = deque()
 
     def __bool__(self) -> bool:
-        return bool(self._open)
+        return bool(self._running)
 
-    def begin(self, steps: Steps[Any], done: Done) -> None:
+    def start(self, steps: Steps[Any], done: Done) -> None:
         """Start a computation. One that never yields completes before this returns."""
-        if not self._is_over(steps, done):
-            self._open.append((steps, done))
+        if not self._step(steps, done):
+            self._running.append((steps, done))
 
-    def go_on(self, until: float) -> bool:
+    def run_until(self, until: float) -> bool:
         """Run until a computation completes or time is up. Return whether one completed.
 
         Args:
             until: the deadline, in seconds of time.perf_counter().
         """
-        while self._open and time.perf_counter() < until:
-            steps, done = self._open.popleft()
-            if self._is_over(steps, done):
+        while self._running and time.perf_counter() < until:
+            steps, done = self._running.popleft()
+            if self._step(steps, done):
                 return True
-            self._open.append((steps, done))
+            self._running.append((steps, done))
         return False
 
-    def _is_over(self, steps: Steps[Any], done: Done) -> bool:
+    def _step(self, steps: Steps[Any], done: Done) -> bool:
         try:
             next(steps)
         except StopIteration as over:
@@ -64,7 +64,7 @@ class Slices:
         return True
 
 
-def in_steps(rows: Iterable[T], size: int = _TOGETHER) -> Iterator[list[T]]:
+def in_steps(rows: Iterable[T], size: int = _STEP_ROWS) -> Iterator[list[T]]:
     """Yield the rows in lists of ``size``, so that the caller can pause between them."""
     rest = iter(rows)
     while part := list(islice(rest, size)):

@@ -12,69 +12,69 @@ from zray._records import define
 
 if TYPE_CHECKING:
     from zray.net.curve import ClusterKeys
-    from zray.net.peer_router import LinkInbox
+    from zray.net.peer_router import PeerRouter
     from zray.protocol.ids import NodeId
     from zray.protocol.roles import Role
 
-    from ..actor_manager.journal_replication import Journals
-    from ..actor_manager.manager import Dispatcher
-    from ..gcs_client.acl import KeyList
+    from ..actor_manager.journal_replication import JournalReplication
+    from ..actor_manager.manager import ActorManager
+    from ..gcs_client.acl import AclSync
     from ..gcs_client.connection import GcsConnection
-    from ..gcs_client.proxy import GcsRelay
-    from ..lineage.local_tables import Catalog
-    from ..lineage.replicas import LineageCopies
+    from ..gcs_client.proxy import GcsProxy
+    from ..lineage.local_tables import LocalTables
+    from ..lineage.replicas import LineageReplicas
     from ..objects.directory import ObjectDirectory
-    from ..objects.remote_objects import ObjectsElsewhere
+    from ..objects.remote_objects import RemoteObjects
     from ..objects.store import Store
-    from ..peers.acl_sync import RosterSharing
+    from ..peers.acl_sync import KeyListSharing
     from ..peers.members import LostNode, Members
     from ..peers.membership import Membership
-    from ..peers.rejections import Refusals
-    from ..placement_groups.manager import PlacementGroups
-    from ..processes.log_forwarding import PrintedLines
+    from ..peers.rejections import Rejections
+    from ..placement_groups.manager import PlacementGroupManager
+    from ..processes.log_forwarding import LogForwarder
     from ..processes.loop import Loop
     from ..processes.registry import Process, Processes
-    from ..processes.sender import Post
-    from ..processes.worker_pool import Workers
-    from ..resources.bundles import Accounts
+    from ..processes.sender import ProcessSender
+    from ..processes.worker_pool import WorkerPool
+    from ..resources.bundles import ResourcePools
     from ..scheduling.scheduler import Scheduler
-    from .peer_queries import Queries
-    from .process_queries import ProcessQuestions
+    from .peer_queries import PeerQueries
+    from .process_queries import ProcessQueries
 
 
 @define
-class Others:
+class ClusterComponents:
     """The components that a node has only in a cluster."""
 
     members: Members
     lost_nodes: Sequence[LostNode]
     """The most recently lost nodes, oldest first."""
     membership: Membership
-    inbox: LinkInbox
+    router: PeerRouter
     keys: ClusterKeys | None
-    roster: RosterSharing
-    refusals: Refusals
-    objects_elsewhere: ObjectsElsewhere
-    lineage: LineageCopies
-    journals: Journals
+    acl_sync: KeyListSharing
+    rejections: Rejections
+    remote_objects: RemoteObjects
+    lineage: LineageReplicas
+    journals: JournalReplication
     gcs: Callable[[], GcsConnection | None]
     """Returns None if the cluster has no GCS process, or this node has not found it yet."""
-    key_list: Callable[[], KeyList | None]
+    acl: Callable[[], AclSync | None]
     """Returns the cluster's list of authorized keys, or None if it uses no keys."""
-    gcs_relay: Callable[[], GcsRelay | None]
+    gcs_proxy: Callable[[], GcsProxy | None]
     """Returns the proxy of the GCS process on this node, if there is one."""
     is_settled: Callable[[], bool]
     """Returns whether joining has ended: the GCS tables are reachable, or all peers refused."""
-    refused: Callable[[], int]
+    rejected_messages: Callable[[], int]
     """Returns the number of rejected messages from other nodes."""
-    waits_for: Callable[[], list[str] | None]
+    drain_blockers: Callable[[], list[str] | None]
     """Returns what blocks this node's drain, or None if it is not draining."""
-    leaving: Mapping[NodeId, list[str]]
+    draining_nodes: Mapping[NodeId, list[str]]
     """The other draining nodes, with what blocks each."""
 
 
 @define
-class Parts:
+class NodeComponents:
     """The components of every node."""
 
     process: NodeId
@@ -84,22 +84,22 @@ class Parts:
     started_at: float
     embedded: bool
     loop: Loop
-    post: Post
+    sender: ProcessSender
     processes: Processes
-    workers: Workers
-    printed: PrintedLines
+    workers: WorkerPool
+    log_forwarder: LogForwarder
     scheduler: Scheduler
-    dispatcher: Dispatcher
+    actor_manager: ActorManager
     objects: ObjectDirectory
     store: Store
-    catalog: Catalog
-    resources: Accounts
-    placement_groups: PlacementGroups
-    process_questions: ProcessQuestions
-    queries: Queries
+    tables: LocalTables
+    resources: ResourcePools
+    placement_groups: PlacementGroupManager
+    process_queries: ProcessQueries
+    queries: PeerQueries
     job_of: Callable[[Process], str]
     """Returns the job of a process, in hex."""
     malformed: Callable[[], int]
     """Returns the number of rejected messages and connections."""
-    others: Others | None = None
+    cluster: ClusterComponents | None = None
     """None if the node is not in a cluster."""

@@ -18,55 +18,55 @@ from zray.protocol.ids import OBJECT_ID_BYTES, PROCESS_ID_BYTES, number_of, obje
 from zray.protocol.packing import unpackb
 from zray.protocol.specs import TaskSpec
 
-from ..storage.lineage_log import Ledger, unpack_blob
+from ..storage.lineage_log import LineageLog, unpack_blob
 from .incremental import Steps
-from .interfaces import Parts
+from .interfaces import NodeComponents
 from .peer_queries import Done
 from .task_rows import EVENTS_SCANNED_MAX, is_span, newest_events
 
 _PART_BYTES = 1 << 20
-_RUNS_ASKED_MAX = 1000
+_RUN_IDS_MAX = 1000
 _BEFORE_MAX = 3
 """The number of an actor's preceding calls that are named. Earlier ones are only counted."""
-_TOGETHER = 500
+_STEP_EVENTS = 500
 
 
-def _ledgers_of(node: Parts, owner_node: bytes) -> Iterator[tuple[int, str, Ledger]]:
+def _logs_of(node: NodeComponents, owner_node: bytes) -> Iterator[tuple[int, str, LineageLog]]:
     """Yield (incarnation, job, log) for each of an owner node's logs that this node has."""
     if owner_node == node.process:
-        for job, log in node.catalog.lineage.ledgers():
+        for job, log in node.tables.lineage.logs():
             yield 0, job, log
-    elif node.others is not None:
-        for (source, incarnation), copies in node.others.lineage.kept.items():
+    elif node.cluster is not None:
+        for (source, incarnation), copies in node.cluster.lineage.replicas.items():
             if source == owner_node:
                 for job, copy in copies.items():
-                    yield incarnation, job, copy.ledger
+                    yield incarnation, job, copy.log
 
 
-def ledgers(node: Parts, arguments: dict[str, Any], done: Done) -> None:
+def list_logs(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
     """Handle "ledgers" {"home"}: return [incarnation, job, start, end] for each log."""
     owner_node = _bytes_in(arguments, "home", PROCESS_ID_BYTES)
 
     def on_flushed(*_replies: Any) -> None:
-        node.queries.work_out(_ledger_rows(node, owner_node), done)
+        node.queries.compute(_log_rows(node, owner_node), done)
 
     # Processes send their buffered lineage records before they reply.
-    node.process_questions.ask_events(lambda: node.process_questions.ask_all(on_flushed))
+    node.process_queries.request_events(lambda: node.process_queries.query_all(on_flushed))
 
 
-def _ledger_rows(node: Parts, owner_node: bytes) -> Steps[list[list[Any]]]:
+def _log_rows(node: NodeComponents, owner_node: bytes) -> Steps[list[list[Any]]]:
     rows: list[list[Any]] = []
-    for each in list(_ledgers_of(node, owner_node)):
+    for each in list(_logs_of(node, owner_node)):
         rows.append(_row(*each))
         yield
     return rows
 
 
-def _row(incarnation: int, job: str, log: Ledger) -> list[Any]:
+def _row(incarnation: int, job: str, log: LineageLog) -> list[Any]:
     return [incarnation, job, log.first_position, log.flush()]
 
 
-def ledger(node: Parts, arguments: dict[str, Any], done: Done) -> None:
+def read_log(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
     """Handle "ledger" {"home", "incarnation", "job", "position"}: return a part of a log.
 
     The first row is the position of the next part, or -1 at the end. The others are ["class",
@@ -77,17 +77,17 @@ def ledger(node: Parts, arguments: dict[str, Any], done: Done) -> None:
     requested_incarnation, position = arguments.get("incarnation"), arguments.get("position")
     if type(requested_incarnation) is not int or type(position) is not int or position < 0:
         raise RemoteProtocolError("a part of a lineage log needs an incarnation and a position")
-    for incarnation, job, log in _ledgers_of(node, owner_node):
+    for incarnation, job, log in _logs_of(node, owner_node):
         if (incarnation, job) == (requested_incarnation, arguments.get("job")):
             done(_part(log, position), None)
             return
     done([-1], None)  # The job has ended in the meantime.
 
 
-def _part(log: Ledger, position: int) -> list[Any]:
+def _part(log: LineageLog, position: int) -> list[Any]:
     rows: list[Any] = []
     nbytes = 0
-    for first, blob in log.blobs_behind(position):
+    for first, blob in log.blobs_from(position):
         position = first + 1
         rows += filter(None, map(_without_arguments, unpack_blob(blob) or ()))
         nbytes += len(blob)
@@ -114,17 +114,17 @@ def _without_arguments(record: bytes) -> list[Any] | None:
 # -- runs ----------------------------------------------------------------------------------------
 
 
-def runs(node: Parts, arguments: dict[str, Any], done: Done) -> None:
+def runs(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
     """Handle "runs" {"ids"}: return a row for each task or call that is in the local events."""
     task_ids = arguments.get("ids")
-    if type(task_ids) is not list or len(task_ids) > _RUNS_ASKED_MAX:
-        raise RemoteProtocolError(f"ids must be a list of at most {_RUNS_ASKED_MAX} task ids")
+    if type(task_ids) is not list or len(task_ids) > _RUN_IDS_MAX:
+        raise RemoteProtocolError(f"ids must be a list of at most {_RUN_IDS_MAX} task ids")
     if not all(type(each) is bytes and len(each) == OBJECT_ID_BYTES for each in task_ids):
         raise RemoteProtocolError("a task id must have 16 bytes")
-    node.process_questions.ask_events(lambda: node.queries.work_out(_runs(node, task_ids), done))
+    node.process_queries.request_events(lambda: node.queries.compute(_runs(node, task_ids), done))
 
 
-def _runs(node: Parts, task_ids: list[bytes]) -> Steps[list[dict[str, Any]]]:
+def _runs(node: NodeComponents, task_ids: list[bytes]) -> Steps[list[dict[str, Any]]]:
     rows: list[dict[str, Any]] = []
     numbers: dict[bytes, list[int]] = {}
     for task_id in sorted(task_ids):
@@ -133,7 +133,7 @@ def _runs(node: Parts, task_ids: list[bytes]) -> Steps[list[dict[str, Any]]]:
     """The actor calls by worker and class, oldest first."""
     batches = yield from newest_events(node, EVENTS_SCANNED_MAX)
     for at, event in enumerate(chain.from_iterable(reversed(batches))):
-        if at % _TOGETHER == _TOGETHER - 1:
+        if at % _STEP_EVENTS == _STEP_EVENTS - 1:
             yield
         fields = event.fields
         if event.kind not in ("task_executed", "call_executed") or not is_span(fields):

@@ -18,12 +18,12 @@ from zray.protocol.limits import QUERY_ROWS_MAX
 
 from ..scheduling.types import Range
 from . import explain, lineage_rows, node_status, state_rows
-from .filters import Wanted, read_wanted
+from .filters import StateQuery, parse_query
 from .incremental import Steps
-from .interfaces import Parts
+from .interfaces import NodeComponents
 from .peer_queries import Done
 
-FOUND_MAX = 20
+MATCHES_MAX = 20
 _LOG_BYTES_MAX = 256 * 1024
 _LOG_LINES_MAX = 10_000
 _DIGITS = 16
@@ -36,50 +36,52 @@ def _silent(silent: Mapping[bytes, str]) -> dict[str, Any]:
     return {"silent": {process.hex(): reason for process, reason in silent.items()}}
 
 
-def _with_news(node: Parts, query: Wanted, then: Callable[..., None]) -> None:
+def _with_process_states(
+    node: NodeComponents, query: StateQuery, then: Callable[..., None]
+) -> None:
     """Collect the process states and events that a query needs, and then call ``then``."""
-    if query.of.name == "tasks":
-        ended = query.asks_for("state", "FINISHED") or query.asks_for("state", "FAILED")
+    if query.table.name == "tasks":
+        ended = query.may_match("state", "FINISHED") or query.may_match("state", "FAILED")
 
         def query_processes() -> None:
-            node.process_questions.ask_all(then)
+            node.process_queries.query_all(then)
 
         if ended:
-            node.process_questions.ask_events(query_processes)
+            node.process_queries.request_events(query_processes)
         else:
             query_processes()
-    elif query.of.name in ("events", "functions", "errors") and not query.at_once:
-        node.process_questions.ask_events(lambda: then({}, {}))
+    elif query.table.name in ("events", "functions", "errors") and not query.at_once:
+        node.process_queries.request_events(lambda: then({}, {}))
     else:
         then({}, {})
 
 
-def _rows(node: Parts, arguments: dict[str, Any], done: Done) -> None:
-    query = read_wanted(arguments)
+def _rows(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
+    query = parse_query(arguments)
 
     def on_states(states: Any, silent: Mapping[bytes, str]) -> None:
         def rows() -> Steps[list[Any]]:
             return [_silent(silent), *(yield from state_rows.select(node, query, states))]
 
-        node.queries.work_out(rows(), done)
+        node.queries.compute(rows(), done)
 
-    _with_news(node, query, on_states)
+    _with_process_states(node, query, on_states)
 
 
-def _counts(node: Parts, arguments: dict[str, Any], done: Done) -> None:
-    query = read_wanted(arguments)
+def _counts(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
+    query = parse_query(arguments)
 
     def on_states(states: Any, silent: Mapping[bytes, str]) -> None:
         def counted() -> Steps[list[Any]]:
             counts = yield from state_rows.count(node, query, states)
             return [_silent(silent), *counts]
 
-        node.queries.work_out(counted(), done)
+        node.queries.compute(counted(), done)
 
-    _with_news(node, query, on_states)
+    _with_process_states(node, query, on_states)
 
 
-def _news(node: Parts, arguments: dict[str, Any], done: Done) -> None:
+def _events_since(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
     """Return {"next", "left_out"}, then [number, packed events] for each batch since a cursor.
 
     Workers are not asked to flush. Their latest events arrive within half a second, and a later
@@ -92,44 +94,44 @@ def _news(node: Parts, arguments: dict[str, Any], done: Done) -> None:
         raise errors.RemoteProtocolError("mark must be a number from an earlier reply")
 
     def batches_since() -> Steps[list[Any]]:
-        next_cursor, left_out, batches = node.catalog.events.news(cursor, limit)
+        next_cursor, left_out, batches = node.tables.events.batches_since(cursor, limit)
         yield
         return [{"next": next_cursor, "left_out": left_out}, *map(list, batches)]
 
-    node.queries.work_out(batches_since(), done)
+    node.queries.compute(batches_since(), done)
 
 
-def _status(node: Parts, _arguments: dict[str, Any], done: Done) -> None:
+def _status(node: NodeComponents, _arguments: dict[str, Any], done: Done) -> None:
     def status() -> Steps[list[Any]]:
         result = yield from node_status.inspect(node, "status", {})
         return [{**result, "row": state_rows.own_node_row(node)}]
 
-    node.queries.work_out(status(), done)
+    node.queries.compute(status(), done)
 
 
 # -- lookup by id prefix -------------------------------------------------------------------------
 
 
-def _find(node: Parts, arguments: dict[str, Any], done: Done) -> None:
+def _find(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
     """Return [id, kind, name] for each id with a given prefix, or actor with that name."""
     text = arguments.get("text")
     if type(text) is not str or not text:
         raise errors.RemoteProtocolError("the search text must be a non-empty string")
-    done(list(islice(_matches(node, text), FOUND_MAX + 1)), None)
+    done(list(islice(_matches(node, text), MATCHES_MAX + 1)), None)
 
 
-def _matches(node: Parts, text: str) -> Any:
+def _matches(node: NodeComponents, text: str) -> Any:
     if node.process.hex().startswith(text):
         yield [node.process.hex(), "node", ""]
     for candidate, process in node.processes.by_id.items():
         if process.role != "observer" and candidate.hex().startswith(text):
             yield [candidate.hex(), process.role, ""]
-    for candidate, actor in node.dispatcher.actors.items():
+    for candidate, actor in node.actor_manager.actors.items():
         if candidate.hex().startswith(text) or actor.details["name"] == text:
             yield [candidate.hex(), "actor", actor.details["name"] or actor.details["class"]]
     scheduler = node.scheduler
     for work in scheduler.queues.all_ranges():
-        for number in _numbers_in(work, text)[: FOUND_MAX + 1]:
+        for number in _numbers_in(work, text)[: MATCHES_MAX + 1]:
             task = object_id(work.task_class.client, number).hex()
             yield [task, "task", work.name_of(number - work.first)]
     for candidate, entry in node.objects.entries.items():
@@ -153,7 +155,7 @@ def _numbers_in(work: Range, text: str) -> range:
 # -- logs ------------------------------------------------------------------------------------------
 
 
-def _log(node: Parts, arguments: dict[str, Any], done: Done) -> None:
+def _log(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
     """Return the end of a log file as [inode, end offset, text].
 
     If ``after`` is the [inode, offset] of an earlier reply, the text is what was added since.
@@ -178,7 +180,7 @@ def _log(node: Parts, arguments: dict[str, Any], done: Done) -> None:
 
 
 def _part(file: Any, inode: int, size: int, lines: int, after: Any) -> tuple[bytes, int]:
-    last_inode, offset = after if _is_place(after) else (None, 0)
+    last_inode, offset = after if _is_log_position(after) else (None, 0)
     if last_inode == inode and offset <= size:
         file.seek(offset)
         text: bytes = file.read(_LOG_BYTES_MAX)
@@ -191,20 +193,20 @@ def _part(file: Any, inode: int, size: int, lines: int, after: Any) -> tuple[byt
     return b"".join(tail[len(tail) - min(lines, len(tail)) :]), size
 
 
-def _is_place(after: Any) -> bool:
+def _is_log_position(after: Any) -> bool:
     return type(after) is list and len(after) == 2 and all(type(each) is int for each in after)
 
 
-ANSWERS: dict[str, Callable[[Parts, dict[str, Any], Done], None]] = {
+LOCAL_HANDLERS: dict[str, Callable[[NodeComponents, dict[str, Any], Done], None]] = {
     "rows": _rows,
     "counts": _counts,
     "status": _status,
-    "news": _news,
-    "metrics": lambda node, _arguments, done: done(node.catalog.metrics.rows(), None),
+    "news": _events_since,
+    "metrics": lambda node, _arguments, done: done(node.tables.metrics.rows(), None),
     "explain": explain.explain,
     "find": _find,
     "log": _log,
-    "ledgers": lineage_rows.ledgers,
-    "ledger": lineage_rows.ledger,
+    "ledgers": lineage_rows.list_logs,
+    "ledger": lineage_rows.read_log,
     "runs": lineage_rows.runs,
 }

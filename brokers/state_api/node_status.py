@@ -23,10 +23,10 @@ from ..resources.load_table import DEAD, NodeLoad
 from ..scheduling.types import Range
 from .health import problems
 from .incremental import Steps, in_steps
-from .interfaces import Others, Parts
+from .interfaces import ClusterComponents, NodeComponents
 from .state_rows import amounts, object_row
 
-_TOGETHER = 1000
+_STEP_OBJECTS = 1000
 """The number of objects that are counted in one step."""
 
 _WHERE = {
@@ -38,16 +38,16 @@ _WHERE = {
 }
 
 
-def inspect(node: Parts, name: str, arguments: dict[str, Any]) -> Steps[Any]:
+def inspect(node: NodeComponents, name: str, arguments: dict[str, Any]) -> Steps[Any]:
     """Return the reply to a query, in plain msgpack types."""
-    handler = _QUESTIONS.get(name)
+    handler = _HANDLERS.get(name)
     if handler is None:
         raise RemoteProtocolError(f"unknown query {name!r}")
     result = handler(node, arguments)
     return (yield from result) if isinstance(result, Generator) else result
 
 
-def _status(node: Parts, _arguments: dict[str, Any]) -> Steps[dict[str, Any]]:
+def _status(node: NodeComponents, _arguments: dict[str, Any]) -> Steps[dict[str, Any]]:
     objects = yield from _count_objects(node)
     actors = yield from _count_actors(node)
     return {
@@ -66,28 +66,28 @@ def _status(node: Parts, _arguments: dict[str, Any]) -> Steps[dict[str, Any]]:
         "actor_counts": actors,
         "object_counts": objects,
         "store": node.store.statistics(),
-        "gcs": node.catalog.statistics(),
+        "gcs": node.tables.statistics(),
         "drivers": len(node.processes.drivers),
         "cluster": _cluster(node, {}),
         "malformed_messages": node.malformed(),
         "problems": list(problems(node, not_repeatable=objects["not_repeatable"])),
         "losses": _losses(node),
-        "uses": _uses(node),
+        "uses": _usage_notes(node),
     }
 
 
-def _uses(node: Parts) -> list[dict[str, Any]]:
+def _usage_notes(node: NodeComponents) -> list[dict[str, Any]]:
     """Return {"name", "text"} for the functions and classes that use far more than requested."""
     memory_bytes = node.resources.total.get(MEMORY, 0) // RESOURCE_UNITS
-    return node.scheduler.fitting.uses.notes(memory_bytes)
+    return node.scheduler.auto_resources.usage.advice(memory_bytes)
 
 
-def _count_objects(node: Parts) -> Steps[dict[str, int]]:
+def _count_objects(node: NodeComponents) -> Steps[dict[str, int]]:
     counts: dict[str, int] = dict.fromkeys(
         ("objects", "stored_objects", "stored_bytes", "spilled_objects", "spilled_bytes"), 0
     )
     entries = node.objects.entries
-    for part in in_steps(list(entries), _TOGETHER):
+    for part in in_steps(list(entries), _STEP_OBJECTS):
         for entry in filter(None, map(entries.get, part)):
             counts["objects"] += not entry.is_actor
             if entry.offset >= 0:
@@ -99,89 +99,91 @@ def _count_objects(node: Parts) -> Steps[dict[str, int]]:
         yield
     lineage = node.objects.reconstruction
     counts["made_again"], counts["not_repeatable"] = lineage.run_count, 0
-    for tasks in in_steps(list(lineage.origins.values()), _TOGETHER):
+    for tasks in in_steps(list(lineage.tasks.values()), _STEP_OBJECTS):
         counts["not_repeatable"] += count_not_repeatable(tasks)
         yield
     return counts
 
 
-def _count_actors(node: Parts) -> Steps[dict[str, int]]:
+def _count_actors(node: NodeComponents) -> Steps[dict[str, int]]:
     """Return the number of actors in each state."""
     counts: Counter[str] = Counter()
-    for actors in in_steps(list(node.dispatcher.actors.values()), _TOGETHER):
+    for actors in in_steps(list(node.actor_manager.actors.values()), _STEP_OBJECTS):
         counts.update(actor.state for actor in actors)
         yield
     return dict(counts)
 
 
-def _losses(node: Parts) -> list[dict[str, Any]]:
+def _losses(node: NodeComponents) -> list[dict[str, Any]]:
     """Return the recently lost nodes, newest first."""
     return [
         {"node_id": lost.node.hex(), "at": lost.at, "reason": lost.reason}
-        for lost in reversed(node.others.lost_nodes if node.others is not None else ())
+        for lost in reversed(node.cluster.lost_nodes if node.cluster is not None else ())
     ]
 
 
-def _cluster(node: Parts, _arguments: dict[str, Any]) -> dict[str, Any] | None:
+def _cluster(node: NodeComponents, _arguments: dict[str, Any]) -> dict[str, Any] | None:
     """Return this node's addresses, its peers, and the state of its joining."""
-    cluster = node.others
+    cluster = node.cluster
     if cluster is None:
         return None
     gcs = cluster.gcs()
     awaited = ""
-    if gcs is not None and not gcs.is_joined and cluster.gcs_relay() is not None:
-        awaited = gcs.whereabouts.awaited({each.address for each in cluster.members.values()})
+    if gcs is not None and not gcs.is_joined and cluster.gcs_proxy() is not None:
+        awaited = gcs.leader_tracker.describe_missing_quorum(
+            {each.address for each in cluster.members.values()}
+        )
     return {
-        "address": cluster.inbox.address,
-        "bulk_address": cluster.objects_elsewhere.address,
+        "address": cluster.router.address,
+        "bulk_address": cluster.remote_objects.address,
         "keys": node.settings["cluster"].get("keys"),
         "role": node.role,
         # A full node can work in a cluster without the GCS, but a driver's own node cannot.
         "has_joined": bool(cluster.members.nodes)
         and (node.role is Role.NODE or cluster.is_settled()),
         "waiting": awaited,
-        "gcs": None if gcs is None else gcs.whereabouts.leader.removeprefix("tcp://"),
+        "gcs": None if gcs is None else gcs.leader_tracker.leader.removeprefix("tcp://"),
         "voters": []
         if gcs is None
-        else [each.removeprefix("tcp://") for each in gcs.whereabouts.voters],
-        "nodes": (node.role is Role.NODE) + len(_others(node)),
+        else [each.removeprefix("tcp://") for each in gcs.leader_tracker.voters],
+        "nodes": (node.role is Role.NODE) + len(_other_loads(node)),
         "drivers_elsewhere": len(cluster.members) - len(cluster.members.nodes),
         "joining": sorted(cluster.members.joining.values()),
-        "refused": dict(cluster.refusals.by_address),
-        "silent": sorted(cluster.refusals.silent),
+        "refused": dict(cluster.rejections.by_address),
+        "silent": sorted(cluster.rejections.silent),
         "security": _security(cluster),
-        "transfers": cluster.objects_elsewhere.statistics(),
+        "transfers": cluster.remote_objects.statistics(),
         "lineage": cluster.lineage.statistics(),
-        "successor": "" if gcs is None else gcs.succession.successor.hex(),
+        "successor": "" if gcs is None else gcs.successor_registration.successor.hex(),
         "resources": _resources(node, {}),
     }
 
 
-def _security(cluster: Others) -> dict[str, Any]:
+def _security(cluster: ClusterComponents) -> dict[str, Any]:
     """Return the rejected peers and the version of the key list that rejects them."""
     keys = cluster.keys
     return {
-        "roster_version": None if keys is None else keys.roster.version,
-        "unreadable_keys": cluster.roster.trouble,
-        "refused_connections": dict(cluster.inbox.refused),
-        "refused_bulk_connections": cluster.objects_elsewhere.bulk.refused_connections,
-        "refused_messages": cluster.refused(),
-        "shut_out": cluster.refusals.rows(),
+        "roster_version": None if keys is None else keys.acl.version,
+        "unreadable_keys": cluster.acl_sync.error,
+        "refused_connections": dict(cluster.router.refused),
+        "refused_bulk_connections": cluster.remote_objects.bulk.refused_connections,
+        "refused_messages": cluster.rejected_messages(),
+        "shut_out": cluster.rejections.rows(),
     }
 
 
-def _nodes(node: Parts, arguments: dict[str, Any]) -> list[dict[str, Any]]:
+def _nodes(node: NodeComponents, arguments: dict[str, Any]) -> list[dict[str, Any]]:
     """Return rows for this node, the other nodes and, if "dead" is set, the lost ones."""
-    address = "tcp://127.0.0.1:0" if node.others is None else node.others.inbox.address
-    table = node.scheduler.borrowing.table
+    address = "tcp://127.0.0.1:0" if node.cluster is None else node.cluster.router.address
+    table = node.scheduler.spillback.table
     own = {
         "node": node.process,
         "address": address,
         "hostname": os.uname().nodename,
         "directory": node.directory,
-        "leaving": None if node.others is None else node.others.waits_for(),
+        "leaving": None if node.cluster is None else node.cluster.drain_blockers(),
     }
-    load = node.scheduler.borrowing.report(node.loop.now)
+    load = node.scheduler.spillback.load_report(node.loop.now)
     others = sorted(_other_nodes(node), key=itemgetter("node"))
     # A node that has not reported its resources yet is omitted, because no work can go there.
     known = [(row, table.rows[row["node"]]) for row in others if row["node"] in table.rows]
@@ -191,14 +193,14 @@ def _nodes(node: Parts, arguments: dict[str, Any]) -> list[dict[str, Any]]:
     return [*(_node_row(row, load) for row, load in known), *lost]
 
 
-def _lost_nodes(node: Parts) -> list[dict[str, Any]]:
+def _lost_nodes(node: NodeComponents) -> list[dict[str, Any]]:
     """Return a row for each lost node, newest first."""
-    if node.others is None:
+    if node.cluster is None:
         return []
-    lost = {each.node: each for each in node.others.lost_nodes}
+    lost = {each.node: each for each in node.cluster.lost_nodes}
     return [
         {
-            **_place(each.address),
+            **_address_columns(each.address),
             "NodeID": each.node.hex(),
             "Alive": False,
             "alive": False,
@@ -211,18 +213,18 @@ def _lost_nodes(node: Parts) -> list[dict[str, Any]]:
             "Labels": {},
         }
         for each in reversed(lost.values())
-        if each.node not in node.others.members
+        if each.node not in node.cluster.members
     ]
 
 
-def _place(address: str) -> dict[str, Any]:
+def _address_columns(address: str) -> dict[str, Any]:
     host, _colon, port = address.removeprefix("tcp://").rpartition(":")
     return {"NodeManagerAddress": host.strip("[]"), "NodeManagerPort": int(port or 0)}
 
 
-def _other_nodes(node: Parts) -> list[dict[str, Any]]:
+def _other_nodes(node: NodeComponents) -> list[dict[str, Any]]:
     """Return the id and address of each other node. The load table has its resources."""
-    if node.others is None:
+    if node.cluster is None:
         return []
     return [
         {
@@ -230,16 +232,16 @@ def _other_nodes(node: Parts) -> list[dict[str, Any]]:
             "address": each.address,
             "directory": each.details["directory"],
             "hostname": each.details["hostname"],
-            "leaving": node.others.leaving.get(each.node),
+            "leaving": node.cluster.draining_nodes.get(each.node),
         }
-        for each in node.others.members.nodes
+        for each in node.cluster.members.nodes
     ]
 
 
 def _node_row(row: dict[str, Any], load: NodeLoad) -> dict[str, Any]:
     """Return a node's row with Ray's column names, plus some of zray's own."""
     return {
-        **_place(row["address"]),
+        **_address_columns(row["address"]),
         "NodeID": row["node"].hex(),
         "Alive": load.state != DEAD,
         "alive": load.state != DEAD,
@@ -256,28 +258,31 @@ def _node_row(row: dict[str, Any], load: NodeLoad) -> dict[str, Any]:
     }
 
 
-def _resources(node: Parts, _arguments: dict[str, Any]) -> dict[str, dict[str, float]]:
+def _resources(node: NodeComponents, _arguments: dict[str, Any]) -> dict[str, dict[str, float]]:
     """Return the total and the available resources of the cluster."""
     total, available = Counter(node.resources.total), Counter(node.resources.available)
-    for other in _others(node):
+    for other in _other_loads(node):
         total.update(other.total)
         available.update(other.available)
     return {"total": amounts(total), "available": amounts(available)}
 
 
-def _others(node: Parts) -> list[NodeLoad]:
-    table = node.scheduler.borrowing.table
+def _other_loads(node: NodeComponents) -> list[NodeLoad]:
+    table = node.scheduler.spillback.table
     return [row for node_id, row in table.rows.items() if node_id != table.own]
 
 
-def _totals(node: Parts, _arguments: dict[str, Any]) -> list[dict[str, int]]:
+def _totals(node: NodeComponents, _arguments: dict[str, Any]) -> list[dict[str, int]]:
     """Return the total resources of each node in units, this node first."""
-    return [dict(node.resources.total), *(outside_groups(other.total) for other in _others(node))]
+    return [
+        dict(node.resources.total),
+        *(outside_groups(other.total) for other in _other_loads(node)),
+    ]
 
 
-def _actors(node: Parts, _arguments: dict[str, Any]) -> Steps[list[dict[str, Any]]]:
+def _actors(node: NodeComponents, _arguments: dict[str, Any]) -> Steps[list[dict[str, Any]]]:
     rows = []
-    for at, record in enumerate(node.catalog.actors()):
+    for at, record in enumerate(node.tables.actors()):
         if at % 32 == 31:
             yield
         rows.append(
@@ -297,15 +302,15 @@ def _actors(node: Parts, _arguments: dict[str, Any]) -> Steps[list[dict[str, Any
     return rows
 
 
-def _pid_of_program(node: Parts, record: ActorRecord) -> int:
+def _pid_of_program(node: NodeComponents, record: ActorRecord) -> int:
     """Return the pid of the program that serves an actor, or 0 if it runs in a worker."""
     process = node.processes.by_id.get(record.worker_id)
     return process.pid if process is not None and process.role == "driver" else 0
 
 
-def _workers(node: Parts, _arguments: dict[str, Any]) -> list[dict[str, Any]]:
+def _workers(node: NodeComponents, _arguments: dict[str, Any]) -> list[dict[str, Any]]:
     rows = []
-    grants = node.scheduler.lending.lent
+    grants = node.scheduler.remote_grants.leases
     for worker_id, worker in node.scheduler.workers.items():
         process = node.workers.by_process.get(worker_id)
         rows.append(
@@ -319,13 +324,13 @@ def _workers(node: Parts, _arguments: dict[str, Any]) -> list[dict[str, Any]]:
                 "hosts_actor": not worker.pooled and worker_id not in grants,
                 "job": job_of(worker.env),
                 "node": node_of(worker_id).hex(),
-                "lent_to": grants[worker_id].borrower.hex() if worker_id in grants else "",
+                "lent_to": grants[worker_id].requester.hex() if worker_id in grants else "",
             }
         )
     return rows
 
 
-def _tasks(node: Parts, _arguments: dict[str, Any]) -> list[dict[str, Any]]:
+def _tasks(node: NodeComponents, _arguments: dict[str, Any]) -> list[dict[str, Any]]:
     rows = [_task_row(work, "QUEUED") for work in node.scheduler.queues.all_ranges()]
     for worker_id, worker in node.scheduler.workers.items():
         rows += [
@@ -344,7 +349,7 @@ def _task_row(work: Range, state: str) -> dict[str, Any]:
     }
 
 
-def _objects(node: Parts, arguments: dict[str, Any]) -> list[dict[str, Any]]:
+def _objects(node: NodeComponents, arguments: dict[str, Any]) -> list[dict[str, Any]]:
     entries = islice(node.objects.entries.items(), int(arguments.get("limit", 1000)))
     rows = (object_row(node, *each) for each in entries)
     return [
@@ -359,7 +364,7 @@ def _objects(node: Parts, arguments: dict[str, Any]) -> list[dict[str, Any]]:
     ]
 
 
-def _jobs(node: Parts, _arguments: dict[str, Any]) -> list[dict[str, Any]]:
+def _jobs(node: NodeComponents, _arguments: dict[str, Any]) -> list[dict[str, Any]]:
     return [
         {
             "job_id": job.job_id.hex(),
@@ -369,13 +374,13 @@ def _jobs(node: Parts, _arguments: dict[str, Any]) -> list[dict[str, Any]]:
             "started_at": job.started_at,
             "ended_at": job.ended_at,
         }
-        for job in node.catalog.jobs()
+        for job in node.tables.jobs()
     ]
 
 
-def _missing_actor(node: Parts, arguments: dict[str, Any]) -> str:
+def _missing_actor(node: NodeComponents, arguments: dict[str, Any]) -> str:
     """Explain why get_actor() has found no actor, from the actors that this node has managed."""
-    manager, requested = node.dispatcher, arguments["namespace"]
+    manager, requested = node.actor_manager, arguments["namespace"]
     holders = manager.recent_names.holders(arguments["name"])
     living = [namespace for namespace, actor in holders.items() if actor in manager.actors]
     if living and requested not in holders:
@@ -391,7 +396,7 @@ def _missing_actor(node: Parts, arguments: dict[str, Any]) -> str:
     )
 
 
-_QUESTIONS: dict[str, Callable[[Parts, dict[str, Any]], Any]] = {
+_HANDLERS: dict[str, Callable[[NodeComponents, dict[str, Any]], Any]] = {
     "status": _status,
     "nodes": _nodes,
     "resources": _resources,

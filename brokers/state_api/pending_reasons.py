@@ -12,17 +12,17 @@ from typing import TYPE_CHECKING, Any
 
 from zray.protocol.ids import node_of, object_id
 from zray.protocol.packing import packb
-from zray.protocol.runtime_env import setup_s
+from zray.protocol.runtime_env import setup_timeout_s
 from zray.protocol.units import CPU, RESOURCE_UNITS
 
-from ..resources.bundles import as_asked
-from ..resources.node_selection import shortage
+from ..resources.bundles import without_group
+from ..resources.node_selection import why_infeasible
 from ..scheduling.types import LEASED, Range, WorkerState
-from .interfaces import Parts
+from .interfaces import NodeComponents
 
 if TYPE_CHECKING:
     from ..actor_manager.manager import Actor
-    from ..resources.node_selection import Where
+    from ..resources.node_selection import NodeConstraints
 
 Row = dict[str, Any]
 _HOLDERS_FOLLOWED_MAX = 3
@@ -34,19 +34,22 @@ def row(kind: str, state: str, text: str, **more: Any) -> Row:
     return {"kind": kind, "state": state, "text": text, "next": [], **more}
 
 
-def scheduled(node: Parts, client: bytes, number: int) -> Row | None:
+def scheduled(node: NodeComponents, client: bytes, number: int) -> Row | None:
     """Explain a task that the scheduler has, or return None if it does not have it."""
     scheduler = node.scheduler
     for worker_id, worker in scheduler.workers.items():
         for position, work in enumerate(worker.outstanding):
-            if work.task_class.client == client and _holds(work, number):
+            if work.task_class.client == client and _contains(work, number):
                 return _at_worker(node, worker_id, worker, position, work, number)
-    for queue in (*scheduler.queues.by_shape.values(), *scheduler.queues.parked.values()):
+    for queue in (*scheduler.queues.by_key.values(), *scheduler.queues.parked.values()):
         ahead = 0
         for work in queue:
-            if work.task_class.client == client and _holds(work, number):
+            if work.task_class.client == client and _contains(work, number):
                 ahead += number - work.first - work.low
-                scheduling_key, total = work.shape, sum(each.high - each.low for each in queue)
+                scheduling_key, total = (
+                    work.scheduling_key,
+                    sum(each.high - each.low for each in queue),
+                )
                 reason, next_steps = lacking(node, scheduling_key.amounts, scheduling_key.where)
                 others = f" behind {ahead} of {total} tasks of its kind" if ahead else ""
                 return row(
@@ -62,18 +65,23 @@ def scheduled(node: Parts, client: bytes, number: int) -> Row | None:
     return None
 
 
-def _holds(work: Range, number: int) -> bool:
+def _contains(work: Range, number: int) -> bool:
     return work.low <= number - work.first < work.high
 
 
 def _at_worker(
-    node: Parts, worker_id: bytes, worker: WorkerState, position: int, work: Range, number: int
+    node: NodeComponents,
+    worker_id: bytes,
+    worker: WorkerState,
+    position: int,
+    work: Range,
+    number: int,
 ) -> Row:
     ahead = sum(each.high - each.low for each in list(worker.outstanding)[:position])
     ahead += number - work.first - work.low
     executing_node = node_of(worker_id)
     origin = f", leased from node {executing_node.hex()}" if executing_node != node.process else ""
-    since_s = node.loop.now - worker.reported
+    since_s = node.loop.now - worker.reported_at
     place = f"worker {worker_id.hex()}{origin}"
     text = (
         (f"handed to {place}, behind {ahead} tasks that it has not reported on for {since_s:.1f} s")
@@ -89,33 +97,36 @@ def _at_worker(
     )
 
 
-def for_lease(node: Parts, client: bytes, name: str) -> Row:
+def for_lease(node: NodeComponents, client: bytes, name: str) -> Row:
     """Explain a task whose caller is waiting for a worker lease."""
     reason = "the node is about to answer"
     next_steps: list[list[bytes]] = []
     for task_class in node.scheduler.leases.waiting:
         if task_class.client == client:
-            scheduling_key = task_class.shape
+            scheduling_key = task_class.scheduling_key
             reason, next_steps = lacking(node, scheduling_key.amounts, scheduling_key.where)
     text = f"its caller waits for a worker that it may call directly: {reason}"
     return row("task", "PENDING_NODE_ASSIGNMENT", text, name=name, next=next_steps)
 
 
-def actor(node: Parts, waiting: Actor, state: str) -> Row:
+def actor(node: NodeComponents, waiting: Actor, state: str) -> Row:
     """Explain an actor that has no worker."""
     scheduler = node.scheduler
     reason = "its worker is about to be started"
     next_steps: list[list[bytes]] = []
-    parked = scheduler.books.parked_claims.get(waiting.actor)
-    for position, request in enumerate(scheduler.claims if parked is None else [parked]):
+    parked = scheduler.state.parked_requests.get(waiting.actor)
+    for position, request in enumerate(scheduler.worker_requests if parked is None else [parked]):
         if request.actor == waiting.actor:
             needs = dict(request.placement)
             for name, units in request.resources.items():
                 needs[name] = max(units, needs.get(name, 0))
             reason, next_steps = lacking(node, needs, request.where)
             if position:
-                reason = f"number {position + 1} of {len(scheduler.claims)} in the queue: {reason}"
-    if waiting.actor in node.dispatcher.hosts.waiting:
+                reason = (
+                    f"number {position + 1} of {len(scheduler.worker_requests)} in the"
+                    f" queue: {reason}"
+                )
+    if waiting.actor in node.actor_manager.shared_workers.waiting:
         reason = "a shared worker is about to be started"
     name = waiting.details["class"]
     return row("actor", state, f"it has no worker yet: {reason}", name=name, next=next_steps)
@@ -124,40 +135,42 @@ def actor(node: Parts, waiting: Actor, state: str) -> Row:
 # -- missing resources ---------------------------------------------------------------------------
 
 
-def lacking(node: Parts, needs: Mapping[str, int], where: Where) -> tuple[str, list[list[bytes]]]:
+def lacking(
+    node: NodeComponents, needs: Mapping[str, int], where: NodeConstraints
+) -> tuple[str, list[list[bytes]]]:
     """Return why work that needs these units cannot start, and the targets to explain next."""
-    spillback = node.scheduler.borrowing
+    spillback = node.scheduler.spillback
     if where.group:
         unplaced = _unplaced_group(node, where.group)
         if unplaced is not None:
             return unplaced
-    infeasible = shortage(where.request(needs), spillback.table)
+    infeasible = why_infeasible(where.request(needs), spillback.table)
     if infeasible:
         return f"no node can ever run it in the current cluster: {infeasible}", []
-    if not node.scheduler.places.may_run_here(where, needs):
-        remote, next_steps = _elsewhere(node, needs, where)
+    if not node.scheduler.feasibility.may_run_here(where, needs):
+        remote, next_steps = _remote_options(node, needs, where)
         requested = " and ".join(
-            f"{_amount(units)} {name}" for name, units in as_asked(needs).items()
+            f"{_amount(units)} {name}" for name, units in without_group(needs).items()
         )
         return f"it needs {requested or 'a node'} on another node; {remote}", next_steps
     if node.resources.fits(needs):
-        return _no_process(node), []
-    local, next_steps = _short_here(node, needs)
+        return _startup_reason(node), []
+    local, next_steps = _local_shortage(node, needs)
     if spillback.table.has_others():
-        remote, others = _elsewhere(node, needs, where)
+        remote, others = _remote_options(node, needs, where)
         return f"{local}; {remote}", [*next_steps, *others]
     return local, next_steps
 
 
-def here(node: Parts, needs: Mapping[str, int]) -> Row:
+def at_this_node(node: NodeComponents, needs: Mapping[str, int]) -> Row:
     """Explain why this node has not granted a worker with these units."""
     if node.resources.fits(needs):
-        return row("node", "ROOM", f"what it needs is free here, {_no_process(node)}")
-    text, next_steps = _short_here(node, needs)
+        return row("node", "ROOM", f"what it needs is free here, {_startup_reason(node)}")
+    text, next_steps = _local_shortage(node, needs)
     return row("node", "FULL", text, next=next_steps)
 
 
-def _unplaced_group(node: Parts, group: bytes) -> tuple[str, list[list[bytes]]] | None:
+def _unplaced_group(node: NodeComponents, group: bytes) -> tuple[str, list[list[bytes]]] | None:
     """Explain work whose placement group is not placed yet, or return None if it is."""
     rows = node.placement_groups.rows([group])
     if not rows:
@@ -177,16 +190,18 @@ def _unplaced_group(node: Parts, group: bytes) -> tuple[str, list[list[bytes]]] 
     return f"{name}: there is no room yet for {len(bundles)} of {total} bundles{held}", next_steps
 
 
-def _short_here(node: Parts, needs: Mapping[str, int]) -> tuple[str, list[list[bytes]]]:
+def _local_shortage(
+    node: NodeComponents, needs: Mapping[str, int]
+) -> tuple[str, list[list[bytes]]]:
     """Describe the resources that this node lacks, and their holders."""
     free, total = node.resources.offered, node.resources.offered_total
-    requested = as_asked(needs)
+    requested = without_group(needs)
     short = {name: units for name, units in needs.items() if units > free.get(name, 0)} or needs
     amounts = [
         f"{_amount(units)} {plain} of which {_amount(max(0, free.get(name, 0)))} of"
         f" {_amount(total.get(name, 0))} are free"
         for name, units in short.items()
-        for plain in as_asked({name: units})
+        for plain in without_group({name: units})
     ]
     holders, next_steps = _holders(node, list(short))
     described = " and ".join(
@@ -199,11 +214,11 @@ def _amount(units: int) -> str:
     return f"{units / RESOURCE_UNITS:g}"
 
 
-def _elsewhere(
-    node: Parts, needs: Mapping[str, int], where: Where
+def _remote_options(
+    node: NodeComponents, needs: Mapping[str, int], where: NodeConstraints
 ) -> tuple[str, list[list[bytes]]]:
     """Describe the other nodes that could run the work. Full ones are explained next."""
-    spillback = node.scheduler.borrowing
+    spillback = node.scheduler.spillback
     request = where.request(needs)
     table = spillback.table
     able = [
@@ -223,7 +238,7 @@ def _elsewhere(
     return f"no room at node {able[0].hex()}{more}, which could run it", next_steps
 
 
-def _no_process(node: Parts) -> str:
+def _startup_reason(node: NodeComponents) -> str:
     scheduler = node.scheduler
     if scheduler.failed_starts:
         return (
@@ -231,7 +246,7 @@ def _no_process(node: Parts) -> str:
             " `zray-node logs --node`"
         )
     starting = sum(scheduler.forking.values())
-    if any(setup_s(dict(env)) for env in scheduler.forking):
+    if any(setup_timeout_s(dict(env)) for env in scheduler.forking):
         return (
             f"{starting} workers are being started; they first install the packages of a"
             " runtime_env"
@@ -241,7 +256,7 @@ def _no_process(node: Parts) -> str:
     return "what it needs is free: it begins in a moment"
 
 
-def _holders(node: Parts, short: list[str]) -> tuple[str, list[list[bytes]]]:
+def _holders(node: NodeComponents, short: list[str]) -> tuple[str, list[list[bytes]]]:
     """Describe the holders of these resources, and return them with the blocked ones first."""
     names: Counter[str] = Counter()
     blocked: list[list[bytes]] = []
@@ -265,16 +280,16 @@ def _holders(node: Parts, short: list[str]) -> tuple[str, list[list[bytes]]]:
     return f"held by {described}{more}", [*blocked, *others][:_HOLDERS_FOLLOWED_MAX]
 
 
-def reserving_groups(node: Parts, names: list[str]) -> int:
+def reserving_groups(node: NodeComponents, names: list[str]) -> int:
     """Return how many placement groups have reserved some of these resources at this node."""
     bundles = node.placement_groups.reservations.bundles.values()
     return len({each.group for each in bundles if any(map(each.grant.amounts.get, names))})
 
 
-def _holder_name(node: Parts, worker_id: bytes, worker: WorkerState) -> str:
-    remote_lease = node.scheduler.lending.lent.get(worker_id)
+def _holder_name(node: NodeComponents, worker_id: bytes, worker: WorkerState) -> str:
+    remote_lease = node.scheduler.remote_grants.leases.get(worker_id)
     if remote_lease is not None:
-        return f"a worker leased to node {remote_lease.borrower.hex()}"
+        return f"a worker leased to node {remote_lease.requester.hex()}"
     process = node.workers.by_process.get(worker_id)
     name = process.label if process is not None and process.label else "a worker"
     if worker.state == LEASED:

@@ -14,39 +14,39 @@ from zray.errors import RemoteProtocolError
 from zray.protocol import messages
 from zray.protocol.ids import OBJECT_ID_BYTES
 from zray.protocol.limits import (
-    EVENTS_ANSWER_S,
-    LIFELINE_BACKLOG_BYTES_MAX,
+    CONTROL_BACKLOG_BYTES_MAX,
+    EVENTS_REPLY_S,
     PROCESS_STATE_S,
     QUERIES_MAX,
 )
 
 from ..processes.loop import Loop
 from ..processes.registry import Process, Processes
-from ..processes.sender import Post
-from .scatter_gather import Gathered, Gatherings
+from ..processes.sender import ProcessSender
+from .scatter_gather import GatherResult, ScatterGather
 
-Answers = Callable[[dict[bytes, Mapping[str, Any]], dict[bytes, str]], None]
+StatesCallback = Callable[[dict[bytes, Mapping[str, Any]], dict[bytes, str]], None]
 """A callback that is called once, with the state of each process and the reasons for the
 missing."""
 _DIED = "it has died"
 
 
-class ProcessQuestions:
+class ProcessQueries:
     """The queries of one node to its own processes."""
 
-    def __init__(self, processes: Processes, sender: Post, loop: Loop) -> None:
+    def __init__(self, processes: Processes, sender: ProcessSender, loop: Loop) -> None:
         self._processes = processes
-        self._post = sender
+        self._sender = sender
         self._loop = loop
-        self._gatherings = Gatherings(
-            answer_s=PROCESS_STATE_S, timeout_s=PROCESS_STATE_S, open_max=4 * QUERIES_MAX
+        self._scatter_gather = ScatterGather(
+            reply_s=PROCESS_STATE_S, timeout_s=PROCESS_STATE_S, open_max=4 * QUERIES_MAX
         )
-        self._answers: dict[int, Answers] = {}
+        self._callbacks: dict[int, StatesCallback] = {}
 
     def __bool__(self) -> bool:
-        return bool(self._gatherings)
+        return bool(self._scatter_gather)
 
-    def ask_all(self, callback: Answers) -> None:
+    def query_all(self, callback: StatesCallback) -> None:
         """Query every driver and worker. One that exits meanwhile is not reported as missing.
 
         Raises:
@@ -57,46 +57,54 @@ class ProcessQuestions:
         def on_states(states: dict[bytes, Mapping[str, Any]], missing: dict[bytes, str]) -> None:
             callback(states, {each: reason for each, reason in missing.items() if reason != _DIED})
 
-        self.ask([each.identity for each in processes if each.role != "observer"], None, on_states)
+        self.query(
+            [each.process_id for each in processes if each.role != "observer"], None, on_states
+        )
 
-    def ask(self, processes: Iterable[bytes], about: bytes | None, callback: Answers) -> None:
+    def query(
+        self, processes: Iterable[bytes], about: bytes | None, callback: StatesCallback
+    ) -> None:
         """Query some processes, optionally ``about`` one object (zray/client/debug_state.py).
 
         Raises:
             ClusterError: too many queries are in progress.
         """
         sources = list(processes)
-        number = self._gatherings.begin(sources, rows_max=len(sources), now=self._loop.now)
-        self._answers[number] = callback
+        number = self._scatter_gather.start(sources, rows_max=len(sources), now=self._loop.now)
+        self._callbacks[number] = callback
         for process_id in sources:
             process = self._processes.by_id.get(process_id)
             if process is None or process.role == "observer":
-                self._gatherings.failed(number, process_id, "it does not exist (any more)")
-            elif process.lifeline.outbound_bytes > LIFELINE_BACKLOG_BYTES_MAX:
-                self._gatherings.failed(number, process_id, "it is not reading its control channel")
+                self._scatter_gather.failed(number, process_id, "it does not exist (any more)")
+            elif process.control_channel.outbound_bytes > CONTROL_BACKLOG_BYTES_MAX:
+                self._scatter_gather.failed(
+                    number, process_id, "it is not reading its control channel"
+                )
             else:
-                self._post.tell(process_id, messages.STATE_WANTED, number, about)
+                self._sender.notify(process_id, messages.STATE_REQUEST, number, about)
 
-    def ask_events(self, then: Callable[[], None]) -> None:
+    def request_events(self, then: Callable[[], None]) -> None:
         """Ask the workers for their events, and call ``then`` on completion or timeout.
 
         Raises:
             ClusterError: too many queries are in progress.
         """
         processes = self._processes.by_id.values()
-        workers = [each.identity for each in processes if each.role == "worker"]
-        number = self._gatherings.begin(
-            workers, rows_max=len(workers), now=self._loop.now, answer_s=EVENTS_ANSWER_S
+        workers = [each.process_id for each in processes if each.role == "worker"]
+        number = self._scatter_gather.start(
+            workers, rows_max=len(workers), now=self._loop.now, reply_s=EVENTS_REPLY_S
         )
-        self._answers[number] = lambda _states, _missing: then()
+        self._callbacks[number] = lambda _states, _missing: then()
         for process_id in workers:
-            self._post.tell(process_id, messages.EVENTS_WANTED, number)
+            self._sender.notify(process_id, messages.EVENTS_REQUEST, number)
 
-    def sent_events(self, worker: Process, number: int) -> None:
+    def on_events_sent(self, worker: Process, number: int) -> None:
         """Record that a worker has sent the last EVENTS message for a request."""
-        self._gatherings.took(number, worker.identity, [{}], more=False, now=self._loop.now)
+        self._scatter_gather.add_page(
+            number, worker.process_id, [{}], more=False, now=self._loop.now
+        )
 
-    def answered(self, process: Process, number: int, state: dict[str, Any]) -> None:
+    def on_state(self, process: Process, number: int, state: dict[str, Any]) -> None:
         """Handle STATE.
 
         Raises:
@@ -104,89 +112,94 @@ class ProcessQuestions:
         """
         error = state.get("error")
         if error is not None:
-            self._gatherings.failed(
-                number, process.identity, f"it could not report its state: {error}"
+            self._scatter_gather.failed(
+                number, process.process_id, f"it could not report its state: {error}"
             )
             return
         check_state(state)
         now = self._loop.now
-        self._gatherings.took(number, process.identity, [state], more=False, now=now)
+        self._scatter_gather.add_page(number, process.process_id, [state], more=False, now=now)
 
-    def process_left(self, process_id: bytes) -> None:
+    def process_died(self, process_id: bytes) -> None:
         """Stop waiting for a process that has exited."""
-        self._gatherings.source_lost(process_id, _DIED)
+        self._scatter_gather.source_lost(process_id, _DIED)
 
-    def settle(self, now: float) -> None:
+    def tick(self, now: float) -> None:
         """Apply timeouts and complete the finished queries."""
-        self._gatherings.tick(now)
-        while self._gatherings.commands:
-            commands, self._gatherings.commands = self._gatherings.commands, []
+        self._scatter_gather.tick(now)
+        while self._scatter_gather.commands:
+            commands, self._scatter_gather.commands = self._scatter_gather.commands, []
             for command in commands:
-                if isinstance(command, Gathered):
+                if isinstance(command, GatherResult):
                     states = {source: rows[0] for source, rows in command.rows.items()}
-                    self._answers.pop(command.number)(states, command.missing)
+                    self._callbacks.pop(command.number)(states, command.missing)
 
 
 def check_state(state: dict[str, Any]) -> None:
     """Raise RemoteProtocolError if a process's state report is malformed."""
     is_valid = (
-        _rows(state.get("running", []), direct=bool, name=str)
-        and _rows(state.get("queued", []), name=str)
-        and _rows(state.get("held", []), name=str)
-        and _rows(state.get("unsent", []), name=str)
-        and _ids(state.get("unread", []))
-        and _threads(state.get("threads", []))
-        and _ids(state.get("awaited", []))
-        and _about(state.get("about", {}))
+        _are_rows(state.get("running", []), direct=bool, name=str)
+        and _are_rows(state.get("queued", []), name=str)
+        and _are_rows(state.get("held", []), name=str)
+        and _are_rows(state.get("unsent", []), name=str)
+        and _are_ids(state.get("unread", []))
+        and _are_threads(state.get("threads", []))
+        and _are_ids(state.get("awaited", []))
+        and _is_about(state.get("about", {}))
         and type(state.get("queued_count", 0)) is int
     )
     if not is_valid:
         raise RemoteProtocolError("STATE with malformed rows")
 
 
-def _rows(rows: Any, **fields: type) -> bool:
+def _are_rows(rows: Any, **fields: type) -> bool:
     return isinstance(rows, list) and all(
         isinstance(row, dict)
         and _is_id(row.get("task"))
         and (row.get("actor") == b"" or _is_id(row.get("actor")))
         and all(type(row.get(name)) is kind for name, kind in fields.items())
         and type(row.get("count", 1)) is int
-        and _where(row)
+        and _has_valid_wait(row)
         for row in rows
     )
 
 
-def _threads(rows: Any) -> bool:
+def _are_threads(rows: Any) -> bool:
     return isinstance(rows, list) and all(
-        isinstance(row, dict) and type(row.get("name")) is str and _where(row) for row in rows
+        isinstance(row, dict) and type(row.get("name")) is str and _has_valid_wait(row)
+        for row in rows
     )
 
 
-def _where(row: dict[str, Any]) -> bool:
-    return _ids(row.get("waits_for", [])) and _texts(row.get("stack", [])) and _since(row)
+def _has_valid_wait(row: dict[str, Any]) -> bool:
+    return (
+        _are_ids(row.get("waits_for", []))
+        and _are_texts(row.get("stack", []))
+        and _has_valid_since(row)
+    )
 
 
-def _since(row: dict[str, Any]) -> bool:
+def _has_valid_since(row: dict[str, Any]) -> bool:
     since = row.get("since_s")
     return since is None or isinstance(since, int | float)
 
 
-def _about(about: Any) -> bool:
+def _is_about(about: Any) -> bool:
     return (
         isinstance(about, dict)
-        and _ids(about.get("waits_for", []))
-        and _since(about)
+        and _are_ids(about.get("waits_for", []))
+        and _has_valid_since(about)
         and all(type(about.get(name, "")) is str for name in ("state", "name", "how"))
         and all(type(about.get(name, b"")) is bytes for name in ("worker", "actor"))
         and all(type(about.get(name, 0)) is int for name in ("ahead", "first"))
     )
 
 
-def _ids(values: Any) -> bool:
+def _are_ids(values: Any) -> bool:
     return isinstance(values, list) and all(map(_is_id, values))
 
 
-def _texts(values: Any) -> bool:
+def _are_texts(values: Any) -> bool:
     return isinstance(values, list) and all(type(value) is str for value in values)
 
 

@@ -28,14 +28,14 @@ from ..processes.jobs import JOB_VARIABLE, job_of
 from ..resources.bundles import outside_groups
 from ..resources.load_table import ALIVE, NodeLoad
 from . import task_rows, usage
-from .filters import Wanted
+from .filters import StateQuery
 from .incremental import Steps, in_steps
-from .interfaces import Others, Parts
-from .task_rows import Block, Said
+from .interfaces import ClusterComponents, NodeComponents
+from .task_rows import Block, ProcessStates
 
 if TYPE_CHECKING:
     from ..actor_manager.manager import Actor
-    from ..objects.types import Entry
+    from ..objects.types import ObjectEntry
 
 _ACTOR_STATES = {
     "PENDING": "PENDING_CREATION",
@@ -51,43 +51,45 @@ _RECORD_STATES = {
 }
 
 
-_TOGETHER = 64
+_STEP_ROWS = 64
 """The number of rows that are processed in one step."""
 
 
-def select(node: Parts, query: Wanted, states: Said) -> Steps[list[dict[str, Any]]]:
+def select(
+    node: NodeComponents, query: StateQuery, states: ProcessStates
+) -> Steps[list[dict[str, Any]]]:
     """Return this node's rows for a query, with one row beyond the limit if there are more.
 
     Args:
         states: the state that each of the node's processes has reported.
     """
-    key = query.of.key
+    key = query.table.key
     rows: list[dict[str, Any]] = []
     seen: set[str] = set()
-    for at, block in enumerate(_BLOCKS[query.of.name](node, query, states)):
-        if block is None or at % _TOGETHER == _TOGETHER - 1:
+    for at, block in enumerate(_BLOCKS[query.table.name](node, query, states)):
+        if block is None or at % _STEP_ROWS == _STEP_ROWS - 1:
             yield
-        if block is None or not query.admits(block.row, without=key if block.client else ""):
+        if block is None or not query.matches(block.row, without=key if block.client else ""):
             continue
         for number, row in enumerate(_rows_of(block, query)):
-            if number % _TOGETHER == _TOGETHER - 1:
+            if number % _STEP_ROWS == _STEP_ROWS - 1:
                 yield
             row_key = row[key] if key else ""
             if row_key in seen:
                 continue  # A retry, or a task that both a worker and its node report.
             if key:
                 seen.add(row_key)
-            rows.append(query.shown(row))
+            rows.append(query.project(row))
             if len(rows) > query.limit:
                 return rows
     return rows
 
 
-def _rows_of(block: Block, query: Wanted) -> Iterator[dict[str, Any]]:
+def _rows_of(block: Block, query: StateQuery) -> Iterator[dict[str, Any]]:
     if not block.client:
         yield block.row
         return
-    key = query.of.key
+    key = query.table.key
     numbers: range | list[int] = range(block.number, block.number + block.count)
     required_id = query.value_of(key)
     if required_id is not None:
@@ -96,7 +98,7 @@ def _rows_of(block: Block, query: Wanted) -> Iterator[dict[str, Any]]:
         if number in block.without:
             continue
         row = {**block.row, key: object_id(block.client, number).hex()}
-        if not query.has_filter(key) or query.admits(row):
+        if not query.has_filter(key) or query.matches(row):
             yield row
 
 
@@ -111,18 +113,18 @@ def _number_in(text: Any, block: Block) -> list[int]:
     return [number_of(task_id)]
 
 
-def count(node: Parts, query: Wanted, states: Said) -> Steps[list[list[Any]]]:
+def count(node: NodeComponents, query: StateQuery, states: ProcessStates) -> Steps[list[list[Any]]]:
     """Return [values of the grouping columns, count, since, id] for each group of a summary.
 
     The last two describe the group's longest-running or longest-waiting task, if that is known.
     """
     groups: dict[tuple[str, ...], list[Any]] = {}
-    columns = query.of.counted_by
+    columns = query.table.counted_by
     query.is_count = True
-    for at, block in enumerate(_BLOCKS[query.of.name](node, query, states)):
-        if block is None or at % _TOGETHER == _TOGETHER - 1:
+    for at, block in enumerate(_BLOCKS[query.table.name](node, query, states)):
+        if block is None or at % _STEP_ROWS == _STEP_ROWS - 1:
             yield
-        if block is not None and query.admits(block.row):
+        if block is not None and query.matches(block.row):
             size = block.count - len(block.without) if block.client else block.row.get("count", 1)
             if size:
                 group = tuple(str(block.row[column]) for column in columns)
@@ -146,21 +148,21 @@ def _id_of(block: Block) -> str:
 # -- actors ----------------------------------------------------------------------------------------
 
 
-def _actors(node: Parts, query: Wanted, _states: Said) -> Iterator[Block]:
-    for actor in list(node.dispatcher.actors.values()):
+def _actors(node: NodeComponents, query: StateQuery, _states: ProcessStates) -> Iterator[Block]:
+    for actor in list(node.actor_manager.actors.values()):
         yield Block(_actor_row(node, actor))
-    if not query.asks_for("state", "DEAD"):
+    if not query.may_match("state", "DEAD"):
         return
-    for record in node.catalog.actors():
+    for record in node.tables.actors():
         if record.state == "dead":
-            death = node.dispatcher.dead.get(record.actor_id)
+            death = node.actor_manager.dead.get(record.actor_id)
             served = None if death is None else death.is_served
             yield Block(record_row(record, is_served=served))
 
 
-def _actor_row(node: Parts, actor: Actor) -> dict[str, Any]:
+def _actor_row(node: NodeComponents, actor: Actor) -> dict[str, Any]:
     worker = actor.worker
-    process = None if worker is None else node.post.process_of(worker)
+    process = None if worker is None else node.sender.process_of(worker)
     spec = actor.details
     lacks_arguments = actor.arguments is None
     return {
@@ -206,7 +208,9 @@ def record_row(record: ActorRecord, *, is_served: bool | None = None) -> dict[st
 # -- objects ---------------------------------------------------------------------------------------
 
 
-def _objects(node: Parts, query: Wanted, _states: Said) -> Iterator[Block | None]:
+def _objects(
+    node: NodeComponents, query: StateQuery, _states: ProcessStates
+) -> Iterator[Block | None]:
     if query.largest:
         yield from _largest_objects(node, query)
         return
@@ -218,7 +222,7 @@ def _objects(node: Parts, query: Wanted, _states: Said) -> Iterator[Block | None
                 yield Block(object_row(node, entry_id, entry))
 
 
-def _largest_objects(node: Parts, query: Wanted) -> Iterator[Block | None]:
+def _largest_objects(node: NodeComponents, query: StateQuery) -> Iterator[Block | None]:
     """Yield the largest objects that match the filters, largest first."""
     entries = node.objects.entries
     largest: list[tuple[int, ObjectId]] = []
@@ -227,9 +231,9 @@ def _largest_objects(node: Parts, query: Wanted) -> Iterator[Block | None]:
         entry = entries.get(entry_id)
         if entry is None or entry.is_actor:
             return False
-        return not query.filters or query.admits(object_row(node, entry_id, entry))
+        return not query.filters or query.matches(object_row(node, entry_id, entry))
 
-    for part in in_steps(list(entries), _TOGETHER if query.filters else 1000):
+    for part in in_steps(list(entries), _STEP_ROWS if query.filters else 1000):
         sizes = [(entries[each].nbytes, each) for each in part if is_selected(each)]
         largest = nlargest(query.limit + 1, [*largest, *sizes])
         yield None
@@ -239,7 +243,7 @@ def _largest_objects(node: Parts, query: Wanted) -> Iterator[Block | None]:
             yield Block(object_row(node, entry_id, entry))
 
 
-def object_row(node: Parts, object_id: ObjectId, entry: Entry) -> dict[str, Any]:
+def object_row(node: NodeComponents, object_id: ObjectId, entry: ObjectEntry) -> dict[str, Any]:
     """Return the row for an entry of the object directory."""
     state = (
         "IN_MEMORY"
@@ -247,7 +251,7 @@ def object_row(node: Parts, object_id: ObjectId, entry: Entry) -> dict[str, Any]
         else "ON_DISK"
         if entry.file is not None
         else "ELSEWHERE"
-        if entry.places
+        if entry.locations
         else "INLINE"
         if entry.outcome is not None
         else "PENDING"
@@ -260,22 +264,22 @@ def object_row(node: Parts, object_id: ObjectId, entry: Entry) -> dict[str, Any]
         "owner_id": owner_of(object_id).hex(),
         "holders": {holder.hex(): units for holder, units in entry.holders.items()},
         "pinned_by": [process.hex() for process in entry.pinned],
-        "places": [place.hex() for place in entry.places],
+        "places": [place.hex() for place in entry.locations],
     }
 
 
 # -- nodes, jobs, workers --------------------------------------------------------------------------
 
 
-def _nodes(node: Parts, _query: Wanted, _states: Said) -> Iterator[Block]:
+def _nodes(node: NodeComponents, _query: StateQuery, _states: ProcessStates) -> Iterator[Block]:
     yield Block(own_node_row(node))
 
 
-def own_node_row(node: Parts) -> dict[str, Any]:
+def own_node_row(node: NodeComponents) -> dict[str, Any]:
     """Return this node's row."""
-    load = node.scheduler.borrowing.report(node.loop.now)
-    cluster = node.others
-    address = "" if cluster is None else cluster.inbox.address
+    load = node.scheduler.spillback.load_report(node.loop.now)
+    cluster = node.cluster
+    address = "" if cluster is None else cluster.router.address
     return node_row(
         node.process,
         address,
@@ -288,26 +292,26 @@ def own_node_row(node: Parts) -> dict[str, Any]:
         directory=node.directory,
         pid=os.getpid(),
         start_time_ms=int(node.started_at * 1000),
-        **usage.of_machine(),
-        bulk_address="" if cluster is None else cluster.objects_elsewhere.address,
+        **usage.host_usage(),
+        bulk_address="" if cluster is None else cluster.remote_objects.address,
         versions=installed(),
     )
 
 
-def _is_head(cluster: Others | None) -> bool:
+def _is_head(cluster: ClusterComponents | None) -> bool:
     """Return whether this node has the GCS leader or is not in a cluster."""
     gcs = None if cluster is None else cluster.gcs()
-    return cluster is None or (gcs is not None and gcs.whereabouts.is_here)
+    return cluster is None or (gcs is not None and gcs.leader_tracker.is_leader_local)
 
 
-def silent_node_row(node: Parts, silent: NodeId, reason: str) -> dict[str, Any]:
+def silent_node_row(node: NodeComponents, silent: NodeId, reason: str) -> dict[str, Any]:
     """Return the row of a node that did not reply, from this node's knowledge of it."""
-    member = None if node.others is None else node.others.members.get(silent)
+    member = None if node.cluster is None else node.cluster.members.get(silent)
     address = "" if member is None else member.address
     return node_row(
         silent,
         address,
-        node.scheduler.borrowing.table.rows.get(silent),
+        node.scheduler.spillback.table.rows.get(silent),
         state="SILENT",
         state_message=reason,
         node_ip=host_of(address) if address else "",
@@ -347,8 +351,8 @@ def amounts(units: Mapping[str, int]) -> dict[str, float]:
     return {name: each / RESOURCE_UNITS for name, each in outside_groups(units).items()}
 
 
-def _jobs(node: Parts, _query: Wanted, _states: Said) -> Iterator[Block]:
-    for job in node.catalog.jobs():
+def _jobs(node: NodeComponents, _query: StateQuery, _states: ProcessStates) -> Iterator[Block]:
+    for job in node.tables.jobs():
         yield Block(job_row(job))
 
 
@@ -367,10 +371,10 @@ def job_row(job: Any) -> dict[str, Any]:
     }
 
 
-def _workers(node: Parts, _query: Wanted, _states: Said) -> Iterator[Block]:
-    grants = node.scheduler.lending.lent
+def _workers(node: NodeComponents, _query: StateQuery, _states: ProcessStates) -> Iterator[Block]:
+    grants = node.scheduler.remote_grants.leases
     for worker_id, worker in list(node.scheduler.workers.items()):
-        if worker.lender is not None:
+        if worker.grantor is not None:
             continue
         process = node.workers.by_process.get(worker_id)
         yield Block(
@@ -382,14 +386,14 @@ def _workers(node: Parts, _query: Wanted, _states: Said) -> Iterator[Block]:
                 "node_id": node.process.hex(),
                 "job_id": job_of(worker.env),
                 "outstanding_tasks": sum(work.high - work.low for work in worker.outstanding),
-                "lent_to": grants[worker_id].borrower.hex() if worker_id in grants else "",
-                **usage.of_process(process.pid if process else 0),
+                "lent_to": grants[worker_id].requester.hex() if worker_id in grants else "",
+                **usage.process_usage(process.pid if process else 0),
             }
         )
 
 
-def _functions(node: Parts, _query: Wanted, _states: Said) -> Iterator[Block]:
-    for (name, is_method), sums in list(node.catalog.sums.by_name.items()):
+def _functions(node: NodeComponents, _query: StateQuery, _states: ProcessStates) -> Iterator[Block]:
+    for (name, is_method), sums in list(node.tables.function_stats.by_name.items()):
         yield Block(
             {
                 "name": name,
@@ -401,8 +405,8 @@ def _functions(node: Parts, _query: Wanted, _states: Said) -> Iterator[Block]:
         )
 
 
-def _errors(node: Parts, _query: Wanted, _states: Said) -> Iterator[Block]:
-    for each in reversed(list(node.catalog.failures.by_kind.values())):
+def _errors(node: NodeComponents, _query: StateQuery, _states: ProcessStates) -> Iterator[Block]:
+    for each in reversed(list(node.tables.failures.by_kind.values())):
         yield Block(
             {
                 "kind": each.kind,
@@ -421,7 +425,7 @@ def _errors(node: Parts, _query: Wanted, _states: Said) -> Iterator[Block]:
         )
 
 
-def _groups(node: Parts, _query: Wanted, _states: Said) -> Iterator[Block]:
+def _groups(node: NodeComponents, _query: StateQuery, _states: ProcessStates) -> Iterator[Block]:
     for group in node.placement_groups.rows():
         yield Block(
             {
@@ -439,7 +443,9 @@ def _groups(node: Parts, _query: Wanted, _states: Said) -> Iterator[Block]:
         )
 
 
-_BLOCKS: dict[str, Callable[[Parts, Wanted, Said], Iterator[Block | None]]] = {
+_BLOCKS: dict[
+    str, Callable[[NodeComponents, StateQuery, ProcessStates], Iterator[Block | None]]
+] = {
     "tasks": task_rows.blocks,
     "actors": _actors,
     "objects": _objects,

@@ -11,21 +11,21 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from zray._records import define
-from zray.protocol.ids import OBJECT_ID_BYTES, is_guest, node_of, number_of, owner_of
+from zray.protocol.ids import OBJECT_ID_BYTES, is_external_process, node_of, number_of, owner_of
 from zray.protocol.units import RESOURCE_UNITS
 
 from ..processes.jobs import job_of
-from ..resources.bundles import as_asked
+from ..resources.bundles import without_group
 from ..scheduling.types import Range
 from ..telemetry.events import SchedulingEvent
-from .filters import Wanted
+from .filters import StateQuery
 from .incremental import Steps
-from .interfaces import Parts
+from .interfaces import NodeComponents
 
 EVENTS_SCANNED_MAX = 20_000
 """The number of events that a query for tasks scans. More would stall the node."""
 
-Said = Mapping[bytes, Mapping[str, Any]]
+ProcessStates = Mapping[bytes, Mapping[str, Any]]
 """The state that each process has reported (zray/client/debug_state.py)."""
 
 _NO_NUMBERS: frozenset[int] = frozenset()
@@ -52,15 +52,17 @@ class Block:
     without: frozenset[int] = _NO_NUMBERS
 
 
-def blocks(node: Parts, query: Wanted, states: Said) -> Iterator[Block | None]:
+def blocks(
+    node: NodeComponents, query: StateQuery, states: ProcessStates
+) -> Iterator[Block | None]:
     """Yield the pending and running tasks, then the finished ones. None is a pause point."""
     yield from _scheduled(node, states)
-    yield from _said(node, states)
-    if query.asks_for("state", "FINISHED") or query.asks_for("state", "FAILED"):
+    yield from _reported(node, states)
+    if query.may_match("state", "FINISHED") or query.may_match("state", "FAILED"):
         if query.is_count and all(column in _SUMMED for column, _operator, _value in query.filters):
-            yield from _sums(node)
+            yield from _totals(node)
         else:
-            yield from _ended(node)
+            yield from _finished(node)
 
 
 def _row(name: str, state: str, kind: str, client: bytes, **more: Any) -> dict[str, Any]:
@@ -88,10 +90,10 @@ def _row(name: str, state: str, kind: str, client: bytes, **more: Any) -> dict[s
 # -- tasks that the scheduler has ----------------------------------------------------------------
 
 
-def _scheduled(node: Parts, states: Said) -> Iterator[Block | None]:
+def _scheduled(node: NodeComponents, states: ProcessStates) -> Iterator[Block | None]:
     scheduler = node.scheduler
     for process_id, worker in list(scheduler.workers.items()):
-        process = node.post.process_of(process_id)
+        process = node.sender.process_of(process_id)
         location = {
             "node_id": node_of(process_id).hex(),
             "worker_id": process_id.hex(),
@@ -102,11 +104,13 @@ def _scheduled(node: Parts, states: Said) -> Iterator[Block | None]:
             waiting = {**location, "since_ms": _waits_since(node, work)}
             if position == 0:
                 # A remote worker reports to its own node, so estimate the start time here.
-                reported = {"since_s": node.loop.now - worker.reported if worker.reported else None}
+                reported = {
+                    "since_s": node.loop.now - worker.reported_at if worker.reported_at else None
+                }
                 running = {
                     **location,
                     **_since(reported),
-                    **_began(states.get(process_id, {}), work),
+                    **_start_time(states.get(process_id, {}), work),
                 }
                 yield from _of_range(work, low, low + 1, "RUNNING", running)
                 low += 1
@@ -118,11 +122,11 @@ def _scheduled(node: Parts, states: Said) -> Iterator[Block | None]:
         yield from _of_range(work, work.low, work.high, "PENDING_NODE_ASSIGNMENT", waiting)
 
 
-def _waits_since(node: Parts, work: Range) -> int | None:
-    return _ago(node.loop.now - work.since) if work.since else None
+def _waits_since(node: NodeComponents, work: Range) -> int | None:
+    return _ago(node.loop.now - work.submitted_at) if work.submitted_at else None
 
 
-def _began(state: Mapping[str, Any], work: Range) -> dict[str, Any]:
+def _start_time(state: Mapping[str, Any], work: Range) -> dict[str, Any]:
     """Return the start time of the range's running task, if the worker has reported it."""
     for run in state.get("running", ()):
         number = number_of(run["task"]) - work.first
@@ -152,8 +156,11 @@ def _of_range(
     work: Range, low: int, high: int, state: str, columns: dict[str, Any]
 ) -> Iterator[Block]:
     client = work.task_class.client
-    needs = {name: units / RESOURCE_UNITS for name, units in as_asked(work.shape.amounts).items()}
-    job = job_of(work.shape.env)
+    needs = {
+        name: units / RESOURCE_UNITS
+        for name, units in without_group(work.scheduling_key.amounts).items()
+    }
+    job = job_of(work.scheduling_key.env)
     for name, items in work.by_name(range(low, high)):
         row = _row(
             name, state, "NORMAL_TASK", client, job_id=job, required_resources=needs, **columns
@@ -164,7 +171,7 @@ def _of_range(
 # -- tasks that processes report -----------------------------------------------------------------
 
 
-def _said(node: Parts, states: Said) -> Iterator[Block]:
+def _reported(node: NodeComponents, states: ProcessStates) -> Iterator[Block]:
     for process_id, state in states.items():
         process = node.processes.by_id.get(process_id)
         if process is None:
@@ -192,10 +199,10 @@ def _of_run(run: Mapping[str, Any], state: str, columns: dict[str, Any]) -> Bloc
         run["name"], state, kind, owner_of(run["task"]), count=run.get("count", 1), **columns
     )
     row["actor_id"] = run["actor"].hex()
-    return _whole(row, run["task"])
+    return _single_task(row, run["task"])
 
 
-def _whole(row: dict[str, Any], task: bytes) -> Block:
+def _single_task(row: dict[str, Any], task: bytes) -> Block:
     row["task_id"] = task.hex()
     return Block(row)
 
@@ -203,12 +210,12 @@ def _whole(row: dict[str, Any], task: bytes) -> Block:
 # -- finished tasks ------------------------------------------------------------------------------
 
 
-def _ended(node: Parts) -> Iterator[Block | None]:
+def _finished(node: NodeComponents) -> Iterator[Block | None]:
     """Yield the finished tasks, newest first, so a task_failed precedes its task_executed."""
     failed: dict[bytes, set[int]] = {}
     left = EVENTS_SCANNED_MAX
-    for first, _at, packed in node.catalog.events.packed():
-        for event in reversed(node.catalog.events.opened(first, packed)):
+    for first, _at, packed in node.tables.events.packed():
+        for event in reversed(node.tables.events.parse_batch(first, packed)):
             left -= 1
             if event.kind == "task_failed" and _is_id(event.fields.get("task")):
                 task = event.fields["task"]
@@ -223,7 +230,7 @@ def _ended(node: Parts) -> Iterator[Block | None]:
         yield None
 
 
-def _failed(node: Parts, function: str, task: bytes, at_s: float) -> Block:
+def _failed(node: NodeComponents, function: str, task: bytes, at_s: float) -> Block:
     row = _row(
         function,
         "FAILED",
@@ -233,24 +240,24 @@ def _failed(node: Parts, function: str, task: bytes, at_s: float) -> Block:
         node_id=node.process.hex(),
         job_id=_job_of(node, owner_of(task)),
     )
-    return _whole(row, task)
+    return _single_task(row, task)
 
 
-def _sums(node: Parts) -> Iterator[Block | None]:
+def _totals(node: NodeComponents) -> Iterator[Block | None]:
     """Yield the totals of each function, which are exact even if events were dropped."""
-    for (name, is_method), sums in list(node.catalog.sums.by_name.items()):
+    for (name, is_method), sums in list(node.tables.function_stats.by_name.items()):
         kind = "ACTOR_TASK" if is_method else "NORMAL_TASK"
         for state, count in (("FINISHED", sums.ran - sums.failed), ("FAILED", sums.failed)):
             if count:
                 yield Block(_row(name, state, kind, b"", count=count))
 
 
-def _job_of(node: Parts, client: bytes) -> str:
+def _job_of(node: NodeComponents, client: bytes) -> str:
     """Return the job of a submitter, or "" if it was a worker that has exited."""
     process = node.processes.by_id.get(client)
     if process is not None:
         return node.job_of(process)
-    return client.hex() if is_guest(client) else ""
+    return client.hex() if is_external_process(client) else ""
 
 
 def _executed(kind: str, fields: dict[str, Any], failed: dict[bytes, set[int]]) -> Block:
@@ -273,15 +280,15 @@ def _executed(kind: str, fields: dict[str, Any], failed: dict[bytes, set[int]]) 
     )
     if is_call:
         row["count"] = count
-        return _whole(row, task)
+        return _single_task(row, task)
     return Block(row, client, first, count, without)
 
 
-def newest_events(node: Parts, limit: int) -> Steps[list[list[SchedulingEvent]]]:
+def newest_events(node: NodeComponents, limit: int) -> Steps[list[list[SchedulingEvent]]]:
     """Return the newest event batches, newest first. Each batch is in chronological order."""
     batches: list[list[SchedulingEvent]] = []
-    for first, _at, packed in node.catalog.events.packed():
-        batches.append(node.catalog.events.opened(first, packed))
+    for first, _at, packed in node.tables.events.packed():
+        batches.append(node.tables.events.parse_batch(first, packed))
         limit -= len(batches[-1])
         if limit <= 0:
             break
@@ -308,11 +315,13 @@ def is_span(fields: dict[str, Any]) -> bool:
     )
 
 
-def events(node: Parts, query: Wanted, _states: Said) -> Iterator[Block | None]:
+def events(
+    node: NodeComponents, query: StateQuery, _states: ProcessStates
+) -> Iterator[Block | None]:
     """Yield the newest events, newest first. None is a pause point."""
     left = EVENTS_SCANNED_MAX if query.filters else query.limit + 1
-    for first, _at, packed in node.catalog.events.packed():
-        for event in reversed(node.catalog.events.opened(first, packed)):
+    for first, _at, packed in node.tables.events.packed():
+        for event in reversed(node.tables.events.parse_batch(first, packed)):
             fields = {
                 name: value.hex() if isinstance(value, bytes) else value
                 for name, value in event.fields.items()

@@ -20,7 +20,7 @@ UNKNOWN: dict[str, Any] = {
 """The columns for a host whose usage is unknown."""
 
 
-def of_process(pid: int) -> dict[str, Any]:
+def process_usage(pid: int) -> dict[str, Any]:
     """Return the CPU time and the private memory of a process. Unknown values are None."""
     try:
         with open(f"/proc/{pid}/stat", "rb") as stat, open(f"/proc/{pid}/statm", "rb") as statm:
@@ -35,7 +35,7 @@ def of_process(pid: int) -> dict[str, Any]:
     }
 
 
-def of_machine() -> dict[str, Any]:
+def host_usage() -> dict[str, Any]:
     """Return the CPU time and memory use of the whole host."""
     try:
         with open("/proc/stat", "rb") as stat:

@@ -14,7 +14,7 @@ from zray.protocol.ids import NodeId
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class WaitTarget:
     """An item to explain.
 
     Args:
@@ -24,84 +24,86 @@ class Place:
     """
 
     node: NodeId
-    identity: bytes
+    target_id: bytes
     about: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
+class ExplainStep:
     """Ask a node for the explanation of a step."""
 
     step: int
-    place: Place
+    target: WaitTarget
 
 
 @dataclass(slots=True)
 class _Step:
-    place: Place
+    target: WaitTarget
     parent: int
     depth: int
-    found: dict[str, Any] | None = None
+    explanation: dict[str, Any] | None = None
     children: list[int] = field(default_factory=list)
 
 
-class WhyWalk:
+class WaitGraphWalk:
     """The state of one `why` query.
 
     Args:
         steps_max: the maximum number of explanations to request.
     """
 
-    def __init__(self, target: Place, *, steps_max: int) -> None:
-        self.commands: list[Look] = []
+    def __init__(self, target: WaitTarget, *, steps_max: int) -> None:
+        self.commands: list[ExplainStep] = []
         self._steps_max = steps_max
         self._steps: list[_Step] = []
         self._seen: dict[tuple[bytes, bytes], int] = {}
         self._open = 0
-        self._looks = 0
+        self._requested = 0
         self._add(target, -1)
 
     @property
-    def is_over(self) -> bool:
+    def is_complete(self) -> bool:
         """Return whether no explanation is outstanding."""
         return self._open == 0
 
-    def took(self, number: int, explanation: dict[str, Any], next_steps: list[Place]) -> None:
+    def explained(
+        self, number: int, explanation: dict[str, Any], next_steps: list[WaitTarget]
+    ) -> None:
         """Record the explanation of a step, and add the items that it waits for."""
         step = self._steps[number]
-        if step.found is not None:
+        if step.explanation is not None:
             return
-        step.found = explanation
+        step.explanation = explanation
         self._open -= 1
         for target in next_steps:
             self._add(target, number)
 
     def failed(self, number: int, reason: str) -> None:
         """Record that a step could not be explained."""
-        self.took(number, {"state": "UNEXPLAINED", "text": reason}, [])
+        self.explained(number, {"state": "UNEXPLAINED", "text": reason}, [])
 
-    def _add(self, target: Place, parent: int) -> None:
+    def _add(self, target: WaitTarget, parent: int) -> None:
         depth = self._steps[parent].depth + 1 if parent >= 0 else 0
         step = _Step(target, parent, depth)
         number = len(self._steps)
-        before = self._seen.get((target.identity, target.about))
+        before = self._seen.get((target.target_id, target.about))
         if before is not None:
-            step.found = self._again(before, parent)
-        elif self._looks >= self._steps_max:
-            step.found = {
+            step.explanation = self._revisit(before, parent)
+        elif self._requested >= self._steps_max:
+            step.explanation = {
                 "state": "CUT",
                 "text": "the step limit was reached: ask about this one to see more",
             }
         else:
-            self._seen[target.identity, target.about] = number
-            self._looks += 1
+            self._seen[target.target_id, target.about] = number
+            self._requested += 1
             self._open += 1
-            self.commands.append(Look(number, target))
+            self.commands.append(ExplainStep(number, target))
         self._steps.append(step)
         if parent >= 0:
             self._steps[parent].children.append(number)
 
-    def _again(self, before: int, parent: int) -> dict[str, Any]:
+    def _revisit(self, before: int, parent: int) -> dict[str, Any]:
         above = parent
         while above >= 0:
             if above == before:
@@ -119,9 +121,9 @@ class WhyWalk:
             rows.append(
                 {
                     "depth": step.depth,
-                    "id": step.place.identity.hex(),
-                    "node_id": step.place.node.hex(),
-                    **(step.found or {"state": "UNEXPLAINED", "text": "no node has replied"}),
+                    "id": step.target.target_id.hex(),
+                    "node_id": step.target.node.hex(),
+                    **(step.explanation or {"state": "UNEXPLAINED", "text": "no node has replied"}),
                 }
             )
             waiting.extend(reversed(step.children))
@@ -129,8 +131,8 @@ class WhyWalk:
 
     def check(self) -> None:
         """Raise AssertionError if an invariant is violated."""
-        assert self._open == sum(step.found is None for step in self._steps)
-        assert self._looks <= self._steps_max
+        assert self._open == sum(step.explanation is None for step in self._steps)
+        assert self._requested <= self._steps_max
         for number, step in enumerate(self._steps):
             assert step.parent < number
             assert all(self._steps[child].parent == number for child in step.children)

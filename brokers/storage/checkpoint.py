@@ -19,7 +19,7 @@ from pathlib import Path
 
 import lmdb
 
-from zray.host.fsync import sync_folder
+from zray.host.fsync import sync_directory
 
 _COPY = "synced"
 _HEAD = struct.Struct("=II")
@@ -28,7 +28,7 @@ _HEAD = struct.Struct("=II")
 _MAGIC = struct.pack("=I", 0xBEEFC0DE)
 _MAGIC_AT = 16
 _LAST_PAGE_AT = 136
-_STATE_AT = 144
+_TXN_ID_AT = 144
 _U64 = struct.Struct("=Q")
 _STEP_BYTES = 1 << 20
 
@@ -38,10 +38,10 @@ class Checkpoint:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._kept: lmdb.Transaction[bytes] | None = None
-        self._next: lmdb.Transaction[bytes] | None = None
+        self._saved_reader: lmdb.Transaction[bytes] | None = None
+        self._pending_reader: lmdb.Transaction[bytes] | None = None
         self._copy = b""
-        self.is_doubtful = False
+        self.has_failed_sync = False
         """Whether a sync has failed. The kernel may then treat pages as clean that never reached
         the disk."""
 
@@ -50,7 +50,7 @@ class Checkpoint:
         """Whether there is a saved state for restore()."""
         return (self._path / _COPY).exists()
 
-    def forget(self) -> None:
+    def delete(self) -> None:
         """Delete the saved state."""
         (self._path / _COPY).unlink(missing_ok=True)
 
@@ -60,26 +60,26 @@ class Checkpoint:
         Raises:
             lmdb.Error, OSError: the state can't be pinned. The previous checkpoint stays valid.
         """
-        self._drop_next()
+        self._drop_pending()
         page_bytes = environment.stat()["psize"]
         # The write transaction blocks other commits, so the steps below all see the same state.
         writer = environment.begin(write=True)
         try:
             state = environment.begin()
-            if self.is_doubtful:
-                _write_again(self._path / "data.mdb")
-                self.is_doubtful = False
-            page = _page_of(self._path / "data.mdb", state.id(), page_bytes)
+            if self.has_failed_sync:
+                _dirty_all_pages(self._path / "data.mdb")
+                self.has_failed_sync = False
+            page = _read_meta_page(self._path / "data.mdb", state.id(), page_bytes)
         finally:
             writer.abort()
-        if self._kept is not None and self._kept.id() == state.id():
+        if self._saved_reader is not None and self._saved_reader.id() == state.id():
             state.abort()
             return False
-        self._next = state
+        self._pending_reader = state
         self._copy = _HEAD.pack(zlib.crc32(page), page_bytes) + page
         return True
 
-    def keep(self) -> None:
+    def save(self) -> None:
         """Make the state that begin() pinned the checkpoint. The caller must have synced it.
 
         Raises:
@@ -94,10 +94,14 @@ class Checkpoint:
         finally:
             os.close(descriptor)
         temporary.replace(self._path / _COPY)
-        sync_folder(self._path)
-        if self._kept is None:  # The directory itself may be new.
-            sync_folder(self._path.parent)
-        previous, self._kept, self._next = self._kept, self._next, None
+        sync_directory(self._path)
+        if self._saved_reader is None:  # The directory itself may be new.
+            sync_directory(self._path.parent)
+        previous, self._saved_reader, self._pending_reader = (
+            self._saved_reader,
+            self._pending_reader,
+            None,
+        )
         if previous is not None:
             previous.abort()
 
@@ -121,31 +125,31 @@ class Checkpoint:
             return False
         return True
 
-    def _drop_next(self) -> None:
-        if self._next is not None:
-            self._next.abort()
-            self._next = None
+    def _drop_pending(self) -> None:
+        if self._pending_reader is not None:
+            self._pending_reader.abort()
+            self._pending_reader = None
 
     def close(self) -> None:
         """Release the pinned states before LMDB closes. The saved meta page stays."""
-        self._drop_next()
-        if self._kept is not None:
-            self._kept.abort()
-            self._kept = None
+        self._drop_pending()
+        if self._saved_reader is not None:
+            self._saved_reader.abort()
+            self._saved_reader = None
 
 
-def _page_of(path: Path, txn_id: int, page_bytes: int) -> bytes:
+def _read_meta_page(path: Path, txn_id: int, page_bytes: int) -> bytes:
     """Return the meta page of the state with this transaction id."""
     with path.open("rb") as file:
         for _ in range(2):
             page = file.read(page_bytes)
             has_magic = page[_MAGIC_AT : _MAGIC_AT + len(_MAGIC)] == _MAGIC
-            if has_magic and _U64.unpack_from(page, _STATE_AT)[0] == txn_id:
+            if has_magic and _U64.unpack_from(page, _TXN_ID_AT)[0] == txn_id:
                 return page
     raise OSError(f"{path} has no meta page for transaction {txn_id}")
 
 
-def _write_again(path: Path) -> None:
+def _dirty_all_pages(path: Path) -> None:
     """Rewrite every page, so that the next sync writes it. The file must have no other writer."""
     with path.open("r+b", buffering=0) as file:
         offset = 0

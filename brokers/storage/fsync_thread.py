@@ -7,10 +7,10 @@ from collections.abc import Callable
 
 from zray.errors import GcsError
 
-_PATIENCE_S = 3.0
+_JOIN_TIMEOUT_S = 3.0
 
 
-class Syncing:
+class FsyncThread:
     """Calls sync functions periodically. It logs each failure once, and the recovery from it.
 
     Args:
@@ -21,13 +21,13 @@ class Syncing:
     def __init__(self, *syncs: Callable[[], None], every_s: float = 1.0) -> None:
         self._syncs = syncs
         self._every_s = every_s
-        self._ended = threading.Event()
+        self._stopped = threading.Event()
         self._failing: dict[Callable[[], None], str] = {}
         self._thread = threading.Thread(target=self._run, name="gcs-sync", daemon=True)
         self._thread.start()
 
     def _run(self) -> None:
-        while not self._ended.wait(self._every_s):
+        while not self._stopped.wait(self._every_s):
             for sync in self._syncs:
                 try:
                     sync()
@@ -53,6 +53,6 @@ class Syncing:
 
     def close(self) -> bool:
         """Stop the thread. Return False if it hangs in the disk; its files must then stay open."""
-        self._ended.set()
-        self._thread.join(_PATIENCE_S)
+        self._stopped.set()
+        self._thread.join(_JOIN_TIMEOUT_S)
         return not self._thread.is_alive()

@@ -22,7 +22,7 @@ import lmdb
 from zray._records import define, frozen
 from zray.errors import GcsError, GcsUnavailableError
 
-from .lmdb_env import DirectoryLock, Durability, LmdbEnvironment, translated
+from .lmdb_env import DirectoryLock, Durability, LmdbEnvironment, translate_error
 from .recovery import set_aside
 
 # A blob is this header (the crc32 of the rest, the number of records), the length of each record,
@@ -33,7 +33,7 @@ _PAGE_BYTES = 4096
 
 
 @frozen
-class LedgerStatistics:
+class LineageLogStatistics:
     """The counters of a lineage log. Sizes are in bytes.
 
     `first_position` is the oldest retained record. `dropped_records` counts the records lost to the
@@ -90,7 +90,7 @@ def unpack_blob(blob: bytes) -> list[bytes] | None:
     return [blob[start : start + length] for start, length in zip(starts, lengths, strict=False)]
 
 
-class Ledger:
+class LineageLog:
     """An append-only log of records with a size limit.
 
     Args:
@@ -140,7 +140,7 @@ class Ledger:
         self._dropped_segments = 0
         self._dropped_records = 0
         self._damaged: set[int] = set()
-        self._begins_segment = False
+        self._needs_new_segment = False
         """Whether positions were skipped, so that the next write must start a new segment."""
         self._segments: list[_Segment] = []
         self._queue_lock = threading.Lock()
@@ -208,10 +208,14 @@ class Ledger:
     def _write(self, records: list[bytes]) -> int:
         """Commit as many of the records as fit into the segment, and return their number."""
         segment = self._segments[-1] if self._segments else None
-        if segment is None or segment.stored_bytes >= self._segment_bytes or self._begins_segment:
+        if (
+            segment is None
+            or segment.stored_bytes >= self._segment_bytes
+            or self._needs_new_segment
+        ):
             segment = self._open_segment(self._flushed)
             self._segments.append(segment)
-            self._begins_segment = False
+            self._needs_new_segment = False
         written, stored_bytes = 0, segment.stored_bytes
         try:
             with segment.environment.environment().begin(write=True) as txn:
@@ -225,7 +229,7 @@ class Ledger:
                     # LMDB allocates whole pages for a blob and its 16-byte header.
                     stored_bytes += -(-(len(blob) + 16) // _PAGE_BYTES) * _PAGE_BYTES
         except lmdb.Error as error:
-            raise translated(error, segment.environment.path) from error
+            raise translate_error(error, segment.environment.path) from error
         # The limit applies to the file's size: LMDB's own pages are a third of a small segment.
         segment.stored_bytes = (segment.environment.path / "data.mdb").stat().st_size
         return written
@@ -296,7 +300,7 @@ class Ledger:
                 position = max(position, first + self._BLOB_RECORDS_MAX)
                 continue
             segment.stored_bytes = (path / "data.mdb").stat().st_size
-            end = self._end_of(segment)
+            end = self._truncate_damaged_tail(segment)
             if end == first and index + 1 < len(paths):
                 # The segment is empty, because the process was killed while deleting it.
                 self._remove(segment)
@@ -305,7 +309,7 @@ class Ledger:
             position = max(position, end)
         return position
 
-    def _end_of(self, segment: _Segment) -> int:
+    def _truncate_damaged_tail(self, segment: _Segment) -> int:
         """Truncate damaged blobs from a segment's end, and return the next free position."""
         end = segment.first
         try:
@@ -322,7 +326,7 @@ class Ledger:
                     # the maximum.
                     end = max(end, first + self._BLOB_RECORDS_MAX)
         except lmdb.Error as error:
-            raise translated(error, segment.environment.path) from error
+            raise translate_error(error, segment.environment.path) from error
         return end
 
     # ------------------------------------------------------------------------------------ reading
@@ -352,7 +356,7 @@ class Ledger:
         """
         return self._read_blobs(position, floor=True)
 
-    def blobs_behind(self, position: int) -> list[tuple[int, bytes]]:
+    def blobs_from(self, position: int) -> list[tuple[int, bytes]]:
         """Like read_blobs(), but return only blobs that start at or after this position."""
         return self._read_blobs(position, floor=False)
 
@@ -362,7 +366,7 @@ class Ledger:
         return self._segments[0].first if self._segments else self._flushed
 
     @property
-    def cut_position(self) -> int:
+    def eviction_position(self) -> int:
         """The position below which records will soon be dropped, or 0 if two more segments fit."""
         segments, stored_bytes = self._segments, sum(each.stored_bytes for each in self._segments)
         is_near = len(segments) > 1 and stored_bytes + 2 * self._segment_bytes > self._max_bytes
@@ -384,7 +388,7 @@ class Ledger:
         with self._disk_lock, self._queue_lock:
             if position > self._next:
                 self._next = self._flushed = position
-                self._begins_segment = True
+                self._needs_new_segment = True
 
     def read(self, position: int) -> bytes | None:
         """Return one record, or None if it was dropped, is damaged or was never written."""
@@ -425,7 +429,7 @@ class Ledger:
                     size += len(blob)
                     is_positioned = cursor.next()
         except lmdb.Error as error:
-            raise translated(error, segment.environment.path) from error
+            raise translate_error(error, segment.environment.path) from error
         return blobs
 
     # -- maintenance -----------------------------------------------------------------------------
@@ -437,9 +441,9 @@ class Ledger:
             for environment in environments:
                 environment.sync()
 
-    def statistics(self) -> LedgerStatistics:
+    def statistics(self) -> LineageLogStatistics:
         with self._disk_lock, self._queue_lock:
-            return LedgerStatistics(
+            return LineageLogStatistics(
                 first_position=self.first_position,
                 next_position=self._next,
                 pending_records=len(self._pending),

@@ -20,7 +20,7 @@ from typing import Literal
 import lmdb
 
 from zray.errors import ForkedProcessError, GcsError, GcsUnavailableError
-from zray.host.fsync import sync_folder
+from zray.host.fsync import sync_directory
 from zray.host.resources import mappable_bytes
 
 from .checkpoint import Checkpoint
@@ -42,18 +42,18 @@ _LOCK_FILE_BYTES = 8192
 """The size of LMDB's lock.mdb, which has 126 reader slots."""
 
 _UNSYNCED = "unsynced"
-LOG_FOLDER = _UNSYNCED
+WAL_DIRECTORY = _UNSYNCED
 """The directory of the write-ahead log. It deliberately has the name of the marker file: an older
 release without a log finds a directory there and refuses to open the store, instead of losing the
 logged changes."""
 
-_DISTRUSTED = "damaged"
+_DAMAGE_MARKER = "damaged"
 """The marker file that tells the next process about corruption that was found at run time."""
 
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
-_DAMAGED = (
+_CORRUPTION_ERRORS = (
     lmdb.CorruptedError,
     lmdb.InvalidError,
     lmdb.PageNotFoundError,
@@ -61,15 +61,15 @@ _DAMAGED = (
 )
 
 
-def translated(error: lmdb.Error, path: Path) -> GcsError:
+def translate_error(error: lmdb.Error, path: Path) -> GcsError:
     """Convert an LMDB error into a zray error that says what to do."""
     if isinstance(error, lmdb.MapFullError):
         return GcsUnavailableError(
             f"{path} has reached its map size; nothing of the last change was written. Delete "
             "what is not needed, or open it with more map_bytes"
         )
-    if isinstance(error, _DAMAGED):
-        return damaged(path, str(error))
+    if isinstance(error, _CORRUPTION_ERRORS):
+        return damaged_error(path, str(error))
     if isinstance(error, lmdb.PanicError):
         return GcsUnavailableError(
             f"{path} refuses everything since a write to it failed; make room on the disk and "
@@ -91,7 +91,7 @@ def translated(error: lmdb.Error, path: Path) -> GcsError:
     return GcsError(f"{path}: {error}")
 
 
-def damaged(path: Path, reason: str) -> DamagedError:
+def damaged_error(path: Path, reason: str) -> DamagedError:
     """Return the error for a directory whose content can't be trusted."""
     return DamagedError(
         f"{path} is damaged ({reason}). Start again: the directory is then set aside under another "
@@ -198,14 +198,14 @@ class LmdbEnvironment:
         """Whether a failed write has made LMDB refuse every operation until reopen()."""
         try:
             path.mkdir(mode=0o700, exist_ok=True)
-            if (path / _DISTRUSTED).exists():
-                raise damaged(path, (path / _DISTRUSTED).read_text())
-            if (path / LOG_FOLDER).is_dir() and not has_log:
+            if (path / _DAMAGE_MARKER).exists():
+                raise damaged_error(path, (path / _DAMAGE_MARKER).read_text())
+            if (path / WAL_DIRECTORY).is_dir() and not has_log:
                 raise GcsUnavailableError(
                     f"the last changes of {path} are in its log alone: open it with "
                     "durability='disk' and close it first"
                 )
-            self._return_after_power_loss()
+            self._recover_from_power_loss()
             self._env = self._open()
             self.closed = False
             if durability == "process":
@@ -213,8 +213,8 @@ class LmdbEnvironment:
                 self._renew_checkpoint()
             elif durability == "disk":
                 # Commits are durable only if the directory entry is, and it may be new or renamed.
-                sync_folder(path)
-                sync_folder(path.parent)
+                sync_directory(path)
+                sync_directory(path.parent)
         except BaseException as error:
             if self._owns_lock:
                 self._lock.close()
@@ -231,13 +231,15 @@ class LmdbEnvironment:
         temporary.write_text(_boot_id())
         temporary.replace(self.path / _UNSYNCED)
 
-    def _return_after_power_loss(self) -> None:
+    def _recover_from_power_loss(self) -> None:
         """Roll back to the checkpoint after a power loss, whose damage LMDB might not detect."""
         marker = self.path / _UNSYNCED
         if not marker.is_file() or marker.read_text() == _boot_id():
             return
         if not self._checkpoint.restore():
-            raise damaged(self.path, "the machine went down before its last changes were on disk")
+            raise damaged_error(
+                self.path, "the machine went down before its last changes were on disk"
+            )
         print(
             (
                 f"{self.path} was rolled back to its checkpoint from up to a second before the"
@@ -253,7 +255,7 @@ class LmdbEnvironment:
         try:
             self.checkpoint()
         except GcsUnavailableError as error:
-            self._checkpoint.forget()
+            self._checkpoint.delete()
             print(f"{self.path} would not survive a power loss now: {error}", flush=True)
 
     def _reserve_lock_file(self) -> None:
@@ -282,27 +284,27 @@ class LmdbEnvironment:
                 lib_version=0,
             )
         except lmdb.Error as error:
-            raise translated(error, self.path) from error
+            raise translate_error(error, self.path) from error
         file_bytes = (self.path / "data.mdb").stat().st_size
         if file_bytes < (env.info()["last_pgno"] + 1) * env.stat()["psize"]:
             # Reading past the end of the file through the map would raise SIGBUS.
             env.close()
-            raise damaged(self.path, f"its file was cut to {file_bytes} bytes")
+            raise damaged_error(self.path, f"its file was cut to {file_bytes} bytes")
         env.reader_check()
         return env
 
     def failure(self, error: lmdb.Error) -> GcsError:
         """Translate an LMDB error, and record whether the environment is stuck or damaged."""
         self.is_stuck = self.is_stuck or isinstance(error, lmdb.PanicError)
-        if isinstance(error, _DAMAGED):
-            return self.distrusted(str(error))
-        return translated(error, self.path)
+        if isinstance(error, _CORRUPTION_ERRORS):
+            return self.mark_damaged(str(error))
+        return translate_error(error, self.path)
 
-    def distrusted(self, reason: str) -> DamagedError:
+    def mark_damaged(self, reason: str) -> DamagedError:
         """Mark the directory as damaged for the next process, and return the error to raise."""
         with contextlib.suppress(OSError):  # Without the marker, the damage is detected again.
-            (self.path / _DISTRUSTED).write_text(reason)
-        return damaged(self.path, reason)
+            (self.path / _DAMAGE_MARKER).write_text(reason)
+        return damaged_error(self.path, reason)
 
     def reopen(self) -> None:
         """Reopen the files, which makes LMDB usable again after a failed write.
@@ -373,9 +375,9 @@ class LmdbEnvironment:
         try:
             if self._checkpoint.begin(environment):
                 environment.sync(True)
-                self._checkpoint.keep()
+                self._checkpoint.save()
         except lmdb.Error as error:
-            self._checkpoint.is_doubtful = True
+            self._checkpoint.has_failed_sync = True
             raise self.failure(error) from error
         except OSError as error:
             raise GcsUnavailableError(f"{self.path} can't be synced to disk: {error}") from error

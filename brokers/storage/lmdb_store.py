@@ -19,8 +19,8 @@ import lmdb
 
 from zray.errors import GcsError, InternalError
 
-from .lmdb_env import MAP_BYTES, Durability, LmdbEnvironment, translated
-from .store import Change, Entry, Row, Snapshot
+from .lmdb_env import MAP_BYTES, Durability, LmdbEnvironment, translate_error
+from .store import Change, Entry, Row, ScanResult
 from .watch_history import History, HistoryWatch
 
 # The header of a stored entry: the create revision, the modify revision, a reserved 0, and the
@@ -31,10 +31,10 @@ _U64 = struct.Struct(">Q")
 
 _REVISION = b"revision"
 _INDEX = b"log"
-_PLACE = b"voter"
+_LOG_METADATA = b"voter"
 
 
-def _stored(created: int, modified: int, value: bytes) -> bytes:
+def _encode_entry(created: int, modified: int, value: bytes) -> bytes:
     """Serialize an entry for LMDB."""
     fields = HEAD_FIELDS.pack(created, modified, 0)
     checksum = zlib.crc32(value, zlib.crc32(fields))
@@ -175,10 +175,10 @@ class LmdbStore:
         self._meta = self._table("_meta")
         try:
             with self._directory.environment().begin() as txn:
-                self._revision: int = self._number(txn, _REVISION)
-                self.index: int = self._number(txn, _INDEX)
+                self._revision: int = self._read_counter(txn, _REVISION)
+                self.index: int = self._read_counter(txn, _INDEX)
                 """The index of the last log entry in these tables, or 0 if they have no log."""
-                self.place: bytes = txn.get(_PLACE, b"", db=self._meta)
+                self.log_metadata: bytes = txn.get(_LOG_METADATA, b"", db=self._meta)
                 """The opaque metadata that was stored with `index`."""
         except lmdb.Error as error:
             raise self._directory.failure(error) from error
@@ -195,7 +195,7 @@ class LmdbStore:
     # ------------------------------------------------------------------------------------ commits
 
     def commit(
-        self, changes: Sequence[Change], *, index: int | None = None, place: bytes = b""
+        self, changes: Sequence[Change], *, index: int | None = None, log_metadata: bytes = b""
     ) -> None:
         """Commit changes atomically; see Writable.commit.
 
@@ -219,7 +219,7 @@ class LmdbStore:
                     rows = tables[table] = {}
                     self._table(table)
                 # Only the last change of each key has to be written.
-                rows[key] = None if value is None else _stored(created, revision, value)
+                rows[key] = None if value is None else _encode_entry(created, revision, value)
             try:
                 with self.around_commit, self._directory.environment().begin(write=True) as txn:
                     for table, rows in tables.items():
@@ -228,23 +228,25 @@ class LmdbStore:
                         txn.put(_REVISION, _U64.pack(changes[-1].revision), db=self._meta)
                     if index is not None:
                         txn.put(_INDEX, _U64.pack(index), db=self._meta)
-                        txn.put(_PLACE, place, db=self._meta)
+                        txn.put(_LOG_METADATA, log_metadata, db=self._meta)
             except lmdb.Error as error:
                 raise self._directory.failure(error) from error
             if index is not None:
-                self.index, self.place = index, place
+                self.index, self.log_metadata = index, log_metadata
             self._commits += 1
             if not changes:
                 return
             self._revision = changes[-1].revision
             self._history.extend(changes)
 
-    def replace(self, rows: Iterable[Row], revision: int, *, index: int, place: bytes) -> None:
+    def replace(
+        self, rows: Iterable[Row], revision: int, *, index: int, log_metadata: bytes
+    ) -> None:
         """Replace all rows, `revision`, `index` and `log_metadata` in one transaction."""
         with self._exclusive():
             tables: dict[str, list[tuple[bytes, bytes]]] = {}
             for table, key, entry in rows:
-                stored = _stored(entry.create_revision, entry.modify_revision, entry.value)
+                stored = _encode_entry(entry.create_revision, entry.modify_revision, entry.value)
                 tables.setdefault(table, []).append((key, stored))
             for table in tables:
                 self._table(table)
@@ -258,11 +260,11 @@ class LmdbStore:
                             cursor.putmulti(sorted(tables.get(table, ())))
                     txn.put(_REVISION, _U64.pack(revision), db=self._meta)
                     txn.put(_INDEX, _U64.pack(index), db=self._meta)
-                    txn.put(_PLACE, place, db=self._meta)
+                    txn.put(_LOG_METADATA, log_metadata, db=self._meta)
             except lmdb.Error as error:
                 raise self._directory.failure(error) from error
-            self.index, self.place, self._revision = index, place, revision
-            self._history.restart(revision)
+            self.index, self.log_metadata, self._revision = index, log_metadata, revision
+            self._history.reset(revision)
 
     def _exclusive(self) -> threading.Lock:
         """Return the lock, for use in a with statement.
@@ -295,14 +297,14 @@ class LmdbStore:
 
     def scan(
         self, table: str, prefix: bytes = b"", limit: int | None = None, *, after: bytes = b""
-    ) -> Snapshot:
+    ) -> ScanResult:
         environment = self._directory.environment()
         database = self._tables.get(table)
         if database is None:
-            return Snapshot(self._revision, ())
+            return ScanResult(self._revision, ())
         try:
             with environment.begin() as txn:
-                revision = self._number(txn, _REVISION)
+                revision = self._read_counter(txn, _REVISION)
                 return self._scan(txn, database, table, _Range(prefix, after, limit), revision)
         except lmdb.Error as error:
             raise self._directory.failure(error) from error
@@ -314,20 +316,20 @@ class LmdbStore:
         table: str,
         selection: _Range,
         revision: int,
-    ) -> Snapshot:
+    ) -> ScanResult:
         entries: list[tuple[bytes, Entry]] = []
         cursor = txn.cursor(database)
         # Appending a zero byte to `after` gives the smallest key that is greater than it.
         start = max(selection.prefix, selection.after + b"\0" if selection.after else b"")
         if not (cursor.set_range(start) if start else cursor.first()):
-            return Snapshot(revision, ())
+            return ScanResult(revision, ())
         for key, stored in cursor:
             if not key.startswith(selection.prefix):
                 break
             if selection.limit is not None and len(entries) >= selection.limit:
-                return Snapshot(revision, tuple(entries), more=True)
+                return ScanResult(revision, tuple(entries), more=True)
             entries.append((key, self._decode(stored, table, key)))
-        return Snapshot(revision, tuple(entries))
+        return ScanResult(revision, tuple(entries))
 
     def _decode(self, stored: bytes, table: str, key: bytes) -> Entry:
         if len(stored) >= HEAD.size:
@@ -335,9 +337,9 @@ class LmdbStore:
             value = stored[HEAD.size :]
             if checksum == zlib.crc32(value, zlib.crc32(stored[: HEAD_FIELDS.size])):
                 return Entry(value, created, modified)
-        raise self._directory.distrusted(f"key {key.hex()} of table {table!r} fails its checksum")
+        raise self._directory.mark_damaged(f"key {key.hex()} of table {table!r} fails its checksum")
 
-    def _number(self, txn: lmdb.Transaction[bytes], name: bytes) -> int:
+    def _read_counter(self, txn: lmdb.Transaction[bytes], name: bytes) -> int:
         """Return one of the store's own counters, or 0 if it was never written."""
         return int.from_bytes(txn.get(name, b"", db=self._meta), "big")
 
@@ -401,7 +403,7 @@ class LmdbStore:
         except OSError as error:
             raise GcsError(f"{target} cannot take a copy of the store: {error}") from error
         except lmdb.Error as error:
-            raise translated(error, target) from error
+            raise translate_error(error, target) from error
 
     def statistics(self) -> StoreStatistics:
         environment = self._directory.environment()

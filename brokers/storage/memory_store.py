@@ -6,7 +6,7 @@ from bisect import bisect_left, insort
 from collections.abc import Sequence
 from itertools import islice
 
-from .store import Change, Entry, Snapshot
+from .store import Change, Entry, ScanResult
 
 
 class MemoryStore:
@@ -23,7 +23,7 @@ class MemoryStore:
 
     def scan(
         self, table: str, prefix: bytes = b"", limit: int | None = None, *, after: bytes = b""
-    ) -> Snapshot:
+    ) -> ScanResult:
         rows = self.tables.get(table, {})
         keys = self._keys.get(table)
         if keys is None:
@@ -34,9 +34,9 @@ class MemoryStore:
             if not key.startswith(prefix):
                 break
             if len(entries) == limit:
-                return Snapshot(self.revision, tuple(entries), more=True)
+                return ScanResult(self.revision, tuple(entries), more=True)
             entries.append((key, rows[key]))
-        return Snapshot(self.revision, tuple(entries))
+        return ScanResult(self.revision, tuple(entries))
 
     def commit(self, changes: Sequence[Change]) -> None:
         assert not changes or changes[0].revision == self.revision + 1, "there is another writer"

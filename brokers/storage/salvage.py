@@ -14,15 +14,15 @@ import lmdb
 
 from zray.errors import GcsError
 
-from .lmdb_env import LOG_FOLDER, MAP_BYTES
+from .lmdb_env import MAP_BYTES, WAL_DIRECTORY
 from .lmdb_store import HEAD, HEAD_FIELDS, LmdbStore
-from .wal_records import sound_records
+from .wal_records import read_records
 from .wal_store import changes_of
 
 _TABLES_MAX = 64
 
 
-def is_whole(stored: bytes) -> bool:
+def is_intact(stored: bytes) -> bool:
     """Return whether a stored entry has a valid checksum."""
     if len(stored) < HEAD.size:
         return False
@@ -50,7 +50,7 @@ def salvage(damaged: Path, path: Path) -> str:
             copied += count
             if damage:
                 lost.append(f"{damage} of table {name.decode()}")
-    logged = _copy_log(damaged / LOG_FOLDER, path)
+    logged = _copy_log(damaged / WAL_DIRECTORY, path)
     return (
         f"{copied} entries of {damaged} were taken over, and {logged} commits of its log; lost are "
         f"{', '.join(lost) or 'none'}"
@@ -66,12 +66,12 @@ def _copy_log(directory: Path, path: Path) -> int:
     with LmdbStore(path, durability="disk", history_len_max=0) as store:
         for file in files:
             try:
-                records = sound_records(file.read_bytes())
+                records = read_records(file.read_bytes())
             except GcsError as error:
                 print(f"{file} can't be read: {error}")
                 continue
             for record in records:
-                changes = [] if record.is_vote else changes_of(record.entry)
+                changes = [] if record.is_hard_state else changes_of(record.entry)
                 if changes and changes[0].revision == store.revision + 1:
                     store.commit(changes, index=record.index)
                     copied += 1
@@ -86,7 +86,7 @@ def _copy_table(source: lmdb.Environment, target: lmdb.Environment, name: bytes)
             copy = target.open_db(name, txn=out)
             for key, stored in txn.cursor(source.open_db(name, txn=txn, create=False)):
                 # The store's internal tables have no checksums.
-                if name.startswith(b"_") or is_whole(stored):
+                if name.startswith(b"_") or is_intact(stored):
                     out.put(key, stored, db=copy)
                     copied += 1
                 else:

@@ -114,7 +114,7 @@ class Row(NamedTuple):
 
 
 @frozen
-class Snapshot:
+class ScanResult:
     """The entries of a range in key order at `revision`. `more` means the limit was reached."""
 
     revision: int
@@ -131,7 +131,7 @@ class State(Protocol):
 
     def scan(
         self, table: str, prefix: bytes = b"", limit: int | None = None, *, after: bytes = b""
-    ) -> Snapshot:
+    ) -> ScanResult:
         """Return the entries whose keys start with `prefix` and are greater than `after`.
 
         To continue a scan that reached its limit, pass its last key as `after`. To watch the range

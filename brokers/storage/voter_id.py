@@ -10,15 +10,15 @@ import os
 from pathlib import Path
 
 from zray.errors import GcsUnavailableError
-from zray.host.fsync import sync_folder
+from zray.host.fsync import sync_directory
 
 from ..raft.log import VOTER_ID_BYTES
-from .lmdb_env import damaged
+from .lmdb_env import damaged_error
 
 _NAME = "voter"
 
 
-def voter_of(directory: Path) -> bytes:
+def load_voter_id(directory: Path) -> bytes:
     """Return a directory's voter id, creating it if necessary.
 
     Raises:
@@ -37,18 +37,18 @@ def voter_of(directory: Path) -> bytes:
                 file.flush()
                 os.fsync(file.fileno())
             temporary.replace(path)
-            sync_folder(directory)
+            sync_directory(directory)
         voter_id = bytes.fromhex(text)
     except OSError as error:
         raise GcsUnavailableError(f"{path} can't be used: {error}") from error
     except ValueError as error:
-        raise damaged(path, str(error)) from error
+        raise damaged_error(path, str(error)) from error
     if len(voter_id) != VOTER_ID_BYTES:
-        raise damaged(path, f"it has {len(voter_id)} bytes")
+        raise damaged_error(path, f"it has {len(voter_id)} bytes")
     return voter_id
 
 
-def forget_voter(directory: Path) -> None:
+def delete_voter_id(directory: Path) -> None:
     """Delete the id, so that the next start creates a new one.
 
     Raises:
@@ -56,6 +56,6 @@ def forget_voter(directory: Path) -> None:
     """
     try:
         (directory / _NAME).unlink(missing_ok=True)
-        sync_folder(directory)
+        sync_directory(directory)
     except OSError as error:
         raise GcsUnavailableError(f"{directory} can't be used: {error}") from error

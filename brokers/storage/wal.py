@@ -19,52 +19,52 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from zray.errors import GcsError, GcsUnavailableError
-from zray.host.fsync import sync_folder
+from zray.host.fsync import sync_directory
 
-from ..raft.log import VOTE, LogEntry, Vote
-from .lmdb_env import damaged
+from ..raft.log import HARD_STATE, HardState, LogEntry
+from .lmdb_env import damaged_error
 from .wal_records import (
-    FILE_HEAD_BYTES,
-    MARK_BYTES,
+    FILE_HEADER_BYTES,
+    SALT_BYTES,
     BrokenLogError,
     LogFile,
-    Record,
-    file_head,
-    packed,
-    sound_records,
-    unbroken,
+    WalRecord,
+    contiguous_records,
+    file_header,
+    pack_record,
+    read_records,
 )
 
 FILE_BYTES = 4 << 20
 
-_KEPT_FILES = 2
+_RETAINED_FILES = 2
 """This many files' worth of compacted entries is retained, to refill the watch history after a
 restart."""
 
 _sync = getattr(os, "fdatasync", os.fsync)
 
-_VOTE_BYTES = 100
+_HARD_STATE_BYTES = 100
 """The space to reserve for the hard state at the start of a file."""
 
 _NAME = re.compile(r"[0-9]{16}\.log")
 
 
-class LogMark(NamedTuple):
+class LogPosition(NamedTuple):
     """A position in the log. All valid entries after `last_index` are at or after this position."""
 
-    last: int = 0
-    file: int = 0
-    at: int = FILE_HEAD_BYTES
+    last_index: int = 0
+    file_number: int = 0
+    offset: int = FILE_HEADER_BYTES
 
 
-_BEGINNING = LogMark()
+_BEGINNING = LogPosition()
 
 
 class LogFailedError(GcsError):
     """A sync has failed. The log's content is unknown until a new process reads it."""
 
 
-class Folder(Protocol):
+class WalDirectory(Protocol):
     """The files of a write-ahead log."""
 
     def names(self) -> list[str]:
@@ -75,7 +75,7 @@ class Folder(Protocol):
         """Return the content of a file."""
         ...
 
-    def make(self, name: str, header: bytes, nbytes: int) -> None:
+    def create(self, name: str, header: bytes, nbytes: int) -> None:
         """Create and sync a file of `nbytes` preallocated bytes: the header, followed by zeros."""
         ...
 
@@ -96,7 +96,7 @@ class Folder(Protocol):
         ...
 
 
-class DiskFolder:
+class DiskWalDirectory:
     """The files of a write-ahead log on disk. The directory is created with the first file."""
 
     def __init__(self, path: Path) -> None:
@@ -109,10 +109,10 @@ class DiskFolder:
     def read(self, name: str) -> bytes:
         return (self._path / name).read_bytes()
 
-    def make(self, name: str, header: bytes, nbytes: int) -> None:
+    def create(self, name: str, header: bytes, nbytes: int) -> None:
         if not self._path.exists():
             self._path.mkdir(mode=0o700)
-            sync_folder(self._path.parent)
+            sync_directory(self._path.parent)
         flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
         descriptor = os.open(self._path / name, flags, 0o600)
         try:
@@ -120,7 +120,7 @@ class DiskFolder:
                 os.posix_fallocate(descriptor, 0, nbytes)
             _write(descriptor, header, 0)
             os.fsync(descriptor)
-            sync_folder(self._path)
+            sync_directory(self._path)
         except BaseException:
             os.close(descriptor)
             (self._path / name).unlink()
@@ -148,7 +148,7 @@ class DiskFolder:
             for name in self.names():
                 self.remove(name)
             self._path.rmdir()
-            sync_folder(self._path.parent)
+            sync_directory(self._path.parent)
 
 
 def _write(descriptor: int, data: bytes, offset: int) -> None:
@@ -161,12 +161,12 @@ class _File:
 
     def __init__(self, name: str, salt: bytes, nbytes: int) -> None:
         self.name = name
-        self.mark = salt
+        self.salt = salt
         self.nbytes = nbytes
-        self.at = FILE_HEAD_BYTES
+        self.offset = FILE_HEADER_BYTES
 
 
-class FileLog:
+class WriteAheadLog:
     """A write-ahead log with a single writing process.
 
     Call recover() first, and then open_for_append().
@@ -180,50 +180,50 @@ class FileLog:
 
     def __init__(
         self,
-        directory: Folder,
+        directory: WalDirectory,
         path: Path,
         *,
         file_bytes: int = FILE_BYTES,
-        new_mark: Callable[[], bytes] = lambda: os.urandom(MARK_BYTES),
+        new_salt: Callable[[], bytes] = lambda: os.urandom(SALT_BYTES),
     ) -> None:
-        self._folder = directory
+        self._directory = directory
         self._path = path
         self._file_bytes = file_bytes
-        self._new_mark = new_mark
+        self._new_salt = new_salt
         self._lock = threading.Lock()
         """Guards the set of files. An append that fits into the current file does not take it."""
-        self._full: dict[str, tuple[int, int]] = {}
+        self._sealed: dict[str, tuple[int, int]] = {}
         """The last index and the size of each file that is no longer written."""
         self._file: _File | None = None
-        self._next: _File | None = None
-        self._number = 0
+        self._next_file: _File | None = None
+        self._file_number = 0
         self._index = 0
-        self._before = 0
+        self._last_checksum = 0
         self._checksums: dict[int, int] = {}
         """The checksum of the last record at each index that a new record may still follow."""
-        self.vote = Vote()
+        self.hard_state = HardState()
         """The latest hard state."""
-        self._owed: Vote | None = None
+        self._unwritten_hard_state: HardState | None = None
         """The hard state that has yet to be written, if any."""
         self.has_failed = False
         """Whether a sync has failed, after which every write is refused."""
 
     @property
-    def number(self) -> int:
+    def file_number(self) -> int:
         """The number of the newest file."""
-        return self._number
+        return self._file_number
 
     @property
-    def mark(self) -> LogMark:
+    def position(self) -> LogPosition:
         """The position of the next record. This is safe to read while another thread writes."""
         file = self._file
         if file is None:
-            return LogMark()
-        offset = file.at  # Read the offset first, because write() updates it after the index.
-        return LogMark(self._index, int(file.name[:16]), offset)
+            return LogPosition()
+        offset = file.offset  # Read the offset first, because write() updates it after the index.
+        return LogPosition(self._index, int(file.name[:16]), offset)
 
-    def follow(
-        self, after: int, first_file: int = 0, start: LogMark = _BEGINNING
+    def recover(
+        self, after: int, first_file: int = 0, start: LogPosition = _BEGINNING
     ) -> list[LogEntry]:
         """Read the log. Return all entries after `after`, and the contiguous ones before them.
 
@@ -237,38 +237,40 @@ class FileLog:
         """
         files = []
         # File numbers are never reused, even if all files have been deleted.
-        self._number = max(0, first_file - 1, start.file)
+        self._file_number = max(0, first_file - 1, start.file_number)
         try:
-            for name in sorted(filter(_NAME.fullmatch, self._folder.names())):
+            for name in sorted(filter(_NAME.fullmatch, self._directory.names())):
                 if int(name[:16]) < first_file:
-                    self._full[name] = (-1, 0)
+                    self._sealed[name] = (-1, 0)
                     continue
                 number = int(name[:16])
-                self._number = max(self._number, number)
-                if number < start.file:
-                    self._full[name] = (after, self._file_bytes)
+                self._file_number = max(self._file_number, number)
+                if number < start.file_number:
+                    self._sealed[name] = (after, self._file_bytes)
                     continue
-                data = self._folder.read(name)
-                offset = start.at if number == start.file else FILE_HEAD_BYTES
-                files.append(LogFile(name, sound_records(data, offset)))
+                data = self._directory.read(name)
+                offset = start.offset if number == start.file_number else FILE_HEADER_BYTES
+                files.append(LogFile(name, read_records(data, offset)))
                 last = files[-1].records[-1].index if files[-1].records else -1
-                self._full[name] = (last, len(data))
-            records = unbroken(files, after)
+                self._sealed[name] = (last, len(data))
+            records = contiguous_records(files, after)
         except BrokenLogError as error:
-            raise damaged(self._path, str(error)) from error
+            raise damaged_error(self._path, str(error)) from error
         except OSError as error:
             raise GcsUnavailableError(f"{self._path} can't be read: {error}") from error
-        hard_states = (record.vote for file in files for record in file.records if record.is_vote)
-        self.vote = max(
-            hard_states, key=lambda state: (state.term, state.voter != b""), default=Vote()
+        hard_states = (
+            record.hard_state for file in files for record in file.records if record.is_hard_state
+        )
+        self.hard_state = max(
+            hard_states, key=lambda state: (state.term, state.voted_for != b""), default=HardState()
         )
         if records:
-            self._index, self._before = records[-1].index, records[-1].checksum
+            self._index, self._last_checksum = records[-1].index, records[-1].checksum
             self._checksums = {record.index: record.checksum for record in records}
-            self._write_again(files, records[-1], after)
-        return [record.entry for record in records if not record.is_vote]
+            self._resync_tail(files, records[-1], after)
+        return [record.entry for record in records if not record.is_hard_state]
 
-    def _write_again(self, files: Sequence[LogFile], last: Record, after: int) -> None:
+    def _resync_tail(self, files: Sequence[LogFile], last: WalRecord, after: int) -> None:
         """Rewrite and sync the records that the previous process may not have synced.
 
         After a failed sync, the kernel treats pages as clean that exist only in memory. The last
@@ -277,15 +279,15 @@ class FileLog:
         (file,) = (file for file in files if any(record is last for record in file.records))
         start = next((each.start for each in file.records if each.index >= after), last.start)
         name = file.name
-        data = self._folder.read(name)[start : last.end]
+        data = self._directory.read(name)[start : last.end]
         try:
-            self._folder.write(name, start, data)
-            self._folder.sync(name)
+            self._directory.write(name, start, data)
+            self._directory.sync(name)
         except OSError as error:
             text = f"{self._path / name} can't be synced to disk: {error}"
             raise GcsUnavailableError(text) from error
 
-    def lead(self, after: int) -> None:
+    def open_for_append(self, after: int) -> None:
         """Start a new file. The next entry follows `after` and all entries that recover() returned.
 
         Raises:
@@ -293,12 +295,12 @@ class FileLog:
         """
         with self._lock:
             if after > self._index:
-                self._index, self._before = after, 0
-            for name in [name for name, (last, _size) in self._full.items() if last < 0]:
+                self._index, self._last_checksum = after, 0
+            for name in [name for name, (last, _size) in self._sealed.items() if last < 0]:
                 self._remove(name)  # The file was never used, or is older than the tables.
-            self._file = self._made(self._file_bytes)
+            self._file = self._create_file(self._file_bytes)
 
-    def restart(self, after: int) -> None:
+    def reset(self, after: int) -> None:
         """Discard all entries. The next entry follows `after`.
 
         Raises:
@@ -307,24 +309,24 @@ class FileLog:
         with self._lock:
             # Retire the preallocated file too: recovery goes by file numbers, and its number is too
             # low.
-            for file in filter(None, (self._file, self._next)):
-                self._full[file.name] = (-1, file.nbytes)
-            self._full = {name: (-1, nbytes) for name, (_last, nbytes) in self._full.items()}
-            self._index, self._before, self._checksums = after, 0, {}
-            self._file = self._next = None
-        self.lead(after)
+            for file in filter(None, (self._file, self._next_file)):
+                self._sealed[file.name] = (-1, file.nbytes)
+            self._sealed = {name: (-1, nbytes) for name, (_last, nbytes) in self._sealed.items()}
+            self._index, self._last_checksum, self._checksums = after, 0, {}
+            self._file = self._next_file = None
+        self.open_for_append(after)
 
     def append(self, body: bytes) -> int:
         """Append one entry in the current term, and return its index; see write()."""
         index = self._index + 1
-        self.write([LogEntry(index, body, self.vote.term)])
+        self.write([LogEntry(index, body, self.hard_state.term)])
         return index
 
-    def owe(self, hard_state: Vote) -> None:
+    def set_hard_state(self, hard_state: HardState) -> None:
         """Set a new hard state, which the next successful write() stores."""
-        self.vote = self._owed = hard_state
+        self.hard_state = self._unwritten_hard_state = hard_state
 
-    def write(self, entries: Sequence[LogEntry], hard_state: Vote | None = None) -> None:
+    def write(self, entries: Sequence[LogEntry], hard_state: HardState | None = None) -> None:
         """Write entries and a hard state, and return once they are durable.
 
         Args:
@@ -341,70 +343,74 @@ class FileLog:
         assert file is not None, "the log is not open for appending"
         if self.has_failed:
             raise LogFailedError(f"{self._path} accepts no writes, because a sync has failed")
-        hard_state = self._owed = hard_state or self._owed
-        self.vote = hard_state or self.vote
+        hard_state = self._unwritten_hard_state = hard_state or self._unwritten_hard_state
+        self.hard_state = hard_state or self.hard_state
         replaces = bool(entries) and entries[0].index <= self._index
-        if replaces and file.at > FILE_HEAD_BYTES:
-            file = self._begin_next(0)
-        data, checksums = self._packed(file, entries, hard_state)
-        if file.at + len(data) > file.nbytes:
-            file = self._begin_next(len(data) + _VOTE_BYTES)
-            data, checksums = self._packed(file, entries, hard_state)
+        if replaces and file.offset > FILE_HEADER_BYTES:
+            file = self._roll_over(0)
+        data, checksums = self._pack_records(file, entries, hard_state)
+        if file.offset + len(data) > file.nbytes:
+            file = self._roll_over(len(data) + _HARD_STATE_BYTES)
+            data, checksums = self._pack_records(file, entries, hard_state)
         try:
-            self._folder.write(file.name, file.at, data)
+            self._directory.write(file.name, file.offset, data)
         except OSError as error:
             # The next write overwrites whatever part of this one reached the file.
             raise GcsUnavailableError(f"{self._path} can't be written: {error}") from error
         try:
-            self._folder.sync(file.name)
+            self._directory.sync(file.name)
         except OSError as error:
             self.has_failed = True
             raise LogFailedError(f"{self._path} can't be synced to disk: {error}") from error
-        self._owed = None
+        self._unwritten_hard_state = None
         self._checksums.update(checksums)
-        self._index, self._before = checksums[-1]
-        file.at += len(data)
+        self._index, self._last_checksum = checksums[-1]
+        file.offset += len(data)
 
-    def _packed(
-        self, file: _File, entries: Sequence[LogEntry], hard_state: Vote | None
+    def _pack_records(
+        self, file: _File, entries: Sequence[LogEntry], hard_state: HardState | None
     ) -> tuple[bytes, list[tuple[int, int]]]:
         """Serialize records for the end of a file. Also return the index and checksum of each."""
-        index, previous_checksum = self._index, self._before
+        index, previous_checksum = self._index, self._last_checksum
         if entries and entries[0].index <= index:
             index = entries[0].index - 1
             previous_checksum = self._checksums.get(index, 0)
-        if hard_state is None and file.at == FILE_HEAD_BYTES and self.vote.term:
-            hard_state = self.vote
+        if hard_state is None and file.offset == FILE_HEADER_BYTES and self.hard_state.term:
+            hard_state = self.hard_state
         records = (
-            [] if hard_state is None else [LogEntry(index, hard_state.voter, hard_state.term, VOTE)]
+            []
+            if hard_state is None
+            else [LogEntry(index, hard_state.voted_for, hard_state.term, HARD_STATE)]
         )
         parts: list[bytes] = []
         checksums: list[tuple[int, int]] = []
         for position, entry in enumerate((*records, *entries)):
-            data, previous_checksum = packed(
-                file.mark, entry, before=previous_checksum, place=position
+            data, previous_checksum = pack_record(
+                file.salt, entry, previous_checksum=previous_checksum, position=position
             )
             parts.append(data)
             checksums.append((entry.index, previous_checksum))
         return b"".join(parts), checksums
 
-    def _begin_next(self, nbytes: int) -> _File:
+    def _roll_over(self, nbytes: int) -> _File:
         with self._lock:
             file = self._file
             assert file is not None
-            if self._next is not None and FILE_HEAD_BYTES + nbytes > self._next.nbytes:
-                self._remove(self._next.name)
-                self._next = None
-            next_file = self._next or self._made(max(self._file_bytes, FILE_HEAD_BYTES + nbytes))
-            self._full[file.name] = (self._index, file.nbytes)
-            self._file, self._next = next_file, None
+            if self._next_file is not None and FILE_HEADER_BYTES + nbytes > self._next_file.nbytes:
+                self._remove(self._next_file.name)
+                self._next_file = None
+            next_file = self._next_file or self._create_file(
+                max(self._file_bytes, FILE_HEADER_BYTES + nbytes)
+            )
+            self._sealed[file.name] = (self._index, file.nbytes)
+            self._file, self._next_file = next_file, None
             return next_file
 
-    def _made(self, nbytes: int) -> _File:
-        self._number += 1
-        file = _File(f"{self._number:016}.log", self._new_mark(), nbytes)
+    def _create_file(self, nbytes: int) -> _File:
+        self._file_number += 1
+        file = _File(f"{self._file_number:016}.log", self._new_salt(), nbytes)
         try:
-            self._folder.make(file.name, file_head(file.mark), nbytes)
+            self._directory.create(file.name, file_header(file.salt), nbytes)
         except OSError as error:
             text = f"{self._path} has no room for the next file of its log: {error}"
             raise GcsUnavailableError(text) from error
@@ -412,10 +418,10 @@ class FileLog:
 
     def _remove(self, name: str) -> None:
         try:
-            self._folder.remove(name)
+            self._directory.remove(name)
         except OSError as error:
             raise GcsUnavailableError(f"{self._path} can't be written: {error}") from error
-        self._full.pop(name, None)
+        self._sealed.pop(name, None)
 
     def compact(self, index: int) -> None:
         """Delete the files that have no entry after `index`, and preallocate the next file.
@@ -426,18 +432,18 @@ class FileLog:
         with self._lock:
             for old in [old for old in list(self._checksums) if old < index]:
                 self._checksums.pop(old, None)
-            retained_bytes = sum(nbytes for _last, nbytes in self._full.values())
-            if self._file is not None and self._file.at == FILE_HEAD_BYTES:
+            retained_bytes = sum(nbytes for _last, nbytes in self._sealed.values())
+            if self._file is not None and self._file.offset == FILE_HEADER_BYTES:
                 retained_bytes = 0  # The latest hard state may be only in the previous file.
-            for name, (last, nbytes) in list(self._full.items()):
-                if retained_bytes <= _KEPT_FILES * self._file_bytes or last > index:
+            for name, (last, nbytes) in list(self._sealed.items()):
+                if retained_bytes <= _RETAINED_FILES * self._file_bytes or last > index:
                     break
                 self._remove(name)
                 retained_bytes -= nbytes
-            if self._next is None and self._file is not None:
-                self._next = self._made(self._file_bytes)
+            if self._next_file is None and self._file is not None:
+                self._next_file = self._create_file(self._file_bytes)
 
-    def close(self, *, is_over: bool = False) -> None:
+    def close(self, *, delete: bool = False) -> None:
         """Close the files.
 
         Args:
@@ -445,8 +451,8 @@ class FileLog:
                 process still continues at the following index.
         """
         with self._lock:
-            self._file = self._next = None
+            self._file = self._next_file = None
             try:
-                self._folder.close(remove=is_over)
+                self._directory.close(remove=delete)
             except OSError as error:
                 raise GcsUnavailableError(f"{self._path} can't be deleted: {error}") from error

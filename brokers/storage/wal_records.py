@@ -21,24 +21,24 @@ from typing import NamedTuple
 
 from zray.errors import GcsError
 
-from ..raft.log import ENTRY, VOTE, VOTERS, LogEntry, Vote
+from ..raft.log import ENTRY_CONF_CHANGE, ENTRY_NORMAL, HARD_STATE, HardState, LogEntry
 
 VERSION = 1
-MARK_BYTES = 8
+SALT_BYTES = 8
 _MAGIC = b"zray log"
 _FILE = struct.Struct("<8sHxx8sI")
 """The file header: magic, version, salt, and the crc32 of these."""
 
-FILE_HEAD_BYTES = _FILE.size
+FILE_HEADER_BYTES = _FILE.size
 _CHECKED = struct.Struct("<8sI")
 """The start of a record: the salt, and the crc32 of the rest of the record."""
 
 _HEAD = struct.Struct("<IIHHQQ")
 """The previous record's checksum, the body's size, kind, position in the write, index and term."""
 
-_PLACE_MAX = 0xFFFF
+_POSITION_MAX = 0xFFFF
 
-_BODY_AT = _CHECKED.size + _HEAD.size
+_BODY_OFFSET = _CHECKED.size + _HEAD.size
 
 
 class BrokenLogError(GcsError):
@@ -46,12 +46,12 @@ class BrokenLogError(GcsError):
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class WalRecord:
     """A record at offsets `start` to `end` of its file, and at `position` within its write."""
 
     entry: LogEntry
-    place: int
-    before: int
+    position: int
+    previous_checksum: int
     checksum: int
     start: int
     end: int
@@ -62,34 +62,36 @@ class Record:
         return self.entry.index
 
     @property
-    def is_vote(self) -> bool:
-        return self.entry.kind == VOTE
+    def is_hard_state(self) -> bool:
+        return self.entry.kind == HARD_STATE
 
     @property
-    def previous(self) -> int:
+    def previous_index(self) -> int:
         """The index of the entry before this record."""
-        return self.entry.index - (not self.is_vote)
+        return self.entry.index - (not self.is_hard_state)
 
     @property
-    def vote(self) -> Vote:
+    def hard_state(self) -> HardState:
         """The hard state that this record holds."""
-        return Vote(self.entry.term, self.entry.body)
+        return HardState(self.entry.term, self.entry.body)
 
 
 class LogFile(NamedTuple):
     """The intact records of one file."""
 
     name: str
-    records: Sequence[Record]
+    records: Sequence[WalRecord]
 
 
-def file_head(salt: bytes) -> bytes:
+def file_header(salt: bytes) -> bytes:
     """Return the header of a file."""
     header = _FILE.pack(_MAGIC, VERSION, salt, 0)[:-4]
     return header + zlib.crc32(header).to_bytes(4, "little")
 
 
-def packed(salt: bytes, entry: LogEntry, *, before: int, place: int = 0) -> tuple[bytes, int]:
+def pack_record(
+    salt: bytes, entry: LogEntry, *, previous_checksum: int, position: int = 0
+) -> tuple[bytes, int]:
     """Return a serialized record and its checksum.
 
     Args:
@@ -98,13 +100,13 @@ def packed(salt: bytes, entry: LogEntry, *, before: int, place: int = 0) -> tupl
         previous_checksum: the checksum of the previous record.
         position: the number of records before this one in the same write.
     """
-    body, place = entry.body, min(place, _PLACE_MAX)
-    header = _HEAD.pack(before, len(body), entry.kind, place, entry.index, entry.term)
+    body, position = entry.body, min(position, _POSITION_MAX)
+    header = _HEAD.pack(previous_checksum, len(body), entry.kind, position, entry.index, entry.term)
     checksum = zlib.crc32(body, zlib.crc32(header))
     return b"".join((_CHECKED.pack(salt, checksum), header, body)), checksum
 
 
-def sound_records(data: bytes, start: int = FILE_HEAD_BYTES) -> list[Record]:
+def read_records(data: bytes, start: int = FILE_HEADER_BYTES) -> list[WalRecord]:
     """Return the intact records of a file in order, skipping damaged bytes between them.
 
     Args:
@@ -115,15 +117,15 @@ def sound_records(data: bytes, start: int = FILE_HEAD_BYTES) -> list[Record]:
         BrokenLogError: the file's header is damaged.
         GcsError: a newer release wrote the file.
     """
-    header = data[:FILE_HEAD_BYTES]
+    header = data[:FILE_HEADER_BYTES]
     if zlib.crc32(header[:-4]).to_bytes(4, "little") != header[-4:]:
-        if data[FILE_HEAD_BYTES:].strip(b"\0"):
+        if data[FILE_HEADER_BYTES:].strip(b"\0"):
             raise BrokenLogError("its first bytes are damaged")
         return []  # The machine went down while the file was being created.
     _magic, version, salt, _checksum = _FILE.unpack(header)
     if version != VERSION:
         raise GcsError(f"it has format {version}, and this release knows {VERSION}")
-    records: list[Record] = []
+    records: list[WalRecord] = []
     offset = start
     while offset >= 0:
         record = _record_at(data, salt, offset)
@@ -136,42 +138,42 @@ def sound_records(data: bytes, start: int = FILE_HEAD_BYTES) -> list[Record]:
     return records
 
 
-def _is_later(record: Record, records: Sequence[Record]) -> bool:
-    if not record.is_vote:
+def _is_later(record: WalRecord, records: Sequence[WalRecord]) -> bool:
+    if not record.is_hard_state:
         return record.index > records[-1].index
-    hard_states = (earlier.vote for earlier in reversed(records) if earlier.is_vote)
-    last = next(hard_states, Vote())
-    is_new = (record.entry.term, record.entry.body != b"") > (last.term, last.voter != b"")
+    hard_states = (earlier.hard_state for earlier in reversed(records) if earlier.is_hard_state)
+    last = next(hard_states, HardState())
+    is_new = (record.entry.term, record.entry.body != b"") > (last.term, last.voted_for != b"")
     return is_new and record.index >= records[-1].index
 
 
-def _record_at(data: bytes, salt: bytes, offset: int) -> Record | None:
-    if len(data) < offset + _BODY_AT or not data.startswith(salt, offset):
+def _record_at(data: bytes, salt: bytes, offset: int) -> WalRecord | None:
+    if len(data) < offset + _BODY_OFFSET or not data.startswith(salt, offset):
         return None
     _salt, checksum = _CHECKED.unpack_from(data, offset)
     previous_checksum, length, kind, position, index, term = _HEAD.unpack_from(
         data, offset + _CHECKED.size
     )
-    end = offset + _BODY_AT + length
+    end = offset + _BODY_OFFSET + length
     if zlib.crc32(data[offset + _CHECKED.size : end]) != checksum or end > len(data):
         return None
-    if kind not in (ENTRY, VOTE, VOTERS):
+    if kind not in (ENTRY_NORMAL, HARD_STATE, ENTRY_CONF_CHANGE):
         raise GcsError(f"it has a record of kind {kind}, which this release does not know")
-    entry = LogEntry(index, data[offset + _BODY_AT : end], term, kind)
-    return Record(entry, position, previous_checksum, checksum, offset, end)
+    entry = LogEntry(index, data[offset + _BODY_OFFSET : end], term, kind)
+    return WalRecord(entry, position, previous_checksum, checksum, offset, end)
 
 
-def _follows(record: Record, last: Record) -> bool:
-    return record.previous == last.index and record.before == last.checksum
+def _follows(record: WalRecord, last: WalRecord) -> bool:
+    return record.previous_index == last.index and record.previous_checksum == last.checksum
 
 
-def _is_torn(rest: Sequence[Record], index: int) -> bool:
+def _is_torn(rest: Sequence[WalRecord], index: int) -> bool:
     """Return whether a file's last records are one write whose start after `index` is torn."""
-    missing = rest[0].previous - index
-    return rest[0].place >= max(1, missing) and all(record.place for record in rest)
+    missing = rest[0].previous_index - index
+    return rest[0].position >= max(1, missing) and all(record.position for record in rest)
 
 
-def unbroken(files: Sequence[LogFile], after: int) -> list[Record]:
+def contiguous_records(files: Sequence[LogFile], after: int) -> list[WalRecord]:
     """Return the last run of contiguous records, which may start before `after`.
 
     Args:
@@ -181,14 +183,19 @@ def unbroken(files: Sequence[LogFile], after: int) -> list[Record]:
     Raises:
         BrokenLogError: a record after `after` is missing, and a later one is intact.
     """
-    run: list[Record] = []
+    run: list[WalRecord] = []
     gap = f"the log's first record is missing, {after + 1}"
     last = LogFile("", ())
     for file in files:
-        while file.records and run and file.records[0].previous < run[-1].index:
+        while file.records and run and file.records[0].previous_index < run[-1].index:
             # A later file replaces this entry, which was refused or never committed.
             run.pop()
-        while file.records and run and run[-1].is_vote and not _follows(file.records[0], run[-1]):
+        while (
+            file.records
+            and run
+            and run[-1].is_hard_state
+            and not _follows(file.records[0], run[-1])
+        ):
             run.pop()  # This hard state belongs to a write that failed too.
         for position, record in enumerate(file.records):
             if not run or not _follows(record, run[-1]):
@@ -202,6 +209,6 @@ def unbroken(files: Sequence[LogFile], after: int) -> list[Record]:
                 run = []
             run.append(record)
             last = file
-    if run and run[0].previous > after:
+    if run and run[0].previous_index > after:
         raise BrokenLogError(f"{gap}, and a later one is sound: {run[0].index}")
     return run

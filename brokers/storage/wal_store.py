@@ -50,11 +50,11 @@ from zray._records import frozen
 from zray.errors import GcsError, GcsUnavailableError, InternalError
 from zray.protocol.packing import packb, unpackb
 
-from ..raft.log import Entries, LogEntry, Vote
-from .lmdb_env import LOG_FOLDER
+from ..raft.log import HardState, LogEntry, RaftLog
+from .lmdb_env import WAL_DIRECTORY
 from .lmdb_store import LmdbStore
-from .store import Change, Entry, Reader, Row, Snapshot, Writable
-from .wal import DiskFolder, FileLog, LogMark
+from .store import Change, Entry, Reader, Row, ScanResult, Writable
+from .wal import DiskWalDirectory, LogPosition, WriteAheadLog
 from .watch_history import History, HistoryWatch
 
 _T = TypeVar("_T")
@@ -62,10 +62,10 @@ _T = TypeVar("_T")
 ENTRIES_BYTES_MAX = 16 << 20
 """The size limit of the in-memory log. A follower that lags further gets a snapshot."""
 
-RECALLED = 2_000
+REPLAYED_ENTRIES = 2_000
 """The number of checkpointed entries to reread on opening, for watchers. This takes 50 ms."""
 
-LATE_BYTES_MAX = 64 << 20
+MEMTABLE_BYTES_MAX = 64 << 20
 """If the memtable exceeds this size, a write first waits for a checkpoint."""
 
 
@@ -78,7 +78,7 @@ class Tables(Writable, Protocol):
         ...
 
     @property
-    def place(self) -> bytes:
+    def log_metadata(self) -> bytes:
         """The opaque metadata that was stored with `index`."""
         ...
 
@@ -104,18 +104,20 @@ class Tables(Writable, Protocol):
         ...
 
     def commit(
-        self, changes: Sequence[Change], *, index: int | None = None, place: bytes = b""
+        self, changes: Sequence[Change], *, index: int | None = None, log_metadata: bytes = b""
     ) -> None:
         """Commit changes together with the index of their last entry; see Writable.commit."""
         ...
 
-    def replace(self, rows: Iterable[Row], revision: int, *, index: int, place: bytes) -> None:
+    def replace(
+        self, rows: Iterable[Row], revision: int, *, index: int, log_metadata: bytes
+    ) -> None:
         """Replace all rows atomically."""
         ...
 
 
 @frozen
-class _Place:
+class _LogMetadata:
     """The metadata that LMDB stores with the index of its last entry.
 
     `term` is that entry's term. Log files before `first_file` are obsolete, because a snapshot has
@@ -123,24 +125,26 @@ class _Place:
     """
 
     term: int = 0
-    vote: Vote = Vote()
+    hard_state: HardState = HardState()
     first_file: int = 0
-    start: LogMark = LogMark()
+    start: LogPosition = LogPosition()
 
     def pack(self) -> bytes:
-        hard_state = self.vote
-        return packb((self.term, hard_state.term, hard_state.voter, self.first_file, *self.start))
+        hard_state = self.hard_state
+        return packb(
+            (self.term, hard_state.term, hard_state.voted_for, self.first_file, *self.start)
+        )
 
     @classmethod
-    def unpack(cls, packed: bytes) -> _Place:
+    def unpack(cls, packed: bytes) -> _LogMetadata:
         if not packed:
             return cls()
         term, vote_term, voter, first_file, *start = unpackb(packed)
-        return cls(term, Vote(vote_term, voter), first_file, LogMark(*start))
+        return cls(term, HardState(vote_term, voter), first_file, LogPosition(*start))
 
 
 @dataclass(slots=True)
-class _Late:
+class _Memtable:
     """Applied changes that are not yet in LMDB: all in order, and the last one of each key."""
 
     index: int = 0
@@ -177,7 +181,7 @@ class _Late:
         return None if rows is None else rows.get(key)
 
 
-class LoggedStore:
+class WalStore:
     """The Store interface on a write-ahead log and the tables into which it is checkpointed.
 
     One thread commits and reads, and another one may call checkpoint().
@@ -197,7 +201,7 @@ class LoggedStore:
     def __init__(
         self,
         tables: Tables,
-        log: FileLog,
+        log: WriteAheadLog,
         *,
         has_voters: bool = False,
         history_len_max: int = 20_000,
@@ -207,9 +211,9 @@ class LoggedStore:
         self._log = log
         self._lock = threading.Lock()
         """Guards the in-memory state that both threads change."""
-        self._writing = threading.Lock()
+        self._tables_lock = threading.Lock()
         """Serializes writes to the tables."""
-        self._new, self._old = _Late(), _Late()
+        self._active, self._flushing = _Memtable(), _Memtable()
         """The memtable for new changes, and the one that the running checkpoint writes."""
         self.around_commit: AbstractContextManager[object] = nullcontext()
         """A context manager that is entered while a write may wait for the disk."""
@@ -217,25 +221,27 @@ class LoggedStore:
         """Whether the tables can't be reopened, so that this process must end."""
         self.keeps_log = has_voters
         """Whether to keep the log after a clean close, because other members may need it."""
-        self._leads = False
-        self._read_log(history_len_max, history_bytes_max)
+        self._is_log_open = False
+        self._recover(history_len_max, history_bytes_max)
         if not has_voters:
-            self.apply(self.entries.last)
+            self.apply(self.entries.last_index)
         try:
-            self._lead()
+            self._open_log()
         except GcsUnavailableError as error:  # Reads still work, and each commit retries.
             print(f"nothing can be written now: {error}", flush=True)
 
-    def _read_log(self, history_len_max: int, history_bytes_max: int) -> None:
+    def _recover(self, history_len_max: int, history_bytes_max: int) -> None:
         """Recover the entries, the hard state and the watch history from the log."""
         self._revision = self._tables.revision
-        metadata = _Place.unpack(self._tables.place)
+        metadata = _LogMetadata.unpack(self._tables.log_metadata)
         index = self._tables.index
-        entries = self._log.follow(index, metadata.first_file, metadata.start)
-        self._marks = deque([metadata.start])
+        entries = self._log.recover(index, metadata.first_file, metadata.start)
+        self._replay_positions = deque([metadata.start])
         self._first_file = metadata.first_file
-        self.vote = max(
-            self._log.vote, metadata.vote, key=lambda state: (state.term, bool(state.voter))
+        self.hard_state = max(
+            self._log.hard_state,
+            metadata.hard_state,
+            key=lambda state: (state.term, bool(state.voted_for)),
         )
         """The latest term and vote of this member."""
         checkpointed = [
@@ -247,11 +253,11 @@ class LoggedStore:
         self._history = History(since, history_len_max, history_bytes_max)
         for changes in checkpointed:
             self._history.extend(changes)
-        self.applied = index
+        self.applied_index = index
         """The index of the last applied entry."""
-        self.entries = Entries(index, metadata.term)
+        self.entries = RaftLog(index, metadata.term)
         """The in-memory log: all unapplied entries and the latest applied ones."""
-        self.worked_out: tuple[bytes, Sequence[Change]] = b"", ()
+        self.last_proposal: tuple[bytes, Sequence[Change]] = b"", ()
         """The body and the changes of the entry that this member last proposed, which saves parsing
         it."""
         self.entries.append([entry for entry in entries if entry.index > index])
@@ -278,19 +284,19 @@ class LoggedStore:
         self._check_next(changes)
         body = packb(changes)
         with self.around_commit:
-            self._make_ready()
+            self._prepare_write()
             index = self._log.append(body)
-        entry = LogEntry(index, body, self.vote.term)
-        self._take(changes, entry)
-        self.entries.restart(index, entry.term)
+        entry = LogEntry(index, body, self.hard_state.term)
+        self._apply_entry(changes, entry)
+        self.entries.reset(index, entry.term)
 
-    def _make_ready(self) -> None:
-        if self._new.nbytes > LATE_BYTES_MAX:
+    def _prepare_write(self) -> None:
+        if self._active.nbytes > MEMTABLE_BYTES_MAX:
             self.checkpoint()
-        if not self._leads:
-            self._lead()
+        if not self._is_log_open:
+            self._open_log()
 
-    def append(self, entries: Sequence[LogEntry], hard_state: Vote | None = None) -> None:
+    def append(self, entries: Sequence[LogEntry], hard_state: HardState | None = None) -> None:
         """Make entries and a hard state durable, without applying the entries.
 
         Args:
@@ -302,26 +308,26 @@ class LoggedStore:
             GcsError: the sync failed. The next process may find the entries in the log.
         """
         if hard_state is not None:
-            self.vote = hard_state
-            self._log.owe(hard_state)
+            self.hard_state = hard_state
+            self._log.set_hard_state(hard_state)
         with self.around_commit:
-            self._make_ready()
+            self._prepare_write()
             self._log.write(entries)
 
     def apply(self, index: int) -> list[Change]:
         """Apply the entries up to this committed index, and return their changes."""
         applied_changes: list[Change] = []
-        for entry in self.entries.since(self.applied):
+        for entry in self.entries.entries_after(self.applied_index):
             if entry.index > index:
                 break
-            body, changes = self.worked_out
+            body, changes = self.last_proposal
             if entry.body is body:
-                self.worked_out = b"", ()  # Release them, as they may be large.
+                self.last_proposal = b"", ()  # Release them, as they may be large.
             else:
                 changes = changes_of(entry)
-            self._take(changes, entry)
+            self._apply_entry(changes, entry)
             applied_changes += changes
-        self.entries.forget(self.applied, ENTRIES_BYTES_MAX)
+        self.entries.compact(self.applied_index, ENTRIES_BYTES_MAX)
         return applied_changes
 
     def _check_next(self, changes: Sequence[Change]) -> None:
@@ -331,19 +337,19 @@ class LoggedStore:
                 "the store has another writer"
             )
 
-    def _take(self, changes: Sequence[Change], entry: LogEntry) -> None:
+    def _apply_entry(self, changes: Sequence[Change], entry: LogEntry) -> None:
         if changes:
             self._check_next(changes)
         with self._lock:
-            self._new.add(changes, entry)
-            self.applied = entry.index
+            self._active.add(changes, entry)
+            self.applied_index = entry.index
             if changes:
                 self._revision = changes[-1].revision
                 self._history.extend(changes)
 
-    def _lead(self) -> None:
-        self._log.lead(self._tables.index)
-        self._leads = True
+    def _open_log(self) -> None:
+        self._log.open_for_append(self._tables.index)
+        self._is_log_open = True
 
     def checkpoint(self) -> None:
         """Write the applied changes to the tables and compact the log. This may take long.
@@ -351,32 +357,37 @@ class LoggedStore:
         Raises:
             GcsUnavailableError: the disk is full. The changes stay in the log and in memory.
         """
-        with self._writing:
-            self._bring_late()
+        with self._tables_lock:
+            self._flush_memtable()
             self._log.compact(self._tables.index)
 
-    def _bring_late(self) -> None:
+    def _flush_memtable(self) -> None:
         with self._lock:
-            if not self._old.index:  # Otherwise the last checkpoint failed, so retry its memtable.
-                self._new, self._old = _Late(), self._new
-            memtable = self._old
-            metadata = _Place(
-                memtable.term, self.vote, self._first_file, self._start_for(memtable.index)
+            # Otherwise the last checkpoint failed, so retry its memtable.
+            if not self._flushing.index:
+                self._active, self._flushing = _Memtable(), self._active
+            memtable = self._flushing
+            metadata = _LogMetadata(
+                memtable.term, self.hard_state, self._first_file, self._replay_start(memtable.index)
             )
         if memtable.index:
-            self._commit_late(memtable, metadata)
+            self._write_memtable(memtable, metadata)
             with self._lock:
-                self._old = _Late()
+                self._flushing = _Memtable()
 
-    def _commit_late(self, memtable: _Late, metadata: _Place) -> None:
+    def _write_memtable(self, memtable: _Memtable, metadata: _LogMetadata) -> None:
         try:
-            self._tables.commit(memtable.changes, index=memtable.index, place=metadata.pack())
+            self._tables.commit(
+                memtable.changes, index=memtable.index, log_metadata=metadata.pack()
+            )
         except GcsUnavailableError:
             if not self._tables.is_stuck:
                 raise
             self._reopen()
             if self._tables.index < memtable.index:  # Otherwise the failed write did succeed.
-                self._tables.commit(memtable.changes, index=memtable.index, place=metadata.pack())
+                self._tables.commit(
+                    memtable.changes, index=memtable.index, log_metadata=metadata.pack()
+                )
 
     def _reopen(self) -> None:
         try:
@@ -385,21 +396,24 @@ class LoggedStore:
             self.is_stuck = True
             raise
 
-    def _start_for(self, index: int) -> LogMark:
+    def _replay_start(self, index: int) -> LogPosition:
         """Return the position from which to replay: at least REPLAYED_ENTRIES before this index."""
-        position = self._log.mark
-        if position.last > self._marks[-1].last:
-            self._marks.append(position)
-        while len(self._marks) > 1 and self._marks[1].last <= index - RECALLED:
-            self._marks.popleft()
-        return self._marks[0]
+        position = self._log.position
+        if position.last_index > self._replay_positions[-1].last_index:
+            self._replay_positions.append(position)
+        while (
+            len(self._replay_positions) > 1
+            and self._replay_positions[1].last_index <= index - REPLAYED_ENTRIES
+        ):
+            self._replay_positions.popleft()
+        return self._replay_positions[0]
 
-    def _keep_vote(self) -> None:
+    def _store_hard_state(self) -> None:
         """Store the hard state in the tables, because the log may be about to be deleted."""
-        stored = _Place.unpack(self._tables.place)
-        metadata = _Place(stored.term, self.vote, self._first_file, stored.start)
+        stored = _LogMetadata.unpack(self._tables.log_metadata)
+        metadata = _LogMetadata(stored.term, self.hard_state, self._first_file, stored.start)
         if metadata != stored:
-            self._tables.commit((), index=self._tables.index, place=metadata.pack())
+            self._tables.commit((), index=self._tables.index, log_metadata=metadata.pack())
 
     def replace(self, rows: Iterable[Row], revision: int, *, index: int, term: int) -> None:
         """Install a snapshot. The log continues after its last entry.
@@ -413,21 +427,21 @@ class LoggedStore:
         Raises:
             GcsUnavailableError: the disk is full. Nothing was changed.
         """
-        with self._writing:
-            first_file = self._log.number + 1
-            metadata = _Place(term, self.vote, first_file)
-            self._tables.replace(rows, revision, index=index, place=metadata.pack())
+        with self._tables_lock:
+            first_file = self._log.file_number + 1
+            metadata = _LogMetadata(term, self.hard_state, first_file)
+            self._tables.replace(rows, revision, index=index, log_metadata=metadata.pack())
             self._first_file = first_file
-            self._marks = deque([LogMark()])
+            self._replay_positions = deque([LogPosition()])
             with self._lock:
-                self._new, self._old = _Late(), _Late()
-                self._revision, self.applied = revision, index
-                self._history.restart(revision)
-            self.entries.restart(index, term)
-            self._leads = False
+                self._active, self._flushing = _Memtable(), _Memtable()
+                self._revision, self.applied_index = revision, index
+                self._history.reset(revision)
+            self.entries.reset(index, term)
+            self._is_log_open = False
             try:
-                self._log.restart(index)
-                self._leads = True
+                self._log.reset(index)
+                self._is_log_open = True
             # The snapshot is installed, and each write retries.
             except GcsUnavailableError as error:
                 print(f"nothing can be written now: {error}", flush=True)
@@ -435,7 +449,7 @@ class LoggedStore:
     # -------------------------------------------------------------------------------------- reads
 
     def names(self) -> set[str]:
-        memtables = self._late()
+        memtables = self._memtables()
         return {*memtables[0].rows, *memtables[1].rows, *self._tables.names()}
 
     def changes_since(self, revision: int) -> list[Change]:
@@ -447,14 +461,14 @@ class LoggedStore:
         with self._lock:
             return self._history.since(self._history.number_of(revision + 1))
 
-    def _late(self) -> tuple[_Late, _Late]:
+    def _memtables(self) -> tuple[_Memtable, _Memtable]:
         """Return the memtables, the newest first.
 
         Call this before reading the tables. A checkpoint drops a memtable only after writing it, so
         this order misses no change.
         """
         with self._lock:
-            return self._new, self._old
+            return self._active, self._flushing
 
     def _read(self, read: Callable[[], _T]) -> _T:
         """Read the tables, and reopen them if a failed write has left them stuck."""
@@ -463,13 +477,13 @@ class LoggedStore:
         except GcsUnavailableError:
             if not self._tables.is_stuck:
                 raise
-            with self._writing:
+            with self._tables_lock:
                 if self._tables.is_stuck:
                     self._reopen()
             return read()
 
     def get(self, table: str, key: bytes) -> Entry | None:
-        active, flushing = self._late()
+        active, flushing = self._memtables()
         change = active.find(table, key) or flushing.find(table, key)
         if change is not None:
             return _entry(change)
@@ -477,14 +491,14 @@ class LoggedStore:
 
     def scan(
         self, table: str, prefix: bytes = b"", limit: int | None = None, *, after: bytes = b""
-    ) -> Snapshot:
-        buffered, end = self._late_rows(table, prefix, limit, after)
+    ) -> ScanResult:
+        buffered, end = self._memtable_rows(table, prefix, limit, after)
         # Each deletion in the memtables may hide one row of the tables, so read that many more.
         deletions = sum(entry is None for entry in buffered.values())
         stored_limit = None if limit is None else limit + deletions
         stored = self._read(lambda: self._tables.scan(table, prefix, stored_limit, after=after))
         if not buffered:
-            return Snapshot(self._revision, stored.entries, more=stored.more)
+            return ScanResult(self._revision, stored.entries, more=stored.more)
         if stored.more and (end is None or stored.entries[-1][0] < end):
             end = stored.entries[-1][0]
         merged = {**dict(stored.entries), **buffered}
@@ -494,16 +508,16 @@ class LoggedStore:
             if entry is not None and (end is None or key <= end)
         )
         is_cut = limit is not None and len(rows) > limit
-        return Snapshot(self._revision, tuple(rows[:limit]), more=end is not None or is_cut)
+        return ScanResult(self._revision, tuple(rows[:limit]), more=end is not None or is_cut)
 
-    def _late_rows(
+    def _memtable_rows(
         self, table: str, prefix: bytes, limit: int | None, after: bytes
     ) -> tuple[dict[bytes, Entry | None], bytes | None]:
         """Return the memtables' rows in a range, with None for a deleted key.
 
         If they exceed the limit, also return the key at which they were cut short.
         """
-        active, flushing = self._late()
+        active, flushing = self._memtables()
         start = max(prefix, after + b"\0" if after else b"")
         rows: dict[bytes, Entry | None] = {}
         remaining = limit
@@ -522,7 +536,7 @@ class LoggedStore:
         return rows, None
 
     def reader(self) -> Reader:
-        return _LoggedReader(self._late(), lambda: self._read(self._tables.reader))
+        return _WalReader(self._memtables(), lambda: self._read(self._tables.reader))
 
     def watch(
         self, table: str, prefix: bytes = b"", from_revision: int | None = None
@@ -543,23 +557,25 @@ class LoggedStore:
             sync: whether to checkpoint first, so that any release can open the tables.
         """
         try:
-            with self._writing:
-                while sync and (self._new.index or self._old.index):
-                    self._bring_late()
+            with self._tables_lock:
+                while sync and (self._active.index or self._flushing.index):
+                    self._flush_memtable()
                 if sync:
-                    self._keep_vote()
-            self._log.close(is_over=sync and not self.keeps_log)
+                    self._store_hard_state()
+            self._log.close(delete=sync and not self.keeps_log)
         except GcsError as error:  # The log is intact, and the next process replays it.
             print(f"the last changes stay in the log: {error}", flush=True)
         self._tables.close(sync=sync)
 
 
-class _LoggedReader:
+class _WalReader:
     """Reads the memtables first, and then the tables, which a checkpoint may since have updated."""
 
     __slots__ = ("_memtables", "_open", "_reader")
 
-    def __init__(self, memtables: tuple[_Late, _Late], open_tables: Callable[[], Reader]) -> None:
+    def __init__(
+        self, memtables: tuple[_Memtable, _Memtable], open_tables: Callable[[], Reader]
+    ) -> None:
         self._memtables = memtables
         self._open = open_tables
         self._reader: Reader | None = None
@@ -592,13 +608,13 @@ def _entry(change: Change) -> Entry | None:
     return Entry(change.value, change.create_revision, change.revision)
 
 
-def open_logged(
+def open_wal_store(
     path: str | Path,
     *,
     has_voters: bool = False,
     history_len_max: int = 20_000,
     history_bytes_max: int = 16 << 20,
-) -> LoggedStore:
+) -> WalStore:
     """Open the durable store in a directory.
 
     Raises:
@@ -608,14 +624,14 @@ def open_logged(
     directory = Path(path)
     tables = LmdbStore(directory, durability="disk", history_len_max=0, has_log=True)
     try:
-        wal_path = directory / LOG_FOLDER
+        wal_path = directory / WAL_DIRECTORY
         # This is the marker of a process that ran with durability="process".
         if wal_path.is_file():
             tables.sync()
             wal_path.unlink()
-        return LoggedStore(
+        return WalStore(
             tables,
-            FileLog(DiskFolder(wal_path), wal_path),
+            WriteAheadLog(DiskWalDirectory(wal_path), wal_path),
             has_voters=has_voters,
             history_len_max=history_len_max,
             history_bytes_max=history_bytes_max,

@@ -66,7 +66,7 @@ class History:
         self.dropped += cut
         self.compacted_revision = max(self.compacted_revision, revision)
 
-    def restart(self, revision: int) -> None:
+    def reset(self, revision: int) -> None:
         """Drop all changes, because a snapshot has replaced the tables."""
         self.dropped += len(self.changes)
         self.changes.clear()

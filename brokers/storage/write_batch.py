@@ -6,10 +6,10 @@ from collections.abc import Callable, Sequence
 
 from zray.errors import GcsError
 
-from .store import CHANGES_MAX, Change, Entry, Put, Snapshot, Writable, Write
+from .store import CHANGES_MAX, Change, Entry, Put, ScanResult, Writable, Write
 
 
-class Overlay:
+class WriteBatch:
     """Turns writes into changes with revisions. The caller commits `changes`.
 
     Args:
@@ -39,7 +39,7 @@ class Overlay:
 
     def scan(
         self, table: str, prefix: bytes = b"", limit: int | None = None, *, after: bytes = b""
-    ) -> Snapshot:
+    ) -> ScanResult:
         buffered = {
             key: entry
             for (name, key), entry in self._entries.items()
@@ -56,7 +56,7 @@ class Overlay:
             end = stored.entries[-1][0]
             rows = [(key, entry) for key, entry in rows if key <= end]
         is_cut = limit is not None and len(rows) > limit
-        return Snapshot(self.revision, tuple(rows[:limit]), more=stored.more or is_cut)
+        return ScanResult(self.revision, tuple(rows[:limit]), more=stored.more or is_cut)
 
     def write(self, writes: Sequence[Write]) -> None:
         """Add the writes of one command, omitting deletions of missing keys.
@@ -90,6 +90,6 @@ def write(store: Writable, writes: Sequence[Write]) -> None:
     Raises:
         GcsError: a key is named twice, or the store can't be written. Nothing was committed.
     """
-    batch = Overlay(store)
+    batch = WriteBatch(store)
     batch.write(writes)
     store.commit(batch.changes)

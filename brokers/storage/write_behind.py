@@ -13,9 +13,9 @@ from typing import TypeVar
 from zray.errors import GcsError, GcsUnavailableError
 
 from .lmdb_store import LmdbStore
-from .store import Change, Entry, Snapshot
+from .store import Change, Entry, ScanResult
 
-LATE_BYTES_MAX = 256 << 20
+BUFFER_BYTES_MAX = 256 << 20
 
 _T = TypeVar("_T")
 
@@ -28,24 +28,24 @@ class WriteBehind:
         bytes_max: the size limit of the buffer.
     """
 
-    def __init__(self, store: LmdbStore, *, bytes_max: int = LATE_BYTES_MAX) -> None:
+    def __init__(self, store: LmdbStore, *, bytes_max: int = BUFFER_BYTES_MAX) -> None:
         self.store = store
         self._bytes_max = bytes_max
-        self._late: dict[tuple[str, bytes], Change] = {}
+        self._buffer: dict[tuple[str, bytes], Change] = {}
         """The last buffered change of each key, in order of occurrence."""
-        self._late_bytes = 0
+        self._buffer_bytes = 0
         self._revision = 0
-        self._late_since = 0
+        self._base_revision = 0
         """The underlying store's revision when the buffering began."""
 
     @property
     def revision(self) -> int:
-        return max(self.store.revision, self._revision) if self._late else self.store.revision
+        return max(self.store.revision, self._revision) if self._buffer else self.store.revision
 
     @property
-    def late(self) -> int:
+    def buffered_keys(self) -> int:
         """The number of keys that wait for disk space."""
-        return len(self._late)
+        return len(self._buffer)
 
     # -- writing ---------------------------------------------------------------------------------
 
@@ -55,36 +55,36 @@ class WriteBehind:
         Raises:
             GcsUnavailableError: both the disk and the buffer are full.
         """
-        if not self._late:
+        if not self._buffer:
             try:
                 self.store.commit(changes)
             except GcsUnavailableError as error:
-                self._admit(changes, error)
-                self._late_since = self.store.revision
+                self._check_capacity(changes, error)
+                self._base_revision = self.store.revision
                 print(f"kept in memory until it can be written: {error}", flush=True)
             else:
                 return
         else:
-            self._admit(changes, None)
+            self._check_capacity(changes, None)
         for change in changes:
-            self._keep(change)
+            self._add_to_buffer(change)
 
-    def _admit(self, changes: Sequence[Change], error: GcsError | None) -> None:
+    def _check_capacity(self, changes: Sequence[Change], error: GcsError | None) -> None:
         nbytes = sum(len(change.value) for change in changes if change.value is not None)
-        if nbytes and self._late_bytes + nbytes > self._bytes_max:
+        if nbytes and self._buffer_bytes + nbytes > self._bytes_max:
             raise GcsUnavailableError(
                 f"{nbytes} bytes for the tables of this node are refused: its disk accepts"
-                f" no writes, and {self._late_bytes} bytes are already buffered, with a"
+                f" no writes, and {self._buffer_bytes} bytes are already buffered, with a"
                 f" limit of {self._bytes_max}. Make room on the disk"
             ) from error
 
-    def _keep(self, change: Change) -> None:
+    def _add_to_buffer(self, change: Change) -> None:
         full_key = (change.table, change.key)
-        previous = self._late.pop(full_key, None)
-        self._late_bytes -= 0 if previous is None else len(previous.value or b"")
-        self._late_bytes += len(change.value or b"")
+        previous = self._buffer.pop(full_key, None)
+        self._buffer_bytes -= 0 if previous is None else len(previous.value or b"")
+        self._buffer_bytes += len(change.value or b"")
         self._revision = change.revision
-        self._late[full_key] = change
+        self._buffer[full_key] = change
 
     def flush(self) -> bool:
         """Try to write the buffered changes, and return whether the buffer is now empty."""
@@ -93,22 +93,22 @@ class WriteBehind:
                 self.store.reopen()
             except GcsError:
                 return False
-        if not self._late:
+        if not self._buffer:
             return True
         try:
             self.store.commit(self._renumbered())
         except GcsUnavailableError:
             return False
-        print(f"{len(self._late)} keys are written that had waited for the disk", flush=True)
-        self._late.clear()
-        self._late_bytes = 0
+        print(f"{len(self._buffer)} keys are written that had waited for the disk", flush=True)
+        self._buffer.clear()
+        self._buffer_bytes = 0
         return True
 
     def _renumbered(self) -> list[Change]:
         """Return the buffered changes, renumbered to follow the store's current revision."""
         changes = []
-        for revision, change in enumerate(self._late.values(), self.store.revision + 1):
-            is_new = change.create_revision > self._late_since
+        for revision, change in enumerate(self._buffer.values(), self.store.revision + 1):
+            is_new = change.create_revision > self._base_revision
             created = revision if is_new else change.create_revision
             changes.append(change._replace(revision=revision, create_revision=created))
         return changes
@@ -116,28 +116,28 @@ class WriteBehind:
     # -- reading ---------------------------------------------------------------------------------
 
     def get(self, table: str, key: bytes) -> Entry | None:
-        if self._late and (change := self._late.get((table, key))) is not None:
+        if self._buffer and (change := self._buffer.get((table, key))) is not None:
             return _entry(change)
-        return self.on_disk(lambda: self.store.get(table, key))
+        return self.with_reopen(lambda: self.store.get(table, key))
 
     def scan(
         self, table: str, prefix: bytes = b"", limit: int | None = None, *, after: bytes = b""
-    ) -> Snapshot:
+    ) -> ScanResult:
         buffered = {
             key: _entry(change)
-            for (name, key), change in self._late.items()
+            for (name, key), change in self._buffer.items()
             if name == table and key.startswith(prefix) and key > after
         }
         if not buffered:
-            return self.on_disk(lambda: self.store.scan(table, prefix, limit, after=after))
+            return self.with_reopen(lambda: self.store.scan(table, prefix, limit, after=after))
         stored: dict[bytes, Entry | None] = dict(
-            self.on_disk(lambda: self.store.scan(table, prefix, after=after)).entries
+            self.with_reopen(lambda: self.store.scan(table, prefix, after=after)).entries
         )
         rows = sorted((key, each) for key, each in (stored | buffered).items() if each is not None)
         entries = tuple(rows if limit is None else rows[:limit])
-        return Snapshot(self.revision, entries, more=len(entries) < len(rows))
+        return ScanResult(self.revision, entries, more=len(entries) < len(rows))
 
-    def on_disk(self, operation: Callable[[], _T]) -> _T:
+    def with_reopen(self, operation: Callable[[], _T]) -> _T:
         """Call `operation`. If a failed write has left the store stuck, reopen it and retry."""
         try:
             return operation()

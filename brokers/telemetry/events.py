@@ -21,9 +21,9 @@ import msgpack
 
 from zray._records import frozen
 from zray.errors import GcsError
-from zray.protocol.events import EVENT_FIELDS, named
+from zray.protocol.events import EVENT_FIELDS, fields_by_name
 
-from ..storage.lmdb_env import Durability, LmdbEnvironment, StoreError, translated
+from ..storage.lmdb_env import Durability, LmdbEnvironment, StoreError, translate_error
 
 # The header of a stored batch: the crc32 of the rest, the time of the flush, the number of events.
 _HEAD = struct.Struct(">IdI")
@@ -131,7 +131,7 @@ class EventRing:
                 cursor.first()
                 return _number(cursor.key()), end
         except StoreError as error:
-            raise translated(error, self._directory.path) from error
+            raise translate_error(error, self._directory.path) from error
 
     # ---------------------------------------------------------------------------------- recording
 
@@ -222,7 +222,7 @@ class EventRing:
                     first = _number(cursor.key()) + _event_len(cursor.value())
                     cursor.delete()
         except StoreError as error:
-            raise translated(error, self._directory.path) from error
+            raise translate_error(error, self._directory.path) from error
         return first, end
 
     # ------------------------------------------------------------------------------------ queries
@@ -243,7 +243,7 @@ class EventRing:
                 break
             matching = [
                 event
-                for event in self.opened(first, packed)
+                for event in self.parse_batch(first, packed)
                 if kind in (None, event.kind) and (since is None or event.at_s >= since)
             ]
             selected += reversed(matching)
@@ -290,14 +290,16 @@ class EventRing:
                     if nbytes > _READ_BYTES:
                         break
         except StoreError as error:
-            raise translated(error, self._directory.path) from error
+            raise translate_error(error, self._directory.path) from error
         return batches
 
-    def opened(self, first: int, packed: bytes) -> list[SchedulingEvent]:
+    def parse_batch(self, first: int, packed: bytes) -> list[SchedulingEvent]:
         """Parse a batch from packed() into its events, the oldest first."""
         return self._events(first, self._unpack(first, packed))
 
-    def news(self, cursor: int | None, limit: int) -> tuple[int, int, list[tuple[int, bytes]]]:
+    def batches_since(
+        self, cursor: int | None, limit: int
+    ) -> tuple[int, int, list[tuple[int, bytes]]]:
         """Return the batches since a cursor without parsing them, which is cheap for any amount.
 
         The result is the next cursor, the number of omitted events, and (first event number, packed
@@ -338,7 +340,7 @@ class EventRing:
     def _events(self, first: int, records: list[Any]) -> list[SchedulingEvent]:
         events: list[SchedulingEvent] = []
         for number, (kind, at_s, *values) in enumerate(records, start=first):
-            fields = named(self._fields.get(kind, ()), values)
+            fields = fields_by_name(self._fields.get(kind, ()), values)
             events.append(SchedulingEvent(number, kind, at_s, fields))
         return events
 

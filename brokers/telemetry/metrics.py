@@ -21,7 +21,7 @@ class Series:
 
     row: list[Any]
     process: bytes
-    at: float
+    updated_at: float
 
 
 class Metrics:
@@ -29,24 +29,24 @@ class Metrics:
 
     def __init__(self) -> None:
         self._series: dict[tuple[Any, ...], Series] = {}
-        self.left_out = 0
+        self.dropped = 0
         """The number of updates that were dropped because there were too many series."""
 
-    def took(self, process: bytes, rows: Iterable[list[Any]], now: float) -> None:
+    def update(self, process: bytes, rows: Iterable[list[Any]], now: float) -> None:
         """Merge the updates that a process has reported."""
         for row in rows:
             kind, name, _text, tags, boundaries, values = row
             key = (kind, name, tuple(map(tuple, tags)), tuple(boundaries))
             series = self._series.get(key)
             if series is None and len(self._series) >= METRIC_SERIES_MAX:
-                self.left_out += 1
+                self.dropped += 1
             elif series is None:
                 self._series[key] = Series(row, process, now)
             else:
                 if kind != GAUGE:
                     *_, totals = series.row
                     values[:] = [old + new for old, new in zip(totals, values, strict=True)]
-                series.row, series.process, series.at = row, process, now
+                series.row, series.process, series.updated_at = row, process, now
 
     def process_died(self, process: bytes) -> None:
         """Delete the gauges that a dead process was the last to set."""
@@ -56,4 +56,4 @@ class Metrics:
 
     def rows(self) -> list[list[Any]]:
         """Return each row with the time of its last update, which orders gauges across nodes."""
-        return [[*series.row, series.at] for series in self._series.values()]
+        return [[*series.row, series.updated_at] for series in self._series.values()]

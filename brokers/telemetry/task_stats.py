@@ -21,7 +21,7 @@ RAISED, WORKER_DIED, ACTOR_DIED = "RAISED", "WORKER_DIED", "ACTOR_DIED"
 
 
 @define
-class Sums:
+class FunctionTotals:
     """The number of runs and failures of one function, and their total time."""
 
     ran: int = 0
@@ -29,28 +29,28 @@ class Sums:
     busy_s: float = 0.0
 
 
-class Functions:
+class FunctionStats:
     """The totals of each function, by (name, whether it is an actor method)."""
 
     def __init__(self) -> None:
-        self.by_name: dict[tuple[str, bool], Sums] = {}
+        self.by_name: dict[tuple[str, bool], FunctionTotals] = {}
 
-    def ran(self, name: str, is_method: bool, *, ran: int, failed: int, busy_s: float) -> None:
+    def add(self, name: str, is_method: bool, *, ran: int, failed: int, busy_s: float) -> None:
         """Add finished runs and their total time."""
         totals = self.by_name.get((name, is_method))
         if totals is None:
             name = name[:FUNCTION_NAME_CHARACTERS_MAX]
             if len(self.by_name) >= FUNCTIONS_COUNTED_MAX:
                 name = OTHER
-            totals = self.by_name.setdefault((name, is_method), Sums())
+            totals = self.by_name.setdefault((name, is_method), FunctionTotals())
         totals.ran += ran
         totals.failed += failed
         totals.busy_s += busy_s
 
-    def summed(self, rows: Iterable[list[Any]]) -> None:
+    def add_rows(self, rows: Iterable[list[Any]]) -> None:
         """Add the totals that a worker has reported, in the format that is_task_stats() checks."""
         for name, is_method, ran, failed, busy_s in rows:
-            self.ran(name, is_method, ran=ran, failed=failed, busy_s=busy_s)
+            self.add(name, is_method, ran=ran, failed=failed, busy_s=busy_s)
 
 
 @define
@@ -89,7 +89,7 @@ class Failures:
 
     def __init__(self) -> None:
         self.by_kind: OrderedDict[tuple[str, str, str, str], Failure] = OrderedDict()
-        self.left_out = 0
+        self.dropped = 0
         """The number of errors that no row accounts for."""
 
     def add(self, new: Failure) -> None:
@@ -102,15 +102,15 @@ class Failures:
         self.by_kind[key] = new
         if len(self.by_kind) > ERRORS_KEPT_MAX:
             _key, oldest = self.by_kind.popitem(last=False)
-            self.left_out += oldest.count
+            self.dropped += oldest.count
 
-    def raised(self, worker: bytes, pid: int, rows: Iterable[list[Any]], now: float) -> None:
+    def add_errors(self, worker: bytes, pid: int, rows: Iterable[list[Any]], now: float) -> None:
         """Add the errors that a worker has reported, in the format that is_task_stats() checks."""
         for function, kind, place, message, traceback, count, first_at in rows:
             fields = (function, kind, place, message, traceback, count)
             self.add(Failure(RAISED, *fields, min(first_at, now), now, worker, pid))
 
-    def died(
+    def add_death(
         self, kind: str, function: str, reason: str, *, worker: bytes, pid: int, now: float
     ) -> None:
         """Record the unexpected death of a worker or an actor."""

@@ -37,7 +37,8 @@ class Reader:
     __slots__ = (
         "copy",
         "gained",
-        "heard_at",
+        "is_subscribed",
+        "last_request_at",
         "nbytes",
         "number",
         "object",
@@ -45,7 +46,6 @@ class Reader:
         "priority",
         "queue",
         "refused",
-        "told",
     )
 
     def __init__(self, peer: Peer, request: Ask) -> None:
@@ -58,8 +58,8 @@ class Reader:
         """None while the node is locating the object, or while its own pull waits for memory."""
         self.queue: dict[int, None] = {}
         """The chunks to send, in order."""
-        self.told = False
+        self.is_subscribed = False
         """Whether the reader was sent a HAVE. If so, it must be notified of every new chunk."""
         self.gained: list[int] = []
         self.refused: list[int] = []
-        self.heard_at = 0.0
+        self.last_request_at = 0.0

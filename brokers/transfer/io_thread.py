@@ -20,26 +20,26 @@ from typing import Any
 from zray.errors import InternalError, ObjectStoreFullError, RemoteProtocolError, SecurityError
 from zray.net.curve import ClusterKeys, Role
 from zray.net.poller import READABLE, new_poller
-from zray.net.transfer_sockets import BulkLink
-from zray.net.wakeup_fd import Wake
+from zray.net.transfer_sockets import TransferSockets
+from zray.net.wakeup_fd import WakeupFd
 from zray.protocol.ids import ObjectId
 from zray.protocol.purposes import Purpose
 from zray.protocol.transfer_messages import Chunk, pack, unpack
 from zray.store.segment import Segment
 
 from .commands import Arrived, Failed, NodeCommand, Peer, Send, SendChunk
-from .manager import TICK_S, Transfer
+from .manager import TICK_S, TransferManager
 
 _CLOSE_TIMEOUT_S = 5.0
 _RELEASE_TIMEOUT_S = 1.0
 
 
 @dataclass(slots=True)
-class _Wanted:
+class _PullRequest:
     """A requested pull whose result the node has not received yet."""
 
     cancelled: bool = False
-    again: tuple[int, list[Peer], Purpose] | None = None
+    retry: tuple[int, list[Peer], Purpose] | None = None
     """The arguments of a new request that was made after the cancellation."""
 
 
@@ -47,22 +47,22 @@ class _Wanted:
 class _Queues:
     """The state that the two threads share. Appending to a deque is atomic under the GIL."""
 
-    orders: deque[Callable[[], object]] = field(default_factory=deque)
+    jobs: deque[Callable[[], object]] = field(default_factory=deque)
     events: deque[NodeCommand] = field(default_factory=deque)
     released: deque[int] = field(default_factory=deque)
     """The serial numbers of the chunks that ZeroMQ has released."""
-    wake: Wake = field(default_factory=Wake)
+    wake: WakeupFd = field(default_factory=WakeupFd)
     sleeping: bool = False
     closing: bool = False
     failure: BaseException | None = None
 
-    def rouse(self) -> None:
+    def wake_thread(self) -> None:
         """Wake the transfer thread. This costs no system call if it is awake."""
         if self.sleeping:
             self.wake.set()
 
 
-class Bulk:
+class TransferThread:
     """The node's interface to the transfer thread. Only one thread may use it.
 
     Args:
@@ -91,19 +91,19 @@ class Bulk:
         port: int = 0,
         role: Role = Role.NODE,
     ) -> None:
-        self.own = name
-        link = BulkLink(name, keys, host=host, port=port, role=role)
+        self.name = name
+        link = TransferSockets(name, keys, host=host, port=port, role=role)
         self.endpoint, self.port = link.endpoint, link.port
         """The address that other nodes connect to, with the actual port."""
         self._queues = _Queues()
-        self._wanted: dict[ObjectId, _Wanted] = {}
-        self._loop = _Loop(self._queues, link, Transfer(name, budget_bytes), segment, wake)
+        self._requests: dict[ObjectId, _PullRequest] = {}
+        self._loop = _Loop(self._queues, link, TransferManager(name, budget_bytes), segment, wake)
         self._thread = threading.Thread(target=self._loop.run, name="zray-bulk", daemon=True)
         self._thread.start()
 
-    def _order(self, job: Callable[[], object]) -> None:
-        self._queues.orders.append(job)
-        self._queues.rouse()
+    def _submit(self, job: Callable[[], object]) -> None:
+        self._queues.jobs.append(job)
+        self._queues.wake_thread()
 
     # -- peers -----------------------------------------------------------------------------------
 
@@ -118,20 +118,20 @@ class Bulk:
             is_source: if False, no chunk is accepted from the node, even a requested one.
         """
         # This must be one job: a chunk that arrived between two jobs would be accepted.
-        self._order(lambda: self._loop.connect(peer, endpoint, server_key, is_source=is_source))
+        self._submit(lambda: self._loop.connect(peer, endpoint, server_key, is_source=is_source))
 
-    def sweep(self) -> None:
+    def tick(self) -> None:
         """Close unauthorized or flooding connections. Call this a few times a second."""
         if self._loop.link.has_connections:
-            self._order(self._loop.sweep)
+            self._submit(self._loop.enforce_limits)
 
     def disconnect(self, peer: Peer) -> None:
         """Stop sending to and receiving from a node that has died or left."""
-        self._order(lambda: self._loop.disconnect(peer))
+        self._submit(lambda: self._loop.disconnect(peer))
 
     # -- pulling ---------------------------------------------------------------------------------
 
-    def want(
+    def pull(
         self, object_id: ObjectId, nbytes: int, sources: Iterable[Peer], priority: Purpose
     ) -> None:
         """Pull an object. Repeated calls share one pull, which ends in one Arrived or Failed.
@@ -142,45 +142,45 @@ class Bulk:
             priority: the purpose of the pull. A later call may raise it.
         """
         peers = list(sources)
-        request = self._wanted.get(object_id)
+        request = self._requests.get(object_id)
         if request is None:
-            self._wanted[object_id] = _Wanted()
-            self._order(lambda: self._loop.want(object_id, nbytes, peers, priority, first=True))
+            self._requests[object_id] = _PullRequest()
+            self._submit(lambda: self._loop.pull(object_id, nbytes, peers, priority, first=True))
         elif not request.cancelled:
-            self._order(lambda: self._loop.want(object_id, nbytes, peers, priority, first=False))
-        elif request.again is None:
-            request.again = nbytes, peers, priority
+            self._submit(lambda: self._loop.pull(object_id, nbytes, peers, priority, first=False))
+        elif request.retry is None:
+            request.retry = nbytes, peers, priority
         else:
-            _, known, before = request.again
-            request.again = nbytes, [*known, *peers], min(before, priority)
+            _, known, before = request.retry
+            request.retry = nbytes, [*known, *peers], min(before, priority)
 
     def cancel(self, object_id: ObjectId) -> None:
         """Cancel a pull. It ends in Failed, or in Arrived if it had already completed."""
-        request = self._wanted.get(object_id)
+        request = self._requests.get(object_id)
         if request is None:
             return
-        request.again = None
+        request.retry = None
         if not request.cancelled:
             request.cancelled = True
-            self._order(lambda: self._loop.transfer.cancel(object_id))
+            self._submit(lambda: self._loop.transfer.cancel(object_id))
 
     def allocated(self, pull: int, offset: int, *, fresh: bool) -> None:
         """Reply to Allocate. If the extent is `fresh`, each chunk commits its pages first."""
-        self._order(lambda: self._loop.transfer.allocated(pull, offset, fresh, self._loop.now))
+        self._submit(lambda: self._loop.transfer.allocated(pull, offset, fresh, self._loop.now))
 
     def refused(self, pull: int, reason: str) -> None:
         """Reply to Allocate that there is no space."""
-        self._order(lambda: self._loop.transfer.refused(pull, reason))
+        self._submit(lambda: self._loop.transfer.refused(pull, reason))
 
     # -- serving ---------------------------------------------------------------------------------
 
     def located(self, object_id: ObjectId, offset: int, nbytes: int) -> None:
         """Reply to Locate with the object's extent, which must stay pinned until Unpin."""
-        self._order(lambda: self._loop.transfer.located(object_id, offset, nbytes))
+        self._submit(lambda: self._loop.transfer.located(object_id, offset, nbytes))
 
     def absent(self, object_id: ObjectId, reason: str) -> None:
         """Reply to Locate that this node cannot send the object."""
-        self._order(lambda: self._loop.transfer.absent(object_id, reason))
+        self._submit(lambda: self._loop.transfer.absent(object_id, reason))
 
     # -- events ----------------------------------------------------------------------------------
 
@@ -194,7 +194,7 @@ class Bulk:
         events = self._queues.events
         while events:
             event = events.popleft()
-            if isinstance(event, Arrived | Failed) and self._wanted_again(event):
+            if isinstance(event, Arrived | Failed) and self._restart_if_requested(event):
                 continue
             result.append(event)
         if self._queues.failure is not None:
@@ -202,17 +202,17 @@ class Bulk:
             raise InternalError(f"the transfer thread died:\n{text}")
         return result
 
-    def _wanted_again(self, event: Arrived | Failed) -> bool:
+    def _restart_if_requested(self, event: Arrived | Failed) -> bool:
         """End a pull. Restart it and return True if it was cancelled and then requested again."""
-        request = self._wanted.pop(event.object)
-        if isinstance(event, Arrived) or request.again is None:
+        request = self._requests.pop(event.object)
+        if isinstance(event, Arrived) or request.retry is None:
             return False
-        nbytes, peers, priority = request.again
-        self.want(event.object, nbytes, peers, priority)
+        nbytes, peers, priority = request.retry
+        self.pull(event.object, nbytes, peers, priority)
         return True
 
     def statistics(self) -> dict[str, Any]:
-        return dict(self._loop.counts) | {"wanted": len(self._wanted)}
+        return dict(self._loop.counts) | {"wanted": len(self._requests)}
 
     @property
     def refused_connections(self) -> dict[str, int]:
@@ -234,8 +234,8 @@ class _Loop:
     def __init__(
         self,
         queues: _Queues,
-        link: BulkLink,
-        transfer: Transfer,
+        link: TransferSockets,
+        transfer: TransferManager,
         segment: Segment,
         wake_node: Callable[[], object],
     ) -> None:
@@ -248,7 +248,7 @@ class _Loop:
         self.no_sources: set[Peer] = set()
         """The peers from which no chunk is accepted."""
         self.counts = {"received_bytes": 0, "sent_bytes": 0, "refused_messages": 0}
-        self._on_its_way = 0
+        self._chunks_in_flight = 0
         self._next_tick = 0.0
 
     def run(self) -> None:
@@ -275,31 +275,31 @@ class _Loop:
                 # The socket descriptors are edge-triggered: they signal again only after the socket
                 # has been drained.
                 more = self._receive()
-                self._settle()
+                self._process_pending()
                 if more:
                     continue
                 queues.sleeping = True
-                if not queues.orders and not queues.released:
-                    quiet = self.transfer.idle and not self._on_its_way
+                if not queues.jobs and not queues.released:
+                    quiet = self.transfer.idle and not self._chunks_in_flight
                     poller.poll(None if quiet else TICK_S)
                     queues.wake.clear()
                 queues.sleeping = False
         finally:
             poller.close()
 
-    def _settle(self) -> None:
+    def _process_pending(self) -> None:
         """Run the jobs that other threads have queued, then perform the manager's commands."""
         queues = self.queues
-        while queues.orders:
-            queues.orders.popleft()()
+        while queues.jobs:
+            queues.jobs.popleft()()
         while queues.released:
-            self._on_its_way -= 1
+            self._chunks_in_flight -= 1
             self.transfer.sent(queues.released.popleft())
         if self.now >= self._next_tick:
             self._next_tick = self.now + TICK_S
             self.transfer.tick(self.now)
         has_events = False
-        for command in self.transfer.take(self.now):
+        for command in self.transfer.take_commands(self.now):
             if isinstance(command, Send):
                 self.link.send(command.peer, pack(command.message))
             elif isinstance(command, SendChunk):
@@ -321,13 +321,13 @@ class _Loop:
         except SecurityError as error:
             print(f"no bulk connection to {endpoint}: {error}", flush=True)
 
-    def sweep(self) -> None:
+    def enforce_limits(self) -> None:
         """Enforce the port's limits and its list of authorized keys."""
         # The node's main port reads the same key directory and reports any error in it.
         with contextlib.suppress(SecurityError):
-            self.link.sweep()
+            self.link.tick()
 
-    def want(
+    def pull(
         self,
         object_id: ObjectId,
         nbytes: int,
@@ -337,9 +337,9 @@ class _Loop:
         first: bool,
     ) -> None:
         """Start a pull, or update one unless it has ended in the meantime."""
-        if first or self.transfer.is_wanted(object_id):
+        if first or self.transfer.is_pulling(object_id):
             known = [peer for peer in peers if self.link.knows(peer)]
-            self.transfer.want(object_id, nbytes, known, priority, self.now)
+            self.transfer.pull(object_id, nbytes, known, priority, self.now)
 
     def disconnect(self, peer: Peer) -> None:
         self.transfer.node_died(peer)
@@ -353,11 +353,11 @@ class _Loop:
 
         def released() -> None:
             queues.released.append(serial)
-            queues.rouse()
+            queues.wake_thread()
 
         # Use a read-only view of the writable mapping, whose page tables are warm from receiving.
         # No other reference to the view may be kept, because its destruction signals the release.
-        self._on_its_way += 1
+        self._chunks_in_flight += 1
         self.counts["sent_bytes"] += command.nbytes
         header = pack(Chunk(command.pull, command.chunk))
         view = self.segment.writable(command.offset, command.nbytes).toreadonly()
@@ -390,7 +390,7 @@ class _Loop:
         destination = self.transfer.destination(message.pull, message.chunk)
         if destination is None:
             self.link.skip()
-            self.transfer.chunk(peer, message.pull, message.chunk, self.now)
+            self.transfer.chunk_received(peer, message.pull, message.chunk, self.now)
             return
         offset, nbytes, fresh = destination
         if fresh:
@@ -398,16 +398,16 @@ class _Loop:
                 self.segment.commit(offset, nbytes)
             except ObjectStoreFullError as error:
                 self.link.skip()
-                self.transfer.unwritable(message.pull, str(error))
+                self.transfer.commit_failed(message.pull, str(error))
                 return
         received_bytes = self.link.receive_into(self.segment.writable(offset, nbytes))
         if received_bytes != nbytes:
             self.counts["refused_messages"] += 1
             reason = f"it sent {received_bytes} bytes for a chunk of {nbytes}"
-            self.transfer.broken(peer, message.pull, reason)
+            self.transfer.bad_chunk(peer, message.pull, reason)
             return
         self.counts["received_bytes"] += nbytes
-        self.transfer.chunk(peer, message.pull, message.chunk, self.now)
+        self.transfer.chunk_received(peer, message.pull, message.chunk, self.now)
 
     def _await_releases(self) -> None:
         """Wait until ZeroMQ has released all chunks, because the node unmaps the segment next."""
@@ -417,7 +417,7 @@ class _Loop:
         poller = new_poller()
         poller.register(queues.wake.fileno(), READABLE)
         try:
-            while self._on_its_way > len(queues.released):
+            while self._chunks_in_flight > len(queues.released):
                 left = deadline - time.monotonic()
                 if left <= 0:
                     return

@@ -12,7 +12,7 @@ A pull goes through these steps:
 2. Admission. Pulls start in order of priority (get, argument, prefetch) within a memory budget. A
    get or an argument preempts prefetches, which start over later.
 3. Allocation. The node provides an extent, and chunks are received directly into it.
-4. Transfer. The puller requests chunks (ASK) from several sources in parallel.
+4. Transfer. The puller requests chunks (REQUEST_VOTE) from several sources in parallel.
 
 Backpressure. Each source has a window of 8 MiB of credit, shared by all pulls. A request uses
 credit, and the chunk's arrival returns it, so a slow receiver or a slow source limits only its own
@@ -43,14 +43,14 @@ from zray.protocol.purposes import Purpose
 from zray.protocol.transfer_messages import Ask, Chunk, Drop, Gone, Have, Message
 
 from .commands import Command, Peer
-from .pull_manager import WINDOW_BYTES, Pulls
-from .push_manager import Serving
+from .pull_manager import WINDOW_BYTES, PullManager
+from .push_manager import PushManager
 
 TICK_S = 0.5
 """The interval at which tick() must be called while a transfer is in progress."""
 
 
-class Transfer:
+class TransferManager:
     """All transfers of one node. Times are in seconds of a monotonic clock.
 
     Args:
@@ -63,30 +63,30 @@ class Transfer:
     def __init__(self, name: Peer, budget_bytes: int, *, window_bytes: int = WINDOW_BYTES) -> None:
         self._commands: list[Command] = []
         emit = self._commands.append
-        self.serving = Serving(emit, self.is_wanted)
-        self.pulls = Pulls(name, budget_bytes, window_bytes, emit=emit, serving=self.serving)
+        self.pushes = PushManager(emit, self.is_pulling)
+        self.pulls = PullManager(name, budget_bytes, window_bytes, emit=emit, serving=self.pushes)
 
     @property
     def idle(self) -> bool:
         """Return whether no timeout is pending, so that tick() may be skipped."""
-        return not self.pulls.by_number and not self.serving.readers
+        return not self.pulls.by_number and not self.pushes.readers
 
-    def is_wanted(self, object_id: ObjectId) -> bool:
+    def is_pulling(self, object_id: ObjectId) -> bool:
         """Return whether this object is being pulled or is queued for a pull."""
         return object_id in self.pulls.by_object
 
-    def take(self, now: float) -> list[Command]:
+    def take_commands(self, now: float) -> list[Command]:
         """Return the pending commands in order. Call this after every batch of events."""
         self.pulls.admit(now)
         self.pulls.flush(now)
-        self.serving.flush()
+        self.pushes.flush()
         commands = self._commands.copy()
         self._commands.clear()  # Both sides hold this list's append method.
         return commands
 
     # -- calls from the node ---------------------------------------------------------------------
 
-    def want(
+    def pull(
         self,
         object_id: ObjectId,
         nbytes: int,
@@ -102,7 +102,7 @@ class Transfer:
         """
         if nbytes < 1:
             raise ValueError(f"an object of {nbytes} bytes cannot be pulled")
-        self.pulls.want(object_id, nbytes, sources, priority, now)
+        self.pulls.pull(object_id, nbytes, sources, priority, now)
 
     def cancel(self, object_id: ObjectId) -> None:
         """Cancel a pull. It ends in Failed, unless it has already completed."""
@@ -118,16 +118,16 @@ class Transfer:
 
     def located(self, object_id: ObjectId, offset: int, nbytes: int) -> None:
         """Reply to Locate that the complete object is here, and is pinned until Unpin."""
-        self.serving.located(object_id, offset, nbytes)
+        self.pushes.located(object_id, offset, nbytes)
 
     def absent(self, object_id: ObjectId, reason: str) -> None:
         """Reply to Locate that the object is not here."""
-        self.serving.absent(object_id, reason)
+        self.pushes.absent(object_id, reason)
 
     def node_died(self, peer: Peer) -> None:
         """Stop pulling from and sending to a node."""
         self.pulls.node_died(peer)
-        self.serving.node_died(peer)
+        self.pushes.node_died(peer)
 
     # -- calls from the transfer thread ----------------------------------------------------------
 
@@ -136,14 +136,14 @@ class Transfer:
         match message:
             case Ask():
                 if is_source:
-                    self.pulls.met(peer, message.object, now)
-                self.serving.ask(peer, message, now)
+                    self.pulls.add_requester_as_source(peer, message.object, now)
+                self.pushes.on_request(peer, message, now)
             case Have(pull, refused, gained):
-                self.pulls.have(peer, pull, refused, gained, now)
+                self.pulls.on_have(peer, pull, refused, gained, now)
             case Gone(pull, reason):
-                self.pulls.gone(peer, pull, reason)
+                self.pulls.source_failed(peer, pull, reason)
             case Drop(pull):
-                self.serving.drop(peer, pull)
+                self.pushes.on_drop(peer, pull)
             case Chunk():
                 raise TypeError(
                     "pass a chunk to destination(), then to chunk_received() or bad_chunk()"
@@ -153,31 +153,31 @@ class Transfer:
         """Return (offset, bytes, fresh) for an incoming chunk, or None to discard it."""
         return self.pulls.destination(pull, chunk)
 
-    def chunk(self, peer: Peer, pull: int, chunk: int, now: float) -> None:
+    def chunk_received(self, peer: Peer, pull: int, chunk: int, now: float) -> None:
         """Record that a chunk was written or discarded, as destination() directed."""
-        self.pulls.chunk(peer, pull, chunk, now)
+        self.pulls.chunk_received(peer, pull, chunk, now)
 
-    def broken(self, peer: Peer, pull: int, reason: str) -> None:
+    def bad_chunk(self, peer: Peer, pull: int, reason: str) -> None:
         """Drop a source that has sent an invalid chunk for this pull."""
-        self.pulls.gone(peer, pull, reason, tell=True)
+        self.pulls.source_failed(peer, pull, reason, notify=True)
 
-    def unwritable(self, pull: int, reason: str) -> None:
+    def commit_failed(self, pull: int, reason: str) -> None:
         """Fail a pull whose extent could not be committed."""
-        self.pulls.unwritable(pull, reason)
+        self.pulls.commit_failed(pull, reason)
 
     def sent(self, serial: int) -> None:
         """Record that ZeroMQ has released the data of the SendChunk with this serial number."""
-        self.serving.sent(serial)
+        self.pushes.sent(serial)
 
     def tick(self, now: float) -> None:
         """Apply timeouts."""
         self.pulls.tick(now)
-        self.serving.tick(now)
+        self.pushes.tick(now)
 
     def check(self) -> None:
         """Assert the invariants of both sides."""
         self.pulls.check()
-        self.serving.check()
+        self.pushes.check()
         for pull in self.pulls.by_number.values():
-            copy = self.serving.copies.get(pull.object)
+            copy = self.pushes.copies.get(pull.object)
             assert pull.copy is None or copy is not None, "a partial copy is not being served"

@@ -23,16 +23,16 @@ from .commands import Allocate, Arrived, Command, Failed, FreeExtent, Peer, Send
 from .copies import Copy
 
 if TYPE_CHECKING:
-    from .push_manager import Serving
+    from .push_manager import PushManager
 
 WINDOW_BYTES = 8 * CHUNK_BYTES
 """The limit on outstanding requests to one source: enough to hide a round trip, and little to
 request again if the source dies."""
 
-ASK_STEP_BYTES = 2 * CHUNK_BYTES
+CREDIT_STEP_BYTES = 2 * CHUNK_BYTES
 """Credit is used only once this much is free, which halves the number of requests."""
 
-SHARED_LEN = 2
+SHARED_CHUNKS_MAX = 2
 """The limit on outstanding chunks at a complete source while other nodes pull the same object. The
 source would send a chunk twice that two pullers could have exchanged."""
 
@@ -42,7 +42,7 @@ PULLS_MAX = 64
 RETRY_S = 2.0
 """After this much silence, a source is asked again, and its chunks are offered to other sources."""
 
-SILENCES_MAX = 5
+RETRIES_MAX = 5
 """A source that is still silent after this many retries is dropped."""
 
 STALL_S = 5.0
@@ -51,28 +51,28 @@ STALL_S = 5.0
 LOCATING_S = 30.0
 """The same timeout if a source is complete but may first have to locate or restore the object."""
 
-LINKS_MAX = 16
+SOURCES_MAX = 16
 """A pull with this many sources adds no peers by itself, because each is notified of every
 chunk."""
 
 _LOOKAHEAD = 32
 
 
-class Link:
+class PullSource:
     """The state of one source within one pull."""
 
-    __slots__ = ("asked", "contacted", "have", "heard_at", "offers", "peer", "silences")
+    __slots__ = ("contacted", "have", "last_reply_at", "offers", "peer", "requested", "timeouts")
 
     def __init__(self, peer: Peer, now: float) -> None:
         self.peer = peer
-        self.asked: dict[int, int] = {}
+        self.requested: dict[int, int] = {}
         """The size of each outstanding chunk, by chunk number."""
         self.have: set[int] | None = None
         """The chunks that the source has, or None if it is assumed to be complete."""
         self.offers: deque[int] = deque()
         """The chunks that it has announced and that may still be needed."""
-        self.heard_at = now
-        self.silences = 0
+        self.last_reply_at = now
+        self.timeouts = 0
         self.contacted = False
 
 
@@ -82,16 +82,16 @@ class Pull:
     __slots__ = (
         "active",
         "copy",
+        "dropped_sources",
         "fresh",
-        "left",
         "links",
+        "missing_count",
         "nbytes",
         "number",
         "object",
         "priority",
         "progress_at",
         "todo",
-        "tried",
     )
 
     def __init__(
@@ -101,38 +101,38 @@ class Pull:
         self.object = object_id
         self.nbytes = nbytes
         self.priority = priority
-        self.links: dict[Peer, Link] = {}
-        self.tried: dict[Peer, str] = {}
+        self.links: dict[Peer, PullSource] = {}
+        self.dropped_sources: dict[Peer, str] = {}
         """The sources that were dropped, with the reasons."""
         self.active = False
         self.copy: Copy | None = None
         self.fresh = False
         self.todo: dict[int, None] = {}
         """The missing chunks that have not been requested, in request order."""
-        self.left = chunk_count(nbytes)
+        self.missing_count = chunk_count(nbytes)
         self.progress_at = now
 
     def is_shared(self) -> bool:
         """Return whether other nodes are pulling this object too, or may be."""
-        if self.left == chunk_count(self.nbytes) and len(self.links) > 1:
+        if self.missing_count == chunk_count(self.nbytes) and len(self.links) > 1:
             return True
-        return any(link.have is not None and not link.silences for link in self.links.values())
+        return any(link.have is not None and not link.timeouts for link in self.links.values())
 
 
-class Source:
+class SourceCredit:
     """The credit of one source node, over all pulls."""
 
-    __slots__ = ("in_flight_bytes", "pulls", "turns")
+    __slots__ = ("in_flight_bytes", "pulls", "queues")
 
     def __init__(self) -> None:
         self.in_flight_bytes = 0
         self.pulls: dict[int, Pull] = {}
         """The pulls that use this source."""
-        self.turns: tuple[OrderedDict[int, Pull], ...] = tuple(OrderedDict() for _ in PULLED)
+        self.queues: tuple[OrderedDict[int, Pull], ...] = tuple(OrderedDict() for _ in PULLED)
         """Those of them that have an extent: one round-robin queue for each priority."""
 
 
-class Pulls:
+class PullManager:
     """All pulls of one node. TransferManager documents the methods that it delegates here.
 
     Args:
@@ -147,12 +147,12 @@ class Pulls:
         window_bytes: int,
         *,
         emit: Callable[[Command], None],
-        serving: Serving,
+        serving: PushManager,
     ) -> None:
         self.by_object: dict[ObjectId, Pull] = {}
         self.by_number: dict[int, Pull] = {}
-        self.sources: dict[Peer, Source] = {}
-        self._own = name
+        self.sources: dict[Peer, SourceCredit] = {}
+        self._name = name
         self._budget_bytes = budget_bytes
         self._window_bytes = window_bytes
         self._waiting: tuple[OrderedDict[int, Pull], ...] = tuple(OrderedDict() for _ in PULLED)
@@ -161,12 +161,12 @@ class Pulls:
         self._next_number = 1
         self._emit = emit
         self._serving = serving
-        self._hungry: dict[Peer, None] = {}
+        self._ready_sources: dict[Peer, None] = {}
         """The sources that may have unused credit, which flush() checks."""
 
     # -- requests --------------------------------------------------------------------------------
 
-    def want(
+    def pull(
         self,
         object_id: ObjectId,
         nbytes: int,
@@ -182,44 +182,44 @@ class Pulls:
             self.by_object[object_id] = self.by_number[pull.number] = pull
             self._waiting[priority][pull.number] = pull
         elif priority < pull.priority:
-            self._raise(pull, priority)
+            self._raise_priority(pull, priority)
         for peer in sources:
             if peer not in pull.links:
-                pull.tried.pop(peer, None)
+                pull.dropped_sources.pop(peer, None)
                 self._add_link(pull, peer, now)
         if not pull.links:
             self._fail(pull, "no node is known to have it")
 
-    def _raise(self, pull: Pull, priority: Purpose) -> None:
-        all_queues = [self._waiting, *(self.sources[peer].turns for peer in pull.links)]
+    def _raise_priority(self, pull: Pull, priority: Purpose) -> None:
+        all_queues = [self._waiting, *(self.sources[peer].queues for peer in pull.links)]
         for queues in all_queues:
             if queues[pull.priority].pop(pull.number, None) is not None:
                 queues[priority][pull.number] = pull
         pull.priority = priority
 
     def _add_link(self, pull: Pull, peer: Peer, now: float) -> None:
-        pull.links[peer] = Link(peer, now)
-        source = self.sources.setdefault(peer, Source())
+        pull.links[peer] = PullSource(peer, now)
+        source = self.sources.setdefault(peer, SourceCredit())
         source.pulls[pull.number] = pull
         if pull.copy is not None:
-            source.turns[pull.priority][pull.number] = pull
-            self._hungry[peer] = None
+            source.queues[pull.priority][pull.number] = pull
+            self._ready_sources[peer] = None
 
-    def met(self, peer: Peer, object_id: ObjectId, now: float) -> None:
+    def add_requester_as_source(self, peer: Peer, object_id: ObjectId, now: float) -> None:
         """Add a node that has requested an object as a source for this node's pull of it.
 
         The owner node names earlier pullers to later ones, but not the reverse.
         """
         pull = self.by_object.get(object_id)
-        if pull is None or peer in pull.links or peer in pull.tried:
+        if pull is None or peer in pull.links or peer in pull.dropped_sources:
             return
-        if len(pull.links) >= LINKS_MAX:
+        if len(pull.links) >= SOURCES_MAX:
             return
         self._add_link(pull, peer, now)
         link = pull.links[peer]
         link.have = set()
         if pull.copy is not None:
-            self._ask(pull, link, [], now)
+            self._send_request(pull, link, [], now)
 
     def cancel(self, object_id: ObjectId) -> None:
         pull = self.by_object.get(object_id)
@@ -233,7 +233,7 @@ class Pulls:
         for waiting in self._waiting:
             while waiting:
                 pull = next(iter(waiting.values()))
-                if not self._fits(pull) and not self._push_out(pull):
+                if not self._fits(pull) and not self._preempt_prefetches(pull):
                     return
                 del waiting[pull.number]
                 pull.active = True
@@ -249,7 +249,7 @@ class Pulls:
             return False
         return self._active_bytes - spare_bytes + pull.nbytes <= self._budget_bytes
 
-    def _push_out(self, pull: Pull) -> bool:
+    def _preempt_prefetches(self, pull: Pull) -> bool:
         """Preempt prefetches to admit a more urgent pull. Return whether it now fits."""
         if pull.priority == Purpose.PREFETCH:
             return False
@@ -277,7 +277,7 @@ class Pulls:
         pull.number = self._next_number
         self._next_number += 1
         pull.todo = {}
-        pull.left = chunk_count(pull.nbytes)
+        pull.missing_count = chunk_count(pull.nbytes)
         self.by_number[pull.number] = pull
         self._waiting[pull.priority][pull.number] = pull
         for peer in links:
@@ -293,16 +293,16 @@ class Pulls:
         pull.copy = Copy(pull.object, offset, pull.nbytes, count, complete=False)
         pull.fresh = fresh
         pull.progress_at = now
-        pull.todo = dict.fromkeys(self._order(pull, count))
+        pull.todo = dict.fromkeys(self._chunk_order(pull, count))
         for peer, link in pull.links.items():
-            link.heard_at = now
-            self.sources[peer].turns[pull.priority][number] = pull
-            self._hungry[peer] = None
+            link.last_reply_at = now
+            self.sources[peer].queues[pull.priority][number] = pull
+            self._ready_sources[peer] = None
             if link.have is not None:
-                self._ask(pull, link, [], now)
-        self._serving.opened(pull.copy)
+                self._send_request(pull, link, [], now)
+        self._serving.add_copy(pull.copy)
 
-    def _order(self, pull: Pull, count: int) -> Iterable[int]:
+    def _chunk_order(self, pull: Pull, count: int) -> Iterable[int]:
         """Return the order in which to request the chunks: a permutation for each node.
 
         Pullers with different orders have chunks to exchange. With the same order, each would need
@@ -310,7 +310,7 @@ class Pulls:
         """
         if len(pull.links) < 2 or count < 3:
             return range(count)
-        spread = crc32(self._own + pull.object)
+        spread = crc32(self._name + pull.object)
         stride = 1 + (spread >> 16) % (count - 1)
         while gcd(stride, count) > 1:
             stride += 1
@@ -322,7 +322,7 @@ class Pulls:
         if pull is not None and pull.active and pull.copy is None:
             self._fail(pull, reason)
 
-    def unwritable(self, number: int, reason: str) -> None:
+    def commit_failed(self, number: int, reason: str) -> None:
         """Fail a pull whose extent could not be committed."""
         pull = self.by_number.get(number)
         if pull is not None:
@@ -335,13 +335,13 @@ class Pulls:
 
         Idle complete sources come last, to take the chunks for which partial sources lack credit.
         """
-        ready, self._hungry = self._hungry, {}
+        ready, self._ready_sources = self._ready_sources, {}
         for peer in ready:
             self._use_credit(peer, now)
-        for peer in list(self._left_out(ready)):
+        for peer in list(self._idle_complete_sources(ready)):
             self._use_credit(peer, now)
 
-    def _left_out(self, ready: Iterable[Peer]) -> Iterator[Peer]:
+    def _idle_complete_sources(self, ready: Iterable[Peer]) -> Iterator[Peer]:
         """Yield the idle complete sources of those pulls that still have chunks to request."""
         pulls: dict[int, Pull] = {}
         for peer in ready:
@@ -349,12 +349,12 @@ class Pulls:
                 pulls |= self.sources[peer].pulls
         for pull in pulls.values():
             for peer, link in pull.links.items() if pull.todo else ():
-                if self._is_left_out(link):
+                if self._is_idle_complete(link):
                     yield peer
 
     @staticmethod
-    def _is_left_out(link: Link) -> bool:
-        return link.have is None and not link.asked and not link.silences
+    def _is_idle_complete(link: PullSource) -> bool:
+        return link.have is None and not link.requested and not link.timeouts
 
     def _use_credit(self, peer: Peer, now: float) -> None:
         source = self.sources.get(peer)
@@ -362,33 +362,39 @@ class Pulls:
             return
         requested: dict[int, list[int]] = {}
         while source.in_flight_bytes < self._window_bytes:
-            pull = self._next_turn(peer, source)
+            pull = self._assign_chunk(peer, source)
             if pull is None:
                 break
-            requested.setdefault(pull.number, []).append(next(reversed(pull.links[peer].asked)))
+            requested.setdefault(pull.number, []).append(next(reversed(pull.links[peer].requested)))
         for number, chunks in requested.items():
-            self._ask(self.by_number[number], self.by_number[number].links[peer], chunks, now)
+            self._send_request(
+                self.by_number[number], self.by_number[number].links[peer], chunks, now
+            )
 
-    def _next_turn(self, peer: Peer, source: Source) -> Pull | None:
+    def _assign_chunk(self, peer: Peer, source: SourceCredit) -> Pull | None:
         """Assign one chunk's credit to the next pull that can use it, and return that pull."""
-        for queue in source.turns:
+        for queue in source.queues:
             for number in list(queue):
                 pull = queue[number]
                 link = pull.links[peer]
-                if len(link.asked) >= SHARED_LEN and link.have is None and pull.is_shared():
+                if (
+                    len(link.requested) >= SHARED_CHUNKS_MAX
+                    and link.have is None
+                    and pull.is_shared()
+                ):
                     continue
-                chunk = self._choose(pull, link)
+                chunk = self._choose_chunk(pull, link)
                 if chunk is None:
                     continue
                 queue.move_to_end(number)
                 del pull.todo[chunk]
                 _offset, nbytes = chunk_span(pull.nbytes, chunk)
-                link.asked[chunk] = nbytes
+                link.requested[chunk] = nbytes
                 source.in_flight_bytes += nbytes
                 return pull
         return None
 
-    def _choose(self, pull: Pull, link: Link) -> int | None:
+    def _choose_chunk(self, pull: Pull, link: PullSource) -> int | None:
         if not pull.todo:
             return None
         if link.have is not None:
@@ -403,19 +409,21 @@ class Pulls:
                 return chunk
         return None
 
-    def _will_send(self, link: Link, chunk: int) -> bool:
+    def _will_send(self, link: PullSource, chunk: int) -> bool:
         """Return whether a partial source has this chunk, is responsive, and has credit."""
-        if link.have is None or chunk not in link.have or link.silences:
+        if link.have is None or chunk not in link.have or link.timeouts:
             return False
         return self._has_credit(self.sources[link.peer])
 
-    def _has_credit(self, source: Source) -> bool:
+    def _has_credit(self, source: SourceCredit) -> bool:
         free_bytes = self._window_bytes - source.in_flight_bytes
-        return free_bytes >= min(ASK_STEP_BYTES, self._window_bytes) or not source.in_flight_bytes
+        return (
+            free_bytes >= min(CREDIT_STEP_BYTES, self._window_bytes) or not source.in_flight_bytes
+        )
 
-    def _ask(self, pull: Pull, link: Link, chunks: list[int], now: float) -> None:
-        if not link.contacted or len(link.asked) == len(chunks):
-            link.heard_at = now  # No reply was due before, so the timeout starts now.
+    def _send_request(self, pull: Pull, link: PullSource, chunks: list[int], now: float) -> None:
+        if not link.contacted or len(link.requested) == len(chunks):
+            link.last_reply_at = now  # No reply was due before, so the timeout starts now.
         link.contacted = True
         request = Ask(pull.number, pull.object, pull.nbytes, int(pull.priority), chunks)
         self._emit(Send(link.peer, request))
@@ -433,36 +441,36 @@ class Pulls:
         start, nbytes = chunk_span(pull.nbytes, chunk)
         return pull.copy.offset + start, nbytes, pull.fresh
 
-    def chunk(self, peer: Peer, number: int, chunk: int, now: float) -> None:
+    def chunk_received(self, peer: Peer, number: int, chunk: int, now: float) -> None:
         """Record that a chunk was written or discarded, as destination() directed."""
         pull = self.by_number.get(number)
         if pull is None:
             return
         link = pull.links.get(peer)
         if link is not None:
-            if link.silences:
-                self._hungry[peer] = None  # Its chunks were reassigned while it was silent.
-            link.heard_at, link.silences = now, 0
-            self._credit(peer, link.asked.pop(chunk, 0))
+            if link.timeouts:
+                self._ready_sources[peer] = None  # Its chunks were reassigned while it was silent.
+            link.last_reply_at, link.timeouts = now, 0
+            self._return_credit(peer, link.requested.pop(chunk, 0))
         if self.destination(number, chunk) is None:
             return
         assert pull.copy is not None
         assert pull.copy.present is not None
         pull.todo.pop(chunk, None)
         pull.copy.present.add(chunk)
-        self._serving.gained(pull.copy, chunk)
-        pull.left -= 1
+        self._serving.chunk_arrived(pull.copy, chunk)
+        pull.missing_count -= 1
         pull.progress_at = now
-        if not pull.left:
+        if not pull.missing_count:
             self._arrived(pull, pull.copy)
 
-    def _credit(self, peer: Peer, nbytes: int) -> None:
+    def _return_credit(self, peer: Peer, nbytes: int) -> None:
         source = self.sources.get(peer)
         if source is not None and nbytes:
             source.in_flight_bytes -= nbytes
-            self._hungry[peer] = None
+            self._ready_sources[peer] = None
 
-    def have(
+    def on_have(
         self, peer: Peer, number: int, refused: list[int], gained: list[int], now: float
     ) -> None:
         """Handle HAVE from a source with a partial copy."""
@@ -470,29 +478,29 @@ class Pulls:
         link = pull.links.get(peer) if pull is not None else None
         if pull is None or link is None or pull.copy is None:
             return
-        link.heard_at, link.silences = now, 0
+        link.last_reply_at, link.timeouts = now, 0
         if link.have is None:
             link.have = set()
         link.have.difference_update(refused)
         new = [chunk for chunk in gained if chunk < pull.copy.count and chunk not in link.have]
         link.have.update(new)
         link.offers.extend(new)
-        self._put_back(pull, link, refused)
+        self._requeue_chunks(pull, link, refused)
         if len(link.have) == pull.copy.count:
             link.have = None
             link.offers.clear()
-        self._hungry[peer] = None
+        self._ready_sources[peer] = None
 
-    def _put_back(self, pull: Pull, link: Link, chunks: Iterable[int]) -> None:
+    def _requeue_chunks(self, pull: Pull, link: PullSource, chunks: Iterable[int]) -> None:
         """Take back chunks that this source will not send, so that others can be asked."""
         assert pull.copy is not None
         assert pull.copy.present is not None
         returned: list[int] = []
         for chunk in chunks:
-            nbytes = link.asked.pop(chunk, 0)
+            nbytes = link.requested.pop(chunk, 0)
             if not nbytes:
                 continue
-            self._credit(link.peer, nbytes)
+            self._return_credit(link.peer, nbytes)
             if chunk not in pull.copy.present:
                 pull.todo[chunk] = None
                 returned.append(chunk)
@@ -501,13 +509,13 @@ class Pulls:
         for other in pull.links.values():
             if other.have is not None:
                 other.offers.extend(chunk for chunk in returned if chunk in other.have)
-            self._hungry[other.peer] = None
+            self._ready_sources[other.peer] = None
 
-    def gone(self, peer: Peer, number: int, reason: str, *, tell: bool = False) -> None:
+    def source_failed(self, peer: Peer, number: int, reason: str, *, notify: bool = False) -> None:
         """Drop a source from a pull after GONE or an invalid chunk."""
         pull = self.by_number.get(number)
         if pull is not None and peer in pull.links:
-            self._lose(pull, peer, reason, tell=tell)
+            self._drop_source(pull, peer, reason, notify=notify)
 
     def node_died(self, peer: Peer) -> None:
         """Drop a dead node as a source from all pulls."""
@@ -515,30 +523,30 @@ class Pulls:
         if source is None:
             return
         for pull in list(source.pulls.values()):
-            self._lose(pull, peer, "the node died")
+            self._drop_source(pull, peer, "the node died")
         assert peer not in self.sources
 
-    def _lose(self, pull: Pull, peer: Peer, reason: str, *, tell: bool = False) -> None:
+    def _drop_source(self, pull: Pull, peer: Peer, reason: str, *, notify: bool = False) -> None:
         link = pull.links[peer]
-        pull.tried[peer] = reason
+        pull.dropped_sources[peer] = reason
         if pull.copy is not None:
-            self._put_back(pull, link, list(link.asked))
-        self._unlink(pull, link, tell=tell)
+            self._requeue_chunks(pull, link, list(link.requested))
+        self._unlink(pull, link, notify=notify)
         del pull.links[peer]
         if not pull.links:
             self._fail(pull, "no node is left that can send it")
 
-    def _unlink(self, pull: Pull, link: Link, *, tell: bool = True) -> None:
+    def _unlink(self, pull: Pull, link: PullSource, *, notify: bool = True) -> None:
         """Remove a pull from a source's credit state and, if ``notify`` is set, send DROP."""
         source = self.sources[link.peer]
         del source.pulls[pull.number]
-        source.turns[pull.priority].pop(pull.number, None)
-        source.in_flight_bytes -= sum(link.asked.values())
-        link.asked.clear()
-        if link.contacted and tell:
+        source.queues[pull.priority].pop(pull.number, None)
+        source.in_flight_bytes -= sum(link.requested.values())
+        link.requested.clear()
+        if link.contacted and notify:
             self._emit(Send(link.peer, Drop(pull.number)))
         if source.pulls:
-            self._hungry[link.peer] = None
+            self._ready_sources[link.peer] = None
         else:
             del self.sources[link.peer]
 
@@ -546,16 +554,18 @@ class Pulls:
 
     def _arrived(self, pull: Pull, copy: Copy) -> None:
         self._end(pull)
-        pinned = self._serving.completed(copy)
+        pinned = self._serving.copy_completed(copy)
         self._emit(Arrived(pull.object, copy.offset, pull.nbytes, pinned))
 
     def _fail(self, pull: Pull, reason: str) -> None:
-        if pull.tried:
-            details = "; ".join(f"{peer.hex()}: {error}" for peer, error in pull.tried.items())
+        if pull.dropped_sources:
+            details = "; ".join(
+                f"{peer.hex()}: {error}" for peer, error in pull.dropped_sources.items()
+            )
             reason = f"{reason} ({details})"
         self._deactivate(pull, reason)
         self._end(pull)
-        self._serving.unwanted(pull.object)
+        self._serving.pull_ended(pull.object)
         self._emit(Failed(pull.object, reason))
 
     def _deactivate(self, pull: Pull, reason: str) -> None:
@@ -568,7 +578,7 @@ class Pulls:
             self._waiting[pull.priority].pop(pull.number, None)
         copy, pull.copy = pull.copy, None
         if copy is not None:
-            self._serving.closed(copy, reason)
+            self._serving.copy_failed(copy, reason)
 
     def _end(self, pull: Pull) -> None:
         if pull.active:
@@ -597,32 +607,34 @@ class Pulls:
                 self._fail(pull, f"no chunk has arrived for {stalled_s:.0f} s{detail}")
                 continue
             for link in list(pull.links.values()):
-                if now - link.heard_at >= RETRY_S and pull.number in self.by_number:
-                    self._silent(pull, link, now)
+                if now - link.last_reply_at >= RETRY_S and pull.number in self.by_number:
+                    self._on_source_timeout(pull, link, now)
 
     @staticmethod
     def _is_starved(pull: Pull) -> bool:
         """Return whether a pull is stalled only because other pulls use all the credit."""
-        return not any(link.asked for link in pull.links.values()) and any(
+        return not any(link.requested for link in pull.links.values()) and any(
             link.have is None or not link.have.isdisjoint(pull.todo) for link in pull.links.values()
         )
 
-    def _silent(self, pull: Pull, link: Link, now: float) -> None:
-        if not link.asked and link.have is None:
+    def _on_source_timeout(self, pull: Pull, link: PullSource, now: float) -> None:
+        if not link.requested and link.have is None:
             return  # No request is outstanding.
-        link.silences += 1
-        if link.silences > SILENCES_MAX:
-            self._lose(pull, link.peer, "it does not answer on its bulk port", tell=True)
+        link.timeouts += 1
+        if link.timeouts > RETRIES_MAX:
+            self._drop_source(pull, link.peer, "it does not answer on its bulk port", notify=True)
             return
-        requested = list(link.asked)
+        requested = list(link.requested)
         if len(pull.links) > 1:
-            self._put_back(pull, link, requested)
-            self._hungry.pop(link.peer, None)  # Try the other sources first.
-            self._hungry |= dict.fromkeys(other for other in pull.links if other != link.peer)
+            self._requeue_chunks(pull, link, requested)
+            self._ready_sources.pop(link.peer, None)  # Try the other sources first.
+            self._ready_sources |= dict.fromkeys(
+                other for other in pull.links if other != link.peer
+            )
             if len(self.sources[link.peer].pulls) > 1:
-                self._hungry[link.peer] = None
-        self._ask(pull, link, list(link.asked), now)
-        link.heard_at = now
+                self._ready_sources[link.peer] = None
+        self._send_request(pull, link, list(link.requested), now)
+        link.last_reply_at = now
 
     def check(self) -> None:
         """Assert that the pulls, the queues and the credits are consistent."""
@@ -640,33 +652,35 @@ class Pulls:
             for peer, link in pull.links.items():
                 assert pull is self.sources[peer].pulls[number]
                 assert (pull.copy is not None) == (
-                    number in self.sources[peer].turns[pull.priority]
+                    number in self.sources[peer].queues[pull.priority]
                 )
-                in_flight[peer] = in_flight.get(peer, 0) + sum(link.asked.values())
+                in_flight[peer] = in_flight.get(peer, 0) + sum(link.requested.values())
             if pull.copy is not None:
                 self._check_chunks(pull, pull.copy)
         for peer, source in self.sources.items():
             assert source.pulls, "a source without a pull"
-            assert sum(map(len, source.turns)) <= len(source.pulls)
+            assert sum(map(len, source.queues)) <= len(source.pulls)
             assert source.in_flight_bytes == in_flight[peer]
             assert source.in_flight_bytes < self._window_bytes + CHUNK_BYTES
 
     def _check_chunks(self, pull: Pull, copy: Copy) -> None:
         assert not copy.closed
         assert copy.present is not None
-        assert len(copy.present) + pull.left == copy.count
-        requested = {chunk for link in pull.links.values() for chunk in link.asked}
+        assert len(copy.present) + pull.missing_count == copy.count
+        requested = {chunk for link in pull.links.values() for chunk in link.requested}
         assert not copy.present & pull.todo.keys(), "a chunk that has arrived is still queued"
         assert copy.present | pull.todo.keys() | requested == set(range(copy.count)), "a lost chunk"
         for link in pull.links.values():
-            if self._is_left_out(link) and not self._hungry:
-                assert self._waits(pull, link), (
+            if self._is_idle_complete(link) and not self._ready_sources:
+                assert self._must_idle(pull, link), (
                     "a complete source is idle although chunks are unassigned"
                 )
             if link.have is not None:
                 offered = set(link.offers)
                 assert link.have & pull.todo.keys() <= offered, "an offer was forgotten"
 
-    def _waits(self, pull: Pull, link: Link) -> bool:
+    def _must_idle(self, pull: Pull, link: PullSource) -> bool:
         """Return whether an idle complete source has a reason to be idle."""
-        return not self._has_credit(self.sources[link.peer]) or self._choose(pull, link) is None
+        return (
+            not self._has_credit(self.sources[link.peer]) or self._choose_chunk(pull, link) is None
+        )

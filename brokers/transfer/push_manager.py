@@ -39,7 +39,7 @@ class Outgoing:
         """The readers that have chunks to send: one round-robin queue for each priority."""
 
 
-class Serving:
+class PushManager:
     """All readers of one node. TransferManager documents the methods that it delegates here.
 
     Args:
@@ -59,17 +59,17 @@ class Serving:
         """The readers that have no copy yet, by object."""
         self._locating: set[ObjectId] = set()
         self._next_serial = 1
-        self._news: dict[tuple[Peer, int], Reader] = {}
+        self._to_notify: dict[tuple[Peer, int], Reader] = {}
         """The readers to which flush() sends a HAVE."""
-        self._turns: deque[Peer] = deque()
+        self._send_order: deque[Peer] = deque()
         """The round-robin queue of the nodes that a chunk can be sent to, without duplicates."""
         self._emit = emit
-        self._is_wanted = is_pulling
+        self._is_pulling = is_pulling
 
     # -- messages from readers -------------------------------------------------------------------
 
-    def ask(self, peer: Peer, request: Ask, now: float) -> None:
-        """Handle ASK, which creates a reader or requests more chunks."""
+    def on_request(self, peer: Peer, request: Ask, now: float) -> None:
+        """Handle REQUEST_VOTE, which creates a reader or requests more chunks."""
         key = peer, request.pull
         reader = self.readers.get(key)
         if reader is None:
@@ -79,16 +79,16 @@ class Serving:
             # The reader is retrying after a timeout. Reply, so that it can use other sources.
             self._refuse_all(reader)
         if request.priority != reader.priority:
-            self._unready(reader)
+            self._unmark_ready(reader)
             reader.priority = Purpose(request.priority)
-        reader.heard_at = now
+        reader.last_request_at = now
         if reader.copy is not None and reader.copy.nbytes != request.nbytes:
-            self._gone(reader, f"its copy has {reader.copy.nbytes} bytes, not {request.nbytes}")
+            self._reject(reader, f"its copy has {reader.copy.nbytes} bytes, not {request.nbytes}")
             return
         self._queue(reader, request.chunks)
         if not request.chunks and reader.copy is not None and reader.copy.present is None:
             reader.gained = list(range(reader.copy.count))
-            self._news[key] = reader
+            self._to_notify[key] = reader
 
     def _attach(self, reader: Reader) -> None:
         """Attach a new reader to its copy, or make it wait for one."""
@@ -99,9 +99,9 @@ class Serving:
             reader.copy = copy
             return
         self._detached.setdefault(reader.object, {})[key] = reader
-        if self._is_wanted(reader.object):
-            reader.told = True
-            self._news[key] = reader
+        if self._is_pulling(reader.object):
+            reader.is_subscribed = True
+            self._to_notify[key] = reader
         elif reader.object not in self._locating:
             self._locating.add(reader.object)
             self._emit(Locate(reader.object, reader.nbytes))
@@ -109,56 +109,58 @@ class Serving:
     def _queue(self, reader: Reader, chunks: list[int]) -> None:
         copy = reader.copy
         present = copy.present if copy is not None else None
-        if present is not None and not reader.told:
-            reader.told = True
+        if present is not None and not reader.is_subscribed:
+            reader.is_subscribed = True
             reader.gained = list(present)
-            self._news[reader.peer, reader.number] = reader
+            self._to_notify[reader.peer, reader.number] = reader
         for chunk in chunks:
-            if reader.told and (copy is None or (present is not None and chunk not in present)):
+            if reader.is_subscribed and (
+                copy is None or (present is not None and chunk not in present)
+            ):
                 reader.refused.append(chunk)
-                self._news[reader.peer, reader.number] = reader
+                self._to_notify[reader.peer, reader.number] = reader
             else:
                 reader.queue[chunk] = None
         if copy is not None and reader.queue:
-            self._ready(reader)
+            self._mark_ready(reader)
 
     def _refuse_all(self, reader: Reader) -> None:
         reader.refused.extend(reader.queue)
         reader.queue.clear()
-        reader.told = True
-        self._news[reader.peer, reader.number] = reader
+        reader.is_subscribed = True
+        self._to_notify[reader.peer, reader.number] = reader
 
-    def drop(self, peer: Peer, number: int) -> None:
+    def on_drop(self, peer: Peer, number: int) -> None:
         """Handle DROP."""
         reader = self.readers.get((peer, number))
         if reader is not None:
-            self._forget(reader)
+            self._remove_reader(reader)
 
     def node_died(self, peer: Peer) -> None:
         """Drop all readers of a node. Its chunks in flight are still released through sent()."""
         for reader in [reader for key, reader in self.readers.items() if key[0] == peer]:
-            self._forget(reader)
-        if self.outgoing.pop(peer, None) is not None and peer in self._turns:
-            self._turns.remove(peer)
+            self._remove_reader(reader)
+        if self.outgoing.pop(peer, None) is not None and peer in self._send_order:
+            self._send_order.remove(peer)
 
-    def _forget(self, reader: Reader) -> None:
+    def _remove_reader(self, reader: Reader) -> None:
         key = reader.peer, reader.number
         del self.readers[key]
-        self._news.pop(key, None)
-        self._unready(reader)
+        self._to_notify.pop(key, None)
+        self._unmark_ready(reader)
         reader.queue.clear()
         copy, reader.copy = reader.copy, None
         if copy is not None:
             del copy.readers[key]
-            self._settle(copy)
+            self._release_if_unused(copy)
             return
         detached = self._detached[reader.object]
         del detached[key]
         if not detached:
             del self._detached[reader.object]
 
-    def _gone(self, reader: Reader, reason: str) -> None:
-        self._forget(reader)
+    def _reject(self, reader: Reader, reason: str) -> None:
+        self._remove_reader(reader)
         self._emit(Send(reader.peer, Gone(reader.number, reason)))
 
     # -- copies ----------------------------------------------------------------------------------
@@ -171,19 +173,19 @@ class Serving:
             self._emit(Unpin(object_id, offset))
             return
         self._pinned.add(object_id)
-        self.opened(Copy(object_id, offset, nbytes, chunk_count(nbytes), complete=True))
+        self.add_copy(Copy(object_id, offset, nbytes, chunk_count(nbytes), complete=True))
 
     def absent(self, object_id: ObjectId, reason: str) -> None:
         """Tell the waiting readers that this node does not have the object."""
         self._locating.discard(object_id)
-        is_pulled = self._is_wanted(object_id)
+        is_pulled = self._is_pulling(object_id)
         for reader in list(self._detached.get(object_id, {}).values()):
             if is_pulled:
                 self._refuse_all(reader)  # It is notified when chunks arrive.
             else:
-                self._gone(reader, reason)
+                self._reject(reader, reason)
 
-    def opened(self, copy: Copy) -> None:
+    def add_copy(self, copy: Copy) -> None:
         """Start to serve a copy, and attach the readers that waited for it."""
         before = self.copies.get(copy.object)
         assert before is None or before.object in self._pinned
@@ -194,22 +196,22 @@ class Serving:
             reader.copy = copy
             copy.readers[key] = reader
             if copy.nbytes != reader.nbytes:
-                self._gone(reader, f"its copy has {copy.nbytes} bytes, not {reader.nbytes}")
+                self._reject(reader, f"its copy has {copy.nbytes} bytes, not {reader.nbytes}")
                 continue
             chunks = list(reader.queue)
             reader.queue.clear()
             self._queue(reader, chunks)
-            if copy.present is None and reader.told:
+            if copy.present is None and reader.is_subscribed:
                 reader.gained = list(range(copy.count))
-                self._news[key] = reader
+                self._to_notify[key] = reader
 
-    def gained(self, copy: Copy, chunk: int) -> None:
+    def chunk_arrived(self, copy: Copy, chunk: int) -> None:
         """Notify a copy's readers that a chunk has arrived."""
         for key, reader in copy.readers.items():
             reader.gained.append(chunk)
-            self._news[key] = reader
+            self._to_notify[key] = reader
 
-    def completed(self, copy: Copy) -> bool:
+    def copy_completed(self, copy: Copy) -> bool:
         """Mark a copy as complete. Return whether it is still being served, and so is pinned."""
         copy.present = None
         if self.copies.get(copy.object) is not copy:
@@ -220,23 +222,23 @@ class Serving:
         del self.copies[copy.object]
         return False
 
-    def closed(self, copy: Copy, reason: str) -> None:
+    def copy_failed(self, copy: Copy, reason: str) -> None:
         """Stop serving a copy whose pull has failed."""
         if self.copies.get(copy.object) is copy:
             del self.copies[copy.object]
         for reader in list(copy.readers.values()):
-            self._gone(reader, f"its own pull failed: {reason}")
+            self._reject(reader, f"its own pull failed: {reason}")
         copy.closed = True
         if not copy.sending:
             self._emit(FreeExtent(copy.offset))
 
-    def unwanted(self, object_id: ObjectId) -> None:
+    def pull_ended(self, object_id: ObjectId) -> None:
         """Drop the readers that waited for a pull which ended before it had an extent."""
         for reader in list(self._detached.get(object_id, {}).values()):
             if object_id not in self._locating:
-                self._gone(reader, "its own pull has ended")
+                self._reject(reader, "its own pull has ended")
 
-    def _settle(self, copy: Copy) -> None:
+    def _release_if_unused(self, copy: Copy) -> None:
         """Free or unpin a copy if it has no readers and no chunks in flight."""
         if copy.readers or copy.sending:
             return
@@ -249,37 +251,37 @@ class Serving:
 
     # -- sending ---------------------------------------------------------------------------------
 
-    def _ready(self, reader: Reader) -> None:
+    def _mark_ready(self, reader: Reader) -> None:
         outgoing = self.outgoing.get(reader.peer)
         if outgoing is None:
             outgoing = self.outgoing[reader.peer] = Outgoing(reader.peer)
         if not any(outgoing.ready) and outgoing.in_flight_bytes < SEND_BYTES:
-            self._turns.append(reader.peer)
+            self._send_order.append(reader.peer)
         outgoing.ready[reader.priority][reader.number] = reader
 
-    def _unready(self, reader: Reader) -> None:
+    def _unmark_ready(self, reader: Reader) -> None:
         outgoing = self.outgoing.get(reader.peer)
         if outgoing is None:
             return
         outgoing.ready[reader.priority].pop(reader.number, None)
         if not any(outgoing.ready):
-            if reader.peer in self._turns:
-                self._turns.remove(reader.peer)
+            if reader.peer in self._send_order:
+                self._send_order.remove(reader.peer)
             if not outgoing.in_flight_bytes:
                 del self.outgoing[reader.peer]
 
     def flush(self) -> None:
         """Send the pending HAVE messages, and then chunks to each node in turn."""
-        to_notify, self._news = self._news, {}
+        to_notify, self._to_notify = self._to_notify, {}
         for reader in to_notify.values():
             self._emit(Send(reader.peer, Have(reader.number, reader.refused, reader.gained)))
             reader.refused, reader.gained = [], []
-        while self._turns:
-            peer = self._turns.popleft()
+        while self._send_order:
+            peer = self._send_order.popleft()
             outgoing = self.outgoing[peer]
             self._send_one(peer, outgoing)
             if any(outgoing.ready) and outgoing.in_flight_bytes < SEND_BYTES:
-                self._turns.append(peer)
+                self._send_order.append(peer)
 
     def _send_one(self, peer: Peer, outgoing: Outgoing) -> None:
         ready = next(ready for ready in outgoing.ready if ready)
@@ -304,12 +306,12 @@ class Serving:
         was_full = outgoing.in_flight_bytes >= SEND_BYTES
         outgoing.in_flight_bytes -= nbytes
         copy.sending -= 1
-        self._settle(copy)
+        self._release_if_unused(copy)
         if self.outgoing.get(outgoing.peer) is not outgoing:
             return  # The node has died in the meantime.
         if any(outgoing.ready):
             if was_full and outgoing.in_flight_bytes < SEND_BYTES:
-                self._turns.append(outgoing.peer)
+                self._send_order.append(outgoing.peer)
         elif not outgoing.in_flight_bytes:
             del self.outgoing[outgoing.peer]
 
@@ -318,8 +320,8 @@ class Serving:
     def tick(self, now: float) -> None:
         """Drop the readers whose DROP was lost with a connection."""
         for reader in list(self.readers.values()):
-            if now - reader.heard_at >= READER_IDLE_S and not reader.queue:
-                self._forget(reader)
+            if now - reader.last_request_at >= READER_IDLE_S and not reader.queue:
+                self._remove_reader(reader)
 
     def check(self) -> None:
         """Assert that the readers, the copies and the queues are consistent."""
@@ -327,7 +329,7 @@ class Serving:
             assert key == (reader.peer, reader.number)
             if reader.copy is None:
                 assert self._detached[reader.object][key] is reader
-                assert reader.object in self._locating or self._is_wanted(reader.object)
+                assert reader.object in self._locating or self._is_pulling(reader.object)
             else:
                 assert reader.copy.readers[key] is reader
                 assert not reader.copy.closed
@@ -348,7 +350,7 @@ class Serving:
             in_flight[id(outgoing)] = in_flight.get(id(outgoing), 0) + nbytes
         for peer, outgoing in self.outgoing.items():
             is_ready = any(outgoing.ready) and outgoing.in_flight_bytes < SEND_BYTES
-            assert is_ready == (peer in self._turns), "the round-robin queue is out of date"
+            assert is_ready == (peer in self._send_order), "the round-robin queue is out of date"
             assert outgoing.in_flight_bytes == in_flight.get(id(outgoing), 0)
             assert outgoing.in_flight_bytes < SEND_BYTES + CHUNK_BYTES
-        assert len(set(self._turns)) == len(self._turns)
+        assert len(set(self._send_order)) == len(self._send_order)

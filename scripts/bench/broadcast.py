@@ -12,7 +12,7 @@ import zray
 from scripts.bench import measuring
 from scripts.bench.bench_node import Bench
 from scripts.bench.curve import Curve
-from zray.launch.admin_client import Observer
+from zray.launch.admin_client import AdminClient
 from zray.testing import Cluster, TestNode
 
 TITLE = "Broadcast"
@@ -96,10 +96,10 @@ def _spread(receivers: list[Any], nbytes: int, origin: TestNode) -> tuple[float,
 
 
 def _sent_bytes(node: TestNode) -> int:
-    with Observer(node.directory) as observer:
-        return int(observer.ask("status")["cluster"]["transfers"]["sent_bytes"])
+    with AdminClient(node.directory) as observer:
+        return int(observer.query("status")["cluster"]["transfers"]["sent_bytes"])
 
 
 def _stored_bytes(node: TestNode) -> int:
-    with Observer(node.directory) as observer:
-        return int(observer.ask("status")["object_counts"]["stored_bytes"])
+    with AdminClient(node.directory) as observer:
+        return int(observer.query("status")["object_counts"]["stored_bytes"])

@@ -50,7 +50,7 @@ class Asker:
         if not self.link.has_message():
             select.select([self.link.descriptor], [], [], 0.05)
         while (frames := self.link.receive()) is not None:
-            self.session.received(frames[0], time.monotonic())
+            self.session.on_frame(frames[0], time.monotonic())
 
     def ask(self, *asks: Callable[[Callable[[Any, Any], None]], Any]) -> list[Any]:
         """Send all requests and wait for their replies. Raise the first error."""
@@ -72,7 +72,7 @@ class Asker:
 
     def command(self, name: str, *fields: Any) -> Any:
         """Send one command and wait for its reply."""
-        return self.ask(lambda done: self.session.ask(Command(name, fields), done))[0]
+        return self.ask(lambda done: self.session.request(Command(name, fields), done))[0]
 
 
 @contextmanager
@@ -182,7 +182,7 @@ def pipelined_per_s(asker: Asker, seconds: float, number: Iterator[int]) -> floa
     while time.perf_counter() - started < seconds:
         while asker.session.unanswered < OUTSTANDING:
             fields = ("b", b"%d" % (next(number) % 5000), b"v" * 100, True)
-            asker.session.ask(Command("KV_PUT", fields), done)
+            asker.session.request(Command("KV_PUT", fields), done)
         asker.step()
     return answered / (time.perf_counter() - started)
 

@@ -14,7 +14,7 @@ from scripts.bench import measuring
 from scripts.bench.bench_node import NUM_CPUS, Bench, idle_workers
 from scripts.bench.curve import Curve
 from scripts.bench.driver import echo
-from zray.brokers.storage.lineage_log import Ledger
+from zray.brokers.storage.lineage_log import LineageLog
 
 TITLE = "The lineage log"
 ABOUT = """A node logs the tasks submitted to it, so that lost results can be reconstructed. It
@@ -58,7 +58,7 @@ def _specs(nbytes: int) -> list[bytes]:
 def _rate(bench: Bench, nbytes: int) -> float:
     """Return the specs per second, for a log that is at its size limit most of the time."""
     specs, count = _specs(nbytes), 0
-    with Ledger(bench.folder / f"ledger-{nbytes}", max_bytes=64 << 20) as ledger:
+    with LineageLog(bench.folder / f"ledger-{nbytes}", max_bytes=64 << 20) as ledger:
         started = time.perf_counter()
         while time.perf_counter() - started < bench.seconds(3.0):
             for _ in range(FLUSH_LEN // APPEND_LEN):

@@ -19,8 +19,8 @@ from scripts.bench.bench_node import Bench
 from scripts.bench.curve import Curve
 from zray.net.curve import ClusterKeys, Role, secure_client, secure_server
 from zray.net.node_sockets import new_context
-from zray.net.peer_dealers import Links
-from zray.net.peer_router import LinkInbox
+from zray.net.peer_dealers import PeerDealers
+from zray.net.peer_router import PeerRouter
 
 TITLE = "Peer links"
 ABOUT = """All control traffic between two nodes uses one link: ZeroMQ over TCP, with CURVE if the
@@ -80,8 +80,8 @@ class Linked:
 
     def __init__(self, keys: ClusterKeys | None) -> None:
         context = new_context()
-        self._inbox = LinkInbox(context, keys)
-        self._links = Links(context, os.urandom(8), keys)
+        self._inbox = PeerRouter(context, keys)
+        self._links = PeerDealers(context, os.urandom(8), keys)
         self._poll = select.epoll()
         for descriptor in (*self._inbox.descriptors, self._links.descriptor):
             self._poll.register(descriptor, select.EPOLLIN)

@@ -18,7 +18,7 @@ import zray
 from scripts.bench import measuring
 from scripts.bench.bench_node import Bench
 from scripts.bench.curve import Curve
-from zray.store.available_memory import cgroup_folders
+from zray.store.available_memory import cgroup_directories
 
 TITLE = "Memory pressure"
 ABOUT = """The plain program declares no memory needs. Its node stops a task before the kernel's OOM
@@ -71,7 +71,7 @@ def _in_group(group: str, who: str, runs: str, largest_mb: int) -> None:
 
 def made_group(limit_mb: int) -> Path | None:
     """Create a child cgroup (v1 or v2) with a memory limit. Return None without permission."""
-    for folder in cgroup_folders(Path("/"), "memory"):
+    for folder in cgroup_directories(Path("/"), "memory"):
         for name in ("memory.limit_in_bytes", "memory.max"):
             group = folder / f"zray-{os.getpid()}"
             try:

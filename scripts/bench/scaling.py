@@ -22,7 +22,7 @@ from scripts.bench.report import machine
 from tests.sim.cluster import BOTTOM_UP, CENTRAL, RANDOM, Cluster, Costs, Load
 from zray.brokers.resources.load_table import LoadTable, NodeLoad
 from zray.brokers.resources.node_resources import ResourceSet
-from zray.brokers.resources.node_selection import Request, choose
+from zray.brokers.resources.node_selection import PlacementRequest, choose
 from zray.brokers.scheduling.scheduler import Scheduler
 from zray.protocol import frames, peer_messages
 from zray.protocol.units import CPU, RESOURCE_UNITS
@@ -61,17 +61,17 @@ def central_us(nodes: int) -> float:
     """Return the microseconds needed to place one batch in a cluster of this size."""
     amounts = {CPU: RESOURCE_UNITS}
     table = LoadTable(bytes(8))
-    table.published(
+    table.apply_published(
         NodeLoad(number.to_bytes(8, "big"), 1, 1, {CPU: CPUS * RESOURCE_UNITS}, amounts)
         for number in range(1, nodes + 1)
     )
-    request = Request(amounts)
+    request = PlacementRequest(amounts)
     decisions = 2_000
     begin = time.process_time()
     for seed in range(decisions):
         node = choose(request, table, seed=seed, now=seed * 1e-6)
         assert node is not None
-        table.sent(node, 1_000.0, seed * 1e-6)
+        table.record_sent(node, 1_000.0, seed * 1e-6)
     return (time.process_time() - begin) / decisions * 1e6
 
 
@@ -81,7 +81,7 @@ def loaded(nodes: int) -> Scheduler:
     scheduler = Scheduler(ResourceSet(cpus), pool_size=0, node=(1).to_bytes(8, "big"))
     for number in range(2, nodes + 1):
         busy = NodeLoad(number.to_bytes(8, "big"), 1, 1, cpus, {}, {}, 9, 15_000)
-        scheduler.borrowing.heard(busy)
+        scheduler.spillback.on_load_report(busy)
     spec = [b"f", "f", {CPU: RESOURCE_UNITS}, 1, 3, None, 0, {}, 0]
     scheduler.declare(b"client", 0, spec)
     scheduler.submit(b"client", [[0, 1, 2_000, 0, 2_000, 0, 3]], [b""])
@@ -92,11 +92,11 @@ def look_us(nodes: int) -> float:
     """Return the microseconds that a loaded node needs to search for a spillback target."""
     scheduler = loaded(nodes)
     scheduler.resources.acquire(scheduler.resources.total)
-    scheduler.borrowing.seek(0.0)
+    scheduler.spillback.request_workers(0.0)
     looks = 300
     begin = time.process_time()
     for step in range(looks):
-        scheduler.borrowing.seek(1.0 + step * 1e-3)
+        scheduler.spillback.request_workers(1.0 + step * 1e-3)
     return (time.process_time() - begin) / looks * 1e6
 
 
@@ -111,10 +111,10 @@ def loan_us() -> float:
     begin = time.process_time()
     for number in range(loans):
         for request in (2 * number, 2 * number + 1):
-            scheduler.lending.borrow(
-                other, request, cpus, cpus, (), for_actor=False, patient=False, now=0.0
+            scheduler.remote_grants.on_request(
+                other, request, cpus, cpus, (), for_actor=False, may_wait=False, now=0.0
             )
-        scheduler.lending.given_back(other, worker, spent=False)
+        scheduler.remote_grants.worker_returned(other, worker, spent=False)
         scheduler.commands.clear()
     return (time.process_time() - begin) / loans / 2 * 1e6
 
@@ -125,7 +125,7 @@ def message_us() -> float:
     begin = time.process_time()
     for number in range(messages):
         fields = (number, {CPU: 1}, {CPU: 1}, [], False, False, False)
-        packed = frames.pack(peer_messages.BORROW, *fields)
+        packed = frames.pack(peer_messages.REQUEST_WORKER, *fields)
         frames.unpack(packed)
     return (time.process_time() - begin) / messages * 1e6
 

@@ -19,10 +19,10 @@ from scripts.bench import measuring
 from scripts.bench.bench_node import Bench
 from scripts.bench.curve import Curve, Row
 from zray.brokers.transfer.commands import Allocate, Arrived, Failed, Locate
-from zray.brokers.transfer.io_thread import Bulk
+from zray.brokers.transfer.io_thread import TransferThread
 from zray.net.curve import ClusterKeys, Role, secure_client, secure_server
 from zray.net.poller import READABLE, new_poller
-from zray.net.wakeup_fd import Wake
+from zray.net.wakeup_fd import WakeupFd
 from zray.protocol.purposes import Purpose
 from zray.store.segment import Segment
 
@@ -43,8 +43,8 @@ class End:
         self.segment = Segment.create(nbytes)
         self.segment.commit(0, nbytes)
         np.frombuffer(self.segment.writable(0, nbytes), np.uint8)[:] = len(name)
-        self.wake = Wake()
-        self.bulk = Bulk(
+        self.wake = WakeupFd()
+        self.bulk = TransferThread(
             self.segment,
             name,
             self.keys,
@@ -75,7 +75,7 @@ class End:
         """Pull one object from the source."""
         self._number += 1
         object_id = self._number.to_bytes(16, "big")
-        self.bulk.want(object_id, nbytes, [SOURCE], Purpose.GET)
+        self.bulk.pull(object_id, nbytes, [SOURCE], Purpose.GET)
         while True:
             for event in self.serve():
                 if isinstance(event, Arrived):

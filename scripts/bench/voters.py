@@ -18,8 +18,8 @@ from scripts.bench.curve import Curve
 from scripts.bench.gcs import Asker, pipelined_per_s, started_gcs
 from zray.brokers.storage.lmdb_store import LmdbStore
 from zray.brokers.storage.store import Change
-from zray.brokers.storage.wal import DiskFolder, FileLog
-from zray.launch.admin_client import Observer
+from zray.brokers.storage.wal import DiskWalDirectory, WriteAheadLog
+from zray.launch.admin_client import AdminClient
 from zray.testing import Cluster
 
 TITLE = "Three voters"
@@ -77,11 +77,11 @@ def _bare(folder: Path) -> Generator[Turn, None, None]:
 @contextmanager
 def _log(folder: Path) -> Generator[Turn, None, None]:
     path = folder / "log"
-    log = FileLog(DiskFolder(path), path)
-    log.follow(0)
-    log.lead(0)
+    log = WriteAheadLog(DiskWalDirectory(path), path)
+    log.recover(0)
+    log.open_for_append(0)
     yield lambda: log.append(bytes(BODY_BYTES))
-    log.close(is_over=True)
+    log.close(delete=True)
 
 
 def _put(asker: Asker) -> Turn:
@@ -97,7 +97,7 @@ def _three_voters() -> Generator[str, None, None]:
             cluster.add_node(voter=bool(cluster.nodes))
         head = cluster.nodes[0].directory
         deadline = time.monotonic() + measuring.WAIT_S
-        with Observer(head) as observer:
+        with AdminClient(head) as observer:
             while sum(row["role"] != "learner" for row in observer.voters()) < len(cluster.nodes):
                 if time.monotonic() > deadline:
                     raise TimeoutError("the learners were not promoted to voters")

@@ -15,16 +15,16 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from tests.offline import AllParts
-from zray.actors.process.worker_process import Worker
-from zray.actors.runtime_env.activation import Around
-from zray.actors.work_queue import TaskClass, TaskRange
-from zray.client.core_worker import JobState, Runtime
+from zray.actors.process.worker_process import WorkerProcess
+from zray.actors.runtime_env.activation import ActiveRuntimeEnv
+from zray.actors.work_queue import LoadedTaskClass, TaskRange
+from zray.client.core_worker import CoreWorker, JobState
 from zray.client.hooks import Hooks
-from zray.client.lineage_reporter import Origins
-from zray.interrupts.locks import OwnLock
+from zray.client.lineage_reporter import LineageReporter
+from zray.interrupts.locks import OwnedRLock
 from zray.protocol import frames
 from zray.session.session import Session
-from zray.store.started_calls import Notes
+from zray.store.started_calls import StartedCallsWriter
 
 ME, NODE, CALLER, OTHER = b"a-worker", b"the-node", b"a-caller", b"somebody"
 
@@ -44,12 +44,12 @@ class FakeRuntime(AllParts):
         self.sent: list[tuple[Any, ...]] = []
         self.forwarded: list[bytes] = []
         self.unsent: tuple[Any, ...] = (self.session.outbox.calls, self.session.outbox.messages)
-        self.send_lock = OwnLock()
+        self.send_lock = OwnedRLock()
         self.queue = SimpleNamespace(prefetches=[])
         self.arrivals: deque[Callable[[], object]] = deque()
         self.cancelled: list[tuple[int, bool]] = []
         self.tasks = self
-        self.lineage = Origins(self, self)
+        self.lineage = LineageReporter(self, self)
         self.armed = 0
 
     def send(
@@ -91,14 +91,16 @@ class FakeRuntime(AllParts):
         return found
 
 
-def workplace_of(runtime: FakeRuntime) -> Worker:
+def workplace_of(runtime: FakeRuntime) -> WorkerProcess:
     """Return a worker's workplace, with memory for its notes that nobody reads."""
-    return Worker(cast(Runtime, runtime), Notes(-1, -1), Around("", {}))
+    return WorkerProcess(
+        cast(CoreWorker, runtime), StartedCallsWriter(-1, -1), ActiveRuntimeEnv("", {})
+    )
 
 
-def task_class(returns: int = 1) -> TaskClass:
-    """Return the class of a function as DECLARE_CLASS gives it."""
-    return TaskClass([b"function", "f", {"CPU": 10_000}, returns, 0, None, 0])
+def task_class(returns: int = 1) -> LoadedTaskClass:
+    """Return the class of a function as REGISTER_TASK_SPEC gives it."""
+    return LoadedTaskClass([b"function", "f", {"CPU": 10_000}, returns, 0, None, 0])
 
 
 def task_range(

@@ -1,6 +1,6 @@
 """What runs now, what it has submitted, and what a recursive cancel reaches.
 
-What    Execution, current(), note_child() and cancel_children() on a real session.
+What    Execution, current(), record_child() and cancel_children() on a real session.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import pytest
 from tests.actors.fakes import CALLER, FakeRuntime
 from tests.argument_records import submit_map
 from zray.actors import current_task
-from zray.client.task_context import Execution, Place
+from zray.client.task_context import Execution, ExecutionInfo
 from zray.protocol.ids import object_id
 from zray.protocol.specs import TaskSpec
 from zray.session.batches import TaskClass
@@ -24,7 +24,7 @@ DONE = b"\x80done"
 
 
 def execution(number: int = 7) -> Execution:
-    return Execution(CALLER, number, "f", Place({}, []))
+    return Execution(CALLER, number, "f", ExecutionInfo({}, []))
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ def runtime() -> Any:
 
 @pytest.fixture
 def function(runtime) -> TaskClass:
-    return runtime.session.tasks.declare(TaskSpec(b"f", "f", {}, 1, 0, None, 0, {}, 0))
+    return runtime.session.tasks.register_class(TaskSpec(b"f", "f", {}, 1, 0, None, 0, {}, 0))
 
 
 @pytest.fixture
@@ -52,7 +52,7 @@ def test_a_range_counts_on_by_the_values_it_has():
     run = execution(100)
     assert run.task_id == object_id(CALLER, 100)
     run.values = ["a", "b"]
-    assert run.at() == 102
+    assert run.current_number() == 102
     assert run.task_id == object_id(CALLER, 102)
 
 
@@ -68,10 +68,10 @@ def test_only_the_number_that_was_cancelled_is_cancelled():
 
 
 def test_what_a_cancelled_run_submits_afterwards_is_wanted(runtime, running):
-    current_task.note_child(runtime, 3)
+    current_task.record_child(runtime, 3)
     running.cancel(running.number)
-    current_task.note_child(runtime, 4)
-    assert running.unwanted == [3]
+    current_task.record_child(runtime, 4)
+    assert running.children_to_cancel == [3]
 
 
 def test_nothing_runs_outside_of_tasks():
@@ -102,19 +102,19 @@ def test_another_thread_or_coroutine_has_its_own_execution(running):
 
 def test_children_are_noted_at_who_submitted_them(runtime, running):
     for number in (1, 2, -3):
-        current_task.note_child(runtime, number)
+        current_task.record_child(runtime, number)
     assert running.children == [1, 2, -3]
 
 
 def test_what_no_task_has_submitted_is_noted_nowhere(runtime):
-    current_task.note_child(runtime, 1)
+    current_task.record_child(runtime, 1)
     assert current_task.current() is None
 
 
 def test_children_that_have_ended_are_forgotten_now_and_then(
     runtime, function, running, monkeypatch
 ):
-    monkeypatch.setattr(current_task, "_CHILDREN_KEPT", 4)
+    monkeypatch.setattr(current_task, "_PRUNE_INTERVAL", 4)
     session = runtime.session
     task = session.tasks.submit(function, b"", None)
     done = session.tasks.submit(function, b"", None)
@@ -125,20 +125,20 @@ def test_children_that_have_ended_are_forgotten_now_and_then(
     session.actors.by_number[call] = object()
     never_heard_of = session.tasks.take_numbers()
     for number in (task, done, call):
-        current_task.note_child(runtime, number)
+        current_task.record_child(runtime, number)
     assert running.children == [task, done, call]
-    current_task.note_child(runtime, -batch.first)
+    current_task.record_child(runtime, -batch.first)
     assert running.children == [task, call, -batch.first]
-    current_task.note_child(runtime, never_heard_of)
+    current_task.record_child(runtime, never_heard_of)
     assert running.children == [task, call, -batch.first], "a fifth, and one has ended"
 
 
 def test_a_map_that_has_ended_is_forgotten(runtime, function, running, monkeypatch):
-    monkeypatch.setattr(current_task, "_CHILDREN_KEPT", 1)
+    monkeypatch.setattr(current_task, "_PRUNE_INTERVAL", 1)
     batch = submit_map(runtime.session, function, 3)
-    current_task.note_child(runtime, -batch.first)
+    current_task.record_child(runtime, -batch.first)
     del runtime.session.tasks.batches[batch.first]
-    current_task.note_child(runtime, -batch.first)
+    current_task.record_child(runtime, -batch.first)
     assert running.children == []
 
 

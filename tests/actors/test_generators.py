@@ -12,8 +12,8 @@ from typing import Any, cast
 import pytest
 
 from tests.actors.fakes import CALLER, FakeRuntime
-from zray.actors.generators import Streams
-from zray.actors.result_batcher import Outbound
+from zray.actors.generators import GeneratorRunner
+from zray.actors.result_batcher import ResultBatcher
 from zray.protocol import messages
 from zray.protocol.ids import return_number
 
@@ -32,8 +32,8 @@ class Consumer:
 
     def __init__(self) -> None:
         self.runtime = cast(Any, FakeRuntime())
-        self.outbound = Outbound(self.runtime)
-        self.streams: Any = Streams(PlainValues(), self.outbound)  # type: ignore[arg-type]
+        self.outbound = ResultBatcher(self.runtime)
+        self.streams: Any = GeneratorRunner(PlainValues(), self.outbound)  # type: ignore[arg-type]
 
     def move(self, index: int) -> None:
         self.outbound.consumed(CALLER, TASK, index)
@@ -213,9 +213,9 @@ def test_progress_that_comes_when_the_loop_is_closed_is_no_error(consumer):
 
     async def main() -> None:
         run = asyncio.create_task(consumer.run_async(Source().plain(), backlog=1))
-        while not consumer.outbound._movers:
+        while not consumer.outbound._credit_callbacks:
             await asyncio.sleep(0)
-        consumer.kept = dict(consumer.outbound._movers)
+        consumer.kept = dict(consumer.outbound._credit_callbacks)
         run.cancel()
         await asyncio.gather(run, return_exceptions=True)
 

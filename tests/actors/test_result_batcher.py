@@ -12,10 +12,10 @@ import msgpack
 import pytest
 
 from tests.actors.fakes import CALLER, NODE, OTHER, FakeRuntime, task_range
-from zray.actors.result_batcher import Outbound
+from zray.actors.result_batcher import ResultBatcher
 from zray.protocol import messages
 from zray.protocol.ids import node_of
-from zray.protocol.limits import CALLS_MAX, RESULT_LINGER_US
+from zray.protocol.limits import CALLS_MAX, RESULT_DELAY_US
 from zray.protocol.packing import pack_bytes
 
 ONE, TWO, BOOM = b"\x80one", b"\x80two", b"\x02boom"
@@ -27,8 +27,8 @@ def runtime() -> Any:
 
 
 @pytest.fixture
-def outbound(runtime) -> Outbound:
-    return Outbound(runtime)
+def outbound(runtime) -> ResultBatcher:
+    return ResultBatcher(runtime)
 
 
 # -- results ---------------------------------------------------------------------------------------
@@ -40,12 +40,12 @@ def test_a_stream_of_results_to_another_node_gathers_for_longer_the_longer_it_la
     far, lingered = task_range(client=b"far-caller", count=100), []
     for low in range(0, 50, 10):
         outbound.results(far, low, 10, [ONE] * 10, False, 50)
-        outbound.gather()
-        lingered.append(round(outbound.linger_s * 1e6))
+        outbound.move_to_outbox()
+        lingered.append(round(outbound.delay_s * 1e6))
     assert lingered == [600, 1200, 2400, 2400, 2400]
     outbound.results(far, 50, 1, [ONE], False, 50)
-    outbound.gather()
-    assert outbound.linger_s * 1e6 == RESULT_LINGER_US, "a slow one has no company"
+    outbound.move_to_outbox()
+    assert outbound.delay_s * 1e6 == RESULT_DELAY_US, "a slow one has no company"
 
 
 def test_results_for_processes_of_this_node_wait_for_longer_where_they_are_many(runtime, outbound):
@@ -56,15 +56,15 @@ def test_results_for_processes_of_this_node_wait_for_longer_where_they_are_many(
         for submitted in batches:
             near, count = task_range(client=NODE[:4] + b"call", count=submitted), min(submitted, 20)
             outbound.results(near, 0, count, [ONE] * count, False, 50)
-        outbound.gather()
-        lingered.append(round(outbound.linger_s * 1e6))
-    assert lingered == [RESULT_LINGER_US, RESULT_LINGER_US, 600, 1200, RESULT_LINGER_US]
+        outbound.move_to_outbox()
+        lingered.append(round(outbound.delay_s * 1e6))
+    assert lingered == [RESULT_DELAY_US, RESULT_DELAY_US, 600, 1200, RESULT_DELAY_US]
 
 
 def test_results_go_to_the_caller_and_a_report_to_the_node(runtime, outbound):
     outbound.results(task_range(), 3, 2, [ONE, TWO], False, 50)
     assert runtime.left() == [], "they gather first"
-    outbound.gather()
+    outbound.move_to_outbox()
     assert runtime.left() == [
         (CALLER, messages.RESULTS, [100, 3, 2, False, 50], (msgpack.packb([ONE, TWO]),)),
         (NODE, messages.FINISHED, [[[CALLER, 100, 3, 5, 50]]], ()),
@@ -74,7 +74,7 @@ def test_results_go_to_the_caller_and_a_report_to_the_node(runtime, outbound):
 def test_several_results_are_several_messages_and_one_report(runtime, outbound):
     outbound.results(task_range(), 0, 1, [ONE], False, 1)
     outbound.results(task_range(first=200, client=OTHER), 4, 1, [BOOM], True, 2)
-    outbound.gather()
+    outbound.move_to_outbox()
     left = runtime.left()
     assert [(peer, fields) for peer, _kind, fields, _payloads in left] == [
         (CALLER, [100, 0, 1, False, 1]),
@@ -86,7 +86,7 @@ def test_several_results_are_several_messages_and_one_report(runtime, outbound):
 def test_many_replies_to_one_caller_are_messages_of_a_bounded_size(runtime, outbound):
     for number in range(CALLS_MAX + 3):
         outbound.reply(CALLER, number, ONE, False)
-    outbound.gather()
+    outbound.move_to_outbox()
     numbers = [fields[0] for _peer, _kind, fields, _payloads in runtime.left()]
     assert numbers == [list(range(CALLS_MAX)), list(range(CALLS_MAX, CALLS_MAX + 3))]
 
@@ -100,18 +100,18 @@ def test_one_reply_leaves_at_once(runtime, outbound):
 
 def test_a_reply_leaves_behind_what_it_may_refer_to(runtime, outbound):
     outbound.reply(CALLER, 7, ONE, False)
-    runtime.session.outbox.call(messages.HOLD_FOR, b"an object", [])
+    runtime.session.outbox.call(messages.ADD_NESTED_REFS, b"an object", [])
     outbound.flush()
     assert (runtime.sent, runtime.flushed) == ([], 1)
 
 
 def test_replies_to_callers_elsewhere_are_noted_as_they_leave(runtime, outbound):
-    outbound.answers.met(CALLER)
-    outbound.answers.running[CALLER][7] = None
+    outbound.reply_cache.add_caller(CALLER)
+    outbound.reply_cache.running[CALLER][7] = None
     outbound.reply(CALLER, 7, ONE, False)
     outbound.flush()
     assert runtime.sent == [(CALLER, messages.REPLIES, [[7], [ONE], False], ())]
-    assert outbound.answers.again(CALLER, 7, 1, lost=lambda: BOOM) == [(7, ONE)]
+    assert outbound.reply_cache.replies_for_duplicate(CALLER, 7, 1, lost=lambda: BOOM) == [(7, ONE)]
 
 
 @pytest.mark.parametrize("count", [0, 2])
@@ -127,7 +127,7 @@ def test_steps_of_one_range_that_follow_each_other_are_one_message(runtime, outb
     outbound.results(work, 0, 1, [ONE], False, 1)
     outbound.results(work, 1, 2, [TWO, BOOM], True, 2)
     outbound.results(work, 4, 1, [ONE], False, 4)
-    outbound.gather()
+    outbound.move_to_outbox()
     assert runtime.left() == [
         (CALLER, messages.RESULTS, [100, 0, 3, True, 3], (msgpack.packb([ONE, TWO, BOOM]),)),
         (CALLER, messages.RESULTS, [100, 4, 1, False, 4], (msgpack.packb([ONE]),)),
@@ -142,7 +142,7 @@ def test_long_outcomes_are_payloads_of_their_own_but_for_another_node(runtime, o
     for client in (near, far):
         outbound.results(task_range(client=client), 0, 2, [array, TWO], False, 1)
     outbound.results(task_range(first=200, client=near), 0, 1, [array], False, 1)
-    outbound.gather()
+    outbound.move_to_outbox()
     assert [(peer, payloads) for peer, _kind, _fields, payloads in runtime.left()[:3]] == [
         (near, (array, TWO)),
         (far, (pack_bytes([array, TWO]),)),
@@ -157,9 +157,9 @@ def test_long_replies_are_payloads_but_for_another_node(runtime, outbound):
     for client in (near, far):
         outbound.reply(client, 1, array, False)
         outbound.reply(client, 2, TWO, False)
-    outbound.gather()
+    outbound.move_to_outbox()
     outbound.reply(near, 3, array, False)
-    outbound.gather()
+    outbound.move_to_outbox()
     assert runtime.left() == [
         (near, messages.REPLIES, [[1, 2], [], False], (array, TWO)),
         (far, messages.REPLIES, [[1, 2], [array, TWO], False], ()),
@@ -172,7 +172,7 @@ def test_a_reply_between_two_steps_keeps_its_place(runtime, outbound):
     outbound.results(work, 0, 1, [ONE], False, 1)
     outbound.reply(OTHER, 7, TWO, False)
     outbound.results(work, 1, 1, [TWO], False, 1)
-    outbound.gather()
+    outbound.move_to_outbox()
     kinds = [(peer, kind) for peer, kind, _fields, _payloads in runtime.left()]
     assert kinds == [
         (CALLER, messages.RESULTS),
@@ -184,13 +184,13 @@ def test_a_reply_between_two_steps_keeps_its_place(runtime, outbound):
 
 def test_the_node_is_not_told_of_what_a_lease_holder_sent(runtime, outbound):
     outbound.results(task_range(direct=True), 0, 1, [ONE], False, 1)
-    outbound.gather()
+    outbound.move_to_outbox()
     assert [message[:2] for message in runtime.left()] == [(CALLER, messages.RESULTS)]
 
 
 def test_values_of_a_map_go_as_the_one_list_they_are(runtime, outbound):
     outbound.map_results(task_range(), 2, 3, b"pickled list", 9)
-    outbound.gather()
+    outbound.move_to_outbox()
     assert runtime.left() == [
         (CALLER, messages.MAP_RESULTS, [100, 2, 3], (b"pickled list",)),
         (NODE, messages.FINISHED, [[[CALLER, 100, 2, 5, 9]]], ()),
@@ -201,7 +201,7 @@ def test_replies_to_one_caller_are_one_message(runtime, outbound):
     outbound.reply(CALLER, 1, ONE, False)
     outbound.reply(OTHER, 1, TWO, False)
     outbound.reply(CALLER, 2, TWO, False)
-    outbound.gather()
+    outbound.move_to_outbox()
     assert runtime.left() == [
         (CALLER, messages.REPLIES, [[1, 2], [ONE, TWO], False], ()),
         (OTHER, messages.REPLIES, [[1], [TWO], False], ()),
@@ -212,7 +212,7 @@ def test_replies_to_one_caller_are_one_message(runtime, outbound):
 def test_one_special_reply_makes_the_message_special(runtime, outbound, at):
     for number in range(3):
         outbound.reply(CALLER, number, BOOM, number == at)
-    outbound.gather()
+    outbound.move_to_outbox()
     ((_peer, _kind, fields, _payloads),) = runtime.left()
     assert fields == [[0, 1, 2], [BOOM] * 3, True]
 
@@ -220,25 +220,25 @@ def test_one_special_reply_makes_the_message_special(runtime, outbound, at):
 def test_what_has_left_does_not_leave_again(runtime, outbound):
     outbound.reply(CALLER, 1, ONE, False)
     outbound.results(task_range(), 0, 1, [ONE], False, 1)
-    outbound.gather()
+    outbound.move_to_outbox()
     assert len(runtime.left()) == 3
     assert not outbound.unsent
-    outbound.gather()
+    outbound.move_to_outbox()
     assert runtime.left() == []
     outbound.reply(CALLER, 2, TWO, False)
-    outbound.gather()
+    outbound.move_to_outbox()
     assert runtime.left() == [(CALLER, messages.REPLIES, [[2], [TWO], False], ())]
 
 
 def test_the_clock_of_what_gathers_starts_with_the_first(runtime, outbound, monkeypatch):
     times = iter((1.0, 2.0, 3.0))
     monkeypatch.setattr("zray.actors.result_batcher.time.monotonic", lambda: next(times))
-    outbound.started()
+    outbound.actor_started()
     assert outbound.unsent
     outbound.reply(CALLER, 1, ONE, False)
     outbound.map_results(task_range(), 0, 1, b"", 1)
     assert (bool(outbound.unsent), outbound.since) == (True, 1.0)
-    outbound.gather()
+    outbound.move_to_outbox()
     outbound.results(task_range(), 0, 1, [ONE], False, 1)
     assert (bool(outbound.unsent), outbound.since) == (True, 2.0)
 
@@ -287,8 +287,8 @@ def test_how_far_a_consumer_is_does_not_go_back(outbound):
     outbound.begin_stream(CALLER, 5)
     outbound.consumed(CALLER, 5, 4)
     outbound.consumed(CALLER, 5, 3)
-    assert outbound.has_room(CALLER, 5, sent=4, backlog=1)
-    assert not outbound.has_room(CALLER, 5, sent=5, backlog=1)
+    assert outbound.has_credit(CALLER, 5, sent=4, backlog=1)
+    assert not outbound.has_credit(CALLER, 5, sent=5, backlog=1)
 
 
 def test_streams_of_one_number_belong_to_their_callers(outbound):
@@ -318,7 +318,7 @@ def test_an_ended_generator_keeps_nothing_and_hears_nothing(outbound):
     outbound.end_stream(CALLER, 5)
     outbound.consumed(CALLER, 5, 3)
     assert outbound.is_abandoned(CALLER, 5)
-    assert outbound.has_room(CALLER, 5, sent=99, backlog=1), "nothing waits for its consumer"
+    assert outbound.has_credit(CALLER, 5, sent=99, backlog=1), "nothing waits for its consumer"
     assert outbound._credit == {}
 
 
@@ -326,4 +326,4 @@ def test_a_generator_that_is_tried_again_begins_with_no_credit(outbound):
     outbound.begin_stream(CALLER, 5)
     outbound.consumed(CALLER, 5, 9)
     outbound.begin_stream(CALLER, 5)
-    assert not outbound.has_room(CALLER, 5, sent=1, backlog=1)
+    assert not outbound.has_credit(CALLER, 5, sent=1, backlog=1)

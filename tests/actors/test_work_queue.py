@@ -13,7 +13,7 @@ import pytest
 
 from tests.actors.fakes import CALLER, OTHER, task_class, task_range
 from zray.actors.work_queue import ActorCall, ActorEnd, TaskRange, WorkQueue
-from zray.actors.worker_loop import Host
+from zray.actors.worker_loop import WorkerLoop
 from zray.protocol.messages import CALL
 
 
@@ -81,8 +81,8 @@ def test_what_a_message_brings_is_queued_in_the_step_that_ends_the_message(queue
     arrived = deque([b"this one", b"the next"])
     host = SimpleNamespace(queue=queue, runtime=SimpleNamespace(connection=SimpleNamespace()))
     host.runtime.connection.transport = SimpleNamespace(arrived=arrived)
-    host._queue = partial(Host._queue, host)
-    Host._on_message(host, CALLER, [0, CALL, 0, [[b"actor", 1, "m", 1, b""]], 0], [])
+    host._queue = partial(WorkerLoop._enqueue, host)
+    WorkerLoop._on_message(host, CALLER, [0, CALL, 0, [[b"actor", 1, "m", 1, b""]], 0], [])
     assert [item.number for item in queue.items] == [1]
     assert list(arrived) == [b"the next"]
 
@@ -93,8 +93,8 @@ def test_what_a_message_brings_is_queued_in_the_step_that_ends_the_message(queue
 def test_the_last_items_of_the_last_range_are_taken_back_first(queue):
     first, second = task_range(0, 4), task_range(4, 10)
     queue.items.extend((first, second))
-    assert queue.take_back(4) == [[CALLER, 100, 6, 10]]
-    assert queue.take_back(3) == [[CALLER, 100, 3, 4], [CALLER, 100, 4, 6]], "in their order"
+    assert queue.steal(4) == [[CALLER, 100, 6, 10]]
+    assert queue.steal(3) == [[CALLER, 100, 3, 4], [CALLER, 100, 4, 6]], "in their order"
     assert (claimed(queue, first), claimed(queue, second)) == ([0, 1, 2], [])
 
 
@@ -103,35 +103,35 @@ def test_of_the_running_range_only_what_has_not_been_claimed_is_taken_back(queue
     queue.items.append(waiting)
     queue.running = running
     queue.claim(running, 7)
-    assert queue.take_back(None) == [[CALLER, 100, 7, 10], [CALLER, 200, 0, 2]]
+    assert queue.steal(None) == [[CALLER, 100, 7, 10], [CALLER, 200, 0, 2]]
     assert claimed(queue, running) == []
-    assert queue.take_back(None) == [], "nothing is taken back twice"
+    assert queue.steal(None) == [], "nothing is taken back twice"
 
 
 def test_the_running_range_is_the_last_to_give_items_back(queue):
     queue.running = task_range(0, 5)
     queue.items.append(task_range(0, 5, first=200))
-    assert queue.take_back(6) == [[CALLER, 100, 4, 5], [CALLER, 200, 0, 5]]
+    assert queue.steal(6) == [[CALLER, 100, 4, 5], [CALLER, 200, 0, 5]]
 
 
 def test_what_a_lease_holder_sent_is_not_the_nodes_to_take_back(queue):
     leased, queued = task_range(direct=True), task_range(0, 3, first=200)
     queue.items.extend((queued, leased))
-    assert queue.take_back(1) == [[CALLER, 200, 2, 3]]
+    assert queue.steal(1) == [[CALLER, 200, 2, 3]]
     assert claimed(queue, leased) == list(range(10))
 
 
 def test_nothing_is_taken_back_where_nothing_is_asked_for(queue):
     work = task_range()
     queue.items.append(work)
-    assert queue.take_back(0) == []
+    assert queue.steal(0) == []
     assert claimed(queue, work) == list(range(10))
 
 
 def test_actor_calls_are_not_taken_back(queue):
     items = [call(1), ActorEnd(b"actor", 0, killed=False)]
     queue.items.extend(items)
-    assert queue.take_back(None) == []
+    assert queue.steal(None) == []
     assert list(queue.items) == items
 
 
@@ -141,8 +141,8 @@ def test_actor_calls_are_not_taken_back(queue):
 def test_a_waiting_task_is_marked_and_the_others_are_not(queue):
     work = task_range()
     queue.items.append(work)
-    assert queue.cancel(CALLER, 100, 3, begun=-1) is work
-    assert queue.cancel(CALLER, 100, 7, begun=-1) is work
+    assert queue.cancel(CALLER, 100, 3, last_started=-1) is work
+    assert queue.cancel(CALLER, 100, 7, last_started=-1) is work
     assert work.cancelled == {3, 7}
 
 
@@ -154,22 +154,22 @@ def test_a_waiting_task_is_marked_and_the_others_are_not(queue):
 def test_a_task_that_does_not_wait_here_is_not_marked(queue, client, first, item):
     work = task_range(2, 10)
     queue.items.append(work)
-    assert queue.cancel(client, first, item, begun=-1) is None
+    assert queue.cancel(client, first, item, last_started=-1) is None
     assert work.cancelled is None
 
 
 def test_a_batch_in_two_ranges_has_its_task_marked_in_the_right_one(queue):
     first, second = task_range(0, 5), task_range(5, 10)
     queue.items.extend((first, second))
-    assert queue.cancel(CALLER, 100, 6, begun=-1) is second
+    assert queue.cancel(CALLER, 100, 6, last_started=-1) is second
     assert (first.cancelled, second.cancelled) == (None, {6})
 
 
 def test_an_item_that_is_claimed_and_has_not_begun_can_still_be_cancelled(queue):
     work = queue.running = task_range()
     queue.claim(work, 8)
-    assert queue.cancel(CALLER, 100, 3, begun=3) is None, "it runs"
-    assert queue.cancel(CALLER, 100, 4, begun=3) is work
+    assert queue.cancel(CALLER, 100, 3, last_started=3) is None, "it runs"
+    assert queue.cancel(CALLER, 100, 4, last_started=3) is work
     assert work.cancelled == {4}
 
 
@@ -178,15 +178,15 @@ def test_how_far_the_running_range_is_says_nothing_of_another_range(queue):
     waiting = task_range(first=200)
     queue.claim(waiting, 5)  # Claimed by whoever runs it: not what runs in the main thread.
     queue.items.append(waiting)
-    assert queue.cancel(CALLER, 200, 4, begun=0) is None
+    assert queue.cancel(CALLER, 200, 4, last_started=0) is None
 
 
 def test_a_task_that_was_taken_back_is_not_cancelled_here(queue):
     work = task_range()
     queue.items.append(work)
-    queue.take_back(5)
-    assert queue.cancel(CALLER, 100, 5, begun=-1) is None
-    assert queue.cancel(CALLER, 100, 4, begun=-1) is work
+    queue.steal(5)
+    assert queue.cancel(CALLER, 100, 5, last_started=-1) is None
+    assert queue.cancel(CALLER, 100, 4, last_started=-1) is work
 
 
 # -- find_call -------------------------------------------------------------------------------------
@@ -202,5 +202,5 @@ def test_a_waiting_call_is_found_by_its_caller_and_number(queue):
 
 def test_the_first_task_of_a_lease_holder_stays_although_it_has_not_begun(queue: WorkQueue) -> None:
     work = TaskRange(CALLER, task_class(), 1, 3, 0, 3, 0, b"", [], direct=True)
-    assert queue.give_back(work) == (1, 3)
+    assert queue.requeue_unstarted(work) == (1, 3)
     assert queue.claim(work, 3) == (0, 1)

@@ -16,10 +16,10 @@ from functools import partial
 from itertools import count
 
 from zray.brokers.actor_manager.fencing import ActorFences, FreeName, Stopped
-from zray.brokers.actor_manager.leases import HostLeases
+from zray.brokers.actor_manager.leases import ActorLeases
 from zray.brokers.peers.membership import Membership
 from zray.protocol.limits import NODE_LEASE_S
-from zray.protocol.peer_messages import HOST_RENEW
+from zray.protocol.peer_messages import RENEW_ACTOR_LEASE
 
 HOME, HOST = b"home" + bytes(4), b"host" + bytes(4)
 WORKER, ACTOR = b"hostwork", b"homeactor0000000"
@@ -54,7 +54,7 @@ class Node:
         self.name, self.clock = name, clock
         self.membership = Membership(identity)
         self.membership.joined(1)
-        self.leases = HostLeases(identity)
+        self.leases = ActorLeases(identity)
         self.fences = ActorFences()
         self.expires_at = float("-inf")
         self.beat_at = float("-inf")
@@ -98,8 +98,8 @@ class World:
             node.expires_at = node.clock.at(0) + NODE_LEASE_S
             self.every(node.name, TICK_S, partial(self.tick, node))
         self.every("gcs", TICK_S / 3, self.gcs_tick)
-        self.host.leases.hosts(WORKER, HOME, self.host.clock.at(0))
-        self.home.fences.started(ACTOR, WORKER, is_shared=False)
+        self.host.leases.add_worker(WORKER, HOME, self.host.clock.at(0))
+        self.home.fences.actor_started(ACTOR, WORKER, is_shared=False)
 
     # -- time and messages -----------------------------------------------------------------------
 
@@ -196,7 +196,7 @@ class World:
         node.leases.check()
         node.fences.check()
         for line in node.leases.outbox.take():
-            if line.kind == HOST_RENEW:
+            if line.kind == RENEW_ACTOR_LEASE:
                 self.send("host", "home", partial(self.renew, *line.fields))
             else:
                 self.send("home", "host", partial(self.granted, *line.fields))
@@ -210,30 +210,30 @@ class World:
 
     def renew(self, stamp: float) -> None:
         if self.has_link:
-            self.home.leases.renew(HOST, stamp, self.home.clock.at(self.now))
+            self.home.leases.on_renew(HOST, stamp, self.home.clock.at(self.now))
             self.perform(self.home)
 
     def granted(self, stamp: float, lease_s: float) -> None:
         now = self.host.clock.at(self.now)
-        self.host.leases.granted(HOME, stamp, lease_s, now)
+        self.host.leases.on_renewed(HOME, stamp, lease_s, now)
 
     def home_loses_host(self) -> None:
         """Its link ended, or the GCS has declared it dead."""
         if self.has_link:
             self.has_link = False
-            until = self.home.leases.stands_still_at(HOST)
-            self.home.fences.lost(WORKER, until, self.home.clock.at(self.now))
+            until = self.home.leases.stopped_by(HOST)
+            self.home.fences.worker_lost(WORKER, until, self.home.clock.at(self.now))
             self.perform(self.home)
 
     # -- what must hold --------------------------------------------------------------------------
 
     def runs(self) -> bool:
         """Whether the zygote lets the old copy run, were its node standing still or not."""
-        return self.host.clock.at(self.now) < self.host.leases.until(HOME)
+        return self.host.clock.at(self.now) < self.host.leases.expires_at(HOME)
 
     def check(self) -> None:
         assert not (self.is_replaced and self.runs()), "two copies of an actor"
         assert not (self.is_name_free and self.runs()), "its name is another's, and it runs"
         if "home" in self.dead and self.is_name_free:
-            own = self.home.clock.at(self.now) < self.home.leases.until(HOME)
+            own = self.home.clock.at(self.now) < self.home.leases.expires_at(HOME)
             assert not own, "a home runs its own actors, and their names are free"

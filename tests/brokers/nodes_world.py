@@ -1,6 +1,6 @@
 """Three nodes' object books without sockets: links, mailboxes and memory are lists.
 
-What    NodesWorld holds for each node the real ObjectDirectory, ObjectsElsewhere and its fence,
+What    NodesWorld holds for each node the real ObjectDirectory, RemoteObjects and its fence,
         the rules of links, and what stands in for all else: a bulk thread that copies when told
         to, a store that counts extents, processes that hold, pass and drop references as sessions
         do.
@@ -18,13 +18,13 @@ from typing import Any, cast
 
 from zray.brokers.cluster import Cluster
 from zray.brokers.handlers.commands import perform_objects
-from zray.brokers.handlers.peer_messages import handle, object_rules
+from zray.brokers.handlers.peer_messages import handle, object_handlers
 from zray.brokers.objects.allocator import Extent
 from zray.brokers.objects.directory import ObjectDirectory
-from zray.brokers.objects.remote_objects import ObjectsElsewhere
-from zray.brokers.peers.deferred_messages import EarlyWords
+from zray.brokers.objects.remote_objects import RemoteObjects
+from zray.brokers.peers.deferred_messages import DeferredMessages
 from zray.brokers.peers.members import Member, Members
-from zray.brokers.peers.membership import Inherit, Membership, NodeRow
+from zray.brokers.peers.membership import Membership, NodeRow, TakeOver
 from zray.brokers.peers.relay import Relays
 from zray.brokers.transfer import commands
 from zray.net.peer_router import Sender
@@ -64,7 +64,7 @@ class Bulk:
         events, self.queue = self.queue, []
         return events
 
-    def want(self, identity: bytes, nbytes: int, sources: list[bytes], _priority: Any) -> None:
+    def pull(self, identity: bytes, nbytes: int, sources: list[bytes], _priority: Any) -> None:
         known = self.wanted.get(identity, (nbytes, []))[1]
         self.wanted[identity] = nbytes, [*known, *sources]
 
@@ -154,15 +154,15 @@ class Books(Cluster):
 
     def __init__(self, world: NodesWorld, node: Node) -> None:
         self.node = node  # type: ignore[assignment]
-        links: Any = Links(world, node.process)
+        links: Any = Links(world, node.node_id)
         self.links = links
         self.members = Members(links, node.loop)
-        self.membership = Membership(node.process)
-        self.membership.table_read([NodeRow(node.process, 1, "", alive=True)], 0.0)
+        self.membership = Membership(node.node_id)
+        self.membership.table_read([NodeRow(node.node_id, 1, "", alive=True)], 0.0)
         self.refused = 0
         bulk: Any = Bulk()
-        self.objects_elsewhere = ObjectsElsewhere(
-            node.process,
+        self.remote_objects = RemoteObjects(
+            node.node_id,
             self.members,
             self.membership,
             loop=node.loop,
@@ -173,18 +173,18 @@ class Books(Cluster):
             address="tcp://127.0.0.1:1",
             role=Role.NODE,
         )
-        self.members.fence = self.objects_elsewhere
-        self.borrowed = {}
+        self.members.barrier = self.remote_objects
+        self.remote_workers = {}
         self.relays = Mail(node, self.members)
         self.journals = cast("Any", self)
         self.answered: list[tuple[bytes, int]] = []
         """Actors, and up to which question all that they have named is at two nodes."""
-        node.objects.copies.keeper = lambda: min(self.members, default=None)
-        self.early_words = EarlyWords(lambda _done: False)
-        self.open_rules = {}
-        self.link_rules = object_rules(self)
+        node.objects.replication.successor = lambda: min(self.members, default=None)
+        self.deferred_messages = DeferredMessages(lambda _done: False)
+        self.open_handlers = {}
+        self.member_handlers = object_handlers(self)
 
-    def copied(self, actor: bytes, question: int) -> None:
+    def objects_replicated(self, actor: bytes, question: int) -> None:
         """Hear what an actor's worker would."""
         self.answered.append((actor, question))
 
@@ -195,7 +195,7 @@ class Mail(Relays):
     def __init__(self, books: Node, members: Members) -> None:
         unused: Any = None
         super().__init__(
-            books.process,
+            books.node_id,
             members,
             cast("Any", SimpleNamespace(backlog_bytes=lambda _process: 0)),
             processes=unused,
@@ -205,7 +205,7 @@ class Mail(Relays):
         )
         self._books = books
 
-    def hand_over(self, peer: bytes, sealed: Sequence[Any]) -> None:
+    def deliver(self, peer: bytes, sealed: Sequence[Any]) -> None:
         """A process is handed what another one said."""
         books = self._books
         for envelope in sealed:
@@ -220,7 +220,7 @@ class Process:
     """A process as its session behaves: what it has, and what it may not drop yet."""
 
     def __init__(self, identity: bytes) -> None:
-        self.identity = identity
+        self.process_id = identity
         self.mailbox: deque[list[Any]] = deque()
         self.held: set[bytes] = set()
         self.results: dict[bytes, list[bytes]] = {}
@@ -239,24 +239,27 @@ class Process:
 
 
 class Node:
-    """What the rules and ObjectsElsewhere see of a node."""
+    """What the rules and RemoteObjects see of a node."""
 
     def __init__(self, world: NodesWorld, name: str) -> None:
         self.world = world
-        self.process = node_id(f"nod{name}".encode())
-        self.post = self
+        self.node_id = node_id(f"nod{name}".encode())
+        self.sender = self
         self.loop = SimpleNamespace(now=0.0, wake=SimpleNamespace(set=lambda: None))
-        self.objects = ObjectDirectory(self.process)
+        self.objects = ObjectDirectory(self.node_id)
         self.store = Extents()
         # No task runs here: what is lost was made by nobody knows whom.
-        self.scheduler = SimpleNamespace(borrowing=SimpleNamespace(borrowed={}))
+        self.scheduler = SimpleNamespace(spillback=SimpleNamespace(remote_workers={}))
         self.cluster = Books(world, self)
         directory = self.objects
         directory.lost_outcome, directory.owner_died_outcome = LOST, OWNER_DIED
-        directory.home_died_outcome, directory.copies_died_outcome = HOME_DIED, COPIES_DIED
+        directory.owner_node_died_outcome, directory.all_copies_lost_outcome = (
+            HOME_DIED,
+            COPIES_DIED,
+        )
         self.processes = {
             each: Process(each)
-            for each in (process_id(self.process, own) for own in (b"ppp1", b"ppp2"))
+            for each in (process_id(self.node_id, own) for own in (b"ppp1", b"ppp2"))
         }
         for each in self.processes:
             directory.process_joined(each)
@@ -265,9 +268,9 @@ class Node:
         """These processes ask without tickets, because their messages are never delayed."""
 
     def send(self, process: bytes, kind: int, rows: list[Any]) -> None:
-        """Take LOCATED for a process, or LEFT_BEHIND."""
+        """Take LOCATED for a process, or ORPHANED_RESULTS."""
         receiver = self.processes[process]
-        if kind == messages.LEFT_BEHIND:
+        if kind == messages.ORPHANED_RESULTS:
             unknown = [each for each in rows if each not in {*receiver.results, *self.world.coming}]
             self.objects.release(process, [], unknown)
             return
@@ -278,12 +281,12 @@ class Node:
 
     def perform(self) -> None:
         """Do what a wake of the node does at its end."""
-        self.cluster.objects_elsewhere.serve()
-        self.cluster.objects_elsewhere.after_wake()
+        self.cluster.remote_objects.handle_transfer_events()
+        self.cluster.remote_objects.flush_acks()
         while self.objects.commands:
             perform_objects(self)  # type: ignore[arg-type]
         self.objects.check()
-        self.cluster.objects_elsewhere.fence.check()
+        self.cluster.remote_objects.barrier.check()
 
 
 class NodesWorld:
@@ -291,7 +294,7 @@ class NodesWorld:
 
     def __init__(self) -> None:
         self.links: dict[tuple[bytes, bytes], deque[tuple[bytes, list[Any]]]] = {}
-        self.nodes = {node.process: node for node in (Node(self, name) for name in NAMES)}
+        self.nodes = {node.node_id: node for node in (Node(self, name) for name in NAMES)}
         self.dead: set[bytes] = set()
         self.unburied: list[tuple[bytes, bytes]] = []
         self.primary: dict[bytes, bytes] = {}
@@ -305,19 +308,19 @@ class NodesWorld:
         for one in self.nodes.values():
             for other in self.nodes.values():
                 if one is not other:
-                    self.join(one, other.process)
+                    self.join(one, other.node_id)
 
     def join(self, node: Node, other: bytes) -> None:
         """Make a link, as LINK_HELLO does."""
         node.cluster.members[other] = Member(other, "", {}, other)
-        node.cluster.objects_elsewhere.node_joined(other, ["", other + b"12345678"], b"")
+        node.cluster.remote_objects.node_joined(other, ["", other + b"12345678"], b"")
 
     def process(self, identity: bytes) -> Process:
         return self.nodes[node_of(identity)].processes[identity]
 
     @property
     def living(self) -> list[Node]:
-        return [node for node in self.nodes.values() if node.process not in self.dead]
+        return [node for node in self.nodes.values() if node.node_id not in self.dead]
 
     # -- what moves ------------------------------------------------------------------------------
 
@@ -362,13 +365,13 @@ class NodesWorld:
 
     def pull(self, node: Node, identity: bytes) -> None:
         """Let the bulk threads end a pull: with the bytes of a source, or without."""
-        wanted: Any = node.cluster.objects_elsewhere.bulk
+        wanted: Any = node.cluster.remote_objects.bulk
         _nbytes, sources = wanted.wanted.pop(identity)
         for peer in sources:
             source = self.nodes[node_of(peer[:8])]
-            if source.process in self.dead:
+            if source.node_id in self.dead:
                 continue
-            bulk: Any = source.cluster.objects_elsewhere.bulk
+            bulk: Any = source.cluster.remote_objects.bulk
             bulk.answers.pop(identity, None)
             bulk.queue.append(commands.Locate(identity, NBYTES))
             source.perform()
@@ -380,14 +383,14 @@ class NodesWorld:
             source.perform()
             self._arrive(node, identity)
             return
-        bulk = node.cluster.objects_elsewhere.bulk
+        bulk = node.cluster.remote_objects.bulk
         bulk.queue.append(commands.Failed(identity, "nobody has it"))
 
     def _arrive(self, node: Node, identity: bytes) -> None:
-        bulk: Any = node.cluster.objects_elsewhere.bulk
+        bulk: Any = node.cluster.remote_objects.bulk
         node.store.filling = identity
         bulk.queue.append(commands.Allocate(1, identity, NBYTES, Purpose.GET))
-        node.cluster.objects_elsewhere.serve()
+        node.cluster.remote_objects.handle_transfer_events()
         bulk.queue.append(commands.Arrived(identity, bulk.given.pop(), NBYTES, pinned=False))
 
     def settle(self, slow: tuple[bytes, bytes] | None = None) -> None:
@@ -403,7 +406,7 @@ class NodesWorld:
                 for identity in node.processes:
                     while self.read(identity):
                         moved = True
-                bulk: Any = node.cluster.objects_elsewhere.bulk
+                bulk: Any = node.cluster.remote_objects.bulk
                 for identity in list(bulk.wanted):
                     self.pull(node, identity)
                     moved = True
@@ -423,7 +426,7 @@ class NodesWorld:
         node = self.nodes[node_of(owner)]
         if large:
             offset = node.store.place(identity)
-            self.primary[identity] = node.process
+            self.primary[identity] = node.node_id
             node.objects.register(owner, identity, offset, NBYTES, contained, owner)
             self.process(owner).results[identity] = contained
         else:
@@ -439,10 +442,10 @@ class NodesWorld:
         node = self.nodes[node_of(worker)]
         if large:
             offset = node.store.place(identity)
-            self.primary[identity] = node.process
+            self.primary[identity] = node.node_id
             node.objects.register(worker, identity, offset, NBYTES, contained, caller)
         else:
-            node.objects.hold_for(worker, identity, contained)
+            node.objects.register_inline_result(worker, identity, contained)
         self.coming[identity] = worker, caller
         self.say(worker, caller, "result", identity, contained)
         return identity
@@ -452,7 +455,7 @@ class NodesWorld:
         process = self.process(identity)
         if subject not in process.held:
             process.held.add(subject)
-            self.nodes[node_of(identity)].objects.hold(identity, [subject])
+            self.nodes[node_of(identity)].objects.add_refs(identity, [subject])
 
     def give(self, giver: bytes, receiver: bytes, subject: bytes) -> None:
         """Pass a reference on; it is kept until the receiver has answered."""
@@ -493,8 +496,8 @@ class NodesWorld:
     def notice(self, node: Node, victim: bytes) -> None:
         """A node learns that another is dead: nothing comes from it any more."""
         self._lose(node, victim)
-        node.cluster.objects_elsewhere._dying.clear()  # It is buried when the world says so.
-        self.unburied.append((node.process, victim))
+        node.cluster.remote_objects._dying.clear()  # It is buried when the world says so.
+        self.unburied.append((node.node_id, victim))
 
     def introduce(self) -> None:
         """There is a GCS: each node knows from its table who lives."""
@@ -505,31 +508,34 @@ class NodesWorld:
 
     def declare(self, node: Node, victim: bytes, heir: bytes) -> None:
         """A node hears of the GCS that another one is dead, and who has its books now."""
-        membership, takeovers = node.cluster.membership, node.cluster.objects_elsewhere.takeovers
+        membership, takeovers = (
+            node.cluster.membership,
+            node.cluster.remote_objects.ownership_transfer,
+        )
         membership.table_changed(NodeRow(victim, 1, "", alive=False, successor=heir), 0.0)
         if victim in node.cluster.members:
             self.notice(node, victim)
         commands, membership.commands = membership.commands, []
-        if any(isinstance(each, Inherit) for each in commands):
-            takeovers.inherit()
-        takeovers.look()
+        if any(isinstance(each, TakeOver) for each in commands):
+            takeovers.begin_failover()
+        takeovers.tick()
 
     def part(self, one: Node, other: Node) -> None:
         """The connection of two nodes ends, and they find each other again."""
         self.parted = True
         for node, peer in ((one, other), (other, one)):
-            self._lose(node, peer.process)
+            self._lose(node, peer.node_id)
         for node, peer in ((one, other), (other, one)):
-            self.join(node, peer.process)
+            self.join(node, peer.node_id)
 
     def _lose(self, node: Node, victim: bytes) -> None:
-        self.links.pop((victim, node.process), None)
-        self.links.pop((node.process, victim), None)
+        self.links.pop((victim, node.node_id), None)
+        self.links.pop((node.node_id, victim), None)
         node.cluster.members.pop(victim)
-        node.cluster.objects_elsewhere.node_lost(victim)
+        node.cluster.remote_objects.node_lost(victim)
         for subject, (worker, caller) in list(self.coming.items()):
             arrived = any(mail[2] == subject for mail in self.process(caller).mailbox)
-            if node_of(caller) == node.process and node_of(worker) == victim and not arrived:
+            if node_of(caller) == node.node_id and node_of(worker) == victim and not arrived:
                 # Its session hears that the worker is gone, and gives up what it may have made.
                 del self.coming[subject]
                 node.objects.release(caller, [], [subject])
@@ -539,7 +545,8 @@ class NodesWorld:
                     del process.lent[lent, to]
 
     def bury(self) -> None:
-        """Enough time has passed that all that was under way has arrived: see _BURY_S."""
+        """Enough time has passed that all that was under way has arrived: see
+        _DEAD_REFS_GRACE_S."""
         self.settle()
         for node, victim in self.unburied:
             if node not in self.dead:
@@ -559,10 +566,10 @@ class NodesWorld:
 
     def _check_there(self, process: Process, identity: bytes) -> None:
         home = self.nodes[node_of(identity)]
-        if home.process in self.dead or self.primary.get(identity, home.process) in self.dead:
+        if home.node_id in self.dead or self.primary.get(identity, home.node_id) in self.dead:
             return
         entry = home.objects.entries.get(identity)
-        who = f"{identity.hex()}, which {process.identity.hex()} has"
+        who = f"{identity.hex()}, which {process.process_id.hex()} has"
         assert entry is not None, f"{who}, was freed"
         assert entry.known, f"{who}, was freed and is held again"
         where = self.primary.get(identity)
@@ -590,10 +597,10 @@ class NodesWorld:
             left = {
                 identity.hex(): entry.holders for identity, entry in node.objects.entries.items()
             }
-            assert not left, f"{node.process!r} keeps {left}"
-            assert not node.store.objects, f"{node.process!r} keeps extents"
+            assert not left, f"{node.node_id!r} keeps {left}"
+            assert not node.store.objects, f"{node.node_id!r} keeps extents"
             assert not any(node.store.pins.values())
-            assert node.cluster.objects_elsewhere.fence.is_open, (
+            assert node.cluster.remote_objects.barrier.is_open, (
                 "something waits for a count for ever"
             )
 

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from zray.brokers.actor_manager.manager import Dispatcher
-from zray.brokers.draining import TOLD_S, Draining
+from zray.brokers.actor_manager.manager import ActorManager
+from zray.brokers.draining import ANNOUNCE_S, Draining
 from zray.brokers.processes.registry import Processes
 from zray.brokers.resources.node_resources import ResourceSet
 from zray.brokers.scheduling.scheduler import Scheduler
@@ -32,7 +32,7 @@ class World(dict[bytes, Any]):
         self.now = 0.0
         self.why_stopped = ""
         self.told: list[list[str] | None] = []
-        self.kept_for_others = self.at_risk = 0
+        self.stored_for_others = self.at_risk = 0
         self.stay: list[bytes] = []
         self.moves = 0
         self.processes = Processes()
@@ -44,7 +44,7 @@ class World(dict[bytes, Any]):
             world,
             loop=world,
             scheduler=self.scheduler,
-            dispatcher=Dispatcher(shared_hosts=1),
+            actor_manager=ActorManager(shared_workers_max=1),
             processes=self.processes,
         )
 
@@ -55,10 +55,10 @@ class World(dict[bytes, Any]):
     def stop(self, reason: str) -> None:
         self.why_stopped = reason
 
-    def stays(self, node: bytes) -> None:
+    def drain_cancelled(self, node: bytes) -> None:
         self.stay.append(node)
 
-    def move_out(self) -> None:
+    def evacuate(self) -> None:
         self.moves += 1
 
     def connect(self) -> None:
@@ -67,7 +67,7 @@ class World(dict[bytes, Any]):
 
     def passes(self, seconds: float) -> None:
         self.now += seconds
-        self.draining.sweep()
+        self.draining.tick()
 
 
 @pytest.fixture
@@ -83,34 +83,34 @@ def test_a_node_with_nothing_to_lose_ends_at_once(world: World) -> None:
 def test_it_waits_for_its_drivers_and_says_so(world: World) -> None:
     world.connect()
     world.draining.begin(10.0, force=False)
-    world.passes(TOLD_S / 2)
+    world.passes(ANNOUNCE_S / 2)
     assert world.told == [WAITS]
-    world.passes(TOLD_S)
+    world.passes(ANNOUNCE_S)
     assert world.told == [WAITS, WAITS]
     assert world.draining.waits_for == WAITS
     assert not world.why_stopped
     world.processes.leave(DRIVER)
-    world.passes(TOLD_S)
+    world.passes(ANNOUNCE_S)
     assert world.why_stopped == "drained"
 
 
 def test_objects_of_others_go_home_before_it_ends(world: World) -> None:
-    world.kept_for_others = 3
+    world.stored_for_others = 3
     world.draining.begin(10.0, force=False)
     assert world.moves == 1
     assert not world.why_stopped
-    world.kept_for_others = 0
-    world.passes(TOLD_S)
+    world.stored_for_others = 0
+    world.passes(ANNOUNCE_S)
     assert world.why_stopped == "drained"
 
 
 def test_where_that_takes_too_long_it_stays_and_takes_work_again(world: World) -> None:
     world.connect()
     world.draining.begin(10.0, force=False)
-    assert world.scheduler.books.is_leaving
+    assert world.scheduler.state.is_draining
     world.passes(10.0)
     assert not world.why_stopped
-    assert not world.scheduler.books.is_leaving
+    assert not world.scheduler.state.is_draining
     assert world.told[-1] is None
     assert world.draining.waits_for is None
 
@@ -123,8 +123,11 @@ def test_by_force_it_ends_all_the_same_and_names_what_is_lost(world: World) -> N
 
 
 def test_what_others_wait_for_is_known_until_they_stay_or_are_gone(world: World) -> None:
-    for over in (lambda: world.draining.told(OTHER, None), lambda: world.draining.node_lost(OTHER)):
-        world.draining.told(OTHER, WAITS)
+    for over in (
+        lambda: world.draining.on_leaving(OTHER, None),
+        lambda: world.draining.node_lost(OTHER),
+    ):
+        world.draining.on_leaving(OTHER, WAITS)
         assert world.draining.others == {OTHER: WAITS}
         over()
         assert not world.draining.others

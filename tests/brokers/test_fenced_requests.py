@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from zray.brokers.processes.sender import Post
+from zray.brokers.processes.sender import ProcessSender
 from zray.errors import GcsFencedError
 
 NODE, DRIVER = b"node" + bytes(4), b"nodedriv"
@@ -14,10 +14,12 @@ NODE, DRIVER = b"node" + bytes(4), b"nodedriv"
 def test_a_fenced_node_answers_with_node_died_error() -> None:
     answers: list[bytes] = []
     calls = SimpleNamespace(queue=answers.append, outbound_bytes=0)
-    driver: Any = SimpleNamespace(identity=DRIVER, calls=calls)
+    driver: Any = SimpleNamespace(process_id=DRIVER, rpc_stream=calls)
     nothing: Any = None
-    post = Post(NODE, nothing, nothing, nothing, read_lifeline=nothing, read_calls=nothing)
-    post.answer(driver, None, GcsFencedError("end its actors and join again"))
+    post = ProcessSender(
+        NODE, nothing, nothing, nothing, read_control_channel=nothing, read_rpc_stream=nothing
+    )
+    post.reply(driver, None, GcsFencedError("end its actors and join again"))
     (answer,) = answers
     assert b"NodeDiedError" in answer
     assert b"GcsFencedError" not in answer

@@ -9,16 +9,16 @@ from __future__ import annotations
 from typing import Any
 
 from zray.brokers.processes.loop import Loop
-from zray.brokers.restart import end_life, settings_of
+from zray.brokers.restart import end_incarnation, settings_for_restart
 from zray.net.poller import new_poller
-from zray.net.wakeup_fd import Wake
+from zray.net.wakeup_fd import WakeupFd
 
 OWN = "tcp://10.0.0.1:1"
 
 
 def test_it_asks_whom_it_knew_each_once_and_never_itself() -> None:
     settings: dict[str, Any] = {"num_cpus": 2, "cluster": {"join": ["tcp://head:1"], "keys": "k"}}
-    again = settings_of(settings, OWN, ["tcp://gcs:1", "tcp://head:1", OWN, "tcp://gcs:1"])
+    again = settings_for_restart(settings, OWN, ["tcp://gcs:1", "tcp://head:1", OWN, "tcp://gcs:1"])
     assert again["num_cpus"] == 2
     assert again["cluster"] == {"join": ["tcp://head:1", "tcp://gcs:1"], "keys": "k", "life": 2}
     assert settings["cluster"] == {"join": ["tcp://head:1"], "keys": "k"}
@@ -26,12 +26,12 @@ def test_it_asks_whom_it_knew_each_once_and_never_itself() -> None:
 
 def test_of_a_large_cluster_it_dials_a_few_and_lives_are_counted() -> None:
     known = [f"tcp://10.0.1.{number}:1" for number in range(100)]
-    again = settings_of({"cluster": {"life": 4}}, OWN, known)
+    again = settings_for_restart({"cluster": {"life": 4}}, OWN, known)
     assert again["cluster"] == {"join": known[:16], "life": 5}
 
 
 def test_a_node_that_was_given_up_stops_and_says_what_comes_then(capsys: Any) -> None:
-    loop = Loop(new_poller(), Wake(), 0.0)
-    end_life(loop, "its lease is over", begins_anew=True)
+    loop = Loop(new_poller(), WakeupFd(), 0.0)
+    end_incarnation(loop, "its lease is over", will_restart=True)
     assert loop.stopping == "fenced: its lease is over"
     assert "restarts as a new node" in capsys.readouterr().out

@@ -21,7 +21,7 @@ from zray.brokers.transfer.commands import (
     SendChunk,
     Unpin,
 )
-from zray.brokers.transfer.manager import Transfer
+from zray.brokers.transfer.manager import TransferManager
 from zray.protocol.purposes import Purpose
 from zray.protocol.transfer_messages import CHUNK_BYTES, Ask, pack, unpack
 
@@ -40,7 +40,7 @@ class Node:
     def __init__(self, world: World, name: bytes, budget_bytes: int) -> None:
         self.world = world
         self.name = name
-        self.transfer = Transfer(name, budget_bytes)
+        self.transfer = TransferManager(name, budget_bytes)
         self.memory: dict[int, dict[int, Any]] = {}
         """Extents that are handed out: offset -> chunk -> value."""
         self.stored: dict[bytes, tuple[int, int]] = {}
@@ -69,10 +69,10 @@ class Node:
     ) -> None:
         self.settle()  # The end of an earlier want comes before this one, as in bulk.py.
         self.wanted.add(identity)
-        self.transfer.want(identity, nbytes, sources, priority, self.world.now)
+        self.transfer.pull(identity, nbytes, sources, priority, self.world.now)
 
     def settle(self) -> None:
-        for command in self.transfer.take(self.world.now):
+        for command in self.transfer.take_commands(self.world.now):
             match command:
                 case Allocate():
                     self.allocating.append(command)
@@ -135,7 +135,7 @@ class Node:
                 assert (offset % SPACE, value[1]) == (chunk * MIB, chunk)
                 assert 0 < nbytes <= MIB
                 extent[chunk] = value
-            self.transfer.chunk(sender, pull, chunk, self.world.now)
+            self.transfer.chunk_received(sender, pull, chunk, self.world.now)
         else:
             self.transfer.received(sender, message, self.world.now)
 

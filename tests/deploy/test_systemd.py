@@ -136,4 +136,4 @@ def test_all_variables_are_settings_with_good_values(unit):
     assert "ZRAY_JOIN" in example
     together = set_here | example
     assert {name.removeprefix("ZRAY_").lower() for name in together} <= set(SETTINGS)
-    resolve({}, environ=together, folder=str(ROOT / "docs"))
+    resolve({}, environ=together, directory=str(ROOT / "docs"))

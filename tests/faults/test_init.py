@@ -37,7 +37,7 @@ def test_what_the_kernel_refuses_is_told_in_a_line_and_the_next_init_works(
     faults, place, call, error, skip, under
 ):
     place.env |= faults.env
-    under = under.format(folder=place.folder)
+    under = under.format(folder=place.working_dir)
     faults.fail(call, error=error, program="driver0.py", skip=skip, count=1, under=under)
     child = place.launch(PROGRAM, embedded=True)
     told = child.stdout.readline()

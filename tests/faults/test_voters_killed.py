@@ -17,7 +17,7 @@ import pytest
 
 from tests.brokers.gcs.test_raft_processes import WAIT_S, Place, Places, places
 from tests.faults.injection import Faults
-from zray.brokers.storage.lmdb_env import LOG_FOLDER
+from zray.brokers.storage.lmdb_env import WAL_DIRECTORY
 
 __all__ = ["places"]
 
@@ -27,12 +27,12 @@ VALUE = bytes(600_000)
 """Some of them fill a file of the log."""
 
 BOUNDARIES = (
-    ("write", LOG_FOLDER, 0),
+    ("write", WAL_DIRECTORY, 0),
     ("send", "", 0),
-    ("sync", LOG_FOLDER, 0),
-    ("room", LOG_FOLDER, 0),  # A file is made.
+    ("sync", WAL_DIRECTORY, 0),
+    ("room", WAL_DIRECTORY, 0),  # A file is made.
     ("write", "data.mdb", 0),
-    ("name", LOG_FOLDER, 0),  # A file is removed.
+    ("name", WAL_DIRECTORY, 0),  # A file is removed.
     ("send", "", 1),
     ("sync", "data.mdb", 0),
 )

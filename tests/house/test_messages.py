@@ -16,9 +16,9 @@ import pytest
 from tests.house.sources import ROOT, python_files, report
 from zray.protocol import messages, peer_messages
 from zray.protocol.messages import MESSAGES
-from zray.protocol.peer_messages import LINK_MESSAGES
+from zray.protocol.peer_messages import PEER_MESSAGES
 
-EVERY = (*MESSAGES, *LINK_MESSAGES)
+EVERY = (*MESSAGES, *PEER_MESSAGES)
 CHANNELS = {"mailbox", "calls", "lifeline", "zygote", "link"}
 ROLES = {"client", "driver", "worker", "node", "process", "zygote", "node or lease holder"}
 
@@ -33,7 +33,7 @@ def test_every_row_names_known_roles_and_says_what_the_message_is_for():
         f"{row.name}: {row.channel} from {row.sender} to {row.receiver}: {row.text!r}"
         for row in EVERY
         if row.channel not in CHANNELS
-        or (row in LINK_MESSAGES) != (row.channel == "link")
+        or (row in PEER_MESSAGES) != (row.channel == "link")
         or not {row.sender, row.receiver} <= ROLES
         or not row.text.endswith((".", "?"))
         or row.since < 1
@@ -45,7 +45,7 @@ def test_every_row_names_known_roles_and_says_what_the_message_is_for():
 def test_every_kind_is_a_constant_with_the_name_of_its_row():
     problems = [
         f"{row.name} = {row.kind}, the constant says {getattr(module, row.name, None)}"
-        for module, table in ((messages, MESSAGES), (peer_messages, LINK_MESSAGES))
+        for module, table in ((messages, MESSAGES), (peer_messages, PEER_MESSAGES))
         for row in table
         if getattr(module, row.name, None) != row.kind
     ]
@@ -84,18 +84,23 @@ def test_every_message_is_used_by_the_code_of_both_its_ends():
 
 
 def test_every_message_of_a_process_to_its_node_has_one_rule():
-    from zray.brokers.handlers.process_messages import MAIL_RULES
-    from zray.brokers.handlers.process_rpc import call_rules, told_rules
+    from zray.brokers.handlers.process_messages import MESSAGE_HANDLERS
+    from zray.brokers.handlers.process_rpc import notification_handlers, request_handlers
 
     # What a stream begins with, and what is passed on unread.
     read_before = [messages.HELLO, messages.FORWARD]
-    ruled = [*told_rules(Mock()), *call_rules(Mock()), *MAIL_RULES, *read_before]
+    ruled = [
+        *notification_handlers(Mock()),
+        *request_handlers(Mock()),
+        *MESSAGE_HANDLERS,
+        *read_before,
+    ]
     kinds = [
         row.kind
         for row in MESSAGES
         if row.channel in ("mailbox", "calls") and row.receiver in ("node", "process")
     ]
-    kinds.remove(messages.ANSWER)  # The node's own.
+    kinds.remove(messages.RPC_REPLY)  # The node's own.
     assert sorted(ruled) == sorted(kinds)
 
 
@@ -104,11 +109,11 @@ def test_every_message_of_a_link_is_sent_and_has_a_rule():
 
     A message of processes that a node sends on has no row of its own in the table of links.
     """
-    from zray.brokers.handlers.peer_messages import link_rules, open_rules
+    from zray.brokers.handlers.peer_messages import member_handlers, open_handlers
 
-    ruled = link_rules(Mock()).keys() | open_rules(Mock()).keys() | {peer_messages.RELAY}
-    as_they_are = {*peer_messages.AS_CLIENT, *peer_messages.AS_HOME}
-    kinds = {row.kind for row in LINK_MESSAGES} | as_they_are
+    ruled = member_handlers(Mock()).keys() | open_handlers(Mock()).keys() | {peer_messages.RELAY}
+    as_they_are = {*peer_messages.AS_CLIENT, *peer_messages.AS_OWNER_NODE}
+    kinds = {row.kind for row in PEER_MESSAGES} | as_they_are
     names = {row.kind: row.name for row in EVERY}
     problems = [f"{names[kind]} has no rule" for kind in kinds - ruled]
     problems += [f"{names[kind]} is not for a link" for kind in ruled - kinds]
@@ -119,7 +124,7 @@ def test_every_message_of_a_link_is_sent_and_has_a_rule():
             read = [each for call in read if isinstance(call, ast.Call) for each in call.args]
         sent |= {each.attr for each in read if isinstance(each, ast.Attribute)}
         sent |= {each.id for each in read if isinstance(each, ast.Name)}
-    problems += [f"{row.name} is never sent" for row in LINK_MESSAGES if row.name not in sent]
+    problems += [f"{row.name} is never sent" for row in PEER_MESSAGES if row.name not in sent]
     assert not problems, report(sorted(problems))
 
 

@@ -26,7 +26,7 @@ from tests.leaks import Snapshot
 from tests.netns.network import Machine, Network, reason_for_none
 from tests.waiting import wait_until
 from zray.errors import ClusterError
-from zray.launch.admin_client import Observer
+from zray.launch.admin_client import AdminClient
 
 HERE = Path(__file__).parent
 
@@ -62,8 +62,8 @@ class Node:
         return self._told
 
     def ask(self, what: str) -> Any:
-        with Observer(str(self.directory)) as observer:
-            return observer.ask(what)
+        with AdminClient(str(self.directory)) as observer:
+            return observer.query(what)
 
     def log(self) -> str:
         return (self.directory / "node.log").read_text()

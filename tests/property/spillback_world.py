@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Any
 
-from zray.brokers.processes.outbox import Send, Tell
+from zray.brokers.processes.outbox import Notify, Send
 from zray.brokers.resources.node_resources import ResourceSet
 from zray.brokers.scheduling import types as scheduling
 from zray.brokers.scheduling.scheduler import Scheduler
@@ -72,7 +72,7 @@ class SimulatedNode:
             for command in self.scheduler.commands.take():
                 self._perform(command)
 
-    def _perform(self, command: scheduling.Command | Tell | Send) -> None:
+    def _perform(self, command: scheduling.Command | Notify | Send) -> None:
         match command:
             case scheduling.Fork():
                 for _ in range(command.count):
@@ -84,9 +84,9 @@ class SimulatedNode:
                 work = command.work
                 row = [work.task_class.client, work.first, command.low, command.high]
                 self._to_worker(command.worker, "run", row)
-            case Tell(worker, messages.RECLAIM, (count,)):
+            case Notify(worker, messages.STEAL_REQUEST, (count,)):
                 self._to_worker(worker, "reclaim", count)
-            case Tell(worker, messages.EXIT) | scheduling.Kill(worker):
+            case Notify(worker, messages.EXIT) | scheduling.Kill(worker):
                 self._to_worker(worker, "end")
             case scheduling.Cancelled(work, items):
                 for item in items:
@@ -94,7 +94,7 @@ class SimulatedNode:
             case scheduling.Fail():
                 for item in command.items:
                     self.open.remove((command.client, command.first, item))
-            case scheduling.Claimed():
+            case scheduling.WorkerAssigned():
                 if command.worker in self.scheduler.workers:
                     self.actors[command.actor] = command.worker
                 else:
@@ -102,26 +102,31 @@ class SimulatedNode:
             case _:
                 self._perform_loan(command)
 
-    def _perform_loan(self, command: scheduling.Command | Tell | Send) -> None:
+    def _perform_loan(self, command: scheduling.Command | Notify | Send) -> None:
         match command:
-            case scheduling.Borrow():
-                details = (command.placement, command.resources, command.for_actor, command.patient)
+            case scheduling.RequestRemoteWorker():
+                details = (
+                    command.placement,
+                    command.resources,
+                    command.for_actor,
+                    command.may_wait,
+                )
                 if not self.send(command.node, "borrow", command.request, *details):
-                    self.scheduler.borrowing.lent(
+                    self.scheduler.spillback.on_grant(
                         command.node, command.request, None, (), self.world.now
                     )
-            case scheduling.GiveBack():
-                self.send(command.lender, "give back", command.worker, command.spent)
-            case scheduling.Lend():
+            case scheduling.ReturnWorker():
+                self.send(command.grantor, "give back", command.worker, command.spent)
+            case scheduling.GrantWorker():
                 self.send(command.node, "lent", command.request, command.worker)
-            case Send(node, peer_messages.WANTED_BACK, (worker, if_idle)):
+            case Send(node, peer_messages.REVOKE_WORKER, (worker, if_idle)):
                 self.send(node, "wanted back", worker, if_idle)
             case scheduling.Offer():
                 now = self.world.now
-                self.send(command.node, "offer", self.scheduler.borrowing.report(now))
-            case scheduling.LoanLost():
+                self.send(command.node, "offer", self.scheduler.spillback.load_report(now))
+            case scheduling.GrantedWorkerDied():
                 self.send(command.node, "died", command.worker, command.reason)
-            case scheduling.Suspect():
+            case scheduling.ProbeWorker():
                 pass  # Nobody is stopped here.
             case _:
                 raise AssertionError(f"nobody expected {command}")
@@ -146,37 +151,40 @@ class SimulatedNode:
         scheduler, now = self.scheduler, self.world.now
         match what:
             case "load":
-                scheduler.borrowing.heard(fields[0])
+                scheduler.spillback.on_load_report(fields[0])
             case "offer":
-                scheduler.borrowing.offered(fields[0], now)
+                scheduler.spillback.on_offer(fields[0], now)
             case "borrow":
                 number, placement, resources, for_actor, patient = fields
-                scheduler.lending.borrow(
+                scheduler.remote_grants.on_request(
                     peer,
                     number,
                     placement,
                     resources,
                     (),
                     for_actor=for_actor,
-                    patient=patient,
+                    may_wait=patient,
                     now=now,
                 )
             case "lent":
-                scheduler.borrowing.lent(peer, fields[0], fields[1], (), now)
+                scheduler.spillback.on_grant(peer, fields[0], fields[1], (), now)
             case "give back":
-                scheduler.lending.given_back(peer, fields[0], spent=fields[1])
+                scheduler.remote_grants.worker_returned(peer, fields[0], spent=fields[1])
             case "wanted back":
-                scheduler.borrowing.want_back(fields[0], if_idle=fields[1])
+                scheduler.spillback.on_revoke(fields[0], if_idle=fields[1])
             case "died":
                 if scheduler.workers.get(fields[0]) is not None:
                     self.worker_died(*fields)
             case "run" | "reclaim":
-                if scheduler.lending.is_lent_to(peer, fields[0]) and fields[0] in self.workers:
+                if (
+                    scheduler.remote_grants.is_granted_to(peer, fields[0])
+                    and fields[0] in self.workers
+                ):
                     self._to_worker(fields[0], what, *fields[1:])
             case "end":
-                scheduler.lending.end(peer, fields[0])
+                scheduler.remote_grants.on_end_worker(peer, fields[0])
             case "from":
-                if fields[0] in scheduler.borrowing.borrowed:
+                if fields[0] in scheduler.spillback.remote_workers:
                     self.worker_says(*fields)
             case _:
                 raise AssertionError(f"nobody expected {message}")
@@ -185,16 +193,16 @@ class SimulatedNode:
     def lose(self, peer: bytes) -> None:
         """The link to another node has ended."""
         self.members.discard(peer)
-        for worker in self.scheduler.borrowing.node_lost(peer):
+        for worker in self.scheduler.spillback.node_lost(peer):
             self.worker_died(worker, "its node is gone")
-        self.scheduler.lending.node_lost(peer)
+        self.scheduler.remote_grants.node_lost(peer)
         self.perform()
 
     def tell(self, worker: bytes, what: str, *details: Any) -> None:
         """A worker of this node says something of its work."""
-        loan = self.scheduler.lending.lent.get(worker)
+        loan = self.scheduler.remote_grants.leases.get(worker)
         if loan is not None:
-            self.send(loan.borrower, "from", worker, what, *details)
+            self.send(loan.requester, "from", worker, what, *details)
         if loan is None or what in ("blocked", "unblocked"):
             self.worker_says(worker, what, *details)
         self.perform()
@@ -230,13 +238,13 @@ class SimulatedNode:
         """Time has passed."""
         now, scheduler = self.world.now, self.scheduler
         scheduler.tick(now)
-        scheduler.retire(now, 5.0)
-        scheduler.lending.tick(now)
-        scheduler.borrowing.seek(now)
-        scheduler.offering.tick(now)
-        scheduler.borrowing.sweep(now)
+        scheduler.sweep(now, 5.0)
+        scheduler.remote_grants.tick(now)
+        scheduler.spillback.request_workers(now)
+        scheduler.idle_offers.tick(now)
+        scheduler.spillback.tick(now)
         for member in sorted(self.members):
-            self.send(member, "load", scheduler.borrowing.report(now))
+            self.send(member, "load", scheduler.spillback.load_report(now))
         self.perform()
 
 
@@ -262,7 +270,7 @@ class LendingWorld:
         """``node`` may send to ``other`` from now on."""
         node.members.add(other.id)
         self.under_way[node.id, other.id] = deque()
-        node.send(other.id, "load", node.scheduler.borrowing.report(self.now))
+        node.send(other.id, "load", node.scheduler.spillback.load_report(self.now))
 
     def deliver(self, way: tuple[bytes, bytes]) -> None:
         """Hand the next message of a link to its receiver."""
@@ -315,9 +323,9 @@ class LendingWorld:
         return not any(
             node.open
             or node.doomed
-            or node.scheduler.borrowing.borrowed
-            or node.scheduler.lending.lent
-            or node.scheduler.claims
+            or node.scheduler.spillback.remote_workers
+            or node.scheduler.remote_grants.leases
+            or node.scheduler.worker_requests
             for node in self.nodes.values()
         )
 
@@ -350,7 +358,7 @@ class LendingWorld:
         node.tell(process, "finished", [client, first, low, done, busy_us])
 
     def give_back(self, node: SimulatedNode, *, hurry: bool) -> None:
-        """A worker answers the oldest RECLAIM."""
+        """A worker answers the oldest STEAL_REQUEST."""
         process, count = node.reclaims.pop(0)
         worker = node.workers.get(process)
         if worker is None:

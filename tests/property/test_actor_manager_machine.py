@@ -17,10 +17,10 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from zray.brokers.actor_manager import manager
-from zray.brokers.actor_manager.manager import ALIVE, STARTING, Dispatcher
-from zray.brokers.processes.outbox import Send, Tell
+from zray.brokers.actor_manager.manager import ALIVE, STARTING, ActorManager
+from zray.brokers.processes.outbox import Notify, Send
 from zray.brokers.resources.node_resources import Grant
-from zray.brokers.scheduling.types import Claim, Kill
+from zray.brokers.scheduling.types import Kill, WorkerRequest
 from zray.protocol.ids import node_of, object_id
 from zray.protocol.messages import END_ACTOR
 
@@ -60,8 +60,8 @@ class DispatcherMachine(RuleBasedStateMachine):
         super().__init__()
         self.held: set[bytes] = set()
         """Actors of which somebody has a handle, as the directory knows."""
-        self.dispatcher = Dispatcher(shared_hosts=2, is_held=self.held.__contains__)
-        self.claims: list[Claim] = []
+        self.dispatcher = ActorManager(shared_workers_max=2, is_referenced=self.held.__contains__)
+        self.claims: list[WorkerRequest] = []
         self.workers: dict[bytes, set[tuple[bytes, int]]] = {}
         self.doomed: set[bytes] = set()
         self.ending: list[tuple[bytes, bytes, int, bool]] = []
@@ -83,18 +83,18 @@ class DispatcherMachine(RuleBasedStateMachine):
             for command in self.dispatcher.commands.take():
                 self._perform(command)
 
-    def _perform(self, command: manager.Command | Tell | Send) -> None:
-        if isinstance(command, Claim):
-            assert command.shared_host is None or command.shared_host in self.workers
+    def _perform(self, command: manager.Command | Notify | Send) -> None:
+        if isinstance(command, WorkerRequest):
+            assert command.shared_worker is None or command.shared_worker in self.workers
             self.claims.append(command)
-        elif isinstance(command, manager.Withdraw):
+        elif isinstance(command, manager.CancelWorkerRequest):
             self.claims = [claim for claim in self.claims if claim.actor != command.actor]
         elif isinstance(command, manager.Start):
             actor = self.dispatcher.actors.get(command.actor)
             if actor is not None and actor.worker is not None:
                 assert (command.actor, actor.incarnation) not in self.workers[actor.worker]
                 self.workers[actor.worker].add((command.actor, actor.incarnation))
-        elif isinstance(command, Tell):
+        elif isinstance(command, Notify):
             assert command.kind == END_ACTOR
             actor, incarnation, killed = command.fields
             assert killed or actor not in self.held, "it ends under its holder"
@@ -104,7 +104,7 @@ class DispatcherMachine(RuleBasedStateMachine):
             self.doomed.add(command.worker)
         elif isinstance(command, manager.ReleaseGrant):
             del self.shares[command.grant.number]  # KeyError: released twice.
-        elif isinstance(command, manager.TellState):
+        elif isinstance(command, manager.PublishActorState):
             self.told[(command.process, command.actor)] = 1
 
     def some_actor(self, data: st.DataObject) -> bytes | None:
@@ -148,13 +148,13 @@ class DispatcherMachine(RuleBasedStateMachine):
         self.perform()
         assert (identity, 0) in self.workers[self.program], "it lives elsewhere, or waits"
 
-    @precondition(lambda self: self.dispatcher.killing)
+    @precondition(lambda self: self.dispatcher.unconfirmed_kills)
     @rule(data=st.data())
     def nobody_waits_for_a_busy_program(self, data: st.DataObject) -> None:
-        killed = data.draw(st.sampled_from(sorted(self.dispatcher.killing)))
+        killed = data.draw(st.sampled_from(sorted(self.dispatcher.unconfirmed_kills)))
         is_served = killed.startswith(_PROGRAM)
-        assert self.dispatcher.excuse(killed) == is_served
-        assert (killed in self.dispatcher.killing) != is_served
+        assert self.dispatcher.skip_kill_confirmation(killed) == is_served
+        assert (killed in self.dispatcher.unconfirmed_kills) != is_served
         if is_served:
             self.excused.add(killed)
         self.perform()
@@ -166,14 +166,16 @@ class DispatcherMachine(RuleBasedStateMachine):
         claim = self.claims.pop(at)
         grant = Grant(self.next_number, claim.resources)
         self.next_number += 1
-        worker = claim.shared_host
+        worker = claim.shared_worker
         if worker is None:
             node = claim.where.node or data.draw(st.sampled_from((b"here", b"away")))
             worker = node[:4] + b"%04d" % (self.next_number % 10_000)
             self.workers[worker] = set()
         else:
             self.shares[grant.number] = grant
-        self.dispatcher.claimed(claim.actor, worker, grant, in_host=claim.shared_host is not None)
+        self.dispatcher.worker_assigned(
+            claim.actor, worker, grant, in_shared_worker=claim.shared_worker is not None
+        )
         self.perform()
 
     @precondition(lambda self: any(claim.where.node for claim in self.claims))
@@ -182,9 +184,9 @@ class DispatcherMachine(RuleBasedStateMachine):
         """The node that has the actor's journal is gone."""
         claim = next(each for each in self.claims if each.where.node)
         self.claims.remove(claim)
-        if claim.shared_host is not None:
+        if claim.shared_worker is not None:
             self.host_claim_fails(claim)
-        self.dispatcher.claim_refused(claim.actor, b"its journal is lost")
+        self.dispatcher.request_refused(claim.actor, b"its journal is lost")
         self.perform()
         assert claim.actor not in self.dispatcher.actors
 
@@ -193,8 +195,8 @@ class DispatcherMachine(RuleBasedStateMachine):
     def claim_is_lost(self) -> None:
         """The worker that was to serve it died in the same wake."""
         claim = self.claims.pop(0)
-        if claim.shared_host is None:
-            self.dispatcher.claim_lost(claim.actor)
+        if claim.shared_worker is None:
+            self.dispatcher.assignment_lost(claim.actor)
             self.perform()
         else:
             self.claims.append(claim)
@@ -249,13 +251,15 @@ class DispatcherMachine(RuleBasedStateMachine):
         if identity is not None and not self.dispatcher.is_ending(identity):
             self.held.add(identity)
 
-    @precondition(lambda self: self.dispatcher.claiming)
+    @precondition(lambda self: self.dispatcher.unreleased_names)
     @rule()
     def name_is_free(self) -> None:
-        identity = min(self.dispatcher.claiming)
+        identity = min(self.dispatcher.unreleased_names)
         assert self.dispatcher.is_ending(identity), "somebody would be told of it"
-        self.dispatcher.name_is_free(identity)
-        assert self.dispatcher.is_ending(identity) == (identity in self.dispatcher.killing)
+        self.dispatcher.name_released(identity)
+        assert self.dispatcher.is_ending(identity) == (
+            identity in self.dispatcher.unconfirmed_kills
+        )
 
     @precondition(lambda self: self.ending)
     @rule()
@@ -266,7 +270,7 @@ class DispatcherMachine(RuleBasedStateMachine):
         if killed and worker in self.workers:
             heard = self.dispatcher.is_ending(actor) or actor in self.excused
             assert heard, "its calls may still begin"
-            self.dispatcher.silenced(worker, actor, incarnation)
+            self.dispatcher.kill_confirmed(worker, actor, incarnation)
             self.dispatcher.exited(worker, actor, b"")
         self.perform()
 
@@ -286,7 +290,7 @@ class DispatcherMachine(RuleBasedStateMachine):
         self.claims = [
             claim
             for claim in self.claims
-            if claim.shared_host != worker or self.host_claim_fails(claim)
+            if claim.shared_worker != worker or self.host_claim_fails(claim)
         ]
         self.dispatcher.worker_died(worker, b"crash")
         self.perform()
@@ -297,15 +301,15 @@ class DispatcherMachine(RuleBasedStateMachine):
             else:
                 assert actor.actor in self.dispatcher.dead
 
-    def host_claim_fails(self, claim: Claim) -> bool:
+    def host_claim_fails(self, claim: WorkerRequest) -> bool:
         """A share of a host that dies is granted or not before: here it is, and comes back."""
         grant = Grant(self.next_number, claim.resources)
         self.next_number += 1
         self.shares[grant.number] = grant
-        host = claim.shared_host
+        host = claim.shared_worker
         assert host is not None
-        self.dispatcher.hosts.kinds.pop(host, None)
-        self.dispatcher.claimed(claim.actor, host, grant, in_host=True)
+        self.dispatcher.shared_workers.kinds.pop(host, None)
+        self.dispatcher.worker_assigned(claim.actor, host, grant, in_shared_worker=True)
         return False
 
     # -- watching ---------------------------------------------------------------------------------
@@ -350,12 +354,16 @@ class DispatcherMachine(RuleBasedStateMachine):
         for identity, actor in self.dispatcher.actors.items():
             if actor.worker is None and actor.arguments is None:
                 assert identity not in asked, "it could not start there"
-            elif actor.worker is None and identity in self.dispatcher.writing:
+            elif actor.worker is None and identity in self.dispatcher.finishing_journals:
                 assert actor.is_journaled, "it waits for the end of its last life"
             elif actor.worker is None and identity not in asked:
-                assert identity in self.dispatcher.hosts.waiting, "nobody seeks a place for it"
-                assert self.dispatcher.hosts.claimed, "it waits for a host that nobody claims"
-        for claimant in self.dispatcher.hosts.claimed:
+                assert identity in self.dispatcher.shared_workers.waiting, (
+                    "nobody seeks a place for it"
+                )
+                assert self.dispatcher.shared_workers.requested, (
+                    "it waits for a host that nobody claims"
+                )
+        for claimant in self.dispatcher.shared_workers.requested:
             assert claimant in asked, "a host is awaited and was not claimed"
 
     @invariant()
@@ -364,7 +372,7 @@ class DispatcherMachine(RuleBasedStateMachine):
             kinds = {self.dispatcher.actors[each].is_journaled for each in hosted}
             assert len(kinds) <= 1, worker
             for each in hosted:
-                assert self.dispatcher.actors[each].journal_at in (b"", node_of(worker))
+                assert self.dispatcher.actors[each].journal_node in (b"", node_of(worker))
 
     def teardown(self) -> None:
         """End all: whatever was granted has come back."""
@@ -372,19 +380,25 @@ class DispatcherMachine(RuleBasedStateMachine):
             self.dispatcher.kill(identity, b"end", no_restart=True)
         self.perform()
         assert not self.dispatcher.actors
-        assert not self.dispatcher.hosts.waiting
+        assert not self.dispatcher.shared_workers.waiting
         while self.ending:
             self.worker_ends_actor()
-        assert not self.dispatcher.killing, "somebody waits for a worker that has answered"
+        assert not self.dispatcher.unconfirmed_kills, (
+            "somebody waits for a worker that has answered"
+        )
         while self.claims:
             claim = self.claims.pop()
-            if claim.shared_host is not None:
+            if claim.shared_worker is not None:
                 self.host_claim_fails(claim)
                 self.perform()
                 continue
-            assert claim.actor in self.dispatcher.hosts.claimed, "a claim of the dead goes on"
+            assert claim.actor in self.dispatcher.shared_workers.requested, (
+                "a claim of the dead goes on"
+            )
             self.workers[b"the-last"] = set()
-            self.dispatcher.claimed(claim.actor, b"the-last", Grant(0, {}), in_host=False)
+            self.dispatcher.worker_assigned(
+                claim.actor, b"the-last", Grant(0, {}), in_shared_worker=False
+            )
         assert not self.shares, "resources of shared actors were not given back"
 
 

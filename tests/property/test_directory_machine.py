@@ -181,9 +181,9 @@ class DirectoryMachine(RuleBasedStateMachine):
         model = self.objects[identity]
         model.holders[process] = model.holders.get(process, 0) + 1
         if not certain:
-            self.directory.hold(process, [identity])
+            self.directory.add_refs(process, [identity])
         else:
-            ((_identity, found),) = self.directory.hold_certain(process, [identity])
+            ((_identity, found),) = self.directory.add_refs_and_locate(process, [identity])
             assert found is not None, "a held object is said to be gone"
             if found[0] == outcome.STORED:
                 assert outcome.stored_location(found)[0] in model.extents

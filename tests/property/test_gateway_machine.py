@@ -67,22 +67,22 @@ class Clients(RuleBasedStateMachine):
         """Take the machine's commands, as a shell does in each wake."""
         commands = self.gateway.commands
         self.running += [call for call, _data in commands.calls]
-        self.finds += commands.finds
-        for routing_id in commands.cuts:
+        self.finds += commands.lookups
+        for routing_id in commands.disconnects:
             self.connections[routing_id].is_cut = True
-        commands.calls, commands.finds, commands.cancels, commands.cuts = [], [], [], []
+        commands.calls, commands.lookups, commands.cancels, commands.disconnects = [], [], [], []
         assert len(self.finds) == len(set(self.finds)), "asked twice at a time"
 
     # -- clients -----------------------------------------------------------------------------------
 
     @rule(routing_id=IDS)
     def joins(self, routing_id: bytes) -> None:
-        self.gateway.joined(routing_id, self.now)
+        self.gateway.on_connected(routing_id, self.now)
         self.connections[routing_id] = Connection()
 
     @rule(routing_id=IDS)
     def leaves(self, routing_id: bytes) -> None:
-        self.gateway.left(routing_id, self.now)
+        self.gateway.on_disconnected(routing_id, self.now)
         self.connections.pop(routing_id, None)
 
     @precondition(lambda self: self.connections)
@@ -91,7 +91,7 @@ class Clients(RuleBasedStateMachine):
         routing_id = data.draw(st.sampled_from(sorted(self.connections)))
         identities = [b"%d" % (number + more) for more in range(count)]
         self.connections[routing_id].asked.update(identities)
-        self.gateway.received(
+        self.gateway.on_messages(
             [routing_id, b"ZR1", identity, name, b"\x90"] for identity in identities
         )
 
@@ -99,7 +99,7 @@ class Clients(RuleBasedStateMachine):
     @rule(data=st.data(), number=st.integers(0, 9))
     def cancels(self, data: Any, number: int) -> None:
         routing_id = data.draw(st.sampled_from(sorted(self.connections)))
-        self.gateway.received([[routing_id, b"ZR1", b"%d" % number, b""]])
+        self.gateway.on_messages([[routing_id, b"ZR1", b"%d" % number, b""]])
 
     @precondition(lambda self: self.connections)
     @rule(data=st.data(), reads=st.booleans())
@@ -115,9 +115,9 @@ class Clients(RuleBasedStateMachine):
         name = data.draw(st.sampled_from(self.finds))
         self.finds.remove(name)
         if answers:
-            self.gateway.found(name, METHODS.get(name) if self.now % 2 else None)
+            self.gateway.on_actor_found(name, METHODS.get(name) if self.now % 2 else None)
         else:
-            self.gateway.not_asked(name, errors.GcsUnavailableError("no answer"))
+            self.gateway.on_lookup_failed(name, errors.GcsUnavailableError("no answer"))
 
     @precondition(lambda self: self.running)
     @rule(data=st.data(), way=st.sampled_from(["returned", "no data", "raised", "died", "items"]))
@@ -126,13 +126,13 @@ class Clients(RuleBasedStateMachine):
         self.running.remove(call)
         if way == "items":
             for item in (1, 2, object(), 3):
-                self.gateway.yielded(call, item)
+                self.gateway.on_yielded(call, item)
         if way == "raised":
-            self.gateway.failed(call, errors.TaskError("ValueError: no"))
+            self.gateway.on_failed(call, errors.TaskError("ValueError: no"))
         elif way == "died":
-            self.gateway.failed(call, errors.ActorDiedError("gone"))
+            self.gateway.on_failed(call, errors.ActorDiedError("gone"))
         else:
-            self.gateway.returned(call, object() if way == "no data" else "much " * 10)
+            self.gateway.on_returned(call, object() if way == "no data" else "much " * 10)
 
     # -- the shell ---------------------------------------------------------------------------------
 
@@ -144,12 +144,12 @@ class Clients(RuleBasedStateMachine):
 
     @rule()
     def shell_tries_again(self) -> None:
-        self.gateway.deliver_kept(self.send)
+        self.gateway.flush_backlogs(self.send)
 
     @rule(seconds=st.integers(1, TIMEOUT_S))
     def time_passes(self, seconds: int) -> None:
         self.now += seconds
-        self.gateway.time_passed(self.now)
+        self.gateway.tick(self.now)
 
     @invariant()
     def holds(self) -> None:
@@ -170,12 +170,12 @@ class Clients(RuleBasedStateMachine):
         while self.running or self.finds:
             while self.finds:
                 name = self.finds.pop()
-                self.gateway.found(name, METHODS[name])
+                self.gateway.on_actor_found(name, METHODS[name])
             while self.running:
-                self.gateway.returned(self.running.pop())
+                self.gateway.on_returned(self.running.pop())
             self.obey()
-        while self.gateway.has_unread:
-            self.gateway.deliver_kept(self.send)
+        while self.gateway.has_backlog:
+            self.gateway.flush_backlogs(self.send)
         self.gateway.deliver(self.send)
         self.obey()
         for connection in self.connections.values():

@@ -27,7 +27,7 @@ from hypothesis.stateful import (
 from zray.brokers.gcs.standalone import run
 from zray.brokers.storage.lmdb_store import LmdbStore
 from zray.brokers.storage.store import Change, Entry
-from zray.brokers.storage.wal_store import open_logged
+from zray.brokers.storage.wal_store import open_wal_store
 from zray.errors import GcsCompactedError
 
 TABLES = ("kv", "names")
@@ -220,7 +220,7 @@ class StoreMachine(RuleBasedStateMachine):
 
 class LoggedStoreMachine(StoreMachine):
     def opened(self):
-        return open_logged(self.folder)
+        return open_wal_store(self.folder)
 
     @rule()
     def checkpoint(self):

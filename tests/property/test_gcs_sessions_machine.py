@@ -77,7 +77,7 @@ class BadNetwork(RuleBasedStateMachine):
                 self.done[place] += 1
                 self.acknowledged[place] = before + 1
 
-            client.session.ask(Command("TRANSACT", ([compare], [put_it], [])), done)
+            client.session.request(Command("TRANSACT", ([compare], [put_it], [])), done)
 
     @rule(which=st.integers(0, 1))
     def read_back(self, which):
@@ -89,7 +89,7 @@ class BadNetwork(RuleBasedStateMachine):
             assert error is None
             assert int(result[0] if result else 0) >= least, "a read before the writes before it"
 
-        client.session.ask(Command("GET", ("kv", place)), done)
+        client.session.request(Command("GET", ("kv", place)), done)
 
     @rule(name=st.sampled_from(("x", "y", "z")))
     def contend(self, name):
@@ -104,7 +104,7 @@ class BadNetwork(RuleBasedStateMachine):
                 assert holder not in self.claims[name], "answered twice"
                 self.claims[name][holder] = result
 
-            client.session.ask(Command("NAME_CLAIM", ("n", name, holder)), done)
+            client.session.request(Command("NAME_CLAIM", ("n", name, holder)), done)
 
     @rule(which=st.integers(0, 1))
     def flush(self, which):

@@ -18,11 +18,11 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from zray.brokers.objects import types
 from zray.brokers.objects.directory import ObjectDirectory
-from zray.interrupts.atomic import at_once
+from zray.interrupts.atomic import atomically
 from zray.protocol import frames, messages, outcome
 from zray.protocol.ids import object_id
 from zray.session.outbox import Outbox
-from zray.session.reference_counter import Key, References
+from zray.session.reference_counter import Key, ReferenceCounter
 
 NODE, WORKER = b"the-node", b"a-worker"
 PLAIN, ERROR, LOST = b"\x80plain", b"\x02boom", b"\x02lost"
@@ -36,7 +36,7 @@ class Client:
         self.process = process
         self.outbox = Outbox()
         self.results: dict[Key, bytes] = {}
-        self.references = References(process, NODE, self.results, self.outbox)
+        self.references = ReferenceCounter(process, NODE, self.results, self.outbox)
         self.references.free_private = self.free
         self.references.register_private = self.register
         self.private: dict[int, int] = {}
@@ -89,7 +89,7 @@ class ReferencesMachine(RuleBasedStateMachine):
 
     def flush(self, client: Client) -> None:
         """Calls at once; releases wait until heed()."""
-        if client.references.garbage or client.references.voided:
+        if client.references.garbage or client.references.unwanted:
             client.references.collect()
         calls, client.outbox.calls = client.outbox.calls, []
         for packed in calls:
@@ -109,11 +109,11 @@ class ReferencesMachine(RuleBasedStateMachine):
             self.directory.register(
                 client.process, message[3], message[4], message[5], message[6], message[7]
             )
-        elif kind == messages.HOLD:
-            self.directory.hold(client.process, message[3])
-        elif kind == messages.TRANSFER:
-            self.directory.transfer(client.process, message[3], message[4])
-        elif kind == messages.RELEASE:
+        elif kind == messages.ADD_REF:
+            self.directory.add_refs(client.process, message[3])
+        elif kind == messages.TRANSFER_REFS:
+            self.directory.transfer_refs(client.process, message[3], message[4])
+        elif kind == messages.REMOVE_REF:
             client.releases.append(message)
         else:
             assert kind == messages.LOCATE
@@ -127,7 +127,7 @@ class ReferencesMachine(RuleBasedStateMachine):
             elif isinstance(command, types.Locate):
                 (client,) = (each for each in self.clients if each.process == command.process)
                 assert command.outcome != LOST, "what is held was said to be gone"
-                client.references.found(command.object, command.outcome, 1 << 40)
+                client.references.on_located(command.object, command.outcome, 1 << 40)
 
     # -- making -----------------------------------------------------------------------------------
 
@@ -176,10 +176,10 @@ class ReferencesMachine(RuleBasedStateMachine):
         if left and lost:
             references = client.references
             if kind in ("stored", "holding") and number not in references.registered:
-                references.left_behind(number, is_awaited=number not in self.delivered(client))
+                references.result_orphaned(number, is_awaited=number not in self.delivered(client))
             return
         if number in client.references.results or number in self.delivered(client):
-            client.references.arrived_again(number, found)
+            client.references.duplicate_arrived(number, found)
         else:
             self.delivered(client).add(number)
             client.references.arrived(number, found)
@@ -202,10 +202,10 @@ class ReferencesMachine(RuleBasedStateMachine):
             return outcome.stored(self.next_offset, 1)
         if kind == "holding":
             self.directory.share(WORKER, inner, PLAIN, [], first=True)
-            self.directory.hold_for(WORKER, identity, [inner])
+            self.directory.register_inline_result(WORKER, identity, [inner])
             self.directory.release(WORKER, [(inner, 1)], [])
             self.settle()
-            return outcome.holding([inner], PLAIN)
+            return outcome.with_refs([inner], PLAIN)
         return ERROR if kind == "error" else PLAIN
 
     # -- passing on and dropping ------------------------------------------------------------------
@@ -238,9 +238,9 @@ class ReferencesMachine(RuleBasedStateMachine):
             return
         key = data.draw(st.sampled_from(sorted(client.held, key=repr)))
         held, told = client.references.transfer(other.process, [key])
-        at_once(*told)
+        atomically(*told)
         self.flush(client)
-        for theirs in other.references.accept(held):
+        for theirs in other.references.accept_transfer(held):
             other.take(theirs)
 
     @rule(which=st.booleans(), data=st.data())

@@ -14,11 +14,11 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from zray.brokers.processes.outbox import Send, Tell
+from zray.brokers.processes.outbox import Notify, Send
 from zray.brokers.resources.node_resources import ResourceSet
 from zray.brokers.scheduling import types as scheduling
 from zray.brokers.scheduling.scheduler import Scheduler
-from zray.brokers.scheduling.types import Claim, Withdrawn
+from zray.brokers.scheduling.types import Withdrawn, WorkerRequest
 from zray.protocol import messages
 
 ONE = 10_000
@@ -81,7 +81,7 @@ class SchedulerMachine(RuleBasedStateMachine):
             for command in self.scheduler.commands.take():
                 self._perform(command)
 
-    def _perform(self, command: scheduling.Command | Tell | Send) -> None:
+    def _perform(self, command: scheduling.Command | Notify | Send) -> None:
         if isinstance(command, scheduling.Fork):
             for _ in range(command.count):
                 self.next_worker += 1
@@ -95,9 +95,9 @@ class SchedulerMachine(RuleBasedStateMachine):
             assert not worker.blocked, "work for a worker that waits"
             work = command.work
             worker.ranges.append([work.task_class.client, work.first, command.low, command.high])
-        elif isinstance(command, Tell):
+        elif isinstance(command, Notify):
             self._tell(command)
-        elif isinstance(command, scheduling.Granted):
+        elif isinstance(command, scheduling.LeaseReply):
             if command.worker is not None:
                 self.workers[command.worker].lessee = command.client
         elif isinstance(command, scheduling.Kill):
@@ -109,14 +109,14 @@ class SchedulerMachine(RuleBasedStateMachine):
         elif isinstance(command, scheduling.Fail):
             for item in command.items:
                 self.open.remove((command.client, command.first, item))
-        elif isinstance(command, scheduling.Claimed):
+        elif isinstance(command, scheduling.WorkerAssigned):
             self.claimed[command.actor] = command.grant
             self.workers[command.worker].actor = True
 
-    def _tell(self, line: Tell) -> None:
-        if line.kind == messages.RECLAIM:
+    def _tell(self, line: Notify) -> None:
+        if line.kind == messages.STEAL_REQUEST:
             self.reclaims.append((line.peer, *line.fields))
-        elif line.kind == messages.RECALL:
+        elif line.kind == messages.REVOKE_LEASE:
             self.recalls.append((line.peer, *line.fields))
         else:
             assert line.kind == messages.EXIT
@@ -247,7 +247,7 @@ class SchedulerMachine(RuleBasedStateMachine):
         self.now += seconds
         self.scheduler.tick(self.now)
         self.perform()
-        self.scheduler.retire(self.now, 5.0)
+        self.scheduler.sweep(self.now, 5.0)
         self.perform()
 
     # -- leases and actors ------------------------------------------------------------------------
@@ -272,16 +272,18 @@ class SchedulerMachine(RuleBasedStateMachine):
     @rule(number=st.integers(1, 5), cpus=st.integers(0, 2))
     def claim(self, number: int, cpus: int) -> None:
         actor = b"actor%011d" % number
-        if actor in self.claimed or any(each.actor == actor for each in self.scheduler.claims):
+        if actor in self.claimed or any(
+            each.actor == actor for each in self.scheduler.worker_requests
+        ):
             return
         amounts = {"CPU": cpus * ONE} if cpus else {}
-        self.scheduler.claim(Claim(actor, {"CPU": ONE, **amounts}, amounts, ()))
-        self.scheduler.pump()
+        self.scheduler.request_worker(WorkerRequest(actor, {"CPU": ONE, **amounts}, amounts, ()))
+        self.scheduler.schedule()
         self.perform()
 
     @rule(number=st.integers(1, 5))
     def withdraw(self, number: int) -> None:
-        self.scheduler.withdraw(b"actor%011d" % number)
+        self.scheduler.cancel_request(b"actor%011d" % number)
 
     # -- what must hold ---------------------------------------------------------------------------
 
@@ -314,7 +316,7 @@ class SchedulerMachine(RuleBasedStateMachine):
 
     @invariant()
     def what_fits_is_handed_out_or_a_worker_is_on_its_way(self) -> None:
-        for shape, queue in self.scheduler.queues.by_shape.items():
+        for shape, queue in self.scheduler.queues.by_key.items():
             if queue and self.resources.fits(shape.amounts):
                 assert not self.scheduler.idle.get(()), "an idle worker and a task that fits"
                 # After workers that died before they were ready the next ones come later.

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from tests.property.spillback_world import KINDS, ONE, LendingWorld, SimulatedNode
-from zray.brokers.scheduling.types import Claim, Withdrawn
+from zray.brokers.scheduling.types import Withdrawn, WorkerRequest
 
 
 class LendingMachine(RuleBasedStateMachine):
@@ -63,14 +63,14 @@ class LendingMachine(RuleBasedStateMachine):
             (client, first, item)
             for client, first, item in sorted(node.open)
             for worker in node.scheduler.workers.values()
-            if any(work.holds(client, first, item) for work in worker.outstanding)
+            if any(work.contains(client, first, item) for work in worker.outstanding)
         ]
         if not given:
             return
         client, first, item = data.draw(st.sampled_from(given))
         _removed, worker = node.scheduler.cancel(client, first, item)
         assert worker is not None
-        node.scheduler.forgive(worker, client, first, item)
+        node.scheduler.suppress_retry(worker, client, first, item)
         node.open.remove((client, first, item))
         node._to_worker(worker, "end")
         node.perform()
@@ -80,12 +80,12 @@ class LendingMachine(RuleBasedStateMachine):
         node = self.some_node(data)
         actor = node.id + b"act%05d" % number
         scheduler = node.scheduler
-        if actor in node.actors or any(each.actor == actor for each in scheduler.claims):
+        if actor in node.actors or any(each.actor == actor for each in scheduler.worker_requests):
             return
         amounts = {"CPU": cpus * ONE, "disk": ONE if disk else 0}
         amounts = {name: units for name, units in amounts.items() if units}
-        scheduler.claim(Claim(actor, {"CPU": ONE, **amounts}, amounts, ()))
-        scheduler.pump()
+        scheduler.request_worker(WorkerRequest(actor, {"CPU": ONE, **amounts}, amounts, ()))
+        scheduler.schedule()
         node.perform()
 
     @rule(data=st.data(), number=st.integers(1, 9))
@@ -96,7 +96,7 @@ class LendingMachine(RuleBasedStateMachine):
         if worker is not None:
             node._to_worker(worker, "end")
         else:
-            node.scheduler.withdraw(actor)
+            node.scheduler.cancel_request(actor)
         node.perform()
 
     # -- workers ----------------------------------------------------------------------------------
@@ -229,15 +229,15 @@ class LendingMachine(RuleBasedStateMachine):
             for actor, worker in list(node.actors.items()):
                 del node.actors[actor]
                 node._to_worker(worker, "end")
-            for claim in list(node.scheduler.claims):
-                if not claim.is_loan:
-                    node.scheduler.withdraw(claim.actor)
+            for claim in list(node.scheduler.worker_requests):
+                if not claim.is_remote:
+                    node.scheduler.cancel_request(claim.actor)
             node.perform()
         if any("disk" in node.resources.total for node in world.nodes.values()):
             assert world.settle(), "what could run did not end"
             for node in world.nodes.values():
                 node.scheduler.check()
-                assert not node.scheduler.lending.lent, "lent, and nobody has it"
+                assert not node.scheduler.remote_grants.leases, "lent, and nobody has it"
                 assert node.resources.available == node.resources.total
 
 

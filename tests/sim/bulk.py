@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 from tests.sim.memory import View
 from tests.sim.network import Way
-from zray.brokers.transfer.io_thread import Bulk, _Loop, _Queues
-from zray.brokers.transfer.manager import TICK_S, Transfer
+from zray.brokers.transfer.io_thread import TransferThread, _Loop, _Queues
+from zray.brokers.transfer.manager import TICK_S, TransferManager
 from zray.protocol.ids import node_of
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ class SimBulkLink:
                 other.link.take(self.own, message.header, data)
 
         return Way(
-            world.network, self.node.process, node_of(peer), arrived, _nothing, _Sent.release
+            world.network, self.node.node_id, node_of(peer), arrived, _nothing, _Sent.release
         )
 
     def take(self, peer: bytes, header: bytes, data: bytes | None) -> None:
@@ -147,7 +147,7 @@ class _Sent:
             self._on_released()
 
 
-class SimBulk(Bulk):
+class SimBulk(TransferThread):
     """The real Bulk; its loop runs when something has come, and while anything depends on time."""
 
     def __init__(
@@ -156,18 +156,18 @@ class SimBulk(Bulk):
         own: bytes,
     ) -> None:
         self.node = node
-        self.own = own
+        self.name = own
         self._stepping = False
         self._ticking = False
         self._queues = _Queues(wake=_Wake(self.step_soon))  # type: ignore[arg-type]
         self._queues.sleeping = True
-        self._wanted = {}
+        self._requests = {}
         self.link = SimBulkLink(self, own)
         self.endpoint, self.port = self.link.endpoint, self.link.port
-        self.transfer = Transfer(own, node.store.pulled_bytes_max)
+        self.transfer = TransferManager(own, node.store.pulled_bytes_max)
         segment: Any = node.store.segment
         link: Any = self.link
-        self._loop = _Loop(self._queues, link, self.transfer, segment, node.loop.wake.set)
+        self._loop = _Loop(self._queues, link, self.transfer, segment, node.loop.wakeup.set)
         self._loop.now = node.world.now
         node.world.bulks[own] = self
 
@@ -186,7 +186,7 @@ class SimBulk(Bulk):
         loop.now = node.world.now
         while loop._receive():
             pass
-        loop._settle()
+        loop._process_pending()
         self.transfer.check()
         if not self.transfer.idle and not self._ticking:
             self._ticking = True

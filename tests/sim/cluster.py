@@ -19,20 +19,20 @@ from functools import partial
 from typing import Any
 
 from zray.brokers.gcs.load_reports import spacing_s
-from zray.brokers.processes.outbox import Send, Tell
+from zray.brokers.processes.outbox import Notify, Send
 from zray.brokers.resources.load_table import NodeLoad
 from zray.brokers.resources.node_resources import ResourceSet
 from zray.brokers.scheduling.scheduler import Scheduler
 from zray.brokers.scheduling.types import (
-    Borrow,
     Command,
     Fork,
-    GiveBack,
-    Lend,
+    GrantWorker,
     Offer,
+    ProbeWorker,
     Range,
+    RequestRemoteWorker,
+    ReturnWorker,
     Run,
-    Suspect,
 )
 from zray.protocol import messages, peer_messages
 from zray.protocol.ids import node_of
@@ -177,12 +177,12 @@ class SimWorker:
 
     def _say(self, words: Callable[[ClusterNode], None]) -> None:
         """Tell the node that it works for: its own, or who has borrowed it."""
-        loan = self.node.scheduler.lending.lent.get(self.process)
+        loan = self.node.scheduler.remote_grants.leases.get(self.process)
         if loan is None:
             words(self.node)
             self.node.settle()
         else:
-            self.node.send(loan.borrower, words)
+            self.node.send(loan.requester, words)
 
 
 class ClusterNode:
@@ -205,7 +205,7 @@ class ClusterNode:
 
     def row(self) -> NodeLoad:
         """Return this node's row of the load table, as it is now."""
-        return self.scheduler.borrowing.report(self.cluster.now)
+        return self.scheduler.spillback.load_report(self.cluster.now)
 
     # -- tasks -----------------------------------------------------------------------------------
 
@@ -231,8 +231,8 @@ class ClusterNode:
             spec = [b"f", "f", {CPU: RESOURCE_UNITS}, 1, 3, None, 0, {}, 0]
             scheduler.declare(self.id, number, spec)
             declared = scheduler.classes[(self.id, number)]
-            declared.estimate_us, declared.has_run = self.cluster.load.task_us[number], True
-        scheduler.books.now = self.cluster.now
+            declared.estimate_us, declared.is_measured = self.cluster.load.task_us[number], True
+        scheduler.state.now = self.cluster.now
         scheduler.submit(self.id, [[number, first, count, 0, count, 0, 3]], [b""])
         self.settle()
 
@@ -256,7 +256,7 @@ class ClusterNode:
         """The GCS has published the table."""
         for row in rows:
             if row.node != self.id:
-                self.scheduler.borrowing.heard(row)
+                self.scheduler.spillback.on_load_report(row)
 
     # -- after every event -----------------------------------------------------------------------
 
@@ -267,12 +267,12 @@ class ClusterNode:
         self.perform()
         if self.cluster.way == BOTTOM_UP and now - self.looked_at >= _LOOK_EVERY_S:
             self.looked_at = now
-            scheduler.lending.tick(now)
-            if scheduler.borrowing.needs_tick:
+            scheduler.remote_grants.tick(now)
+            if scheduler.spillback.needs_tick:
                 self.spend(self.cluster.costs.look_us)
-            scheduler.borrowing.seek(now)
-            scheduler.offering.tick(now)
-            scheduler.borrowing.sweep(now)
+            scheduler.spillback.request_workers(now)
+            scheduler.idle_offers.tick(now)
+            scheduler.spillback.tick(now)
             self.perform()
         self.tick_later()
 
@@ -281,9 +281,9 @@ class ClusterNode:
         scheduler, now = self.scheduler, self.cluster.now
         due = _TICK_S if scheduler.needs_tick() else float("inf")
         if self.cluster.way == BOTTOM_UP:
-            if scheduler.borrowing.needs_tick or scheduler.lending.needs_tick:
+            if scheduler.spillback.needs_tick or scheduler.remote_grants.needs_tick:
                 due = min(due, _TICK_S)
-            due = min(due, max(_LOOK_EVERY_S, scheduler.offering.due_s(now)))
+            due = min(due, max(_LOOK_EVERY_S, scheduler.idle_offers.due_s(now)))
         if now + due < self.tick_at - 1e-9:
             self.tick_at = now + due
             self.cluster.after(due, partial(self.tick, self.tick_at))
@@ -318,16 +318,16 @@ class ClusterNode:
         self.cluster.after(_FORK_S, ready)
         return process
 
-    def _obey(self, command: Command | Tell | Send) -> None:
+    def _obey(self, command: Command | Notify | Send) -> None:
         match command:
             case Run(worker=process, work=work, low=low, high=high):
                 self._tell_worker(process, lambda worker: worker.run(work, low, high))
-            case Tell(process, messages.RECLAIM, (count,)):
+            case Notify(process, messages.STEAL_REQUEST, (count,)):
                 self._tell_worker(process, lambda worker: worker.reclaim(count))
-            case Borrow() | Lend() | GiveBack() | Send() | Offer():
+            case RequestRemoteWorker() | GrantWorker() | ReturnWorker() | Send() | Offer():
                 self._obey_about_loans(command)
             case _:
-                assert isinstance(command, Suspect), command
+                assert isinstance(command, ProbeWorker), command
 
     def _tell_worker(self, process: bytes, words: Callable[[SimWorker], None]) -> None:
         if process in self.workers:
@@ -338,45 +338,49 @@ class ClusterNode:
     def _obey_about_loans(self, command: Command | Send) -> None:
         own, cluster = self.id, self.cluster
         match command:
-            case Borrow(node=node, request=number, placement=placement, resources=resources):
-                patient = command.patient
+            case RequestRemoteWorker(
+                node=node, request=number, placement=placement, resources=resources
+            ):
+                patient = command.may_wait
 
                 def borrow(other: ClusterNode) -> None:
                     other.spend(cluster.costs.loan_us)
-                    other.scheduler.lending.borrow(
+                    other.scheduler.remote_grants.on_request(
                         own,
                         number,
                         placement,
                         resources,
                         (),
                         for_actor=False,
-                        patient=patient,
+                        may_wait=patient,
                         now=cluster.now,
                     )
 
                 self.send(node, borrow)
-            case Lend(node=node, request=number, worker=lent):
+            case GrantWorker(node=node, request=number, worker=lent):
                 if lent is not None:
                     cluster.outcome.lent[own] = cluster.outcome.lent.get(own, 0) + 1
                 self.send(
                     node,
-                    lambda other: other.scheduler.borrowing.lent(
+                    lambda other: other.scheduler.spillback.on_grant(
                         own, number, lent, (), cluster.now
                     ),
                 )
-            case GiveBack(worker=process, lender=node, spent=spent):
+            case ReturnWorker(worker=process, grantor=node, spent=spent):
                 self.send(
                     node,
-                    lambda other: other.scheduler.lending.given_back(own, process, spent=spent),
+                    lambda other: other.scheduler.remote_grants.worker_returned(
+                        own, process, spent=spent
+                    ),
                 )
-            case Send(node, peer_messages.WANTED_BACK, (process, if_idle)):
+            case Send(node, peer_messages.REVOKE_WORKER, (process, if_idle)):
                 self.send(
                     node,
-                    lambda other: other.scheduler.borrowing.want_back(process, if_idle=if_idle),
+                    lambda other: other.scheduler.spillback.on_revoke(process, if_idle=if_idle),
                 )
             case Offer(node=node):
                 row = self.row()
-                self.send(node, lambda other: other.scheduler.borrowing.offered(row, cluster.now))
+                self.send(node, lambda other: other.scheduler.spillback.on_offer(row, cluster.now))
 
 
 class Cluster:

@@ -47,7 +47,7 @@ class Fuse:
 
 
 class SimFolder:
-    """The files of a log; see zray.brokers.storage.wal.Folder.
+    """The files of a log; see zray.brokers.storage.wal.WalDirectory.
 
     Args:
         rng: says what a loss of power leaves.
@@ -74,7 +74,7 @@ class SimFolder:
     def read(self, name: str) -> bytes:
         return bytes(self.files[name])
 
-    def make(self, name: str, head: bytes, nbytes: int) -> None:
+    def create(self, name: str, head: bytes, nbytes: int) -> None:
         assert name not in self.files, "a file is made twice"
         self.fuse.room()
         self.files[name] = bytearray(nbytes)
@@ -142,12 +142,12 @@ class SimTables(MemoryStore):
         super().__init__()
         self.fuse = fuse
         self.index = 0
-        self.place = b""
+        self.log_metadata = b""
         self.replaced = 0
         """How often another voter's have taken their place."""
 
     def commit(
-        self, changes: Sequence[Change], *, index: int | None = None, place: bytes = b""
+        self, changes: Sequence[Change], *, index: int | None = None, log_metadata: bytes = b""
     ) -> None:
         if self.fuse.is_full:
             raise GcsUnavailableError("the disk is full")
@@ -155,10 +155,12 @@ class SimTables(MemoryStore):
         if changes:
             super().commit(changes)
         if index is not None:
-            self.index, self.place = index, place
+            self.index, self.log_metadata = index, log_metadata
         self.fuse.step()
 
-    def replace(self, rows: Iterable[Row], revision: int, *, index: int, place: bytes) -> None:
+    def replace(
+        self, rows: Iterable[Row], revision: int, *, index: int, log_metadata: bytes
+    ) -> None:
         if self.fuse.is_full:
             raise GcsUnavailableError("the disk is full")
         self.fuse.step()
@@ -166,7 +168,7 @@ class SimTables(MemoryStore):
         for table, key, entry in rows:
             self.tables.setdefault(table, {})[key] = entry
         self.revision = revision
-        self.index, self.place = index, place
+        self.index, self.log_metadata = index, log_metadata
         self.replaced += 1
         self.fuse.step()
 

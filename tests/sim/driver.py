@@ -150,7 +150,7 @@ class SimDriver(SimRuntime):
         """Keep a sliding window of tasks in flight that seem short enough to be pipelined."""
         under_way: list[Held] = []
         for _ in range(self.rng.choice((0, 8))):
-            self.task_class(kind).took(self.rng.choice((50, 1000)), 8)
+            self.task_class(kind).record_duration(self.rng.choice((50, 1000)), 8)
             script = self._script(self.rng.choice((0, 0, 1)))
             (ref,) = yield from self.submit(kind, script)
             self.flush()
@@ -166,7 +166,7 @@ class SimDriver(SimRuntime):
         """Submit rounds of tasks that seem short, and wait for each round."""
         for _ in range(self.rng.choice((0, 0, 3))):
             task_class = self.task_class(kind)
-            task_class.took(self.rng.choice((50, 400)), 8)
+            task_class.record_duration(self.rng.choice((50, 400)), 8)
             round_: list[Held] = []
             for _ in range(self.rng.choice((2, 6))):
                 script = self._script(self.rng.choice((0, 0, 1)))

@@ -72,7 +72,7 @@ class HeirDriver(JournalDriver):
         for home in sorted(homes):
             row = self.world.gcs.store.get("nodes", home)
             member: Any = self.world.nodes.get(home)
-            if row is None or member is None or member.cluster.gcs_relay is not None:
+            if row is None or member is None or member.cluster.gcs_proxy is not None:
                 continue
             if NodeRecord.unpack(row.value).successor in self.world.nodes:
                 yield from self.sleep(TOLD_S)

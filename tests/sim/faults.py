@@ -157,7 +157,7 @@ class Faults:
 
     def _expose(self, *members: SimMember) -> None:
         """Others may lose these from now on, and so may lose each other."""
-        self.world.losses.exposed.update(each.process for each in members)
+        self.world.losses.exposed.update(each.node_id for each in members)
 
     # -- processes and nodes ---------------------------------------------------------------------
 
@@ -231,7 +231,7 @@ class Faults:
             return ""
         victim = luck.choice(members)
         seconds = luck.choice((0.01, 0.2, 1.0, 3.0))
-        if self._silence_s((victim.process, b"all"), seconds) > 1.0:
+        if self._silence_s((victim.node_id, b"all"), seconds) > 1.0:
             self._expose(victim)
             self.world.chaos = True
         victim.stopped_until = max(victim.stopped_until, self.world.now + seconds)
@@ -260,9 +260,9 @@ class Faults:
         one, other = pair
         self.world.chaos = True
         self._expose(one, other)
-        one.break_links(other.process)
+        one.break_links(other.node_id)
         if luck.random() < 0.5:
-            other.break_links(one.process)
+            other.break_links(one.node_id)
         return f"{one.name} to {other.name}"
 
     def _bulk(self, luck: random.Random) -> str:
@@ -270,7 +270,7 @@ class Faults:
         if pair is None:
             return ""
         one, other = pair
-        one.break_bulk(other.process)
+        one.break_bulk(other.node_id)
         return f"{one.name} to {other.name}"
 
     def _cut(self, luck: random.Random) -> str:
@@ -278,7 +278,7 @@ class Faults:
         if pair is None:
             return ""
         one, other = pair
-        self._hold_up(luck, [(one.process, other.process), (other.process, one.process)])
+        self._hold_up(luck, [(one.node_id, other.node_id), (other.node_id, one.node_id)])
         return f"{one.name} and {other.name}"
 
     def _one_way(self, luck: random.Random) -> str:
@@ -286,7 +286,7 @@ class Faults:
         if pair is None:
             return ""
         one, other = pair
-        self._hold_up(luck, [(one.process, other.process)])
+        self._hold_up(luck, [(one.node_id, other.node_id)])
         return f"{one.name} to {other.name}"
 
     def _hold_up(self, luck: random.Random, ways: list[tuple[bytes, bytes]]) -> None:

@@ -80,17 +80,19 @@ class SimGateway(SimRuntime):
         routing_id = luck.choice(_ROUTING_IDS)
         client = self.clients.get(routing_id)
         if client is None or luck.random() < 0.1:
-            gateway.joined(routing_id, now)
+            gateway.on_connected(routing_id, now)
             client = self.clients[routing_id] = SimClient()
         act = luck.choices(("call", "cancel", "read", "leave"), (10, 2, 2, 1))[0]
         if act == "call":
-            gateway.received([self._call(routing_id, client) for _ in range(luck.choice((1, 6)))])
+            gateway.on_messages(
+                [self._call(routing_id, client) for _ in range(luck.choice((1, 6)))]
+            )
         elif act == "cancel" and client.asked:
-            gateway.received([[routing_id, VERSION, luck.choice(list(client.asked)), b""]])
+            gateway.on_messages([[routing_id, VERSION, luck.choice(list(client.asked)), b""]])
         elif act == "read":
             client.reads = not client.reads
         elif act == "leave":
-            gateway.left(routing_id, now)
+            gateway.on_disconnected(routing_id, now)
             del self.clients[routing_id]
         self.check()
         self._after()
@@ -126,28 +128,28 @@ class SimGateway(SimRuntime):
             yield from self._obey()
             self._settle()
             self.gateway.deliver(self._send)
-            self.gateway.deliver_kept(self._send)
-            self.gateway.time_passed(self.world.now)
+            self.gateway.flush_backlogs(self._send)
+            self.gateway.tick(self.world.now)
         self.gateway = Gateway(Exports(NAMES), timeout_s=_TIMEOUT_S)  # The handles go with it.
         self.flush()
 
     def _has_work(self) -> bool:
         commands = self.gateway.commands
-        if commands.finds or commands.calls or commands.cancels:
+        if commands.lookups or commands.calls or commands.cancels:
             return True
         return any(self.ready(ref.key) for ref in self.running.values())
 
     def _obey(self) -> Program:
         gateway, commands = self.gateway, self.gateway.commands
-        finds, commands.finds = commands.finds, []
+        finds, commands.lookups = commands.lookups, []
         for name in finds:
             handle = yield from self.named(name)
-            gateway.found(name, None if handle is None else {"m": handle})
+            gateway.on_actor_found(name, None if handle is None else {"m": handle})
         calls, commands.calls = commands.calls, []
         for call, data in calls:
             assert call.method is not None
             (script,), _by_name = blob.decode(data)
-            (self.running[call],) = yield from self.call_actor(call.method.how, script, [])
+            (self.running[call],) = yield from self.call_actor(call.method.handle, script, [])
         commands.cancels = []
 
     def _settle(self) -> None:
@@ -157,9 +159,9 @@ class SimGateway(SimRuntime):
                 try:
                     value = self.value(ref.id, ref.key, self.results[ref.key])
                 except SimError as error:
-                    self.gateway.failed(call, _reported(error))
+                    self.gateway.on_failed(call, _reported(error))
                 else:
-                    self.gateway.returned(call, value["v"])
+                    self.gateway.on_returned(call, value["v"])
 
     def check(self) -> None:
         super().check()

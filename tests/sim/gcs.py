@@ -22,10 +22,10 @@ from typing import TYPE_CHECKING
 from tests.sim.disk import Fuse, PowerCut, SimFolder, SimTables
 from zray.brokers.gcs.permissions import Permissions
 from zray.brokers.gcs.proxied_clients import Peers
-from zray.brokers.gcs.raft_node import Voter
+from zray.brokers.gcs.raft_node import RaftNode
 from zray.brokers.gcs.server import GcsServer
-from zray.brokers.storage.wal import FileLog
-from zray.brokers.storage.wal_store import LoggedStore
+from zray.brokers.storage.wal import WriteAheadLog
+from zray.brokers.storage.wal_store import WalStore
 from zray.errors import GcsUnavailableError
 from zray.protocol.packing import packb
 
@@ -67,7 +67,7 @@ class SimGcs(GcsServer):
         """The way of the node beside which it leads."""
         self.ways: list[SimGcsPeer] = []
         """Those of all nodes that have the tables, while they live."""
-        self._notes = 0
+        self._log_lines = 0
         self._waking = False
         self._due = -1.0
 
@@ -77,30 +77,30 @@ class SimGcs(GcsServer):
         self.alive = True
         self.store = self._opened()
         self._checkpoint_at = self.world.now + _CHECKPOINT_S
-        self.voter = Voter(
+        self.raft_node = RaftNode(
             self.store,
             voter_id=b"simvoter",
             address="",
-            begins=True,
+            bootstrap=True,
             send=lambda _address, _frame: None,
             now=self.world.now,
             wall=self.world.now,
-            chance=self._luck.random,
+            random=self._luck.random,
         )
-        self._permissions = Permissions(self._speaker)
+        self._permissions = Permissions(self._session_identity)
         self._peers = Peers(self)
         self._inbound: deque[tuple[bytes, list[bytes]]] = deque()
         self.world.tell(f"the GCS serves, life {self.lives}")
         self._tick_later()
 
-    def _opened(self) -> LoggedStore:
-        log = FileLog(
+    def _opened(self) -> WalStore:
+        log = WriteAheadLog(
             self._folder,
             Path("log"),
             file_bytes=_LOG_FILE_BYTES,
-            new_mark=lambda: self._luck.randbytes(8),
+            new_salt=lambda: self._luck.randbytes(8),
         )
-        return LoggedStore(self._tables, log, has_voters=True, history_len_max=_HISTORY_LEN)
+        return WalStore(self._tables, log, has_voters=True, history_len_max=_HISTORY_LEN)
 
     def crash(self, *, again: bool = True) -> None:
         """SIGKILL, before or after the commit of what has come; its head starts it again."""
@@ -110,10 +110,10 @@ class SimGcs(GcsServer):
             return
         self.world.tell("the GCS CRASHES")
         if self.world.rng.random() < 0.5:
-            self._hear(self.world.now)
+            self._receive_all(self.world.now)
             self.fuse.steps = self._luck.randrange(_STEPS_MAX)
             with contextlib.suppress(PowerCut):
-                self.voter.run(self.world.now, self.world.now, lambda _peer, _frame: False)
+                self.raft_node.run(self.world.now, self.world.now, lambda _peer, _frame: False)
             self.fuse.steps = None
         if self._luck.random() < 0.5:
             self._folder.lose_power()
@@ -174,7 +174,7 @@ class SimGcs(GcsServer):
         """Return (connection, frames), as a link does."""
         return self._inbound.popleft() if self._inbound else None
 
-    def broken(self) -> list[bytes]:
+    def poll_disconnects(self) -> list[bytes]:
         """Return nobody: the one connection there is ends with this process or its head."""
         return []
 
@@ -188,11 +188,11 @@ class SimGcs(GcsServer):
         self.world.at(peer.last, "gcs", lambda: peer.arrived(list(frames), life))
         return True
 
-    def has_room(self, _peer: bytes) -> bool:
+    def can_send(self, _peer: bytes) -> bool:
         """Return True, as a link does that is not full."""
         return True
 
-    def _tell_who_leads(self, connection: bytes) -> None:
+    def _publish_leader_info(self, connection: bytes) -> None:
         self.send(connection, b"", self.place)
 
     # -- its loop --------------------------------------------------------------------------------
@@ -206,26 +206,26 @@ class SimGcs(GcsServer):
         self._waking = False
         if not self.alive:
             return
-        self._hear(self.world.now)
-        self.voter.run(self.world.now, self.world.now, self._peers.send, self._peers.has_room)
+        self._receive_all(self.world.now)
+        self.raft_node.run(self.world.now, self.world.now, self._peers.send, self._peers.can_send)
         if self.world.now >= self._checkpoint_at:
             self._checkpoint_at = self.world.now + _CHECKPOINT_S
             with contextlib.suppress(GcsUnavailableError):
                 self.store.checkpoint()
-        self.voter.check()
+        self.raft_node.check()
         self._peers.check()
         self._tick_later()
 
     def _tick_later(self) -> None:
-        due = self.voter.next_deadline()
-        if self.voter.has_requests:
+        due = self.raft_node.next_deadline()
+        if self.raft_node.has_requests:
             due = min(due, self.world.now + 0.1)  # Its commit has failed.
         due = max(due, self.world.now + 0.001)
         if self._due <= self.world.now or due < self._due:
             self._due = due
             self.world.at(due, "gcs", self._wake_soon)
 
-    def _note(self, text: str) -> None:
+    def _log(self, text: str) -> None:
         raise AssertionError(f"the GCS: {text}")
 
 
@@ -291,7 +291,7 @@ class SimGcsPeer:
         gcs, life = self.gcs, self.gcs.lives
         delay_s = self.world.rng.expovariate(1 / 0.0001)
         self._sent_until = max(self._sent_until, self.world.now + delay_s)
-        identity = self.node.process
+        identity = self.node.node_id
         self.world.at(self._sent_until, "gcs", lambda: gcs.arrived(identity, list(frames), life))
         return True
 
@@ -303,7 +303,7 @@ class SimGcsPeer:
 
     is_midway = False
 
-    def signs_of_life(self) -> tuple[bool, bool]:
+    def take_activity(self) -> tuple[bool, bool]:
         return False, False
 
     def close(self, _linger_ms: int = 0) -> None:
@@ -316,7 +316,7 @@ class SimGcsProcess:
     endpoint = "ipc://sim"
     voter = b""
     cluster = ""
-    has_others = False
+    has_other_voters = False
     due_s = 60.0
     starts = 1
 
@@ -342,7 +342,7 @@ class SimProber:
         self._wake = wake
         self._gone: list[bytes] = []
 
-    def ask(self, name: bytes, address: str) -> None:
+    def probe(self, name: bytes, address: str) -> None:
         delay_s = self.world.rng.uniform(*_PROBE_S)
         self.world.after(delay_s, "probe", lambda: self._look(name, address))
 
@@ -352,6 +352,6 @@ class SimProber:
             self._gone.append(name)
             self._wake()
 
-    def take_gone(self) -> list[bytes]:
+    def take_dead(self) -> list[bytes]:
         gone, self._gone = self._gone, []
         return gone

@@ -1,8 +1,8 @@
 """Actors with journals in a simulated worker: the real code of a worker runs them.
 
-What    SimWorkplace gives ActorRunner, Recovery and RepeatableCalls a simulated process, and their
-        journals are files. Their methods only add a row and say where it lies, so that no call
-        waits half way. A worker may be killed at each step that one of them takes
+What    SimWorkplace gives ActorExecutor, Recovery and IdempotentCalls a simulated process, and
+        their journals are files. Their methods only add a row and say where it lies, so that no
+        call waits half way. A worker may be killed at each step that one of them takes
         (crash_points.py).
 Never   does what a journal, a replay or an answer does: those are what is under test.
 """
@@ -24,14 +24,14 @@ from tests.offline import AllParts
 from tests.sim.process import ProcessExitError, Program, SimError, SimRef
 from tests.sim.values import pack, unpack, user_error
 from zray.actors import current_task
-from zray.actors.execution_context import Workplace
-from zray.actors.methods.actor_executor import ActorRunner
+from zray.actors.execution_context import ExecutionContext
+from zray.actors.methods.actor_executor import ActorExecutor
 from zray.actors.replay import call_log, checkpointer, journaled_executor, recovery
-from zray.actors.replay.idempotent_calls import RepeatableCalls
+from zray.actors.replay.idempotent_calls import IdempotentCalls
 from zray.actors.work_queue import ActorStart
-from zray.client.core_worker import JobState, Runtime
+from zray.client.core_worker import CoreWorker, JobState
 from zray.client.hooks import Hooks
-from zray.client.task_context import Execution, Place
+from zray.client.task_context import Execution, ExecutionInfo
 from zray.protocol import outcome
 from zray.serialization import blob
 from zray.session.routes import ActorCall, ActorRoute
@@ -76,7 +76,7 @@ def system(world: World) -> Iterator[None]:
             (journaled_executor, "_now", lambda: world.now),
             (recovery, "recorded_clocks", SimpleNamespace(record=lambda *_all: None)),
             (recovery, "Journal", SimJournal),
-            (journal, "_CUT_BYTES", CUT_BYTES),
+            (journal, "_COMPACT_BYTES", CUT_BYTES),
             (journal, "_STEP_BYTES", STEP_BYTES),
             (os, "urandom", chance.randbytes),
         ):
@@ -197,30 +197,30 @@ class _Runtime(AllParts):
         return call_rows(self._worker, route, method, *rest)
 
 
-class SimWorkplace(Workplace):
+class SimWorkplace(ExecutionContext):
     """A simulated worker, as those see it who run its actors."""
 
     def __init__(self, worker: SimWorker) -> None:
         # Not as the real one begins: that has memory of its own, events and a main thread.
         self.worker = worker
         runtime = _Runtime(worker)
-        self.runtime = cast("Runtime", runtime)
+        self.runtime = cast("CoreWorker", runtime)
         self.control_handlers = runtime.control_handlers
-        self.notes = cast("Any", _Notes(worker))
+        self.started_calls = cast("Any", _Notes(worker))
         self.queue = worker.queue
-        self.order = threading.Lock()
+        self.dequeue_lock = threading.Lock()
         self.outbound = worker.outbound
-        self.events = cast("Any", SimpleNamespace(stretch=None, ran=lambda *_all, **_more: None))
+        self.events = cast("Any", SimpleNamespace(span=None, record=lambda *_all, **_more: None))
         self.values = cast("Any", _Values())
         self.streams = cast("Any", None)
         self.main_thread = threading.get_ident()
         self.exiting = None
         self.shared = False
         self.journaled = None
-        self.actors = ActorRunner(self)
-        self.actors.lives = cast("Any", worker.lives)
-        self.actors.instances = self.actors.lives.here
-        self.repeatable = RepeatableCalls(self)
+        self.actors = ActorExecutor(self)
+        self.actors.incarnations = cast("Any", worker.lives)
+        self.actors.instances = self.actors.incarnations.current
+        self.repeatable = IdempotentCalls(self)
 
     @property
     def has_sent_all(self) -> bool:
@@ -231,28 +231,28 @@ class SimWorkplace(Workplace):
     def load_code(self, _identity: bytes) -> Any:
         return Rows
 
-    def tell_failure(self, label: str, error: BaseException) -> None:
+    def report_failure(self, label: str, error: BaseException) -> None:
         raise AssertionError(f"{label} has raised") from error
 
-    def show_held(self, _resources: Mapping[str, int], gpus: list[str]) -> None:
+    def expose_resources(self, _resources: Mapping[str, int], gpus: list[str]) -> None:
         assert not gpus
 
     def crash(self, status: int) -> None:
         raise AssertionError(f"no method here calls sys.exit({status})")
 
-    def may_wait_until(self) -> float:
+    def flush_deadline(self) -> float:
         return 0.0
 
-    def linger(self, _stretch: Any = None, *, more: bool = False) -> None:
+    def flush_if_due(self, _stretch: Any = None, *, more: bool = False) -> None:
         del more
 
     def run_exit_functions(self) -> None:
         """The program goes on."""
 
-    def passes_on(self, _error: BaseException) -> bool:
+    def propagates(self, _error: BaseException) -> bool:
         return False
 
-    def leave(self, _reason: str) -> None:
+    def request_exit(self, _reason: str) -> None:
         self.worker.exiting = True
 
     # -- actors ----------------------------------------------------------------------------------
@@ -276,7 +276,7 @@ class SimWorkplace(Workplace):
         """Have the task that runs add rows to an actor, and then die where its script says so."""
         worker, who = self.worker, f"task {script['id']}"
         assert worker.current is not None
-        running = Execution(*worker.current, "task", Place({}, []))
+        running = Execution(*worker.current, "task", ExecutionInfo({}, []))
         refs: list[SimRef] = []
         for number in range(1, script["rows"] + 1):
             current_task.main = running
@@ -298,8 +298,8 @@ class SimWorkplace(Workplace):
 
     def look_idle(self) -> None:
         """Nothing has run here for a while."""
-        if self.repeatable.has_news and not self.queue.items and self.worker.current is None:
-            self.repeatable.tell()
+        if self.repeatable.has_unreported and not self.queue.items and self.worker.current is None:
+            self.repeatable.report_finished()
 
 
 def call_rows(process: SimRuntime, route: ActorRoute, method: str | bytes, *rest: Any) -> int:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from zray.brokers.lineage.job_logs import Written
+from zray.brokers.lineage.job_logs import FlushedRange
 from zray.brokers.storage.lineage_log import pack_blob
 
 
@@ -51,7 +51,7 @@ class SimLedger:
             for begin, end in found
         ]
 
-    def blobs_behind(self, position: int) -> list[tuple[int, bytes]]:
+    def blobs_from(self, position: int) -> list[tuple[int, bytes]]:
         """Return some that begin at a position or behind it."""
         return [row for row in self.read_blobs(position) if row[0] >= position]
 
@@ -72,8 +72,8 @@ class SimLineage:
     def append(self, job: str, records: list[bytes]) -> int:
         return self.by_job.setdefault(job, SimLedger()).append(records)
 
-    def flush(self) -> list[Written]:
-        return [Written(job, 0, ledger.flush()) for job, ledger in self.by_job.items()]
+    def flush(self) -> list[FlushedRange]:
+        return [FlushedRange(job, 0, ledger.flush()) for job, ledger in self.by_job.items()]
 
     def read(self, job: str, position: int) -> list[tuple[int, bytes]]:
         ledger = self.by_job.get(job)

@@ -54,14 +54,14 @@ class Link:
         if self.dropped or links.node.dead:
             return
         inbox = links.world.inboxes.get(self.endpoint)
-        if inbox is None or not links.network.can_connect(links.node.process, inbox.node.process):
+        if inbox is None or not links.network.can_connect(links.node.node_id, inbox.node.node_id):
             links.world.after(links.world.rng.uniform(*_REDIAL_S), "dial", self._connect)
             return
-        self.host = inbox.node.process
-        stream = inbox.connected(links.node.process)
+        self.host = inbox.node.node_id
+        stream = inbox.connected(links.node.node_id)
         self.way = Way(
             links.network,
-            links.node.process,
+            links.node.node_id,
             self.host,
             lambda message: inbox.brought(stream, message),
             lambda: inbox.ended(stream),
@@ -178,7 +178,7 @@ class SimLinks:
             if link.way is not None:
                 link.way.end()
 
-    def sweep(self) -> None:
+    def tick(self) -> None:
         return
 
     def close(self, _linger_ms: int = 0) -> None:
@@ -234,7 +234,7 @@ class SimLinkInbox:
         self.node.wake_soon()
 
     def receive(self) -> tuple[Sender, bytes, list[Any]] | None:
-        received = self.arrived()
+        received = self.receive_data()
         if received is None:
             for inbound in self._ended:
                 if inbound.sender is not None:
@@ -243,10 +243,10 @@ class SimLinkInbox:
         return received
 
     @property
-    def has_ended(self) -> bool:
+    def has_departures(self) -> bool:
         return bool(self._ended or self.departed)
 
-    def arrived(self) -> tuple[Sender, bytes, list[Any]] | None:
+    def receive_data(self) -> tuple[Sender, bytes, list[Any]] | None:
         while self._queue:
             inbound, message = self._queue.popleft()
             if message is _END:
@@ -271,7 +271,7 @@ class SimLinkInbox:
             former.sender = None
         self._streams[sender.peer] = inbound
 
-    def sweep(self) -> None:
+    def tick(self) -> None:
         return
 
     def refuse(self, sender: Sender, reason: str) -> None:
@@ -312,7 +312,7 @@ class SimDeliveries:
                 self.world.post(source, process, header, tuple(payloads), DELIVERIES)
         return True
 
-    def call_behind(self, _process: bytes, then: Callable[[], None]) -> None:
+    def call_when_flushed(self, _process: bytes, then: Callable[[], None]) -> None:
         then()
 
     def backlog_bytes(self, _process: bytes) -> int:

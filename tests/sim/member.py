@@ -19,16 +19,16 @@ from tests.sim.network import Network
 from tests.sim.node import SimNode
 from tests.sim.world import World
 from zray.brokers.cluster import Cluster
-from zray.brokers.io_ports import Ways
+from zray.brokers.io_ports import ClusterIO
 from zray.protocol import frames, messages, peer_messages
 from zray.protocol.ids import node_of
 
 _STEPS = {
     peer_messages.JOURNAL_PART: "copy",
-    peer_messages.JOURNAL_HAS: "kept",
-    peer_messages.JOURNAL_GIVEN: "give",
-    peer_messages.JOURNAL_OVER: "over",
-    peer_messages.ACTOR_KEPT: "leave",
+    peer_messages.JOURNAL_PART_ACK: "kept",
+    peer_messages.JOURNAL_RESTORE: "give",
+    peer_messages.JOURNAL_DELETE: "over",
+    peer_messages.REPLICATE_ACTOR: "leave",
 }
 """What brings journals from node to node: see crash_points.py."""
 
@@ -54,14 +54,14 @@ class NodesWorld(World):
 
     def check_names(self) -> None:
         """Assert that no name has two living actors, on nodes that the GCS counts as alive."""
-        replica = self.gcs.voter.replica
+        replica = self.gcs.raft_node.leader
         assert replica is not None, "one that votes alone leads"
-        alive = replica.machine.alive
+        alive = replica.state_machine.alive
         holders: dict[tuple[str, str], bytes] = {}
         for member in self.members:
-            if alive.get(member.process) != member.cluster.membership.incarnation:
+            if alive.get(member.node_id) != member.cluster.membership.incarnation:
                 continue  # What others have been told is dead ends itself.
-            for actor in member.dispatcher.actors.values():
+            for actor in member.actor_manager.actors.values():
                 if actor.details["name"] is not None:
                     name = (actor.details["namespace"], actor.details["name"])
                     other = holders.setdefault(name, actor.actor)
@@ -79,10 +79,10 @@ class SimLeaseTable:
     def __init__(self) -> None:
         self._ends: dict[int, float] = {}
 
-    def set_end(self, slot: int, end: float) -> None:
+    def set_expiry(self, slot: int, end: float) -> None:
         self._ends[slot] = end
 
-    def end(self, slot: int) -> float:
+    def expiry(self, slot: int) -> float:
         return self._ends.get(slot, 0.0)
 
     def close(self) -> None:
@@ -92,12 +92,12 @@ class SimLeaseTable:
 class SimCluster(Cluster):
     """The real one; it tells who has lost whom."""
 
-    def lost(self, identity: bytes, reason: str) -> None:
+    def node_lost(self, identity: bytes, reason: str) -> None:
         node: Any = self.node
         if identity in self.members:
             node.world.tell(f"{node.name} loses {node.world.name(identity)}: {reason}")
-            node.world.losses.lost(node.process, identity)
-        super().lost(identity, reason)
+            node.world.losses.lost(node.node_id, identity)
+        super().node_lost(identity, reason)
 
 
 class SimMember(SimNode):
@@ -132,18 +132,18 @@ class SimMember(SimNode):
         leases: Any = SimLeaseTable()
         self.join(SimCluster(self, self._open_ways(address), leases))
 
-    def _open_ways(self, address: str) -> Ways:
+    def _open_ways(self, address: str) -> ClusterIO:
         """Return ways to others through the network of the world."""
         context: Any = None
         inbox: Any = SimLinkInbox(self, address)
         links: Any = SimLinks(self)
         deliveries: Any = SimDeliveries(self)
-        return Ways(
+        return ClusterIO(
             context=context,
             inbox=inbox,
             links=links,
             deliveries=deliveries,
-            bulk=SimBulk(self, self.process + self.world.rng.randbytes(8)),
+            bulk=SimBulk(self, self.node_id + self.world.rng.randbytes(8)),
             bulk_address="tcp://sim:2",
         )
 
@@ -151,22 +151,24 @@ class SimMember(SimNode):
         """Have a GCS process beside it: as the head, or as one of several."""
         process: Any = SimGcsProcess(self.world.gcs)
         peer: Any = SimGcsPeer(self, self.world.gcs)
-        prober: Any = SimProber(self.world, self.loop.wake.set)
+        prober: Any = SimProber(self.world, self.loop.wakeup.set)
         links: Any = SimLinks(self)
-        self.cluster.cluster_gcs.process_started(process, peer, prober, links=links, begins=begins)
+        self.cluster.gcs_service.process_started(
+            process, peer, prober, links=links, bootstraps=begins
+        )
 
     # -- what is kept in mind of objects ---------------------------------------------------------
 
-    def handle_call(self, process: Any, packed: bytes) -> None:
+    def handle_rpc(self, process: Any, packed: bytes) -> None:
         message = frames.unpack(packed)
         losses = self.world.losses
         if message[1] == messages.REGISTER:
-            losses.made(self.process, message[3], message[6])
-        elif message[1] == messages.HOLD_FOR:
-            losses.made(self.process, message[3], message[4])
+            losses.made(self.node_id, message[3], message[6])
+        elif message[1] == messages.ADD_NESTED_REFS:
+            losses.made(self.node_id, message[3], message[4])
         elif message[1] == messages.SHARE:
-            losses.made(self.process, message[3], message[5])
-        super().handle_call(process, packed)
+            losses.made(self.node_id, message[3], message[5])
+        super().handle_rpc(process, packed)
 
     # -- its end ---------------------------------------------------------------------------------
 
@@ -177,18 +179,18 @@ class SimMember(SimNode):
             self.world.points.reached(f"{step}: {way}", self)
 
     def dies_at(self, point: str) -> None:
-        if self.cluster.gcs_relay is None:  # With the head all of the GCS would go.
+        if self.cluster.gcs_proxy is None:  # With the head all of the GCS would go.
             self.world.after(0.0, "crash", lambda: self.crash(point))
 
     def end(self) -> None:
-        exposed = self.process in self.world.losses.exposed
+        exposed = self.node_id in self.world.losses.exposed
         assert exposed, f"{self.name} ends, and nothing has happened to it: {self.loop.stopping}"
         if self.loop.stopping == "drained":
-            self.world.losses.left.add(self.process)
+            self.world.losses.left.add(self.node_id)
             if self.cluster.gcs is not None:
                 self.cluster.gcs.close()  # It says that it leaves.
         self.crash(f"it stops: {self.loop.stopping}")
-        if self.begins_anew:
+        if self.will_restart:
             self.world.begin_anew(self.cluster.inbox.address)
 
     def crash(self, reason: str) -> None:
@@ -199,24 +201,24 @@ class SimMember(SimNode):
         world.tell(f"node {self.name} CRASHES: {reason}")
         world.chaos = True
         losses = world.losses
-        losses.exposed.add(self.process)
-        losses.dead.add(self.process)
-        if self.process not in losses.left:
-            losses.touched.add(self.process)
+        losses.exposed.add(self.node_id)
+        losses.dead.add(self.node_id)
+        if self.node_id not in losses.left:
+            losses.touched.add(self.node_id)
         self.dead = True
         world.gcs.node_died(self)
         for process in list(world.processes.values()):
-            if node_of(process.identity) == self.process:
+            if node_of(process.identity) == self.node_id:
                 process.crash("its node is dead")
         links: Any = self.cluster.links
         links.close()
-        bulk: Any = self.cluster.objects_elsewhere.bulk
+        bulk: Any = self.cluster.remote_objects.bulk
         bulk.close()
         self.cluster.inbox.close()
         for other in world.members:
             if not other.dead:
-                other.break_links(self.process)
-        del world.nodes[self.process]
+                other.break_links(self.node_id)
+        del world.nodes[self.node_id]
 
     def break_links(self, other: bytes) -> None:
         """The connections to another node end."""
@@ -228,8 +230,8 @@ class SimMember(SimNode):
 
     def break_bulk(self, other: bytes) -> None:
         """The connection for objects to another node ends, and nobody is told."""
-        bulk: Any = self.cluster.objects_elsewhere.bulk
-        bulk.link.broken(self.cluster.objects_elsewhere.peers.get(other, b""))
+        bulk: Any = self.cluster.remote_objects.bulk
+        bulk.link.broken(self.cluster.remote_objects.peers.get(other, b""))
 
     # -- what is left ----------------------------------------------------------------------------
 
@@ -237,13 +239,13 @@ class SimMember(SimNode):
         super().check()
         self.world.check_names()
         self.cluster.membership.check()
-        self.cluster.objects_elsewhere.fence.check()
-        self.cluster.hosting.leases.check()
-        self.cluster.hosting.fences.check()
+        self.cluster.remote_objects.barrier.check()
+        self.cluster.lease_enforcement.leases.check()
+        self.cluster.lease_enforcement.fences.check()
         self.placement_groups.reservations.check()
         self.resources.check()
-        if self.placement_groups.coordination.machine is not None:
-            self.placement_groups.coordination.machine.check()
+        if self.placement_groups.election.coordinator is not None:
+            self.placement_groups.election.coordinator.check()
         if self.cluster.gcs is not None:
             self.cluster.gcs.session.check()
         assert not self.world.refusals, self.world.refusals
@@ -251,40 +253,40 @@ class SimMember(SimNode):
     def leaks(self) -> list[str]:
         self.check()
         left = super().leaks()
-        books, objects = self.cluster, self.cluster.objects_elsewhere
+        books, objects = self.cluster, self.cluster.remote_objects
         scheduler = self.scheduler
         bulk: Any = objects.bulk
         tables = {
-            "borrowed": self._without_hosts(scheduler.borrowing.borrowed),
-            "requests": scheduler.borrowing.requests,
-            "loans": self._without_hosts(scheduler.lending.lent),
-            "asked": scheduler.lending.asked,
-            "borrowed processes": self._without_hosts(books.borrowed),
-            "watchers": books.watchers.by_actor,
+            "borrowed": self._without_hosts(scheduler.spillback.remote_workers),
+            "requests": scheduler.spillback.requests,
+            "loans": self._without_hosts(scheduler.remote_grants.leases),
+            "asked": scheduler.remote_grants.pending,
+            "borrowed processes": self._without_hosts(books.remote_workers),
+            "watchers": books.actor_subscriptions.by_actor,
             # The host of a shared actor that has ended serves others of its job.
             "places": {
                 worker: who
-                for (_home, worker), who in books.watchers.by_place.items()
+                for (_home, worker), who in books.actor_subscriptions.by_place.items()
                 if who and self.world.processes[worker].dead
             },
-            "code_wanted": books.code._wanted,
-            "code_asked": books.code._asked,
-            "code_tries": books.code._tries,
+            "code_wanted": books.remote_functions._outgoing_requests,
+            "code_asked": books.remote_functions._incoming_requests,
+            "code_tries": books.remote_functions._tries,
             "waiting_for_function": {
                 function: who
                 for function, who in self.processes.waiting_for_function.items()
                 if who
             },
-            "early": objects._early,
+            "early": objects._pending_messages,
             "dying": objects._dying,
-            "uncounted": objects._uncounted,
+            "uncounted": objects._unacked_refs,
             "expected": objects._expected,
-            "no room": objects._no_room,
-            "fence": {} if objects.fence.is_open else objects.fence.statistics(),
-            "pulls": bulk._wanted,
+            "no room": objects._allocation_errors,
+            "fence": {} if objects.barrier.is_open else objects.barrier.statistics(),
+            "pulls": bulk._requests,
             "bundles": self.placement_groups.reservations.bundles,
             "groups": self.placement_groups.table.specs,
-            "unreached": objects._unreached._waiting,
+            "unreached": objects._deferred_pulls._waiting,
             "pins": self.store.pins,
         }
         left += [f"{name}: {self._shown(table)}" for name, table in tables.items() if table]
@@ -292,7 +294,11 @@ class SimMember(SimNode):
 
     def _without_hosts(self, workers: Mapping[bytes, Any]) -> dict[bytes, Any]:
         """Leave out the hosts of shared actors that wait for others of a job that goes on."""
-        hosts = {host for member in self.world.members for host in member.dispatcher.hosts.kinds}
+        hosts = {
+            host
+            for member in self.world.members
+            for host in member.actor_manager.shared_workers.kinds
+        }
         return {worker: each for worker, each in workers.items() if worker not in hosts}
 
     def _shown(self, table: Any) -> str:

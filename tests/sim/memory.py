@@ -38,7 +38,7 @@ class SimRoom:
         del reserves
         return ""
 
-    def rooms(self) -> tuple[()]:
+    def headrooms(self) -> tuple[()]:
         """Return what each limit leaves: there is none."""
         return ()
 
@@ -69,7 +69,7 @@ class SimSegment:
         self.memory = node.memory
         self.capacity_bytes = capacity_bytes
         self.client_locks = SimClientLocks()
-        self.room = SimRoom()
+        self.available_memory = SimRoom()
         self.disk = SimDisk(node.memory)
 
     def fds(self) -> tuple[int, int]:
@@ -81,7 +81,7 @@ class SimSegment:
     def writable(self, offset: int, nbytes: int) -> View:
         return View(self.memory, offset, nbytes)
 
-    def copied(self, offset: int, _nbytes: int) -> bytes:
+    def read_copy(self, offset: int, _nbytes: int) -> bytes:
         return self.memory[offset]
 
     def fill(self, offset: int, _nbytes: int, value: bytes) -> bool:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import Any
 
-from zray.brokers.gcs.apply_deaths import RESTS
+from zray.brokers.gcs.apply_deaths import CLEANUPS
 from zray.brokers.gcs.commands import Command
 from zray.brokers.gcs.records import ActorRecord, NodeRecord
 from zray.brokers.gcs_client.session import GcsSession
@@ -29,7 +29,7 @@ def register_some(session: GcsSession, node: bytes, incarnation: int) -> None:
     for number in range(_ACTORS):
         actor = life + number.to_bytes(4, "big")
         record = {"actor_id": actor, "class_id": b"c", "name": actor.hex(), "node_id": node}
-        session.ask(Command("ACTOR_REGISTER", (record,)), _ignore)
+        session.request(Command("ACTOR_REGISTER", (record,)), _ignore)
 
 
 def _ignore(_result: Any, _error: Exception | None) -> None:
@@ -38,7 +38,7 @@ def _ignore(_result: Any, _error: Exception | None) -> None:
 
 def look_at_ended_lives(state: State) -> int:
     """Raise AssertionError where a part of an end is missing; returns how many lives have ended."""
-    assert not state.scan(RESTS).entries, "something is left to do"
+    assert not state.scan(CLEANUPS).entries, "something is left to do"
     lives = defaultdict(set)
     for key, entry in state.scan("actors").entries:
         lives[key[:4], int.from_bytes(key[8:12], "big")].add(ActorRecord.unpack(entry.value).state)

@@ -17,18 +17,18 @@ import msgpack
 
 from tests.sim.lineage import SimLedger, SimLineage
 from tests.sim.memory import SimAllocator, SimSegment, SimSpill, SimSpillThread
-from zray.actors.process.lease_fencing import Guards
-from zray.brokers.io_ports import Outside
+from zray.actors.process.lease_fencing import LeaseFencing
+from zray.brokers.io_ports import NodeIO
 from zray.brokers.node import Node
 from zray.brokers.processes.loop import Loop
 from zray.brokers.telemetry.metrics import Metrics
-from zray.brokers.telemetry.task_stats import Failures, Functions
+from zray.brokers.telemetry.task_stats import Failures, FunctionStats
 from zray.host.resources import NodeResources
 from zray.net.tokens import SECRET_BYTES
-from zray.protocol.at_most_once import NotedTasks
+from zray.protocol.at_most_once import AtMostOnceRecord
 from zray.protocol.ids import node_id, node_of, process_id
-from zray.store.at_most_once import noted_tasks
-from zray.store.started_calls import Begun
+from zray.store.at_most_once import read_record
+from zray.store.started_calls import StartedCalls
 
 if TYPE_CHECKING:
     from tests.sim.world import Envelope, World
@@ -150,7 +150,7 @@ class SimWorkerProcess:
         self.process = process
         self.label = ""
         self.status = None
-        self.refusal = self.last_line = ""
+        self.fork_error = self.last_line = ""
         self.region = 0
         self.pid = pid
         self.killed = False
@@ -167,11 +167,11 @@ class SimZygote:
     def __init__(self, node: SimNode, table: Any) -> None:
         self.node = node
         self.world = node.world
-        self._guards = Guards(table, self._signal)
+        self._guards = LeaseFencing(table, self._signal)
         self._due = -1.0
 
     def add(self, pid: int, slot: int) -> None:
-        """GUARD."""
+        """FENCE_WORKER."""
         self._guards.add(pid, slot)
         self._enforce()
 
@@ -183,7 +183,7 @@ class SimZygote:
             self.world.after(due_s, "zygote", self._enforce)
 
     def _signal(self, pid: int, signum: int) -> None:
-        identity = process_id(self.node.process, b"w" + pid.to_bytes(3, "big"))
+        identity = process_id(self.node.node_id, b"w" + pid.to_bytes(3, "big"))
         process = self.world.processes.get(identity)
         if process is None or process.dead:
             return
@@ -201,7 +201,7 @@ class SimWorkers:
         self.node = node
         self.world = node.world
         self.by_process: dict[bytes, SimWorkerProcess] = {}
-        self.zygote_gone = False
+        self.zygote_died = False
         self.exited: list[Any] = []
         self._start = start
         self._count = 0
@@ -209,7 +209,7 @@ class SimWorkers:
 
     def fork(self, _env: tuple[tuple[str, str], ...], *, starting: int = 0) -> SimWorkerProcess:
         self._count += 1
-        process = process_id(self.node.process, b"w" + self._count.to_bytes(3, "big"))
+        process = process_id(self.node.node_id, b"w" + self._count.to_bytes(3, "big"))
         self.world.names[process] = f"{self.node.prefix}w{self._count}"
         self.by_process[process] = SimWorkerProcess(process, self._count)
         delay = self.world.rng.uniform(0.001, 0.004)
@@ -246,17 +246,17 @@ class SimWorkers:
     def read_output(self) -> None:
         return None
 
-    def begun_calls(self, worker: SimWorkerProcess) -> Begun | None:
+    def started_calls(self, worker: SimWorkerProcess) -> StartedCalls | None:
         found = self.world.processes.get(worker.process)
         assert found is not None
         assert found.dead, "a living worker's notes say little"
         return found.begun
 
-    def noted_tasks(self, worker: SimWorkerProcess) -> NotedTasks | None:
+    def task_log(self, worker: SimWorkerProcess) -> AtMostOnceRecord | None:
         found = self.world.processes.get(worker.process)
         assert found is not None
         assert found.dead, "a living worker's notes say little"
-        return noted_tasks(found.task_notes[:])
+        return read_record(found.task_notes[:])
 
     def forget(self, process: bytes) -> SimWorkerProcess | None:
         return self.by_process.pop(process, None)
@@ -268,9 +268,9 @@ class SimCatalog:
     def __init__(self) -> None:
         self.names: dict[tuple[str, str], bytes] = {}
         self.functions: dict[bytes, bytes] = {}
-        self.sums, self.failures, self.metrics = Functions(), Failures(), Metrics()
+        self.function_stats, self.failures, self.metrics = FunctionStats(), Failures(), Metrics()
         self.lineage = SimLineage()
-        self.lineage_written: list[Any] = []
+        self.flushed_lineage: list[Any] = []
         self.last_tasks: dict[bytes, int] = {}
 
     def tasks_submitted(
@@ -284,13 +284,13 @@ class SimCatalog:
     def class_declared(self, job: str, client: bytes, number: int, spec: list[Any]) -> None:
         self.lineage.append(job, [msgpack.packb(("class", client, number, spec))])
 
-    def submitted(self, job: str, position: int) -> bytes | None:
+    def read_lineage_record(self, job: str, position: int) -> bytes | None:
         return self.lineage.record(job, position)
 
     def renew(self, job: str, record: bytes) -> int:
         return self.lineage.append(job, [record])
 
-    def new_ledger(self, _path: Any) -> SimLedger:
+    def open_replica_log(self, _path: Any) -> SimLedger:
         return SimLedger()
 
     def value_shared(self, job: str, identity: bytes, found: bytes) -> None:
@@ -300,12 +300,12 @@ class SimCatalog:
         self.flush_lineage()
 
     def flush_lineage(self) -> None:
-        self.lineage_written = self.lineage.flush()
+        self.flushed_lineage = self.lineage.flush()
 
-    def lineage_soon_cut(self) -> dict[str, int]:
+    def lineage_eviction_positions(self) -> dict[str, int]:
         return {}
 
-    def forget_lineage(self, job: str) -> None:
+    def drop_lineage(self, job: str) -> None:
         self.lineage.drop(job)
 
     def actor_created(
@@ -329,7 +329,7 @@ class SimCatalog:
     def collect_code(self) -> None:
         """The simulation has too little code for a collection."""
 
-    def keep_function(self, function: bytes, code: bytes) -> None:
+    def store_function(self, function: bytes, code: bytes) -> None:
         self.functions[function] = code
 
     def function(self, function: bytes) -> bytes | None:
@@ -466,8 +466,8 @@ class SimNode(Node):
             os.mkdir(directory)
         super().__init__(directory, settings or {}, outside)
         self.store.allocator = SimAllocator(self.memory, capacity_bytes)
-        self.scheduler.books.now = self.loop.now
-        self.scheduler.stragglers.share_max = SECOND_RUNS_SHARE
+        self.scheduler.state.now = self.loop.now
+        self.scheduler.speculation.share_max = SECOND_RUNS_SHARE
         self._tick_later()
 
     def _open_outside(
@@ -476,7 +476,7 @@ class SimNode(Node):
         total: dict[str, int],
         capacity_bytes: int,
         start_worker: Callable[[bytes], None],
-    ) -> Outside:
+    ) -> NodeIO:
         """Return what stands for sockets, processes, memory, files and clocks."""
         world = self.world
         self.listener.descriptor = self.add_descriptor(self.listener)
@@ -494,8 +494,8 @@ class SimNode(Node):
             "catalog": SimCatalog(),
             "output_log": None,
         }
-        return Outside(
-            process=process,
+        return NodeIO(
+            node_id=process,
             secret=process.ljust(SECRET_BYTES, b"\0"),
             random_bytes=world.rng.randbytes,
             clock=lambda: world.now,
@@ -543,8 +543,8 @@ class SimNode(Node):
         mail, self._mail = self._mail, []
         received = [(each.sender, each.header, list(each.payloads)) for each in mail]
         ready = self.loop.poll(0)
-        if received or self.loop.now >= self._due_at or not self._only_carries(ready):
-            self._serve(self.loop.poll(0), received)
+        if received or self.loop.now >= self._due_at or not self._try_relay_only(ready):
+            self._run_iteration(self.loop.poll(0), received)
             self._due_at = self.loop.now + self._timeout_s(self.loop.now)
         self._wakes += 1
         if self._wakes % self.check_every == 0:
@@ -569,9 +569,9 @@ class SimNode(Node):
         """Be dead: the node has stopped by its own decision."""
         raise AssertionError(f"the node stops: {self.loop.stopping}")
 
-    def handle_call(self, process: Any, packed: bytes) -> None:
-        self.world.tell_message(f"{self.world.name(process.identity)} => {self.name}", packed)
-        super().handle_call(process, packed)
+    def handle_rpc(self, process: Any, packed: bytes) -> None:
+        self.world.tell_message(f"{self.world.name(process.process_id)} => {self.name}", packed)
+        super().handle_rpc(process, packed)
 
     def routing_id(self, identity: bytes) -> bytes:
         return identity  # Nobody lies here.
@@ -579,15 +579,15 @@ class SimNode(Node):
     def refuse(self, process: Any, error: Exception) -> None:
         raise AssertionError(f"{self.name} refused a message of {process}: {error!r}") from error
 
-    def process_gone(self, identity: bytes, reason: str) -> None:
+    def process_died(self, identity: bytes, reason: str) -> None:
         self.world.tell(f"{self.name} sees the death of {self.world.name(identity)}")
-        super().process_gone(identity, reason)
+        super().process_died(identity, reason)
 
     def check(self) -> None:
         """Every machine's invariants."""
         self.scheduler.check()
-        self.dispatcher.check()
-        self.actor_ends.check()
+        self.actor_manager.check()
+        self.actor_terminations.check()
         self.objects.check()
         self.store.allocator.check()
 
@@ -598,13 +598,13 @@ class SimNode(Node):
         workers = [
             f"{self.world.name(worker.process)} {worker.state}"
             f"{' blocked' if worker.blocked else ''}"
-            f"{' reclaiming' if worker.reclaiming else ''} {list(worker.outstanding)}"
+            f"{' reclaiming' if worker.is_being_stolen_from else ''} {list(worker.outstanding)}"
             f" {worker.grant.amounts if worker.grant else ''}"
             for worker in scheduler.workers.values()
         ]
         return (
-            f"queues {queues}; workers {workers}; claims {list(scheduler.claims)}; forking"
-            f" {scheduler.forking}; {self.resources!r}; {self.dispatcher.statistics()}"
+            f"queues {queues}; workers {workers}; claims {list(scheduler.worker_requests)}; forking"
+            f" {scheduler.forking}; {self.resources!r}; {self.actor_manager.statistics()}"
         )
 
     def leaks(self) -> list[str]:
@@ -616,7 +616,7 @@ class SimNode(Node):
                 f"object {self.world.name(identity)}: held by {holders}, waited for by"
                 f" {[self.world.name(w) for w in entry.waiters]}"
             )
-        for actor in self.dispatcher.actors.values():
+        for actor in self.actor_manager.actors.values():
             left.append(f"actor {self.world.name(actor.actor)}: {actor.state}")
         if self.store.allocator.used_bytes:
             left.append(
@@ -624,9 +624,13 @@ class SimNode(Node):
             )
         if self.spill.files:
             left.append(f"spill files {self.spill.files}")
-        if self.scheduler.queues.task_count or self.scheduler.claims:
-            left.append(f"queued {self.scheduler.queues.by_shape}, claims {self.scheduler.claims}")
-        hosts = [self.scheduler.workers[host].grant for host in self.dispatcher.hosts.kinds]
+        if self.scheduler.queues.task_count or self.scheduler.worker_requests:
+            left.append(
+                f"queued {self.scheduler.queues.by_key}, claims {self.scheduler.worker_requests}"
+            )
+        hosts = [
+            self.scheduler.workers[host].grant for host in self.actor_manager.shared_workers.kinds
+        ]
         if self.resources.available != self.resources.total and not all(
             grant is None or not grant.amounts for grant in hosts
         ):

@@ -120,53 +120,53 @@ class NodesSimulation:
         for _ in range(rng.choice((0, 0, 1, 2)) if len(members) > 1 else 0):
             one, other = rng.sample(members, 2)
             lag_s = rng.choice((0.005, 0.03, 0.1))
-            world.network.lags[one.process, other.process] = lag_s
+            world.network.lags[one.node_id, other.node_id] = lag_s
             world.tell(f"slow: from {one.name} to {other.name}, {lag_s} s")
         for number in range(rng.choice((1, 2, 2, 3))):
             node = rng.choice(members)
-            identity = process_id(node.process, b"d" + (number + 1).to_bytes(3, "big"))
+            identity = process_id(node.node_id, b"d" + (number + 1).to_bytes(3, "big"))
             world.names[identity] = f"{node.name}.d{number + 1}"
             driver = NodesDriver(
                 world,
                 identity,
                 steps=min(rng.choice((4, 8, 16)), self.case.steps_max),
                 crashes=self.faults.crashes_scripts,
-                members=[each.process for each in members],
+                members=[each.node_id for each in members],
                 early=early,
             )
             self.drivers.append(driver)
         luck = random.Random(f"chains {self.case.seed}")
         if not early and luck.random() < 0.3:
             node = luck.choice(members)
-            identity = process_id(node.process, b"c" + (1).to_bytes(3, "big"))
+            identity = process_id(node.node_id, b"c" + (1).to_bytes(3, "big"))
             world.names[identity] = f"{node.name}.c1"
-            homes = [each.process for each in members]
+            homes = [each.node_id for each in members]
             self.drivers.append(ChainDriver(world, identity, luck, homes))
         luck = random.Random(f"outliving {self.case.seed}")
         if not early and luck.random() < OUTLIVING_SHARE:
             node = luck.choice(members)
-            identity = process_id(node.process, b"o" + (1).to_bytes(3, "big"))
+            identity = process_id(node.node_id, b"o" + (1).to_bytes(3, "big"))
             world.names[identity] = f"{node.name}.o1"
-            homes = [each.process for each in members]
+            homes = [each.node_id for each in members]
             self.drivers.append(OutlivingDriver(world, identity, luck, homes))
         luck = self.luck_of_journals
         if luck is not None and not early:
             node = luck.choice(members)
-            identity = process_id(node.process, b"j" + (1).to_bytes(3, "big"))
+            identity = process_id(node.node_id, b"j" + (1).to_bytes(3, "big"))
             world.names[identity] = f"{node.name}.j1"
-            homes = [each.process for each in members]
+            homes = [each.node_id for each in members]
             self.drivers.append(JournalDriver(world, identity, luck, homes))
         luck = random.Random(f"heirs {self.case.seed}")
         if not early and len(members) > 2 and luck.random() < HEIRS_SHARE:
             node = luck.choice(members)
-            identity = process_id(node.process, b"h" + (1).to_bytes(3, "big"))
+            identity = process_id(node.node_id, b"h" + (1).to_bytes(3, "big"))
             world.names[identity] = f"{node.name}.h1"
-            homes = [each.process for each in members]
+            homes = [each.node_id for each in members]
             self.drivers.append(HeirDriver(world, identity, luck, homes))
         luck = random.Random(f"services {self.case.seed}")
         for number in range(luck.choice((0, 0, 1, 2))):
             node = luck.choice(members)
-            identity = process_id(node.process, b"s" + (number + 1).to_bytes(3, "big"))
+            identity = process_id(node.node_id, b"s" + (number + 1).to_bytes(3, "big"))
             world.names[identity] = f"{node.name}.s{number + 1}"
             service = SimService(world, identity, luck)
             self.services.append(service)

@@ -118,7 +118,7 @@ class Witness:
         total = dict(accounts.total)
         # Who has waited goes on at once, and its worker with it: what that takes is owed. So is
         # what the makers of lost objects have beside those who wait for these.
-        _add(total, accounts._owed)
+        _add(total, accounts._debt)
         for name, amount in held.items():
             assert amount <= total.get(name, 0), (
                 f"{self.world.name(node)} runs what takes {amount} of {name}, and has {total}"
@@ -137,7 +137,7 @@ class Witness:
     def actor_found(self, actor: bytes) -> None:
         """A process has a handle that it has got by the actor's name."""
         home = self.world.nodes[node_of(actor)]
-        found, dead = home.dispatcher.actors.get(actor), home.dispatcher.dead.get(actor)
+        found, dead = home.actor_manager.actors.get(actor), home.actor_manager.dead.get(actor)
         # A node that is cut off is not counted among the holders.
         if not self._may_be_cut_off():
             is_over = dead is not None and dead.cause == UNREFERENCED
@@ -149,7 +149,7 @@ class Witness:
         """kill() has returned."""
         if self._may_be_cut_off():
             return
-        catalogs: list[Any] = [node.catalog for node in self.world.nodes.values()]
+        catalogs: list[Any] = [node.local_tables for node in self.world.nodes.values()]
         holders = [holder for catalog in catalogs for holder in catalog.names.values()]
         shared = getattr(self.world, "gcs", None)
         if shared is not None:

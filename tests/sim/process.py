@@ -19,19 +19,19 @@ from zray.protocol import frames, messages, outcome, relay
 from zray.protocol.ids import ObjectId, object_id
 from zray.protocol.limits import (
     BLOCKED_AFTER_S,
+    DRAIN_INTERVAL_S,
+    FLUSH_DELAY_US,
     LEASE_IDLE_S,
     LEASE_TURN_S,
     LEASED_IN_CLUSTER_US,
-    LINGER_US,
     RECONCILE_GRACE_S,
     TICK_S,
-    UNREAD_S,
 )
 from zray.protocol.purposes import Purpose
 from zray.serialization.exceptions import decode_exception
 from zray.session.reference_counter import Key
 from zray.session.session import Session
-from zray.store.started_calls import Begun
+from zray.store.started_calls import StartedCalls
 
 if TYPE_CHECKING:
     from tests.sim.world import Envelope, World
@@ -94,7 +94,7 @@ class SimProcess:
         self.identity = identity
         self.name = world.name(identity)
         node = self.own_node = world.node_of(identity)
-        self.node = node.process
+        self.node = node.node_id
         self.session = Session(identity, self.node, error_outcome)
         self.session.tasks.split_values = lambda values, item: pack(unpack(values)[item])
         if self.role == "driver":
@@ -109,7 +109,7 @@ class SimProcess:
         self.peers = SimPeers(world, identity, self._forward)
         self.inbox: deque[Envelope] = deque()
         self.dead = False
-        self.begun: Begun = {}
+        self.begun: StartedCalls = {}
         """What a worker notes of calls, for its node to find when it is dead."""
         self.stopped = False
         """By SIGSTOP: nothing of it moves, and what comes waits."""
@@ -187,7 +187,7 @@ class SimProcess:
             self.flush()
         elif not self._armed:
             self._armed = True
-            self._later(LINGER_US / 1e6, self._linger_over)
+            self._later(FLUSH_DELAY_US / 1e6, self._linger_over)
 
     def _linger_over(self) -> None:
         self._armed = False
@@ -219,7 +219,7 @@ class SimProcess:
 
     def _reads(self) -> bool:
         waits = self._waiting is not None and self._waiting.reads
-        return not self.dead and (waits or any(self.session.served))
+        return not self.dead and (waits or any(self.session.needs_reader))
 
     def _after(self) -> None:
         """Something changed: read on, wake the program, arm what the background thread arms."""
@@ -231,17 +231,17 @@ class SimProcess:
         elif self.inbox and not self._looking and self.session.expects_results:
             # Nobody waits for what comes; in the end the background thread takes it in.
             self._looking = True
-            self._later(UNREAD_S, self._look)
+            self._later(DRAIN_INTERVAL_S, self._look)
         wait = self._waiting
         if wait is not None and wait.ready is not None and wait.ready():
             self._resume_soon()
-        if self.session.lost and self._reconcile_at is None:
+        if self.session.dead_workers and self._reconcile_at is None:
             self._reconcile_at = self.world.now + RECONCILE_GRACE_S
             self._later(RECONCILE_GRACE_S, self._reconcile)
         leases = self.session.tasks.leases
-        self._due(LEASE_TURN_S, leases.end_turn, wanted=leases.turn_runs)
+        self._due(LEASE_TURN_S, leases.end_turn, wanted=leases.is_turn_running)
         self._due(TICK_S, self.session.resolver.tick, wanted=self.session.needs_tick)
-        self._due(LEASE_IDLE_S, leases.sweep, wanted=bool(leases.held))
+        self._due(LEASE_IDLE_S, leases.release_idle, wanted=bool(leases.held))
 
     def _read(self) -> None:
         self._reading = False
@@ -269,7 +269,7 @@ class SimProcess:
         self._count(message)
         session.handle(envelope.sender, message, list(envelope.payloads))
         assert session.unhandled == 0, f"{self.name} got {message}"
-        if session.references.news:
+        if session.references.arrivals:
             session.after_arrival(more_follow=True)
         if session.has_unsent:
             self.flush()
@@ -278,7 +278,7 @@ class SimProcess:
     def _count(self, message: list[Any]) -> None:
         """Count the lease events that a message is about to cause."""
         seen, tasks = self.world.seen, self.session.tasks
-        if message[frames.KIND] == messages.GIVEN_BACK:
+        if message[frames.KIND] == messages.TASKS_RETURNED:
             _first, low, _high = message[frames.FIELDS]
             seen["tail requeued" if low else "whole batch requeued"] += 1
         elif message[frames.KIND] == messages.LEASED:
@@ -322,14 +322,14 @@ class SimProcess:
             self.references.collect()
             self.session.outbox.call(messages.UNPINNED, self.references.unpin(message[3]))
             self.flush()
-        elif kind == messages.RECALL:
+        elif kind == messages.REVOKE_LEASE:
             leases = self.session.tasks.leases
             self.world.seen["lease revoked" if message[3] in leases.held else "early revoke"] += 1
-            leases.revoked(message[3], busy=self.world.rng.random() < 0.5)
+            leases.on_revoked(message[3], busy=self.world.rng.random() < 0.5)
             self.flush()
-        elif kind == messages.LIVES_OVER:
+        elif kind == messages.INCARNATIONS_ENDED:
             for actor, incarnation in message[3]:
-                self.session.actors.life_ended(actor, incarnation)
+                self.session.actors.incarnation_ended(actor, incarnation)
         elif kind == messages.RECLAIM_STORE:
             self.give_back()
         else:
@@ -352,7 +352,7 @@ class SimProcess:
             self._after()
 
     def give_back(self) -> None:
-        """Objects.give_back()."""
+        """StoreClient.release_memory()."""
         self.references.collect()
         cached, self._cache = self._cache, []
         if cached:
@@ -517,7 +517,7 @@ class SimProcess:
     def ready(self, key: Key) -> bool:
         """Whether an outcome is here."""
         found = self.results.get(key)
-        return found is not None and found[0] != outcome.ELSEWHERE
+        return found is not None and found[0] != outcome.REMOTE
 
     def wait_until(self, ready: Callable[[], bool], timeout_s: float | None = None) -> Program:
         """Wait as Client.wait_until() does: a worker reports that it is blocked."""
@@ -560,7 +560,7 @@ class SimProcess:
                 found = self.results.get(keys[position])
                 if found is None:
                     return False
-                if found[0] == outcome.ELSEWHERE:
+                if found[0] == outcome.REMOTE:
                     self.locate(keys[position : position + 1], purpose)
                     if self.session.outbox:
                         self.flush()
@@ -582,8 +582,8 @@ class SimProcess:
         """Decode an outcome; references inside it become SimRefs."""
         if found[0] == outcome.ERROR:
             raise self.error(identity, found)
-        if found[0] == outcome.HOLDING:
-            return self.value(identity, key, outcome.held(found)[1])
+        if found[0] == outcome.WITH_REFS:
+            return self.value(identity, key, outcome.split_refs(found)[1])
         if found[0] == outcome.STORED:
             return self.decode(self._read_extent(identity, key, found))
         assert found[0] == PLAIN[0], f"an outcome {found[:1]!r} reached a reader"
@@ -656,7 +656,7 @@ class SimProcess:
         return (
             f"{'dead' if self.dead else 'done' if self.done else 'waits'}: batches {pending},"
             f" calls {calls}, held {list(self.session.resolver.waiting)}, located"
-            f" {[self.world.name(self.references.id_of(k)) for k in self.references.located]}"
+            f" {[self.world.name(self.references.id_of(k)) for k in self.references.locating]}"
         )
 
     def leaks(self) -> list[str]:
@@ -668,10 +668,10 @@ class SimProcess:
             "extra": references.extra,
             "contained": references.contained,
             "views": references.views,
-            "dropped": references.dropped,
-            "doubtful": references.doubtful,
-            "publish": references.publish,
-            "located": references.located,
+            "dropped": references.dropped_pending,
+            "doubtful": references.orphaned,
+            "publish": references.unpublished,
+            "located": references.locating,
             "adopted": references.adopted,
             "private": self._private,
             "batches": session.tasks.batches,
@@ -688,8 +688,8 @@ class SimProcess:
             "callbacks": session.callbacks,
         }
         left = [f"{self.name}: {name} {table}"[:300] for name, table in tables.items() if table]
-        if session.actors.placeless:
-            left.append(f"{self.name}: calls of {len(session.actors.placeless)} actors wait")
+        if session.actors.unlocated:
+            left.append(f"{self.name}: calls of {len(session.actors.unlocated)} actors wait")
         return left
 
 

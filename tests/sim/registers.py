@@ -66,7 +66,7 @@ class Registers:
                 self._last[key] = result
             self.history.append(Operation(*told, self._clock.now, result))
 
-        session.ask(command, done)
+        session.request(command, done)
 
     def check(self) -> None:
         """Raise AssertionError where no order explains what was told."""

@@ -56,7 +56,7 @@ class SimMap:
         """The ref of one item."""
         if index not in self.made:
             batch = self.batches[index // MAP_CHUNK]
-            number = self.process.session.tasks.watch_item(batch, index % MAP_CHUNK)
+            number = self.process.session.tasks.materialize_item(batch, index % MAP_CHUNK)
             self.made[index] = SimRef(self.process, number)
         return self.made[index]
 
@@ -137,7 +137,7 @@ class SimRuntime(SimProcess):
             resources, returns, retries, where = kind_of(kind)
             spec = TaskSpec(self.code(kind), kind, resources, returns, retries, generator_backlog=2)
             spec = spec._replace(where=where, speculate=kind == PURE)
-            found = self._classes[kind] = self.session.tasks.declare(spec)
+            found = self._classes[kind] = self.session.tasks.register_class(spec)
         return found
 
     def code(self, name: str) -> bytes:
@@ -292,7 +292,7 @@ class SimRuntime(SimProcess):
         self.world.witness.actor_created(actor, details)
         route = session.actors.route(actor, -1)
         route.watched = True
-        session.references.created(number)
+        session.references.actor_created(number)
         filled = record.pack() if session.resolver.resolve_now(record, slots, actor) else None
         if keep:
             for each in keep:
@@ -305,7 +305,7 @@ class SimRuntime(SimProcess):
             yield from self._create_named(route, number, creation)
         ref = SimRef(self, number)
         if filled is None:
-            session.arguments_later(route, record, slots, keep)
+            session.defer_actor_arguments(route, record, slots, keep)
         self.submitted()
         return SimHandle(ref, route)
 
@@ -321,8 +321,8 @@ class SimRuntime(SimProcess):
     def named(self, name: str) -> Program:
         """The handle of a living actor of this name, None where there is none."""
         number = self.session.tasks.take_numbers()
-        self.references.created(number)
-        answer = SimRef(self, number)  # ActorClient.held_answer().
+        self.references.actor_created(number)
+        answer = SimRef(self, number)  # ActorClient.reply_holder().
         found = yield from self.request(messages.NAMED_ACTOR, name, "", answer.id)
         return None if found is None else self.handle(found[0])
 
@@ -334,7 +334,7 @@ class SimRuntime(SimProcess):
             died = error_outcome("actor", "killed")
             calls.state_changed(actor, "DEAD", None, None, 1 << 30, died)
         else:
-            calls.life_ended(actor, lives - 2)
+            calls.incarnation_ended(actor, lives - 2)
         self.session.after_arrival()
         self._after()
 

@@ -80,7 +80,7 @@ class SimService(SimWorker):
 
     def finished(self) -> None:
         """Service.close(), then the end of the session."""
-        for actor in list(self.lives.here):
+        for actor in list(self.lives.current):
             self.world.witness.actor_ended(self, actor)
             self.call(messages.ACTOR_EXIT, actor, error_outcome("actor", "closed"))
         self.served.clear()

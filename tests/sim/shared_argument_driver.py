@@ -59,7 +59,7 @@ class SharingDriver(SimDriver):
         return Held((yield from self.put(value, [], stored=size == "large")), value["v"])
 
     def _store_private(self, number: int) -> None:
-        """Objects.store()."""
+        """StoreClient.move_to_store()."""
         if self._cache:
             offset = self._private[number] = self._cache.pop()
             self.own_node.memory[offset] = self.results[number]

@@ -40,9 +40,9 @@ class Deaths(NodesSimulation):
         self.add_head(None)
         while len(world.members) < 4 or not self._all_joined():
             self._step("the nodes do not find each other", READY_S)
-        identity = process_id(self.head.process, b"j\0\0\1")
+        identity = process_id(self.head.node_id, b"j\0\0\1")
         world.names[identity] = "driver"
-        members = [each.process for each in world.members]
+        members = [each.node_id for each in world.members]
         luck = random.Random(f"{self.point} {self.case.seed}")
         self.drivers = [JournalDriver(world, identity, luck, members)]
         world.points.add(self.point, self.case.seed % 4)

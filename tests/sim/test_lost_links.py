@@ -57,19 +57,19 @@ class LostWays(NodesSimulation):
     def _start_drivers(self, *, early: bool) -> None:
         world = self.world
         members = sorted(world.members, key=lambda each: each is not self.head)
-        identity = process_id(self.head.process, b"d\0\0\1")
+        identity = process_id(self.head.node_id, b"d\0\0\1")
         world.names[identity] = "driver"
-        nodes = [each.process for each in members]
+        nodes = [each.node_id for each in members]
         self.drivers = [Caller(world, identity, steps=0, crashes=False, members=nodes, early=early)]
         _head, one, other = members
-        world.losses.exposed.update((one.process, other.process))
+        world.losses.exposed.update((one.node_id, other.node_id))
         for _ in range(world.rng.choice((1, 2))):
             ways = world.rng.choice(
                 (((one, other),), ((other, one),), ((one, other), (other, one)))
             )
             for each, peer in ways:
                 delay_s = world.rng.uniform(0.01, 0.1)
-                world.after(delay_s, "fault", lambda e=each, p=peer: e.break_links(p.process))
+                world.after(delay_s, "fault", lambda e=each, p=peer: e.break_links(p.node_id))
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))

@@ -31,7 +31,7 @@ class ChurnWorld(VotersWorld):
                 self.after(self.rng.uniform(0.0, 1.0), lambda: self._add(one))
 
             session = next(iter(self.nodes.values())).session
-            session.ask(Command("VOTER_REMOVE", (one.voter_id,)), done)
+            session.request(Command("VOTER_REMOVE", (one.voter_id,)), done)
         super()._break()
 
 
@@ -70,7 +70,7 @@ class ScriptedWorld(VotersWorld):
         """Send a command and wait for its answer; return its error."""
         errors: list[GcsError | None] = []
         session = next(iter(self.nodes.values())).session
-        session.ask(Command(name, fields), lambda _result, error: errors.append(error))
+        session.request(Command(name, fields), lambda _result, error: errors.append(error))
         self.until(lambda: errors, f"the answer to {name}")
         return errors[0]
 
@@ -81,7 +81,7 @@ class ScriptedWorld(VotersWorld):
     def votes(self) -> int:
         """Return the size of the leader's committed configuration."""
         one = self.leader()
-        return len(one.voter.consensus.committed_group.voters) if one and one.voter else 0
+        return len(one.voter.raft.committed_config.voters) if one and one.voter else 0
 
     def switch_off(self, one: SimVoter) -> None:
         """Cut the power of a machine; it stays off until its start()."""
@@ -110,20 +110,20 @@ def leader_dies_during_a_demotion(world: ScriptedWorld) -> None:
     leader = world.leader()
     assert leader is not None
     assert leader.voter is not None
-    consensus = leader.voter.consensus
+    consensus = leader.voter.raft
     removed = world.rng.choice([one for one in world.voters.values() if one is not leader])
     world.switch_off(removed)
     send = world.send
 
     def only_to_the_demoted(sender: str, to: str, arrives: Callable[[], None]) -> None:
-        group = consensus.group
+        group = consensus.config
         is_demoting = sender == leader.address and len(group.voters) == 3
         if not (is_demoting and to in world.voters and world.voters[to].voter_id in group.voters):
             send(sender, to, arrives)
 
     world.send = only_to_the_demoted  # type: ignore[method-assign]
     assert world.ask("VOTER_REMOVE", removed.voter_id) is None
-    world.until(lambda: len(consensus.group.voters) == 3, "the demotion")
+    world.until(lambda: len(consensus.config.voters) == 3, "the demotion")
     world.passes(0.2)
     world.switch_off(leader)
 

@@ -27,14 +27,14 @@ from tests.sim.named_actors import SLICE_ROWS, look_at_ended_lives, register_som
 from tests.sim.registers import Registers
 from zray.brokers.gcs import apply_deaths
 from zray.brokers.gcs.commands import Command
-from zray.brokers.gcs.raft_node import Voter
+from zray.brokers.gcs.raft_node import RaftNode
 from zray.brokers.gcs.records import NodeRecord
 from zray.brokers.gcs_client.session import GcsSession
-from zray.brokers.raft.log import VOTERS
+from zray.brokers.raft.log import ENTRY_CONF_CHANGE
 from zray.brokers.storage import wal_store
 from zray.brokers.storage.store import Change
-from zray.brokers.storage.wal import FileLog
-from zray.brokers.storage.wal_store import LoggedStore, changes_of
+from zray.brokers.storage.wal import WriteAheadLog
+from zray.brokers.storage.wal_store import WalStore, changes_of
 from zray.errors import GcsError, GcsUnavailableError
 
 _LOG_FILE_BYTES = 20_000
@@ -83,8 +83,8 @@ class SimVoter:
         self.tables = SimTables(self.fuse)
         self.begins = number == 0
         self.lives = 0
-        self.voter: Voter | None = None
-        self.store: LoggedStore | None = None
+        self.voter: RaftNode | None = None
+        self.store: WalStore | None = None
         self.paused_until = 0.0
         self._inbox: list[Callable[[], None]] = []
         self._wakes_at = float("inf")
@@ -97,31 +97,31 @@ class SimVoter:
         """Open what its disk has."""
         self.lives += 1
         self._inbox.clear()
-        log = FileLog(
+        log = WriteAheadLog(
             self.folder,
             Path("log"),
             file_bytes=_LOG_FILE_BYTES,
-            new_mark=lambda: self.luck.randbytes(8),
+            new_salt=lambda: self.luck.randbytes(8),
         )
-        self.store = LoggedStore(self.tables, log, has_voters=True, history_len_max=300)
-        self.seen = self.store.applied
+        self.store = WalStore(self.tables, log, has_voters=True, history_len_max=300)
+        self.seen = self.store.applied_index
         now = self.world.now
-        self.voter = Voter(
+        self.voter = RaftNode(
             self.store,
             voter_id=self.voter_id,
             address=self.address,
-            begins=self.begins,
+            bootstrap=self.begins,
             send=self._send_to_voter,
             now=now,
             wall=now,
-            chance=self.luck.random,
+            random=self.luck.random,
         )
         self._checkpoint_at = now  # The life before has left work.
         self._wake_at(now)
 
     @property
     def leads(self) -> bool:
-        return self.voter is not None and self.voter.replica is not None
+        return self.voter is not None and self.voter.leader is not None
 
     def crash(self) -> None:
         """Its process is killed in the midst of what it does, perhaps by a loss of power."""
@@ -198,7 +198,7 @@ class SimVoter:
         def arrives() -> None:
             voter = other.voter
             if voter is not None:
-                voter.received(frame, world.now)
+                voter.on_message(frame, world.now)
 
         world.send(self.address, address, lambda: other.heard(arrives))
 
@@ -260,21 +260,21 @@ class SimClient:
         def arrives() -> None:
             for frame in said:
                 voter = target.voter
-                if voter is not None and voter.replica is not None:
-                    voter.replica.received(node, frame, world.now, node)
+                if voter is not None and voter.leader is not None:
+                    voter.leader.on_message(node, frame, world.now, node)
 
         world.send(self.name, target.address, lambda: target.heard(arrives))
 
     def received(self, frame: bytes) -> None:
         """Something has come from a voter."""
-        self.session.received(frame, self.world.now)
+        self.session.on_frame(frame, self.world.now)
 
     def step(self) -> None:
         """One turn of its loop: find the leader, write some keys."""
         leader = self.world.leader_for(self)
         if leader is not None and leader is not self.target:
             self.target = leader
-            self.session.rerouted()
+            self.session.on_rerouted()
         if self.joined and not self.world.is_over and len(self.under_way) < _ASKS_MAX:
             reads_only = self.world.now < self.reads_until
             for _ in range(0 if reads_only else self.rng.choice((0, 1, 5, 20))):
@@ -298,7 +298,7 @@ class SimClient:
                 self.written.add(key)
 
         value = self.rng.randbytes(self.rng.choice((10, 10, 100, 2000)))
-        self.session.ask(Command("KV_PUT", ("n", key, value, False)), done)
+        self.session.request(Command("KV_PUT", ("n", key, value, False)), done)
 
 
 class VotersWorld:
@@ -390,7 +390,7 @@ class VotersWorld:
                 continue
             ways = (node.name, address), (address, node.name)
             if not self.cut or self.cut.isdisjoint(ways):
-                news = one.voter.news
+                news = one.voter.leader_info
                 last = news if news > last else last
         return self.voters.get(last[1])
 
@@ -406,7 +406,7 @@ class VotersWorld:
 
         fields = (one.voter_id, one.address)
         try:
-            node.session.ask(Command("VOTER_ADD", fields), done)
+            node.session.request(Command("VOTER_ADD", fields), done)
         except GcsError as error:
             done(None, error)
 
@@ -447,7 +447,7 @@ class VotersWorld:
     def _hand_over(self, leader: SimVoter, heir: SimVoter) -> None:
         node = self.rng.choice(list(self.nodes.values()))
         if node.target is leader:
-            node.session.ask(Command("VOTER_LEAD", (heir.voter_id,)), lambda *_done: None)
+            node.session.request(Command("VOTER_LEAD", (heir.voter_id,)), lambda *_done: None)
 
     def _silence(self, node: SimClient) -> None:
         """Cut a node off for about as long as its lease."""
@@ -502,27 +502,27 @@ class VotersWorld:
         else:
             self._is_at_rest = True
 
-    def look(self, one: SimVoter, voter: Voter, store: LoggedStore) -> None:
+    def look(self, one: SimVoter, voter: RaftNode, store: WalStore) -> None:
         """Compare what a voter believes with what was true before."""
         one.steps += 1
         if one.steps % self.checked == 0:
             voter.check()
-        consensus = voter.consensus
+        consensus = voter.raft
         if consensus.role == "leader":
             leader = self.leaders.setdefault(consensus.term, one.address)
             assert leader == one.address, f"term {consensus.term} has two leaders"
-        if one.seen == store.applied:
+        if one.seen == store.applied_index:
             return
-        for entry in store.entries.since(max(one.seen, store.entries.before)):
-            if entry.index > store.applied:
+        for entry in store.entries.entries_after(max(one.seen, store.entries.compacted_index)):
+            if entry.index > store.applied_index:
                 break
             if entry.index not in self.committed:
-                self.seen["changes of the group"] += entry.kind == VOTERS
+                self.seen["changes of the group"] += entry.kind == ENTRY_CONF_CHANGE
                 if b"nodes" in entry.body:
                     self._note_deaths(changes_of(entry))
             known = self.committed.setdefault(entry.index, (entry.term, entry.body))
             assert known == (entry.term, entry.body), f"entry {entry.index} is another one"
-        one.seen = store.applied
+        one.seen = store.applied_index
         self._look_at_leases()
 
     def _note_deaths(self, changes: list[Change]) -> None:
@@ -547,7 +547,7 @@ class VotersWorld:
         for node in self.nodes.values():
             waits = node.session.unanswered
             assert not waits, f"{node.name} waits still: {waits}"
-        votes = leader.voter.consensus.group.voters
+        votes = leader.voter.raft.config.voters
         odd = len(self.voters) - (len(self.voters) % 2 == 0)
         assert len(votes) == odd, f"{len(votes)} of {len(self.voters)} vote"
         self.seen["ended lives of nodes"] = look_at_ended_lives(leader.store)
@@ -603,9 +603,9 @@ def run_world(world: VotersWorld, seed: int) -> VotersWorld:
     try:
         with (
             mock.patch.object(apply_deaths, "SLICE_ROWS", SLICE_ROWS),
-            mock.patch.object(wal_store, "RECALLED", _RECALLED),
-            mock.patch("zray.brokers.gcs.raft_node.GONE_S", _GONE_S),
-            mock.patch("zray.brokers.gcs_client.session.BEAT_S", _BEAT_S),
+            mock.patch.object(wal_store, "REPLAYED_ENTRIES", _RECALLED),
+            mock.patch("zray.brokers.gcs.raft_node.UNREACHABLE_S", _GONE_S),
+            mock.patch("zray.brokers.gcs_client.session.HEARTBEAT_INTERVAL_S", _BEAT_S),
         ):
             world.run()
     except BaseException as error:

@@ -2,7 +2,7 @@
 
 What    Uses the real WorkQueue and Outbound; what a task or method does is a script (see
         tests/sim/scripts.py): sleep, submit others, get, return values, references, stored
-        values or errors, crash. Mirrors TaskRunner, ActorRunner and Values step by step.
+        values or errors, crash. Mirrors TaskExecutor, ActorExecutor and Values step by step.
 Never   runs Python code of a user.
 """
 
@@ -23,25 +23,32 @@ from tests.sim.process import STORED_BYTES, ProcessExitError, Program, SimError,
 from tests.sim.runtime import SimHandle, SimRuntime
 from tests.sim.scripts import Scripts
 from tests.sim.values import pack, unpack, user_error
-from zray.actors.methods.incarnations import Lives
-from zray.actors.result_batcher import Outbound
-from zray.actors.work_queue import ActorCall, ActorEnd, ActorStart, TaskClass, TaskRange, WorkQueue
+from zray.actors.methods.incarnations import Incarnations
+from zray.actors.result_batcher import ResultBatcher
+from zray.actors.work_queue import (
+    ActorCall,
+    ActorEnd,
+    ActorStart,
+    LoadedTaskClass,
+    TaskRange,
+    WorkQueue,
+)
 from zray.client.actor_client import STREAMING
-from zray.client.core_worker import Runtime
+from zray.client.core_worker import CoreWorker
 from zray.protocol import frames, messages, outcome
 from zray.protocol.arguments import unpack_record
 from zray.protocol.ids import node_of, object_id, return_number, task_number_of
 from zray.protocol.limits import LEASED_TASK_US
 from zray.protocol.purposes import Purpose
 from zray.session.batches import MODE_MAP
-from zray.store.at_most_once import AREA_BYTES, TaskNotes
+from zray.store.at_most_once import AREA_BYTES, AtMostOnceWriter
 
 SLOW_SHARE, SLOWNESS = 0.2, 20
 """So many of the workers take so many times as long as others for what may run twice."""
 BACKLOG = 2
 """Items a generator runs ahead: fewer than a consumer acknowledges at once."""
 LONG_S, LOOK_MAX_S = 2 * LEASED_TASK_US / 1e6, 0.25
-"""The first and the longest interval at which LongTasks checks on a leased worker's task."""
+"""The first and the longest interval at which LongTaskMonitor checks on a leased worker's task."""
 REPORTED_US = (20, 100, 100, 400, 400, 1000, 6000)
 """Reported durations are random, so the lease policy also works with wrong estimates."""
 
@@ -86,9 +93,9 @@ class SimWorker(SimRuntime):
         self.connection = self.sender = self  # The result batcher takes this for its runtime.
         self.rpc = SimpleNamespace(queue=SimpleNamespace(prefetches=[]))
         self.forwarded: list[bytes] = []
-        self.outbound = Outbound(cast(Runtime, self))
-        self.classes: dict[tuple[bytes, int], TaskClass] = {}
-        self.lives: Lives[Instance] = Lives()
+        self.outbound = ResultBatcher(cast(CoreWorker, self))
+        self.classes: dict[tuple[bytes, int], LoadedTaskClass] = {}
+        self.lives: Incarnations[Instance] = Incarnations()
         self.exiting = False
         self.current: tuple[bytes, int] | None = None
         self.step: Step | None = None
@@ -100,8 +107,8 @@ class SimWorker(SimRuntime):
         """Where it has to do with actors that have journals."""
         self.task_notes = mmap.mmap(-1, AREA_BYTES)
         """What it notes of tasks that must not run twice, for its node to find when it is dead."""
-        self.notes = TaskNotes(self.task_notes, 0)
-        self.before_flush = self.outbound.gather
+        self.notes = AtMostOnceWriter(self.task_notes, 0)
+        self.before_flush = self.outbound.move_to_outbox
         self.scripts = Scripts(self)
         luck = random.Random(identity)
         self.slowness = SLOWNESS if luck.random() < SLOW_SHARE else 1
@@ -184,7 +191,7 @@ class SimWorker(SimRuntime):
         kind = message[1]
         if kind == messages.CALL:
             if payloads:
-                self._ahead += self.references.accept(msgpack.unpackb(payloads[0]))
+                self._ahead += self.references.accept_transfer(msgpack.unpackb(payloads[0]))
             self.queue.items.extend(ActorCall(sender, row, message[4]) for row in message[3])
         elif kind == messages.RUN:
             self._on_run(sender, message, payloads)
@@ -202,7 +209,7 @@ class SimWorker(SimRuntime):
         task_class = self.classes.get(key)
         if task_class is None:
             assert spec is not None, f"{self.name} was not introduced to {key}"
-            task_class = self.classes[key] = TaskClass(spec, number)
+            task_class = self.classes[key] = LoadedTaskClass(spec, number)
         self.peers.connect(client, "")
         direct = sender != self.node
         work = TaskRange(
@@ -212,15 +219,15 @@ class SimWorker(SimRuntime):
             ahead = [*self.queue.ranges(), self.queue.running]
             self.world.seen["batch pipelined"] += any(each and each.direct for each in ahead)
             self.world.seen["leased batch of several tasks"] += count > 1
-        work.held = self.session.references.accept(held)
+        work.transferred = self.session.references.accept_transfer(held)
         self.queue.items.append(work)
 
     def on_lifeline(self, message: list[Any]) -> None:
         kind = message[1]
-        if kind == messages.RECLAIM:
+        if kind == messages.STEAL_REQUEST:
             self.read_all()
             self._release()
-            self.call(messages.RECLAIMED, self.queue.take_back(message[3]))
+            self.call(messages.STEAL_REPLY, self.queue.steal(message[3]))
         elif kind == messages.INTERRUPT:
             self.read_all()
             client, first, item, _recursive = message[3:7]
@@ -255,7 +262,7 @@ class SimWorker(SimRuntime):
             super().on_lifeline(message)
 
     def _release(self) -> None:
-        """TaskRunner.release(), and at times held_up()."""
+        """TaskExecutor.unclaim_rest(), and at times on_long_task()."""
         step = self.step
         if step is None:
             return
@@ -266,15 +273,15 @@ class SimWorker(SimRuntime):
             self.flush()
 
     def _give_back(self, work: TaskRange) -> None:
-        """LongTasks.look(), which the background thread calls at any time."""
+        """LongTaskMonitor.tick(), which the background thread calls at any time."""
         self.read_all()
         self._release()
-        low, high = self.queue.give_back(work)
+        low, high = self.queue.requeue_unstarted(work)
         if low < high:
-            self.session.outbox.message(work.client, messages.GIVEN_BACK, work.first, low, high)
-        for queued in self.queue.give_back_queued():
+            self.session.outbox.message(work.client, messages.TASKS_RETURNED, work.first, low, high)
+        for queued in self.queue.requeue_queued():
             fields = (queued.first, 0, queued.count)
-            self.session.outbox.message(queued.client, messages.GIVEN_BACK, *fields)
+            self.session.outbox.message(queued.client, messages.TASKS_RETURNED, *fields)
         self.flush()
 
     def _watch(self, work: TaskRange, after_s: float) -> None:
@@ -318,7 +325,7 @@ class SimWorker(SimRuntime):
                 self._give_back(work)
             self._linger()
         self.queue.running = None
-        self.references.garbage.extend(work.held)
+        self.references.garbage.extend(work.transferred)
 
     def _load_code(self, function: bytes) -> Program:
         """Host.load_code()."""
@@ -332,7 +339,7 @@ class SimWorker(SimRuntime):
         notes = self._notes_for(work, step.item)
         while step.item < step.high:
             if notes is not None:
-                notes.begun(step.item)
+                notes.record_start(step.item)
             if work.cancelled is not None and step.item in work.cancelled:
                 found = [user_error("TaskCancelledError")] * max(1, work.task_class.returns)
             elif failed:
@@ -341,18 +348,18 @@ class SimWorker(SimRuntime):
                 found = yield from self._item(work, step.item, calls[step.item])
             step.outcomes.extend(found)
             if notes is not None:
-                notes.ended(work.client, work.first, step.item, msgpack.packb(found))
+                notes.record_outcomes(work.client, work.first, step.item, msgpack.packb(found))
             step.item += 1
         self.step = None
         self._send(step)
 
-    def _notes_for(self, work: TaskRange, low: int) -> TaskNotes | None:
-        """TaskRunner._notes_for()."""
+    def _notes_for(self, work: TaskRange, low: int) -> AtMostOnceWriter | None:
+        """TaskExecutor._at_most_once_record()."""
         if not work.task_class.runs_once or work.direct:
             return None
         if self.notes.has_outcomes and not (self.outbound.unsent or self.session.outbox.messages):
             self.notes.clear()
-        self.notes.open(work.client, work.first, low)
+        self.notes.start_range(work.client, work.first, low)
         return self.notes
 
     def is_awaited(self) -> bool:
@@ -371,7 +378,7 @@ class SimWorker(SimRuntime):
         return (yield from super().wait_until(ready, timeout_s))
 
     def send_step(self) -> None:
-        """TaskRunner._before_wait()."""
+        """TaskExecutor._before_wait()."""
         step = self.step
         if step is not None:
             # What has ended is sent, and what has not begun can be taken back.
@@ -388,7 +395,7 @@ class SimWorker(SimRuntime):
         busy_us = rng.choice(REPORTED_US) * (high - low)
         if work.superseded is not None:
             self._send_heard(work, low, outcomes)
-        elif work.mode == MODE_MAP and not special and not work.again:
+        elif work.mode == MODE_MAP and not special and not work.reconstruct:
             values = pack([unpack(found) for found in outcomes])
             self.outbound.map_results(work, low, high - low, values, busy_us)
         elif work.direct and work.count == 1 == work.task_class.returns and rng.random() < 0.7:
@@ -397,11 +404,11 @@ class SimWorker(SimRuntime):
             self.outbound.results(work, low, high - low, outcomes, special, busy_us)
 
     def _send_heard(self, work: TaskRange, low: int, outcomes: list[bytes]) -> None:
-        """TaskRunner._send_heard()."""
+        """TaskExecutor._send_unless_superseded()."""
         assert work.task_class.returns == 1
         for item, found in enumerate(outcomes, start=low):
             if found[0] == outcome.ERROR and item in (work.superseded or ()):
-                self.outbound.ended_unheard(work, item, 100)
+                self.outbound.superseded(work, item, 100)
             else:
                 self.outbound.results(work, item, 1, [found], True, 100)
 
@@ -412,7 +419,7 @@ class SimWorker(SimRuntime):
         self.in_user_code = True
         self.world.tell(f"{self.name} begins {self.world.name(object_id(client, number))}")
         self.world.witness.task_begins(
-            self, work.task_class.name, client, number, was_lost=work.again > 0
+            self, work.task_class.name, client, number, was_lost=work.reconstruct > 0
         )
         self.scripts.slowness = self.slowness if work.task_class.speculates else 1
         try:
@@ -441,8 +448,8 @@ class SimWorker(SimRuntime):
     ) -> Program:
         client, outbound = work.client, self.outbound
         index = 0
-        if work.again:
-            while index < min(work.again - 1, script["items"]):
+        if work.reconstruct:
+            while index < min(work.reconstruct - 1, script["items"]):
                 value = yield from self.scripts.run({**script, "crash": 0}, arguments)
                 index += 1
                 yield from self._outcome(value, client, return_number(number, index))
@@ -460,13 +467,13 @@ class SimWorker(SimRuntime):
         return (yield from self._outcome({"v": index, "refs": []}, client, number))
 
     def _yield_item(self, client: bytes, number: int, index: int, found: bytes) -> Program:
-        """Outbound.yield_item(), whose wait is a yield here."""
+        """ResultBatcher.yield_item(), whose wait is a yield here."""
         self.session.outbox.message(client, messages.YIELDED, number, index, found)
         self.flush()
         outbound = self.outbound
-        if not outbound.has_room(client, number, index + 1, BACKLOG):
+        if not outbound.has_credit(client, number, index + 1, BACKLOG):
             yield from self.wait_until(
-                lambda: outbound.has_room(client, number, index + 1, BACKLOG)
+                lambda: outbound.has_credit(client, number, index + 1, BACKLOG)
             )
         return not outbound.is_abandoned(client, number)
 
@@ -482,15 +489,15 @@ class SimWorker(SimRuntime):
         for identity, found in nested.items():
             key = self.references.key_of(identity)
             if found is not None and self.references.is_shared(key):
-                self.references.came_along(key, found)
+                self.references.accept_piggybacked(key, found)
         arguments = []
         for _position, (identity, found) in sorted(entries.items()):
             arguments.append((yield from self._fetch(identity, found)))
         return script, arguments
 
     def _fetch(self, identity: bytes, found: bytes) -> Program:
-        """Values.fetch()."""
-        if found[0] not in (outcome.STORED, outcome.ELSEWHERE):
+        """ValueIO.fetch()."""
+        if found[0] not in (outcome.STORED, outcome.REMOTE):
             return self.value(identity, identity, found)
         references = self.references
         key = references.key_of(identity)
@@ -498,12 +505,12 @@ class SimWorker(SimRuntime):
         if known is not None:
             references.add(key)
         else:
-            ((_identity, place),) = yield from self.request(messages.HOLD, [identity], True)
+            ((_identity, place),) = yield from self.request(messages.ADD_REF, [identity], True)
             if place is None:
                 raise self.error(identity, self.own_node.objects.lost_outcome)
-            references.fetched(key, place)
+            references.ref_granted(key, place)
         try:
-            while self.results[key][0] == outcome.ELSEWHERE:
+            while self.results[key][0] == outcome.REMOTE:
                 yield from self.await_keys([key], purpose=Purpose.ARGUMENT)
             known = self.results[key]
             return self.value(identity, key, known)
@@ -511,7 +518,7 @@ class SimWorker(SimRuntime):
             references.garbage.append(key)
 
     def _outcome(self, value: dict[str, Any], client: bytes, number: int) -> Program:
-        """Values.make_outcome()."""
+        """ValueIO.make_outcome()."""
         refs: list[tuple[SimRef, int | str]] = value.get("refs", [])
         held = []
         for ref, _want in refs:
@@ -519,7 +526,7 @@ class SimWorker(SimRuntime):
             held.append(ref.id)
         identity = object_id(client, number)
         work = self.queue.running
-        holder = node_of(client) if work is not None and work.again else client
+        holder = node_of(client) if work is not None and work.reconstruct else client
         plain = {"v": value["v"], "refs": [[ref.id, want] for ref, want in refs]}
         if value.get("stored"):
             offset = yield from self.write(pack({**plain, "me": identity}))
@@ -529,11 +536,11 @@ class SimWorker(SimRuntime):
                 submitted = (work.task_class.number, msgpack.packb([call]))
                 self.call(messages.LEASED_TASK, identity, *submitted)
             if node_of(client) != self.node:
-                return outcome.ELSEWHERE_OUTCOME
+                return outcome.REMOTE_OUTCOME
             return outcome.stored(offset, STORED_BYTES)
         if held:
-            self.session.outbox.call(messages.HOLD_FOR, identity, held, holder)
-            return outcome.holding(held, pack(plain))
+            self.session.outbox.call(messages.ADD_NESTED_REFS, identity, held, holder)
+            return outcome.with_refs(held, pack(plain))
         return pack(plain)
 
     # -- actors -----------------------------------------------------------------------------------
@@ -545,7 +552,7 @@ class SimWorker(SimRuntime):
             self.world.witness.actor_begins(self, *life)
             self.the_place().start(start)
             return
-        if not self.lives.may_begin(start):
+        if not self.lives.may_start(start):
             return
         owner, endpoint = start.owner
         if endpoint:
@@ -561,7 +568,7 @@ class SimWorker(SimRuntime):
             instance.error = user_error(error.kind, error.lost)
         finally:
             self.in_user_code = False
-        early = self.lives.begin(instance)
+        early = self.lives.register(instance)
         if early is None:
             self.world.witness.actor_ended(self, start.actor)
             return
@@ -569,10 +576,10 @@ class SimWorker(SimRuntime):
         self.session.outbox.message(
             self.node, messages.ACTOR_STARTED, [[start.actor, start.incarnation, instance.error]]
         )
-        self.outbound.started()
+        self.outbound.actor_started()
 
     def _call(self, call: ActorCall) -> Program:
-        instance = self.lives.of(call)
+        instance = self.lives.lookup(call)
         if instance is None:
             return
         if self.place is not None:
@@ -582,14 +589,16 @@ class SimWorker(SimRuntime):
             self.place.actors.call(call)
             self.lives_on()
             return
-        answers = self.outbound.answers
+        answers = self.outbound.reply_cache
         if call.number <= instance.last.get(call.client, 0):
-            again = answers.again(call.client, call.number, call.returns, lost=_lost)
+            again = answers.replies_for_duplicate(
+                call.client, call.number, call.returns, lost=_lost
+            )
             for number, found in again:
                 self.outbound.reply(call.client, number, found, True)
             return
         if call.client not in instance.last:
-            answers.met(call.client)
+            answers.add_caller(call.client)
         instance.last[call.client] = call.number
         if call.client in answers.running:
             answers.running[call.client][call.number] = None
@@ -623,15 +632,15 @@ class SimWorker(SimRuntime):
             self.outbound.reply(call.client, return_number(call.number, index), found, True)
 
     def _end(self, end: ActorEnd) -> None:
-        """ActorRunner.end()."""
+        """ActorExecutor.end()."""
         if self.place is not None and end.actor in self.place.actors.instances:
             self.place.actors.end(end)
             self.world.witness.actor_ended(self, end.actor)
             return
-        instance = self.lives.meant_by(end)
+        instance = self.lives.resolve_end(end)
         if instance is None:
             return
-        self.lives.over(instance, b"")
+        self.lives.record_death(instance, b"")
         self.world.witness.actor_ended(self, end.actor)
         if not end.killed:
             self.call(messages.ACTOR_EXIT, end.actor, b"")

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 STORY_LINES = 6000
 DELIVERIES = b"deliveries"
 """The way of what a node brings to its processes from those of other nodes."""
-_NAMES = {row.kind: row.name for row in peer_messages.LINK_MESSAGES} | messages.NAMES
+_NAMES = {row.kind: row.name for row in peer_messages.PEER_MESSAGES} | messages.NAMES
 
 
 Line = tuple[float, str, bytes | None]

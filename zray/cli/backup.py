@@ -11,11 +11,11 @@ from zray import errors
 from zray.cli import nodes, restore
 from zray.cli.options import Dir, Json, Keys
 from zray.host.backup_file import BackupFile
-from zray.launch.admin_client import Observer
+from zray.launch.admin_client import AdminClient
 from zray.launch.discovery import NO_KEYS
 
-_TRIES = 3
-_ANSWER_S = 2.0
+_ATTEMPTS = 3
+_CONNECT_TIMEOUT_S = 2.0
 
 
 def backup(
@@ -27,8 +27,8 @@ def backup(
 ) -> None:
     """Write a consistent backup of the GCS tables to a file, while the cluster keeps running."""
     try:
-        with Observer(nodes.running(directory)) as client:
-            parts, nbytes = _written(client, file)
+        with AdminClient(nodes.running_directory(directory)) as client:
+            parts, nbytes = _write_backup(client, file)
     except OSError as error:
         raise errors.GcsUnavailableError(f"{file} can't be written: {error.strerror}") from error
     if as_json:
@@ -37,8 +37,8 @@ def backup(
         typer.echo(f"wrote a backup of the cluster's tables to {file}, {nbytes / 1e6:.1f} MB")
 
 
-def _written(client: Observer, file: str) -> tuple[int, int]:
-    for tries_left in reversed(range(_TRIES)):
+def _write_backup(client: AdminClient, file: str) -> tuple[int, int]:
+    for tries_left in reversed(range(_ATTEMPTS)):
         with BackupFile(file) as backup_file:
             try:
                 parts, cursor = 0, b""
@@ -67,9 +67,9 @@ def recover(
     All nodes, jobs and actors of the old cluster are marked as ended. The most recent writes may be
     missing.
     """
-    result = restore.do("look", directory)
-    refuse_majority(result["voters"], keys)
-    result = restore.do("recover", directory)
+    result = restore.run("look", directory)
+    refuse_if_quorum(result["voters"], keys)
+    result = restore.run("recover", directory)
     if as_json:
         typer.echo(json.dumps(result))
         return
@@ -86,7 +86,7 @@ def recover(
     )
 
 
-def refuse_majority(voters: list[str], keys: str | None) -> None:
+def refuse_if_quorum(voters: list[str], keys: str | None) -> None:
     """Raise GcsError if enough voters answer that the old cluster could still reach a quorum.
 
     Args:
@@ -95,11 +95,11 @@ def refuse_majority(voters: list[str], keys: str | None) -> None:
     """
     if len(voters) < 2:
         return
-    from zray.net.connectivity_check import troubles
+    from zray.net.connectivity_check import handshake_errors
     from zray.net.curve import ClusterKeys, Role
 
     cluster_keys = None if keys == NO_KEYS else ClusterKeys.load(keys)
-    failures = troubles(voters, cluster_keys, Role.NODE, _ANSWER_S)
+    failures = handshake_errors(voters, cluster_keys, Role.NODE, _CONNECT_TIMEOUT_S)
     reachable = [each.removeprefix("tcp://") for each in voters if each not in failures]
     # The voter to recover would count towards the quorum too.
     if len(reachable) + 1 > len(voters) // 2:

@@ -22,12 +22,12 @@ from zray.protocol.limits import NODE_START_TIMEOUT_S
 def node_directories() -> list[str]:
     """Return the discoverable directories of this user's nodes, including dead ones."""
     base = Path(node_directory.temporary_base())
-    paths = {str(path) for path in base.glob("zray-*") if _is_ours(path)}
-    paths.update(path for path in node_address.remembered_all() if _is_ours(Path(path)))
+    paths = {str(path) for path in base.glob("zray-*") if _is_own_node_directory(path)}
+    paths.update(path for path in node_address.registered() if _is_own_node_directory(Path(path)))
     return sorted(paths)
 
 
-def _is_ours(path: Path) -> bool:
+def _is_own_node_directory(path: Path) -> bool:
     try:
         status = path.lstat()
     except OSError:
@@ -43,7 +43,7 @@ def _is_ours(path: Path) -> bool:
 
 def is_leftover(path: str) -> bool:
     """Return whether ``path`` is the abandoned directory of a temporary node."""
-    if node_directory.holder_pid(path) is not None:
+    if node_directory.running_pid(path) is not None:
         return False
     report = _report(path)
     if report is not None:
@@ -73,13 +73,13 @@ def remove_leftovers() -> Iterator[str]:
             shutil.rmtree(path, ignore_errors=True)
             if not os.path.exists(path):
                 yield path
-        elif node_directory.holder_pid(path) is None:
-            for name in node_directory.dead_files(path):
+        elif node_directory.running_pid(path) is None:
+            for name in node_directory.stale_files(path):
                 os.unlink(name)
                 yield name
-    known = node_address.remembered_all()
+    known = node_address.registered()
     for path in known:
-        if node_directory.holder_pid(path) is None:
-            node_address.forget(path)
-    if known and not node_address.remembered_all():
-        yield node_address.context_path()
+        if node_directory.running_pid(path) is None:
+            node_address.unregister(path)
+    if known and not node_address.registered():
+        yield node_address.registry_path()

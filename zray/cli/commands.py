@@ -13,7 +13,7 @@ import typer
 
 from zray import errors
 from zray.cli import nodes
-from zray.cli.exit_codes import guarded
+from zray.cli.exit_codes import run_guarded
 from zray.cli.gcs import app as gcs_app
 from zray.cli.help_format import Command, Group, RootGroup
 from zray.cli.keys import app as keys_app
@@ -42,7 +42,7 @@ from zray.cli.options import (
     SpillDirectory,
     Voter,
 )
-from zray.protocol.state_schema import CLASSES
+from zray.protocol.state_schema import STATE_TABLES
 
 EXIT_CODES = {
     0: "success",
@@ -187,7 +187,9 @@ def status(
     """
     from zray.cli import status
 
-    raise typer.Exit(status.status(nodes.running(directory), as_json=as_json, check=check))
+    raise typer.Exit(
+        status.status(nodes.running_directory(directory), as_json=as_json, check=check)
+    )
 
 
 @app.command(
@@ -204,7 +206,7 @@ def list_rows(
     of: Annotated[
         str,
         typer.Argument(
-            metavar="CLASS", help=f"What to list: {', '.join(CLASSES)}.", show_default=False
+            metavar="CLASS", help=f"What to list: {', '.join(STATE_TABLES)}.", show_default=False
         ),
     ],
     where: Annotated[
@@ -225,8 +227,8 @@ def list_rows(
     """List the cluster's functions, errors, tasks, actors, objects and more."""
     from zray.cli import listing
 
-    request = listing.Asked(of, where or [], limit, detail=detail, largest=largest)
-    raise typer.Exit(listing.show(nodes.running(directory), request, as_json=as_json))
+    request = listing.ListRequest(of, where or [], limit, detail=detail, largest=largest)
+    raise typer.Exit(listing.show(nodes.running_directory(directory), request, as_json=as_json))
 
 
 @app.command(
@@ -278,7 +280,7 @@ def dashboard(
         "key": key,
         "open_browser": opens,
     }
-    raise typer.Exit(dashboard.page(nodes.running(directory), options))
+    raise typer.Exit(dashboard.serve_dashboard(nodes.running_directory(directory), options))
 
 
 @app.command(
@@ -317,7 +319,7 @@ def replay(
     """Replay the journal of an actor with recovery="replay", call by call, in this process."""
     from zray.cli import replay
 
-    request = replay.Asked(to, debug, export, diff)
+    request = replay.ReplayRequest(to, debug, export, diff)
     raise typer.Exit(replay.replay(actor, directory, request))
 
 
@@ -349,7 +351,7 @@ def why(
     """
     from zray.cli import status
 
-    raise typer.Exit(status.why(nodes.running(directory), identity, as_json=as_json))
+    raise typer.Exit(status.why(nodes.running_directory(directory), identity, as_json=as_json))
 
 
 @app.command(
@@ -381,8 +383,8 @@ def lineage(
     """
     from zray.cli import lineage
 
-    node_directory = nodes.running(directory)
-    raise typer.Exit(lineage.lineage(node_directory, ref, picture=svg, as_json=as_json))
+    node_directory = nodes.running_directory(directory)
+    raise typer.Exit(lineage.lineage(node_directory, ref, svg_path=svg, as_json=as_json))
 
 
 @app.command(
@@ -417,7 +419,7 @@ def drain(
     """
     from zray.cli import drain
 
-    node_directory = nodes.running(directory)
+    node_directory = nodes.running_directory(directory)
     raise typer.Exit(
         drain.drain(node_directory, node, timeout_s=timeout, force=force, as_json=as_json)
     )
@@ -565,9 +567,9 @@ def logs(
 
     name = "node.log" if node else "workers.log"
     if on is not None:
-        node_directory = nodes.running(directory)
+        node_directory = nodes.running_directory(directory)
         raise typer.Exit(logs.show_remote(node_directory, on, name, lines, follow=follow))
-    raise typer.Exit(logs.show(nodes.chosen(directory), name, lines, follow=follow))
+    raise typer.Exit(logs.show(nodes.selected_directory(directory), name, lines, follow=follow))
 
 
 @app.command(
@@ -608,7 +610,7 @@ def debug(
     """
     from zray.cli import debug
 
-    raise typer.Exit(debug.debug(nodes.running(directory), pid))
+    raise typer.Exit(debug.debug(nodes.running_directory(directory), pid))
 
 
 @app.command(
@@ -653,7 +655,9 @@ def doctor(
         "bulk_advertise": bulk_advertise,
         "keys": keys,
     }
-    node_directory = nodes.running(directory) if directory else nodes.living()
+    node_directory = (
+        nodes.running_directory(directory) if directory else nodes.running_directory_or_none()
+    )
     raise typer.Exit(doctor.doctor(settings, node_directory, clean=clean, as_json=as_json))
 
 
@@ -758,4 +762,4 @@ def main(arguments: list[str] | None = None) -> None:
     argv = sys.argv[1:] if arguments is None else arguments
     as_json = "--json" in argv
     # In standalone mode, typer prints usage errors itself, as text.
-    sys.exit(guarded(lambda: app(argv, standalone_mode=not as_json), as_json=as_json))
+    sys.exit(run_guarded(lambda: app(argv, standalone_mode=not as_json), as_json=as_json))

@@ -7,7 +7,7 @@ from typing import Any
 from zray import errors
 
 
-def page(directory: str, options: dict[str, Any]) -> int:
+def serve_dashboard(directory: str, options: dict[str, Any]) -> int:
     """Serve the dashboard of the node in ``directory``, and return the exit code."""
     try:
         from zray.dashboard.server import serve

@@ -10,7 +10,7 @@ import select
 import socket
 
 from zray import errors
-from zray.host.node_directory import BREAKPOINT
+from zray.host.node_directory import BREAKPOINT_SUFFIX
 
 _BLOCK_BYTES = 4096
 
@@ -18,9 +18,9 @@ _BLOCK_BYTES = 4096
 def debug(directory: str, worker: int | None) -> int:
     """Attach to the worker with this pid, or to the only waiting one. Return the exit code."""
     waiting = sorted(
-        int(entry.name.removesuffix(BREAKPOINT))
+        int(entry.name.removesuffix(BREAKPOINT_SUFFIX))
         for entry in os.scandir(directory)
-        if entry.name.endswith(BREAKPOINT)
+        if entry.name.endswith(BREAKPOINT_SUFFIX)
     )
     if worker is None and len(waiting) == 1:
         (worker,) = waiting
@@ -33,11 +33,11 @@ def debug(directory: str, worker: int | None) -> int:
         )
         raise errors.OptionError(message, option="pid")
     with socket.socket(socket.AF_UNIX) as connection:
-        connection.connect(os.path.join(directory, f"{worker}{BREAKPOINT}"))
-        return _talk(connection)
+        connection.connect(os.path.join(directory, f"{worker}{BREAKPOINT_SUFFIX}"))
+        return _relay(connection)
 
 
-def _talk(connection: socket.socket) -> int:
+def _relay(connection: socket.socket) -> int:
     """Relay stdin and the debugger's output until the program continues."""
     read_from = [connection.fileno(), 0]
     try:

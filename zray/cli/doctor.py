@@ -25,7 +25,7 @@ from zray._syscalls import MFD_CLOEXEC, memfd_create
 from zray.cli.cleanup import is_leftover, node_directories, remove_leftovers
 from zray.cli.doctor_checks import FAILURE, OK, WARNING, Finding
 from zray.cli.doctor_network import network_findings
-from zray.cli.status import size
+from zray.cli.status import format_size
 from zray.host import node_directory, resources
 from zray.launch import config, node_address
 from zray.protocol.limits import IPC_PATH_BYTES_MAX
@@ -120,7 +120,7 @@ def _packages() -> Iterator[Finding]:
         except metadata.PackageNotFoundError:
             yield Finding(name, FAILURE, "not installed", f"pip install '{name}>={required}'")
             continue
-        if _parts(version)[: len(minimum)] < minimum:
+        if _version_parts(version)[: len(minimum)] < minimum:
             yield Finding(name, FAILURE, version, f"pip install '{name}>={required}'")
         else:
             yield Finding(name, OK, version)
@@ -149,7 +149,7 @@ def _bytecode() -> Iterator[Finding]:
         yield Finding("bytecode", OK, "will be written when zray is imported")
 
 
-def _parts(version: str) -> tuple[int, ...]:
+def _version_parts(version: str) -> tuple[int, ...]:
     parts = []
     for part in version.split("."):
         digits = part[: len(part) - len(part.lstrip("0123456789"))]
@@ -232,7 +232,7 @@ def _processes() -> Iterator[Finding]:
 
 def _memory() -> Iterator[Finding]:
     nbytes = resources.detect_memory_bytes()
-    detail = f"{size(nbytes)} for this cgroup, {resources.detect_cpus()} CPUs"
+    detail = f"{format_size(nbytes)} for this cgroup, {resources.detect_cpus()} CPUs"
     if nbytes < _MEMORY_BYTES_MIN:
         yield Finding(
             "memory",
@@ -265,7 +265,7 @@ def _clock() -> Iterator[Finding]:
 # -- node directories ----------------------------------------------------------------------------
 
 
-def _folder() -> Iterator[Finding]:
+def _temporary_directory() -> Iterator[Finding]:
     base = node_directory.temporary_base()
     longest = len(os.fsencode(os.path.abspath(base))) + _PATH_OF_NODE_BYTES
     if longest > IPC_PATH_BYTES_MAX:
@@ -289,7 +289,7 @@ def _folder() -> Iterator[Finding]:
                 return
             with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as server:
                 server.bind(os.path.join(directory, "socket"))
-            os.close(node_directory.hold(directory))
+            os.close(node_directory.lock(directory))
     except OSError as error:
         yield Finding(
             "temporary folder",
@@ -303,12 +303,12 @@ def _folder() -> Iterator[Finding]:
         yield Finding(
             "temporary folder",
             WARNING,
-            f"{base}, {size(free)} free",
+            f"{base}, {format_size(free)} free",
             "free some disk space, or set ZRAY_TMPDIR or spill_directory: objects that do"
             " not fit into memory are spilled there",
         )
     else:
-        yield Finding("temporary folder", OK, f"{base}, {size(free)} free")
+        yield Finding("temporary folder", OK, f"{base}, {format_size(free)} free")
 
 
 def _settings() -> Iterator[Finding]:
@@ -325,12 +325,12 @@ def _settings() -> Iterator[Finding]:
 
 def _nodes() -> Iterator[Finding]:
     for path in node_directories():
-        pid = node_directory.holder_pid(path)
+        pid = node_directory.running_pid(path)
         if pid is not None:
             yield Finding("node", OK, f"runs in {path}, pid {pid}")
         elif is_leftover(path):
             yield Finding("node", WARNING, f"dead, left {path}", "zray-node doctor --clean")
-        elif node_directory.dead_files(path):
+        elif node_directory.stale_files(path):
             yield Finding(
                 "node",
                 WARNING,
@@ -338,8 +338,8 @@ def _nodes() -> Iterator[Finding]:
                 "zray-node start resumes from them; zray-node doctor --clean removes only"
                 " its sockets",
             )
-    last = node_address.remembered()
-    if last is not None and node_directory.holder_pid(last) is None:
+    last = node_address.last_started()
+    if last is not None and node_directory.running_pid(last) is None:
         yield Finding(
             "address auto",
             WARNING,
@@ -357,7 +357,7 @@ _CHECKS: tuple[Callable[[], Iterator[Finding]], ...] = (
     _processes,
     _memory,
     _clock,
-    _folder,
+    _temporary_directory,
     _settings,
     _nodes,
 )

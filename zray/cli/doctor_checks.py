@@ -47,10 +47,10 @@ class PortFacts:
     setting: str
     host: str
     number: int
-    trouble: str = ""
+    bind_error: str = ""
     holder: str = ""
     advertised: str = ""
-    unreached: str = ""
+    echo_error: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,8 +64,8 @@ class JoinFacts:
     """
 
     address: str
-    is_here: bool
-    trouble: str | None
+    is_local: bool
+    error: str | None
 
 
 def judge_ports(ports: Sequence[PortFacts]) -> Iterator[Finding]:
@@ -73,23 +73,23 @@ def judge_ports(ports: Sequence[PortFacts]) -> Iterator[Finding]:
     for port in ports:
         label = f"{port.host}, {'any that is free' if not port.number else port.number}"
         option = f"--{port.setting.replace('_', '-')}"
-        if port.trouble:
+        if port.bind_error:
             yield Finding(
                 port.setting,
                 FAILURE,
-                f"{label}: {port.trouble}",
+                f"{label}: {port.bind_error}",
                 f"choose another one with {option}, or stop the program that has it (see ss"
                 " -ltnp); --host must be an address of this machine, and --advertise is"
                 " the address that others dial",
             )
         elif port.holder:
             yield Finding(port.setting, OK, f"{label}: the node in {port.holder} has it")
-        elif port.unreached:
+        elif port.echo_error:
             yield Finding(
                 port.setting,
                 WARNING,
                 f"{label}: a connection from here to {port.advertised} does not arrive:"
-                f" {port.unreached}",
+                f" {port.echo_error}",
                 "other nodes dial that address: forward it here (NAT, firewall), or name"
                 " another one with --advertise and --bulk-advertise; some routers forward"
                 " only connections from outside",
@@ -109,7 +109,7 @@ def judge_ports(ports: Sequence[PortFacts]) -> Iterator[Finding]:
 
 def judge_host(host: str, joins: Sequence[JoinFacts]) -> Iterator[Finding]:
     """Report a node that binds loopback but is to join a node on another host."""
-    remote = [each.address for each in joins if not each.is_here]
+    remote = [each.address for each in joins if not each.is_local]
     if remote:
         yield Finding(
             "host",
@@ -122,7 +122,7 @@ def judge_host(host: str, joins: Sequence[JoinFacts]) -> Iterator[Finding]:
 def judge_joins(joins: Sequence[JoinFacts]) -> Iterator[Finding]:
     """Report whether the nodes to join answer and accept this node's key."""
     for join in joins:
-        if join.trouble is None:
+        if join.error is None:
             yield Finding(
                 "join",
                 WARNING,
@@ -130,11 +130,11 @@ def judge_joins(joins: Sequence[JoinFacts]) -> Iterator[Finding]:
                 "create keys on the head (`zray-node keys issue`), and name their"
                 " directory with --keys",
             )
-        elif join.trouble:
+        elif join.error:
             yield Finding(
                 "join",
                 FAILURE,
-                f"cannot join the node at {join.address}: {join.trouble}",
+                f"cannot join the node at {join.address}: {join.error}",
                 "compare the address with the output of `zray-node start --head`; check on"
                 " that machine that the node runs (`zray-node status`) and which keys are"
                 " valid (`zray-node keys list`); open both of its ports in the firewall",
@@ -163,7 +163,7 @@ class OwnKey:
     state: str
     age_s: float = 0.0
     waiting: int = 0
-    elsewhere: int = 0
+    missing_secrets: int = 0
     older: int = 0
 
 
@@ -180,21 +180,21 @@ class KeyFacts:
     """
 
     directory: str
-    trouble: str = ""
+    error: str = ""
     is_missing: bool = False
-    makes_them: bool = False
+    will_create: bool = False
     own: tuple[OwnKey, ...] = ()
     is_authority: bool = False
 
 
 def judge_keys(keys: KeyFacts) -> Iterator[Finding]:
     """Report whether the keys are usable, and the next step of any rotation in progress."""
-    if not keys.directory and not keys.trouble:
+    if not keys.directory and not keys.error:
         yield Finding("keys", OK, "none: this machine only, and open to all of its users")
-    elif keys.is_missing and keys.makes_them:
+    elif keys.is_missing and keys.will_create:
         yield Finding("keys", OK, f"none in {keys.directory}: the head creates them when it starts")
-    elif keys.trouble:
-        yield Finding("keys", FAILURE, keys.trouble)
+    elif keys.error:
+        yield Finding("keys", FAILURE, keys.error)
     else:
         for own in keys.own:
             yield _judge_own(keys, own)
@@ -207,7 +207,7 @@ def _judge_own(keys: KeyFacts, own: OwnKey) -> Finding:
     if own.state not in ("valid", "retired"):
         state = "was revoked" if own.state else "is not in the list of keys"
         return Finding(check, FAILURE, f"the {name} {state}", f"create another one {issue}")
-    if own.elsewhere:
+    if own.missing_secrets:
         return Finding(
             check,
             FAILURE if own.state == "retired" else WARNING,
@@ -257,14 +257,14 @@ class NodeFacts:
     machine: str
     state: str = "ALIVE"
     message: str = ""
-    is_asked: bool = False
+    is_local: bool = False
     clock_ahead_s: float = 0.0
     versions: Mapping[str, str] = field(default_factory=dict)
-    unreached: Mapping[str, str] | None = None
+    unreachable: Mapping[str, str] | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class _Agreement:
+class _VersionRule:
     """The rule for comparing a package's versions across nodes.
 
     Args:
@@ -275,19 +275,19 @@ class _Agreement:
 
     parts: int
     level: str
-    why: str
+    advice: str
 
 
-_AGREEMENTS = {
-    "zray": _Agreement(0, WARNING, "run the same release on all nodes"),
-    "python": _Agreement(
+_VERSION_RULES = {
+    "zray": _VersionRule(0, WARNING, "run the same release on all nodes"),
+    "python": _VersionRule(
         2, FAILURE, "functions and classes of one minor version do not load in another"
     ),
-    "cloudpickle": _Agreement(1, WARNING, "functions of one may not load in the other"),
-    "numpy": _Agreement(1, WARNING, "arrays pickled by numpy 2 do not load in numpy 1"),
-    "msgpack": _Agreement(1, WARNING, "messages of one may not be read by the other"),
-    "pyzmq": _Agreement(1, WARNING, "install the same major version everywhere"),
-    "libzmq": _Agreement(2, WARNING, "install the same pyzmq everywhere"),
+    "cloudpickle": _VersionRule(1, WARNING, "functions of one may not load in the other"),
+    "numpy": _VersionRule(1, WARNING, "arrays pickled by numpy 2 do not load in numpy 1"),
+    "msgpack": _VersionRule(1, WARNING, "messages of one may not be read by the other"),
+    "pyzmq": _VersionRule(1, WARNING, "install the same major version everywhere"),
+    "libzmq": _VersionRule(2, WARNING, "install the same pyzmq everywhere"),
 }
 
 
@@ -311,13 +311,13 @@ def judge_nodes(nodes: Sequence[NodeFacts]) -> Iterator[Finding]:
 
 
 def _judge_reach(nodes: Sequence[NodeFacts]) -> Iterator[Finding]:
-    tried = [each for each in nodes if each.unreached is not None]
-    unreached = [(each, *pair) for each in tried for pair in (each.unreached or {}).items()]
+    tried = [each for each in nodes if each.unreachable is not None]
+    unreached = [(each, *pair) for each in tried for pair in (each.unreachable or {}).items()]
     for each, address, reason in unreached[:_NAMES_MAX]:
-        description = "this node's own address" if each.is_asked else f"an address of {_name(each)}"
+        description = "this node's own address" if each.is_local else f"an address of {_name(each)}"
         yield Finding(
             "addresses",
-            WARNING if each.is_asked else FAILURE,
+            WARNING if each.is_local else FAILURE,
             f"{description}, {address}, is not reached from here: {reason}",
             "open both ports of every node in the firewall; behind NAT, give the addresses"
             " that others dial with --advertise and --bulk-advertise",
@@ -343,7 +343,7 @@ def _judge_clocks(nodes: Sequence[NodeFacts]) -> Iterator[Finding]:
         )
     if len(skewed) > _NAMES_MAX:
         yield Finding("clocks", WARNING, f"{len(skewed) - _NAMES_MAX} more clocks are off")
-    others = [abs(each.clock_ahead_s) for each in nodes if not each.is_asked]
+    others = [abs(each.clock_ahead_s) for each in nodes if not each.is_local]
     if others and not skewed:
         yield Finding("clocks", OK, f"of all nodes within {max(others) * 1e3:.0f} ms of this one's")
 
@@ -360,23 +360,23 @@ def _judge_versions(nodes: Sequence[NodeFacts]) -> Iterator[Finding]:
             " release it runs",
             "run the same release on all nodes",
         )
-    for name, agreement in _AGREEMENTS.items():
+    for name, agreement in _VERSION_RULES.items():
         groups: dict[str, list[NodeFacts]] = {}
         for each in nodes:
             if version := each.versions.get(name, ""):
-                groups.setdefault(_part(version, agreement.parts), []).append(each)
+                groups.setdefault(_version_prefix(version, agreement.parts), []).append(each)
         if len(groups) < 2:
             continue
         agreed = False
         summary = "; ".join(f"{version} on {_names(group)}" for version, group in groups.items())
-        yield Finding("versions", agreement.level, f"{name} {summary}", agreement.why)
+        yield Finding("versions", agreement.level, f"{name} {summary}", agreement.advice)
     if agreed and nodes:
-        own = next((each for each in nodes if each.is_asked), nodes[0]).versions
+        own = next((each for each in nodes if each.is_local), nodes[0]).versions
         listing = ", ".join(f"{name} {own[name]}" for name in ("zray", "python", "libzmq"))
         yield Finding("versions", OK, f"{len(nodes)} nodes agree: {listing}")
 
 
-def _part(version: str, parts: int) -> str:
+def _version_prefix(version: str, parts: int) -> str:
     return ".".join(version.split(".")[:parts]) if parts else version
 
 

@@ -30,13 +30,13 @@ from zray.cli.doctor_checks import (
 )
 from zray.host import node_directory
 from zray.launch import config
-from zray.launch.admin_client import Observer
+from zray.launch.admin_client import AdminClient
 from zray.launch.discovery import NO_KEYS
 
 if TYPE_CHECKING:
     from zray.net.curve import ClusterKeys, Role
 
-_ANSWER_S = 2.0
+_CONNECT_TIMEOUT_S = 2.0
 """The connect timeout after which an address counts as unreachable."""
 _DIALLED_MAX = 256
 """The number of nodes that are dialled. For the others, the state of their links is trusted."""
@@ -57,25 +57,25 @@ def network_findings(arguments: Mapping[str, Any], directory: str | None) -> Ite
         return  # The settings check reports this.
     running = None if status is None else status["cluster"]
     if settings is not None:
-        yield from _own_side(settings)
+        yield from _check_planned_node(settings)
     elif running is None:
         yield Finding("port", OK, "none: a standalone node opens no TCP port")
-    for keys in _key_folders(settings, running):
+    for keys in _key_directories(settings, running):
         yield from judge_keys(keys)
     if directory is not None and status is not None and running is not None:
-        yield from _running(directory, status["node"], running)
+        yield from _check_running_cluster(directory, status["node"], running)
 
 
 def _status(directory: str) -> dict[str, Any]:
-    with Observer(directory) as client:
-        status: dict[str, Any] = client.ask("status")
+    with AdminClient(directory) as client:
+        status: dict[str, Any] = client.query("status")
     return status
 
 
 # -- the node that these settings would start ----------------------------------------------------
 
 
-def _own_side(settings: Mapping[str, Any]) -> Iterator[Finding]:
+def _check_planned_node(settings: Mapping[str, Any]) -> Iterator[Finding]:
     from zray.net.addresses import address_towards, check_binding, is_loopback
 
     joins = list(settings.get("join", ()))
@@ -123,7 +123,7 @@ def _join_facts(
 ) -> list[JoinFacts]:
     from zray.net.addresses import is_loopback
 
-    failures = None if keys is None and not without_keys else _troubles(joins, keys)
+    failures = None if keys is None and not without_keys else _handshake_errors(joins, keys)
     facts = []
     for each in joins:
         address = each.removeprefix("tcp://")
@@ -132,40 +132,40 @@ def _join_facts(
     return facts
 
 
-def _troubles(addresses: Sequence[str], keys: ClusterKeys | None) -> dict[str, str]:
+def _handshake_errors(addresses: Sequence[str], keys: ClusterKeys | None) -> dict[str, str]:
     """Return the handshake errors by address, using the most privileged key."""
-    from zray.net.connectivity_check import troubles
+    from zray.net.connectivity_check import handshake_errors
     from zray.net.curve import Role
 
     role = Role.NODE if keys is None or Role.NODE in keys.roles else keys.roles[0]
     try:
-        return troubles(addresses, keys, role, _ANSWER_S)
+        return handshake_errors(addresses, keys, role, _CONNECT_TIMEOUT_S)
     except errors.SecurityError as error:
         return dict.fromkeys(addresses, str(error))
 
 
 def _port_facts(name: str, host: str, settings: Mapping[str, Any]) -> PortFacts:
     from zray.net.addresses import advertised
-    from zray.net.connectivity_check import binding_trouble, echo_trouble
+    from zray.net.connectivity_check import bind_error, echo_error
 
     number = int(settings.get(name) or 0)
-    holder = _holders().get(number, "") if number else ""
-    failure = "" if holder else binding_trouble(host, number)
+    holder = _nodes_by_port().get(number, "") if number else ""
+    failure = "" if holder else bind_error(host, number)
     advertise = settings.get("advertise")
     if name == "bulk_port":
         # The port in --advertise applies only to the peer port.
-        advertise = settings.get("bulk_advertise") or _host_alone(advertise)
+        advertise = settings.get("bulk_advertise") or _strip_port(advertise)
     external = advertised(host, number, advertise)
     if external == advertised(host, number, None) and host not in ("0.0.0.0", "::", "*"):
         return PortFacts(name, host, number, failure, holder)
     unreachable = ""
     if not failure and not holder:
-        unreachable = echo_trouble(host, number, external, _ANSWER_S)
+        unreachable = echo_error(host, number, external, _CONNECT_TIMEOUT_S)
     address = external.removeprefix("tcp://").removesuffix(":0")
     return PortFacts(name, host, number, failure, holder, address, unreachable)
 
 
-def _host_alone(advertise: str | None) -> str | None:
+def _strip_port(advertise: str | None) -> str | None:
     from zray.net.addresses import advertised
 
     if not advertise:
@@ -173,13 +173,13 @@ def _host_alone(advertise: str | None) -> str | None:
     return advertised("", 0, advertise).removeprefix("tcp://").rpartition(":")[0]
 
 
-def _holders() -> dict[int, str]:
+def _nodes_by_port() -> dict[int, str]:
     """Return the directories of this user's nodes, by the TCP ports that they listen on."""
     import psutil
 
     by_port = {}
     for path in node_directories():
-        pid = node_directory.holder_pid(path)
+        pid = node_directory.running_pid(path)
         if pid is None:
             continue
         try:
@@ -195,7 +195,7 @@ def _holders() -> dict[int, str]:
 # -- keys ------------------------------------------------------------------------------------------
 
 
-def _key_folders(
+def _key_directories(
     settings: Mapping[str, Any] | None, running: Mapping[str, Any] | None
 ) -> Iterator[KeyFacts]:
     """Yield the facts for the configured keys and the running node's, or else the default ones."""
@@ -208,16 +208,16 @@ def _key_folders(
         key_directory = "" if chosen == NO_KEYS else os.path.abspath(chosen)
         seen.add(key_directory)
         if key_directory:
-            yield _key_facts(key_directory, makes_them=not settings.get("join"))
+            yield _key_facts(key_directory, will_create=not settings.get("join"))
     if running is not None:
         key_directory = os.path.abspath(running["keys"]) if running["keys"] else ""
         if key_directory not in seen:
-            yield _key_facts(key_directory, makes_them=False)
+            yield _key_facts(key_directory, will_create=False)
     elif settings is None and key_files.has_keys(default_directory()):
-        yield _key_facts(os.path.abspath(default_directory()), makes_them=False)
+        yield _key_facts(os.path.abspath(default_directory()), will_create=False)
 
 
-def _key_facts(key_directory: str, *, makes_them: bool) -> KeyFacts:
+def _key_facts(key_directory: str, *, will_create: bool) -> KeyFacts:
     from zray.net import key_files
     from zray.net.curve import ClusterKeys
 
@@ -227,13 +227,13 @@ def _key_facts(key_directory: str, *, makes_them: bool) -> KeyFacts:
     try:
         keys = ClusterKeys.load(key_directory)
     except errors.SecurityError as error:
-        return KeyFacts(key_directory, str(error), is_missing, makes_them)
+        return KeyFacts(key_directory, str(error), is_missing, will_create)
     own = tuple(_own_key(keys, role) for role in keys.roles)
     return KeyFacts(key_directory, own=own, is_authority=keys.is_authority)
 
 
 def _own_key(keys: ClusterKeys, role: Role) -> OwnKey:
-    acl, pairs, member = keys.roster, keys.pairs(role), keys.member(role)
+    acl, pairs, member = keys.acl, keys.pairs(role), keys.member(role)
     valid = acl.valid_keys(member)  # The newest key comes first.
     # Retiring the keys removes their secrets on the head, so there may be no pair left.
     in_use = pairs[0].public if pairs else b""
@@ -248,7 +248,7 @@ def _own_key(keys: ClusterKeys, role: Role) -> OwnKey:
         waiting=sum(
             pair.public in valid for pair in pairs[1:] if valid.index(pair.public) < position
         ),
-        elsewhere=sum(key not in secrets for key in valid[:position]),
+        missing_secrets=sum(key not in secrets for key in valid[:position]),
         older=len(valid[position + 1 :]),
     )
 
@@ -256,7 +256,9 @@ def _own_key(keys: ClusterKeys, role: Role) -> OwnKey:
 # -- the running cluster -------------------------------------------------------------------------
 
 
-def _running(directory: str, local_node: str, cluster: Mapping[str, Any]) -> Iterator[Finding]:
+def _check_running_cluster(
+    directory: str, local_node: str, cluster: Mapping[str, Any]
+) -> Iterator[Finding]:
     if cluster["security"]["unreadable_keys"]:
         yield Finding(
             "keys",
@@ -272,8 +274,8 @@ def _running(directory: str, local_node: str, cluster: Mapping[str, Any]) -> Ite
             f"the node in {directory} is rejected by {address.removeprefix('tcp://')}: {reason}",
             "run the same release on both, or create keys on the head (`zray-node keys issue`)",
         )
-    with Observer(directory) as client:
-        status = client.ask("cluster_status")
+    with AdminClient(directory) as client:
+        status = client.query("cluster_status")
     rows = [row for row in status["nodes"] if row["state"] != "DEAD"]
     addresses = {
         row[column]: row["node_id"]
@@ -285,7 +287,7 @@ def _running(directory: str, local_node: str, cluster: Mapping[str, Any]) -> Ite
     # Dialling needs a usable key. The key check has already reported its absence.
     tried = keys is not None or not cluster["keys"]
     unreachable: dict[str, dict[str, str]] = {node: {} for node in addresses.values() if tried}
-    for address, failure in _troubles(list(addresses), keys).items() if tried else ():
+    for address, failure in _handshake_errors(list(addresses), keys).items() if tried else ():
         unreachable[addresses[address]][address.removeprefix("tcp://")] = failure
     yield from judge_nodes([_node_facts(row, local_node, unreachable) for row in rows])
 

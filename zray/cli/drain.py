@@ -7,7 +7,7 @@ import time
 from typing import Any
 
 from zray import errors
-from zray.launch.admin_client import Observer
+from zray.launch.admin_client import AdminClient
 
 _POLL_S = 0.1
 _GRACE_S = 5.0
@@ -24,8 +24,8 @@ def drain(directory: str, target: str, *, timeout_s: float, force: bool, as_json
 
     Raises OptionError unless exactly one node matches.
     """
-    with Observer(directory) as client:
-        node = _find(client.ask("nodes"), target, directory)
+    with AdminClient(directory) as client:
+        node = _find(client.query("nodes"), target, directory)
         client.drain(bytes.fromhex(node), timeout_s, force=force)
         blockers = _follow(client, node, timeout_s, quiet=as_json)
     if as_json:
@@ -52,14 +52,14 @@ def _find(nodes: list[dict[str, Any]], target: str, directory: str) -> str:
     return str(matches[0])
 
 
-def _follow(client: Observer, node: str, timeout_s: float, *, quiet: bool) -> list[str] | None:
+def _follow(client: AdminClient, node: str, timeout_s: float, *, quiet: bool) -> list[str] | None:
     """Wait for a drain. Return None if the node has left, or else what blocked it."""
     blockers: list[str] = []
     begun = False
     deadline = time.monotonic() + timeout_s + _GRACE_S
     while time.monotonic() < deadline:
         try:
-            rows = {row["NodeID"]: row for row in client.ask("nodes")}
+            rows = {row["NodeID"]: row for row in client.query("nodes")}
         except errors.NodeDiedError:
             return None  # The local node was the one to leave.
         if node not in rows:

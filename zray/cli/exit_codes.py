@@ -16,19 +16,19 @@ _UsageError: Any = typer.BadParameter.__base__
 """click's UsageError. Some releases of typer bundle their own copy of click."""
 
 
-def guarded(command: Callable[[], Any], *, as_json: bool) -> int:
+def run_guarded(command: Callable[[], Any], *, as_json: bool) -> int:
     """Run a command and return its exit code. Only zray's own errors lose their traceback."""
     try:
         status = command()
         return status if isinstance(status, int) else 0
     except _UsageError as error:
-        _say_as_json(error.format_message(), "UsageError")
+        _print_json_error(error.format_message(), "UsageError")
         return 2
     except typer.Abort:
         return 130
     except errors.ZrayError as error:
         if as_json:
-            _say_as_json(str(error), type(error).__name__)
+            _print_json_error(str(error), type(error).__name__)
         else:
             typer.echo(f"zray-node: {error}", err=True)
         if isinstance(error, nodes.NoNodeError):
@@ -40,7 +40,7 @@ def guarded(command: Callable[[], Any], *, as_json: bool) -> int:
         return 1
 
 
-def _say_as_json(error: str, kind: str) -> None:
+def _print_json_error(error: str, kind: str) -> None:
     import json
 
     typer.echo(json.dumps({"error": error, "type": kind}))

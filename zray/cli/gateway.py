@@ -28,16 +28,17 @@ def gateway(
     if directory is not None and address is not None:
         raise errors.OptionError("--dir and --address exclude each other", option="dir")
     exports = Exports(names, _by_member(allowed))
-    cluster: dict[str, Any] = {"address": address or nodes.running(directory)}
+    cluster: dict[str, Any] = {"address": address or nodes.running_directory(directory)}
     if address is not None:
         cluster["keys"] = keys
     from zray.gateway.process import GatewayProcess, serve_until_signal
     from zray.launch.discovery import NO_KEYS
     from zray.net.curve import ClusterKeys
-    from zray.net.gateway_router import is_open
+    from zray.net.gateway_router import is_local_only
 
     members = None
-    if keys != NO_KEYS and (allowed or not is_open(bind)):  # --allow needs authenticated clients.
+    # --allow needs authenticated clients.
+    if keys != NO_KEYS and (allowed or not is_local_only(bind)):
         members = ClusterKeys.load(None if keys is None else os.path.expanduser(keys))
     elif allowed:
         raise errors.OptionError(

@@ -14,7 +14,7 @@ import typer
 from zray import errors
 from zray.cli import backup, nodes
 from zray.cli.options import Dir, Json
-from zray.launch.admin_client import Observer
+from zray.launch.admin_client import AdminClient
 
 app = typer.Typer(
     name="gcs",
@@ -27,13 +27,13 @@ app = typer.Typer(
 for _command in (backup.backup, backup.recover):
     app.command()(_command)
 
-Which = Annotated[
+NodeArgument = Annotated[
     str,
     typer.Argument(
         metavar="NODE", help="A prefix of the node's id, its address, or self for the local node."
     ),
 ]
-_ADDED_S = 20.0
+_ADD_TIMEOUT_S = 20.0
 _POLL_S = 0.05
 
 
@@ -41,27 +41,27 @@ _POLL_S = 0.05
 def show(context: typer.Context, directory: Dir = None, as_json: Json = False) -> None:
     """Show the leader, the replicas' lag, and how many failures the GCS can tolerate."""
     if context.invoked_subcommand is None:
-        with Observer(nodes.running(directory)) as client:
+        with AdminClient(nodes.running_directory(directory)) as client:
             _print(client.voters(), as_json=as_json)
 
 
 @app.command()
-def add(node: Which, directory: Dir = None, as_json: Json = False) -> None:
+def add(node: NodeArgument, directory: Dir = None, as_json: Json = False) -> None:
     """Make a node replicate the GCS tables, also after it restarts.
 
     It becomes a voter once there are three replicas, or five. Until then it is a learner, because
     two voters would both have to be alive.
     """
-    with Observer(nodes.running(directory)) as client:
+    with AdminClient(nodes.running_directory(directory)) as client:
         target = _find(client, node)
         rows = client.voters("add", bytes.fromhex(target))
-        (address,) = (_address(row) for row in client.ask("nodes") if row["NodeID"] == target)
-        deadline = time.monotonic() + _ADDED_S
+        (address,) = (_address(row) for row in client.query("nodes") if row["NodeID"] == target)
+        deadline = time.monotonic() + _ADD_TIMEOUT_S
         while address not in (row["address"] for row in rows):
             if time.monotonic() > deadline:
                 raise errors.GcsUnavailableError(
                     f"node {target} has not started to replicate the tables after"
-                    f" {_ADDED_S:g} s: see its node.log"
+                    f" {_ADD_TIMEOUT_S:g} s: see its node.log"
                 )
             time.sleep(_POLL_S)
             rows = client.voters()
@@ -69,25 +69,25 @@ def add(node: Which, directory: Dir = None, as_json: Json = False) -> None:
 
 
 @app.command()
-def remove(node: Which, directory: Dir = None, as_json: Json = False) -> None:
+def remove(node: NodeArgument, directory: Dir = None, as_json: Json = False) -> None:
     """Stop replicating the GCS tables on a node. The node keeps running tasks and actors."""
     _change("remove", node, directory, as_json=as_json)
 
 
 @app.command()
-def lead(node: Which, directory: Dir = None, as_json: Json = False) -> None:
+def lead(node: NodeArgument, directory: Dir = None, as_json: Json = False) -> None:
     """Transfer the GCS leadership to a voter, for example before you stop the current leader."""
     _change("lead", node, directory, as_json=as_json)
 
 
 def _change(op: str, target: str, directory: str | None, *, as_json: bool) -> None:
-    with Observer(nodes.running(directory)) as client:
+    with AdminClient(nodes.running_directory(directory)) as client:
         _print(client.voters(op, bytes.fromhex(_find(client, target))), as_json=as_json)
 
 
-def _find(client: Observer, target: str) -> str:
+def _find(client: AdminClient, target: str) -> str:
     """Return the hex id of a node, or of the voter of a dead node."""
-    known = client.ask("nodes")  # The local node comes first.
+    known = client.query("nodes")  # The local node comes first.
     by_address: dict[str, str] = {row["address"]: row["voter_id"] for row in client.voters()}
     by_address |= {_address(row): row["NodeID"] for row in known}
     if target in by_address:
@@ -120,10 +120,10 @@ def _print(rows: list[dict[str, Any]], *, as_json: bool) -> None:
         if row["silent_s"] > 1:
             state += f", silent for {row['silent_s']:.0f} s"
         typer.echo(f"{row['role']:8} {row['address']:24} {state}")
-    typer.echo(verdict(rows))
+    typer.echo(fault_tolerance(rows))
 
 
-def verdict(rows: list[dict[str, Any]]) -> str:
+def fault_tolerance(rows: list[dict[str, Any]]) -> str:
     """Return a sentence about the number of failures that the GCS can tolerate."""
     voters = [row for row in rows if row["role"] != "learner"]
     responsive = [row for row in voters if row["silent_s"] <= 1]

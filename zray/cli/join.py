@@ -9,11 +9,11 @@ from collections.abc import Mapping
 from typing import Any
 
 from zray import errors
-from zray.cli.keys import folder_option
+from zray.cli.keys import dir_option
 from zray.host import node_directory, node_port, seed_addresses
 from zray.launch.discovery import NO_KEYS
 
-_ANSWER_S = 2.0
+_CONNECT_TIMEOUT_S = 2.0
 
 
 def keygen(directory: str | None, *, as_json: bool) -> int:
@@ -31,7 +31,7 @@ def keygen(directory: str | None, *, as_json: bool) -> int:
     print(
         f"The keys of a new cluster are in {keys.directory}; its head presents {public}.\n\n"
         "  This directory is for the head, and controls the membership. Each further machine gets\n"
-        f"  keys of its own: zray-node keys issue NAME --out NAME{folder_option(keys.directory)}\n"
+        f"  keys of its own: zray-node keys issue NAME --out NAME{dir_option(keys.directory)}\n"
         f"  Then: zray-node start --head{_keys_option(keys.directory)}"
     )
     return 0
@@ -52,12 +52,12 @@ def node_settings(resolved: Mapping[str, Any]) -> dict[str, Any]:
     if resolved.get("keys") != NO_KEYS:
         load_keys = ClusterKeys.load if join else ClusterKeys.ensure
         keys = load_keys(resolved.get("keys"))
-    host = resolved.get("host") or _host_for(join)
+    host = resolved.get("host") or _default_host(join)
     check_binding(host, keys)
     settings = {"host": host, "port": resolved.get("port", 0), "join": join, "head": not join}
     if keys is not None:
         settings["keys"] = keys.directory
-        known = seed_addresses.recall(keys.directory, join) if join else []
+        known = seed_addresses.load(keys.directory, join) if join else []
         settings["join"] = list(dict.fromkeys((*join, *known)))
     for name in ("bulk_port", "advertise", "bulk_advertise", "voter"):
         if name in resolved:
@@ -77,13 +77,15 @@ def refuse_second_cluster(directory: str, settings: Mapping[str, Any]) -> None:
     tables = os.path.join(directory, "cluster-gcs")
     if os.path.isdir(tables) and os.listdir(tables):
         return
-    known = seed_addresses.recall(settings["keys"])
+    known = seed_addresses.load(settings["keys"])
     if not known:
         return
-    from zray.net.connectivity_check import troubles
+    from zray.net.connectivity_check import handshake_errors
     from zray.net.curve import ClusterKeys, Role
 
-    failures = troubles(known, ClusterKeys.load(settings["keys"]), Role.NODE, _ANSWER_S)
+    failures = handshake_errors(
+        known, ClusterKeys.load(settings["keys"]), Role.NODE, _CONNECT_TIMEOUT_S
+    )
     reachable = [each.removeprefix("tcp://") for each in known if each not in failures]
     if reachable:
         raise errors.NodeStartError(
@@ -95,7 +97,7 @@ def refuse_second_cluster(directory: str, settings: Mapping[str, Any]) -> None:
         )
 
 
-def _host_for(join: list[str]) -> str:
+def _default_host(join: list[str]) -> str:
     """Return the default address to bind: one that the node to join can dial."""
     from zray.net.addresses import address_towards
 
@@ -116,11 +118,11 @@ def free_directory(base: str, joins: list[str]) -> str:
 
     The directory of a dead local node in ``joins`` counts as used, because that node will restart.
     """
-    from zray.net.addresses import is_here
+    from zray.net.addresses import is_local
 
-    ports = {int(each.rpartition(":")[2]) for each in joins if is_here(each)}
+    ports = {int(each.rpartition(":")[2]) for each in joins if is_local(each)}
     number, candidate = 1, base
-    while node_directory.holder_pid(candidate) is not None or node_port.last(candidate) in ports:
+    while node_directory.running_pid(candidate) is not None or node_port.load(candidate) in ports:
         number += 1
         candidate = f"{base}-{number}"
     return candidate
@@ -145,7 +147,7 @@ def _keys_option(directory: str) -> str:
     return f" --keys {shlex.quote(directory)}"
 
 
-def invitation(address: str, keys: str | None) -> str:
+def join_instructions(address: str, keys: str | None) -> str:
     """Return the instructions for adding a node, which `zray-node start` prints."""
     from zray.net.addresses import is_loopback
 
@@ -157,6 +159,6 @@ def invitation(address: str, keys: str | None) -> str:
         )
     else:
         issue = "zray-node keys issue NAME --out NAME"
-        option = "" if keys is None else folder_option(keys)
+        option = "" if keys is None else dir_option(keys)
         heading = f"Further nodes join with (each with keys of its own: {issue}{option})"
     return f"{heading}\n\n  {command}"

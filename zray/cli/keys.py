@@ -22,7 +22,7 @@ app = typer.Typer(
     help="List, issue, rotate and revoke the keys of a cluster, without stopping it.",
 )
 
-Folder = Annotated[
+KeyDir = Annotated[
     str | None,
     typer.Option("--dir", metavar="DIR", help="The key directory. Default: ~/.zray/cluster."),
 ]
@@ -57,12 +57,12 @@ def _role(name: str) -> Any:
         ) from None
 
 
-def _say(report: dict[str, Any], text: str, *, as_json: bool) -> None:
+def _print_result(report: dict[str, Any], text: str, *, as_json: bool) -> None:
     typer.echo(json.dumps(report) if as_json else text)
 
 
 @app.command("list")
-def list_keys(directory: Folder = None, as_json: Json = False) -> None:
+def list_keys(directory: KeyDir = None, as_json: Json = False) -> None:
     """List all keys with their member, role, state and age. This works on any node."""
     keys = _load(directory)
     own = {pair.public for role in keys.roles for pair in keys.pairs(role)}
@@ -75,10 +75,10 @@ def list_keys(directory: Folder = None, as_json: Json = False) -> None:
             "key": key.public.decode(),
             "secret_is_here": key.public in own,
         }
-        for key in keys.roster.keys
+        for key in keys.acl.keys
     ]
     if as_json:
-        version = keys.roster.version
+        version = keys.acl.version
         typer.echo(json.dumps({"directory": keys.directory, "version": version, "keys": rows}))
         return
     typer.echo(f"{'MEMBER':20} {'ROLE':8} {'STATE':8} {'SINCE':21} KEY (* its secret is here)")
@@ -108,7 +108,7 @@ def issue(
         ),
     ] = None,
     role: RoleName = "node",
-    directory: Folder = None,
+    directory: KeyDir = None,
     as_json: Json = False,
 ) -> None:
     """Create the keys of a new member, or another key for an existing one.
@@ -119,7 +119,7 @@ def issue(
     out = out or member
     if _role(role) == "caller":
         path = _load(directory).issue_caller(member, out)
-        _say(
+        _print_result(
             {"member": member, "role": role, "file": path},
             f"The keys of caller {member} are in {path}, as variables for its program: copy"
             " the file to its machine, and remove it here.",
@@ -130,7 +130,7 @@ def issue(
     public = issued.pair(_role(role)).public.decode()
     report = {"member": member, "role": role, "directory": issued.directory, "public_key": public}
     copied = shlex.quote(os.path.join(out, "keys.json"))
-    _say(
+    _print_result(
         report,
         f"The keys of {role} {member} are in {issued.directory}. Copy them to its machine, and"
         " remove them here:\n\n"
@@ -144,13 +144,13 @@ def issue(
 
 @app.command()
 def export(
-    out: Out, role: RoleName = "client", directory: Folder = None, as_json: Json = False
+    out: Out, role: RoleName = "client", directory: KeyDir = None, as_json: Json = False
 ) -> None:
     """Copy this directory's key for a role, so that several machines share it as one member."""
     keys = _load(directory)
     exported = keys.export(out, _role(role))
     report = {"member": keys.member(_role(role)), "role": role, "directory": exported.directory}
-    _say(
+    _print_result(
         report,
         f"The {role} keys of {keys.member(_role(role))} are in {exported.directory}.",
         as_json=as_json,
@@ -158,10 +158,10 @@ def export(
 
 
 @app.command()
-def add(role: RoleName = "node", directory: Folder = None, as_json: Json = False) -> None:
+def add(role: RoleName = "node", directory: KeyDir = None, as_json: Json = False) -> None:
     """Key rotation, step 1 of 3: create another key for this machine, and publish it."""
     public = _load(directory).add(_role(role)).public.decode()
-    _say(
+    _print_result(
         {"role": role, "public_key": public},
         f"{public} is valid, but not in use yet. Every running node learns it within a"
         f" second; when all have: zray-node keys activate --role {role}",
@@ -170,11 +170,11 @@ def add(role: RoleName = "node", directory: Folder = None, as_json: Json = False
 
 
 @app.command()
-def activate(role: RoleName = "node", directory: Folder = None, as_json: Json = False) -> None:
+def activate(role: RoleName = "node", directory: KeyDir = None, as_json: Json = False) -> None:
     """Key rotation, step 2 of 3: start using this machine's newest key."""
     keys = _load(directory)
     public = keys.activate(_role(role)).public.decode()
-    _say(
+    _print_result(
         {"role": role, "public_key": public},
         f"This node presents {public} to new connections from now on; open connections"
         f" stay. Then: zray-node keys retire {keys.member(_role(role))}",
@@ -185,13 +185,13 @@ def activate(role: RoleName = "node", directory: Folder = None, as_json: Json = 
 @app.command()
 def retire(
     member: Annotated[str, typer.Argument(help="The member whose older keys are retired.")],
-    directory: Folder = None,
+    directory: KeyDir = None,
     as_json: Json = False,
 ) -> None:
     """Key rotation, step 3 of 3: reject new connections that use a member's older keys."""
     retired = [key.decode() for key in _load(directory).retire(member)]
     text = "\n".join(f"{key} is retired" for key in retired)
-    _say(
+    _print_result(
         {"member": member, "retired": retired},
         text or f"{member} has one key only",
         as_json=as_json,
@@ -207,18 +207,18 @@ def retire(
 )
 def revoke(
     who: Annotated[str, typer.Argument(help="A member's name, or a single public key.")],
-    directory: Folder = None,
+    directory: KeyDir = None,
     as_json: Json = False,
 ) -> None:
     """Permanently revoke a member or a key. Its connections close within a second."""
     keys = _load(directory)
-    is_member = keys.roster.role_of_member(who) is not None
+    is_member = keys.acl.role_of_member(who) is not None
     revoked = [key.decode() for key in keys.revoke(who if is_member else who.encode())]
     text = "\n".join(f"{key} is revoked" for key in revoked)
-    _say({"revoked": revoked}, text, as_json=as_json)
+    _print_result({"revoked": revoked}, text, as_json=as_json)
 
 
-def folder_option(directory: str) -> str:
+def dir_option(directory: str) -> str:
     """Return the --dir option for a key directory, or "" for the default one."""
     from zray.net.curve import default_directory
 

@@ -18,7 +18,7 @@ LAUNCHERS = {
     ),
 }
 """The files of each template, and the command to run next."""
-_FOLDER = Path(__file__).parents[1] / "launchers"
+_TEMPLATES = Path(__file__).parents[1] / "launchers"
 
 
 def launch(kind: str) -> int:
@@ -32,6 +32,6 @@ def launch(kind: str) -> int:
             f"{', '.join(existing)} is here already: move it away", option="kind"
         )
     for file, name in zip(files, names, strict=True):
-        shutil.copy(_FOLDER / file, name)
+        shutil.copy(_TEMPLATES / file, name)
     print(f"wrote {', '.join(names)}. Read the comments at the top, then run: {next_command}")
     return 0

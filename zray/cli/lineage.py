@@ -8,14 +8,14 @@ from collections.abc import Callable
 from typing import Any
 
 from zray import errors
-from zray.launch.admin_client import Observer
+from zray.launch.admin_client import AdminClient
 from zray.protocol.ids import PROCESS_ID_BYTES, node_of, owner_of
 
-from .lineage_graph import Lineage, Notes
+from .lineage_graph import LineageGraph, LineageRecords
 from .lineage_svg import svg
-from .lineage_text import notes, said, title, tree
+from .lineage_text import details, missing_notes, title, tree
 
-Ask = Callable[..., Any]
+Query = Callable[..., Any]
 
 _ACTORS_MAX = 10_000
 _ROUNDS_MAX = 8
@@ -24,7 +24,7 @@ _ROWS_MAX = 1_000_000
 """
 
 
-def lineage(directory: str, ref: str, *, picture: str | None, as_json: bool) -> int:
+def lineage(directory: str, ref: str, *, svg_path: str | None, as_json: bool) -> int:
     """Print an object's lineage, and return the exit code.
 
     Args:
@@ -34,21 +34,21 @@ def lineage(directory: str, ref: str, *, picture: str | None, as_json: bool) -> 
 
     Raises UserError if the object is unknown.
     """
-    with Observer(directory) as client:
-        graph = lineage_of(client.ask, ref)
-    if picture is not None:
-        with open(picture, "w", encoding="utf-8") as file:
+    with AdminClient(directory) as client:
+        graph = lineage_of(client.query, ref)
+    if svg_path is not None:
+        with open(svg_path, "w", encoding="utf-8") as file:
             file.write(svg(graph))
     if as_json:
-        print(json.dumps(_plain(graph)))
-    elif picture is None:
+        print(json.dumps(_to_json(graph)))
+    elif svg_path is None:
         print(tree(graph))
     else:
-        print(f"{len(graph.steps)} steps are drawn in {picture}", file=sys.stderr)
+        print(f"{len(graph.steps)} steps are drawn in {svg_path}", file=sys.stderr)
     return 0
 
 
-def lineage_of(query: Ask, text: str) -> Lineage:
+def lineage_of(query: Query, text: str) -> LineageGraph:
     """Return an object's lineage.
 
     Args:
@@ -79,26 +79,26 @@ def lineage_of(query: Ask, text: str) -> Lineage:
     )
 
 
-def _read(query: Ask, root: bytes) -> Lineage:
+def _read(query: Query, root: bytes) -> LineageGraph:
     """Build the lineage graph by querying all nodes involved."""
-    graph = Lineage(root)
-    graph.lived(query("state", of="actors", limit=_ACTORS_MAX, detail=True)["rows"])
+    graph = LineageGraph(root)
+    graph.add_actors(query("state", of="actors", limit=_ACTORS_MAX, detail=True)["rows"])
     for _round in range(_ROUNDS_MAX):
-        while (owner_node := graph.home_wanted()) is not None:
-            graph.homes[owner_node] = _notes_of(query, owner_node, graph.missing)
-        task_ids = graph.runs_wanted()
+        while (owner_node := graph.next_owner_node()) is not None:
+            graph.records_by_node[owner_node] = _read_records(query, owner_node, graph.missing)
+        task_ids = graph.unqueried_runs()
         if not task_ids:
             break
         reply = query("lineage", part="runs", nodes=[], about={"ids": task_ids})
         graph.missing.update(reply["missing"])
         for rows in reply["rows"].values():
-            graph.ran(rows)
+            graph.add_runs(rows)
     return graph
 
 
-def _notes_of(query: Ask, owner_node: bytes, missing: dict[str, str]) -> Notes:
+def _read_records(query: Query, owner_node: bytes, missing: dict[str, str]) -> LineageRecords:
     """Read an owner node's lineage logs, or their replicas if the node is dead."""
-    records = Notes()
+    records = LineageRecords()
     reply = query("lineage", part="ledgers", nodes=[owner_node], about={"home": owner_node})
     missing.update(reply["missing"])
     if not reply["rows"]:
@@ -123,22 +123,22 @@ def _notes_of(query: Ask, owner_node: bytes, missing: dict[str, str]) -> Notes:
         missing[owner_node.hex()] = (
             f"its lineage logs are longer than the {_ROWS_MAX} rows that are read"
         )
-    records.settle()
+    records.sort()
     return records
 
 
-def _plain(graph: Lineage) -> dict[str, Any]:
+def _to_json(graph: LineageGraph) -> dict[str, Any]:
     return {
         "root": graph.root.hex(),
         "steps": [
             {
-                "id": step.identity.hex(),
+                "id": step.id.hex(),
                 "kind": step.kind,
                 "name": step.name,
-                "text": title(step) + said(step),
+                "text": title(step) + details(step),
                 "links": [{"how": label, "to": other.hex()} for label, other in step.links],
-                "refs_left_out": step.takes_more,
-                "earlier_calls": step.earlier,
+                "refs_left_out": step.omitted_refs,
+                "earlier_calls": step.earlier_calls,
                 "run": None
                 if step.run is None
                 else {
@@ -149,5 +149,5 @@ def _plain(graph: Lineage) -> dict[str, Any]:
             for step in graph.steps.values()
         ],
         "left_out": graph.left_out,
-        "missing": notes(graph),
+        "missing": missing_notes(graph),
     }

@@ -20,7 +20,7 @@ from zray.protocol.method_names import name_of
 from zray.protocol.packing import unpackb
 
 STEPS_MAX = 200
-TAKES_MAX = 20
+REFS_MAX = 20
 """The number of argument refs that are followed for each step."""
 
 TAKES, AFTER, BY = "takes", "after", "submitted by"
@@ -31,20 +31,20 @@ TAKES, AFTER, BY = "takes", "after", "submitted by"
 class Step:
     """A vertex of the graph: a task, a call, an actor, or an object from put()."""
 
-    identity: bytes
+    id: bytes
     links: list[tuple[str, bytes]]
     kind: str = ""
     """"task", "call", "actor" or "put"; empty if unknown."""
     name: str = ""
-    takes_more: int = 0
+    omitted_refs: int = 0
     """The number of argument refs that were not followed."""
-    earlier: int = 0
+    earlier_calls: int = 0
     """The number of the actor's earlier calls that are not shown."""
     run: dict[str, Any] | None = None
     """The worker and the times of its run."""
 
 
-class Notes:
+class LineageRecords:
     """The submissions of one owner node's clients, as recorded in its lineage logs."""
 
     def __init__(self) -> None:
@@ -72,9 +72,9 @@ class Notes:
             else:
                 packed, dropped = rest
                 self.dropped += dropped
-                self._read_origins(client, packed)
+                self._read_client_records(client, packed)
 
-    def _read_origins(self, client: bytes, packed: bytes) -> None:
+    def _read_client_records(self, client: bytes, packed: bytes) -> None:
         """Add the records that a client has packed (zray/client/lineage_reporter.py)."""
         try:
             for first, *rest in unpackb(packed, strict_map_key=False):
@@ -86,7 +86,7 @@ class Notes:
         except Exception:  # msgpack raises many types for malformed input.
             self.dropped += 1
 
-    def settle(self) -> None:
+    def sort(self) -> None:
         """Sort the batches after the last read. Resubmitted tasks appear twice and out of order."""
         for batches in self.batches.values():
             batches.sort(key=lambda batch: batch[:2])
@@ -100,7 +100,7 @@ class Notes:
         return batch if number < first + count else None
 
 
-class Lineage:
+class LineageGraph:
     """The lineage graph of the object ``root``."""
 
     def __init__(self, root: bytes) -> None:
@@ -109,42 +109,42 @@ class Lineage:
         self.left_out = 0
         self.missing: dict[str, str] = {}
         """The nodes that did not reply, with the reasons."""
-        self.homes: dict[bytes, Notes] = {}
-        self._lived: dict[tuple[str, str], set[bytes]] = {}
+        self.records_by_node: dict[bytes, LineageRecords] = {}
+        self._actors_by_worker: dict[tuple[str, str], set[bytes]] = {}
         """The actors' ids, by worker and class name."""
-        self._ahead: deque[Step] = deque()
-        self._asked: set[bytes] = set()
+        self._frontier: deque[Step] = deque()
+        self._queried: set[bytes] = set()
         self._add(self.root)
 
     @property
     def dropped(self) -> int:
         """The number of records that are missing from the logs that were read."""
-        return sum(records.dropped for records in self.homes.values())
+        return sum(records.dropped for records in self.records_by_node.values())
 
     # -- the interface for lineage.py ------------------------------------------------------------
 
-    def home_wanted(self) -> bytes | None:
+    def next_owner_node(self) -> bytes | None:
         """Expand the graph. Return the owner node whose logs are needed next, or None if done."""
-        while self._ahead:
-            owner_node = node_of(self._ahead[0].identity)
-            if owner_node not in self.homes:
+        while self._frontier:
+            owner_node = node_of(self._frontier[0].id)
+            if owner_node not in self.records_by_node:
                 return owner_node
-            self._explain(self._ahead.popleft(), self.homes[owner_node])
+            self._expand(self._frontier.popleft(), self.records_by_node[owner_node])
         return None
 
-    def runs_wanted(self) -> list[bytes]:
+    def unqueried_runs(self) -> list[bytes]:
         """Return the tasks and calls whose runs have not been queried yet."""
-        pending = [each for each in self.steps if each not in self._asked]
-        self._asked.update(pending)
+        pending = [each for each in self.steps if each not in self._queried]
+        self._queried.update(pending)
         return pending
 
-    def lived(self, rows: Iterable[dict[str, Any]]) -> None:
+    def add_actors(self, rows: Iterable[dict[str, Any]]) -> None:
         """Record the current or last worker of each actor, from rows of the state API."""
         for row in rows:
             key = row["worker_id"], row["class_name"]
-            self._lived.setdefault(key, set()).add(bytes.fromhex(row["actor_id"]))
+            self._actors_by_worker.setdefault(key, set()).add(bytes.fromhex(row["actor_id"]))
 
-    def ran(self, rows: Iterable[dict[str, Any]]) -> None:
+    def add_runs(self, rows: Iterable[dict[str, Any]]) -> None:
         for row in rows:
             step = self.steps.get(row["id"])
             if step is None:
@@ -166,16 +166,16 @@ class Lineage:
                 self.left_out += 1
                 return None
             step = self.steps[step_id] = Step(step_id, links=[])
-            self._ahead.append(step)
+            self._frontier.append(step)
         return step
 
     def _link(self, step: Step, label: str, step_id: bytes) -> None:
         other = self._add(task_of(step_id))
-        if other is not None and other is not step and (label, other.identity) not in step.links:
-            step.links.append((label, other.identity))
+        if other is not None and other is not step and (label, other.id) not in step.links:
+            step.links.append((label, other.id))
 
-    def _explain(self, step: Step, records: Notes) -> None:
-        client, number = owner_of(step.identity), number_of(step.identity)
+    def _expand(self, step: Step, records: LineageRecords) -> None:
+        client, number = owner_of(step.id), number_of(step.id)
         batch = records.batch_of(client, number)
         refs: list[bytes] = []
         if (client, number) in records.called:
@@ -186,8 +186,8 @@ class Lineage:
             first, _count, task_class, refs_by_item = batch
             step.kind, step.name = "task", records.names.get((client, task_class), "")
             refs = [*refs_by_item.get(number - first, ()), *refs_by_item.get(UNKNOWN_ITEM, ())]
-        step.takes_more = max(0, len(refs) - TAKES_MAX)
-        for each in refs[:TAKES_MAX]:
+        step.omitted_refs = max(0, len(refs) - REFS_MAX)
+        for each in refs[:REFS_MAX]:
             self._link(step, TAKES, each)
         parent = records.parents.get((client, number))
         if parent is None and batch is not None:
@@ -197,7 +197,7 @@ class Lineage:
 
     def _add_calls_before(self, step: Step, row: dict[str, Any]) -> None:
         """Link a call to a few of the calls that preceded it, and to its actor."""
-        actors = self._lived.get((row["worker"], row["name"].partition(".")[0]), set())
+        actors = self._actors_by_worker.get((row["worker"], row["name"].partition(".")[0]), set())
         if len(actors) != 1:
             return  # If several actors share the worker, the call's actor is unknown.
         for step_id, name in row["before"]:
@@ -209,11 +209,11 @@ class Lineage:
             step = before
             if any(label == AFTER for label, _to in step.links):
                 return  # The rest of the chain is already in the graph.
-        step.earlier = row["earlier"]
+        step.earlier_calls = row["earlier"]
         self._link(step, AFTER, *actors)
 
 
-def _kind_of(callee: Any, records: Notes, client: bytes) -> tuple[str, str]:
+def _kind_of(callee: Any, records: LineageRecords, client: bytes) -> tuple[str, str]:
     if isinstance(callee, int):
         return "task", records.names.get((client, callee), "")
     if isinstance(callee, str):

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from html import escape
 
-from .lineage_graph import AFTER, BY, TAKES, Lineage, Step
-from .lineage_text import more, notes, said, title
+from .lineage_graph import AFTER, BY, TAKES, LineageGraph, Step
+from .lineage_text import details, missing_notes, omissions, title
 
 _WIDTH, _HEIGHT, _GAP_X, _GAP_Y, _MARGIN = 210, 40, 20, 50, 20
 _CHARACTERS_MAX = 30
@@ -18,29 +18,25 @@ _FILLS = {"task": "#dceaf7", "call": "#e3f3df", "actor": "#fbecd2", "put": "#eee
 _FONT = 'font-family="sans-serif" font-size="12"'
 
 
-def svg(lineage: Lineage) -> str:
+def svg(lineage: LineageGraph) -> str:
     rows = _rows(lineage)
     positions = {
-        step.identity: (
+        step.id: (
             _MARGIN + column * (_WIDTH + _GAP_X),
             _MARGIN + 30 + row * (_HEIGHT + _GAP_Y),
         )
         for row, steps in enumerate(rows)
         for column, step in enumerate(steps)
     }
-    footnotes = notes(lineage)
+    footnotes = missing_notes(lineage)
     width = max(600, 2 * _MARGIN + max(map(len, rows)) * (_WIDTH + _GAP_X))
     height = 2 * _MARGIN + 30 + len(rows) * (_HEIGHT + _GAP_Y) + 16 * len(footnotes)
     lines = [
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}">',
         '<rect width="100%" height="100%" fill="white"/>',
         *_legend(),
-        *(line for step in lineage.steps.values() for line in _ties(step, positions)),
-        *(
-            line
-            for step in lineage.steps.values()
-            for line in _box(step, *positions[step.identity])
-        ),
+        *(line for step in lineage.steps.values() for line in _link_paths(step, positions)),
+        *(line for step in lineage.steps.values() for line in _box(step, *positions[step.id])),
     ]
     for position, text in enumerate(footnotes, 1):
         y = height - _MARGIN - 16 * (len(footnotes) - position)
@@ -48,15 +44,15 @@ def svg(lineage: Lineage) -> str:
     return "\n".join([*lines, "</svg>", ""])
 
 
-def _rows(lineage: Lineage) -> list[list[Step]]:
+def _rows(lineage: LineageGraph) -> list[list[Step]]:
     """Return the steps grouped by their distance from the object, the farthest first."""
     distance = dict.fromkeys(lineage.steps, 0)
     for _round in lineage.steps:  # Use longest paths, so that a step is above all its consumers.
         moved = False
         for step in lineage.steps.values():
             for _label, other in step.links:
-                if distance[other] <= distance[step.identity] < len(lineage.steps):
-                    distance[other] = distance[step.identity] + 1
+                if distance[other] <= distance[step.id] < len(lineage.steps):
+                    distance[other] = distance[step.id] + 1
                     moved = True
         if not moved:
             break
@@ -73,8 +69,8 @@ def _legend() -> Iterator[str]:
         yield f'<text x="{x + 44}" y="20" {_FONT}>{escape(label)}</text>'
 
 
-def _ties(step: Step, positions: dict[bytes, tuple[int, int]]) -> Iterator[str]:
-    to_x, to_y = positions[step.identity]
+def _link_paths(step: Step, positions: dict[bytes, tuple[int, int]]) -> Iterator[str]:
+    to_x, to_y = positions[step.id]
     for label, other in step.links:
         x, y = positions[other]
         begin, end = (x + _WIDTH // 2, y + _HEIGHT), (to_x + _WIDTH // 2, to_y)
@@ -83,12 +79,12 @@ def _ties(step: Step, positions: dict[bytes, tuple[int, int]]) -> Iterator[str]:
 
 
 def _box(step: Step, x: int, y: int) -> Iterator[str]:
-    tooltip = f"{step.identity.hex()} {title(step)}{said(step)}"
-    yield f"<g><title>{escape('; '.join([tooltip, *more(step)]))}</title>"
+    tooltip = f"{step.id.hex()} {title(step)}{details(step)}"
+    yield f"<g><title>{escape('; '.join([tooltip, *omissions(step)]))}</title>"
     fill = _FILLS.get(step.kind, "white")
     size = f'width="{_WIDTH}" height="{_HEIGHT}" rx="5"'
     yield f'<rect x="{x}" y="{y}" {size} fill="{fill}" stroke="#555"/>'
-    step_id = step.identity.hex()
+    step_id = step.id.hex()
     # This is the form that `zray-node why` accepts.
     short = f"{step_id[:12]}:{step_id[16:].lstrip('0') or '0'}"
     for line, text in enumerate((title(step), short), 1):

@@ -8,27 +8,27 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from zray.protocol.ids import is_guest, owner_of
+from zray.protocol.ids import is_external_process, owner_of
 
-from .lineage_graph import Lineage, Step
+from .lineage_graph import LineageGraph, Step
 
 
-def tree(lineage: Lineage) -> str:
+def tree(lineage: LineageGraph) -> str:
     """Return the tree, followed by notes about missing data."""
     printed: set[bytes] = set()
-    return "\n".join([*_lines(lineage, lineage.root, printed, "", ""), *notes(lineage)])
+    return "\n".join([*_lines(lineage, lineage.root, printed, "", ""), *missing_notes(lineage)])
 
 
 def _lines(
-    lineage: Lineage, step_id: bytes, printed: set[bytes], head: str, indent: str
+    lineage: LineageGraph, step_id: bytes, printed: set[bytes], head: str, indent: str
 ) -> Iterator[str]:
     step = lineage.steps[step_id]
     again = step_id in printed and bool(step.links)
-    yield f"{head}{step_id.hex()}  {title(step)}{' (see above)' if again else said(step)}"
+    yield f"{head}{step_id.hex()}  {title(step)}{' (see above)' if again else details(step)}"
     if again:
         return
     printed.add(step_id)
-    rest = more(step)
+    rest = omissions(step)
     last = len(step.links) + len(rest) - 1
     for position, (label, other) in enumerate(step.links):
         branch, below = ("└─ ", "   ") if position == last else ("├─ ", "│  ")
@@ -42,10 +42,10 @@ def title(step: Step) -> str:
     return f"{step.name or '?'}: {step.kind}" if step.kind not in ("", "put") else "put()"
 
 
-def said(step: Step) -> str:
+def details(step: Step) -> str:
     """Return the text that follows a step's title."""
-    owner = owner_of(step.identity)
-    owner_text = f" of {'driver' if is_guest(owner) else 'worker'} {owner.hex()}"
+    owner = owner_of(step.id)
+    owner_text = f" of {'driver' if is_external_process(owner) else 'worker'} {owner.hex()}"
     if not step.kind:
         return f"{owner_text}, or a task whose record has expired"
     if step.kind in ("put", "actor"):
@@ -62,13 +62,13 @@ def _duration(seconds: float) -> str:
     return f"{seconds:.2f} s" if seconds >= 0.1 else f"{seconds * 1000:.2f} ms"
 
 
-def more(step: Step) -> list[str]:
+def omissions(step: Step) -> list[str]:
     """Return the lines about a step's omitted refs and earlier calls."""
-    rest = [f"takes {step.takes_more} more refs"] if step.takes_more else []
-    return [*rest, f"after {step.earlier} earlier calls"] if step.earlier > 0 else rest
+    rest = [f"takes {step.omitted_refs} more refs"] if step.omitted_refs else []
+    return [*rest, f"after {step.earlier_calls} earlier calls"] if step.earlier_calls > 0 else rest
 
 
-def notes(lineage: Lineage) -> list[str]:
+def missing_notes(lineage: LineageGraph) -> list[str]:
     """Return a line for each kind of missing data."""
     lines = []
     if lineage.left_out:

@@ -16,19 +16,19 @@ _WIDTH_MAX = 1000
 
 
 @frozen
-class Asked:
+class ListRequest:
     """The arguments of the command."""
 
-    of: str
+    table: str
     where: list[str]
     limit: int
     detail: bool
     largest: bool
 
 
-def show(directory: str, request: Asked, *, as_json: bool) -> int:
+def show(directory: str, request: ListRequest, *, as_json: bool) -> int:
     rows = state.rows(
-        request.of,
+        request.table,
         address=directory,
         filters=[_filter(each) for each in request.where],
         limit=request.limit,

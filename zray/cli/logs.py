@@ -8,7 +8,7 @@ import time
 from typing import BinaryIO
 
 from zray.host import node_directory
-from zray.launch.admin_client import Observer
+from zray.launch.admin_client import AdminClient
 
 _BLOCK_BYTES = 64 * 1024
 _POLL_S = 0.1
@@ -48,11 +48,11 @@ def show_remote(directory: str, node: str, name: str, lines: int, *, follow: boo
         name: the log's file name.
     """
     after: list[int] | None = None
-    with Observer(directory) as client:
+    with AdminClient(directory) as client:
         try:
             while True:
                 request = {"node": node, "name": name, "lines": lines, "after": after}
-                _node, inode, end, text = client.ask("log", **request)
+                _node, inode, end, text = client.query("log", **request)
                 sys.stdout.buffer.write(text)
                 sys.stdout.flush()
                 if not follow:
@@ -86,15 +86,15 @@ def _follow(file: BinaryIO, path: str, directory: str) -> None:
             sys.stdout.buffer.write(data)
             sys.stdout.flush()
             continue
-        if _moved(file, path):
+        if _was_rotated(file, path):
             with open(path, "rb") as fresh:
                 return _follow(fresh, path, directory)
-        if node_directory.holder_pid(directory) is None:
+        if node_directory.running_pid(directory) is None:
             return None
         time.sleep(_POLL_S)
 
 
-def _moved(file: BinaryIO, path: str) -> bool:
+def _was_rotated(file: BinaryIO, path: str) -> bool:
     try:
         current = os.stat(path)
     except FileNotFoundError:

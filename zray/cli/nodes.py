@@ -34,7 +34,7 @@ class NoNodeError(errors.NodeStartError):
     """No node is running in the selected directory. The user must start one."""
 
 
-def chosen(directory: str | None) -> str:
+def selected_directory(directory: str | None) -> str:
     """Return the directory that a command refers to, whether or not a node runs in it.
 
     The order of precedence is --dir, the configured address, the last node started, and the default
@@ -44,15 +44,15 @@ def chosen(directory: str | None) -> str:
         return os.path.abspath(directory)
     address = config.resolve({}).values.get("address")
     if isinstance(address, str) and address not in ("auto", "local"):
-        return _chosen_by(address)
-    return node_address.remembered() or node_directory.default_directory()
+        return _directory_for_address(address)
+    return node_address.last_started() or node_directory.default_directory()
 
 
-def _chosen_by(address: str) -> str:
-    joins = node_address.cluster_of(address)
+def _directory_for_address(address: str) -> str:
+    joins = node_address.cluster_endpoints(address)
     if joins is None:
         return os.path.abspath(address)
-    directory = discovery.member_here(joins)
+    directory = discovery.local_member(joins)
     if directory is None:
         raise NoNodeError(
             f"no node of the cluster at {address} runs on this machine: run the command on"
@@ -61,31 +61,31 @@ def _chosen_by(address: str) -> str:
     return directory
 
 
-def running(directory: str | None) -> str:
+def running_directory(directory: str | None) -> str:
     """Return the directory that a command refers to. Raise NoNodeError if no node runs in it."""
-    path = chosen(directory)
-    node_address.check_visible(path)
-    if node_directory.holder_pid(path) is None:
-        note = " (the last one there has ended)" if node_directory.was_a_node(path) else ""
-        others = _others() if directory is None else ""
+    path = selected_directory(directory)
+    node_address.check_accessible(path)
+    if node_directory.running_pid(path) is None:
+        note = " (the last one there has ended)" if node_directory.has_hosted_node(path) else ""
+        others = _other_nodes_hint() if directory is None else ""
         raise NoNodeError(f"no node runs in {path}{note}: start one with `zray-node start`{others}")
     node_directory.check_private(path)
     return path
 
 
-def _others() -> str:
+def _other_nodes_hint() -> str:
     """Return a hint about other running nodes, such as the embedded nodes of programs."""
-    paths = [path for path in node_directories() if node_directory.holder_pid(path) is not None]
+    paths = [path for path in node_directories() if node_directory.running_pid(path) is not None]
     if not paths:
         return ""
     more = f" ({len(paths)} run)" if len(paths) > 1 else ""
     return f", or name that of a program{more}: --dir {shlex.quote(paths[-1])}"
 
 
-def living() -> str | None:
+def running_directory_or_none() -> str | None:
     """Return the directory of the default node, or None if it is not running."""
     try:
-        return running(None)
+        return running_directory(None)
     except (NoNodeError, errors.OptionError):
         return None
 
@@ -123,7 +123,7 @@ def start(
         if joins:
             default = join.free_directory(default, joins)
     path = node_directory.prepare(directory or default)
-    pid = node_directory.holder_pid(path)
+    pid = node_directory.running_pid(path)
     if pid is not None:
         raise errors.NodeStartError(
             f"a node runs in {path} already, with pid {pid}: use it, stop it with `zray-node stop"
@@ -132,17 +132,17 @@ def start(
     if cluster is not None:
         join.refuse_second_cluster(path, cluster)
     if restore is not None:
-        new_cluster.do("restore", path, os.path.abspath(restore))
+        new_cluster.run("restore", path, os.path.abspath(restore))
     from zray.launch import nodes
 
     process = nodes.launch_node(path, settings)
-    node_address.remember(path)
+    node_address.register(path)
     if block:
-        _end_with_us(process)
+        _forward_signals(process)
     _announce(path, process.pid, as_json=as_json)
     if block:
         status = process.wait()
-        node_address.forget(path)
+        node_address.unregister(path)
         return 0 if status == 0 else 1
     # init adopts the node when this process exits, so Popen must not warn about it.
     process.returncode = 0
@@ -150,10 +150,10 @@ def start(
 
 
 def _announce(path: str, pid: int, *, as_json: bool) -> None:
-    from zray.launch.admin_client import Observer
+    from zray.launch.admin_client import AdminClient
 
-    with Observer(path) as client:
-        status = client.ask("status")
+    with AdminClient(path) as client:
+        status = client.query("status")
     total, cluster = status["resources"]["total"], status["cluster"]
     if cluster is not None and cluster["waiting"]:
         print(f"zray-node: {cluster['waiting']}", file=sys.stderr, flush=True)
@@ -181,11 +181,11 @@ def _announce(path: str, pid: int, *, as_json: bool) -> None:
         lines[1:1] = [f"Its cluster has {cluster['nodes']} nodes."] * (cluster["nodes"] > 1)
         remote_address = join.driver_address(cluster["address"])
         lines.insert(-3, f'  remote driver  zray.init("{remote_address}")')
-        lines += ["", join.invitation(cluster["address"], cluster["keys"])]
+        lines += ["", join.join_instructions(cluster["address"], cluster["keys"])]
     print("\n".join(lines), flush=True)
 
 
-def _end_with_us(process: subprocess.Popen[bytes]) -> None:
+def _forward_signals(process: subprocess.Popen[bytes]) -> None:
     def end(_number: int, _frame: FrameType | None) -> None:
         process.terminate()
 
@@ -198,10 +198,10 @@ def _end_with_us(process: subprocess.Popen[bytes]) -> None:
 
 def stop(directory: str | None, *, force: bool, as_json: bool) -> int:
     """Stop a node, wait until all its processes have exited, and return the exit code."""
-    path = chosen(directory)
-    node_address.check_visible(path)
-    _spare_programs([path], force=force)
-    report, text = _end(path, force=force)
+    path = selected_directory(directory)
+    node_address.check_accessible(path)
+    _check_connected_programs([path], force=force)
+    report, text = _stop_node(path, force=force)
     print(json.dumps(report) if as_json else text, flush=True)
     return 0
 
@@ -209,9 +209,9 @@ def stop(directory: str | None, *, force: bool, as_json: bool) -> int:
 def stop_all(*, force: bool, as_json: bool) -> int:
     """Stop all nodes that this user has started on this host, newest first."""
     reports = []
-    _spare_programs(node_address.remembered_all(), force=force)
-    for path in node_address.remembered_all():
-        report, text = _end(path, force=force)
+    _check_connected_programs(node_address.registered(), force=force)
+    for path in node_address.registered():
+        report, text = _stop_node(path, force=force)
         reports.append(report)
         if not as_json:
             print(text, flush=True)
@@ -222,19 +222,19 @@ def stop_all(*, force: bool, as_json: bool) -> int:
     return 0
 
 
-def _spare_programs(directories: Sequence[str], *, force: bool) -> None:
+def _check_connected_programs(directories: Sequence[str], *, force: bool) -> None:
     """Warn about connected programs, and in a terminal refuse to stop without --force.
 
     Scripts stop nodes during cleanup regardless of programs, so they get only a line on stderr.
     """
-    from zray.launch.admin_client import Observer
+    from zray.launch.admin_client import AdminClient
 
     programs: list[str] = []
     for path in () if force else directories:
-        if node_directory.holder_pid(path) is not None:
+        if node_directory.running_pid(path) is not None:
             with contextlib.suppress(errors.NodeStartError, errors.NodeDiedError):
-                with Observer(path) as client:
-                    jobs = client.ask("jobs")
+                with AdminClient(path) as client:
+                    jobs = client.query("jobs")
                 running = [job for job in jobs if job["state"] == "running"]
                 programs += [f"{job['entrypoint']} (pid {job['pid']})" for job in running]
     if programs:
@@ -244,41 +244,41 @@ def _spare_programs(directories: Sequence[str], *, force: bool) -> None:
         print(f"zray-node: {message}", file=sys.stderr)
 
 
-def _end(path: str, *, force: bool) -> tuple[dict[str, Any], str]:
-    pid = node_directory.holder_pid(path)
+def _stop_node(path: str, *, force: bool) -> tuple[dict[str, Any], str]:
+    pid = node_directory.running_pid(path)
     if pid is None:
-        node_address.forget(path)
+        node_address.unregister(path)
         return {"directory": path, "stopped": False}, f"no node runs in {path}"
     processes = _processes_of(pid)
     if force:
         # The lock proves that this pid is the node. Its workers and zygote exit with it.
         os.kill(pid, signal.SIGTERM)
-        if not _await_end(path, processes, _FORCE_AFTER_S):
+        if not _wait_for_exit(path, processes, _FORCE_AFTER_S):
             os.kill(pid, signal.SIGKILL)
     elif other_release(path):
         os.kill(pid, signal.SIGTERM)  # Every release shuts down cleanly on SIGTERM.
     else:
-        _ask_to_stop(path)
-    if not _await_end(path, processes):
+        _request_stop(path)
+    if not _wait_for_exit(path, processes):
         raise errors.NodeDiedError(
             f"the node in {path} (pid {pid}) has not ended after {_STOP_TIMEOUT_S:g} s: use"
             " `zray-node stop --force`"
         )
-    node_address.forget(path)
+    node_address.unregister(path)
     return (
         {"directory": path, "stopped": True, "pid": pid},
         f"the node in {path} (pid {pid}) has ended",
     )
 
 
-def _ask_to_stop(path: str) -> None:
-    from zray.launch.admin_client import Observer
+def _request_stop(path: str) -> None:
+    from zray.launch.admin_client import AdminClient
 
     try:
-        with Observer(path) as client:
+        with AdminClient(path) as client:
             client.stop("zray-node stop")
     except errors.NodeStartError:
-        if node_directory.holder_pid(path) is None:
+        if node_directory.running_pid(path) is None:
             return  # The node was already exiting.
         raise
 
@@ -294,16 +294,16 @@ def _processes_of(pid: int) -> list[Any]:
         return []
 
 
-def _await_end(path: str, processes: list[Any], timeout_s: float = _STOP_TIMEOUT_S) -> bool:
+def _wait_for_exit(path: str, processes: list[Any], timeout_s: float = _STOP_TIMEOUT_S) -> bool:
     deadline = time.monotonic() + timeout_s
-    while node_directory.holder_pid(path) is not None or any(map(_lives, processes)):
+    while node_directory.running_pid(path) is not None or any(map(_is_alive, processes)):
         if time.monotonic() > deadline:
             return False
         time.sleep(_POLL_S)
     return True
 
 
-def _lives(process: Any) -> bool:
+def _is_alive(process: Any) -> bool:
     import psutil
 
     try:
@@ -341,12 +341,12 @@ def run(
     if embedded:
         environment["ZRAY_ADDRESS"] = "local"
     elif address is not None:
-        node_address.cluster_of(address)  # Validate the address before the program starts.
+        node_address.cluster_endpoints(address)  # Validate the address before the program starts.
         environment["ZRAY_ADDRESS"] = address
     elif directory is not None:
-        environment["ZRAY_ADDRESS"] = running(directory)
+        environment["ZRAY_ADDRESS"] = running_directory(directory)
     elif "address" not in config.resolve({}).values:
-        environment["ZRAY_ADDRESS"] = next(iter(node_address.living()), "local")
+        environment["ZRAY_ADDRESS"] = next(iter(node_address.running_nodes()), "local")
     command = [sys.executable, *(["-m"] if module else []), program, *arguments]
     sys.stdout.flush()
     os.execve(sys.executable, command, environment)

@@ -27,12 +27,12 @@ if TYPE_CHECKING:
 
 _FORMAT = 1
 _KEY = "zray journal"
-_shown = reprlib.Repr()
-_shown.maxstring = _shown.maxother = 60
+_short_repr = reprlib.Repr()
+_short_repr.maxstring = _short_repr.maxother = 60
 
 
 @define
-class Asked:
+class ReplayRequest:
     """The options of the command."""
 
     to: int | None = None
@@ -41,7 +41,7 @@ class Asked:
     diff: str | None = None
 
 
-def replay(actor: str, directory: str | None, request: Asked) -> int:
+def replay(actor: str, directory: str | None, request: ReplayRequest) -> int:
     """Replay an actor's calls. Return 1 if a result differs from the recorded one, else 0."""
     if os.path.isfile(actor):
         return _replay_file(actor, request)
@@ -50,27 +50,27 @@ def replay(actor: str, directory: str | None, request: Asked) -> int:
     from zray.serialization import functions
     from zray.store.journal import read_journal
 
-    running = nodes.running(directory)
+    running = nodes.running_directory(directory)
     path, actor_id = _journal_of(actor, running)
     records = list(read_journal(path, whole=True))
     with zray.init(running, log_to_driver=False):
         runtime = _global_state.runtime()
         if request.export is not None:
             return _export(actor_id, records, runtime.functions.fetch, request.export)
-        from zray.actors.values import Values
+        from zray.actors.values import ValueIO
 
         load = partial(
             _load, request.diff, lambda code: functions.load(runtime.functions.fetch(code))
         )
-        return _step(records, Values(runtime), load, request)
+        return _step(records, ValueIO(runtime), load, request)
 
 
 def _journal_of(actor: str, directory: str) -> tuple[str, str]:
     """Return the path of an actor's journal, and the actor's id."""
-    from zray.launch.admin_client import Observer
+    from zray.launch.admin_client import AdminClient
 
-    with Observer(directory) as client:
-        rows = client.ask("actors")
+    with AdminClient(directory) as client:
+        rows = client.query("actors")
     named = [row["actor_id"] for row in rows if row.get("name") == actor]
     journals = {
         entry.name.split(".")[0]: entry.path
@@ -118,17 +118,17 @@ def _export(
     fetch: Callable[[bytes], bytes],
     path: str,
 ) -> int:
-    from zray.store.journal_reader import Past
+    from zray.store.journal_reader import JournalContents
 
-    code = fetch(Past(records[:1]).class_id)
+    code = fetch(JournalContents(records[:1]).class_id)
     with open(path, "wb") as file:
         file.write(packb({_KEY: _FORMAT, "actor": actor_id, "code": code, "records": records}))
     print(f"{path} has {len(records)} records and the class: zray-node replay {path}")
     return 0
 
 
-def _replay_file(path: str, request: Asked) -> int:
-    from zray.actors.values import Values
+def _replay_file(path: str, request: ReplayRequest) -> int:
+    from zray.actors.values import ValueIO
     from zray.serialization import functions
 
     contents: Any = None
@@ -139,16 +139,16 @@ def _replay_file(path: str, request: Asked) -> int:
             f"{path} was not written by `zray-node replay --export` of this release", option="actor"
         )
     load = partial(_load, request.diff, lambda _code: functions.load(contents["code"]))
-    return _step(contents["records"], Values(cast("Any", None)), load, request)
+    return _step(contents["records"], ValueIO(cast("Any", None)), load, request)
 
 
 # -- steps -----------------------------------------------------------------------------------------
 
 
 def _step(
-    records: Iterable[Any], values: Any, load: Callable[[bytes], type], request: Asked
+    records: Iterable[Any], values: Any, load: Callable[[bytes], type], request: ReplayRequest
 ) -> int:
-    from zray.actors.replay.stepper import Steps
+    from zray.actors.replay.stepper import Stepper
 
     def run(
         number: int, method: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -157,12 +157,14 @@ def _step(
             return pdb.Pdb().runcall(method, *args, **kwargs)
         return method(*args, **kwargs)
 
-    steps, differs = Steps(map(tuple, records), values, load, run), False
+    steps, differs = Stepper(map(tuple, records), values, load, run), False
     for step in steps:
-        arguments = [*map(_shown.repr, step.args)]
-        arguments += [f"{name}={_shown.repr(each)}" for name, each in (step.kwargs or {}).items()]
+        arguments = [*map(_short_repr.repr, step.args)]
+        arguments += [
+            f"{name}={_short_repr.repr(each)}" for name, each in (step.kwargs or {}).items()
+        ]
         result = step.skipped or (
-            _shown.repr(step.value) if step.error is None else f"raised {step.error!r}"
+            _short_repr.repr(step.value) if step.error is None else f"raised {step.error!r}"
         )
         note = "  <- the recorded result differs" if step.differs else ""
         print(f"{step.number:6} {step.method}({', '.join(arguments)}) -> {result}{note}")
@@ -176,5 +178,8 @@ def _step(
 def _state(value: Any) -> str:
     attributes = getattr(value, "__dict__", None)
     if attributes is None:
-        return _shown.repr(value)
-    return ", ".join(f"{name}={_shown.repr(each)}" for name, each in attributes.items()) or "empty"
+        return _short_repr.repr(value)
+    return (
+        ", ".join(f"{name}={_short_repr.repr(each)}" for name, each in attributes.items())
+        or "empty"
+    )

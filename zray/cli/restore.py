@@ -14,7 +14,7 @@ _TABLES = "cluster-gcs"
 """The tables' subdirectory in a node's directory."""
 
 
-def do(action: str, directory: str, *arguments: str) -> dict[str, Any]:
+def run(action: str, directory: str, *arguments: str) -> dict[str, Any]:
     """Run brokers/gcs/restore.py on a node's directory, and return its report.
 
     Args:

@@ -6,7 +6,7 @@ import json
 import time
 from typing import TYPE_CHECKING, Any
 
-from zray.launch.admin_client import Observer
+from zray.launch.admin_client import AdminClient
 from zray.protocol.labels import NODE_ID_LABEL
 from zray.protocol.units import MEMORY, STORE
 from zray.util.explanations import Why
@@ -14,8 +14,8 @@ from zray.util.explanations import Why
 
 def why(directory: str, target: str, *, as_json: bool) -> int:
     """Print the reasons why ``target`` waits, and return the exit code."""
-    with Observer(directory) as client:
-        explanation = Why(client.ask("why", id=target)["steps"])
+    with AdminClient(directory) as client:
+        explanation = Why(client.query("why", id=target)["steps"])
     print(
         json.dumps({"steps": explanation.steps, "deadlock": explanation.is_deadlock})
         if as_json
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 PROBLEMS_CODE = 4
 _ROWS_MAX = 20
-_QUESTIONS = ("status", "nodes", "workers", "actors", "tasks", "objects", "jobs")
+_QUERIES = ("status", "nodes", "workers", "actors", "tasks", "objects", "jobs")
 
 
 def status(directory: str, *, as_json: bool, check: bool = False) -> int:
@@ -38,9 +38,9 @@ def status(directory: str, *, as_json: bool, check: bool = False) -> int:
 
     With ``check``, the exit code is PROBLEMS_CODE if there are problems.
     """
-    with Observer(directory) as client:
-        replies = {query: client.ask(query) for query in _QUESTIONS}
-        cluster_status = client.ask("cluster_status")
+    with AdminClient(directory) as client:
+        replies = {query: client.query(query) for query in _QUERIES}
+        cluster_status = client.query("cluster_status")
     report = {
         **replies.pop("status"),
         **replies,
@@ -56,7 +56,7 @@ def status(directory: str, *, as_json: bool, check: bool = False) -> int:
     return PROBLEMS_CODE if check and report["problems"] else 0
 
 
-def size(nbytes: float) -> str:
+def format_size(nbytes: float) -> str:
     for unit in ("B", "KiB", "MiB", "GiB"):
         if nbytes < 1024:
             return f"{nbytes:.3g} {unit}" if unit != "B" else f"{int(nbytes)} B"
@@ -64,7 +64,7 @@ def size(nbytes: float) -> str:
     return f"{nbytes:.3g} TiB"
 
 
-def duration(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     for unit, step, below in (("d", 86400, "h"), ("h", 3600, "min"), ("min", 60, "s")):
         if seconds >= step:
             rest = {"h": 3600, "min": 60, "s": 1}[below]
@@ -92,14 +92,14 @@ def _show(report: dict[str, Any]) -> None:
     console = Console(highlight=False)
     console.print(
         f"[bold]node {report['node']}[/] at {report['directory']}, pid {report['pid']},"
-        f" up {duration(report['uptime_s'])}"
+        f" up {format_duration(report['uptime_s'])}"
     )
     _show_problems(console, report["problems"])
     if report["cluster"] is not None:
         _show_nodes(console, report)
     _show_resources(console, report)
     _show_load(console, report)
-    _show_uses(console, list(report["status_of"].values()) or [report])
+    _show_usage(console, list(report["status_of"].values()) or [report])
     _show_actors(console, report["actors"])
     _show_jobs(console, report["jobs"])
 
@@ -118,10 +118,12 @@ def _show_nodes(console: Console, report: dict[str, Any]) -> None:
     for column in table.columns[:-1]:
         column.no_wrap = True  # Ids and addresses are copied into commands.
     # List dead nodes last, newest first, because a long-running cluster has many.
-    rows = sorted(report["all_nodes"], key=lambda row: (row["state"] == "DEAD", -_begun(row)))
+    rows = sorted(
+        report["all_nodes"], key=lambda row: (row["state"] == "DEAD", -_dead_start_time(row))
+    )
     for row in rows[:_ROWS_MAX]:
         table.add_row(*_node_cells(row, report))
-    _more(table, len(rows))
+    _note_truncation(table, len(rows))
     console.print(table)
     voters = report["cluster"]["voters"]
     if len(voters) > 1:
@@ -136,10 +138,10 @@ def _show_nodes(console: Console, report: dict[str, Any]) -> None:
             if name not in (MEMORY, STORE)
         )
     )
-    console.print(f"             {_sums(list(report['status_of'].values()))}")
+    console.print(f"             {_cluster_totals(list(report['status_of'].values()))}")
 
 
-def _sums(statuses: list[dict[str, Any]]) -> str:
+def _cluster_totals(statuses: list[dict[str, Any]]) -> str:
     """Return a line with the totals over all nodes."""
     tasks = sum(each["scheduler"]["queued_tasks"] for each in statuses)
     running = sum(each["scheduler"]["running_tasks"] for each in statuses)
@@ -148,12 +150,13 @@ def _sums(statuses: list[dict[str, Any]]) -> str:
     used = sum(each["store"]["used_bytes"] for each in statuses)
     spilled = sum(each["object_counts"]["spilled_bytes"] for each in statuses)
     return (
-        f"{tasks} tasks queued, {running} running; {actors} actors; {objects} objects, {size(used)}"
-        f" in shared memory, {size(spilled)} on disk"
+        f"{tasks} tasks queued, {running} running; {actors} actors; {objects}"
+        f" objects, {format_size(used)}"
+        f" in shared memory, {format_size(spilled)} on disk"
     )
 
 
-def _begun(row: dict[str, Any]) -> int:
+def _dead_start_time(row: dict[str, Any]) -> int:
     started_ms: int = row["start_time_ms"]
     return started_ms if row["state"] == "DEAD" else 0
 
@@ -186,14 +189,14 @@ def _show_resources(console: Console, report: dict[str, Any]) -> None:
     for name, amount in total.items():
         available = free.get(name, 0.0)
         if name == MEMORY:
-            table.add_row(name, size(available), size(amount))
+            table.add_row(name, format_size(available), format_size(amount))
         elif name != STORE:  # The object store has its own row below.
             table.add_row(name, f"{available:g}", f"{amount:g}")
     store = report["store"]
     table.add_row(
         "object store",
-        size(store["capacity_bytes"] - store["used_bytes"]),
-        size(store["capacity_bytes"]),
+        format_size(store["capacity_bytes"] - store["used_bytes"]),
+        format_size(store["capacity_bytes"]),
     )
     console.print(table)
 
@@ -214,7 +217,8 @@ def _show_load(console: Console, report: dict[str, Any]) -> None:
         table.add_row(
             "speculative runs",
             str(speculative["begun"]),
-            f"{speculative['ended_first']} ended first; {duration(speculative['seconds'])}, which"
+            f"{speculative['ended_first']} ended first;"
+            f" {format_duration(speculative['seconds'])}, which"
             f" is {speculative['share']:.1%} of what functions with speculate=True took",
         )
     states = report["actor_counts"]
@@ -227,8 +231,8 @@ def _show_load(console: Console, report: dict[str, Any]) -> None:
     table.add_row(
         "objects",
         str(objects["objects"]),
-        f"{objects['stored_objects']} in shared memory ({size(store['used_bytes'])}),"
-        f" {objects['spilled_objects']} on disk ({size(objects['spilled_bytes'])})"
+        f"{objects['stored_objects']} in shared memory ({format_size(store['used_bytes'])}),"
+        f" {objects['spilled_objects']} on disk ({format_size(objects['spilled_bytes'])})"
         + (
             f", {reconstructed} tasks re-executed to reconstruct lost objects"
             if reconstructed
@@ -239,7 +243,7 @@ def _show_load(console: Console, report: dict[str, Any]) -> None:
     console.print(table)
 
 
-def _show_uses(console: Console, statuses: list[dict[str, Any]]) -> None:
+def _show_usage(console: Console, statuses: list[dict[str, Any]]) -> None:
     """Show the functions whose resource usage differs greatly from their request."""
     by_name = {use["name"]: use["text"] for status in statuses for use in status.get("uses", ())}
     if by_name:
@@ -266,7 +270,7 @@ def _show_actors(console: Console, actors: list[dict[str, Any]]) -> None:
             actor["namespace"] if actor["name"] else "",
             actor["actor_id"],
         )
-    _more(table, len(alive))
+    _note_truncation(table, len(alive))
     console.print(table)
 
 
@@ -282,13 +286,13 @@ def _show_jobs(console: Console, jobs: list[dict[str, Any]]) -> None:
             job["state"],
             str(job["pid"]),
             began,
-            duration(end - job["started_at"]),
+            format_duration(end - job["started_at"]),
             job["entrypoint"],
         )
-    _more(table, len(jobs))
+    _note_truncation(table, len(jobs))
     console.print(table)
 
 
-def _more(table: Table, count: int) -> None:
+def _note_truncation(table: Table, count: int) -> None:
     if count > _ROWS_MAX:
         table.caption = f"and {count - _ROWS_MAX} more: see --json"

@@ -8,10 +8,10 @@ from typing import Any
 
 from zray import errors
 from zray.client.arguments import Arguments, encode_arguments, plain_arguments
-from zray.client.lineage_reporter import Origins
+from zray.client.lineage_reporter import LineageReporter
 from zray.client.parts import Client
 from zray.client.slab import Slab
-from zray.interrupts.locks import whole
+from zray.interrupts.locks import interrupt_safe
 from zray.protocol import messages, outcome
 from zray.protocol.arguments import ArgumentRecord
 from zray.protocol.ids import object_id
@@ -26,7 +26,7 @@ from zray.session.routes import ActorCall, ActorRoute
 STREAMING = -1
 
 
-def _killed(actor: bytes, class_name: str) -> bytes:
+def _killed_outcome(actor: bytes, class_name: str) -> bytes:
     reason = "zray.kill() ended it"
     text = (
         f"actor {class_name} ({actor.hex()}) is dead: {reason}; make a new one, or serve it again"
@@ -40,7 +40,7 @@ class ActorClient:
 
     sends_data_only = False
 
-    def __init__(self, client: Client, slab: Slab | None, lineage: Origins) -> None:
+    def __init__(self, client: Client, slab: Slab | None, lineage: LineageReporter) -> None:
         self._client = client
         self._connection = client.connection
         self._session = client.session
@@ -50,13 +50,15 @@ class ActorClient:
         self._slab = slab
         self.after_interrupt = client.connection.after_interrupt
         self._lineage = lineage
-        client.connection.control_handlers[messages.LIVES_OVER] = self._on_incarnations_ended
+        client.connection.control_handlers[messages.INCARNATIONS_ENDED] = (
+            self._on_incarnations_ended
+        )
 
     @property
     def current_actor(self) -> bytes:
         """The actor whose code runs in the calling thread, or b"" outside an actor."""
         execution = None if self._hooks.execution is None else self._hooks.execution()
-        return b"" if execution is None else execution.place.actor_id
+        return b"" if execution is None else execution.info.actor_id
 
     def snapshot(
         self, route: ActorRoute, method: str | bytes, args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -68,7 +70,7 @@ class ActorClient:
             return Arguments.of(blob.Encoded.of_data(data_arguments(method, args, kwargs)))
         return encode_arguments(self._client, args, kwargs).snapshot()
 
-    @whole
+    @interrupt_safe
     def create(
         self,
         class_id: bytes,
@@ -88,9 +90,9 @@ class ActorClient:
             actor = object_id(self._connection.process, number)
             route = session.actors.route(actor, details["pending"])
             route.watched = True
-            session.references.created(number)
+            session.references.actor_created(number)
             data = record.pack() if session.resolver.resolve_now(record, ref_args, actor) else None
-            if pinned := [*keepalive, *arguments.keep]:
+            if pinned := [*keepalive, *arguments.keepalive]:
                 for pin in pinned:
                     session.references.share(pin.key)
                 details = {**details, "pins": [pin.id for pin in pinned]}
@@ -103,10 +105,10 @@ class ActorClient:
             self._create_named(route, number, creation)
         ref: ObjectRef[Any] = ObjectRef(self._client, number)
         if dependencies:
-            self._lineage.called(number, details["class"], dependencies)
+            self._lineage.record_call(number, details["class"], dependencies)
         if data is None:
             with self._lock:
-                session.arguments_later(route, record, ref_args, pinned)
+                session.defer_actor_arguments(route, record, ref_args, pinned)
         self._sender.submitted()
         return ref, route
 
@@ -121,7 +123,7 @@ class ActorClient:
             raise
 
     @contextmanager
-    def held_answer(self) -> Generator[bytes]:
+    def reply_holder(self) -> Generator[bytes]:
         """Yield the id of a temporary object that pins the references in a reply of the node.
 
         The node adds the references before it replies. If a Ctrl-C prevents reading the reply, they
@@ -130,13 +132,13 @@ class ActorClient:
         self._connection.refuse_reentry()
         with self._lock:
             number = self._session.tasks.take_numbers()
-            self._session.references.created(number)
+            self._session.references.actor_created(number)
         try:
             yield object_id(self._connection.process, number)
         finally:
             self._client.garbage.append(number)
 
-    @whole
+    @interrupt_safe
     def watch(self, actor: bytes, pending_calls_max: int) -> ActorRoute:
         """Return the route to an actor of another process, and subscribe to its state."""
         with self._lock:
@@ -146,10 +148,10 @@ class ActorClient:
                 self._session.outbox.call(messages.WATCH_ACTOR, actor)
         return route
 
-    @whole
+    @interrupt_safe
     def kill(self, actor: bytes, class_name: str, *, no_restart: bool) -> None:
         """Kill an actor's incarnation and wait for its exit. `no_restart` also frees its name."""
-        cause = _killed(actor, class_name)
+        cause = _killed_outcome(actor, class_name)
         if self._hooks.before_kill is not None:
             self._hooks.before_kill(actor, cause)
         incarnations = self._client.rpc.request(messages.KILL_ACTOR, actor, no_restart)
@@ -159,14 +161,14 @@ class ActorClient:
                 self._session.actors.state_changed(actor, "DEAD", None, None, 1 << 30, cause)
             else:
                 # Incarnations count from 0.
-                self._session.actors.life_ended(actor, incarnations - 2)
+                self._session.actors.incarnation_ended(actor, incarnations - 2)
             self._session.after_arrival()
         self._connection.followers.wake_all()
 
     def _on_incarnations_ended(self, ended: list[list[Any]]) -> None:
         with self._lock:
             for actor, incarnation in ended:
-                self._session.actors.life_ended(actor, incarnation)
+                self._session.actors.incarnation_ended(actor, incarnation)
 
     def call(
         self,
@@ -185,16 +187,16 @@ class ActorClient:
         call = encode_arguments(self._client, args, kwargs)
         # A journal keeps the arguments of its calls, and would pin a whole slab for each.
         record = call.place(self._client, None if route.is_journaled else self._slab)
-        if call.keep:
-            keepalive = keepalive, call.keep
+        if call.keepalive:
+            keepalive = keepalive, call.keepalive
             if self._hooks.before_passing is not None:
-                self._hooks.before_passing(call.keep)
+                self._hooks.before_passing(call.keepalive)
         dependencies = [*call.ref_args]
         if call.encoded.refs:
             dependencies += [ref.key for ref in call.encoded.refs]
         number = self._send_call(route, method, returns, record, keepalive, retries, call.ref_args)
-        if dependencies and not self._lineage.is_crowded():
-            self._lineage.called(number, (route.actor, method), dependencies)
+        if dependencies and not self._lineage.drop_if_full():
+            self._lineage.record_call(number, (route.actor, method), dependencies)
         return number
 
     def call_with_data(
@@ -234,9 +236,9 @@ class ActorClient:
             call = Arguments.of(blob.Encoded.of_data(data))
             data, rest["keepalive"] = (
                 call.place(self._client).pack(),
-                (rest["keepalive"], call.keep),
+                (rest["keepalive"], call.keepalive),
             )
-        return self._send_call(route, method, returns, data, leaves=False, **rest)
+        return self._send_call(route, method, returns, data, may_flush=False, **rest)
 
     def _send_call(
         self,
@@ -247,7 +249,7 @@ class ActorClient:
         keepalive: object,
         retries: int,
         ref_args: RefArgs | None = None,
-        leaves: bool = True,
+        may_flush: bool = True,
     ) -> int:
         if self._connection.closed:
             self._connection.check_usable()
@@ -256,7 +258,7 @@ class ActorClient:
         try:
             lock.acquire()
             try:
-                route.check_room()
+                route.check_limits()
                 try:
                     reserved = session.tasks.take_numbers()
                     if returns == STREAMING:
@@ -272,15 +274,15 @@ class ActorClient:
                     if data is None and ref_args and not isinstance(arguments, bytes):
                         resolver.add_actor_call(route, reserved, method, arguments, ref_args)
                 except BaseException:
-                    session.actors.disown(route, reserved)
-                    lock.mend()
+                    session.actors.abort_submission(route, reserved)
+                    lock.repair()
                     raise
                 number = reserved
             finally:
                 lock.release()
             # Most calls join an open batch, whose flush is already scheduled.
-            if leaves and not (
-                2 < len(route.outgoing) < route.together and self._client.timers.armed
+            if may_flush and not (
+                2 < len(route.outgoing) < route.batch_size and self._client.timers.armed
             ):
                 self._sender.call_submitted(route)
             return number

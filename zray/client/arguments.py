@@ -36,7 +36,7 @@ class Arguments:
     A deferred call passes an instance as its only argument, because it has encoded them already.
     """
 
-    __slots__ = ("arrays", "encoded", "keep", "ref_args")
+    __slots__ = ("arrays", "encoded", "keepalive", "ref_args")
 
     def __init__(self) -> None:
         self.encoded: blob.Encoded
@@ -44,7 +44,7 @@ class Arguments:
         self.arrays: dict[Position, blob.Encoded] = {}
         self.ref_args: RefArgs = {}
         """The references that the dependency resolver must turn into entries."""
-        self.keep: list[Any] = []
+        self.keepalive: list[Any] = []
         """The references that must stay alive until the call has finished."""
 
     @staticmethod
@@ -56,8 +56,10 @@ class Arguments:
 
     def snapshot(self) -> Arguments:
         """Copy the caller's buffers, for a call that is placed later."""
-        self.encoded = self.encoded.copied()
-        self.arrays = {position: array.copied() for position, array in self.arrays.items()}
+        self.encoded = self.encoded.with_copied_buffers()
+        self.arrays = {
+            position: array.with_copied_buffers() for position, array in self.arrays.items()
+        }
         return self
 
     def place(
@@ -67,7 +69,7 @@ class Arguments:
         encoded, session = self.encoded, client.session
         nested: dict[bytes, bytes | None] = {}
         if encoded.refs:
-            self.keep += encoded.refs
+            self.keepalive += encoded.refs
             with client.lock:
                 for ref in encoded.refs:
                     session.references.share(ref.key)
@@ -88,7 +90,7 @@ class Arguments:
         if stored is None and encoded.nbytes <= INLINE_BYTES_MAX:
             return blob.to_bytes(encoded)
         location, holder = stored or _store(client, encoded)
-        self.keep.append(holder)
+        self.keepalive.append(holder)
         return location
 
 
@@ -127,9 +129,9 @@ def encode_arguments(
             if value.client is not client:
                 value.check_session(client)
             ref_args.setdefault(value.key, []).append(position)
-            arguments.keep.append(value)
+            arguments.keepalive.append(value)
             (positional if type(position) is int else keywords)[position] = None
-        elif kind is arrays.array_type or (arrays.learn() and kind is arrays.array_type):
+        elif kind is arrays.array_type or (arrays.install_reducers() and kind is arrays.array_type):
             array_args[position] = value
             array_bytes += value.nbytes
         elif isinstance(value, Arguments):
@@ -143,7 +145,7 @@ def encode_arguments(
             (positional if type(position) is int else keywords)[position] = None
     needs_pickler = needs_pickler or len(array_args) > len(arguments.arrays)
     call = [tuple(positional), keywords] if kwargs else tuple(positional)
-    arguments.encoded = _pickle(call) if needs_pickler else blob.pickled(call)
+    arguments.encoded = _pickle(call) if needs_pickler else blob.encode_plain(call)
     return arguments
 
 
@@ -168,11 +170,11 @@ def _pickle(call: Any) -> blob.Encoded:
     except SerializationError as error:
         if error.__cause__ is None:
             raise
-        from zray.serialization.inspect import refusal
+        from zray.serialization.inspect import pickling_error
 
         args, kwargs = (call, {}) if type(call) is tuple else call
         parts = {"args": args, "kwargs": kwargs}
-        raise refusal(parts, "an argument", error.__cause__) from error.__cause__
+        raise pickling_error(parts, "an argument", error.__cause__) from error.__cause__
 
 
 def _store(client: Client, encoded: blob.Encoded) -> tuple[StoredValues, ObjectRef[Any]]:

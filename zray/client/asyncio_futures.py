@@ -17,104 +17,106 @@ if TYPE_CHECKING:
     from zray.client.sender import Sender
 
 
-def awaited(ref: Ref, loop: asyncio.AbstractEventLoop | None = None) -> asyncio.Future[Any]:
+def asyncio_future_of(
+    ref: Ref, loop: asyncio.AbstractEventLoop | None = None
+) -> asyncio.Future[Any]:
     """Return a future for a ref's value, on the given loop or the running one."""
     if loop is None:
         loop = asyncio.get_running_loop()
     future: asyncio.Future[Any] = loop.create_future()
     client = ref.client
     if client.waiter.is_ready(ref.key):
-        client.waiter.goes_on()
+        client.waiter.notify_resumed()
         _settle(future, ref)
         return future
-    loop_state = _awaits_in(loop)
-    waiter = _Waiting(ref, future, loop_state)
+    loop_state = _state_of(loop)
+    waiter = _Waiter(ref, future, loop_state)
     if client.waiter.when_ready(ref.key, waiter, send_soon=loop_state.send_soon):
         waiter.settle()
     return future
 
 
-class _Awaits:
+class _LoopState:
     """The state that all awaits of one event loop share."""
 
-    __slots__ = ("__weakref__", "_here", "_is_called", "_sends", "loop")
+    __slots__ = ("__weakref__", "_is_flush_scheduled", "_is_scheduled", "_ready", "loop")
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
-        self._here: deque[_Waiting] = deque()
-        self._is_called = False
-        self._sends = False
+        self._ready: deque[_Waiter] = deque()
+        self._is_scheduled = False
+        self._is_flush_scheduled = False
 
     def send_soon(self, sender: Sender) -> None:
         """Flush after the loop's ready callbacks have run, because they may submit more."""
-        if not self._sends:
-            self._sends = True
-            self.loop.call_soon(self._send, sender)
+        if not self._is_flush_scheduled:
+            self._is_flush_scheduled = True
+            self.loop.call_soon(self._flush, sender)
 
-    def _send(self, sender: Sender) -> None:
-        self._sends = False
+    def _flush(self, sender: Sender) -> None:
+        self._is_flush_scheduled = False
         sender.flush_submissions()
 
-    def came(self, waiter: _Waiting) -> None:
+    def on_ready(self, waiter: _Waiter) -> None:
         """Queue a waiter whose outcome has arrived (any thread)."""
-        self._here.append(waiter)
-        if not self._is_called or self.loop.is_closed():
-            self._is_called = True
-            self._call()
+        self._ready.append(waiter)
+        if not self._is_scheduled or self.loop.is_closed():
+            self._is_scheduled = True
+            self._schedule()
 
-    def _call(self) -> None:
+    def _schedule(self) -> None:
         try:
             if asyncio._get_running_loop() is self.loop:
                 self.loop.call_soon(self._settle)  # The thread-safe variant costs a system call.
             else:
                 self.loop.call_soon_threadsafe(self._settle)
         except RuntimeError:  # The loop is closed.
-            while self._here:
-                ref = self._here.popleft().ref
-                ref.client.getter.heard(ref.key)
+            while self._ready:
+                ref = self._ready.popleft().ref
+                ref.client.getter.mark_retrieved(ref.key)
 
     def _settle(self) -> None:
         """Resolve the queued waiters on the loop. Later arrivals wait for its next iteration."""
-        self._is_called = False  # Clear this first, so that a later arrival schedules a call.
-        ready = self._here
+        self._is_scheduled = False  # Clear this first, so that a later arrival schedules a call.
+        ready = self._ready
         try:
             for _ in range(len(ready)):
                 ready.popleft().settle()
         finally:
             if ready:
-                self._is_called = True
-                self._call()
+                self._is_scheduled = True
+                self._schedule()
 
 
-def _no_awaits() -> _Awaits | None:
+def _no_state() -> _LoopState | None:
     return None
 
 
-_last: Callable[[], _Awaits | None] = _no_awaits
+_last_state: Callable[[], _LoopState | None] = _no_state
 """The state of the loop that awaited last. The reference is weak, so that the loop can be freed."""
 
 
-def _awaits_in(loop: asyncio.AbstractEventLoop) -> _Awaits:
-    global _last
-    loop_state = _last()
+def _state_of(loop: asyncio.AbstractEventLoop) -> _LoopState:
+    global _last_state
+    loop_state = _last_state()
     if loop_state is None or loop_state.loop is not loop:
-        loop_state = _Awaits(loop)
-        _last = weakref.ref(loop_state)
+        loop_state = _LoopState(loop)
+        _last_state = weakref.ref(loop_state)
     return loop_state
 
 
-class _Waiting:
+class _Waiter:
     """One pending await, which the reader thread passes to its loop."""
 
-    __slots__ = ("awaits", "future", "ref")
+    __slots__ = ("future", "loop_state", "ref")
 
-    def __init__(self, ref: Ref, future: asyncio.Future[Any], loop_state: _Awaits) -> None:
+    def __init__(self, ref: Ref, future: asyncio.Future[Any], loop_state: _LoopState) -> None:
         self.ref = ref
         self.future = future
-        self.awaits = loop_state
+        self.loop_state = loop_state
 
     def __call__(self) -> None:
-        self.awaits.came(self)
+        self.loop_state.on_ready(self)
 
     @property
     def is_cancelled(self) -> bool:
@@ -123,11 +125,11 @@ class _Waiting:
 
     def settle(self) -> None:
         """Resolve the future (on the loop)."""
-        self.ref.client.waiter.goes_on()
+        self.ref.client.waiter.notify_resumed()
         if not self.future.done():
             _settle(self.future, self.ref)
         else:
-            self.ref.client.getter.heard(
+            self.ref.client.getter.mark_retrieved(
                 self.ref.key
             )  # It was cancelled because another ref of the same gather() failed.
 

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 
 from zray import errors
 from zray.client.requests import Request
-from zray.interrupts.atomic import at_once
+from zray.interrupts.atomic import atomically
 from zray.interrupts.reentrancy import is_within_another_call
 from zray.protocol import messages
 from zray.protocol.outcome import ON_DISK
@@ -30,13 +30,13 @@ if TYPE_CHECKING:
     from zray.client.rpc import RpcClient
     from zray.client.sender import Sender
 
-_AHEAD_BYTES = 8 << 20
+_PREFETCH_BYTES_MAX = 8 << 20
 """Larger extents are not prefetched, because the node keeps no spares of that size."""
 _CACHE_SHARE = 4
 """One process's idle extents take at most a quarter of the store."""
 
 
-class Extents:
+class BufferPool:
     """The idle and taken extents of one process."""
 
     def __init__(self, connection: Connection, sender: Sender, rpc: RpcClient) -> None:
@@ -50,7 +50,7 @@ class Extents:
         """The idle extents whose pages must be committed before the first write."""
         self._taken: dict[int | Request, int] = {}
         """The thread that owns each taken extent and each pending allocation request."""
-        self._ahead: dict[int, Request] = {}
+        self._prefetches: dict[int, Request] = {}
         """The pending prefetches of spare extents, by size."""
 
     def take_idle(self, nbytes: int) -> tuple[int, int, bool] | None:
@@ -58,23 +58,23 @@ class Extents:
 
         Unlike take(), this keeps the other extents that the thread has taken.
         """
-        size = _in_pages(nbytes)
+        size = _round_up_to_page(nbytes)
         if not self._cache.get(size):
-            self.hear_ahead(waits=False)
+            self.collect_prefetches(waits=False)
         with self._connection.lock:
             extent = self._pop(size)
             if extent is None:
-                self._ask_ahead(size)
+                self._prefetch(size)
         return extent
 
     def take(self, nbytes: int) -> tuple[int, int, bool]:
         """Take an extent, and return its offset, its size and whether it must be committed."""
-        size = _in_pages(nbytes)
+        size = _round_up_to_page(nbytes)
         connection, thread = self._connection, get_ident()
         if self._taken:
-            self.give_up()
-        if size in self._ahead and not self._cache.get(size):
-            self._fetch_ahead(size)
+            self.release_taken()
+        if size in self._prefetches and not self._cache.get(size):
+            self._finish_prefetch(size)
         with connection.lock:
             if connection.session.references.garbage:
                 connection.session.references.collect()
@@ -87,7 +87,7 @@ class Extents:
         offset, extent_bytes, fresh, spares = reply
         with connection.lock:
             cached = self._cache.setdefault(extent_bytes, [])
-            at_once(
+            atomically(
                 partial(cached.extend, spares),
                 partial(self._taken.__setitem__, offset, thread),
                 partial(self._taken.pop, request, None),
@@ -103,46 +103,46 @@ class Extents:
         self._cached_bytes -= size
         offset = offsets[-1]
         fresh = offset in self._fresh
-        at_once(
+        atomically(
             partial(self._taken.__setitem__, offset, get_ident()),
             offsets.pop,
             partial(self._fresh.discard, offset),
         )
         if not offsets:
-            self._ask_ahead(size)
+            self._prefetch(size)
         return offset, size, fresh
 
-    def _ask_ahead(self, extent_bytes: int) -> None:
-        if extent_bytes <= _AHEAD_BYTES and extent_bytes not in self._ahead:
+    def _prefetch(self, extent_bytes: int) -> None:
+        if extent_bytes <= _PREFETCH_BYTES_MAX and extent_bytes not in self._prefetches:
             request = Request()
-            record_request = partial(self._ahead.__setitem__, extent_bytes, request)
+            record_request = partial(self._prefetches.__setitem__, extent_bytes, request)
             rpc = self._rpc
             rpc.queue.prefetch(request, messages.SPARES, extent_bytes, then=record_request)
 
-    def _fetch_ahead(self, extent_bytes: int) -> None:
+    def _finish_prefetch(self, extent_bytes: int) -> None:
         """Wait for the prefetch of this size, and add its extents to the pool."""
-        request, rpc = self._ahead.get(extent_bytes), self._rpc
+        request, rpc = self._prefetches.get(extent_bytes), self._rpc
         if request is None or rpc.queue.is_unsent(request):
             return  # The caller sends ALLOCATE, whose reply includes spares.
         try:
             warm, fresh = rpc.await_reply(request)
         except errors.ZrayError:
-            self._ahead.pop(extent_bytes, None)  # Raise once; the next call asks again.
+            self._prefetches.pop(extent_bytes, None)  # Raise once; the next call asks again.
             raise
         with self._connection.lock:
-            if self._ahead.get(extent_bytes) is request:  # Another thread may have been first.
-                at_once(
+            if self._prefetches.get(extent_bytes) is request:  # Another thread may have been first.
+                atomically(
                     partial(self._fresh.update, fresh),
                     partial(self._cache.setdefault(extent_bytes, []).extend, (*fresh, *warm)),
-                    partial(self._ahead.pop, extent_bytes),
+                    partial(self._prefetches.pop, extent_bytes),
                 )
                 self._cached_bytes += extent_bytes * (len(warm) + len(fresh))
 
-    def named(self, offset: int) -> Callable[[], object]:
+    def assign_step(self, offset: int) -> Callable[[], object]:
         """Return the atomic step (a C function) that marks a taken extent as assigned."""
         return partial(self._taken.pop, offset, None)
 
-    def give_up(self) -> None:
+    def release_taken(self) -> None:
         """Free the extents that this thread has taken and not assigned, after an exception."""
         this_thread = get_ident()
         unassigned = [taken for taken, thread in list(self._taken.items()) if thread == this_thread]
@@ -161,13 +161,13 @@ class Extents:
         ]
         forget = [partial(self._taken.pop, taken, None) for taken in resolved]
         if not offsets:
-            at_once(*forget)
+            atomically(*forget)
             return
         with self._connection.lock:
             self._connection.session.outbox.call(messages.FREE, offsets, then=forget)
         self._sender.flush()
 
-    def keep(self, offset: int, extent_bytes: int, forget: Callable[[], object]) -> None:
+    def recycle(self, offset: int, extent_bytes: int, forget: Callable[[], object]) -> None:
         """Pool the extent of a dropped private object, or free it if the pool is full.
 
         `forget` is a C function that runs atomically with that. The caller holds the session's
@@ -179,17 +179,17 @@ class Extents:
         ):
             self._connection.session.outbox.call(messages.FREE, [offset], then=(forget,))
             return
-        at_once(partial(self._cache.setdefault(extent_bytes, []).append, offset), forget)
+        atomically(partial(self._cache.setdefault(extent_bytes, []).append, offset), forget)
         self._cached_bytes += extent_bytes
 
-    def hear_ahead(self, *, waits: bool = True) -> None:
+    def collect_prefetches(self, *, waits: bool = True) -> None:
         """Add the prefetched extents to the pool, so that free_idle() includes them."""
-        self._rpc.read_replies(self._ahead.values(), waits=waits)
-        for extent_bytes, request in list(self._ahead.items()):
+        self._rpc.read_replies(self._prefetches.values(), waits=waits)
+        for extent_bytes, request in list(self._prefetches.items()):
             if request.reply is not None:
-                self._fetch_ahead(extent_bytes)
+                self._finish_prefetch(extent_bytes)
 
-    def give_back(self) -> None:
+    def free_idle(self) -> None:
         """Free all idle extents under memory pressure. The caller holds the session's lock."""
         offsets = [offset for group in self._cache.values() for offset in group]
         self._cache.clear()
@@ -199,5 +199,5 @@ class Extents:
             self._connection.session.outbox.call(messages.FREE, offsets)
 
 
-def _in_pages(nbytes: int) -> int:
+def _round_up_to_page(nbytes: int) -> int:
     return (nbytes + PAGESIZE - 1) // PAGESIZE * PAGESIZE

@@ -17,16 +17,16 @@ from functools import partial
 from typing import Any
 
 from zray import errors
-from zray.client.leader_follower import Turns
+from zray.client.leader_follower import Followers
 from zray.host import node_directory
-from zray.interrupts.locks import OwnLock, StateLock
+from zray.interrupts.locks import OwnedRLock, RepairingLock
 from zray.interrupts.reentrancy import REENTRANT, is_within_another_call
 from zray.net import unix_stream
-from zray.net.direct_transport import Edges
+from zray.net.direct_transport import DirectTransport
 from zray.net.endpoints import ipc_endpoint
-from zray.net.retry import patiently
-from zray.net.rpc_stream import Calls
-from zray.net.wakeup_fd import Wake
+from zray.net.retry import retry_on_resource_error
+from zray.net.rpc_stream import RpcStream
+from zray.net.wakeup_fd import WakeupFd
 from zray.protocol import frames, messages, outcome
 from zray.protocol.ids import JOB_VARIABLE
 from zray.protocol.limits import WORKER_START_TIMEOUT_S
@@ -52,14 +52,14 @@ class Connection:
         self.process = process
         self.role = role
         self.pid = os.getpid()
-        self.lock = StateLock()
+        self.lock = RepairingLock()
         """Guards the session."""
-        self.send_lock = OwnLock()
-        self.read_lock = OwnLock()
+        self.send_lock = OwnedRLock()
+        self.read_lock = OwnedRLock()
         """Held by the one thread that reads the transport."""
-        self.rpc_lock = OwnLock()
+        self.rpc_lock = OwnedRLock()
         """Held by a thread from its request until the reply."""
-        self.followers = Turns()
+        self.followers = Followers()
         self.control_handlers: dict[int, Callable[..., None]] = {}
         """By message kind; a handler takes the fields of the message."""
         self.closed = False
@@ -75,25 +75,27 @@ class Connection:
             self._open(details, opened)
             opened.pop_all()
         self.session = Session(process, self.node, _error_outcome)
-        self.lock.mend = self.session.mend
+        self.lock.repair = self.session.repair_after_interrupt
 
     def _open(self, details: dict[str, Any], opened: ExitStack) -> None:
-        self.wakeup = patiently(Wake, self.retry_s)
+        self.wakeup = retry_on_resource_error(WakeupFd, self.retry_s)
         opened.callback(self.wakeup.close)
         endpoint = ipc_endpoint(self.directory, self.process.hex())
-        bind = partial(Edges, endpoint, self.process, on_stuck=self.wakeup.set)
-        self.transport = patiently(bind, self.retry_s)
+        bind = partial(DirectTransport, endpoint, self.process, on_backlog=self.wakeup.set)
+        self.transport = retry_on_resource_error(bind, self.retry_s)
         opened.callback(self.transport.close)
         connect = partial(unix_stream.connect, os.path.join(self.directory, "node.sock"))
-        self.control = patiently(connect, self.retry_s)
+        self.control = retry_on_resource_error(connect, self.retry_s)
         opened.callback(self.control.close)
         self.welcome = self._handshake({"endpoint": endpoint, **details})
         self.node: bytes = self.welcome["node"]
         self.transport.authorize(self.welcome["secret"], self.node)
-        self.rpc_stream = Calls(patiently(connect, self.retry_s).socket)
+        self.rpc_stream = RpcStream(retry_on_resource_error(connect, self.retry_s).socket)
         opened.callback(self.rpc_stream.close)
         self.rpc_stream.send([frames.pack(messages.HELLO, self.process, "calls", self.pid, {})])
-        patiently(partial(self.transport.connect_node, self.welcome["endpoint"]), self.retry_s)
+        retry_on_resource_error(
+            partial(self.transport.connect_node, self.welcome["endpoint"]), self.retry_s
+        )
 
     def _handshake(self, details: dict[str, Any]) -> dict[str, Any]:
         self.control.send(frames.pack(messages.HELLO, self.process, self.role, self.pid, details))
@@ -139,9 +141,9 @@ class Connection:
         """
         if is_within_another_call(sys._getframe(1)):
             return True
-        self.transport.let_go()
+        self.transport.release_after_interrupt()
         for lock in (self.lock, self.send_lock, self.rpc_lock, self.read_lock):
-            lock.let_go()
+            lock.release_all()
         return False
 
     def refuse_reentry(self) -> None:
@@ -159,11 +161,11 @@ class Connection:
             or self.send_lock._is_owned()
             or self.rpc_lock._is_owned()
             or self.read_lock._is_owned()
-            or self.transport.is_mine
+            or self.transport.is_held
         ):
             self.is_reentered()
-            self.followers.pass_on()
-        elif not self.transport.was_cut_off:
+            self.followers.promote_next()
+        elif not self.transport.was_interrupted:
             return
         self.was_interrupted = True
         self.wakeup.set()
@@ -206,7 +208,7 @@ class Connection:
         """Wake every waiter so that it sees the failure, and make a worker exit."""
         if self.closed or self.node_died is not None:
             return
-        self.node_died = reason + node_directory.last_words(self.directory)
+        self.node_died = reason + node_directory.crash_traceback(self.directory)
         self.followers.wake_all()
         with self.lock:
             for callbacks in self.session.callbacks.values():
@@ -258,7 +260,7 @@ def _error_outcome(kind: str, reason: str) -> bytes:
 def _why_disconnected(directory: str, *, may_wait: bool) -> str:
     """Distinguish a node that has exited from one that has only dropped this process."""
     deadline = time.monotonic() + _NODE_EXIT_S
-    while pid := node_directory.holder_pid(directory):
+    while pid := node_directory.running_pid(directory):
         if not may_wait:
             return "it has closed the connection"
         if time.monotonic() > deadline:

@@ -19,7 +19,7 @@ from zray.client.function_table import FunctionTable
 from zray.client.get import Getter
 from zray.client.hooks import Hooks
 from zray.client.io_thread import IoThread
-from zray.client.lineage_reporter import Origins
+from zray.client.lineage_reporter import LineageReporter
 from zray.client.metrics import Metrics
 from zray.client.object_waiter import ObjectWaiter
 from zray.client.periodic import Periodic
@@ -29,12 +29,12 @@ from zray.client.requests import RequestQueue
 from zray.client.rpc import RpcClient
 from zray.client.sender import Sender
 from zray.client.slab import Slab
-from zray.client.store_client import Objects
+from zray.client.store_client import StoreClient
 from zray.client.task_client import TaskClient
 from zray.client.timers import Timers
-from zray.client.unhandled_errors import UnheardErrors
-from zray.host.malloc_tuning import keep_freed_memory
-from zray.net.retry import patiently, start_thread
+from zray.client.unhandled_errors import UnhandledErrorLog
+from zray.host.malloc_tuning import retain_freed_memory
+from zray.net.retry import retry_on_resource_error, start_thread
 from zray.protocol.limits import LEASED_IN_CLUSTER_US
 from zray.store.client_locks import lock_as_client
 
@@ -61,7 +61,7 @@ class JobState:
         """Whether the program ends with an error; None if only its exit status will tell."""
 
 
-class Runtime:
+class CoreWorker:
     """A connected process.
 
     Args:
@@ -87,7 +87,7 @@ class Runtime:
     ) -> None:
         self.hooks = hooks = hooks or Hooks()
         self.job = JobState()
-        self.error_log = UnheardErrors()
+        self.error_log = UnhandledErrorLog()
         self.connection = connection = Connection(directory, process, role, details or {})
         # Shortcuts for the state that every call and every dropped reference touches.
         self.session, self.lock = connection.session, connection.lock
@@ -110,7 +110,7 @@ class Runtime:
 
         # The parts from here on create references, and use those above as a Client (parts.py).
         self.functions = self.functions_type(connection, self.rpc, hooks)
-        self.lineage = Origins(sender, timers)
+        self.lineage = LineageReporter(sender, timers)
         self.metrics = Metrics(sender, timers)
         self.deferred = DeferredCalls(self)
         self.slab = None if connection.welcome["in_cluster"] else Slab(self)
@@ -129,13 +129,13 @@ class Runtime:
         self.io_thread = IoThread(connection, timers, receiver, periodic=self.periodic, hooks=hooks)
         self._configure_session()
 
-    def _open_store(self) -> Objects:
+    def _open_store(self) -> StoreClient:
         connection = self.connection
         with contextlib.ExitStack() as opened:
             opened.callback(connection.close)
             received = connection.control.descriptors
             segment_fd, lock_fd = received.popleft(), received.popleft()
-            objects = Objects(
+            objects = StoreClient(
                 connection,
                 (segment_fd, lock_fd),
                 sender=self.sender,
@@ -143,16 +143,18 @@ class Runtime:
                 waiter=self.waiter,
             )
             opened.callback(objects.close)
-            patiently(partial(lock_as_client, lock_fd, connection.process), connection.retry_s)
+            retry_on_resource_error(
+                partial(lock_as_client, lock_fd, connection.process), connection.retry_s
+            )
             opened.pop_all()
         return objects
 
     def _configure_session(self) -> None:
         session, is_driver = self.session, self.connection.role == "driver"
         in_cluster = self.connection.welcome["in_cluster"]
-        keep_freed_memory(self.objects.capacity_bytes // _HEAP_SHARE if is_driver else 0)
+        retain_freed_memory(self.objects.capacity_bytes // _HEAP_SHARE if is_driver else 0)
         session.resolver.clock = time.monotonic
-        session.tasks.leases.took_refs = self.lineage.leased
+        session.tasks.leases.record_lineage = self.lineage.record_leased_batch
         if is_driver:
             self.allow_pipelining()
         if in_cluster:
@@ -160,7 +162,7 @@ class Runtime:
         # If a worker's node dies, its successor reruns the worker's tasks from their arguments, so
         # those must not depend on the dead node's memory.
         if is_driver or not in_cluster:
-            session.references.store_private = self.objects.store
+            session.references.store_private = self.objects.move_to_store
             session.references.trusts_node = True
 
     @property
@@ -200,13 +202,13 @@ class Runtime:
             self.receiver.read_pending()
             self.metrics.send()
             with self.lock:
-                self.session.references.unheard.end()
+                self.session.references.unhandled_errors.close()
         if self.slab is not None:
             self.slab.close()
         if not connection.closed or self.io_thread.is_alive() or not connection.transport.closed:
             self._disconnect(node_ends)
         self.sender.log_unhandled_errors()
-        self.error_log.end()
+        self.error_log.close()
 
     def _disconnect(self, node_ends: bool) -> None:
         connection, thread = self.connection, self.io_thread
@@ -215,7 +217,7 @@ class Runtime:
                 self.garbage.clear()
             with contextlib.suppress(OSError):
                 self.sender.flush()
-                self.rpc.say_goodbye(self.job.failed)
+                self.rpc.send_goodbye(self.job.failed)
         connection.closed = True
         connection.wakeup.set()
         if thread.is_alive() and threading.current_thread() is not thread:
@@ -223,11 +225,11 @@ class Runtime:
             if not thread.is_alive():
                 self.receiver.read_control()  # It may hold the last output of tasks.
         connection.dismiss_waiters()
-        self.objects.kept_views.clear()  # The node would retain their extents.
+        self.objects.cached_views.clear()  # The node would retain their extents.
         self.objects.close()
         connection.close()
 
     def after_fork(self) -> None:
         """Detach a forked child from its parent's session."""
         self.connection.after_fork()
-        self.objects.forked()
+        self.objects.after_fork()

@@ -17,14 +17,14 @@ from types import CodeType, FrameType
 from typing import Any
 
 from zray import errors
-from zray.client.core_worker import Runtime
+from zray.client.core_worker import CoreWorker
 from zray.client.object_waiter import ObjectWaiter
 from zray.client.receiver import Receiver
 from zray.protocol import frames, messages
 from zray.protocol.limits import PROCESS_STATE_BYTES_MAX
 from zray.session import debug_state
 from zray.session.debug_state import Row
-from zray.session.wait_set import Watch
+from zray.session.wait_set import WaitSet
 
 ROWS_MAX = 1000
 """The maximum number of rows of each kind. The rest are only counted."""
@@ -35,27 +35,27 @@ _AWAIT_KEYS = ObjectWaiter.await_keys.__code__
 _WAIT_UNTIL = Receiver.wait_until.__code__
 """The functions in which a thread waits. This module reads their local variables by name."""
 _PACKAGE = os.path.dirname(os.path.abspath(errors.__file__)) + os.sep
-_STARTERS = (_PACKAGE, "<frozen", os.path.abspath(threading.__file__))
+_INTERNAL_PATHS = (_PACKAGE, "<frozen", os.path.abspath(threading.__file__))
 
 Details = Callable[[dict[int, FrameType], bool], dict[str, Any]]
 """Returns a worker's extra state, given all threads' frames and whether stacks are requested."""
 
 
-def install(runtime: Runtime, details: Details | None = None) -> None:
+def install(runtime: CoreWorker, details: Details | None = None) -> None:
     """Register the handler of STATE_REQUEST."""
 
     def on_request(request_id: int, about: Any) -> None:
         runtime.lineage.send()  # The query may need the latest lineage.
         try:
-            state = bounded(state_of(runtime, about, details))
+            state = fit_to_message(state_of(runtime, about, details))
         except Exception as error:  # The I/O thread must survive.
             state = {"pid": os.getpid(), "error": f"{type(error).__name__}: {error}"}
         runtime.sender.notify(messages.STATE, request_id, state)
 
-    runtime.connection.control_handlers[messages.STATE_WANTED] = on_request
+    runtime.connection.control_handlers[messages.STATE_REQUEST] = on_request
 
 
-def state_of(runtime: Runtime, about: bytes | None, details: Details | None) -> dict[str, Any]:
+def state_of(runtime: CoreWorker, about: bytes | None, details: Details | None) -> dict[str, Any]:
     """Return the state of this process.
 
     Args:
@@ -68,10 +68,10 @@ def state_of(runtime: Runtime, about: bytes | None, details: Details | None) -> 
     if details is not None:
         state.update(details(threads, about is not None))
     with runtime.lock:
-        state["held"] = debug_state.held(runtime.session, ROWS_MAX)
-        state["unsent"] = debug_state.unsent(runtime.session, ROWS_MAX)
+        state["held"] = debug_state.waiting_rows(runtime.session, ROWS_MAX)
+        state["unsent"] = debug_state.unsent_call_rows(runtime.session, ROWS_MAX)
         if about:
-            state["about"] = debug_state.about(runtime.session, about)
+            state["about"] = debug_state.describe_object(runtime.session, about)
     if about is not None:
         state["threads"] = _threads(runtime, threads)
         with runtime.lock:
@@ -79,13 +79,13 @@ def state_of(runtime: Runtime, about: bytes | None, details: Details | None) -> 
     return state
 
 
-def _threads(runtime: Runtime, threads: dict[int, FrameType]) -> list[dict[str, Any]]:
+def _threads(runtime: CoreWorker, threads: dict[int, FrameType]) -> list[dict[str, Any]]:
     names = {thread.ident: thread.name for thread in threading.enumerate()}
     rows = []
     for ident, frame in threads.items():
         name = names.get(ident, "")
         if not name.startswith("zray-") or is_user_code(frame):
-            waits = awaited(runtime, frame)
+            waits = awaited_ids(runtime, frame)
             rows.append({"name": name, "stack": stack_of(frame), "waits_for": waits})
     return rows[:ROWS_MAX]
 
@@ -93,21 +93,21 @@ def _threads(runtime: Runtime, threads: dict[int, FrameType]) -> list[dict[str, 
 def is_user_code(frame: FrameType | None) -> bool:
     """Return whether this frame or one of its callers is user code."""
     while frame is not None:
-        if not _is_ours(frame.f_code):
+        if not _is_internal(frame.f_code):
             return True
         frame = frame.f_back
     return False
 
 
-def _is_ours(code: CodeType) -> bool:
+def _is_internal(code: CodeType) -> bool:
     """Return whether this code belongs to zray or to the startup of a process or thread."""
-    return code.co_filename.startswith(_STARTERS)
+    return code.co_filename.startswith(_INTERNAL_PATHS)
 
 
 # -- what a thread waits for -----------------------------------------------------------------------
 
 
-def awaited(runtime: Runtime, frame: FrameType | None) -> list[bytes]:
+def awaited_ids(runtime: CoreWorker, frame: FrameType | None) -> list[bytes]:
     """Return the ids that a thread waits for in get(), wait() or a generator, if any."""
     keys: list[Any] = []
     while frame is not None:
@@ -124,13 +124,13 @@ def awaited(runtime: Runtime, frame: FrameType | None) -> list[bytes]:
         return debug_state.ids_of(runtime.session, keys)
 
 
-def _keys_of(runtime: Runtime, frame: FrameType) -> list[Any]:
+def _keys_of(runtime: CoreWorker, frame: FrameType) -> list[Any]:
     first, ready = frame.f_locals["first"], frame.f_locals["ready"]
     if first is not None:
         return [first]
     bound = getattr(ready, "func", ready)
     owner = getattr(bound, "__self__", None)
-    if isinstance(owner, Watch):
+    if isinstance(owner, WaitSet):
         with runtime.lock:
             return list(owner.keys)
     stream = getattr(owner, "_stream", None)
@@ -150,22 +150,22 @@ def stack_of(frame: FrameType | None) -> list[str]:
         stack.append(frame)
         frame = frame.f_back
     stack.reverse()
-    is_internal = [_is_ours(entry.f_code) for entry in stack]
+    is_internal = [_is_internal(entry.f_code) for entry in stack]
     if not all(is_internal):
         first = is_internal.index(False)
         last = len(is_internal) - 1 - is_internal[::-1].index(False)
         stack = stack[first : last + 2]
-    return [_line(entry) for entry in stack[-_FRAMES_MAX:]]
+    return [_format_frame(entry) for entry in stack[-_FRAMES_MAX:]]
 
 
-def _line(frame: FrameType) -> str:
+def _format_frame(frame: FrameType) -> str:
     code = frame.f_code
     source = linecache.getline(code.co_filename, frame.f_lineno).strip()
     location = f'File "{code.co_filename}", line {frame.f_lineno}, in {code.co_name}'
     return f"{location}: {source}" if source else location
 
 
-def bounded(state: dict[str, Any]) -> dict[str, Any]:
+def fit_to_message(state: dict[str, Any]) -> dict[str, Any]:
     """Shrink the state to fit one message. Drop the stacks, then details, but keep the counts."""
     if _fits(state):
         return state
@@ -184,7 +184,7 @@ def _fits(state: dict[str, Any]) -> bool:
 
 def fold_rows(rows: list[Row], listed: int, columns: tuple[str, ...]) -> list[Row]:
     """Keep the first rows, and merge those of the rest that agree in these columns."""
-    rest = debug_state.folded(
+    rest = debug_state.counted_rows(
         rows[listed:],
         0,
         lambda row: row if "name" in columns else {**row, "name": "other"},

@@ -27,9 +27,9 @@ from zray.serialization.exceptions import encode_exception
 if TYPE_CHECKING:
     from zray.client.parts import Client
 
-_NUMBERS = 4096
+_CALLS_MAX = 4096
 """The most calls that can be deferred at a time."""
-_END_S = 2.0
+_FINISH_TIMEOUT_S = 2.0
 
 
 class DeferredCalls:
@@ -39,17 +39,17 @@ class DeferredCalls:
         self._runtime = runtime
         self.calls: deque[tuple[list[int], Callable[[], Any]]] = deque()
         """A call stays in the queue until it has been submitted."""
-        self._come: deque[tuple[int, ObjectRef[Any]]] = deque()
+        self._resolved: deque[tuple[int, ObjectRef[Any]]] = deque()
         """The placeholders whose real outcomes have arrived, each with the real reference."""
         self._numbers = iter(range(0))
         self._lock = threading.Lock()
         """Held by the thread that processes the queues."""
-        self._renew()
+        self._reserve_numbers()
 
-    def _renew(self) -> None:
+    def _reserve_numbers(self) -> None:
         # Reserve numbers in advance: a handler may interrupt take_numbers(), but next() is atomic.
-        first = self._runtime.session.tasks.take_numbers(_NUMBERS)
-        self._numbers = iter(range(first, first + _NUMBERS))
+        first = self._runtime.session.tasks.take_numbers(_CALLS_MAX)
+        self._numbers = iter(range(first, first + _CALLS_MAX))
 
     def must_defer(self) -> bool:
         """Return whether an actor call must join the queue; if not, wait until it is empty."""
@@ -72,7 +72,7 @@ class DeferredCalls:
         numbers = list(islice(self._numbers, returns))
         if len(numbers) < returns:
             raise errors.ReentrantWaitError(
-                f"finalizers and signal handlers have made more than {_NUMBERS} calls while"
+                f"finalizers and signal handlers have made more than {_CALLS_MAX} calls while"
                 " interrupting one zray operation"
             )
         self.calls.append((numbers, call))
@@ -84,7 +84,7 @@ class DeferredCalls:
 
     def begin(self) -> None:
         """Start submitting the queue. The background thread must not run user code itself."""
-        if (self.calls or self._come) and not self._lock.locked():
+        if (self.calls or self._resolved) and not self._lock.locked():
             self._start()
 
     def drain(self) -> None:
@@ -96,61 +96,61 @@ class DeferredCalls:
 
     def _start(self) -> threading.Thread | None:
         if self._runtime.hooks.embedding_loop is None:
-            thread = threading.Thread(target=self._work, name="zray-deferred", daemon=True)
+            thread = threading.Thread(target=self._process, name="zray-deferred", daemon=True)
             with contextlib.suppress(RuntimeError):  # No threads start at interpreter shutdown.
                 thread.start()
                 return thread
-        self._work()
+        self._process()
         return None
 
     def finish(self) -> None:
         """Submit the rest of the queue before the session ends."""
         if self.calls:
-            self._work(_END_S)
+            self._process(_FINISH_TIMEOUT_S)
 
-    def _work(self, timeout_s: float = -1) -> None:
+    def _process(self, timeout_s: float = -1) -> None:
         if not self._lock.acquire(timeout=timeout_s):
             return
         try:
             with self._runtime.lock:
-                self._renew()
+                self._reserve_numbers()
             while self.calls:
                 numbers, call = self.calls[0]
                 try:
                     returned = call()
                     refs = returned if isinstance(returned, list) else [returned]
                     for number, ref in zip(numbers, refs, strict=False):
-                        self._follow(number, ref)
+                        self._track(number, ref)
                 except Exception as error:
                     failure = outcome.error(encode_exception(error, where="a finalizer or handler"))
                     for number in numbers:
-                        self._arrive(number, failure, [])
+                        self._resolve_placeholder(number, failure, [])
                 finally:
                     self.calls.popleft()
-            while self._come:
-                self._pass_on(*self._come.popleft())
+            while self._resolved:
+                self._forward_outcome(*self._resolved.popleft())
         finally:
             self._lock.release()
-        if self.calls or self._come:  # begin() may have found the lock taken.
+        if self.calls or self._resolved:  # begin() may have found the lock taken.
             self._runtime.connection.wakeup.set()
 
-    def _follow(self, number: int, ref: ObjectRef[Any]) -> None:
+    def _track(self, number: int, ref: ObjectRef[Any]) -> None:
         def on_ready() -> None:
-            self._come.append((number, ref))
+            self._resolved.append((number, ref))
             self._runtime.connection.wakeup.set()
 
         if self._runtime.waiter.when_ready(ref.key, on_ready):
-            self._come.append((number, ref))
+            self._resolved.append((number, ref))
 
-    def _pass_on(self, number: int, ref: ObjectRef[Any]) -> None:
+    def _forward_outcome(self, number: int, ref: ObjectRef[Any]) -> None:
         result = self._runtime.results[ref.key]
         if result[0] == outcome.ERROR:
-            self._arrive(number, result, [])
+            self._resolve_placeholder(number, result, [])
             return
         encoded = blob.encode(_Value(ref))
-        self._arrive(number, blob.to_bytes(encoded), [*encoded.refs])
+        self._resolve_placeholder(number, blob.to_bytes(encoded), [*encoded.refs])
 
-    def _arrive(self, number: int, result: bytes, contained: list[Any]) -> None:
+    def _resolve_placeholder(self, number: int, result: bytes, contained: list[Any]) -> None:
         runtime = self._runtime
         references = runtime.session.references
         with runtime.lock:

@@ -9,10 +9,10 @@ from typing import Any, TextIO
 
 from zray.client.progress import bars
 from zray.protocol import messages
-from zray.protocol.log_lines import MARK
+from zray.protocol.log_lines import PROGRESS_PREFIX
 
 
-def driver_rules() -> dict[int, Callable[..., None]]:
+def control_handlers() -> dict[int, Callable[..., None]]:
     """Return a driver's handlers for the control channel."""
     return {messages.LOG: _print_lines}
 
@@ -20,8 +20,8 @@ def driver_rules() -> dict[int, Callable[..., None]]:
 def _print_lines(printed: list[list[Any]]) -> None:
     rows = []
     for label, is_err, text in printed:
-        if text.startswith(MARK):
-            bars.received(text)
+        if text.startswith(PROGRESS_PREFIX):
+            bars.on_line(text)
         else:
             rows.append((label, is_err, text))
     for is_stderr in (False, True):

@@ -5,9 +5,9 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from zray.interrupts.locks import whole
+from zray.interrupts.locks import interrupt_safe
 from zray.protocol import messages
-from zray.serialization.closure_tasks import Families
+from zray.serialization.closure_tasks import ClosureFamilies
 from zray.serialization.functions import export
 
 if TYPE_CHECKING:
@@ -24,10 +24,10 @@ class FunctionTable:
         self._rpc = rpc
         self._hooks = hooks
         self._exported: dict[bytes, bool] = {}
-        self.families = Families()
+        self.families = ClosureFamilies()
         self.after_interrupt = connection.after_interrupt
 
-    @whole
+    @interrupt_safe
     def export(self, code: Any) -> tuple[bytes, list[Any]]:
         """Export a function or class; return its id and the references that it captures."""
         function_id, data, refs = export(code)

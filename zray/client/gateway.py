@@ -12,7 +12,7 @@ from typing import Any, NoReturn
 
 from zray import errors
 from zray.client.actor_client import ActorClient
-from zray.client.core_worker import Runtime
+from zray.client.core_worker import CoreWorker
 from zray.client.data_calls import check_size
 from zray.client.function_table import FunctionTable
 from zray.client.rpc import RpcClient
@@ -61,10 +61,10 @@ class _DataOnlyActors(ActorClient):
     ) -> int:
         """Send the data inline, because the cluster accepts no objects from a gateway."""
         check_size(data)
-        return self._send_call(route, method, returns, data, leaves=False, **rest)
+        return self._send_call(route, method, returns, data, may_flush=False, **rest)
 
 
-class GatewayRuntime(Runtime):
+class GatewayCoreWorker(CoreWorker):
     """A driver that may call actors and may not send code."""
 
     rpc_type = _ReadOnlyRpc

@@ -16,12 +16,12 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from zray import errors
-from zray.interrupts.locks import whole
+from zray.interrupts.locks import interrupt_safe
 from zray.protocol import outcome
 from zray.serialization import blob
 from zray.session.reference_counter import Key
-from zray.session.unhandled_errors import Alarm
-from zray.session.wait_set import Watch
+from zray.session.unhandled_errors import FirstErrorWaiter
+from zray.session.wait_set import WaitSet
 
 if TYPE_CHECKING:
     from zray.client.connection import Connection
@@ -29,13 +29,13 @@ if TYPE_CHECKING:
     from zray.client.object_waiter import ObjectWaiter
     from zray.client.receiver import Receiver
     from zray.client.sender import Sender
-    from zray.client.store_client import Objects
+    from zray.client.store_client import StoreClient
     from zray.session.batches import TaskBatch
 
-_REFUSALS_S = 10.0
+_STORE_FULL_WAIT_S = 10.0
 _kind_of = itemgetter(0)
 _loads = pickle.loads
-_ELSEWHERE = outcome.ELSEWHERE
+_REMOTE = outcome.REMOTE
 _ERROR = outcome.ERROR
 _PICKLE = outcome.PICKLE
 
@@ -57,7 +57,7 @@ class Getter:
         receiver: Receiver,
         *,
         waiter: ObjectWaiter,
-        objects: Objects,
+        objects: StoreClient,
         hooks: Hooks,
     ) -> None:
         self._connection = connection
@@ -83,10 +83,10 @@ class Getter:
                 has_arrived = partial(self._results.__contains__, key)
                 deadline = timeout_s and time.monotonic() + timeout_s
                 if not self._receiver.wait_until(has_arrived, timeout_s, first=key, only=key):
-                    raise self._waiter.timed_out([key], timeout_s)
+                    raise self._waiter.timeout_error([key], timeout_s)
                 timeout_s = deadline and max(0.0, deadline - time.monotonic())
                 result, self._sender.is_synchronous = self._results.get(key), True
-            if result is None or result[0] == _ELSEWHERE:
+            if result is None or result[0] == _REMOTE:
                 self._waiter.await_keys([key], timeout_s)
                 result = self._results[key]
             if result[0] == _PICKLE and not writable:
@@ -101,29 +101,29 @@ class Getter:
             self.after_interrupt()
             raise
 
-    def heard(self, key: Key) -> None:
+    def mark_retrieved(self, key: Key) -> None:
         """Mark an error as retrieved, so that it is not logged as unhandled."""
         result = self._results.get(key)
         if result is not None and result[0] == _ERROR:
             with self._lock:
-                self._session.references.unheard.asked(key, result)
+                self._session.references.unhandled_errors.mark_retrieved(key, result)
 
-    def heard_for(self, refs: Iterable[_Ref]) -> None:
+    def mark_all_retrieved(self, refs: Iterable[_Ref]) -> None:
         """Mark the present and future errors of these refs as retrieved, after one was raised."""
         with self._lock:
             keys = [ref.key for ref in refs]
-            self._session.references.unheard.asked_together(keys, self._results)
+            self._session.references.unhandled_errors.mark_all_retrieved(keys, self._results)
 
-    def not_heard(self, key: Key) -> bool:
+    def mark_unretrieved(self, key: Key) -> bool:
         """Mark an error that only a future holds as unretrieved; return False for a value."""
         result = self._results.get(key)
         if result is None or result[0] != _ERROR or not isinstance(key, int):
             return False
         with self._lock:
-            self._session.references.unheard.not_asked(key, result)
+            self._session.references.unhandled_errors.mark_unretrieved(key, result)
         return True
 
-    @whole
+    @interrupt_safe
     def get_many(
         self, refs: Sequence[_Ref], timeout_s: float | None, *, writable: bool = False
     ) -> list[Any]:
@@ -132,7 +132,7 @@ class Getter:
         keys = [ref.key for ref in refs]
         for key in keys:
             result = results.get(key)
-            if result is None or result[0] == _ELSEWHERE:
+            if result is None or result[0] == _REMOTE:
                 if self._await_all(keys, timeout_s):
                     break
                 return self._get_spilled(keys, timeout_s, writable=writable)
@@ -160,34 +160,36 @@ class Getter:
         one.
         """
         results = self._results
-        with self._alarm(partial(frozenset, keys)) as error_waiter:
+        with self._watch_for_error(partial(frozenset, keys)) as error_waiter:
             # This check covers the errors that arrived before the waiter was registered.
             kinds = set(map(_kind_of, filter(None, map(results.get, keys))))
             if _ERROR in kinds:
                 self._raise_first(keys)
-            if _ELSEWHERE in kinds:
+            if _REMOTE in kinds:
                 return False
-            self._waiter.await_keys(keys, timeout_s, alarm=error_waiter)
-            if error_waiter.rang():
+            self._waiter.await_keys(keys, timeout_s, error_waiter=error_waiter)
+            if error_waiter.has_failed():
                 self._raise_first(keys)
         return True
 
     def await_next(self, ref: R, others: list[R]) -> R:
         """Wait for a ref and return it; or return another one that has failed meanwhile."""
-        with self._alarm(lambda: {other.key for other in others}) as error_waiter:
+        with self._watch_for_error(lambda: {other.key for other in others}) as error_waiter:
             while not self._waiter.is_ready(ref.key):
                 for other in others:
                     result = self._results.get(other.key)
                     if result is not None and result[0] == _ERROR:
                         return other
-                self._waiter.await_keys([ref.key], None, alarm=error_waiter)
+                self._waiter.await_keys([ref.key], None, error_waiter=error_waiter)
         return ref
 
     @contextmanager
-    def _alarm(self, awaited: Callable[[], Container[Key]]) -> Generator[Alarm]:
+    def _watch_for_error(
+        self, awaited: Callable[[], Container[Key]]
+    ) -> Generator[FirstErrorWaiter]:
         """Register a waiter that is notified when one of the awaited keys fails."""
-        error_waiter = Alarm(awaited)
-        waiters = self._session.references.unheard.alarms
+        error_waiter = FirstErrorWaiter(awaited)
+        waiters = self._session.references.unhandled_errors.waiters
         with self._lock:
             waiters.append(error_waiter)
         try:
@@ -203,21 +205,21 @@ class Getter:
             result = results.get(key)
             if result is not None and result[0] == _ERROR:
                 with self._lock:
-                    self._session.references.unheard.asked_together(keys, results)
+                    self._session.references.unhandled_errors.mark_all_retrieved(keys, results)
                 first_error = [self._objects.error(key, result)]
                 if isinstance(first_error[0], errors.ObjectStoreFullError):
-                    self._await_refusals(keys)
+                    self._await_failed_fetches(keys)
                 raise first_error.pop()  # A local would form a cycle with the traceback.
         raise errors.InternalError("a get was notified of an error that it cannot find")
 
-    def _await_refusals(self, keys: Sequence[Key]) -> None:
+    def _await_failed_fetches(self, keys: Sequence[Key]) -> None:
         """Wait for the other fetches after one has failed because the store is full.
 
         They may fail too. Their objects still exist, so a late failure must not reach the next get.
         """
-        results, located = self._results, self._session.references.located
+        results, located = self._results, self._session.references.locating
         unanswered = [
-            key for key in keys if key in located and results.get(key, b"-")[0] == _ELSEWHERE
+            key for key in keys if key in located and results.get(key, b"-")[0] == _REMOTE
         ]
 
         def ready() -> bool:
@@ -225,7 +227,7 @@ class Getter:
                 unanswered.pop()
             return not unanswered
 
-        self._receiver.wait_until(ready, _REFUSALS_S)
+        self._receiver.wait_until(ready, _STORE_FULL_WAIT_S)
         for key in keys:
             result = results.get(key)
             if result is not None and result[0] == _ERROR:
@@ -242,19 +244,20 @@ class Getter:
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
         values: dict[Key, list[Any]] = {}
         pending = Counter(keys)  # Each occurrence of a ref gets an independent value.
-        wait_set = Watch()
+        wait_set = WaitSet()
         try:
             with self._lock:
-                session.follow(wait_set, keys)
+                session.add_to_wait_set(wait_set, keys)
             while pending:
                 left_s = None if deadline is None else max(0.0, deadline - time.monotonic())
-                if not self._receiver.wait_until(partial(wait_set.has, 1), left_s):
-                    raise self._waiter.timed_out(keys, timeout_s)
+                if not self._receiver.wait_until(partial(wait_set.has_at_least, 1), left_s):
+                    raise self._waiter.timeout_error(keys, timeout_s)
                 key = wait_set.arrived.popleft()
                 result = results[key]
-                if result[0] == _ELSEWHERE:
+                if result[0] == _REMOTE:
                     with self._lock:
-                        session.follow(wait_set, (key,))  # It was spilled again before it was read.
+                        # It was spilled again before it was read.
+                        session.add_to_wait_set(wait_set, (key,))
                     continue
                 if result[0] == _ERROR:
                     values.clear()  # The error's traceback would keep them alive.
@@ -265,7 +268,7 @@ class Getter:
             wait_set.closed = True
         return [values[key].pop() for key in keys]
 
-    @whole
+    @interrupt_safe
     def get_map(
         self, batches: list[TaskBatch], timeout_s: float | None, *, writable: bool = False
     ) -> list[Any]:
@@ -273,14 +276,14 @@ class Getter:
         if self._connection.closed:
             self._connection.check_usable()
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
-        items = _Items(batches)
+        items = _MapNumbers(batches)
         values: list[Any] = []
-        with self._alarm(lambda: items) as error_waiter:
+        with self._watch_for_error(lambda: items) as error_waiter:
             self._raise_first_item(batches, items)
             for batch in batches:
                 if batch.done.find(0) >= 0:
                     left_s = None if deadline is None else max(0.0, deadline - time.monotonic())
-                    ready = partial(_is_over, batch.done, error_waiter)
+                    ready = partial(_is_batch_finished, batch.done, error_waiter)
                     if not self._receiver.wait_until(ready, left_s, first=batch.first):
                         missing = sum(b.done.count(0) for b in batches)
                         count = sum(b.count for b in batches)
@@ -288,46 +291,46 @@ class Getter:
                             f"{missing} of {count} map results are not there after {timeout_s} s",
                             timeout_s=timeout_s or 0.0,
                         )
-                    if error_waiter.rang():
+                    if error_waiter.has_failed():
                         self._raise_first_item(batches, items)
                 self._extend(values, batch, writable)
         return values
 
     @contextmanager
-    def map_watched(self, batches: list[TaskBatch]) -> Generator[Callable[[], bool]]:
+    def watch_map(self, batches: list[TaskBatch]) -> Generator[Callable[[], bool]]:
         """Yield a function that returns whether get_map() would finish without blocking."""
-        items = _Items(batches)
+        items = _MapNumbers(batches)
 
         def is_finished() -> bool:
             is_complete = all(batch.done.find(0) < 0 for batch in batches)
             return (
                 is_complete
-                or error_waiter.rang()
+                or error_waiter.has_failed()
                 or self._connection.closed
                 or self._connection.node_died is not None
             )
 
-        with self._alarm(lambda: items) as error_waiter:
+        with self._watch_for_error(lambda: items) as error_waiter:
             self._raise_first_item(batches, items)
             yield is_finished
 
-    @whole
-    def watch_item(self, batch: TaskBatch, item: int) -> int:
+    @interrupt_safe
+    def materialize_item(self, batch: TaskBatch, item: int) -> int:
         """Give one item of a map its own object, and return its number."""
         if self._connection.closed:
             self._connection.check_usable()
         with self._lock:
-            return self._session.tasks.watch_item(batch, item)
+            return self._session.tasks.materialize_item(batch, item)
 
-    def _raise_first_item(self, batches: list[TaskBatch], items: _Items) -> None:
+    def _raise_first_item(self, batches: list[TaskBatch], items: _MapNumbers) -> None:
         """Raise the first available error of a map, and mark all its errors as retrieved."""
         for batch in batches:
-            for item in _apart(batch) if batch.done.find(1) >= 0 else ():
+            for item in _separate_items(batch) if batch.done.find(1) >= 0 else ():
                 number = batch.first + item
                 result = self._results.get(number)
                 if result is not None and result[0] == _ERROR:
                     with self._lock:
-                        self._session.references.unheard.asked_in_group(items)
+                        self._session.references.unhandled_errors.mark_group_retrieved(items)
                     raise self._objects.error(number, result)
 
     def _extend(self, values: list[Any], batch: TaskBatch, writable: bool) -> None:
@@ -338,13 +341,13 @@ class Getter:
         chunk: list[Any] = [None] * batch.count
         for low, count, data in batch.values:
             chunk[low : low + count] = blob.decode(data, writable=writable)
-        for item in _apart(batch):
+        for item in _separate_items(batch):
             number = batch.first + item
             chunk[item] = self._objects.value(number, self._results[number], writable=writable)
         values.extend(chunk)
 
 
-class _Items:
+class _MapNumbers:
     """The task numbers of a map, given its batches in the order of submission."""
 
     def __init__(self, batches: list[TaskBatch]) -> None:
@@ -358,7 +361,7 @@ class _Items:
         return index >= 0 and key < self._firsts[index] + self._counts[index]
 
 
-def _apart(batch: TaskBatch) -> Iterator[int]:
+def _separate_items(batch: TaskBatch) -> Iterator[int]:
     """Yield the items of a batch that have their own outcomes: errors and large values."""
     covered = bytearray(batch.count)
     for low, count, _data in batch.values or ():
@@ -368,5 +371,5 @@ def _apart(batch: TaskBatch) -> Iterator[int]:
         yield item
 
 
-def _is_over(done: bytearray, error_waiter: Alarm) -> bool:
-    return done.find(0) < 0 or error_waiter.rang()
+def _is_batch_finished(done: bytearray, error_waiter: FirstErrorWaiter) -> bool:
+    return done.find(0) < 0 or error_waiter.has_failed()

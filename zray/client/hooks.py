@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from zray.session.reference_counter import Key
 
 
-def _nothing() -> None:
+def _noop() -> None:
     return None
 
 
@@ -38,7 +38,7 @@ class CallbackLoop(Protocol):
 class EmbeddingLoop(CallbackLoop, Protocol):
     """The event loop of a program that drives its own session (zray.embed)."""
 
-    def is_for(self, running: object) -> bool:
+    def serves_loop(self, running: object) -> bool:
         """Return whether this loop runs the callbacks of code on `running`, a loop or None."""
         ...
 
@@ -61,8 +61,8 @@ class ReaderLoop:
 
     sends_soon: Callable[[], bool]
     released: Callable[[], None]
-    before_endless: Callable[[], None] = _nothing
-    before_close: Callable[[], None] = _nothing
+    before_untimed_wait: Callable[[], None] = _noop
+    before_close: Callable[[], None] = _noop
 
 
 @define
@@ -109,7 +109,7 @@ class Hooks:
     """Raises in the thread of a task that has been cancelled."""
     check_wait: Callable[[Sequence[Key], float | None], None] | None = None
     """Raises if an actor's wait for these keys, with this timeout, is a deadlock."""
-    on_unreplayable: Callable[[], None] = _nothing
+    on_unreplayable: Callable[[], None] = _noop
     """User code has learned something that a replay of the actor would not reproduce."""
     before_passing: Callable[[list[Any]], None] | None = None
     """Takes the references in the arguments of an actor call before the call is sent."""

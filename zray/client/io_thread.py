@@ -12,7 +12,7 @@ import threading
 import time
 from typing import TYPE_CHECKING
 
-from zray.protocol.limits import UNREAD_S
+from zray.protocol.limits import DRAIN_INTERVAL_S
 
 if TYPE_CHECKING:
     from zray.client.connection import Connection
@@ -48,7 +48,7 @@ class IoThread(threading.Thread):
         self._periodic = periodic
         self._hooks = hooks
         self._drain_at: float | None = None
-        self._drain_pause_s = UNREAD_S
+        self._drain_pause_s = DRAIN_INTERVAL_S
         self._handed_over = False
         self._reads_seen = 0
 
@@ -72,8 +72,8 @@ class IoThread(threading.Thread):
         if drains:
             self._drain_at = None
         must_read = (
-            any(connection.session.served)
-            or connection.transport.stuck
+            any(connection.session.needs_reader)
+            or connection.transport.backlogged_channels
             or connection.was_interrupted
         )
         handed_over, self._handed_over = self._handed_over, False
@@ -90,7 +90,7 @@ class IoThread(threading.Thread):
             if reads:
                 receiver.io_thread_reads = False
                 connection.read_lock.release()
-                self._handed_over = connection.followers.pass_on()
+                self._handed_over = connection.followers.promote_next()
 
     def _drain_in_s(self) -> float | None:
         """Return when to read the results that no thread waits for; None if none are expected.
@@ -102,12 +102,12 @@ class IoThread(threading.Thread):
             return None
         now = time.monotonic()
         if self._drain_at is None:
-            self._drain_at = now + UNREAD_S
+            self._drain_at = now + DRAIN_INTERVAL_S
         left_s = self._drain_at - now
         if left_s <= 0 and self._reads_seen != self._receiver.reads:
             # User threads are reading, and a read from here would only delay them.
             self._reads_seen = self._receiver.reads
-            self._drain_at, left_s = now + UNREAD_S, UNREAD_S
+            self._drain_at, left_s = now + DRAIN_INTERVAL_S, DRAIN_INTERVAL_S
         return max(0.0, left_s)
 
     def _poll(self, poller: select.poll, reads: bool, drain_in_s: float | None) -> None:
@@ -131,7 +131,7 @@ class IoThread(threading.Thread):
             if not self._receiver.read_locked(_MESSAGES_PER_READ):
                 self._drain_at = 0.0  # More may be waiting.
             elif drain_in_s == 0:
-                longer_s = min(2 * self._drain_pause_s, UNREAD_S)
+                longer_s = min(2 * self._drain_pause_s, DRAIN_INTERVAL_S)
                 received = transport.descriptor in events
                 self._drain_pause_s = _DRAIN_PAUSE_MIN_S if received else longer_s
                 self._drain_at = time.monotonic() + self._drain_pause_s

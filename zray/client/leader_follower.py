@@ -14,7 +14,7 @@ from collections.abc import Callable, Container
 from zray.session.reference_counter import Key
 
 
-class Turns:
+class Followers:
     """The waiting threads, each with the key that it waits for."""
 
     def __init__(self) -> None:
@@ -38,13 +38,13 @@ class Turns:
         finally:
             self.waiting.pop(number, None)
 
-    def news(self, results: Container[Key]) -> None:
+    def notify(self, results: Container[Key]) -> None:
         """Wake the threads that a handled message may concern."""
         for number, (_gate, key) in list(self.waiting.items()):
             if key is None or key in results:
                 self._wake(number)
 
-    def pass_on(self) -> bool:
+    def promote_next(self) -> bool:
         """Wake the longest waiter to become the reader; return False if no thread waits."""
         return any(map(self._wake, list(self.waiting)))
 

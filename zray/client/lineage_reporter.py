@@ -18,11 +18,11 @@ from zray.protocol import messages
 from zray.protocol.arguments import references_in_batch
 from zray.protocol.ids import object_id
 from zray.protocol.limits import (
-    EVENTS_LINGER_S,
-    ORIGINS_BATCH_MAX,
-    ORIGINS_CALLS_MAX,
-    ORIGINS_NOTE_BYTES_MAX,
-    ORIGINS_UNSENT_MAX,
+    EVENTS_DELAY_S,
+    LINEAGE_BATCH_MAX,
+    LINEAGE_CALLS_MAX,
+    LINEAGE_RECORD_BYTES_MAX,
+    LINEAGE_UNSENT_MAX,
 )
 from zray.protocol.packing import packb
 
@@ -31,32 +31,32 @@ if TYPE_CHECKING:
     from zray.session.batches import TaskBatch
     from zray.session.reference_counter import Key
 
-_REFS_MAX = ORIGINS_NOTE_BYTES_MAX // 32
+_REFS_MAX = LINEAGE_RECORD_BYTES_MAX // 32
 """The maximum number of refs or child tasks in one record."""
 
 
-class _Run:
+class _Parent:
     """A running task that has submitted others. Its list of children grows while it runs."""
 
-    __slots__ = ("children", "execution", "identity", "told")
+    __slots__ = ("children", "execution", "reported", "task")
 
     def __init__(self, execution: Execution, children: list[int]) -> None:
         self.execution = execution
-        self.identity = execution.client, execution.at()
+        self.task = execution.submitter, execution.current_number()
         self.children = children
-        self.told = 0
+        self.reported = 0
 
-    def news(self) -> Iterator[tuple[Any, ...]]:
+    def new_records(self) -> Iterator[tuple[Any, ...]]:
         """Yield records for the children that have not been reported."""
-        client, number = self.identity
+        client, number = self.task
         count = len(self.children)
-        while self.told < count:
-            part = self.children[self.told : min(count, self.told + _REFS_MAX)]
-            self.told += len(part)
+        while self.reported < count:
+            part = self.children[self.reported : min(count, self.reported + _REFS_MAX)]
+            self.reported += len(part)
             yield object_id(client, number), part
 
 
-class Origins:
+class LineageReporter:
     """The unsent lineage records of one process. Appending is atomic, so it needs no lock.
 
     A record is either (number, callee, refs) or (parent task id, child numbers). The callee is the
@@ -67,76 +67,76 @@ class Origins:
     def __init__(self, sender: Sender, timers: Timers) -> None:
         self._sender = sender
         self._timers = timers
-        self._notes: list[tuple[Any, ...]] = []
-        self._runs: list[_Run] = []
-        self._reminded = False
+        self._records: list[tuple[Any, ...]] = []
+        self._parents: list[_Parent] = []
+        self._is_scheduled = False
         self._dropped = 0
         self._sending = threading.Lock()
 
-    def is_crowded(self) -> bool:
+    def drop_if_full(self) -> bool:
         """Return whether too many call records are waiting. If so, count one as dropped."""
-        if len(self._notes) < ORIGINS_CALLS_MAX:
+        if len(self._records) < LINEAGE_CALLS_MAX:
             return False
         self._dropped += 1
         return True
 
-    def called(self, number: int, callee: Any, refs: Sequence[Key]) -> None:
+    def record_call(self, number: int, callee: Any, refs: Sequence[Key]) -> None:
         """Record that a call or an actor creation depends on these keys."""
         self._add((number, callee, refs if len(refs) <= _REFS_MAX else refs[:_REFS_MAX]))
 
-    def leased(self, batch: TaskBatch) -> None:
+    def record_leased_batch(self, batch: TaskBatch) -> None:
         """Record the dependencies of a batch that goes directly to a leased worker."""
         payload, class_number = batch.payload, batch.task_class.number
-        if batch.count == 1 and len(payload) <= ORIGINS_NOTE_BYTES_MAX:
+        if batch.count == 1 and len(payload) <= LINEAGE_RECORD_BYTES_MAX:
             self._add((batch.first, class_number, payload))  # The reader extracts the refs.
-        elif batch.count == 1 or not self.is_crowded():
+        elif batch.count == 1 or not self.drop_if_full():
             for item, refs in references_in_batch(payload, is_map=False):
-                self.called(batch.first + item, class_number, refs)
+                self.record_call(batch.first + item, class_number, refs)
 
-    def submits(self, execution: Execution, children: list[int]) -> None:
+    def track_parent(self, execution: Execution, children: list[int]) -> None:
         """Start tracking a parent task, which appends its further submissions to `children`."""
-        if len(self._runs) < ORIGINS_CALLS_MAX:
-            self._runs.append(_Run(execution, children))
+        if len(self._parents) < LINEAGE_CALLS_MAX:
+            self._parents.append(_Parent(execution, children))
         else:
             self._dropped += 1
-        self._remind()
+        self._schedule_send()
 
-    def submitted(self, execution: Execution, number: int) -> None:
+    def record_map_child(self, execution: Execution, number: int) -> None:
         """Record a child of one map item. The items of a range share one list of children."""
         self._add((execution.task_id, (number,)))
 
     def _add(self, record: tuple[Any, ...]) -> None:
-        if len(self._notes) < ORIGINS_UNSENT_MAX:
-            self._notes.append(record)
+        if len(self._records) < LINEAGE_UNSENT_MAX:
+            self._records.append(record)
         else:
             self._dropped += 1
-        self._remind()
+        self._schedule_send()
 
-    def _remind(self) -> None:
+    def _schedule_send(self) -> None:
         # Call this after appending: send() clears the flag before it reads the records.
-        if not self._reminded:
-            self._reminded = True
-            self._timers.report_in(EVENTS_LINGER_S)
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._timers.report_in(EVENTS_DELAY_S)
 
     def send(self) -> None:
         """Send the buffered records (any thread)."""
-        if not (self._notes or self._runs or self._dropped):
+        if not (self._records or self._parents or self._dropped):
             return
         with self._sending:
-            self._reminded = False
-            count = len(self._notes)
-            records = self._notes[:count]
-            del self._notes[:count]
-            for parent in self._runs[:]:
+            self._is_scheduled = False
+            count = len(self._records)
+            records = self._records[:count]
+            del self._records[:count]
+            for parent in self._parents[:]:
                 # Check this before reading the list.
                 is_finished = parent.execution.children is not parent.children
-                records.extend(parent.news())
+                records.extend(parent.new_records())
                 if is_finished:
-                    self._runs.remove(parent)
+                    self._parents.remove(parent)
             dropped, self._dropped = self._dropped, 0
-            for start in range(0, len(records), ORIGINS_BATCH_MAX):
-                batch = records[start : start + ORIGINS_BATCH_MAX]
-                self._sender.notify(messages.ORIGINS, packb(batch), dropped)
+            for start in range(0, len(records), LINEAGE_BATCH_MAX):
+                batch = records[start : start + LINEAGE_BATCH_MAX]
+                self._sender.notify(messages.LINEAGE_RECORDS, packb(batch), dropped)
                 dropped = 0
             if dropped:
-                self._sender.notify(messages.ORIGINS, packb([]), dropped)
+                self._sender.notify(messages.LINEAGE_RECORDS, packb([]), dropped)

@@ -38,7 +38,7 @@ class Chunk(NamedTuple):
     """With MODE_MAP, the number of items."""
     calls: list[tuple[ArgumentRecord, RefArgs]]
     """With MODE_CALLS a record for each item; with MODE_MAP one record for all of them."""
-    keep: list[Any]
+    keepalive: list[Any]
 
 
 class MapEncoder:
@@ -50,12 +50,12 @@ class MapEncoder:
     """
 
     def __init__(self, runtime: Client, slab: Slab | None, *, spread: bool) -> None:
-        arrays.learn()
+        arrays.install_reducers()
         self._runtime = runtime
         self._slab = slab
         self._spread = spread
         self.chunks: list[Chunk] = []
-        self._room_bytes = 0
+        self._free_bytes = 0
         """The bytes that the last chunk can still take, if it has MODE_CALLS."""
         self._buffers: dict[tuple[int, int], tuple[Any, ObjectRef[Any] | None]] = {}
         """Recent large buffers by address and size, with a stored copy from their second use on.
@@ -67,8 +67,8 @@ class MapEncoder:
         while chunk := tuple(islice(iterator, MAP_CHUNK_TASKS)):
             if _are_immutable(chunk):
                 record = (arguments := Arguments.of(blob.encode(chunk))).place(self._runtime)
-                self.chunks.append(Chunk(MODE_MAP, len(chunk), [(record, {})], arguments.keep))
-                self._room_bytes = 0
+                self.chunks.append(Chunk(MODE_MAP, len(chunk), [(record, {})], arguments.keepalive))
+                self._free_bytes = 0
             else:
                 for item in chunk:
                     self._add_call(item, may_change=False)
@@ -98,12 +98,12 @@ class MapEncoder:
             if any(ref is not None for ref in stored):
                 arguments.encoded = blob.with_stored_buffers(encoded, stored)
         record = arguments.place(runtime, self._slab, is_task=True)
-        if self._room_bytes <= 0 or len(self.chunks[-1].calls) >= BATCH_TASKS_MAX:
+        if self._free_bytes <= 0 or len(self.chunks[-1].calls) >= BATCH_TASKS_MAX:
             self.chunks.append(Chunk(MODE_CALLS, 0, [], []))
-            self._room_bytes = BATCH_BYTES_MAX
+            self._free_bytes = BATCH_BYTES_MAX
         self.chunks[-1].calls.append((record, arguments.ref_args))
-        self.chunks[-1].keep.extend(arguments.keep)
-        self._room_bytes -= min(encoded.nbytes, INLINE_BYTES_MAX)
+        self.chunks[-1].keepalive.extend(arguments.keepalive)
+        self._free_bytes -= min(encoded.nbytes, INLINE_BYTES_MAX)
 
     def _stored_copy(self, buffer: memoryview, may_change: bool) -> ObjectRef[Any] | None:
         """Return a reference to a copy of a large buffer if an earlier item had it too."""
@@ -144,4 +144,4 @@ class MapResults:
         """Return the outcome of one item. The list is cached, because callers read it in order."""
         if self._last[0] is not values:
             self._last = (values, blob.decode(values))
-        return blob.pickled(self._last[1][index]).inband
+        return blob.encode_plain(self._last[1][index]).inband

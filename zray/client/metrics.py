@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from zray.client.sender import Sender
 from zray.client.timers import Timers
 from zray.protocol import messages
-from zray.protocol.limits import EVENTS_LINGER_S, METRIC_ROWS_MAX, METRIC_TEXT_MAX
+from zray.protocol.limits import EVENTS_DELAY_S, METRIC_ROWS_MAX, METRIC_TEXT_MAX
 from zray.protocol.metrics import COUNTER, GAUGE, HISTOGRAM
 
 Key = tuple[int, str, str, tuple[tuple[str, str], ...], tuple[float, ...]]
@@ -33,11 +33,11 @@ class Metrics:
 
     def count(self, name: str, description: str, tags: Mapping[str, str], value: float) -> None:
         with self._lock:
-            self._of((COUNTER, name, description, tuple(tags.items()), ()), 1)[0] += value
+            self._series((COUNTER, name, description, tuple(tags.items()), ()), 1)[0] += value
 
     def set(self, name: str, description: str, tags: Mapping[str, str], value: float) -> None:
         with self._lock:
-            self._of((GAUGE, name, description, tuple(tags.items()), ()), 1)[0] = value
+            self._series((GAUGE, name, description, tuple(tags.items()), ()), 1)[0] = value
 
     def observe(
         self,
@@ -51,14 +51,14 @@ class Metrics:
         """Add a value to a histogram."""
         key = (HISTOGRAM, name, description, tuple(tags.items()), tuple(boundaries))
         with self._lock:
-            values = self._of(key, len(boundaries) + 2)
+            values = self._series(key, len(boundaries) + 2)
             # NaN belongs in the overflow bucket.
             values[len(boundaries) if math.isnan(value) else bisect_left(boundaries, value)] += 1
             values[-1] += value
 
-    def _of(self, key: Key, count: int) -> list[float]:
+    def _series(self, key: Key, count: int) -> list[float]:
         if not self._changed:
-            self._timers.report_in(EVENTS_LINGER_S)
+            self._timers.report_in(EVENTS_DELAY_S)
         return self._changed.setdefault(key, [0.0] * count)
 
     def send(self) -> None:
@@ -67,7 +67,7 @@ class Metrics:
             changed, self._changed = self._changed, {}
         rows = [
             [
-                *(kind, name, _fitted(text), [[key, _fitted(value)] for key, value in tags]),
+                *(kind, name, _sanitize(text), [[key, _sanitize(value)] for key, value in tags]),
                 *(list(boundaries), values),
             ]
             for (kind, name, text, tags, boundaries), values in changed.items()
@@ -76,6 +76,6 @@ class Metrics:
             self._sender.notify(messages.METRICS, rows[start : start + METRIC_ROWS_MAX])
 
 
-def _fitted(text: str) -> str:
+def _sanitize(text: str) -> str:
     """Truncate text and make it valid UTF-8. A tag may be very long, or a raw file name."""
     return text[:METRIC_TEXT_MAX].encode(errors="replace").decode()

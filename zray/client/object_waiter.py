@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from zray import errors
-from zray.interrupts.locks import whole
+from zray.interrupts.locks import interrupt_safe
 from zray.protocol import outcome
 from zray.protocol.ids import return_number
 from zray.protocol.purposes import Purpose
@@ -18,10 +18,10 @@ if TYPE_CHECKING:
     from zray.client.sender import Sender
     from zray.session.generators import Stream
     from zray.session.reference_counter import Key
-    from zray.session.unhandled_errors import Alarm
+    from zray.session.unhandled_errors import FirstErrorWaiter
 
-_WAITING_MANY = 64
-_ELSEWHERE = outcome.ELSEWHERE
+_PRUNE_INTERVAL = 64
+_REMOTE = outcome.REMOTE
 _ERROR = outcome.ERROR
 
 
@@ -43,7 +43,7 @@ class ObjectWaiter:
     def is_ready(self, key: Key) -> bool:
         """Return whether the value or error is available locally."""
         result = self._results.get(key)
-        return result is not None and result[0] != _ELSEWHERE
+        return result is not None and result[0] != _REMOTE
 
     def has_error(self, key: Key) -> bool:
         result = self._results.get(key)
@@ -55,7 +55,7 @@ class ObjectWaiter:
         timeout_s: float | None,
         purpose: int = Purpose.GET,
         *,
-        alarm: Alarm | None = None,
+        error_waiter: FirstErrorWaiter | None = None,
     ) -> None:
         """Wait until all keys are ready or one fails `error_waiter`, or raise GetTimeoutError."""
         results = self._results
@@ -70,18 +70,18 @@ class ObjectWaiter:
             while position < count:
                 result = results.get(keys[position])
                 if result is None:
-                    return alarm is not None and alarm.rang()
-                if result[0] == _ELSEWHERE:
+                    return error_waiter is not None and error_waiter.has_failed()
+                if result[0] == _REMOTE:
                     self.locate(keys[position : position + 1], purpose)
                     self._sender.flush()
-                    return alarm is not None and alarm.rang()
+                    return error_waiter is not None and error_waiter.has_failed()
                 position += 1
             return True
 
         if not ready() and not self._receiver.wait_until(ready, timeout_s, first=keys[position]):
-            raise self.timed_out(keys, timeout_s)
+            raise self.timeout_error(keys, timeout_s)
 
-    def timed_out(self, keys: list[Key], timeout_s: float | None) -> errors.GetTimeoutError:
+    def timeout_error(self, keys: list[Key], timeout_s: float | None) -> errors.GetTimeoutError:
         """Return the error for a wait for these keys that has timed out."""
         waiting = [key for key in keys if not self.is_ready(key)] or keys[-1:]
         return errors.GetTimeoutError(
@@ -104,7 +104,7 @@ class ObjectWaiter:
             key
             for key in keys
             if (
-                result[0] == _ELSEWHERE
+                result[0] == _REMOTE
                 if (result := results.get(key))
                 else type(key) is not int or key in adopted  # A task's result is pushed.
             )
@@ -114,7 +114,7 @@ class ObjectWaiter:
                 for key in absent:
                     references.locate(key, purpose)
 
-    @whole
+    @interrupt_safe
     def when_ready(
         self,
         key: Key,
@@ -133,13 +133,13 @@ class ObjectWaiter:
                 return True
             is_first = not self._session.callbacks
             waiting = self._session.callbacks.setdefault(key, [])
-            if len(waiting) % _WAITING_MANY == _WAITING_MANY - 1:  # Prune cancelled waiters.
+            if len(waiting) % _PRUNE_INTERVAL == _PRUNE_INTERVAL - 1:  # Prune cancelled waiters.
                 waiting[:] = [
                     entry for entry in waiting if not getattr(entry, "is_cancelled", False)
                 ]
             waiting.append(callback)
             self._session.references.locate(key)
-        self._awaits()
+        self._notify_awaited()
         if self._hooks.reader_loop is None or not self._hooks.reader_loop.sends_soon():
             if self._hooks.on_blocked is not None or any(self._sender.unsent):
                 if send_soon is None or is_first or self._hooks.on_blocked is not None:
@@ -150,7 +150,7 @@ class ObjectWaiter:
                 self._connection.wakeup.set()
         return False
 
-    def call_back(self, key: Key, callback: Callable[[], None]) -> bool:
+    def add_callback(self, key: Key, callback: Callable[[], None]) -> bool:
         """Do as when_ready() does, for a caller that reads and flushes by itself."""
         with self._lock:
             if self.is_ready(key):
@@ -159,7 +159,7 @@ class ObjectWaiter:
             self._session.references.locate(key)
             return False
 
-    @whole
+    @interrupt_safe
     def when_item(self, stream: Stream, completion: Key, callback: Callable[[], None]) -> None:
         """Call back when a generator has an item or has finished."""
         self._connection.check_usable()
@@ -173,18 +173,18 @@ class ObjectWaiter:
         if ready:
             callback()
         else:
-            self._awaits()
+            self._notify_awaited()
             self._sender.flush()
             self._connection.wakeup.set()
 
-    def _awaits(self) -> None:
+    def _notify_awaited(self) -> None:
         """Notify the worker that user code has begun to await an object."""
         if self._hooks.on_awaited is not None:
             if self._hooks.before_wait is not None:
                 self._hooks.before_wait()
             self._hooks.on_awaited()
 
-    def goes_on(self) -> None:
+    def notify_resumed(self) -> None:
         """Notify the worker that user code resumes with an awaited object."""
         if self._hooks.on_resumed is not None:
             self._hooks.on_resumed()

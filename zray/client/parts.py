@@ -16,9 +16,9 @@ if TYPE_CHECKING:
     from zray.client.receiver import Receiver
     from zray.client.rpc import RpcClient
     from zray.client.sender import Sender
-    from zray.client.store_client import Objects
+    from zray.client.store_client import StoreClient
     from zray.client.timers import Timers
-    from zray.interrupts.locks import StateLock
+    from zray.interrupts.locks import RepairingLock
     from zray.session.reference_counter import Key
     from zray.session.session import Session
 
@@ -28,7 +28,7 @@ class Client(Protocol):
 
     connection: Connection
     session: Session
-    lock: StateLock
+    lock: RepairingLock
     results: dict[Key, bytes]
     garbage: deque[Key]
     hooks: Hooks
@@ -37,7 +37,7 @@ class Client(Protocol):
     receiver: Receiver
     rpc: RpcClient
     waiter: ObjectWaiter
-    objects: Objects
+    objects: StoreClient
     getter: Getter
 
 

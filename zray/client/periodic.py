@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from zray.client.timers import ARMED_PERIODS, FLUSH_DELAY_MAX_S
-from zray.protocol.limits import LEASE_IDLE_S, RELEASE_LINGER_S, TICK_S
+from zray.protocol.limits import LEASE_IDLE_S, RELEASE_DELAY_S, TICK_S
 
 if TYPE_CHECKING:
     from zray.client.connection import Connection
@@ -61,7 +61,7 @@ class Periodic:
         timers, hooks, sender = self._timers, self._hooks, self._sender
         session, lock, now = self._connection.session, self._connection.lock, time.monotonic()
         self._on_run(now)
-        if self._connection.transport.is_short:
+        if self._connection.transport.needs_retry:
             self._connection.transport.retry()
         if timers.lease_turn_ends_at is not None and now >= timers.lease_turn_ends_at:
             timers.lease_turn_ends_at = None
@@ -85,12 +85,12 @@ class Periodic:
         sender.reconcile_if_due()
         # put() collects dropped references without a flush, so the outbox counts too.
         releases = session.references.garbage or session.outbox
-        if releases and now - timers.flush_began >= RELEASE_LINGER_S / 2:
+        if releases and now - timers.flush_began >= RELEASE_DELAY_S / 2:
             sender.flush()
         if session.tasks.leases.held and now - self._last_lease_sweep >= LEASE_IDLE_S:
             self._last_lease_sweep = now
             with lock:
-                session.tasks.leases.sweep()
+                session.tasks.leases.release_idle()
             sender.flush()
 
     def _flush_timer_fired(self, now: float) -> None:

@@ -5,42 +5,42 @@ from __future__ import annotations
 from typing import Any
 
 from zray import errors
-from zray.client.core_worker import Runtime
+from zray.client.core_worker import CoreWorker
 from zray.options.feasibility import is_feasible
 from zray.options.table import ActorOptions, TaskOptions
 from zray.protocol import messages
 from zray.protocol.units import RESOURCE_UNITS
 
-_KNOWN_MAX = 1000
-_known: dict[bytes, list[dict[str, int]]] = {}
+_CACHE_MAX = 1000
+_bundle_cache: dict[bytes, list[dict[str, int]]] = {}
 """A cache of the bundles of placement groups, which never change."""
 
 
-def where_of(options: TaskOptions | ActorOptions, runtime: Runtime) -> list[Any] | None:
+def placement_of(options: TaskOptions | ActorOptions, runtime: CoreWorker) -> list[Any] | None:
     """Return the placement in its wire form. It defaults to the caller's captured group."""
     group = runtime.job.captured_group
-    where = options.where
-    if group is None or options.names_strategy:
+    where = options.constraints
+    if group is None or options.has_explicit_placement:
         return where
     # Without a strategy there are no soft labels, and at most a label selector.
     return [*(where or ["DEFAULT", b"", False, {}])[:4], group, {}]
 
 
-def bundles_of(runtime: Runtime, group: bytes) -> list[dict[str, int]]:
+def bundles_of(runtime: CoreWorker, group: bytes) -> list[dict[str, int]]:
     """Return the bundles of a group in resource units, or [] if the group was removed."""
-    bundles = _known.get(group)
+    bundles = _bundle_cache.get(group)
     if bundles is None:
         rows = runtime.rpc.request(messages.GROUP, "rows", [group])
         if not rows:
             return []
-        bundles = _known[group] = [bundle["resources"] for bundle in rows[0]["bundles"]]
-        if len(_known) > _KNOWN_MAX:
-            del _known[next(iter(_known))]
+        bundles = _bundle_cache[group] = [bundle["resources"] for bundle in rows[0]["bundles"]]
+        if len(_bundle_cache) > _CACHE_MAX:
+            del _bundle_cache[next(iter(_bundle_cache))]
     return bundles
 
 
 def check_request(
-    runtime: Runtime,
+    runtime: CoreWorker,
     where: list[Any] | None,
     request: dict[str, int],
     name: str,

@@ -12,14 +12,14 @@ import sys
 import threading
 from typing import Any, TextIO
 
-from zray.protocol.log_lines import MARK
+from zray.protocol.log_lines import PROGRESS_PREFIX
 
 _CLEAR = "\r\x1b[K"
 
 
-def packed(state: dict[str, Any]) -> str:
+def encode_state(state: dict[str, Any]) -> str:
     """Encode a bar's state as the line that a worker prints."""
-    return MARK + json.dumps(state)
+    return PROGRESS_PREFIX + json.dumps(state)
 
 
 class Bars:
@@ -29,23 +29,23 @@ class Bars:
         self._running: dict[str, dict[str, Any]] = {}
         self._lock = threading.Lock()
 
-    def received(self, line: str) -> None:
+    def on_line(self, line: str) -> None:
         """Handle a line from encode_state(). An invalid line is ordinary output, and is printed."""
         try:
-            state = json.loads(line.removeprefix(MARK))
-            self.changed(state)
+            state = json.loads(line.removeprefix(PROGRESS_PREFIX))
+            self.update(state)
         except (ValueError, KeyError, TypeError):
             print(line, file=sys.stderr)
 
-    def changed(self, state: dict[str, Any]) -> None:
+    def update(self, state: dict[str, Any]) -> None:
         """Redraw after a bar has advanced or closed."""
-        text = _text(state)
+        text = _format(state)
         with self._lock:
             if state["closed"]:
                 self._running.pop(state["id"], None)
             else:
                 self._running[state["id"]] = state
-            shown = "  ".join(map(_text, self._running.values()))
+            shown = "  ".join(map(_format, self._running.values()))
         stream = sys.stderr
         is_terminal = _is_terminal(stream)
         if state["closed"]:
@@ -54,7 +54,7 @@ class Bars:
             _write(stream, _CLEAR + shown)
 
 
-def _text(state: dict[str, Any]) -> str:
+def _format(state: dict[str, Any]) -> str:
     total, count = state["total"], state["count"]
     progress = f"/{total} {100 * count // total} %" if total else ""
     name = f"{state['name']}: " if state["name"] else ""

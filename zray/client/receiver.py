@@ -84,11 +84,11 @@ class Receiver:
         # A finished object that only has to be fetched arrives without the loop's help.
         loop = hooks.reader_loop
         if timeout_s is None and loop is not None and first not in self._session.results:
-            loop.before_endless()
+            loop.before_untimed_wait()
         if (
             connection.lock._is_owned()
             or connection.send_lock._is_owned()
-            or (connection.read_lock._is_owned() and self._transport.was_cut_off)
+            or (connection.read_lock._is_owned() and self._transport.was_interrupted)
             or (self._requests.refused_reentry and connection.rpc_lock._is_owned())
         ) and connection.is_reentered():
             raise errors.ReentrantWaitError(REENTRANT)
@@ -163,19 +163,19 @@ class Receiver:
                 if ready():
                     return True
         finally:
-            if followers.waiting or self._hooks.reader_loop or any(self._session.served):
+            if followers.waiting or self._hooks.reader_loop or any(self._session.needs_reader):
                 self._promote_reader()
 
     def _promote_reader(self) -> None:
         """Find the next reader. A follower does this too, because its leader may have left."""
-        if not (self._connection.read_lock.locked() or self._connection.followers.pass_on()):
+        if not (self._connection.read_lock.locked() or self._connection.followers.promote_next()):
             if self._hooks.reader_loop is not None:
                 self._hooks.reader_loop.released()
             else:
                 self._wake_io_thread_if_needed()
 
     def _wake_io_thread_if_needed(self) -> None:
-        if self._hooks.reader_loop is None and any(self._session.served):
+        if self._hooks.reader_loop is None and any(self._session.needs_reader):
             self._connection.wakeup.set()
 
     def _lead(self, ready: Callable[[], bool], deadline: float | None) -> bool:
@@ -214,11 +214,11 @@ class Receiver:
         transport = self._transport
         if self._timers.reconcile_at is None:
             transport.timeout_s = timeout / 1000
-            if transport.look(blocking=True):
+            if transport.poll(blocking=True):
                 self._handle_next()
             return True
         transport.timeout_s = min(timeout, 10) / 1000
-        if transport.look(blocking=True):
+        if transport.poll(blocking=True):
             self._handle_next()
         self._sender.reconcile_if_due()
         return True
@@ -239,10 +239,10 @@ class Receiver:
             error = self._retry(received, first)
         if arrived and arrived[0] is received:
             arrived.popleft()
-        if not arrived and any(self._session.followed):
+        if not arrived and any(self._session.follow_ups):
             self._sender.flush()
         if self._connection.followers.waiting:
-            self._connection.followers.news(self._session.results)
+            self._connection.followers.notify(self._session.results)
         if error is not None:
             raise error
 
@@ -272,21 +272,21 @@ class Receiver:
         if message[frames.KIND] in _WORK_KINDS:
             if self._hooks.on_work is not None:
                 self._hooks.on_work(sender, message, payloads)
-                if session.references.news:
+                if session.references.arrivals:
                     with lock:
                         session.after_arrival(more_follow=True)
             return
         lock.acquire()
         try:
             session.handle(sender, message, payloads)
-            if session.references.news:
+            if session.references.arrivals:
                 session.after_arrival(more_follow=True)
         except BaseException:
-            lock.mend()
+            lock.repair()
             raise
         finally:
             lock.release()
-        if session.lost or session.tasks.leases.turn_runs:
+        if session.dead_workers or session.tasks.leases.is_turn_running:
             self._timers.session_changed()
 
     def _log_malformed(self, received: Message, error: Exception) -> None:
@@ -309,13 +309,13 @@ class Receiver:
             return self.read_locked(messages_max)
         finally:
             connection.read_lock.release()
-            if not connection.followers.pass_on():
+            if not connection.followers.promote_next():
                 self._wake_io_thread_if_needed()
 
     def read_locked(self, messages_max: int) -> bool:
         """Do as read_pending() does. The caller holds the read lock."""
         for _ in range(messages_max):
-            if not self._transport.look():
+            if not self._transport.poll():
                 return True
             self._handle_next()
         self._flush_consequences()
@@ -332,7 +332,7 @@ class Receiver:
             return 0
         count = 0
         try:
-            while transport.look():
+            while transport.poll():
                 self._handle_next()
                 count += 1
                 if not transport.arrived or time.monotonic() >= deadline:
@@ -341,7 +341,7 @@ class Receiver:
         finally:
             connection.read_lock.release()
             if connection.followers.waiting:
-                connection.followers.pass_on()
+                connection.followers.promote_next()
 
     def read_control(self) -> None:
         """Handle the messages on the control channel."""

@@ -34,12 +34,12 @@ class Reclaimer:
         return {
             messages.UNPIN: self._unpin,
             messages.RECLAIM_STORE: self._free_memory,
-            messages.RECALL: self._revoke_lease,
+            messages.REVOKE_LEASE: self._revoke_lease,
         }
 
     def _unpin(self, object_ids: list[bytes]) -> None:
         client = self._client
-        client.objects.kept_views.clear()
+        client.objects.cached_views.clear()
         # The loser of two speculative attempts may have sent its result while no thread was
         # reading.
         client.receiver.read_pending(_UNPIN_READS_MAX)
@@ -53,7 +53,7 @@ class Reclaimer:
         client = self._client
         with client.lock:
             busy = time.monotonic() - client.timers.flush_began < _BUSY_S
-            client.session.tasks.leases.revoked(worker, busy=busy)
+            client.session.tasks.leases.on_revoked(worker, busy=busy)
         client.timers.session_changed()
         client.sender.flush()
 
@@ -63,7 +63,7 @@ class Reclaimer:
         Python collects cycles by the number of new objects, and a gigabyte array counts as one. The
         collection gets a thread of its own, because finalizers are user code.
         """
-        self._client.objects.give_back()
+        self._client.objects.release_memory()
         if time.monotonic() < self._next_collection_at or not self._collecting.acquire(False):
             return
         try:

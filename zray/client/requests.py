@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from zray import errors
-from zray.interrupts.atomic import at_once
+from zray.interrupts.atomic import atomically
 from zray.protocol import frames, messages
 from zray.serialization.exceptions import decode_exception
 
@@ -26,7 +26,7 @@ class Request:
         """Return the value of the reply, or raise its error."""
         assert self.reply is not None
         message = frames.unpack(self.reply)
-        if (kind := message[frames.KIND]) != messages.ANSWER:
+        if (kind := message[frames.KIND]) != messages.RPC_REPLY:
             raise errors.RemoteProtocolError(f"a request was answered by message {kind}")
         error, value, *_ = message[frames.FIELDS]
         if error is not None:
@@ -50,7 +50,7 @@ class RequestQueue:
     ) -> None:
         """Queue a request for the next flush, atomically with `then`, a function written in C."""
         request.is_prefetch = True
-        at_once(partial(self.prefetches.append, (frames.pack(kind, *fields), request)), then)
+        atomically(partial(self.prefetches.append, (frames.pack(kind, *fields), request)), then)
 
     def is_unsent(self, request: Request) -> bool:
         """Return whether a prefetch is still waiting for a flush."""

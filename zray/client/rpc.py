@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.client.requests import Request, RequestQueue
-from zray.interrupts.atomic import at_once, called, run_all
+from zray.interrupts.atomic import atomically, called, run_all
 from zray.interrupts.reentrancy import REENTRANT, is_within_another_call
 from zray.protocol import frames, messages
 from zray.protocol.limits import GOODBYE_TIMEOUT_S
@@ -81,17 +81,17 @@ class RpcClient:
     def read_replies(self, prefetches: Collection[Request], *, waits: bool = True) -> None:
         """Read the replies to these, unless another reply is due first or another thread reads."""
         lock, in_flight = self._connection.rpc_lock, self.queue.in_flight
-        if not lock.is_mine and lock.acquire(False):
+        if not lock.is_owned and lock.acquire(False):
             try:
                 while in_flight and in_flight[0] in prefetches:
-                    if not (waits or self._connection.rpc_stream.has_come):
+                    if not (waits or self._connection.rpc_stream.has_input):
                         break
                     if not self._read_reply():
                         break
             finally:
                 lock.release()
 
-    def say_goodbye(self, program_failed: bool | None) -> None:
+    def send_goodbye(self, program_failed: bool | None) -> None:
         """Send GOODBYE. A driver awaits the reply, which follows the last output of its tasks."""
         connection, request = self._connection, Request()
         with connection.send_lock:
@@ -132,6 +132,6 @@ class RpcClient:
                 return False
         except OSError:
             return False  # A node that dies with unread data resets the connection.
-        in_flight[0].reply = stream.answers[0]
-        at_once(stream.answers.popleft, partial(in_flight.pop, 0))
+        in_flight[0].reply = stream.replies[0]
+        atomically(stream.replies.popleft, partial(in_flight.pop, 0))
         return True

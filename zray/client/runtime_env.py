@@ -9,15 +9,24 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, TypeVar
 
-from zray.client.core_worker import Runtime
+from zray.client.core_worker import CoreWorker
 from zray.options.table import ActorOptions, TaskOptions
-from zray.protocol.runtime_env import ENVIRONMENT_VARIABLE, GPU_VARIABLE, merged, parts_of
+from zray.protocol.runtime_env import (
+    ENVIRONMENT_VARIABLE,
+    GPU_VARIABLE,
+    merge_runtime_env,
+    parts_of,
+)
 
 Options = TypeVar("Options", TaskOptions, ActorOptions)
 
 
-def variables_of(
-    runtime: Runtime, runtime_env: Mapping[str, Any] | None, *, gpus: float = 0, lasts: bool = False
+def env_vars_for(
+    runtime: CoreWorker,
+    runtime_env: Mapping[str, Any] | None,
+    *,
+    gpus: float = 0,
+    outlives_job: bool = False,
 ) -> dict[str, str]:
     """Merge a runtime_env into the job's, and return the worker's environment variables.
 
@@ -33,25 +42,25 @@ def variables_of(
     elif runtime_env.keys() == {"env_vars"}:
         variables = {**runtime.job.env_vars, **runtime_env["env_vars"]}
     else:
-        from zray.client.runtime_env_upload import send
+        from zray.client.runtime_env_upload import upload
 
-        variables = merged(runtime.job.env_vars, send(runtime, runtime_env))
+        variables = merge_runtime_env(runtime.job.env_vars, upload(runtime, runtime_env))
     # GPU and non-GPU tasks must not share workers: CUDA reads the visible devices only once.
     variables.pop(GPU_VARIABLE, None)
     if gpus:
         variables[GPU_VARIABLE] = "1"
-    if lasts and ENVIRONMENT_VARIABLE in variables:
-        from zray.client.runtime_env_upload import keep
+    if outlives_job and ENVIRONMENT_VARIABLE in variables:
+        from zray.client.runtime_env_upload import persist
 
-        variables |= merged({}, keep(runtime, parts_of(variables)))
+        variables |= merge_runtime_env({}, persist(runtime, parts_of(variables)))
     return variables
 
 
-def for_everywhere(runtime: Runtime | None, options: Options) -> Options:
+def portable_options(runtime: CoreWorker | None, options: Options) -> Options:
     """Upload the files that the options name, and return options that any process can use."""
     runtime_env = options.runtime_env
     if runtime is None or not runtime_env or runtime_env.keys() <= {"env_vars", "config"}:
         return options
-    from zray.client.runtime_env_upload import send
+    from zray.client.runtime_env_upload import upload
 
-    return replace(options, runtime_env=send(runtime, runtime_env))
+    return replace(options, runtime_env=upload(runtime, runtime_env))

@@ -16,11 +16,18 @@ from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import IO, Any
 
-from zray.client.core_worker import Runtime
+from zray.client.core_worker import CoreWorker
 from zray.errors import RuntimeEnvSetupError, SerializationError
 from zray.host import archives
 from zray.host.requirements import LocalPath, Requirements
-from zray.protocol.runtime_env import FILES, HOOK, INSTALLERS, LocalFiles, files_at, files_name
+from zray.protocol.runtime_env import (
+    FILES,
+    HOOK,
+    INSTALLERS,
+    LocalFiles,
+    files_name,
+    parse_files_name,
+)
 from zray.refs import ObjectRef, restore
 from zray.serialization import functions
 
@@ -28,28 +35,30 @@ _HASH_BYTES = 16
 _OBJECT_BYTES = 16 << 20
 _PART_BYTES = 4 << 20
 """The size of an archive's parts in the GCS. The node does other work between two parts."""
-_IN_GCS = "gcs-"
+_GCS_PREFIX = "gcs-"
 
 
-def keep(runtime: Runtime, parts: Mapping[str, Any]) -> dict[str, Any]:
+def persist(runtime: CoreWorker, parts: Mapping[str, Any]) -> dict[str, Any]:
     """Copy a runtime_env's archives to the GCS, and return the runtime_env with their new names."""
     result = dict(parts)
     if "working_dir" in result:
-        result["working_dir"] = _kept(runtime, result["working_dir"])
+        result["working_dir"] = _persist_archive(runtime, result["working_dir"])
     if "py_modules" in result:
-        result["py_modules"] = [_kept(runtime, entry) for entry in result["py_modules"]]
+        result["py_modules"] = [_persist_archive(runtime, entry) for entry in result["py_modules"]]
     for installer in INSTALLERS:
         if local := result.get(installer, {}).get("local"):
             records = {name: LocalFiles(*fields) for name, fields in local.items()}
             persisted = {
-                name: entry._replace(archive=entry.archive and _kept(runtime, entry.archive))
+                name: entry._replace(
+                    archive=entry.archive and _persist_archive(runtime, entry.archive)
+                )
                 for name, entry in records.items()
             }
             result[installer] = {**result[installer], "local": persisted}
     return result
 
 
-def send(runtime: Runtime, runtime_env: Mapping[str, Any]) -> dict[str, Any]:
+def upload(runtime: CoreWorker, runtime_env: Mapping[str, Any]) -> dict[str, Any]:
     """Upload the files of a runtime_env, and return a runtime_env that is valid on every node.
 
     Raises:
@@ -58,38 +67,38 @@ def send(runtime: Runtime, runtime_env: Mapping[str, Any]) -> dict[str, Any]:
     result = dict(runtime_env)
     excludes = tuple(result.pop("excludes", ()))
     if "working_dir" in result:
-        result["working_dir"] = _send_files(
+        result["working_dir"] = _upload_path(
             runtime, result["working_dir"], excludes, is_module=False
         )
     if "py_modules" in result:
         modules = result["py_modules"]
         result["py_modules"] = [
-            _send_files(runtime, module, excludes, is_module=True) for module in modules
+            _upload_path(runtime, module, excludes, is_module=True) for module in modules
         ]
     for installer in INSTALLERS:
         if installer in result:
-            result[installer] = _send_requirements(runtime, result[installer], excludes)
+            result[installer] = _upload_requirements(runtime, result[installer], excludes)
     if callable(result.get(HOOK)):
-        result[HOOK] = _send_hook(runtime, result[HOOK])
+        result[HOOK] = _upload_hook(runtime, result[HOOK])
     return result
 
 
-def _send_hook(runtime: Runtime, hook: Any) -> str:
+def _upload_hook(runtime: CoreWorker, hook: Any) -> str:
     """Export the setup hook to the GCS, and return its hash, which cannot be a module's name."""
     try:
         function_id, data, refs = functions.export(hook)
     except SerializationError as error:
-        raise _refused(f"{HOOK} can't be sent to workers: {error}") from error
+        raise _setup_error(f"{HOOK} can't be sent to workers: {error}") from error
     if refs:
-        raise _refused(
+        raise _setup_error(
             f"{HOOK} has refs in it, which may be freed before a worker starts: get() them"
         )
     runtime.functions.put(function_id, data)
     return function_id.hex()
 
 
-def _send_requirements(
-    runtime: Runtime, spec: Mapping[str, Any], excludes: tuple[str, ...]
+def _upload_requirements(
+    runtime: CoreWorker, spec: Mapping[str, Any], excludes: tuple[str, ...]
 ) -> dict[str, Any]:
     """Return the `pip` or `uv` part of a runtime_env with the files that it refers to."""
     part = dict(spec)
@@ -98,19 +107,21 @@ def _send_requirements(
     requirements = Requirements(excludes)
     packages = spec["packages"]
     is_file = isinstance(packages, str)
-    part["packages"] = (requirements.of_file if is_file else requirements.of_lines)(packages)
+    part["packages"] = (requirements.rewrite_file if is_file else requirements.rewrite_lines)(
+        packages
+    )
     if "options" in spec:
-        part["options"] = requirements.of_arguments(spec["options"])
+        part["options"] = requirements.rewrite_arguments(spec["options"])
     if requirements.included:
         part["included"] = requirements.included
     if requirements.local:
         part["local"] = {
-            name: _send_local(runtime, path) for name, path in requirements.local.items()
+            name: _upload_local(runtime, path) for name, path in requirements.local.items()
         }
     return part
 
 
-def _send_local(runtime: Runtime, local: LocalPath) -> LocalFiles:
+def _upload_local(runtime: CoreWorker, local: LocalPath) -> LocalFiles:
     is_file = not os.path.isdir(local.path)
     record = partial(LocalFiles, local.path, is_file, local.is_links, local.excludes)
     try:
@@ -118,28 +129,34 @@ def _send_local(runtime: Runtime, local: LocalPath) -> LocalFiles:
     except RuntimeEnvSetupError as error:
         # A large directory on a shared file system needs no copy. A node without it reports why.
         return record(str(os.stat(local.path).st_mtime_ns), "", str(error))
-    return record(local.fingerprint(), _send_contents(runtime, local.path, contents), "")
+    return record(local.fingerprint(), _upload_contents(runtime, local.path, contents), "")
 
 
-def _send_files(runtime: Runtime, path: str, excludes: tuple[str, ...], *, is_module: bool) -> str:
+def _upload_path(
+    runtime: CoreWorker, path: str, excludes: tuple[str, ...], *, is_module: bool
+) -> str:
     """Upload a directory or module unless it is unchanged, and return its portable name."""
     if path.startswith(FILES):
         return path
     absolute = os.path.abspath(os.path.expanduser(path))
     if not os.path.exists(absolute):
-        raise _refused(f"{path!r} does not exist: name a directory or file on this machine")
+        raise _setup_error(f"{path!r} does not exist: name a directory or file on this machine")
     is_archive = absolute.endswith((".zip", ".whl") if is_module else ".zip") and os.path.isfile(
         absolute
     )
     if not (is_module or is_archive or os.path.isdir(absolute)):
-        raise _refused(f"working_dir {path!r} is neither a directory nor a zip file")
+        raise _setup_error(f"working_dir {path!r} is neither a directory nor a zip file")
     prefix = os.path.basename(absolute) if is_module and os.path.isdir(absolute) else ""
-    contents = archives.contents_of(absolute, excludes=excludes, inside=prefix)
-    return _send_contents(runtime, absolute, contents, is_archive=is_archive)
+    contents = archives.list_entries(absolute, excludes=excludes, inside=prefix)
+    return _upload_contents(runtime, absolute, contents, is_archive=is_archive)
 
 
-def _send_contents(
-    runtime: Runtime, path: str, contents: list[archives.Content], *, is_archive: bool = False
+def _upload_contents(
+    runtime: CoreWorker,
+    path: str,
+    contents: list[archives.ArchiveEntry],
+    *,
+    is_archive: bool = False,
 ) -> str:
     """Upload the files of a path once. With ``is_archive``, the path is a ready-made zip file."""
     key = (path, hash((is_archive, *contents)))
@@ -147,22 +164,22 @@ def _send_contents(
     if uploaded is None:
         with tempfile.TemporaryFile() if not is_archive else open(path, "rb") as file:
             if is_archive:
-                archives.check(file, path)
+                archives.validate(file, path)
             else:
                 _pack(contents, file)
             uploaded = runtime.job.uploads[key] = _put(runtime, file)
     return uploaded[0]
 
 
-def _pack(contents: list[archives.Content], file: IO[bytes]) -> None:
+def _pack(contents: list[archives.ArchiveEntry], file: IO[bytes]) -> None:
     try:
         archives.pack(contents, file)
     except OSError as error:
-        raise _refused(f"{error.filename} can't be sent to workers: {error.strerror}") from None
+        raise _setup_error(f"{error.filename} can't be sent to workers: {error.strerror}") from None
     file.flush()
 
 
-def _put(runtime: Runtime, file: IO[bytes]) -> tuple[str, list[ObjectRef[Any]]]:
+def _put(runtime: CoreWorker, file: IO[bytes]) -> tuple[str, list[ObjectRef[Any]]]:
     """Store a file as objects, and return its portable name and the references to them.
 
     The objects are small compared with the store, so that some can spill under memory pressure.
@@ -172,7 +189,7 @@ def _put(runtime: Runtime, file: IO[bytes]) -> tuple[str, list[ObjectRef[Any]]]:
     data = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
     digest = hashlib.blake2b(data, digest_size=_HASH_BYTES).hexdigest()
     for name, refs in runtime.job.uploads.values():
-        if files_at(name)[0] == digest:
+        if parse_files_name(name)[0] == digest:
             return name, refs
     parts = (
         numpy.frombuffer(data, numpy.uint8, min(_OBJECT_BYTES, len(data) - start), start)
@@ -185,36 +202,36 @@ def _put(runtime: Runtime, file: IO[bytes]) -> tuple[str, list[ObjectRef[Any]]]:
     return files_name(digest, ",".join(ref.hex() for ref in refs)), refs
 
 
-def read(runtime: Runtime, name: str) -> Iterator[Any]:
+def read(runtime: CoreWorker, name: str) -> Iterator[Any]:
     """Yield the parts of an archive as buffers. Raise a ClusterError if it is lost."""
-    location = files_at(name)[1]
-    if not location.startswith(_IN_GCS):
+    location = parse_files_name(name)[1]
+    if not location.startswith(_GCS_PREFIX):
         for object_id in location.split(","):
             yield runtime.getter.get_one(restore(bytes.fromhex(object_id)), None)
         return
-    names = runtime.functions.fetch(bytes.fromhex(location.removeprefix(_IN_GCS)))
+    names = runtime.functions.fetch(bytes.fromhex(location.removeprefix(_GCS_PREFIX)))
     for start in range(0, len(names), _HASH_BYTES):
         yield runtime.functions.fetch(names[start : start + _HASH_BYTES])
 
 
-def _kept(runtime: Runtime, name: str) -> str:
+def _persist_archive(runtime: CoreWorker, name: str) -> str:
     """Copy an archive to the GCS unless it is there, and return its new name."""
-    digest, location = files_at(name)
-    if location.startswith(_IN_GCS):
+    digest, location = parse_files_name(name)
+    if location.startswith(_GCS_PREFIX):
         return name
     names = b""
     for part in read(runtime, name):
         data = memoryview(part).cast("B")
         for start in range(0, len(data), _PART_BYTES):
             names += _put_code(runtime, bytes(data[start : start + _PART_BYTES]))
-    return files_name(digest, _IN_GCS + _put_code(runtime, names).hex())
+    return files_name(digest, _GCS_PREFIX + _put_code(runtime, names).hex())
 
 
-def _put_code(runtime: Runtime, data: bytes) -> bytes:
+def _put_code(runtime: CoreWorker, data: bytes) -> bytes:
     digest = hashlib.blake2b(data, digest_size=_HASH_BYTES).digest()
     runtime.functions.put(digest, data)
     return digest
 
 
-def _refused(text: str) -> RuntimeEnvSetupError:
+def _setup_error(text: str) -> RuntimeEnvSetupError:
     return RuntimeEnvSetupError(f"runtime_env: {text}", option="runtime_env")

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from zray.client.hooks import Hooks
     from zray.client.requests import RequestQueue
     from zray.client.timers import Timers
-    from zray.client.unhandled_errors import UnheardErrors
+    from zray.client.unhandled_errors import UnhandledErrorLog
     from zray.session.batches import TaskBatch
     from zray.session.generators import Stream
     from zray.session.routes import ActorRoute
@@ -37,7 +37,7 @@ class Sender:
         requests: RequestQueue,
         *,
         hooks: Hooks,
-        error_log: UnheardErrors,
+        error_log: UnhandledErrorLog,
     ) -> None:
         self._connection = connection
         self._session = session = connection.session
@@ -45,7 +45,7 @@ class Sender:
         self._requests = requests
         self._hooks = hooks
         self._error_log = error_log
-        self._unhandled = session.references.unheard.left
+        self._unhandled = session.references.unhandled_errors.to_log
         self.is_synchronous = False
         """A thread has waited for a single result, so it will probably wait for the next too."""
         self.forwarded: list[bytes] = []
@@ -54,7 +54,7 @@ class Sender:
         self.dropped_generators: deque[Stream] = deque()
         self.dropped_maps: deque[tuple[list[TaskBatch], frozenset[int]]] = deque()
         self.unsent: tuple[Sized, ...] = (
-            *session.gathered,
+            *session.flushable,
             self.forwarded,
             connection.rpc_stream.unsent,
             self.dropped_maps,
@@ -108,14 +108,14 @@ class Sender:
         """Do as submitted() does for an actor call, with the batch size of that actor."""
         if route.process is None:
             self.submitted()
-        elif len(route.outgoing) >= route.together:
-            route.streams_on()
+        elif len(route.outgoing) >= route.batch_size:
+            route.grow_batch()
             self.flush()
         elif len(route.pending) > 1:
             if self.is_synchronous or self._session.outbox.messages or not self._timers.armed:
                 self.submitted()
         else:
-            route.together = route.together_min
+            route.batch_size = route.batch_size_min
             self.submitted()
 
     def reconcile_if_due(self) -> None:
@@ -133,9 +133,9 @@ class Sender:
         with self._connection.lock:
             unhandled = [
                 (references.id_of(key).hex(), error, was_raised)
-                for key, error, was_raised in references.unheard.take()
+                for key, error, was_raised in references.unhandled_errors.take()
             ]
-        self._error_log.tell(unhandled, time.monotonic())
+        self._error_log.log(unhandled, time.monotonic())
 
     def _send_outbox(self) -> None:
         connection, session, timers = self._connection, self._session, self._timers
@@ -146,7 +146,7 @@ class Sender:
         outbox, references = session.outbox, session.references
         # acquire() is cheaper than `with`, and every call comes through here.
         if not send_lock.acquire(False):
-            if connection.transport.is_mine:
+            if connection.transport.is_held:
                 # It has interrupted a read, whose lock the other sender may be waiting for.
                 timers.arm()
                 return
@@ -157,13 +157,13 @@ class Sender:
             try:
                 if self._hooks.before_flush is not None:
                     self._hooks.before_flush()
-                session.gather()
+                session.flush_submissions()
                 # Messages that other threads add from now on may depend on RPCs that are unsent.
                 calls, connections = len(outbox.calls), len(outbox.connections)
                 queued = outbox.messages
                 count = len(queued)
             except BaseException:
-                lock.mend()
+                lock.repair()
                 raise
             finally:
                 lock.release()
@@ -171,7 +171,7 @@ class Sender:
                 timers.session_changed()
             if calls or connections or connection.rpc_stream.unsent or self._requests.prefetches:
                 self._send_calls(calls, connections)
-            elif not (count or self.forwarded or references.garbage or references.voided):
+            elif not (count or self.forwarded or references.garbage or references.unwanted):
                 return
             for _ in range(count):
                 peer, header, payloads = queued[0]
@@ -182,7 +182,7 @@ class Sender:
                 connection.transport.send(peer, header, payloads, queued.pop)
             if self.forwarded:
                 self.send_forwarded()
-            if references.garbage or references.voided:
+            if references.garbage or references.unwanted:
                 self._release_dropped()
         finally:
             send_lock.release()
@@ -191,9 +191,9 @@ class Sender:
         # A reader checks `needs_reader` when it leaves, so wake the I/O thread only if none reads.
         if (
             self._hooks.reader_loop is None
-            and any(session.served)
+            and any(session.needs_reader)
             and not connection.read_lock.locked()
-        ) or (timers.sleeps_forever and (references.holds_at_node or session.expects_results)):
+        ) or (timers.sleeps_forever and (references.has_refs_at_node or session.expects_results)):
             timers.sleeps_forever = False
             connection.wakeup.set()
 
@@ -213,7 +213,7 @@ class Sender:
             self._session.references.collect()
             calls = len(self._session.outbox.calls)
         except BaseException:
-            lock.mend()
+            lock.repair()
             raise
         finally:
             lock.release()

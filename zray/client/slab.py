@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray.errors import ObjectStoreFullError
 from zray.protocol.arguments import StoredValues
-from zray.protocol.limits import RELEASE_LINGER_S, SLAB_BYTES, SLAB_PART_BYTES_MAX
+from zray.protocol.limits import RELEASE_DELAY_S, SLAB_BYTES, SLAB_PART_BYTES_MAX
 from zray.refs import ObjectRef
 from zray.serialization import blob
 
@@ -73,7 +73,7 @@ class Slab:
                 return False
             view = writable(extent[0], self._capacity)
         except ObjectStoreFullError:
-            client.objects.extents.give_up()
+            client.objects.extents.release_taken()
             return False  # The arguments may still fit into a message or a smaller extent.
         with client.lock:
             self._close()
@@ -101,7 +101,7 @@ class Slab:
         each call of a long backlog.
         """
         checked_at, used = self._last_check
-        if not self._view or now - checked_at < RELEASE_LINGER_S / 2:
+        if not self._view or now - checked_at < RELEASE_DELAY_S / 2:
             return
         with self._client.lock:
             self._last_check = (now, self._used)

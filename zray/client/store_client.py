@@ -12,11 +12,11 @@ from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from zray import errors
-from zray.client.buffer_pool import Extents
+from zray.client.buffer_pool import BufferPool
 from zray.client.rpc import RpcClient
-from zray.interrupts.atomic import at_once
-from zray.interrupts.locks import whole
-from zray.net.fds import leave_to_parent
+from zray.interrupts.atomic import atomically
+from zray.interrupts.locks import interrupt_safe
+from zray.net.fds import release_in_child
 from zray.protocol import messages, outcome
 from zray.protocol.ids import ObjectId, ProcessId, node_of
 from zray.protocol.limits import INLINE_BYTES_MAX
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from zray.client.sender import Sender
     from zray.session.reference_counter import Key
     from zray.store.segment import Segment
-    from zray.store.views import KeptView
+    from zray.store.views import CachedView
 
 Ref = TypeVar("Ref")
 _STORED = outcome.STORED
@@ -38,7 +38,7 @@ _stored_location = lru_cache(maxsize=1024)(outcome.stored_location)
 """Locations repeat, because objects are read again and extents are reused."""
 
 
-class Objects:
+class StoreClient:
     """One process's access to the object store."""
 
     def __init__(
@@ -58,12 +58,12 @@ class Objects:
         self._descriptors = descriptors
         self._segment: Segment | None = None
         self._segment_lock = threading.Lock()
-        self.extents = Extents(connection, sender, rpc)
-        self.own: dict[int, tuple[int, int]] = {}
+        self.extents = BufferPool(connection, sender, rpc)
+        self.private_extents: dict[int, tuple[int, int]] = {}
         """The offset and size of each private object's extent, by object number."""
         self.before_result: Callable[[ObjectId], None] | None = None
         """A worker's callback for each result that is about to be registered with the node."""
-        self.kept_views: dict[Key, KeptView] = {}
+        self.cached_views: dict[Key, CachedView] = {}
         """Open views for the next value_cached(). A thread pops a view to use it exclusively."""
         references = connection.session.references
         references.free_private = self._free_private
@@ -83,7 +83,7 @@ class Objects:
 
     # -- writing ---------------------------------------------------------------------------------
 
-    @whole
+    @interrupt_safe
     def put(self, value: Any, make_ref: Callable[[int], Ref]) -> Ref:
         """Store a value as a new private object, and return a reference to it.
 
@@ -118,9 +118,9 @@ class Objects:
     def adopt(self, number: int, offset: int, extent_bytes: int, nbytes: int) -> None:
         """Make an extent from write() the value of a private object."""
         self._connection.session.results[number] = outcome.stored(offset, nbytes)
-        at_once(
-            partial(self.own.__setitem__, number, (offset, extent_bytes)),
-            self.extents.named(offset),
+        atomically(
+            partial(self.private_extents.__setitem__, number, (offset, extent_bytes)),
+            self.extents.assign_step(offset),
         )
 
     def write(self, encoded: blob.Encoded) -> tuple[int, int]:
@@ -138,7 +138,7 @@ class Objects:
                 self.segment.commit(offset, extent_bytes)
             blob.write_into(encoded, self.segment.writable(offset, encoded.nbytes))
         except BaseException:
-            self.extents.give_up()
+            self.extents.release_taken()
             raise
         return offset, extent_bytes
 
@@ -147,16 +147,16 @@ class Objects:
         offset, extent_bytes, fresh = self.extents.take(nbytes)
         try:
             if offset >= ON_DISK:
-                self.extents.give_up()
+                self.extents.release_taken()
                 return None
             if fresh:
                 self.segment.commit(offset, extent_bytes)
         except BaseException:
-            self.extents.give_up()
+            self.extents.release_taken()
             raise
         return offset, extent_bytes
 
-    def idle(self, nbytes: int) -> tuple[int, int] | None:
+    def take_idle(self, nbytes: int) -> tuple[int, int] | None:
         """Take an idle extent, or return None if there is none or it cannot be committed."""
         extent = self.extents.take_idle(nbytes)
         if extent is None:
@@ -167,12 +167,12 @@ class Objects:
                 self.segment.commit(offset, extent_bytes)
             except errors.ObjectStoreFullError:
                 with self._connection.lock:
-                    assign = (self.extents.named(offset),)
+                    assign = (self.extents.assign_step(offset),)
                     self._connection.session.outbox.call(messages.FREE, [offset], then=assign)
                 return None
         return offset, extent_bytes
 
-    def store(self, number: int) -> None:
+    def move_to_store(self, number: int) -> None:
         """Move the inline value of a private object into an extent, if one is idle.
 
         The caller holds the session's lock, so this must not block. If no extent is idle, the value
@@ -185,21 +185,21 @@ class Objects:
             return  # An item of a map can be larger.
         try:
             segment = self.segment
-            extent = self.idle(INLINE_BYTES_MAX)
+            extent = self.take_idle(INLINE_BYTES_MAX)
         except errors.ObjectStoreFullError:
             return  # The store cannot be mapped now, so the value stays inline.
         if extent is not None:
             segment.writable(extent[0], len(inline))[:] = inline
-            at_once(
-                partial(self.own.__setitem__, number, extent),
+            atomically(
+                partial(self.private_extents.__setitem__, number, extent),
                 partial(results.__setitem__, number, outcome.stored(extent[0], len(inline))),
-                self.extents.named(extent[0]),
+                self.extents.assign_step(extent[0]),
             )
 
     def after_interrupt(self) -> None:
         """Release this thread's locks and taken extents while an exception leaves zray."""
         self._connection.after_interrupt()
-        self.extents.give_up()
+        self.extents.release_taken()
 
     def write_result(
         self,
@@ -213,7 +213,7 @@ class Objects:
         A flush sends RPCs before messages, so the outcome cannot overtake the registration.
         """
         offset, _extent_bytes = self.write(encoded)
-        connection, assign = self._connection, (self.extents.named(offset),)
+        connection, assign = self._connection, (self.extents.assign_step(offset),)
         if self.before_result is not None:
             self.before_result(result_id)
         with connection.lock:
@@ -221,7 +221,7 @@ class Objects:
                 messages.REGISTER, result_id, offset, encoded.nbytes, contained, holder, then=assign
             )
         if node_of(holder) != connection.node:
-            return outcome.ELSEWHERE_OUTCOME  # The holder's node will locate it.
+            return outcome.REMOTE_OUTCOME  # The holder's node will locate it.
         return outcome.stored(offset, encoded.nbytes)
 
     # -- reading -----------------------------------------------------------------------------
@@ -235,33 +235,33 @@ class Objects:
     ) -> Any:
         """Return the value of an outcome, or raise its error."""
         tag = result[0]
-        if tag == _STORED or tag == outcome.ELSEWHERE:
+        if tag == _STORED or tag == outcome.REMOTE:
             return self._read(key, result, writable)
         if tag == outcome.PICKLE or tag == outcome.BLOB:
             return blob.decode(result, writable=writable)
         if tag == outcome.ERROR:
             raise self.error(key, result)
-        if tag == outcome.HOLDING:
-            return self.value(key, outcome.held(result)[1], writable=writable)
+        if tag == outcome.WITH_REFS:
+            return self.value(key, outcome.split_refs(result)[1], writable=writable)
         raise errors.InternalError(f"an outcome of kind {tag} reached a reader")
 
-    def value_again(self, key: Key, result: bytes, writable: bool) -> Any:
+    def value_cached(self, key: Key, result: bytes, writable: bool) -> Any:
         """Return the value of a STORED outcome, and cache its view for the next read."""
-        cached = self.kept_views.pop(key, None)
-        view = None if cached is None else cached.again()
+        cached = self.cached_views.pop(key, None)
+        view = None if cached is None else cached.reuse()
         if view is None:
-            result, unpin = self._in_use(key, result)
+            result, unpin = self._pin(key, result)
             if unpin is None:
                 return self.value(key, result, writable=writable)
             view = self._view(result, unpin)
-            cached = self.segment.readers.kept(view)
+            cached = self.segment.readers.cache(view)
         value = blob.decode(view, writable=writable)
         if cached is not None:
-            self.kept_views[key] = cached
+            self.cached_views[key] = cached
         return value
 
     def _read(self, key: Key, result: bytes, writable: bool) -> Any:
-        result, unpin = self._in_use(key, result)
+        result, unpin = self._pin(key, result)
         if unpin is None:
             return self.value(key, result, writable=writable)
         return blob.decode(self._view(result, unpin), writable=writable)
@@ -274,9 +274,9 @@ class Objects:
             unpin()
             raise
 
-    def part(self, key: Key, result: bytes, start: int, nbytes: int, *, writable: bool) -> Any:
+    def read_part(self, key: Key, result: bytes, start: int, nbytes: int, *, writable: bool) -> Any:
         """Return the value in one part of a slab. Arrays are copied, so that they do not pin it."""
-        location, unpin = self._in_use(key, result)
+        location, unpin = self._pin(key, result)
         if unpin is None:
             raise self.error(key, location)
         try:
@@ -286,7 +286,7 @@ class Objects:
         finally:
             unpin()
 
-    def _in_use(self, key: Key, result: bytes) -> tuple[bytes, Callable[[], None] | None]:
+    def _pin(self, key: Key, result: bytes) -> tuple[bytes, Callable[[], None] | None]:
         """Pin an object, and return its outcome and the function that unpins it.
 
         The function is None if the outcome is no longer STORED.
@@ -300,7 +300,7 @@ class Objects:
                 result = results.get(key, result)
                 if result[0] == _STORED:
                     return result, connection.session.references.view_opened(key)
-            if result[0] != outcome.ELSEWHERE:
+            if result[0] != outcome.REMOTE:
                 return result, None
             self._waiter.await_keys([key], None)
 
@@ -309,26 +309,26 @@ class Objects:
         connection = self._connection
         references = connection.session.references
         with connection.lock:
-            references.unheard.asked(key, result)
+            references.unhandled_errors.mark_retrieved(key, result)
         error = decode_exception(result[1:])
         if isinstance(error, errors.ObjectStoreFullError):
             # The store had no space to restore the spilled object. The next get tries again.
             with connection.lock:
                 results = connection.session.results
                 if references.is_shared(key) and results.get(key) is result:
-                    results[key] = outcome.ELSEWHERE_OUTCOME
+                    results[key] = outcome.REMOTE_OUTCOME
         return error
 
     # -- releasing memory ------------------------------------------------------------------------
 
     def _free_private(self, number: int) -> None:
-        extent = self.own.get(number)
+        extent = self.private_extents.get(number)
         if extent is None:
             return
-        self.extents.keep(*extent, partial(self.own.pop, number))
+        self.extents.recycle(*extent, partial(self.private_extents.pop, number))
 
     def _register_private(self, number: int, contained: list[ObjectId]) -> None:
-        offset, _extent_bytes = self.own[number]
+        offset, _extent_bytes = self.private_extents[number]
         session = self._connection.session
         _offset, nbytes = outcome.stored_location(session.results[number])
         registered = partial(session.references.registered.add, number)
@@ -339,26 +339,26 @@ class Objects:
             nbytes,
             contained,
             self._connection.process,
-            then=(partial(self.own.pop, number), registered),
+            then=(partial(self.private_extents.pop, number), registered),
         )
 
-    def give_back(self) -> None:
+    def release_memory(self) -> None:
         """Under memory pressure, free idle extents and let the node spill private objects."""
         connection = self._connection
-        self.extents.hear_ahead()
+        self.extents.collect_prefetches()
         with connection.lock:
             references = connection.session.references
             references.collect()
-            self.extents.give_back()
-            for number in list(self.own):
+            self.extents.free_idle()
+            for number in list(self.private_extents):
                 references.share(number)
             # An empty FREE tells the node that this process has nothing more to release.
             connection.session.outbox.call(messages.FREE, [])
         self._sender.flush()
 
-    def forked(self) -> None:
+    def after_fork(self) -> None:
         """Detach a forked child. Its arrays stay readable, and only they keep the memory mapped."""
-        leave_to_parent(self._descriptors)
+        release_in_child(self._descriptors)
 
     def close(self) -> None:
         """Unmap the store. Live views keep their memory."""

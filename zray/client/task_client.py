@@ -10,9 +10,9 @@ from zray.client.deferred_calls import DeferredCalls
 from zray.client.maps import MapEncoder, MapResults
 from zray.client.parts import Client
 from zray.client.slab import Slab
-from zray.interrupts.locks import whole
+from zray.interrupts.locks import interrupt_safe
 from zray.net.endpoints import ipc_endpoint
-from zray.options.feasibility import infeasible
+from zray.options.feasibility import infeasibility_error
 from zray.protocol import messages, outcome
 from zray.protocol.arguments import ArgumentRecord
 from zray.protocol.cancelled import task_cancelled
@@ -36,7 +36,7 @@ class TaskClient:
         self._slab = slab
         self.after_interrupt = client.connection.after_interrupt
         self._deferred = deferred
-        client.session.on_cancel_asked = self._on_cancel_request
+        client.session.on_cancel_request = self._on_cancel_request
         client.session.tasks.split_values = MapResults().item
 
     def check_resources(self, request: dict[str, int], name: str, *, actor: bool = False) -> None:
@@ -46,7 +46,9 @@ class TaskClient:
         """
         if self._connection.welcome["in_cluster"]:
             return
-        error = infeasible(request, self._connection.welcome["resources"], name, actor=actor)
+        error = infeasibility_error(
+            request, self._connection.welcome["resources"], name, actor=actor
+        )
         if error is not None:
             raise error
 
@@ -74,12 +76,12 @@ class TaskClient:
                 else:
                     arguments, record = call
                     number = session.resolver.submit_task(
-                        task_class, record, arguments.ref_args, arguments.keep
+                        task_class, record, arguments.ref_args, arguments.keepalive
                     )
                 if streaming:
                     session.streams.start(number)
             except BaseException:
-                lock.mend()
+                lock.repair()
                 raise
             finally:
                 lock.release()
@@ -90,7 +92,7 @@ class TaskClient:
             drop_returns(self._client, number, task_class.returns)
             raise
 
-    @whole
+    @interrupt_safe
     def submit_map(
         self, task_class: TaskClass, items: Iterable[Any], *, spread: bool = False
     ) -> RefSequence[Any]:
@@ -120,7 +122,7 @@ class TaskClient:
         """Return the ObjectRefGenerator of a streaming task."""
         return ObjectRefGenerator(self._client, number, self._session.streams.open[number])
 
-    @whole
+    @interrupt_safe
     def cancel(self, ref: ObjectRef[Any], *, force: bool, recursive: bool) -> None:
         """Cancel the task or call that produces this ref, through its owner if that is remote."""
         if not isinstance(ref.key, int):
@@ -128,7 +130,7 @@ class TaskClient:
             with self._lock:
                 outbox = self._session.outbox
                 outbox.connect(owner, ipc_endpoint(self._connection.directory, owner.hex()))
-                outbox.message(owner, messages.CANCEL_ASKED, number, force, recursive)
+                outbox.message(owner, messages.CANCEL_REQUEST, number, force, recursive)
             self._sender.flush()
         elif not self._client.waiter.is_ready(ref.key):
             self.cancel_number(task_number_of(ref.key), force=force, recursive=recursive)
@@ -142,7 +144,7 @@ class TaskClient:
 
         self._deferred.add(cancel, returns=0)
 
-    @whole
+    @interrupt_safe
     def cancel_number(self, number: int, *, force: bool = False, recursive: bool) -> None:
         """Cancel a task or call by its number, unless it has finished."""
         self._sender.flush()

@@ -8,7 +8,7 @@ from typing import Any
 from zray.protocol.ids import object_id
 
 
-class Place:
+class ExecutionInfo:
     """The facts that all executions of one task class or actor share."""
 
     __slots__ = (
@@ -48,48 +48,48 @@ class Execution:
     """One execution of user code. A range of tasks or a sync actor reuses it for each run."""
 
     __slots__ = (
-        *("cancelled", "children", "client", "exits", "name", "number", "place"),
-        *("unwanted", "values"),
+        *("cancelled", "children", "submitter", "exit_request", "name", "number", "info"),
+        *("children_to_cancel", "values"),
     )
-    unwanted: list[int]
+    children_to_cancel: list[int]
     """The children that had been submitted when the execution was cancelled."""
 
-    def __init__(self, client: bytes, number: int, name: str, place: Place) -> None:
-        self.client = client
+    def __init__(self, client: bytes, number: int, name: str, place: ExecutionInfo) -> None:
+        self.submitter = client
         self.number = number
         self.name = name
-        self.place = place
+        self.info = place
         self.cancelled = -1
         """The number of the cancelled task. Comparing it is cheaper than resetting a flag."""
-        self.exits: SystemExit | None = None
+        self.exit_request: SystemExit | None = None
         """The exception that exits the actor, even if user code has caught it."""
         self.children: list[int] | None = None
         self.values: list[Any] | None = None
         """In a map, the results of the earlier items. ``number`` is then that of the first item."""
 
-    def at(self) -> int:
+    def current_number(self) -> int:
         """Return the number of the running task or call."""
         values = self.values
         return self.number if values is None else self.number + len(values)
 
     @property
     def task_id(self) -> bytes:
-        return object_id(self.client, self.at())
+        return object_id(self.submitter, self.current_number())
 
     def cancel(self, number: int) -> None:
         """Mark a task as cancelled, before its code can notice.
 
         Children that it submits afterwards are not cancelled, so that it can clean up.
         """
-        self.unwanted = list(self.children or ())
+        self.children_to_cancel = list(self.children or ())
         self.cancelled = number
 
     @property
     def is_cancelled(self) -> bool:
-        return self.cancelled == self.at()
+        return self.cancelled == self.current_number()
 
-    def must_exit(self, error: SystemExit) -> SystemExit:
+    def request_exit(self, error: SystemExit) -> SystemExit:
         """Make the actor exit after this call, whatever the method does, and return `error`."""
-        self.exits = error
-        self.cancelled = self.at()  # The worker checks this field anyway.
+        self.exit_request = error
+        self.cancelled = self.current_number()  # The worker checks this field anyway.
         return error

@@ -31,42 +31,42 @@ _JOIN_S = 5.0
 class RefFuture(concurrent.futures.Future[T]):
     """A future for the value of a ref. Timeouts are in seconds; None and infinity wait forever."""
 
-    _unheard: Ref | None = None
+    _unretrieved: Ref | None = None
     """The ref of an error that counts as unhandled until result() or exception() is called."""
     _awaited: Ref | None = None
     """The pending ref. Closures instead of this field would be a third of all GC-tracked objects.
     """
     _unsent: Client | None = None
     """The client to flush before waiting, if the task may still be in a batch."""
-    _calls_back = False
+    _has_callbacks = False
 
     def result(self, timeout: float | None = None) -> T:
-        self._send_now()
+        self._flush()
         try:
-            return super().result(seconds(timeout, may_be_over=True))
+            return super().result(seconds(timeout, allow_negative=True))
         finally:
-            self._hear()
+            self._mark_retrieved()
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
-        self._send_now()
-        error = super().exception(seconds(timeout, may_be_over=True))
-        self._hear()
+        self._flush()
+        error = super().exception(seconds(timeout, allow_negative=True))
+        self._mark_retrieved()
         return error
 
     def add_done_callback(self, fn: Callable[[concurrent.futures.Future[T]], object]) -> None:
         """Call fn(self) when the future is done, unless the program is exiting."""
-        self._calls_back = True
-        super().add_done_callback(lambda future: None if _thread.program_ended else fn(future))
+        self._has_callbacks = True
+        super().add_done_callback(lambda future: None if _thread.is_exiting else fn(future))
 
     def settle(self, ref: Ref) -> None:
         """Set the result or exception from a ready ref."""
         client = ref.client
-        client.waiter.goes_on()
+        client.waiter.notify_resumed()
         try:
             value = client.getter.get_one(ref, None)
         except BaseException as error:
-            if client.getter.not_heard(ref.key):
-                self._unheard = ref
+            if client.getter.mark_unretrieved(ref.key):
+                self._unretrieved = ref
             # A future rejects StopIteration. get() still raises it unchanged.
             self.set_exception(
                 RuntimeError(repr(error)) if isinstance(error, StopIteration) else error
@@ -74,28 +74,28 @@ class RefFuture(concurrent.futures.Future[T]):
         else:
             self.set_result(value)
 
-    def _send_now(self) -> None:
+    def _flush(self) -> None:
         client, self._unsent = self._unsent, None
         if client is not None and not self.done():
             client.sender.flush_submissions()
 
-    def _arrived(self) -> None:
+    def _on_ready(self) -> None:
         """Hand over to the futures thread, because unpickling runs user code."""
-        _thread.do(self._settle_awaited)
+        _thread.submit(self._settle_awaited)
 
     def _settle_awaited(self) -> Client | None:
         ref, self._awaited = self._awaited, None
         if ref is None:
             return None
         self.settle(ref)
-        return ref.client if self._calls_back else None
+        return ref.client if self._has_callbacks else None
 
-    def _hear(self) -> None:
-        ref, self._unheard = self._unheard, None
+    def _mark_retrieved(self) -> None:
+        ref, self._unretrieved = self._unretrieved, None
         if ref is not None and self.done():
-            ref.client.getter.heard(ref.key)
+            ref.client.getter.mark_retrieved(ref.key)
         else:
-            self._unheard = ref
+            self._unretrieved = ref
 
 
 class LoopFuture(RefFuture[T]):
@@ -107,7 +107,7 @@ class LoopFuture(RefFuture[T]):
     def __init__(self, ref: Ref) -> None:
         super().__init__()
         self._ref = ref
-        self._claim = threading.Lock()
+        self._settling = threading.Lock()
 
     def result(self, timeout: float | None = None) -> T:
         return super().result(self._wait(timeout))
@@ -117,14 +117,14 @@ class LoopFuture(RefFuture[T]):
 
     def settle_once(self) -> None:
         """Resolve the future, unless another thread does."""
-        if self._claim.acquire(False):
+        if self._settling.acquire(False):
             self.settle(self._ref)
 
     def _wait(self, timeout: float | None) -> float | None:
         """Wait for the ref and resolve the future. Return the timeout for the base class."""
         if self.done():
             return timeout
-        ref, left_s = self._ref, seconds(timeout, may_be_over=True)
+        ref, left_s = self._ref, seconds(timeout, allow_negative=True)
         try:
             ref.client.waiter.await_keys([ref.key], left_s)
         except errors.GetTimeoutError:
@@ -142,18 +142,18 @@ def future_of(ref: Ref) -> RefFuture[Any]:
     """Return a future for the value of a ref."""
     loop = ref.client.hooks.embedding_loop
     if loop is not None:
-        return _future_in_turns(ref, loop)
+        return _embedded_future(ref, loop)
     future: RefFuture[Any] = RefFuture()
     future.set_running_or_notify_cancel()
     future._awaited = ref
-    if ref.client.waiter.when_ready(ref.key, future._arrived, send_soon=Sender.flush_soon):
+    if ref.client.waiter.when_ready(ref.key, future._on_ready, send_soon=Sender.flush_soon):
         future._settle_awaited()
     else:
         future._unsent = ref.client
     return future
 
 
-def _future_in_turns(ref: Ref, loop: EmbeddingLoop) -> RefFuture[Any]:
+def _embedded_future(ref: Ref, loop: EmbeddingLoop) -> RefFuture[Any]:
     future = LoopFuture[Any](ref)
     future.set_running_or_notify_cancel()
 
@@ -173,9 +173,9 @@ def close() -> None:
     _thread.close()
 
 
-def program_ends() -> None:
+def on_program_exit() -> None:
     """Suppress callbacks and shutdown errors from now on, because the program is exiting."""
-    _thread.program_ended = True
+    _thread.is_exiting = True
     previous_hook = threading.excepthook
 
     def ignore_shutdown_errors(failure: threading.ExceptHookArgs) -> None:
@@ -186,21 +186,21 @@ def program_ends() -> None:
     threading.excepthook = ignore_shutdown_errors
 
 
-class _Thread:
+class _FuturesThread:
     """A thread that runs queued work in order. It starts on first use, and again after close()."""
 
     def __init__(self) -> None:
-        self.program_ended = False
+        self.is_exiting = False
         self._lock = threading.Lock()
         self._work: queue.SimpleQueue[_Work | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
 
-    def do(self, work: _Work) -> None:
+    def submit(self, work: _Work) -> None:
         with self._lock:
             if self._thread is None or not self._thread.is_alive():
                 self._work = queue.SimpleQueue()
                 self._thread = threading.Thread(
-                    target=_do_all, args=(self._work,), name="zray-futures", daemon=True
+                    target=_run_queue, args=(self._work,), name="zray-futures", daemon=True
                 )
                 # At interpreter shutdown no thread can start, and no caller is waiting.
                 with contextlib.suppress(RuntimeError):
@@ -216,7 +216,7 @@ class _Thread:
             thread.join(_JOIN_S)
 
 
-def _do_all(work_queue: queue.SimpleQueue[_Work | None]) -> None:
+def _run_queue(work_queue: queue.SimpleQueue[_Work | None]) -> None:
     while (work := work_queue.get()) is not None:
         client = work()
         if client is not None and work_queue.empty():
@@ -224,4 +224,4 @@ def _do_all(work_queue: queue.SimpleQueue[_Work | None]) -> None:
         del work, client  # They would keep a ref alive.
 
 
-_thread = _Thread()
+_thread = _FuturesThread()

@@ -14,13 +14,13 @@ import time
 from typing import TYPE_CHECKING
 
 from zray.protocol.limits import (
+    FLUSH_DELAY_MAX_US,
+    FLUSH_DELAY_US,
     LEASE_IDLE_S,
     LEASE_TURN_S,
-    LINGER_MAX_US,
-    LINGER_US,
     QUIET_US,
     RECONCILE_GRACE_S,
-    RELEASE_LINGER_S,
+    RELEASE_DELAY_S,
     TICK_S,
 )
 
@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from zray.client.connection import Connection
 
 ARMED_PERIODS = 2
-_FLUSH_DELAY_MIN_S = LINGER_US / 1e6
-FLUSH_DELAY_MAX_S = LINGER_MAX_US / 1e6
+_FLUSH_DELAY_MIN_S = FLUSH_DELAY_US / 1e6
+FLUSH_DELAY_MAX_S = FLUSH_DELAY_MAX_US / 1e6
 _QUIET_S = QUIET_US / 1e6
 _RECONNECT_MS = 10.0
 """The pause before another attempt at a connection that the kernel had no resources for."""
@@ -95,9 +95,9 @@ class Timers:
     def session_changed(self) -> None:
         """Schedule the timeouts that the session's state calls for."""
         session = self._session
-        if session.lost and self.reconcile_at is None:
+        if session.dead_workers and self.reconcile_at is None:
             self.reconcile_at = time.monotonic() + RECONCILE_GRACE_S
-        if session.tasks.leases.turn_runs and self.lease_turn_ends_at is None:
+        if session.tasks.leases.is_turn_running and self.lease_turn_ends_at is None:
             self.lease_turn_ends_at = time.monotonic() + LEASE_TURN_S
             self._wakeup.set()
         if session.needs_tick and self.resolver_tick_at is None:
@@ -122,7 +122,7 @@ class Timers:
 
     def _session_timeout_ms(self) -> float | None:
         session = self._session
-        if self._transport.is_short:
+        if self._transport.needs_retry:
             return _RECONNECT_MS
         flush_in_s = self.flush_delay_s if self.armed else math.inf
         if self.resolver_tick_at is not None:
@@ -135,7 +135,7 @@ class Timers:
             return flush_in_s * 1000
         if session.tasks.leases.held:
             return LEASE_IDLE_S * 1000
-        if session.references.holds_at_node or session.outbox:
+        if session.references.has_refs_at_node or session.outbox:
             # The program may drop its last reference and never call zray again.
-            return RELEASE_LINGER_S * 1000
+            return RELEASE_DELAY_S * 1000
         return None

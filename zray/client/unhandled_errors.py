@@ -15,15 +15,15 @@ from zray import errors
 from zray.client.driver_logs import write_lines
 from zray.serialization.exceptions import report_of
 
-_AGAIN_S = 10.0
+_REPEAT_INTERVAL_S = 10.0
 """The minimum interval between two reports of a kind's repeat count."""
 _KINDS_MAX = 1000
-_PURPOSES = (
+_DELIBERATE_ERRORS = (
     errors.TaskCancelledError,
     errors.TaskPlacementGroupRemovedError,
     errors.ActorPlacementGroupRemovedError,
 )
-_ENDED_ON_PURPOSE = (  # These must match the death reasons in brokers/ and actors/.
+_DELIBERATE_DEATHS = (  # These must match the death reasons in brokers/ and actors/.
     "zray.kill() ended it",
     "it ended itself: exit_actor()",
     "it ended itself: __ray_terminate__",
@@ -40,20 +40,20 @@ class _Kind:
 
     def __init__(self, headline: str, printed_at: float) -> None:
         self.headline = headline
-        self.told_at = printed_at
-        self.untold = 0
+        self.printed_at = printed_at
+        self.repeats = 0
 
 
-class UnheardErrors:
+class UnhandledErrorLog:
     """The log of one process's unhandled errors."""
 
     def __init__(self) -> None:
-        self.is_on = True
+        self.is_enabled = True
         """The errors_to_driver setting."""
         self._kinds: dict[str, _Kind] = {}
         self._lock = threading.Lock()
 
-    def tell(self, unhandled: Iterable[tuple[str, bytes, bool]], now: float) -> None:
+    def log(self, unhandled: Iterable[tuple[str, bytes, bool]], now: float) -> None:
         """Print new kinds of errors, and count repeats.
 
         Args:
@@ -61,19 +61,19 @@ class UnheardErrors:
                 for another object.
             now: the monotonic time in seconds.
         """
-        if not self.is_on:
+        if not self.is_enabled:
             return
         lines: list[str] = []
         with self._lock:
             fresh: dict[str, str] = {}
             for object_id, packed, was_raised in unhandled:
-                report = _report(packed)
+                report = _decode(packed)
                 if report is None or (was_raised and not isinstance(report, errors.TaskError)):
                     continue  # One actor's death fails many calls.
                 kind = _kind_of(report)
                 if kind not in self._kinds:
                     if len(self._kinds) >= _KINDS_MAX:
-                        lines += self._rest()
+                        lines += self._all_repeat_lines()
                         self._kinds.clear()
                     text = str(report)
                     if not isinstance(report, errors.TaskError):
@@ -81,40 +81,46 @@ class UnheardErrors:
                     self._kinds[kind] = _Kind(text.partition("\n")[0], now)
                     fresh[kind] = text
                 elif isinstance(report, errors.TaskError):
-                    self._kinds[kind].untold += 1
+                    self._kinds[kind].repeats += 1
             for kind, text in fresh.items():
                 lines.append(f"zray: unhandled error: {text}")
-                lines += self._more(self._kinds[kind], now, named=False)
+                lines += self._repeat_lines(self._kinds[kind], now, with_headline=False)
             for entry in self._kinds.values():
-                if now - entry.told_at >= _AGAIN_S:
-                    lines += self._more(entry, now, named=True)
+                if now - entry.printed_at >= _REPEAT_INTERVAL_S:
+                    lines += self._repeat_lines(entry, now, with_headline=True)
         write_lines(sys.stderr, lines)
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Print the remaining repeat counts."""
         with self._lock:
-            lines = self._rest()
+            lines = self._all_repeat_lines()
         write_lines(sys.stderr, lines)
 
-    def _rest(self) -> list[str]:
-        return [line for entry in self._kinds.values() for line in self._more(entry, 0, named=True)]
+    def _all_repeat_lines(self) -> list[str]:
+        return [
+            line
+            for entry in self._kinds.values()
+            for line in self._repeat_lines(entry, 0, with_headline=True)
+        ]
 
-    def _more(self, kind: _Kind, now: float, *, named: bool) -> list[str]:
-        if not kind.untold:
+    def _repeat_lines(self, kind: _Kind, now: float, *, with_headline: bool) -> list[str]:
+        if not kind.repeats:
             return []
-        count, kind.untold, kind.told_at = kind.untold, 0, now
-        return [f"zray: … and {count} more like it" + (f": {kind.headline}" if named else "")]
+        count, kind.repeats, kind.printed_at = kind.repeats, 0, now
+        return [
+            f"zray: … and {count} more like it" + (f": {kind.headline}" if with_headline else "")
+        ]
 
 
-def _report(packed: bytes) -> errors.ZrayError | None:
+def _decode(packed: bytes) -> errors.ZrayError | None:
     """Decode an error outcome, or return None if the failure was deliberate."""
     try:
         report = report_of(packed[1:])
     except errors.SerializationError as error:
         return error
-    if isinstance(report, _PURPOSES):
+    if isinstance(report, _DELIBERATE_ERRORS):
         return None
-    if isinstance(report, errors.ActorDiedError) and report.reason.startswith(_ENDED_ON_PURPOSE):
+    if isinstance(report, errors.ActorDiedError) and report.reason.startswith(_DELIBERATE_DEATHS):
         return None
     return report
 

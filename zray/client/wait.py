@@ -13,18 +13,18 @@ from typing import TYPE_CHECKING, Any
 
 from zray.protocol.purposes import Purpose
 from zray.refs import ObjectRef, ObjectRefGenerator
-from zray.session.wait_set import Watch
+from zray.session.wait_set import WaitSet
 
 if TYPE_CHECKING:
-    from zray.client.core_worker import Runtime
+    from zray.client.core_worker import CoreWorker
 
 
-class Arrivals:
+class CompletionQueue:
     """A set of pending refs, which are taken in order of completion."""
 
-    def __init__(self, client: Runtime) -> None:
+    def __init__(self, client: CoreWorker) -> None:
         self._client = client
-        self._watch = Watch()
+        self._wait_set = WaitSet()
         self._refs: dict[Any, ObjectRef[Any]] = {}
 
     def __len__(self) -> int:
@@ -39,26 +39,26 @@ class Arrivals:
             raise ValueError("the same ref is there twice: its result comes only once")
         client = self._client
         with client.lock:
-            client.session.follow(self._watch, keys)
+            client.session.add_to_wait_set(self._wait_set, keys)
 
     def take(self, count_max: int, timeout_s: float | None = None) -> list[ObjectRef[Any]]:
         """Wait for a ref to complete, and return up to ``count_max``; return [] on timeout."""
-        arrived = self._watch.arrived
+        arrived = self._wait_set.arrived
         if not arrived:
-            self._client.receiver.wait_until(partial(self._watch.has, 1), timeout_s)
+            self._client.receiver.wait_until(partial(self._wait_set.has_at_least, 1), timeout_s)
         ready = min(count_max, len(arrived))
         return [self._refs.pop(arrived.popleft()) for _ in range(ready)]
 
-    def end_with_error(self, taken: list[ObjectRef[Any]]) -> None:
+    def mark_all_retrieved(self, taken: list[ObjectRef[Any]]) -> None:
         """Mark the errors of `taken` and of all pending refs as retrieved, after one was raised."""
-        self._client.getter.heard_for([*taken, *self._refs.values()])
+        self._client.getter.mark_all_retrieved([*taken, *self._refs.values()])
 
     def close(self) -> None:
-        self._watch.closed = True
+        self._wait_set.closed = True
 
 
 def split(
-    client: Runtime,
+    client: CoreWorker,
     refs: list[Any],
     keys: list[Any],
     generators: list[ObjectRefGenerator[Any]],
@@ -83,18 +83,18 @@ def split(
     wait = _Wait(client, keys, distinct, generators, num_returns, fetch=fetch)
     deadline = None if timeout_s is None else time.monotonic() + timeout_s
     left_s, in_time = timeout_s, True
-    positions = wait.ready_at()
-    if len(positions) < num_returns and client.session.tasks.are_open_and_quick():
+    positions = wait.ready_positions()
+    if len(positions) < num_returns and client.session.tasks.has_short_open_tasks():
         _read_first(client)
-        positions = wait.ready_at()
+        positions = wait.ready_positions()
     while in_time and len(positions) < num_returns:
-        in_time = wait.enough(left_s)
-        positions = wait.ready_at()
+        in_time = wait.wait_for_enough(left_s)
+        positions = wait.ready_positions()
         left_s = None if deadline is None else max(0.0, deadline - time.monotonic())
     return [refs[position] for position in positions], _others(refs, positions)
 
 
-def _read_first(client: Runtime) -> None:
+def _read_first(client: CoreWorker) -> None:
     """Read pending results before a wait flushes the open batch, which may then be unnecessary.
 
     Otherwise a program that submits one task per finished task would send ever smaller batches.
@@ -113,7 +113,7 @@ class _Wait:
 
     def __init__(
         self,
-        client: Runtime,
+        client: CoreWorker,
         keys: list[Any],
         distinct: set[Any],
         generators: list[ObjectRefGenerator[Any]],
@@ -128,7 +128,7 @@ class _Wait:
         self.generators = generators
         self.num_returns = num_returns
 
-    def ready_at(self) -> list[int]:
+    def ready_positions(self) -> list[int]:
         """Return the positions of the first ready refs, at most num_returns."""
         # A program that waits for n refs one by one gets here n times, so C code does the scan.
         results = self.client.results
@@ -151,26 +151,26 @@ class _Wait:
             return key.next_ready()
         return self.client.waiter.is_ready(key) if self.fetch else key in self.client.results
 
-    def enough(self, timeout_s: float | None) -> bool:
+    def wait_for_enough(self, timeout_s: float | None) -> bool:
         """Wait until num_returns refs may be ready. Return False on timeout.
 
         The refs are checked only after enough outcomes have arrived, so a wait for k of n refs
         costs n checks in total instead of n per message.
         """
-        client, wait_set = self.client, Watch(Purpose.GET if self.fetch else Purpose.PLACE)
+        client, wait_set = self.client, WaitSet(Purpose.GET if self.fetch else Purpose.PLACE)
         awaited = self.distinct
         if self.generators:
             awaited = awaited.difference(self.generators)
             for generator in self.generators:
                 awaited.update(generator.next_keys())
         with client.lock:
-            client.session.follow(wait_set, awaited)
+            client.session.add_to_wait_set(wait_set, awaited)
         needed = self.num_returns
         if self.generators:
             # A generator counts once, even if both an item and its completion have arrived.
-            needed += len(wait_set.arrived) - len(self.ready_at())
+            needed += len(wait_set.arrived) - len(self.ready_positions())
         try:
-            return client.receiver.wait_until(partial(wait_set.has, needed), timeout_s)
+            return client.receiver.wait_until(partial(wait_set.has_at_least, needed), timeout_s)
         finally:
             wait_set.closed = True
 

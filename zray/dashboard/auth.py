@@ -29,7 +29,7 @@ HEADERS: Mapping[str, str] = {
 """The headers of every response. They forbid third-party content and framing."""
 
 
-class Guard:
+class Authorizer:
     """The access rules for requests.
 
     Args:
@@ -44,7 +44,7 @@ class Guard:
         self._names = {name.lower() for name in names}
         self._files = frozenset(files)
 
-    def refusal(
+    def rejection(
         self, method: str, path: str, headers: Sequence[tuple[str, str]]
     ) -> tuple[int, str] | None:
         """Return (status, reason) if a request must be rejected, or None.
@@ -53,7 +53,7 @@ class Guard:
             path: the path without the query string.
             headers: the headers, with lower-case names that may repeat.
         """
-        if not self._is_ours([value for name, value in headers if name == "host"]):
+        if not self._is_valid_host([value for name, value in headers if name == "host"]):
             return (
                 421,
                 "wrong host name: open the address that `zray-node dashboard` printed",
@@ -79,7 +79,7 @@ class Guard:
             )
         return None
 
-    def _is_ours(self, hosts: list[str]) -> bool:
+    def _is_valid_host(self, hosts: list[str]) -> bool:
         """Return whether there is exactly one Host and it is accepted, against DNS rebinding."""
         if len(hosts) != 1:
             return False

@@ -24,7 +24,7 @@ from prometheus_client.core import (
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.samples import Sample
 
-from zray.launch.admin_client import Observer
+from zray.launch.admin_client import AdminClient
 from zray.protocol.metrics import COUNTER, GAUGE, HISTOGRAM
 
 _LIVE = [["state", "!=", "FINISHED"], ["state", "!=", "FAILED"]]
@@ -36,20 +36,25 @@ _TYPES = {HISTOGRAM: "histogram", COUNTER: "counter", GAUGE: "gauge"}
 """If user metrics have clashing names, the type that comes first here keeps its name."""
 
 
-def measured(directory: str, counters: Growing) -> tuple[bytes, str]:
+def scrape(directory: str, counters: MonotonicCounters) -> tuple[bytes, str]:
     """Query the node in ``directory``, and return the metrics as text with its media type."""
-    with Observer(directory) as node:
-        functions, user_rows = node.ask("state", of="functions", limit=5000), node.ask("metrics")
+    with AdminClient(directory) as node:
+        functions, user_rows = (
+            node.query("state", of="functions", limit=5000),
+            node.query("metrics"),
+        )
         results = {
-            "status": node.ask("cluster_status"),
-            "tasks": node.ask("summary", of="tasks", filters=_LIVE)["counts"],
-            "actors": node.ask("summary", of="actors")["counts"],
+            "status": node.query("cluster_status"),
+            "tasks": node.query("summary", of="tasks", filters=_LIVE)["counts"],
+            "actors": node.query("summary", of="actors")["counts"],
             "functions": functions["rows"],
-            "errors": node.ask("summary", of="errors")["counts"],
+            "errors": node.query("summary", of="errors")["counts"],
             "own": user_rows["rows"],
         }
     is_complete = not functions["missing"] and not user_rows["missing"]
-    return exposition(counters.told(families(results), is_whole=is_complete)), CONTENT_TYPE_LATEST
+    return exposition(
+        counters.adjust(families(results), is_complete=is_complete)
+    ), CONTENT_TYPE_LATEST
 
 
 def exposition(metrics: Iterable[Metric]) -> bytes:
@@ -71,7 +76,7 @@ def _conventional(family: Metric) -> Metric:
     return untyped
 
 
-class Growing:
+class MonotonicCounters:
     """Keeps cluster-wide counters from decreasing when a node leaves.
 
     Prometheus would treat a decrease as a counter reset, and count the remaining nodes' totals
@@ -79,46 +84,46 @@ class Growing:
     """
 
     def __init__(self) -> None:
-        self._asking = Lock()
-        self._known: dict[tuple[Any, ...], tuple[float, float]] = {}
+        self._lock = Lock()
+        self._series: dict[tuple[Any, ...], tuple[float, float]] = {}
         """For each series, its last reported value and the amount that left with departed nodes."""
 
-    def told(self, families: Iterable[Metric], *, is_whole: bool) -> list[Metric]:
+    def adjust(self, families: Iterable[Metric], *, is_complete: bool) -> list[Metric]:
         """Return the adjusted metrics. If a live node did not reply, return only the gauges."""
-        selected = [each for each in families if is_whole or each.type == "gauge"]
-        with self._asking:
+        selected = [each for each in families if is_complete or each.type == "gauge"]
+        with self._lock:
             for family in selected:
                 if family.type != "gauge":
-                    family.samples = list(self._grown(family))
+                    family.samples = list(self._adjust_samples(family))
         return selected
 
-    def _grown(self, family: Metric) -> Iterator[Sample]:
+    def _adjust_samples(self, family: Metric) -> Iterator[Sample]:
         has_fallen = False
         for sample in family.samples:
             key = (sample.name, *sorted(sample.labels.items()))
-            last, lost = self._known.get(key, (0.0, 0.0))
+            last, lost = self._series.get(key, (0.0, 0.0))
             # A negative observation lowers a histogram's sum, so follow the preceding count.
             if sample.name != f"{family.name}_sum":
                 has_fallen = sample.value < last
             if has_fallen:
                 lost += last - sample.value
-            self._known[key] = sample.value, lost
+            self._series[key] = sample.value, lost
             yield sample._replace(value=sample.value + lost)
 
 
 class _Families:
     def __init__(self, metrics: Iterable[Metric]) -> None:
-        self._found = metrics
+        self._metrics = metrics
 
     def collect(self) -> Iterable[Metric]:
-        return self._found
+        return self._metrics
 
 
 def families(results: dict[str, Any]) -> Iterator[Metric]:
     """Yield the built-in and the user metrics for a node's query results."""
     built_in = list(_built_in(results))
     yield from built_in
-    yield from own(results["own"], built_in)
+    yield from user_metrics(results["own"], built_in)
 
 
 def _built_in(results: dict[str, Any]) -> Iterator[Metric]:
@@ -137,7 +142,7 @@ def _built_in(results: dict[str, Any]) -> Iterator[Metric]:
     )
     capacity = sum(each["capacity_bytes"] for each in stores)
     yield _gauge("object_store_capacity", "Bytes of shared memory", (), {(): capacity})
-    yield from _machines(nodes)
+    yield from _host_metrics(nodes)
     tasks = {(name, state): float(count) for (name, _kind, state), count in results["tasks"]}
     yield _gauge("tasks", "Waiting and running tasks and calls", ("Name", "State"), tasks)
     yield _gauge("actors", "Actors", ("Name", "State"), {tuple(k): n for k, n in results["actors"]})
@@ -165,7 +170,7 @@ class _FamilyKey(NamedTuple):
     name: str
 
 
-def own(nodes: list[list[list[Any]]], built_in: Iterable[Metric] = ()) -> Iterator[Metric]:
+def user_metrics(nodes: list[list[list[Any]]], built_in: Iterable[Metric] = ()) -> Iterator[Metric]:
     """Yield the user metrics, summed over all nodes. A gauge has its latest value."""
     by_family: dict[_FamilyKey, dict[frozenset[tuple[str, str]], _Series]] = {}
     for series in (_Series(*row) for rows in nodes for row in rows):
@@ -250,7 +255,7 @@ def _functions(rows: list[dict[str, Any]]) -> Iterator[Metric]:
         yield family
 
 
-def _machines(nodes: list[dict[str, Any]]) -> Iterator[Metric]:
+def _host_metrics(nodes: list[dict[str, Any]]) -> Iterator[Metric]:
     """Yield the hosts' usage, by address because nodes on one host report the same values."""
     by_address = {row["node_ip"]: row for row in nodes if row.get("memory_total_bytes")}
     for column, name, text in (

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from zray.launch.admin_client import Observer
-from zray.protocol.events import newest
+from zray.launch.admin_client import AdminClient
+from zray.protocol.events import newest_events
 
 ROWS_MAX = 200
 """The row limit of each table."""
@@ -20,31 +20,31 @@ _SLOW_ROUNDS = 5
 _LIVE = [["state", "!=", "FINISHED"], ["state", "!=", "FAILED"]]
 _RUNNING = [["state", "=", "RUNNING"]]
 
-Found = dict[str, Any]
+Results = dict[str, Any]
 """The results of a round, by query."""
 
 
-class Asker:
+class Poller:
     """Polls the node in ``directory`` about its cluster."""
 
     def __init__(self, directory: str) -> None:
         self.directory = directory
-        self._observer: Observer | None = None
+        self._client: AdminClient | None = None
         self._rounds = 0
-        self._marks: dict[str, int] = {}
+        self._cursors: dict[str, int] = {}
         self._has_paused = True
         """Polling was paused, so skipped events are expected and are not reported."""
-        self._slow: Found = {}
+        self._slow: Results = {}
 
-    def look(self) -> Found:
+    def poll(self) -> Results:
         """Run one round of queries. Raise NodeStartError or NodeDiedError if the node is down."""
-        status = self.ask("cluster_status")
+        status = self.query("cluster_status")
         is_slow = self._rounds % _SLOW_ROUNDS == 0
         self._rounds += 1
         if is_slow:
             self._slow = {
                 "actors": self._rows("actors", filters=[["state", "!=", "DEAD"]], detail=True),
-                "actor_counts": self.ask("summary", of="actors")["counts"],
+                "actor_counts": self.query("summary", of="actors")["counts"],
                 "objects": self._rows("objects", limit=OBJECTS_MAX, largest=True),
             }
         return {
@@ -52,57 +52,57 @@ class Asker:
             "events": self._events(len(status["nodes"])),
             "functions": self._rows("functions", limit=5000),
             "errors": self._rows("errors", limit=ERRORS_MAX, detail=True),
-            "error_counts": self.ask("summary", of="errors", at_once=True)["counts"],
-            "live": self.ask("summary", of="tasks", filters=_LIVE),
+            "error_counts": self.query("summary", of="errors", at_once=True)["counts"],
+            "live": self.query("summary", of="tasks", filters=_LIVE),
             "running": self._rows("tasks", filters=_RUNNING),
             "workers": self._workers(),
             **self._slow,
         }
 
-    def why(self, task_id: str) -> list[dict[str, Any]]:
-        steps: list[dict[str, Any]] = self.ask("why", id=task_id)["steps"]
+    def explain(self, task_id: str) -> list[dict[str, Any]]:
+        steps: list[dict[str, Any]] = self.query("why", id=task_id)["steps"]
         return steps
 
-    def _rows(self, table: str, *, limit: int = ROWS_MAX, **arguments: Any) -> Found:
-        result: Found = self.ask("state", of=table, limit=limit, at_once=True, **arguments)
+    def _rows(self, table: str, *, limit: int = ROWS_MAX, **arguments: Any) -> Results:
+        result: Results = self.query("state", of=table, limit=limit, at_once=True, **arguments)
         return result
 
-    def _workers(self) -> Found:
+    def _workers(self) -> Results:
         """Return the first workers, and the total number of workers."""
         result = self._rows("workers")
         result["count"] = len(result["rows"])
         if result["is_truncated"]:
-            counts = self.ask("summary", of="workers")["counts"]
+            counts = self.query("summary", of="workers")["counts"]
             result["count"] = sum(count for _state, count in counts)
         return result
 
-    def _events(self, nodes: int) -> Found:
+    def _events(self, nodes: int) -> Results:
         """Return the events since the last round, and the number of skipped events."""
         limit = max(1, EVENTS_MAX // max(1, nodes))
-        result = self.ask("events_since", marks=self._marks, limit=limit)
+        result = self.query("events_since", marks=self._cursors, limit=limit)
         events: dict[str, list[dict[str, Any]]] = {}
         left_out = 0
         for node, node_events in result["nodes"].items():
-            events[node], skipped = newest(node_events, self._marks.get(node), limit)
+            events[node], skipped = newest_events(node_events, self._cursors.get(node), limit)
             if not self._has_paused:
                 left_out += skipped
-            self._marks[node] = node_events["next"]
+            self._cursors[node] = node_events["next"]
         self._has_paused = False
         return {"by_node": events, "left_out": left_out}
 
-    def ask(self, what: str, **arguments: Any) -> Any:
+    def query(self, what: str, **arguments: Any) -> Any:
         """Run one query. After an error, the next query reconnects."""
-        if self._observer is None:
-            self._observer = Observer(self.directory)
+        if self._client is None:
+            self._client = AdminClient(self.directory)
         try:
-            return self._observer.ask(what, **arguments)
+            return self._client.query(what, **arguments)
         except Exception:
             self.close()
             raise
 
     def close(self) -> None:
         """Disconnect. The next round resumes at the current event cursors."""
-        if self._observer is not None:
-            self._observer.close()
-            self._observer = None
+        if self._client is not None:
+            self._client.close()
+            self._client = None
             self._has_paused = True

@@ -14,8 +14,8 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from zray import errors
 
-from .auth import HEADERS, Guard
-from .subscribers import VIEWERS_MAX, Viewers
+from .auth import HEADERS, Authorizer
+from .subscribers import VIEWERS_MAX, Subscribers
 
 FILES = {
     "/": ("page.html", "text/html"),
@@ -24,19 +24,19 @@ FILES = {
 }
 
 
-class _Guarded:
+class _AuthMiddleware:
     """ASGI middleware that authorizes each request before routing."""
 
-    def __init__(self, app: ASGIApp, authorizer: Guard) -> None:
+    def __init__(self, app: ASGIApp, authorizer: Authorizer) -> None:
         self._app = app
-        self._guard = authorizer
+        self._authorizer = authorizer
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "http":
             request = Request(scope)
             # request.url.path would depend on the client's Host header.
             path: str = scope["path"]
-            rejection = self._guard.refusal(request.method, path, request.headers.items())
+            rejection = self._authorizer.rejection(request.method, path, request.headers.items())
             if rejection is not None:
                 status, reason = rejection
                 await _text(reason, status)(scope, receive, send)
@@ -49,7 +49,7 @@ def _text(text: str, status: int) -> Response:
 
 
 def application(
-    authorizer: Guard, subscribers: Viewers, metrics: Callable[[], tuple[bytes, str]]
+    authorizer: Authorizer, subscribers: Subscribers, metrics: Callable[[], tuple[bytes, str]]
 ) -> ASGIApp:
     """Return the ASGI application.
 
@@ -83,4 +83,4 @@ def application(
 
     routes = [Route(path, file) for path in FILES]
     routes += [Route("/live", live), Route("/metrics", measured)]
-    return _Guarded(Starlette(routes=routes), authorizer)
+    return _AuthMiddleware(Starlette(routes=routes), authorizer)

@@ -22,15 +22,15 @@ import uvicorn
 
 from zray import errors
 
-from .auth import LOOPBACK, Guard
-from .metrics import Growing, measured
-from .poller import Asker
+from .auth import LOOPBACK, Authorizer
+from .metrics import MonotonicCounters, scrape
+from .poller import Poller
 from .routes import FILES, application
-from .subscribers import Viewers
+from .subscribers import Subscribers
 
 TOKEN_FILE = "page.token"
 PORT = 6390
-_EVERYWHERE = ("0.0.0.0", "::")
+_WILDCARD_HOSTS = ("0.0.0.0", "::")
 
 
 def serve(
@@ -59,17 +59,20 @@ def serve(
     """
     is_local = is_loopback(host)
     if not is_local and not (certificate and key):
-        raise errors.OptionError(_unencrypted(host, port or PORT), option="host")
-    token = token_of(directory)
+        raise errors.OptionError(_needs_tls_message(host, port or PORT), option="host")
+    token = load_token(directory)
     names = [*LOOPBACK, host]
     if not is_local:
         names += [os.uname().nodename, socket.getfqdn()]
-        names += ["*"] if host in _EVERYWHERE else []
-    subscribers, metrics = Viewers(Asker(directory)), partial(measured, directory, Growing())
-    app = application(Guard(token, names, tuple(FILES)), subscribers, metrics)
+        names += ["*"] if host in _WILDCARD_HOSTS else []
+    subscribers, metrics = (
+        Subscribers(Poller(directory)),
+        partial(scrape, directory, MonotonicCounters()),
+    )
+    app = application(Authorizer(token, names, tuple(FILES)), subscribers, metrics)
     config = _config(app, certificate, key)
     listener = _listen(host, port)
-    url_host = os.uname().nodename if host in _EVERYWHERE else host
+    url_host = os.uname().nodename if host in _WILDCARD_HOSTS else host
     url_host = f"[{url_host}]" if ":" in url_host else url_host
     scheme = "https" if certificate else "http"
     address = f"{scheme}://{url_host}:{listener.getsockname()[1]}/#{token}"
@@ -83,13 +86,13 @@ def serve(
 class _Server(uvicorn.Server):
     """A server that shuts down promptly and quietly, even with a browser connected."""
 
-    def __init__(self, config: uvicorn.Config, subscribers: Viewers) -> None:
+    def __init__(self, config: uvicorn.Config, subscribers: Subscribers) -> None:
         super().__init__(config)
-        self._viewers = subscribers
+        self._subscribers = subscribers
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         """End the event streams, then close all connections."""
-        self._viewers.end()
+        self._subscribers.end()
         await super().shutdown(sockets)
 
 
@@ -129,7 +132,7 @@ def is_loopback(host: str) -> bool:
         return host == "localhost"
 
 
-def _unencrypted(host: str, port: int) -> str:
+def _needs_tls_message(host: str, port: int) -> str:
     hostname = os.uname().nodename
     return (
         f"other machines can reach {host}, and names and tracebacks would travel unencrypted: give"
@@ -156,7 +159,7 @@ def _listen(host: str, port: int | None) -> socket.socket:
     )
 
 
-def token_of(directory: str) -> str:
+def load_token(directory: str) -> str:
     """Return the token of a node's dashboard, creating it on first use."""
     path = os.path.join(directory, TOKEN_FILE)
     with open(os.open(path, os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600), "r+") as file:

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-KEPT_S = 125.0
+RETENTION_S = 125.0
 SPANS_MAX = 8000
 
 Span = list[Any]
@@ -22,9 +22,9 @@ class Spans:
     """The spans of all workers, in order of arrival."""
 
     def __init__(self) -> None:
-        self.kept: deque[Span] = deque(maxlen=SPANS_MAX)
+        self.recent: deque[Span] = deque(maxlen=SPANS_MAX)
 
-    def took(
+    def add_events(
         self, events: Mapping[str, Iterable[dict[str, Any]]], ahead_s: Mapping[str, float]
     ) -> list[Span]:
         """Add the spans of new events, and return them.
@@ -37,18 +37,21 @@ class Spans:
             _span(row["fields"], ahead_s.get(node, 0.0))
             for node, rows in events.items()
             for row in rows
-            if row["kind"] in ("task_executed", "call_executed") and _is_whole(row["fields"])
+            if row["kind"] in ("task_executed", "call_executed") and _is_complete(row["fields"])
         ]
         new.sort(key=lambda span: span[_STARTED_AT])
-        self.kept.extend(new)
+        self.recent.extend(new)
         return new
 
-    def forget(self, now: float) -> None:
-        while self.kept and self.kept[0][_STARTED_AT] + self.kept[0][_DURATION_S] < now - KEPT_S:
-            self.kept.popleft()
+    def expire(self, now: float) -> None:
+        while (
+            self.recent
+            and self.recent[0][_STARTED_AT] + self.recent[0][_DURATION_S] < now - RETENTION_S
+        ):
+            self.recent.popleft()
 
 
-def _is_whole(fields: Mapping[str, Any]) -> bool:
+def _is_complete(fields: Mapping[str, Any]) -> bool:
     """Return whether an event has all fields of a span. Workers pack these unchecked."""
     numbers = (fields.get("started_at"), fields.get("duration_s"), fields.get("count"))
     return (

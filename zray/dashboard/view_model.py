@@ -17,36 +17,36 @@ from .spans import Spans
 FUNCTIONS_MAX = 200
 USES_MAX = 5
 WAITING_MAX = 12
-PAST_LEN = 60
+HISTORY_LEN = 60
 """The number of rounds that the sparklines show."""
 WAITS_S = 2.0
 """A reason is shown only for tasks that have waited this long."""
-_WHYS_A_ROUND = 2
-_WHY_AGAIN_S = 5.0
-_LATELY_S = 60.0
+_EXPLAINS_PER_ROUND = 2
+_EXPLAIN_INTERVAL_S = 5.0
+_HISTORY_S = 60.0
 
-Found = Mapping[str, Any]
+Results = Mapping[str, Any]
 Section = dict[str, Any]
 
 
-class Picture:
+class ViewModel:
     """The state of one dashboard."""
 
     def __init__(self) -> None:
         self.spans = Spans()
-        self.past: deque[Section] = deque(maxlen=PAST_LEN)
+        self.history: deque[Section] = deque(maxlen=HISTORY_LEN)
         """The summary statistics of each recent round."""
-        self._sums: deque[tuple[float, int, int]] = deque(maxlen=PAST_LEN)
+        self._totals: deque[tuple[float, int, int]] = deque(maxlen=HISTORY_LEN)
         """(time, total runs, total errors) for each recent round."""
         self._cpu: dict[str, tuple[float, float]] = {}
         """The last (time, CPU seconds) of each worker and node."""
-        self._waits: dict[str, float] = {}
+        self._waiting_since: dict[str, float] = {}
         """The time at which each function was first seen waiting, for tasks without a timestamp."""
-        self._whys: dict[str, tuple[float, list[Section]]] = {}
+        self._explanations: dict[str, tuple[float, list[Section]]] = {}
 
     # -- waiting tasks ---------------------------------------------------------------------------
 
-    def waiting(self, results: Found, now: float) -> list[Section]:
+    def waiting(self, results: Results, now: float) -> list[Section]:
         """Return the functions with waiting tasks or calls, the longest wait first."""
         groups: dict[str, Section] = {}
         live = results["live"]
@@ -54,7 +54,7 @@ class Picture:
             name, _kind, state = group
             if state == "RUNNING":
                 continue
-            since = since_ms / 1000 if since_ms else self._waits.get(name, now)
+            since = since_ms / 1000 if since_ms else self._waiting_since.get(name, now)
             known = groups.get(name)
             if known is None:
                 groups[name] = {"name": name, "count": count, "since": since, "id": task_id}
@@ -62,38 +62,40 @@ class Picture:
                 known["count"] += count
                 if since < known["since"]:
                     known.update(since=since, id=task_id)
-        self._waits = {name: group["since"] for name, group in groups.items()}
+        self._waiting_since = {name: group["since"] for name, group in groups.items()}
         return sorted(groups.values(), key=lambda group: group["since"])
 
-    def wonders(self, results: Found, now: float) -> list[tuple[str, str]]:
+    def tasks_to_explain(self, results: Results, now: float) -> list[tuple[str, str]]:
         """Return (function, task id) for the tasks whose reason should be queried now."""
-        self._forget(now)
+        self._expire(now)
         waiting = [each for each in self.waiting(results, now) if now - each["since"] >= WAITS_S]
         names = [(each["name"], each["id"]) for each in waiting[:WAITING_MAX] if each["id"]]
-        self._whys = {name: self._whys[name] for name, _id in names if name in self._whys}
-        stale = [each for each in names if now - self._asked_at(each[0]) >= _WHY_AGAIN_S]
-        return sorted(stale, key=lambda each: self._asked_at(each[0]))[:_WHYS_A_ROUND]
+        self._explanations = {
+            name: self._explanations[name] for name, _id in names if name in self._explanations
+        }
+        stale = [each for each in names if now - self._explained_at(each[0]) >= _EXPLAIN_INTERVAL_S]
+        return sorted(stale, key=lambda each: self._explained_at(each[0]))[:_EXPLAINS_PER_ROUND]
 
-    def _forget(self, now: float) -> None:
+    def _expire(self, now: float) -> None:
         """Drop the history that is older than a minute, since polling may have been paused."""
-        while self._sums and self._sums[0][0] < now - _LATELY_S:
-            self._sums.popleft()
-        while self.past and self.past[0]["at"] < now - _LATELY_S:
-            self.past.popleft()
-        if not self._sums:
-            self._waits = {}
+        while self._totals and self._totals[0][0] < now - _HISTORY_S:
+            self._totals.popleft()
+        while self.history and self.history[0]["at"] < now - _HISTORY_S:
+            self.history.popleft()
+        if not self._totals:
+            self._waiting_since = {}
 
-    def _asked_at(self, name: str) -> float:
-        return self._whys[name][0] if name in self._whys else 0.0
+    def _explained_at(self, name: str) -> float:
+        return self._explanations[name][0] if name in self._explanations else 0.0
 
-    def explained(self, name: str, steps: list[Section], now: float) -> None:
-        self._whys[name] = (now, steps)
+    def on_explained(self, name: str, steps: list[Section], now: float) -> None:
+        self._explanations[name] = (now, steps)
 
     def _reasons(self, waiting: Iterable[Section]) -> list[Section]:
         rows: list[Section] = []
         for group in waiting:
-            if group["name"] in self._whys and len(rows) < WAITING_MAX:
-                _at, steps = self._whys[group["name"]]
+            if group["name"] in self._explanations and len(rows) < WAITING_MAX:
+                _at, steps = self._explanations[group["name"]]
                 step_rows = [
                     {
                         "depth": step["depth"],
@@ -109,20 +111,20 @@ class Picture:
 
     # -- sections --------------------------------------------------------------------------------
 
-    def sections(self, results: Found, now: float) -> tuple[dict[str, Any], list[Any]]:
+    def sections(self, results: Results, now: float) -> tuple[dict[str, Any], list[Any]]:
         """Return the current sections by name, and the new spans."""
         nodes = results["status"]["nodes"]
         ahead_s = {row["node_id"]: row.get("clock_ahead_s") or 0.0 for row in nodes}
-        self._forget(now)
-        new = self.spans.took(results["events"]["by_node"], ahead_s)
-        self.spans.forget(now)
+        self._expire(now)
+        new = self.spans.add_events(results["events"]["by_node"], ahead_s)
+        self.spans.expire(now)
         waiting = self.waiting(results, now)
         functions = _functions(results)
         sections = {
             "nodes": self._nodes(results["status"], now),
             "workers": self._workers(results["workers"], now),
             "functions": {"rows": functions[:FUNCTIONS_MAX], "count": len(functions)},
-            "uses": _uses(results["status"]),
+            "uses": _overuse(results["status"]),
             "waiting": self._reasons(waiting),
             "running": [
                 [row["worker_id"], row["name"], row["since_ms"] / 1000]
@@ -141,19 +143,19 @@ class Picture:
             "problems": results["status"]["problems"],
             "left_out": results["events"]["left_out"],
         }
-        self._note(results, sections, waiting, now)
+        self._record_history(results, sections, waiting, now)
         return sections, new
 
-    def _note(
-        self, results: Found, sections: dict[str, Any], waiting: list[Section], now: float
+    def _record_history(
+        self, results: Results, sections: dict[str, Any], waiting: list[Section], now: float
     ) -> None:
         ran = sum(row["ran"] for row in results["functions"]["rows"])
         failed = sum(count for _group, count in results["error_counts"])
-        self._sums.append((now, ran, failed))
+        self._totals.append((now, ran, failed))
         # Workers report every half second, so the rate over a single round would oscillate.
-        at, before, _failed = self._sums[max(0, len(self._sums) - 3)]
+        at, before, _failed = self._totals[max(0, len(self._totals) - 3)]
         nodes = sections["nodes"]
-        self.past.append(
+        self.history.append(
             {
                 "at": now,
                 "rate": max(0, ran - before) / (now - at) if now > at else None,
@@ -162,20 +164,20 @@ class Picture:
                 "waiting": sum(group["count"] for group in waiting),
                 "memory": sum(node["store_used"] for node in nodes["rows"]),
                 "memory_total": sum(node["store_total"] for node in nodes["rows"]),
-                "errors": self._lately(results["errors"]["rows"], now),
+                "errors": self._recent_errors(results["errors"]["rows"], now),
             }
         )
 
-    def _lately(self, errors: list[Section], now: float) -> int:
+    def _recent_errors(self, errors: list[Section], now: float) -> int:
         """Return the approximate number of errors in the last minute."""
-        first_at, _ran, before = self._sums[0]
-        if now - first_at >= _LATELY_S * 0.9:
-            _at, _ran, failed = self._sums[-1]
+        first_at, _ran, before = self._totals[0]
+        if now - first_at >= _HISTORY_S * 0.9:
+            _at, _ran, failed = self._totals[-1]
             return max(0, failed - before)
         # The history is shorter than a minute, so count all errors of each recently seen kind.
-        return sum(row["count"] for row in errors if now - row["last_time_ms"] / 1000 < _LATELY_S)
+        return sum(row["count"] for row in errors if now - row["last_time_ms"] / 1000 < _HISTORY_S)
 
-    def _share(self, key: str, cpu_s: float | None, now: float) -> float | None:
+    def _cpu_usage(self, key: str, cpu_s: float | None, now: float) -> float | None:
         """Return the CPUs that a worker or node has used since the last round, or None."""
         if cpu_s is None:
             return None
@@ -183,11 +185,11 @@ class Picture:
         self._cpu[key] = (now, cpu_s)
         return round(max(0.0, cpu_s - before) / (now - at), 3) if now > at else None
 
-    def _nodes(self, status: Found, now: float) -> Section:
+    def _nodes(self, status: Results, now: float) -> Section:
         rows: list[Section] = []
         for row in status["nodes"]:
             store = status["status_of"].get(row["node_id"], {}).get("store", {})
-            cpus = self._share(row["node_id"], row.get("cpu_busy_s"), now)
+            cpus = self._cpu_usage(row["node_id"], row.get("cpu_busy_s"), now)
             rows.append(
                 {
                     "id": row["node_id"],
@@ -205,7 +207,7 @@ class Picture:
             )
         return {"rows": rows, "count": len(rows)}
 
-    def _workers(self, workers: Found, now: float) -> Section:
+    def _workers(self, workers: Results, now: float) -> Section:
         rows = [
             {
                 "id": row["worker_id"],
@@ -213,7 +215,7 @@ class Picture:
                 "pid": row["pid"],
                 "state": row["state"],
                 "runs": row["runs"],
-                "cpu": self._share(row["worker_id"], row["cpu_s"], now),
+                "cpu": self._cpu_usage(row["worker_id"], row["cpu_s"], now),
                 "memory": row["memory_bytes"],
             }
             for row in workers["rows"]
@@ -238,7 +240,7 @@ def _reason(steps: list[Section]) -> str:
     return cause if cause and location.startswith(("queued at node", "its caller waits")) else text
 
 
-def _functions(results: Found) -> list[Section]:
+def _functions(results: Results) -> list[Section]:
     """Return a row for each finished, running or waiting function, the busiest first."""
     rows: dict[str, Section] = {}
 
@@ -256,7 +258,7 @@ def _functions(results: Found) -> list[Section]:
     return sorted(rows.values(), key=lambda row: -(row["done"] + row["running"] + row["waiting"]))
 
 
-def _uses(status: Found) -> list[Section]:
+def _overuse(status: Results) -> list[Section]:
     """Return the functions that use more resources than they request, without duplicates."""
     reported = [
         use for node_status in status["status_of"].values() for use in node_status.get("uses", ())
@@ -264,7 +266,7 @@ def _uses(status: Found) -> list[Section]:
     return list({use["name"]: use for use in reported}.values())[:USES_MAX]
 
 
-def _actors(results: Found) -> Section:
+def _actors(results: Results) -> Section:
     columns = ("actor_id", "class_name", "name", "state", "pid", "worker_id", "num_restarts")
     states: dict[str, int] = {}
     for (_class, state), count in results["actor_counts"]:

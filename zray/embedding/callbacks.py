@@ -25,12 +25,12 @@ class Callbacks:
     def __init__(self, wake: Callable[[], None]) -> None:
         self._wake = wake
         self._waiting: deque[tuple[Context, Callable[..., object], tuple[Any, ...]]] = deque()
-        self._watched: list[tuple[Callable[[], bool], Callable[[], object]]] = []
+        self._conditions: list[tuple[Callable[[], bool], Callable[[], object]]] = []
         self.loop: asyncio.AbstractEventLoop | None = None
         """The asyncio loop that calls process(), if any."""
         self.running: str | None = None
         """The name of the running callback."""
-        self.first: Callable[[], object] | None = None
+        self.after_read: Callable[[], object] | None = None
         """A hook that runs in each iteration right after reading, before any other callback. It
         lets a proxy forward results with the lowest latency."""
 
@@ -46,31 +46,31 @@ class Callbacks:
 
     call_soon_threadsafe = call_soon
 
-    def is_for(self, running: object) -> bool:
+    def serves_loop(self, running: object) -> bool:
         """Return whether callbacks for this asyncio loop, or for no loop, belong in process()."""
         return running is None or running is self.loop
 
     def call_when(self, ready: Callable[[], bool], callback: Callable[[], object]) -> None:
         """Call back once ready() is true. Each process() evaluates it (any thread)."""
-        self._watched.append((ready, callback))
+        self._conditions.append((ready, callback))
         self._wake()
 
-    def call(self, deadline: float) -> None:
+    def run_until(self, deadline: float) -> None:
         """Run callbacks until the queue is empty or time.monotonic() reaches ``deadline``."""
-        if self.first is not None:
-            self.first()
-        if self._watched:
-            self._look()
+        if self.after_read is not None:
+            self.after_read()
+        if self._conditions:
+            self._check_conditions()
         while self._waiting:
             self._call_next()
             if time.monotonic() >= deadline:
                 return
 
-    def _look(self) -> None:
-        for watched in list(self._watched):
+    def _check_conditions(self) -> None:
+        for watched in list(self._conditions):
             ready, callback = watched
             if ready():
-                self._watched.remove(watched)
+                self._conditions.remove(watched)
                 self.call_soon(callback)
 
     def _call_next(self) -> None:
@@ -86,6 +86,6 @@ class Callbacks:
     def clear(self) -> None:
         """Drop the queued callbacks, and call those of call_when() so that their waiters wake."""
         self._waiting.clear()
-        watched, self._watched = self._watched, []
+        watched, self._conditions = self._conditions, []
         for _ready, callback in watched:
             callback()

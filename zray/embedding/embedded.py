@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING, Any
 
 from zray import _global_state, errors
 from zray.actor import ActorHandle
-from zray.client.core_worker import Runtime
+from zray.client.core_worker import CoreWorker
 from zray.client.hooks import ReaderLoop
-from zray.interrupts.locks import OwnLock
+from zray.interrupts.locks import OwnedRLock
 from zray.net.poller import READABLE, new_poller
 from zray.net.timerfd import Timer
 
@@ -33,11 +33,11 @@ from .serving import serve
 if TYPE_CHECKING:
     from zray.actors.embedded.service import Service
 
-_TURN_S = 0.001
+_ITERATION_S = 0.001
 """The time budget of process(). A call that has started runs to its end."""
 _READ_S = 0.0005
 """The part of that budget for reading, which leaves time to run the calls that were read."""
-_LATE_S = 0.01
+_PERIODIC_DELAY_S = 0.01
 """The delay allowed for periodic work while calls arrive singly. It costs as much as a call."""
 
 
@@ -45,7 +45,7 @@ def _closed() -> int:
     return -1
 
 
-def _is_in_a_turn(frame: FrameType | None) -> bool:
+def _is_inside_process(frame: FrameType | None) -> bool:
     while frame is not None and frame.f_code is not Embedded.process.__code__:
         frame = frame.f_back
     return frame is not None
@@ -64,32 +64,32 @@ class Embedded:
     It is a C function, because pollers call it before every wait.
     """
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: CoreWorker) -> None:
         self._runtime = runtime
-        self._turn = OwnLock()
+        self._process_lock = OwnedRLock()
         """Held during process() and close(), so that only one thread runs them at a time."""
-        self._running = OwnLock()
+        self._run_lock = OwnedRLock()
         """Held by the thread that is in run()."""
-        self._working: int | None = None
+        self._processing_thread: int | None = None
         """The thread that is in process()."""
         self._thread = threading.get_ident()
         """The thread that last called process(), and is expected to call it again."""
         self._is_woken = False
-        self._look_at = 0.0
+        self._next_poll_at = 0.0
         """The time at which to poll the other descriptors, even under constant traffic."""
         self._is_closing = False
-        self._told_of_death = False
+        self._has_reported_death = False
         self._service: Service | None = None
         """Created by the first serve()."""
         self.callbacks = Callbacks(self._wake)
         self._timer = Timer()
         self._epoll = new_poller()
         self.fileno = self._epoll.fileno
-        self._inbox = runtime.connection.transport.descriptor
-        self._lifeline = runtime.connection.control.fileno()
+        self._transport_fd = runtime.connection.transport.descriptor
+        self._control_fd = runtime.connection.control.fileno()
         for descriptor in (
-            self._inbox,
-            self._lifeline,
+            self._transport_fd,
+            self._control_fd,
             runtime.connection.wakeup.fileno(),
             self._timer.fileno(),
         ):
@@ -97,7 +97,7 @@ class Embedded:
         runtime.connection.control.socket.setblocking(False)
         runtime.hooks.embedding_loop = self.callbacks
         runtime.hooks.reader_loop = ReaderLoop(
-            self._sends_soon, runtime.connection.wakeup.set, self._refuse_endless, self._let_go
+            self._will_flush, runtime.connection.wakeup.set, self._refuse_deadlock, self._detach
         )
         runtime.connection.wakeup.set()  # Connecting may have left work to do.
 
@@ -114,13 +114,13 @@ class Embedded:
                 error, and only close() remains to be called.
         """
         # An asynchronous exception may have left the flag set, so check the stack too.
-        if self._working is not None and _is_in_a_turn(sys._getframe(1)):
+        if self._processing_thread is not None and _is_inside_process(sys._getframe(1)):
             return
-        if not self._turn.acquire(False):
+        if not self._process_lock.acquire(False):
             return  # Another thread is in process().
         try:
             if not self._is_closing:
-                self._working = self._thread = threading.get_ident()
+                self._processing_thread = self._thread = threading.get_ident()
                 self.callbacks.loop = asyncio._get_running_loop()
                 self._process(time.monotonic())
         except BaseException:
@@ -128,19 +128,19 @@ class Embedded:
             self._runtime.connection.wakeup.set()  # The interrupted work remains to be done.
             raise
         finally:
-            self._working = None
+            self._processing_thread = None
             try:
                 if self._is_closing:
                     self._close()
             finally:
-                self._turn.let_go()
+                self._process_lock.release_all()
 
     def _process(self, started_at: float) -> None:
         if self._runtime.connection.closed and self._runtime.connection.node_died is None:
             # This is a forked child, and the session belongs to its parent.
             self._runtime.connection.check_usable()
         runtime, service, callbacks = self._runtime, self._service, self.callbacks
-        timers, deadline = runtime.timers, started_at + _TURN_S
+        timers, deadline = runtime.timers, started_at + _ITERATION_S
         runtime.connection.was_interrupted = False
         # Read the transport first, as the most urgent source. The others stay readable.
         count = (
@@ -148,14 +148,14 @@ class Embedded:
             if runtime.connection.node_died is not None
             else runtime.receiver.read_once(started_at + _READ_S)
         )
-        is_fast_path = count > 0 and started_at < self._look_at
+        is_fast_path = count > 0 and started_at < self._next_poll_at
         if not is_fast_path:
-            self._look_at = started_at + _TURN_S
-            self._look()
+            self._next_poll_at = started_at + _ITERATION_S
+            self._poll_others()
         has_more = service is not None and service.work(deadline)
-        callbacks.call(deadline)
+        callbacks.run_until(deadline)
         if runtime.connection.node_died is not None:
-            self._node_died()
+            self._on_node_died()
             return
         if is_fast_path and not (
             has_more
@@ -164,7 +164,7 @@ class Embedded:
             or any(runtime.sender.unsent)
             or runtime.connection.transport.has_message()
         ):
-            self._timer.set(started_at + _LATE_S)
+            self._timer.set(started_at + _PERIODIC_DELAY_S)
             return
         runtime.periodic.end_iteration()
         if has_more or callbacks or (count and runtime.connection.transport.has_message()):
@@ -174,26 +174,26 @@ class Embedded:
         if left_ms is not None:
             self._timer.set(time.monotonic() + left_ms / 1000)
 
-    def _look(self) -> None:
+    def _poll_others(self) -> None:
         """Handle the events of all descriptors except the transport."""
         runtime = self._runtime
         for descriptor, _events in self._epoll.poll(0):
-            if descriptor == self._lifeline:
+            if descriptor == self._control_fd:
                 runtime.receiver.read_control()
             elif descriptor == self._timer.fileno():
                 self._timer.clear()
-            elif descriptor != self._inbox:
+            elif descriptor != self._transport_fd:
                 runtime.connection.wakeup.clear()
         self._is_woken = False  # Reset this last: an earlier waker's work is about to run.
 
-    def _node_died(self) -> None:
+    def _on_node_died(self) -> None:
         """Stop polling the dead node's descriptors, which stay readable, and raise once."""
         if self.callbacks:
             self._runtime.connection.wakeup.set()
-        if self._told_of_death:
+        if self._has_reported_death:
             return
-        self._told_of_death = True
-        for descriptor in (self._lifeline, self._runtime.connection.transport.descriptor):
+        self._has_reported_death = True
+        for descriptor in (self._control_fd, self._runtime.connection.transport.descriptor):
             self._epoll.unregister(descriptor)
         raise self._runtime.connection.died_error()
 
@@ -201,26 +201,26 @@ class Embedded:
 
     def _wake(self) -> None:
         """Make the descriptor readable, so that process() is called (any thread)."""
-        if not self._is_woken and self._working != threading.get_ident():
+        if not self._is_woken and self._processing_thread != threading.get_ident():
             self._is_woken = True
             self._runtime.connection.wakeup.set()
 
-    def _sends_soon(self) -> bool:
+    def _will_flush(self) -> bool:
         """Return whether the caller is on the loop's thread, whose next process() will flush."""
         if threading.get_ident() != self._thread:
             return False
         self._wake()
         return True
 
-    def _refuse_endless(self) -> None:
+    def _refuse_deadlock(self) -> None:
         """Raise LoopWaitError if a wait without a timeout would deadlock the loop."""
         if self._runtime.connection.closed or self._runtime.connection.node_died is not None:
             return  # The wait itself reports this.
         waiter, loop = None, asyncio._get_running_loop()
-        if self._working == threading.get_ident():
-            waiter = self.callbacks.running or self._method()
+        if self._processing_thread == threading.get_ident():
+            waiter = self.callbacks.running or self._running_method()
         elif loop is not None and loop is self.callbacks.loop:
-            waiter = self._method()
+            waiter = self._running_method()
         if waiter is not None:
             raise errors.LoopWaitError(
                 f"{waiter} waits without a timeout for a result, inside the loop that has to"
@@ -229,7 +229,7 @@ class Embedded:
                 " then"
             )
 
-    def _method(self) -> str | None:
+    def _running_method(self) -> str | None:
         """Return the name of the running method of a served object, or None."""
         execution = current() if (current := self._runtime.hooks.execution) is not None else None
         return None if execution is None else execution.name
@@ -278,7 +278,7 @@ class Embedded:
 
         Raises NodeDiedError when the node has died and all callbacks have run.
         """
-        with self._running:
+        with self._run_lock:
             poll = select.poll()
             poll.register(self.fileno(), select.POLLIN)
             death = None
@@ -321,10 +321,10 @@ class Embedded:
         if os.getpid() != self._runtime.connection.pid:
             return  # A forked child owns none of this.
         self._is_closing = True
-        if self._working is not None and _is_in_a_turn(sys._getframe(1)):
+        if self._processing_thread is not None and _is_inside_process(sys._getframe(1)):
             return
         self._runtime.connection.wakeup.set()  # This makes run() return.
-        with self._running, self._turn:
+        with self._run_lock, self._process_lock:
             self._close()
 
     def _close(self) -> None:
@@ -335,9 +335,9 @@ class Embedded:
             self._service.close()
         if _global_state.runtime_if_ready() is runtime:
             _global_state.shutdown()
-        self._let_go()
+        self._detach()
 
-    def _let_go(self) -> None:
+    def _detach(self) -> None:
         """Detach from the program's loop when the session ends."""
         self._is_closing = True
         if self._epoll.closed:

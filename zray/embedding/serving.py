@@ -9,8 +9,8 @@ import asyncio
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
-from zray.actor import ActorClass, ActorHandle, ClassFacts
-from zray.client.core_worker import Runtime
+from zray.actor import ActorClass, ActorHandle, ClassInfo
+from zray.client.core_worker import CoreWorker
 from zray.options.table import ActorOptions
 from zray.protocol.specs import ActorSpec, MethodSpec
 from zray.refs import ObjectRef
@@ -18,12 +18,12 @@ from zray.refs import ObjectRef
 if TYPE_CHECKING:
     from zray.actors.embedded.service import Service
 
-_CALLS_AT_A_TIME = 1000
+_ASYNC_CONCURRENCY = 1000
 """The concurrency limit of an object with async methods."""
 
 
 def serve(
-    runtime: Runtime,
+    runtime: CoreWorker,
     service: Service,
     value: Any,
     *,
@@ -37,7 +37,7 @@ def serve(
         raise errors.OptionError(
             "serve() needs the name by which others find the object", option="name"
         )
-    facts, methods = _methods_of(value, options)
+    facts, methods = _callable_methods(value, options)
     cls = type(value).__name__
     if facts.asynchronous:
         loop = asyncio._get_running_loop()
@@ -54,7 +54,7 @@ def serve(
         "placement": {},
         "where": None,
         "restarts": 0,
-        "concurrency": _CALLS_AT_A_TIME if facts.asynchronous else 1,
+        "concurrency": _ASYNC_CONCURRENCY if facts.asynchronous else 1,
         "groups": {},
         "async": facts.asynchronous,
         "isolation": "service",
@@ -75,11 +75,11 @@ def serve(
         raise
     route.data_only = data_only
     handle = ActorHandle(runtime, ref, cls, methods, route)
-    service.keep(route.actor, handle)
+    service.keep_alive(route.actor, handle)
     return handle
 
 
-def _methods_of(value: Any, options: ActorOptions) -> tuple[ClassFacts, dict[str, MethodSpec]]:
+def _callable_methods(value: Any, options: ActorOptions) -> tuple[ClassInfo, dict[str, MethodSpec]]:
     """Return an object's callable methods: the public ones and __call__.
 
     Raises OptionError if there are none, or if the value is a class, a handle or a ref.
@@ -98,7 +98,7 @@ def _methods_of(value: Any, options: ActorOptions) -> tuple[ClassFacts, dict[str
             " another process: give that actor a name instead",
             option="value",
         )
-    facts = ClassFacts(type(value))
+    facts = ClassInfo(type(value))
     methods = {
         name: spec
         for name, spec in facts.method_specs(options).items()

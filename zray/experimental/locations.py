@@ -6,12 +6,12 @@ from collections.abc import Sequence
 from typing import Any
 
 from zray import _global_state
-from zray.client.core_worker import Runtime
+from zray.client.core_worker import CoreWorker
 from zray.protocol import outcome
 from zray.refs import ObjectRef
 from zray.util.state import list_objects
 
-_HERE = ("IN_MEMORY", "ON_DISK")
+_STORED_STATES = ("IN_MEMORY", "ON_DISK")
 
 
 def get_object_locations(
@@ -43,16 +43,16 @@ def get_local_object_locations(
     return get_object_locations(obj_refs)
 
 
-def _location(runtime: Runtime, ref: ObjectRef[Any], timeout: float | None) -> dict[str, Any]:
+def _location(runtime: CoreWorker, ref: ObjectRef[Any], timeout: float | None) -> dict[str, Any]:
     with runtime.lock:
-        result = runtime.session.results.get(ref.key, outcome.ELSEWHERE_OUTCOME)
-    if result[0] == outcome.HOLDING:
-        result = outcome.held(result)[1]
+        result = runtime.session.results.get(ref.key, outcome.REMOTE_OUTCOME)
+    if result[0] == outcome.WITH_REFS:
+        result = outcome.split_refs(result)[1]
     this_node = [runtime.connection.node.hex()]
-    if result[0] not in (outcome.STORED, outcome.ELSEWHERE):
+    if result[0] not in (outcome.STORED, outcome.REMOTE):
         return {"node_ids": this_node, "object_size": len(result)}  # The value is inline.
     rows = list_objects(filters=[("object_id", "=", ref.hex())], timeout=timeout)
-    nodes = [row.node_id for row in rows if row.state in _HERE]
+    nodes = [row.node_id for row in rows if row.state in _STORED_STATES]
     size = max((row.size_bytes for row in rows), default=0)
     if result[0] == outcome.STORED and not nodes:  # The object is private to this process.
         nodes, size = this_node, outcome.stored_location(result)[1]

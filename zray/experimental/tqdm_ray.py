@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from zray import _global_state
-from zray.client.progress import bars, packed
+from zray.client.progress import bars, encode_state
 
 _FLUSH_S = 0.2
 
@@ -86,9 +86,9 @@ class tqdm:
         state = {"id": self._id, "name": self._name, "count": self.n, "total": self.total}
         state |= {"unit": self._unit, "closed": self._is_closed}
         if _global_state.in_worker:
-            print(packed(state), file=sys.stderr, flush=True)
+            print(encode_state(state), file=sys.stderr, flush=True)
         else:
-            bars.changed(state)
+            bars.update(state)
 
     def close(self) -> None:
         """Finish the bar. Further calls do nothing."""

@@ -14,7 +14,7 @@ from typing import Any
 
 from zray import errors
 from zray.actor import ActorMethod, named_handle
-from zray.client.core_worker import Runtime
+from zray.client.core_worker import CoreWorker
 from zray.client.hooks import CallbackLoop
 from zray.protocol.ids import return_number
 from zray.refs import ObjectRef, ObjectRefGenerator
@@ -34,7 +34,7 @@ class ActorCalls:
     """
 
     def __init__(
-        self, gateway: Gateway, runtime: Runtime, loop: CallbackLoop, *, namespace: str
+        self, gateway: Gateway, runtime: CoreWorker, loop: CallbackLoop, *, namespace: str
     ) -> None:
         self._gateway = gateway
         self._runtime = runtime
@@ -44,26 +44,26 @@ class ActorCalls:
         """The result of each pending call: a ref, a list of refs, or a generator."""
         self._arrived: deque[Call] = deque()
         """The calls for which a result or an item has arrived."""
-        self._held: list[Call] = []
+        self._paused: list[Call] = []
         """The generator calls that are paused by backpressure from their client."""
-        self.told: list[ObjectRef[Any]] = []
+        self.delivered_refs: list[ObjectRef[Any]] = []
         """The refs of delivered results. The event loop drops them after the session's iteration,
         because a ref that is dropped during it causes an extra flush."""
         self._names: queue.SimpleQueue[str | None] = queue.SimpleQueue()
-        threading.Thread(target=self._look_up, name="zray-names", daemon=True).start()
+        threading.Thread(target=self._lookup_loop, name="zray-names", daemon=True).start()
 
-    def obey(self) -> None:
+    def execute_commands(self) -> None:
         commands = self._gateway.commands
         if commands.calls:
             calls, commands.calls = commands.calls, []
             for call, data in calls:
-                self._begin(call, data)
+                self._submit(call, data)
             self._runtime.sender.flush()
             # Register callbacks after the flush, so that the actors work in the meantime.
             for call, _data in calls:
                 self._await(call)
-        if commands.finds:
-            finds, commands.finds = commands.finds, []
+        if commands.lookups:
+            finds, commands.lookups = commands.lookups, []
             for name in finds:
                 self._names.put(name)
         if commands.cancels:
@@ -73,9 +73,9 @@ class ActorCalls:
 
     # -- calls -------------------------------------------------------------------------------------
 
-    def _begin(self, call: Call, data: bytes) -> None:
+    def _submit(self, call: Call, data: bytes) -> None:
         assert call.method is not None
-        method: ActorMethod = call.method.how
+        method: ActorMethod = call.method.handle
         runtime, returns = self._runtime, method._returns
         try:
             number = runtime.actors.call_packed(
@@ -87,11 +87,11 @@ class ActorCalls:
                 retries=method._retries,
             )
         except errors.ZrayError as error:
-            self._gateway.failed(call, error)
+            self._gateway.on_failed(call, error)
             return
         result = refs_of(runtime, number, returns)
         if result is None:
-            self._gateway.returned(call)
+            self._gateway.on_returned(call)
             return
         self._awaited[call] = result
 
@@ -100,15 +100,15 @@ class ActorCalls:
         result, runtime = self._awaited.get(call), self._runtime
         on_ready = partial(self._arrived.append, call)
         if type(result) is ObjectRef:
-            if runtime.waiter.call_back(result.key, on_ready):
+            if runtime.waiter.add_callback(result.key, on_ready):
                 on_ready()
         elif isinstance(result, ObjectRefGenerator):
-            if runtime.waiter.call_back(result.completed().key, on_ready):
+            if runtime.waiter.add_callback(result.completed().key, on_ready):
                 on_ready()
             self._await_item(call, result)
         elif result is not None:
             for ref in result:
-                if runtime.waiter.call_back(ref.key, on_ready):
+                if runtime.waiter.add_callback(ref.key, on_ready):
                     on_ready()
 
     def _cancel(self, call: Call) -> None:
@@ -128,51 +128,51 @@ class ActorCalls:
             result = self._awaited.get(call)
             if type(result) is ObjectRef:
                 del self._awaited[call]
-                self._tell(call, result)
-                self.told.append(result)
+                self._report_result(call, result)
+                self.delivered_refs.append(result)
             elif isinstance(result, ObjectRefGenerator):
-                self._take_items(call, result)
+                self._forward_items(call, result)
             elif result is not None and all(map(self._is_ready, result)):
                 del self._awaited[call]
-                self._tell(call, result)
+                self._report_result(call, result)
 
     def _is_ready(self, ref: ObjectRef[Any]) -> bool:
         return self._runtime.waiter.is_ready(ref.key)
 
-    def _tell(self, call: Call, result: Any) -> None:
+    def _report_result(self, call: Call, result: Any) -> None:
         try:
             if type(result) is ObjectRef:
                 value = self._runtime.getter.get_one(result, None)
             else:
                 value = self._runtime.getter.get_many(result, None)
         except Exception as error:
-            self._gateway.failed(call, error)
+            self._gateway.on_failed(call, error)
         else:
-            self._gateway.returned(call, value)
+            self._gateway.on_returned(call, value)
 
     # -- generators --------------------------------------------------------------------------------
 
     def _await_item(self, call: Call, generator: ObjectRefGenerator[Any]) -> None:
         stream = generator._stream
         item = return_number(stream.number, stream.consumed + 1)
-        if self._runtime.waiter.call_back(item, partial(self._arrived.append, call)):
+        if self._runtime.waiter.add_callback(item, partial(self._arrived.append, call)):
             self._arrived.append(call)
 
-    def _take_items(self, call: Call, generator: ObjectRefGenerator[Any]) -> None:
+    def _forward_items(self, call: Call, generator: ObjectRefGenerator[Any]) -> None:
         """Pass on the available items, until the client applies backpressure."""
         gateway, runtime, stream = self._gateway, self._runtime, generator._stream
         has_yielded = False
         while stream.arrived > stream.consumed:
-            if gateway.is_behind(call):
-                self._held.append(call)
+            if gateway.must_pause(call):
+                self._paused.append(call)
                 return
             try:
                 value = runtime.getter.get_one(next(generator), None)
             except Exception as error:
                 self._end_items(call, generator)
-                gateway.failed(call, error)
+                gateway.on_failed(call, error)
                 return
-            gateway.yielded(call, value)
+            gateway.on_yielded(call, value)
             has_yielded = True
         end = generator.completed()
         if runtime.waiter.is_ready(end.key):
@@ -180,11 +180,11 @@ class ActorCalls:
                 count = runtime.getter.get_one(end, None)
             except Exception as error:
                 self._end_items(call, generator)
-                gateway.failed(call, error)
+                gateway.on_failed(call, error)
                 return
             if stream.consumed >= count:
                 self._end_items(call, generator)
-                gateway.returned(call)
+                gateway.on_returned(call)
                 return
         if has_yielded:
             self._await_item(call, generator)
@@ -195,18 +195,18 @@ class ActorCalls:
         with runtime.lock:  # No item follows the last one, so drop its callback.
             runtime.session.callbacks.pop(return_number(stream.number, stream.consumed + 1), None)
 
-    def go_on(self) -> bool:
+    def resume_generators(self) -> bool:
         """Resume the generators whose clients have caught up; return whether settle() has work."""
-        if self._held:
-            paused, self._held = self._held, []
+        if self._paused:
+            paused, self._paused = self._paused, []
             for call in paused:
-                is_blocked = self._gateway.is_behind(call)
-                (self._held if is_blocked else self._arrived).append(call)
+                is_blocked = self._gateway.must_pause(call)
+                (self._paused if is_blocked else self._arrived).append(call)
         return bool(self._arrived)
 
     # -- names -------------------------------------------------------------------------------------
 
-    def _look_up(self) -> None:
+    def _lookup_loop(self) -> None:
         """Look up the queued actor names one by one. This runs in its own thread."""
         while (name := self._names.get()) is not None:
             try:
@@ -215,9 +215,9 @@ class ActorCalls:
                 if handle is not None:
                     methods = {each: getattr(handle, each) for each in handle._specs}
             except Exception as error:
-                self._loop.call_soon(self._gateway.not_asked, name, error)
+                self._loop.call_soon(self._gateway.on_lookup_failed, name, error)
             else:
-                self._loop.call_soon(self._gateway.found, name, methods)
+                self._loop.call_soon(self._gateway.on_actor_found, name, methods)
 
     def close(self) -> None:
         """Stop the lookup thread."""

@@ -17,37 +17,37 @@ from zray.protocol.limits import GATEWAY_CLIENT_CALLS_MAX, GATEWAY_UNREAD_BYTES_
 
 from . import majordomo
 from .clients import Actor, Call, Client, Frames, Method, Send
-from .exports import Exports, parted
-from .values import Results, call_blob, error_map
+from .exports import Exports, split_target
+from .values import ResultEncoder, call_blob, error_map
 
 VERSION, FAMILY = b"ZR1", b"ZR"
 OK, ERROR, ITEM = b"ok", b"error", b"item"
 
-_NOTES_MAX = 16
+_LOG_LINES_MAX = 16
 """The limit on the log lines about one client. All rejected messages are still counted."""
 
 _ITEM_BYTES_MAX = 1024 * 1024
 """The generator items buffered for one client before a send shows whether it is reading."""
 
-_TRIED_MAX = 64
+_FLUSH_CLIENTS_MAX = 64
 """The number of clients that one call of flush_backlogs() tries."""
 
 
 class Commands:
     """The commands that the I/O layer takes and executes."""
 
-    __slots__ = ("calls", "cancels", "cuts", "finds", "notes")
+    __slots__ = ("calls", "cancels", "disconnects", "log_lines", "lookups")
 
     def __init__(self) -> None:
         self.calls: list[tuple[Call, bytes]] = []
         """The calls to submit, each with its argument blob."""
         self.cancels: list[Call] = []
         """The calls to cancel. Their outcome must still be reported."""
-        self.finds: list[str] = []
+        self.lookups: list[str] = []
         """The actor names to look up. The answer is on_actor_found() or on_lookup_failed()."""
-        self.cuts: list[bytes] = []
+        self.disconnects: list[bytes] = []
         """The routing ids of the connections to close."""
-        self.notes: list[str] = []
+        self.log_lines: list[str] = []
         """The lines to log."""
 
 
@@ -69,57 +69,57 @@ class Gateway:
         self._actors: dict[str, Actor] = {}
         self._methods: dict[str, dict[bytes, Method]] = {}
         """A cache of authorized methods, by member and target."""
-        self._results = Results()
-        self._numbers = count()
+        self._results = ResultEncoder()
+        self._request_numbers = count()
         """Generates ids for Majordomo requests, which have none."""
-        self._answers: list[tuple[Client, Frames]] = []
-        self._behind: dict[bytes, Client] = {}
+        self._replies: list[tuple[Client, Frames]] = []
+        self._backlogged: dict[bytes, Client] = {}
         """The clients with a backlog, by routing id, in round-robin order."""
-        self._gone: deque[tuple[float, Client]] = deque()
+        self._disconnected: deque[tuple[float, Client]] = deque()
         """The disconnected clients with pending calls, and the deadline of those calls."""
 
     # -- connections -----------------------------------------------------------------------------
 
-    def joined(self, routing_id: bytes, now: float, *, member: str = "") -> None:
+    def on_connected(self, routing_id: bytes, now: float, *, member: str = "") -> None:
         """Add a client, replacing any earlier one with the same routing id."""
-        self.left(routing_id, now)
+        self.on_disconnected(routing_id, now)
         methods = self._methods.setdefault(member, {})
         self.clients[routing_id] = Client(routing_id, member, methods)
 
-    def left(self, routing_id: bytes, now: float) -> None:
+    def on_disconnected(self, routing_id: bytes, now: float) -> None:
         """Remove a client. Its calls may still be wanted, so they get a grace period."""
         client = self.clients.pop(routing_id, None)
         if client is not None:
-            self._shut(client)
+            self._close_client(client)
             if client.calls:
-                self._gone.append((now + self._timeout_s, client))
+                self._disconnected.append((now + self._timeout_s, client))
 
-    def time_passed(self, now: float) -> None:
+    def tick(self, now: float) -> None:
         """Cancel the calls of disconnected clients whose grace period has expired."""
-        while self._gone and self._gone[0][0] <= now:
-            _deadline, client = self._gone.popleft()
+        while self._disconnected and self._disconnected[0][0] <= now:
+            _deadline, client = self._disconnected.popleft()
             for call in list(client.calls.values()):
                 self._cancel(call)
 
-    def _shut(self, client: Client) -> None:
-        client.leave()
-        self._behind.pop(client.routing_id, None)
+    def _close_client(self, client: Client) -> None:
+        client.close()
+        self._backlogged.pop(client.routing_id, None)
 
     # -- requests --------------------------------------------------------------------------------
 
-    def received(self, messages: Iterable[Sequence[bytes]]) -> None:
+    def on_messages(self, messages: Iterable[Sequence[bytes]]) -> None:
         """Handle messages from connected clients. The first frame of each is the routing id."""
         for frames in messages:
             client = self.clients[frames[0]]
             offset = 1 if frames[1] else 2  # A REQ socket puts an empty frame before the message.
-            if not client.is_here:
+            if not client.is_connected:
                 continue
             if len(frames) > offset + 3 and frames[offset] == VERSION:
-                self._called(client, frames, offset)
+                self._handle_call(client, frames, offset)
             else:
-                self._unusual(client, frames, offset)
+                self._handle_other(client, frames, offset)
 
-    def _called(self, client: Client, frames: Sequence[bytes], offset: int) -> None:
+    def _handle_call(self, client: Client, frames: Sequence[bytes], offset: int) -> None:
         head = tuple(frames[: offset + 2])
         call_id, target, arguments = frames[offset + 1 : offset + 4]
         calls = client.calls
@@ -142,11 +142,11 @@ class Gateway:
         method = client.methods.get(target)
         call = calls[call_id] = Call(client, head, method)
         if method is None:
-            self._look_up(call, target, data)
+            self._resolve_target(call, target, data)
         else:
             self.commands.calls.append((call, data))
 
-    def _unusual(self, client: Client, frames: Sequence[bytes], offset: int) -> None:
+    def _handle_other(self, client: Client, frames: Sequence[bytes], offset: int) -> None:
         """Handle a cancellation, a Majordomo request or an invalid message."""
         version, *rest = frames[offset:] or (b"",)
         if version == VERSION and len(rest) == 2 and not rest[1]:
@@ -158,23 +158,23 @@ class Gateway:
                 f"this gateway speaks {VERSION.decode()}, and not {version[:16]!r}"
             )
             self._refuse(client, (*frames[:offset], VERSION, rest[0]), error)
-        elif request := majordomo.call_frames(frames, offset, next(self._numbers)):
-            if request[offset + 2].startswith(majordomo.INQUIRIES):
-                self._inquired(client, tuple(request[: offset + 2]), frames[-1])
+        elif request := majordomo.call_frames(frames, offset, next(self._request_numbers)):
+            if request[offset + 2].startswith(majordomo.MMI_PREFIX):
+                self._handle_mmi(client, tuple(request[: offset + 2]), frames[-1])
             else:
-                self._called(client, request, offset)
+                self._handle_call(client, request, offset)
         else:
             reason = "too few frames" if version == VERSION else "another protocol"
             self.refused[reason] += 1
-            self._note(client, f"{reason}: a message that begins with {version[:16]!r}")
+            self._log(client, f"{reason}: a message that begins with {version[:16]!r}")
 
-    def _inquired(self, client: Client, head: tuple[bytes, ...], target: bytes) -> None:
+    def _handle_mmi(self, client: Client, head: tuple[bytes, ...], target: bytes) -> None:
         """Handle a request to the Majordomo management interface (RFC 8)."""
-        if majordomo.service_of(head) != majordomo.IS_THERE:
-            self._answers.append((client, majordomo.reply_frames(head, majordomo.NOT_KNOWN)))
+        if majordomo.service_of(head) != majordomo.MMI_SERVICE:
+            self._replies.append((client, majordomo.reply_frames(head, majordomo.NOT_IMPLEMENTED)))
         elif len(client.calls) < GATEWAY_CLIENT_CALLS_MAX:
             call = client.calls[head[-1]] = Call(client, head, None)
-            self._look_up(call, target, None)
+            self._resolve_target(call, target, None)
         else:
             error = errors.PendingCallsLimitError(
                 "too many calls have no answer yet", limit=GATEWAY_CLIENT_CALLS_MAX
@@ -183,31 +183,31 @@ class Gateway:
 
     def _refuse(self, client: Client, head: tuple[bytes, ...], error: errors.ZrayError) -> None:
         self.refused[type(error).__name__] += 1
-        self._answer_error(client, head, error)
+        self._reply_error(client, head, error)
 
-    def _note(self, client: Client, text: str) -> None:
+    def _log(self, client: Client, text: str) -> None:
         """Log a line about a client, without duplicates and up to a limit."""
-        if text not in client.noted and len(client.noted) < _NOTES_MAX:
-            client.noted.add(text)
+        if text not in client.logged and len(client.logged) < _LOG_LINES_MAX:
+            client.logged.add(text)
             name = client.member or client.routing_id.hex()
-            self.commands.notes.append(f"client {name}: {text}")
+            self.commands.log_lines.append(f"client {name}: {text}")
 
     # -- actors ------------------------------------------------------------------------------------
 
-    def _look_up(self, call: Call, target: bytes, data: bytes | None) -> None:
+    def _resolve_target(self, call: Call, target: bytes, data: bytes | None) -> None:
         """Authorize and resolve a target that is not cached for this member, then submit the call.
 
         If ``data`` is None, the call only asks whether the target exists.
         """
-        name, method = parted(target.decode(errors="replace"))
-        reason = self._exports.refusal(call.client.member, name, method)
+        name, method = split_target(target.decode(errors="replace"))
+        reason = self._exports.denial_reason(call.client.member, name, method)
         if reason:
             self._refuse_target(call, target, reason)
             return
         actor = self._actors.get(name)
         if actor is None:
             actor = self._actors[name] = Actor(name)
-            self.commands.finds.append(name)
+            self.commands.lookups.append(name)
         if actor.methods is None:
             actor.waiting[call] = target, data
             return
@@ -216,7 +216,7 @@ class Gateway:
             self._refuse_target(call, target, "the actor has no such method")
             return
         if data is None:
-            self.returned(call, majordomo.FOUND)
+            self.on_returned(call, majordomo.FOUND)
             return
         call.method = call.client.methods[target] = Method(actor, handle)
         self.commands.calls.append((call, data))
@@ -224,16 +224,16 @@ class Gateway:
     def _refuse_target(self, call: Call, target: bytes, reason: str) -> None:
         """Reject a call without giving the reason, so that clients cannot probe for names."""
         name = target[:100].decode(errors="replace")
-        self._note(call.client, f"can't call {name!r}: {reason}")
+        self._log(call.client, f"can't call {name!r}: {reason}")
         self.refused["target"] += 1
-        self.failed(
+        self.on_failed(
             call,
             errors.ActorNotFoundError(
                 f"there is nothing named {name!r} that you may call; the gateway's log says why"
             ),
         )
 
-    def found(self, name: str, methods: Mapping[str, Any] | None) -> None:
+    def on_actor_found(self, name: str, methods: Mapping[str, Any] | None) -> None:
         """Handle the result of a name lookup.
 
         Args:
@@ -248,13 +248,13 @@ class Gateway:
             if methods is None:
                 self._refuse_target(call, target, "no actor has this name")
             else:
-                self._look_up(call, target, data)
+                self._resolve_target(call, target, data)
 
-    def not_asked(self, name: str, error: BaseException) -> None:
+    def on_lookup_failed(self, name: str, error: BaseException) -> None:
         for call in self._actors.pop(name).waiting:
-            self.failed(call, error)
+            self.on_failed(call, error)
 
-    def ended(self, actor: Actor) -> None:
+    def on_actor_died(self, actor: Actor) -> None:
         """Evict a dead actor from the caches, so that the next call looks its name up again."""
         if self._actors.get(actor.name) is actor:
             del self._actors[actor.name]
@@ -264,24 +264,24 @@ class Gateway:
 
     # -- results ---------------------------------------------------------------------------------
 
-    def returned(self, call: Call, value: Any = None) -> None:
+    def on_returned(self, call: Call, value: Any = None) -> None:
         """Reply with a call's result. A finished generator has the result None."""
-        if self._is_open(call):
+        if self._is_pending(call):
             client, head = call.client, call.head
             del client.calls[head[-1]]
-            if client.is_here:
+            if client.is_connected:
                 try:
                     if head[-2] == VERSION:
                         frames: Frames = (*head, OK, *self._results.frames(value))
                     else:
                         frames = majordomo.reply_frames(head, value)
                 except errors.SerializationError as error:
-                    self._answer_error(client, head, error)
+                    self._reply_error(client, head, error)
                 else:
-                    self._answers.append((client, frames))
+                    self._replies.append((client, frames))
 
-    def yielded(self, call: Call, value: Any) -> None:
-        if self._is_open(call) and call.client.is_here:
+    def on_yielded(self, call: Call, value: Any) -> None:
+        if self._is_pending(call) and call.client.is_connected:
             try:
                 if call.head[-2] != VERSION:
                     raise errors.SerializationError(
@@ -290,20 +290,20 @@ class Gateway:
                 frames = self._results.frames(value)
             except errors.SerializationError as error:
                 self._cancel(call)
-                self.failed(call, error)
+                self.on_failed(call, error)
             else:
-                self._answers.append((call.client, (*call.head, ITEM, *frames)))
+                self._replies.append((call.client, (*call.head, ITEM, *frames)))
                 call.client.item_bytes += sum(map(len, frames))
 
-    def failed(self, call: Call, error: BaseException) -> None:
+    def on_failed(self, call: Call, error: BaseException) -> None:
         """Reply that a call has raised, was cancelled, or could not be submitted."""
         if isinstance(error, errors.ActorDiedError) and call.method is not None:
-            self.ended(call.method.actor)
-        if self._is_open(call):
+            self.on_actor_died(call.method.actor)
+        if self._is_pending(call):
             del call.client.calls[call.head[-1]]
-            self._answer_error(call.client, call.head, error)
+            self._reply_error(call.client, call.head, error)
 
-    def _is_open(self, call: Call) -> bool:
+    def _is_pending(self, call: Call) -> bool:
         """Return whether a call still awaits its reply. Another call may have reused its id."""
         return call.client.calls.get(call.head[-1]) is call
 
@@ -311,41 +311,41 @@ class Gateway:
         if call.method is None:
             for actor in self._actors.values():
                 actor.waiting.pop(call, None)
-            self.failed(call, errors.TaskCancelledError("cancelled before it began"))
+            self.on_failed(call, errors.TaskCancelledError("cancelled before it began"))
         elif not call.is_cancelled:
             call.is_cancelled = True
             self.commands.cancels.append(call)
 
-    def _answer_error(self, client: Client, head: tuple[bytes, ...], error: BaseException) -> None:
-        if not client.is_here:
+    def _reply_error(self, client: Client, head: tuple[bytes, ...], error: BaseException) -> None:
+        if not client.is_connected:
             return
         if head[-2] == VERSION:
             frames: Frames = (*head, ERROR, *self._results.frames(error_map(error)))
-        elif majordomo.service_of(head) == majordomo.IS_THERE and isinstance(
+        elif majordomo.service_of(head) == majordomo.MMI_SERVICE and isinstance(
             error, errors.ActorNotFoundError
         ):
             frames = majordomo.reply_frames(head, majordomo.NOT_FOUND)
         else:
             fields = error_map(error)
             service = majordomo.service_of(head)[:100]
-            self._note(client, f"no reply of {service!r}: {fields['type']}: {fields['message']}")
+            self._log(client, f"no reply of {service!r}: {fields['type']}: {fields['message']}")
             return
-        self._answers.append((client, frames))
+        self._replies.append((client, frames))
 
     # -- replies ---------------------------------------------------------------------------------
 
     def deliver(self, send: Send) -> None:
         """Send the new replies, and buffer those that a client's connection does not accept."""
-        replies, self._answers = self._answers, []
+        replies, self._replies = self._replies, []
         for client, frames in replies:
             if client.item_bytes:
                 client.item_bytes = 0
-            if client.is_here and (client.unread or not send(frames)):
-                self._behind[client.routing_id] = client
-                if not client.keep(frames):
-                    self._shut(client)
-                    self.commands.cuts.append(client.routing_id)
-                    self._note(
+            if client.is_connected and (client.backlog or not send(frames)):
+                self._backlogged[client.routing_id] = client
+                if not client.buffer(frames):
+                    self._close_client(client)
+                    self.commands.disconnects.append(client.routing_id)
+                    self._log(
                         client,
                         (
                             f"disconnected: it has not read {GATEWAY_UNREAD_BYTES_MAX} bytes of"
@@ -354,23 +354,23 @@ class Gateway:
                     )
 
     @property
-    def has_unread(self) -> bool:
-        return bool(self._behind)
+    def has_backlog(self) -> bool:
+        return bool(self._backlogged)
 
-    def deliver_kept(self, send: Send) -> None:
+    def flush_backlogs(self, send: Send) -> None:
         """Retry the backlogs. Call it several times a second.
 
         Each call tries only a few clients, because a failed send costs as much as a successful one.
         """
-        for routing_id in list(islice(self._behind, _TRIED_MAX)):
-            client = self._behind.pop(routing_id)
-            client.send_kept(send)
-            if client.unread:
-                self._behind[routing_id] = client
+        for routing_id in list(islice(self._backlogged, _FLUSH_CLIENTS_MAX)):
+            client = self._backlogged.pop(routing_id)
+            client.flush(send)
+            if client.backlog:
+                self._backlogged[routing_id] = client
 
-    def is_behind(self, call: Call) -> bool:
+    def must_pause(self, call: Call) -> bool:
         """Return whether a generator call must pause because its client has a backlog."""
-        return bool(call.client.unread) or call.client.item_bytes >= _ITEM_BYTES_MAX
+        return bool(call.client.backlog) or call.client.item_bytes >= _ITEM_BYTES_MAX
 
     # -- invariants --------------------------------------------------------------------------------
 
@@ -379,17 +379,19 @@ class Gateway:
         for routing_id, client in self.clients.items():
             assert client.routing_id == routing_id
             assert len(client.calls) <= GATEWAY_CLIENT_CALLS_MAX
-            assert client.is_here or not client.unread
-            assert bool(client.unread) == (routing_id in self._behind)
-        for client in (*self.clients.values(), *(client for _when, client in self._gone)):
-            unread = sum(len(frame) for frames in client.unread for frame in frames)
-            assert client.unread_bytes == unread <= GATEWAY_UNREAD_BYTES_MAX
+            assert client.is_connected or not client.backlog
+            assert bool(client.backlog) == (routing_id in self._backlogged)
+        for client in (*self.clients.values(), *(client for _when, client in self._disconnected)):
+            unread = sum(len(frame) for frames in client.backlog for frame in frames)
+            assert client.backlog_bytes == unread <= GATEWAY_UNREAD_BYTES_MAX
             assert all(call.head[-1] == each for each, call in client.calls.items())
-        assert all(client.is_here for client in self._behind.values())
-        assert sorted(when for when, _client in self._gone) == [when for when, _ in self._gone]
+        assert all(client.is_connected for client in self._backlogged.values())
+        assert sorted(when for when, _client in self._disconnected) == [
+            when for when, _ in self._disconnected
+        ]
         for name, actor in self._actors.items():
             assert actor.name == name
             assert actor.methods is None or not actor.waiting
-            assert all(call.method is None and self._is_open(call) for call in actor.waiting)
+            assert all(call.method is None and self._is_pending(call) for call in actor.waiting)
         for methods in self._methods.values():
             assert all(self._actors.get(each.actor.name) is each.actor for each in methods.values())

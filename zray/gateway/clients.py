@@ -30,8 +30,8 @@ class Client:
     """
 
     __slots__ = (
-        *("calls", "is_here", "item_bytes", "member", "methods", "noted", "routing_id"),
-        *("unread", "unread_bytes"),
+        *("calls", "is_connected", "item_bytes", "member", "methods", "logged", "routing_id"),
+        *("backlog", "backlog_bytes"),
     )
 
     def __init__(self, routing_id: bytes, member: str, methods: dict[bytes, Method]) -> None:
@@ -40,33 +40,33 @@ class Client:
         self.methods = methods
         self.calls: dict[bytes, Call] = {}
         """The calls that await a reply, by the client's call id."""
-        self.is_here = True
+        self.is_connected = True
         """False once the client's messages are ignored and no reply is sent to it."""
-        self.unread: deque[Frames] = deque()
+        self.backlog: deque[Frames] = deque()
         """The messages that its connection has not accepted, oldest first."""
-        self.unread_bytes = 0
+        self.backlog_bytes = 0
         self.item_bytes = 0
         """The size of the generator items that deliver() has not tried to send yet."""
-        self.noted: set[str] = set()
+        self.logged: set[str] = set()
         """The lines already logged about this client."""
 
-    def keep(self, frames: Frames) -> bool:
+    def buffer(self, frames: Frames) -> bool:
         """Append a message to the backlog, and return whether the backlog is within its limit."""
-        self.unread.append(frames)
-        self.unread_bytes += sum(map(len, frames))
-        return self.unread_bytes <= GATEWAY_UNREAD_BYTES_MAX
+        self.backlog.append(frames)
+        self.backlog_bytes += sum(map(len, frames))
+        return self.backlog_bytes <= GATEWAY_UNREAD_BYTES_MAX
 
-    def send_kept(self, send: Send) -> None:
+    def flush(self, send: Send) -> None:
         """Send the backlog in order, until the connection accepts no more."""
-        unread = self.unread
+        unread = self.backlog
         while unread and send(unread[0]):
-            self.unread_bytes -= sum(map(len, unread.popleft()))
+            self.backlog_bytes -= sum(map(len, unread.popleft()))
 
-    def leave(self) -> None:
+    def close(self) -> None:
         """Stop communicating with the client. Its calls continue."""
-        self.is_here = False
-        self.unread.clear()
-        self.unread_bytes = 0
+        self.is_connected = False
+        self.backlog.clear()
+        self.backlog_bytes = 0
 
 
 class Actor:
@@ -85,11 +85,11 @@ class Actor:
 class Method:
     """A method that clients have called, with the I/O layer's opaque handle for it."""
 
-    __slots__ = ("actor", "how")
+    __slots__ = ("actor", "handle")
 
     def __init__(self, actor: Actor, handle: Any) -> None:
         self.actor = actor
-        self.how = handle
+        self.handle = handle
 
 
 class Call:

@@ -30,7 +30,7 @@ class Exports:
             member_name: frozenset(targets) for member_name, targets in (allowed or {}).items()
         }
         for name in self._names:
-            actor, method = parted(name)
+            actor, method = split_target(name)
             if not actor or not _is_public(method):
                 raise OptionError(
                     f"{name!r} can't be exported: give an actor's name, or ACTOR.METHOD with a"
@@ -39,13 +39,13 @@ class Exports:
                 )
         for member, targets in self._allowed.items():
             for name in targets:
-                if name not in self._names and parted(name)[0] not in self._names:
+                if name not in self._names and split_target(name)[0] not in self._names:
                     raise OptionError(
                         f"{name!r} is allowed to {member!r} and not exported: export it as well",
                         option="allow",
                     )
 
-    def refusal(self, member: str, actor: str, method: str) -> str:
+    def denial_reason(self, member: str, actor: str, method: str) -> str:
         """Return why a member may not call a method, or "". The text is only for the log."""
         candidates = {actor, f"{actor}.{method}"}
         if not _is_public(method):
@@ -57,7 +57,7 @@ class Exports:
         return ""
 
 
-def parted(target: str) -> tuple[str, str]:
+def split_target(target: str) -> tuple[str, str]:
     actor, dot, method = target.rpartition(".")
     return (actor, method) if dot else (target, CALL)
 

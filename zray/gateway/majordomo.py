@@ -13,12 +13,12 @@ import msgpack
 
 from zray.errors import SerializationError
 
-FIRST, SECOND = b"MDPC01", b"MDPC02"
+MDP_01, MDP_02 = b"MDPC01", b"MDPC02"
 _REQUEST, _FINAL = b"\x01", b"\x03"
 
-INQUIRIES, IS_THERE = b"mmi.", b"mmi.service"
+MMI_PREFIX, MMI_SERVICE = b"mmi.", b"mmi.service"
 """The prefix of the broker's own services, and the service discovery request (RFC 8)."""
-FOUND, NOT_FOUND, NOT_KNOWN = b"200", b"404", b"501"
+FOUND, NOT_FOUND, NOT_IMPLEMENTED = b"200", b"404", b"501"
 
 _NUMBER_BYTES = 8
 
@@ -32,9 +32,9 @@ def call_frames(frames: Sequence[bytes], offset: int, number: int) -> list[bytes
         number: a unique number. With the service name it forms the call id, which Majordomo lacks.
     """
     version, *rest = frames[offset:] or (b"",)
-    if version == SECOND and rest[:1] == [_REQUEST]:
+    if version == MDP_02 and rest[:1] == [_REQUEST]:
         rest = rest[1:]
-    elif version != FIRST:
+    elif version != MDP_01:
         return None
     if len(rest) < 2:
         return None
@@ -56,5 +56,5 @@ def reply_frames(head: Sequence[bytes], value: Any) -> tuple[bytes, ...]:
         raise SerializationError(
             f"a Majordomo reply must be bytes or a list of them, and not {type(value).__name__}"
         )
-    command = (_FINAL,) if head[-2] == SECOND else ()
+    command = (_FINAL,) if head[-2] == MDP_02 else ()
     return (*head[:-1], *command, service_of(head), *body)

@@ -10,9 +10,9 @@ from typing import Any
 from zray import _global_state
 from zray.embedding.embed import embed
 from zray.net.curve import ClusterKeys
-from zray.net.gateway_router import ClientPort
+from zray.net.gateway_router import GatewayRouter
 from zray.net.poller import READABLE, new_poller
-from zray.net.wakeup_fd import Wake
+from zray.net.wakeup_fd import WakeupFd
 
 from .actor_calls import ActorCalls
 from .calls import Gateway
@@ -24,7 +24,7 @@ _MESSAGES_MAX = 128
 _RETRY_S = 0.01
 """The interval between attempts to flush the backlogs."""
 
-_SWEEP_S = 0.25
+_TICK_S = 0.25
 
 _log = logging.getLogger("zray.gateway")
 
@@ -52,7 +52,7 @@ class GatewayProcess:
         keys: ClusterKeys | None,
         cluster: dict[str, Any],
     ) -> None:
-        self._port = ClientPort(keys, bind)
+        self._port = GatewayRouter(keys, bind)
         self.address = self._port.address
         self.server_key = self._port.server_key
         try:
@@ -64,16 +64,16 @@ class GatewayProcess:
         self._calls = ActorCalls(
             self._gateway, _global_state.runtime(), self._embedded.callbacks, namespace=namespace
         )
-        self._embedded.callbacks.first = self._pass_on
-        self._wake = Wake()
+        self._embedded.callbacks.after_read = self._reply_early
+        self._wakeup = WakeupFd()
         self._is_stopped = False
-        self._swept = 0.0
-        self._tried = 0.0
+        self._ticked_at = 0.0
+        self._flushed_at = 0.0
 
     def stop(self) -> None:
         """Make serve() return soon. Any thread or a signal handler may call it."""
         self._is_stopped = True
-        self._wake.set()
+        self._wakeup.set()
 
     def serve(self) -> None:
         """Serve clients until stop(). Raise NodeDiedError if the node dies."""
@@ -81,47 +81,47 @@ class GatewayProcess:
         messages, connections = port.descriptors
         cluster = embedded.fileno()
         poller = new_poller()
-        for descriptor in (messages, connections, cluster, self._wake.fileno()):
+        for descriptor in (messages, connections, cluster, self._wakeup.fileno()):
             poller.register(descriptor, READABLE)
         try:
             while not self._is_stopped:
                 # A send can consume the descriptor's event, so check before each wait.
                 has_more = port.has_more()
-                is_due = has_more or self._calls.go_on()
-                wait_s = 0 if is_due else _RETRY_S if self._gateway.has_unread else _SWEEP_S
+                is_due = has_more or self._calls.resume_generators()
+                wait_s = 0 if is_due else _RETRY_S if self._gateway.has_backlog else _TICK_S
                 ready = [descriptor for descriptor, _events in poller.poll(wait_s)]
                 if has_more or messages in ready:
                     # For latency, submit a single call before checking for more.
-                    self._hear(_MESSAGES_MAX if has_more else 1)
+                    self._receive(_MESSAGES_MAX if has_more else 1)
                 if connections in ready:
                     port.serve()
                 if cluster in ready:
                     embedded.process()
                 self._calls.settle()
-                self._calls.told.clear()
-                self._calls.obey()  # A lookup may have completed.
-                self._answer()
+                self._calls.delivered_refs.clear()
+                self._calls.execute_commands()  # A lookup may have completed.
+                self._reply()
         finally:
             poller.close()
 
-    def _hear(self, messages_max: int) -> None:
+    def _receive(self, messages_max: int) -> None:
         """Pass the clients' messages to the state machine, and submit the resulting calls."""
         gateway, port = self._gateway, self._port
         messages = port.receive(messages_max)
         if port.joined:
             now = time.monotonic()
             for routing_id, member in port.joined:
-                gateway.joined(routing_id, now, member=member)
+                gateway.on_connected(routing_id, now, member=member)
             port.joined.clear()
-        gateway.received(messages)
-        self._calls.obey()
+        gateway.on_messages(messages)
+        self._calls.execute_commands()
 
-    def _pass_on(self) -> None:
+    def _reply_early(self) -> None:
         """Send the available replies at once, before the session finishes its iteration."""
         self._calls.settle()
         self._gateway.deliver(self._port.send)
 
-    def _answer(self) -> None:
+    def _reply(self) -> None:
         """Send the replies, and do the periodic work."""
         gateway, port = self._gateway, self._port
         gateway.deliver(port.send)
@@ -129,28 +129,28 @@ class GatewayProcess:
         while port.left and not port.has_more():
             routing_id = port.left.popleft()
             port.forget(routing_id)
-            gateway.left(routing_id, now)
-        if gateway.has_unread and now - self._tried >= _RETRY_S:
-            self._tried = now
-            gateway.deliver_kept(port.send)
-        if now - self._swept >= _SWEEP_S:
-            self._swept = now
-            port.sweep()
-            gateway.time_passed(now)
-            self._calls.obey()
+            gateway.on_disconnected(routing_id, now)
+        if gateway.has_backlog and now - self._flushed_at >= _RETRY_S:
+            self._flushed_at = now
+            gateway.flush_backlogs(port.send)
+        if now - self._ticked_at >= _TICK_S:
+            self._ticked_at = now
+            port.tick()
+            gateway.tick(now)
+            self._calls.execute_commands()
         commands = gateway.commands
-        if commands.cuts or commands.notes:
-            for routing_id in commands.cuts:
-                port.cut(routing_id, "does not read")
-            for line in commands.notes:
+        if commands.disconnects or commands.log_lines:
+            for routing_id in commands.disconnects:
+                port.disconnect(routing_id, "does not read")
+            for line in commands.log_lines:
                 _log.warning("%s", line)
-            commands.cuts, commands.notes = [], []
+            commands.disconnects, commands.log_lines = [], []
 
     def close(self) -> None:
         self._calls.close()
         self._port.close()
         self._embedded.close()
-        self._wake.close()
+        self._wakeup.close()
 
 
 def serve_until_signal(process: GatewayProcess) -> None:

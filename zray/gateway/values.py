@@ -26,13 +26,13 @@ _ARRAY = 5
 _BY_POSITION, _BY_NAME = (b"\x92", b"\x80"), (b"\x92\x90", b"")
 """The prefix and suffix that turn the arguments into [arguments, {}] or [[], arguments]."""
 
-_AROUND = {
+_WRAPPERS = {
     **dict.fromkeys([bytes([first]) for first in (*range(0x90, 0xA0), 0xDC, 0xDD)], _BY_POSITION),
     **dict.fromkeys([bytes([first]) for first in (*range(0x80, 0x90), 0xDE, 0xDF)], _BY_NAME),
 }
 """The wrapper for each first byte of a MessagePack array or map."""
 
-_KEPT_BYTES_MAX = 1 << 20
+_PACKER_BYTES_MAX = 1 << 20
 _MESSAGE_CHARACTERS_MAX = 10_000
 
 
@@ -43,7 +43,7 @@ def call_blob(arguments: bytes, buffers: Sequence[Buffer] = ()) -> bytes:
     exactly one value between the prefix and the suffix. Raises SerializationError if the arguments
     are neither an array nor a map.
     """
-    wrapper = _AROUND.get(arguments[:1])
+    wrapper = _WRAPPERS.get(arguments[:1])
     if wrapper is None:
         raise SerializationError(
             "arguments are a MessagePack array (by position) or a map (by name), and these begin"
@@ -58,7 +58,7 @@ def call_blob(arguments: bytes, buffers: Sequence[Buffer] = ()) -> bytes:
     return data_blob(prefix + arguments + suffix, buffers)
 
 
-class Results:
+class ResultEncoder:
     """Encodes results with a reusable packer."""
 
     def __init__(self) -> None:
@@ -67,7 +67,7 @@ class Results:
         self.pack = self._packer()
 
     def _packer(self) -> Callable[[Any], bytes]:
-        pack: Callable[[Any], bytes] = msgpack.Packer(default=self._other, datetime=True).pack
+        pack: Callable[[Any], bytes] = msgpack.Packer(default=self._convert, datetime=True).pack
         return pack
 
     def frames(self, value: Any) -> tuple[Buffer, ...]:
@@ -83,14 +83,14 @@ class Results:
         except Exception as error:  # A user's dict subclass may raise anything.
             self.buffers = []
             raise SerializationError(f"the result can't be sent as data: {error}") from error
-        if len(packed) > _KEPT_BYTES_MAX:  # The packer's buffer never shrinks.
+        if len(packed) > _PACKER_BYTES_MAX:  # The packer's buffer never shrinks.
             self.pack = self._packer()
         if not self.buffers:
             return (packed,)
         buffers, self.buffers = self.buffers, []
         return (packed, *buffers)
 
-    def _other(self, part: Any) -> Any:
+    def _convert(self, part: Any) -> Any:
         """Convert a value that MessagePack does not support."""
         if isinstance(part, (set, frozenset)):
             return list(part)

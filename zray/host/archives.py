@@ -18,10 +18,10 @@ from urllib.parse import quote, unquote_to_bytes
 from zray.errors import RuntimeEnvSetupError
 from zray.protocol.limits import ENVIRONMENT_FILES_BYTES_MAX
 
-from .gitignore import Ignored
+from .gitignore import IgnorePatterns
 
-_NEVER_SENT = (".git", ".venv", "venv", "__pycache__")
-_KEEPS_ALL = "RAY_RUNTIME_ENV_IGNORE_GITIGNORE"
+_ALWAYS_EXCLUDED = (".git", ".venv", "venv", "__pycache__")
+_SKIP_GITIGNORE_VARIABLE = "RAY_RUNTIME_ENV_IGNORE_GITIGNORE"
 """Ray's variable: if it is 1, .gitignore files are not applied."""
 _EPOCH = (1980, 1, 1, 0, 0, 0)
 """The earliest time that a zip file can store. Real modification times would change the hash."""
@@ -30,7 +30,7 @@ _QUOTED = b"percent-encoded name"
 """The comment of a zip entry whose name is not ASCII. File names are bytes; zip names are text."""
 
 
-class Content(NamedTuple):
+class ArchiveEntry(NamedTuple):
     """A file or an empty directory to be packed."""
 
     name: str
@@ -46,12 +46,14 @@ class _Patterns(NamedTuple):
 
     source: str
     """".gitignore", ".rayignore" or "excludes"."""
-    place: str
+    relative_dir: str
     """The patterns' directory, relative to the root: "" or a path that ends with "/"."""
-    ignored: Ignored
+    ignored: IgnorePatterns
 
 
-def contents_of(path: str, *, excludes: Iterable[str] = (), inside: str = "") -> list[Content]:
+def list_entries(
+    path: str, *, excludes: Iterable[str] = (), inside: str = ""
+) -> list[ArchiveEntry]:
     """Return the entries for a directory or a single file, sorted by name.
 
     Args:
@@ -66,10 +68,12 @@ def contents_of(path: str, *, excludes: Iterable[str] = (), inside: str = "") ->
     try:
         if os.path.isdir(path):
             patterns = (re.sub(r"^(!?)\./", r"\1", each) for each in excludes)
-            base_patterns = _Patterns("excludes", "", Ignored((*_NEVER_SENT, *patterns)))
-            entries = sorted(_below(path, prefix, "", [base_patterns], (os.path.realpath(path),)))
+            base_patterns = _Patterns(
+                "excludes", "", IgnorePatterns((*_ALWAYS_EXCLUDED, *patterns))
+            )
+            entries = sorted(_walk(path, prefix, "", [base_patterns], (os.path.realpath(path),)))
         else:
-            entries = [_content(prefix + os.path.basename(path), path, os.stat(path))]
+            entries = [_file_entry(prefix + os.path.basename(path), path, os.stat(path))]
     except OSError as error:
         failed_path = error.filename or path
         raise RuntimeEnvSetupError(
@@ -79,13 +83,13 @@ def contents_of(path: str, *, excludes: Iterable[str] = (), inside: str = "") ->
     return entries
 
 
-def _below(
+def _walk(
     directory: str,
     prefix: str,
     relative_dir: str,
     ignored: list[_Patterns],
     ancestors: tuple[str, ...],
-) -> Iterator[Content]:
+) -> Iterator[ArchiveEntry]:
     """Yield the entries below a directory.
 
     Args:
@@ -100,51 +104,55 @@ def _below(
         for entry in entries:
             relative_path = relative_dir + entry.name
             is_directory = entry.is_dir()
-            if _is_ignored(relative_path, ignored, is_folder=is_directory):
+            if _is_ignored(relative_path, ignored, is_directory=is_directory):
                 continue
             if is_directory:
                 real = os.path.realpath(entry.path)
                 if real in ancestors:
                     continue
                 is_empty = False
-                yield from _below(
+                yield from _walk(
                     entry.path, prefix, f"{relative_path}/", ignored, (*ancestors, real)
                 )
             elif entry.is_file():
                 is_empty = False
-                yield _content(prefix + relative_path, entry.path, entry.stat())
+                yield _file_entry(prefix + relative_path, entry.path, entry.stat())
     if is_empty and prefix + relative_dir:
-        yield Content(prefix + relative_dir, directory, 0o755, 0, 0)
+        yield ArchiveEntry(prefix + relative_dir, directory, 0o755, 0, 0)
 
 
 def _ignore_files(directory: str, relative_dir: str) -> Iterator[_Patterns]:
-    sources = [".rayignore"] if os.environ.get(_KEEPS_ALL) == "1" else [".rayignore", ".gitignore"]
+    sources = (
+        [".rayignore"]
+        if os.environ.get(_SKIP_GITIGNORE_VARIABLE) == "1"
+        else [".rayignore", ".gitignore"]
+    )
     for source in sources:
         if os.path.isfile(path := os.path.join(directory, source)):
             with open(path, "rb") as file:
                 lines = file.read().removeprefix(codecs.BOM_UTF8).split(b"\n")
-            yield _Patterns(source, relative_dir, Ignored(map(os.fsdecode, lines)))
+            yield _Patterns(source, relative_dir, IgnorePatterns(map(os.fsdecode, lines)))
 
 
-def _is_ignored(relative_path: str, ignored: list[_Patterns], *, is_folder: bool) -> bool:
+def _is_ignored(relative_path: str, ignored: list[_Patterns], *, is_directory: bool) -> bool:
     """Return whether any source excludes a path. Within one source the innermost file decides."""
     by_source: dict[str, bool] = {}
     for patterns in ignored:
-        is_match = patterns.ignored.verdict(
-            relative_path[len(patterns.place) :], is_folder=is_folder
+        is_match = patterns.ignored.match(
+            relative_path[len(patterns.relative_dir) :], is_directory=is_directory
         )
         if is_match is not None:
             by_source[patterns.source] = is_match
     return any(by_source.values())
 
 
-def _content(name: str, path: str, status: os.stat_result) -> Content:
+def _file_entry(name: str, path: str, status: os.stat_result) -> ArchiveEntry:
     if not stat.S_ISREG(status.st_mode):
         raise OSError(0, "it is neither a file nor a directory", path)
-    return Content(name, path, status.st_mode & 0o755, status.st_size, status.st_mtime_ns)
+    return ArchiveEntry(name, path, status.st_mode & 0o755, status.st_size, status.st_mtime_ns)
 
 
-def check_size(path: str, contents: list[Content]) -> None:
+def check_size(path: str, contents: list[ArchiveEntry]) -> None:
     """Raise RuntimeEnvSetupError if the files of ``path`` exceed the size limit."""
     nbytes = sum(each.nbytes for each in contents)
     if nbytes > ENVIRONMENT_FILES_BYTES_MAX:
@@ -158,7 +166,7 @@ def check_size(path: str, contents: list[Content]) -> None:
         )
 
 
-def pack(contents: Iterable[Content], file: IO[bytes]) -> None:
+def pack(contents: Iterable[ArchiveEntry], file: IO[bytes]) -> None:
     """Write a zip file, uncompressed because compressing would take longer than sending."""
     with zipfile.ZipFile(file, "w") as archive:
         for content in contents:
@@ -185,7 +193,7 @@ def _entries(archive: zipfile.ZipFile) -> list[zipfile.ZipInfo]:
     return entries
 
 
-def check(file: IO[bytes], path: str) -> None:
+def validate(file: IO[bytes], path: str) -> None:
     """Raise RuntimeEnvSetupError if a zip file is corrupt, too large or unsafe to unpack."""
     try:
         with zipfile.ZipFile(file) as archive:
@@ -201,7 +209,7 @@ def check(file: IO[bytes], path: str) -> None:
                 " directory",
                 option="runtime_env",
             )
-    check_size(path, [Content(each.filename, path, 0, each.file_size, 0) for each in entries])
+    check_size(path, [ArchiveEntry(each.filename, path, 0, each.file_size, 0) for each in entries])
 
 
 def unpack(file: IO[bytes], directory: str) -> None:
@@ -209,7 +217,7 @@ def unpack(file: IO[bytes], directory: str) -> None:
 
     Raises RuntimeEnvSetupError as validate() does, and OSError if the disk is full.
     """
-    check(file, "an archive")
+    validate(file, "an archive")
     os.makedirs(directory)
     with zipfile.ZipFile(file) as archive:
         for entry in _entries(archive):

@@ -10,10 +10,10 @@ from types import TracebackType
 from typing import Self
 
 from zray.errors import GcsError
-from zray.host.fsync import sync_folder
+from zray.host.fsync import sync_directory
 
 VERSION = 1
-_HEAD = struct.Struct("<10sH")
+_HEADER = struct.Struct("<10sH")
 _MAGIC = b"zraybackup"
 _LENGTH = struct.Struct("<Q")
 _DIGEST_BYTES = 16
@@ -28,14 +28,14 @@ class BackupFile:
 
     def __init__(self, path: str) -> None:
         self._path = os.path.abspath(path)
-        self._beside = f"{self._path}.{os.getpid()}.part"
+        self._temporary = f"{self._path}.{os.getpid()}.part"
         with contextlib.suppress(FileNotFoundError):  # A killed process may have left it behind.
-            os.unlink(self._beside)
+            os.unlink(self._temporary)
         # O_EXCL: in a shared directory, another user could create the file in order to read it.
-        descriptor = os.open(self._beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        descriptor = os.open(self._temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         self._file = open(descriptor, "wb")  # noqa: SIM115 - closed by __exit__
         self._digest = blake2b(digest_size=_DIGEST_BYTES)
-        self._write(_HEAD.pack(_MAGIC, VERSION))
+        self._write(_HEADER.pack(_MAGIC, VERSION))
 
     def _write(self, data: bytes) -> None:
         self._digest.update(data)
@@ -53,8 +53,8 @@ class BackupFile:
         self._file.flush()
         os.fsync(self._file.fileno())
         nbytes = self._file.tell()
-        os.replace(self._beside, self._path)
-        sync_folder(os.path.dirname(self._path))
+        os.replace(self._temporary, self._path)
+        sync_directory(os.path.dirname(self._path))
         return nbytes
 
     def __enter__(self) -> Self:
@@ -70,7 +70,7 @@ class BackupFile:
             self._file.close()  # This fails too if the disk is full.
         finally:
             with contextlib.suppress(FileNotFoundError):  # finish() has renamed it.
-                os.unlink(self._beside)
+                os.unlink(self._temporary)
 
 
 def read_parts(path: str) -> list[bytes]:
@@ -80,9 +80,9 @@ def read_parts(path: str) -> list[bytes]:
             data = file.read()
     except OSError as error:
         raise GcsError(f"{path} can't be read: {error.strerror}") from error
-    if not data.startswith(_MAGIC) or len(data) < _HEAD.size:
+    if not data.startswith(_MAGIC) or len(data) < _HEADER.size:
         raise GcsError(f"{path} is not a backup of zray's tables")
-    _magic, version = _HEAD.unpack_from(data)
+    _magic, version = _HEADER.unpack_from(data)
     if version > VERSION:
         raise GcsError(
             f"{path} has format {version}, and this release reads format {VERSION}: use a"
@@ -92,7 +92,7 @@ def read_parts(path: str) -> list[bytes]:
     if blake2b(body, digest_size=_DIGEST_BYTES).digest() != digest:
         raise GcsError(f"{path} is damaged or truncated: use another backup")
     parts = []
-    at = _HEAD.size
+    at = _HEADER.size
     while nbytes := _LENGTH.unpack_from(body, at)[0]:
         at += _LENGTH.size
         parts.append(body[at : at + nbytes])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 
-def sync_folder(path: str | os.PathLike[str]) -> None:
+def sync_directory(path: str | os.PathLike[str]) -> None:
     """Sync a directory's entries to disk. The contents of its files are not synced."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
@@ -14,7 +14,7 @@ def sync_folder(path: str | os.PathLike[str]) -> None:
         os.close(descriptor)
 
 
-def make_folder(path: str, mode: int) -> None:
+def make_directory(path: str, mode: int) -> None:
     """Create a directory and its missing parents durably."""
     existing = path = os.path.abspath(path)
     while not os.path.exists(existing):
@@ -22,4 +22,4 @@ def make_folder(path: str, mode: int) -> None:
     os.makedirs(path, mode=mode, exist_ok=True)
     while path != existing:
         path = os.path.dirname(path)
-        sync_folder(path)
+        sync_directory(path)

@@ -38,10 +38,10 @@ _CLASSES = {
 class _Rule(NamedTuple):
     regex: re.Pattern[str]
     ignores: bool
-    folders_only: bool
+    directories_only: bool
 
 
-class Ignored:
+class IgnorePatterns:
     """The patterns of one directory. The last pattern that matches a path decides.
 
     Args:
@@ -49,16 +49,16 @@ class Ignored:
     """
 
     def __init__(self, patterns: Iterable[str]) -> None:
-        self._rules = [rule for line in patterns if (rule := _rule(line)) is not None]
+        self._rules = [rule for line in patterns if (rule := _parse_rule(line)) is not None]
 
-    def verdict(self, path: str, *, is_folder: bool) -> bool | None:
+    def match(self, path: str, *, is_directory: bool) -> bool | None:
         """Return whether a path is ignored, or None if no pattern matches it.
 
         The path is relative to the patterns' directory, and the caller has checked its parents.
         """
         text = _bytewise(path) + _END
         for rule in reversed(self._rules):
-            if (is_folder or not rule.folders_only) and rule.regex.search(text):
+            if (is_directory or not rule.directories_only) and rule.regex.search(text):
                 return rule.ignores
         return None
 
@@ -67,7 +67,7 @@ def _bytewise(text: str) -> str:
     return os.fsencode(text).decode("latin-1")
 
 
-def _rule(line: str) -> _Rule | None:
+def _parse_rule(line: str) -> _Rule | None:
     from pathspec.patterns.gitignore.spec import GitIgnoreSpecPattern
 
     pattern = _bytewise(line).removesuffix("\n").removesuffix("\r").partition(_END)[0]
@@ -76,7 +76,9 @@ def _rule(line: str) -> _Rule | None:
     # A trailing ** needs a segment of its own in front of the end marker.
     pattern = re.sub(r"(?<=/)\*\*\Z", "**/*", pattern.removesuffix("/"))
     try:
-        regex, ignores = GitIgnoreSpecPattern.pattern_to_regex(_TOKEN.sub(_plain, pattern) + _END)
+        regex, ignores = GitIgnoreSpecPattern.pattern_to_regex(
+            _TOKEN.sub(_normalize_token, pattern) + _END
+        )
     except ValueError:
         return None
     return (
@@ -84,7 +86,7 @@ def _rule(line: str) -> _Rule | None:
     )
 
 
-def _plain(token: re.Match[str]) -> str:
+def _normalize_token(token: re.Match[str]) -> str:
     """Rewrite a token in a form that pathspec reads as git does. Raises ValueError if malformed."""
     if token["invalid"]:
         raise ValueError("unclosed bracket or trailing backslash")

@@ -14,17 +14,17 @@ from zray._syscalls import libc
 
 _LARGEST_BYTES = 32 * 1024 * 1024 - 64 * 1024
 """glibc adapts its mmap threshold to freed blocks of up to 32 MB."""
-_KEPT_BYTES_MIN = 2 * _LARGEST_BYTES
+_RETAINED_BYTES_MIN = 2 * _LARGEST_BYTES
 """The amount that remains after a trim. With more, threads would never release memory: each of
 their heaps has 64 MB, and is freed only if the other heaps have this much free."""
-_KEPT_BYTES_MAX = 1 << 30
-_GIVEN_BACK_BYTES = 32 * 1024 * 1024
+_RETAINED_BYTES_MAX = 1 << 30
+_TRIM_STEP_BYTES = 32 * 1024 * 1024
 """The minimum amount released at a time, because each release is a system call."""
 _M_TRIM_THRESHOLD, _M_TOP_PAD = -1, -2
-_LIMITS = ("MALLOC_TOP_PAD_", "MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_")
+_MALLOC_VARIABLES = ("MALLOC_TOP_PAD_", "MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_")
 
 
-def keep_freed_memory(nbytes: int = 0) -> None:
+def retain_freed_memory(nbytes: int = 0) -> None:
     """Make malloc retain ``nbytes`` of free memory at the top of the heap, and at least 64 MB.
 
     glibc adapts its thresholds to the largest freed block, so this function frees a large untouched
@@ -34,16 +34,16 @@ def keep_freed_memory(nbytes: int = 0) -> None:
     bytes(_LARGEST_BYTES)  # This has no effect if a threshold was set explicitly.
     mallopt = getattr(libc(), "mallopt", None)  # Other C libraries may lack it.
     if mallopt is not None and not _is_limited():
-        retained_bytes = min(max(nbytes, _KEPT_BYTES_MIN), _KEPT_BYTES_MAX)
-        mallopt(_M_TOP_PAD, _KEPT_BYTES_MIN)
-        mallopt(_M_TRIM_THRESHOLD, retained_bytes + _GIVEN_BACK_BYTES)
+        retained_bytes = min(max(nbytes, _RETAINED_BYTES_MIN), _RETAINED_BYTES_MAX)
+        mallopt(_M_TOP_PAD, _RETAINED_BYTES_MIN)
+        mallopt(_M_TRIM_THRESHOLD, retained_bytes + _TRIM_STEP_BYTES)
 
 
 def _is_limited() -> bool:
     """Return whether the user has tuned malloc or limited this process's memory."""
     limits = (resource.getrlimit(each)[0] for each in (resource.RLIMIT_AS, resource.RLIMIT_DATA))
     return (
-        any(map(os.environ.get, _LIMITS))
+        any(map(os.environ.get, _MALLOC_VARIABLES))
         or "malloc" in os.environ.get("GLIBC_TUNABLES", "")
         or any(limit != resource.RLIM_INFINITY for limit in limits)
     )

@@ -15,18 +15,18 @@ import tempfile
 from typing import Any
 
 from zray import errors
-from zray.host.fsync import make_folder
-from zray.host.paths import LONGEST_SOCKET_BYTES, fits_sockets, is_text, temporary_folders
-from zray.protocol.ids import NODE_PREFIX_BYTES, guest_id
+from zray.host.fsync import make_directory
+from zray.host.paths import LONGEST_SOCKET_BYTES, fits_sockets, is_utf8, temporary_directories
+from zray.protocol.ids import NODE_PREFIX_BYTES, external_process_id
 from zray.protocol.limits import IPC_PATH_BYTES_MAX
 
 _LOCK = "node.lock"
 
-BREAKPOINT = ".breakpoint"
+BREAKPOINT_SUFFIX = ".breakpoint"
 """The suffix, after a worker's pid, of the socket at which breakpoint() waits for a debugger."""
 
 
-def report(directory: str) -> dict[str, Any]:
+def read_report(directory: str) -> dict[str, Any]:
     """Return the node's node.json (id, address, role). Raise NodeStartError if there is none."""
     try:
         with open(os.path.join(directory, "node.json")) as file:
@@ -40,10 +40,10 @@ def report(directory: str) -> dict[str, Any]:
     return contents
 
 
-def new_process(directory: str) -> bytes:
+def new_process_id(directory: str) -> bytes:
     """Return a new id for a process that connects to this node. Raises as read_report() does."""
-    node = bytes.fromhex(report(directory)["node"])
-    return guest_id(node, os.urandom(NODE_PREFIX_BYTES))
+    node = bytes.fromhex(read_report(directory)["node"])
+    return external_process_id(node, os.urandom(NODE_PREFIX_BYTES))
 
 
 def temporary_base() -> str:
@@ -57,9 +57,9 @@ def default_directory() -> str:
     If the temporary directory's path is too long for sockets, a shorter one is used.
     """
     configured = os.environ.get("ZRAY_TMPDIR")
-    candidates = [configured] if configured else temporary_folders()
+    candidates = [configured] if configured else temporary_directories()
     paths = [os.path.join(base, f"zray-node-{os.getuid()}") for base in candidates]
-    return next((path for path in paths if is_text(path) and fits_sockets(path)), paths[0])
+    return next((path for path in paths if is_utf8(path) and fits_sockets(path)), paths[0])
 
 
 def prepare(directory: str) -> str:
@@ -76,17 +76,17 @@ def prepare(directory: str) -> str:
             f" {IPC_PATH_BYTES_MAX - LONGEST_SOCKET_BYTES} bytes (--dir)"
         )
     try:
-        make_folder(path, 0o700)
+        make_directory(path, 0o700)
     except OSError as error:
         raise errors.NodeStartError(
             f"{path} cannot be created ({error.strerror}): choose another directory (--dir)"
         ) from None
-    _take_back(path)
+    _revoke_group_access(path)
     check_private(path)
     return path
 
 
-def _take_back(path: str) -> None:
+def _revoke_group_access(path: str) -> None:
     """Remove group access from a directory that a node has used before.
 
     Kubernetes grants it to a whole volume on each mount (fsGroup). Only the owner or root can have
@@ -94,7 +94,7 @@ def _take_back(path: str) -> None:
     """
     status = os.stat(path)
     mode = stat.S_IMODE(status.st_mode)
-    if status.st_uid == os.getuid() and mode & 0o022 == 0o020 and was_a_node(path):
+    if status.st_uid == os.getuid() and mode & 0o022 == 0o020 and has_hosted_node(path):
         os.chmod(path, 0o700)
         print(
             f"{path} was open to group {status.st_gid}, probably because its volume was"
@@ -128,7 +128,7 @@ def check_private(path: str) -> None:
 # -- the lock ------------------------------------------------------------------------------------
 
 
-def hold(directory: str) -> int:
+def lock(directory: str) -> int:
     """Lock the directory for this process, and return the descriptor that must stay open.
 
     Raises NodeStartError if another node holds the lock or the directory cannot be written.
@@ -165,7 +165,7 @@ def _unwritable(directory: str, error: OSError) -> errors.NodeStartError:
     )
 
 
-def holder_pid(directory: str) -> int | None:
+def running_pid(directory: str) -> int | None:
     """Return the pid of the node that runs in ``directory``, or None."""
     try:
         descriptor = os.open(os.path.join(directory, _LOCK), os.O_RDONLY | os.O_CLOEXEC)
@@ -181,11 +181,11 @@ def holder_pid(directory: str) -> int | None:
         os.close(descriptor)
 
 
-def was_a_node(directory: str) -> bool:
+def has_hosted_node(directory: str) -> bool:
     return os.path.exists(os.path.join(directory, _LOCK))
 
 
-def last_words(directory: str) -> str:
+def crash_traceback(directory: str) -> str:
     """Return the traceback at the end of the node's log as a suffix for an error, or ""."""
     try:
         with open(os.path.join(directory, "node.log"), errors="replace") as log:
@@ -196,7 +196,7 @@ def last_words(directory: str) -> str:
     return f"; its log ends with\n{text[at:].strip()}" if at >= 0 else ""
 
 
-def dead_files(directory: str) -> list[str]:
+def stale_files(directory: str) -> list[str]:
     """Return the sockets, journals and report in ``directory``, which only a live node needs."""
     return [
         entry.path
@@ -207,7 +207,7 @@ def dead_files(directory: str) -> list[str]:
     ]
 
 
-def remove_mailbox(directory: str, process: bytes) -> None:
+def remove_sockets(directory: str, process: bytes) -> None:
     """Remove the sockets of a dead process, which may have been killed before it could do so."""
     for suffix in ("", ".e"):
         path = os.path.join(directory, process.hex() + suffix)

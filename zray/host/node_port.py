@@ -7,7 +7,7 @@ import os
 _FILE = "node.port"
 
 
-def remember(directory: str, port: int) -> None:
+def save(directory: str, port: int) -> None:
     """Save the port. Raises OSError if the write fails."""
     path = os.path.join(directory, _FILE)
     with open(f"{path}.new", "w") as file:
@@ -15,7 +15,7 @@ def remember(directory: str, port: int) -> None:
     os.replace(f"{path}.new", path)
 
 
-def last(directory: str) -> int:
+def load(directory: str) -> int:
     """Return the port of the last node in a directory, or 0."""
     try:
         with open(os.path.join(directory, _FILE)) as file:

@@ -6,16 +6,16 @@ from zray import errors
 from zray.protocol.limits import PROTOCOL_VERSION
 from zray.protocol.version import release_name
 
-from .node_directory import holder_pid, report
+from .node_directory import read_report, running_pid
 
 
 def other_release(directory: str) -> str | None:
     """Return the release of the node in `directory`, if it runs and this release cannot use it."""
     try:
-        node_report = report(directory)
+        node_report = read_report(directory)
     except errors.NodeStartError:
         return None
-    if node_report.get("protocol") == PROTOCOL_VERSION or holder_pid(directory) is None:
+    if node_report.get("protocol") == PROTOCOL_VERSION or running_pid(directory) is None:
         return None
     return str(node_report.get("release", "zray 0.1.0"))  # That release wrote neither field.
 

@@ -12,7 +12,7 @@ _RAW = "\0"
 """The prefix of a name that is encoded byte by byte. No real file name contains it."""
 
 
-def is_text(name: str) -> bool:
+def is_utf8(name: str) -> bool:
     """Return whether a name is valid UTF-8, which socket addresses must be."""
     try:
         name.encode()
@@ -21,17 +21,17 @@ def is_text(name: str) -> bool:
     return True
 
 
-def portable(name: str) -> str:
+def to_portable(name: str) -> str:
     """Encode any file name as text that a message can carry."""
-    return name if is_text(name) else _RAW + os.fsencode(name).decode("latin-1")
+    return name if is_utf8(name) else _RAW + os.fsencode(name).decode("latin-1")
 
 
-def native(name: str) -> str:
+def from_portable(name: str) -> str:
     """Decode the result of to_portable()."""
     return os.fsdecode(name[1:].encode("latin-1")) if name.startswith(_RAW) else name
 
 
-def shown(text: str) -> str:
+def printable(text: str) -> str:
     """Return text for display, with invalid UTF-8 escaped."""
     return text.encode(errors="backslashreplace").decode()
 
@@ -45,7 +45,7 @@ def fits_sockets(path: str) -> bool:
     return len(os.fsencode(path)) + LONGEST_SOCKET_BYTES <= IPC_PATH_BYTES_MAX
 
 
-def temporary_folders() -> list[str]:
+def temporary_directories() -> list[str]:
     """Return the candidate temporary directories, the program's own first."""
     candidates = ["/tmp", "/var/tmp", "/dev/shm"]
     with contextlib.suppress(FileNotFoundError):

@@ -20,7 +20,7 @@ from urllib.parse import unquote, urlsplit
 from zray.errors import RuntimeEnvSetupError
 
 from . import archives
-from .text_files import text_of
+from .text_files import decode_text
 
 ROOT_URL = "file:///ZRAY-ENVIRONMENT"
 """Stands for the URL of the virtual environment, which only the node knows."""
@@ -43,13 +43,13 @@ class LocalPath(NamedTuple):
     is_links: bool
     excludes: Sequence[str]
 
-    def contents(self) -> list[archives.Content]:
+    def contents(self) -> list[archives.ArchiveEntry]:
         """Return the files that a node needs. Raises RuntimeEnvSetupError if they can't be sent."""
         if not (self.is_links and os.path.isdir(self.path)):
-            return archives.contents_of(self.path, excludes=self.excludes)
+            return archives.list_entries(self.path, excludes=self.excludes)
         # Ignore rules do not apply: most projects keep their wheels out of git.
         paths = sorted(path for path in Path(self.path).iterdir() if path.name.endswith(_ARCHIVES))
-        contents = [each for path in paths for each in archives.contents_of(str(path))]
+        contents = [each for path in paths for each in archives.list_entries(str(path))]
         archives.check_size(self.path, contents)
         return contents
 
@@ -73,16 +73,16 @@ class Requirements:
         self.local: dict[str, LocalPath] = {}
         """Each local path, by its new name."""
         self._excludes = excludes
-        self._open: list[str] = []
+        self._file_stack: list[str] = []
 
-    def of_file(self, path: str, *, inline: bool = True) -> list[str]:
+    def rewrite_file(self, path: str, *, inline: bool = True) -> list[str]:
         absolute = os.path.abspath(os.path.expanduser(path))
         try:
-            if absolute in self._open:
+            if absolute in self._file_stack:
                 raise ValueError("it includes itself")
             text = _decode(Path(absolute).read_bytes())
-            self._open.append(absolute)
-            lines = self.of_lines(text.splitlines(), inline=inline)
+            self._file_stack.append(absolute)
+            lines = self.rewrite_lines(text.splitlines(), inline=inline)
         except RuntimeEnvSetupError:
             raise
         except (OSError, ValueError, LookupError) as error:
@@ -90,24 +90,24 @@ class Requirements:
                 f"runtime_env: the requirements of {path} can't be read: {error}",
                 option="runtime_env",
             ) from None
-        self._open.pop()
+        self._file_stack.pop()
         return lines
 
-    def of_lines(self, lines: Iterable[str], *, inline: bool = True) -> list[str]:
+    def rewrite_lines(self, lines: Iterable[str], *, inline: bool = True) -> list[str]:
         """Return rewritten lines. With ``inline``, the lines of a `-r` file replace that option."""
         rewritten: list[str] = []
         for raw in _CONTINUATION.sub(r"\1", "\n".join([*lines, ""])).split("\n"):
             line = _COMMENT.sub("", raw).strip()
             option = _OPTION.fullmatch(line)
             if inline and option and _letter(option) == "r" and not _is_remote(_value(option)):
-                rewritten += self.of_file(self._included_path(_value(option)))
+                rewritten += self.rewrite_file(self._included_path(_value(option)))
             elif line.startswith("-"):
                 rewritten.append(_OPTION.sub(self._option, line))
             elif line:
                 rewritten.append(self._requirement(line))
         return rewritten
 
-    def of_arguments(self, arguments: Iterable[str]) -> list[str]:
+    def rewrite_arguments(self, arguments: Iterable[str]) -> list[str]:
         """Return rewritten command-line arguments of the installer."""
         rewritten: list[str] = []
         remaining = iter(arguments)
@@ -131,12 +131,12 @@ class Requirements:
             return self._requirement(value, is_editable=True)
         if letter == "f":
             # pip looks beside the requirements file first.
-            path = _existing(value, [self._folder(), ""])
+            path = _existing(value, [self._current_directory(), ""])
             return value if path is None else self._links(path)
         if os.path.isabs(value) and not os.path.exists(value):
             return value  # The nodes may have this file.
         # A `-r` inside a constraints file adds requirements, so it has to stay an option.
-        lines = self.of_file(self._included_path(value), inline=False)
+        lines = self.rewrite_file(self._included_path(value), inline=False)
         name = f"included-{len(self.included)}.txt"
         self.included[name] = lines
         return name
@@ -154,7 +154,7 @@ class Requirements:
         is_url = location.startswith("file:")
         looks_local = os.sep in location or location.startswith(".") or location.endswith(_ARCHIVES)
         # pip resolves these against the current directory; the file's directory is a fallback.
-        path = _existing(location, ["", self._folder()])
+        path = _existing(location, ["", self._current_directory()])
         if path is None or not (is_editable or is_url or looks_local):
             return line
         root = ROOT_URL if is_url or match["name"] else "."
@@ -168,10 +168,10 @@ class Requirements:
         return name
 
     def _included_path(self, value: str) -> str:
-        return os.path.join(self._folder(), _path_of(value))
+        return os.path.join(self._current_directory(), _path_of(value))
 
-    def _folder(self) -> str:
-        return os.path.dirname(self._open[-1]) if self._open else ""
+    def _current_directory(self) -> str:
+        return os.path.dirname(self._file_stack[-1]) if self._file_stack else ""
 
 
 def _letter(option: re.Match[str]) -> str:
@@ -211,4 +211,4 @@ def _decode(data: bytes) -> str:
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         return data.decode("utf-16")
     declared = re.match(rb"(?:.*\n)??#.*?coding[:=]\s*([-\w.]+)", data)
-    return data.decode(declared[1].decode()) if declared else text_of(data)
+    return data.decode(declared[1].decode()) if declared else decode_text(data)

@@ -21,8 +21,8 @@ from typing import Any
 
 from zray.errors import OptionError
 from zray.options.validators import WrongValueError, amount, custom_resources
-from zray.protocol.units import CPU, GPU, MEMORY, VISIBLE, to_units
-from zray.store.available_memory import cgroup_folders, read_text
+from zray.protocol.units import CPU, GPU, MEMORY, VISIBLE_DEVICES_VARIABLES, to_units
+from zray.store.available_memory import cgroup_directories, read_text
 
 GPU_QUERY_TIMEOUT_S = 3.0
 _DEVICES_MAX = 1024
@@ -70,11 +70,11 @@ def node_resources(
     }
     gpu_ids = detect_gpus(environ=environ, root=root) if num_gpus != 0 else ()
     if num_gpus is not None:
-        gpu_ids = _given_gpus(_checked("num_gpus", num_gpus), gpu_ids, environ)
-    custom = _checked("resources", resources or {})
+        gpu_ids = _requested_gpus(_validated("num_gpus", num_gpus), gpu_ids, environ)
+    custom = _validated("resources", resources or {})
     total = {
-        CPU: to_units(_checked("num_cpus", offered["num_cpus"])),
-        MEMORY: to_units(_checked("memory", offered["memory"])),
+        CPU: to_units(_validated("num_cpus", offered["num_cpus"])),
+        MEMORY: to_units(_validated("memory", offered["memory"])),
         GPU: to_units(len(gpu_ids)),
         **{name: to_units(share) for name, share in custom.items()},
     }
@@ -94,7 +94,7 @@ def detect_cpus(*, root: str | Path = "/", cpu_count: int | None = None) -> int:
         affinity = getattr(os, "sched_getaffinity", None)
         cpu_count = len(affinity(0)) if affinity else os.cpu_count() or 1
     quotas: list[float] = [cpu_count]
-    for group in cgroup_folders(Path(root), "cpu"):
+    for group in cgroup_directories(Path(root), "cpu"):
         text = read_text(group / "cpu.max") or " ".join(
             (read_text(group / "cpu.cfs_quota_us"), read_text(group / "cpu.cfs_period_us"))
         )
@@ -112,7 +112,7 @@ def detect_memory_bytes(*, root: str | Path = "/") -> int:
         import psutil
 
         limits = [int(psutil.virtual_memory().total)]
-    for group in cgroup_folders(Path(root), "memory"):
+    for group in cgroup_directories(Path(root), "memory"):
         text = read_text(group / "memory.max") or read_text(group / "memory.limit_in_bytes")
         # An unlimited cgroup v1 reports 2**63 minus a page, which `min` ignores.
         if _is_count(text):
@@ -133,7 +133,7 @@ def detect_gpus(
     visible = _visible_gpus(environ)
     if visible == ():
         return ()
-    uuids = _gpus_of_driver(Path(root)) or _gpus_of_nvidia_smi(environ)
+    uuids = _driver_gpus(Path(root)) or _nvidia_smi_gpus(environ)
     if visible is None:
         return tuple(str(index) for index in range(len(uuids)))
     entries: dict[int | str, str] = {}
@@ -146,7 +146,7 @@ def detect_gpus(
     return tuple(entries.values())
 
 
-def _given_gpus(
+def _requested_gpus(
     count: float, detected: tuple[str, ...], environ: Mapping[str, str]
 ) -> tuple[str, ...]:
     """Return ids for the number of GPUs that the user has specified."""
@@ -166,14 +166,15 @@ def _given_gpus(
 
 def _devices(kind: str, count: float, environ: Mapping[str, str]) -> list[str]:
     """Return the device ids for a custom resource, or [] if it is a plain amount."""
-    if kind not in VISIBLE or count != int(count) or count > _DEVICES_MAX:
+    if kind not in VISIBLE_DEVICES_VARIABLES or count != int(count) or count > _DEVICES_MAX:
         return []
-    names = [each.strip() for each in environ.get(VISIBLE[kind], "").split(",")]
+    names = [each.strip() for each in environ.get(VISIBLE_DEVICES_VARIABLES[kind], "").split(",")]
     if names == [""]:
         names = [str(index) for index in range(int(count))]
     if count > len(names):
         raise OptionError(
-            f"resources={{{kind!r}: {int(count)}}}, but {VISIBLE[kind]} shows {len(names)}: ask for"
+            f"resources={{{kind!r}: {int(count)}}}, but"
+            f" {VISIBLE_DEVICES_VARIABLES[kind]} shows {len(names)}: ask for"
             " no more than those, or unset it",
             option="resources",
         )
@@ -203,7 +204,7 @@ def _device_of(entry: str, uuids: list[str]) -> int | str | None:
     return matches[0] if len(matches) == 1 else None
 
 
-def _gpus_of_driver(root: Path) -> list[str]:
+def _driver_gpus(root: Path) -> list[str]:
     """Return the UUIDs of the driver's GPUs in PCI address order, without a subprocess.
 
     In a container, the driver may also list GPUs of the host whose device files are absent.
@@ -217,7 +218,7 @@ def _gpus_of_driver(root: Path) -> list[str]:
     return uuids
 
 
-def _gpus_of_nvidia_smi(environ: Mapping[str, str]) -> list[str]:
+def _nvidia_smi_gpus(environ: Mapping[str, str]) -> list[str]:
     """Return the UUIDs that nvidia-smi lists, for systems such as WSL without driver files."""
     import shutil
 
@@ -246,7 +247,7 @@ def _gpus_of_nvidia_smi(environ: Mapping[str, str]) -> list[str]:
     return listed.decode(errors="replace").split() if child.returncode == 0 else []
 
 
-def _checked(name: str, value: Any) -> Any:
+def _validated(name: str, value: Any) -> Any:
     """Validate an argument of `node_resources`, or raise an OptionError that names it."""
     check = custom_resources if name == "resources" else amount
     # The rule that an amount above one GPU must be whole applies only to requests.

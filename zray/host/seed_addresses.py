@@ -15,9 +15,9 @@ _NAME = "voters.json"
 _ADDRESSES_MAX = 32
 
 
-def remember(key_directory: str, voters: Sequence[str]) -> None:
+def save(key_directory: str, voters: Sequence[str]) -> None:
     """Save the voters' addresses ahead of the known ones. Raises OSError if the write fails."""
-    before = recall(key_directory)
+    before = load(key_directory)
     known = list(dict.fromkeys((*voters, *before)))[:_ADDRESSES_MAX]
     if known == before:
         return
@@ -27,7 +27,7 @@ def remember(key_directory: str, voters: Sequence[str]) -> None:
     os.replace(file.name, os.path.join(key_directory, _NAME))
 
 
-def recall(key_directory: str, matching: Iterable[str] | None = None) -> list[str]:
+def load(key_directory: str, matching: Iterable[str] | None = None) -> list[str]:
     """Return the addresses of the current and former voters, newest first.
 
     Args:

@@ -7,7 +7,7 @@ import codecs
 _NO_BREAK = dict.fromkeys(map(ord, "\u00a0\u202f\u2007"), " ")
 
 
-def text_of(data: bytes) -> str:
+def decode_text(data: bytes) -> str:
     """Return a file's text. For another encoding, raise a ValueError that says how to fix it."""
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         raise ValueError("it is in UTF-16: save it as UTF-8")

@@ -11,19 +11,19 @@ import sys
 import threading
 import traceback
 
-_OWN = ("zray-", "prefault", "gcs-sync")
+_THREAD_PREFIXES = ("zray-", "prefault", "gcs-sync")
 """The name prefixes of zray's threads."""
-_STATUS = 70
+_EXIT_STATUS = 70
 """EX_SOFTWARE."""
 
 
-def guard_threads() -> None:
+def install_thread_excepthook() -> None:
     """Install the threading.excepthook that prints the traceback and exits."""
     default = threading.excepthook
 
     def ended(uncaught: threading.ExceptHookArgs) -> None:
         thread = uncaught.thread
-        if thread is None or not thread.name.startswith(_OWN):
+        if thread is None or not thread.name.startswith(_THREAD_PREFIXES):
             default(uncaught)
             return
         traceback.print_exception(uncaught.exc_value)
@@ -32,6 +32,6 @@ def guard_threads() -> None:
         for stream in (sys.stdout, sys.stderr):
             if stream is not None and not stream.closed:
                 stream.flush()
-        os._exit(_STATUS)
+        os._exit(_EXIT_STATUS)
 
     threading.excepthook = ended

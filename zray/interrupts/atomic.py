@@ -16,7 +16,7 @@ called: Any = call
 costs half as much, and is used on hot paths."""
 
 
-def at_once(*steps: Callable[[], object]) -> None:
+def atomically(*steps: Callable[[], object]) -> None:
     """Call C functions in order. An exception skips the rest, so put a step that can fail first."""
     run_all(map(called, steps))
 
@@ -26,7 +26,7 @@ def move(source: deque[T], target: deque[T]) -> None:
     target.extend(map(call, (source.popleft,)))
 
 
-def succeeds(attempt: Callable[[], object]) -> bool:
+def succeeds_on_retry(attempt: Callable[[], object]) -> bool:
     """Retry an operation that has just raised, and return whether it succeeds.
 
     If it does, the first exception was an interrupt, such as a time limit, and must propagate.

@@ -28,14 +28,14 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 
-class _CanBePutRight(Protocol):
+class _Interruptible(Protocol):
     def after_interrupt(self) -> None: ...
 
 
-S = TypeVar("S", bound=_CanBePutRight)
+S = TypeVar("S", bound=_Interruptible)
 
 
-class OwnLock(_RLock):
+class OwnedRLock(_RLock):
     """A reentrant lock that its owner can release completely after an interrupt."""
 
     if sys.version_info >= (3, 14):
@@ -52,7 +52,7 @@ class OwnLock(_RLock):
                 raise
 
     @property
-    def is_mine(self) -> bool:
+    def is_owned(self) -> bool:
         """Whether the calling thread holds the lock."""
         return self._is_owned()
 
@@ -65,16 +65,16 @@ class OwnLock(_RLock):
             return False
         return True
 
-    def let_go(self) -> None:
+    def release_all(self) -> None:
         """Release the lock as often as the calling thread has acquired it."""
         while self._is_owned():
             self.release()
 
 
-class StateLock(OwnLock):
+class RepairingLock(OwnedRLock):
     """A lock that repairs the state it guards if an exception leaves its `with` block."""
 
-    mend: Callable[[], None]
+    repair: Callable[[], None]
     """Completes a half-finished update. The lock's creator sets it."""
 
     def __exit__(
@@ -84,11 +84,11 @@ class StateLock(OwnLock):
         traceback: TracebackType | None,
     ) -> None:
         if kind is not None:
-            self.mend()
+            self.repair()
         self.release()
 
 
-def whole(method: Callable[Concatenate[S, P], R]) -> Callable[Concatenate[S, P], R]:
+def interrupt_safe(method: Callable[Concatenate[S, P], R]) -> Callable[Concatenate[S, P], R]:
     """Decorate a method so that self.after_interrupt() runs if an exception leaves it."""
 
     @functools.wraps(method)

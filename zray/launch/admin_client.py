@@ -12,17 +12,17 @@ import time
 from typing import Any, Self
 
 from zray import errors
-from zray.host.node_directory import holder_pid, new_process
+from zray.host.node_directory import new_process_id, running_pid
 from zray.host.node_release import refuse_other_release
 from zray.net import unix_stream
 from zray.protocol import frames, messages
 
 _TIMEOUT_S = 10.0
-_NEXT_LIFE_S = 5.0
+_RESTART_WAIT_S = 5.0
 _POLL_S = 0.01
 
 
-class Observer:
+class AdminClient:
     """A connection to the node in ``directory``, usable as a context manager.
 
     Raises:
@@ -33,19 +33,19 @@ class Observer:
     def __init__(self, directory: str) -> None:
         self.directory = directory
         refuse_other_release(directory)
-        deadline = time.monotonic() + _NEXT_LIFE_S
+        deadline = time.monotonic() + _RESTART_WAIT_S
         while True:
             try:
-                self._lifeline, self._calls = _connected(directory)
+                self._control, self._rpc = _connect(directory)
             except errors.NodeStartError:
                 # A restarting node still holds its directory's lock, and will answer shortly.
-                if holder_pid(directory) is None or time.monotonic() > deadline:
+                if running_pid(directory) is None or time.monotonic() > deadline:
                     raise
                 time.sleep(_POLL_S)
             else:
                 return
 
-    def ask(self, what: str, **arguments: Any) -> Any:
+    def query(self, what: str, **arguments: Any) -> Any:
         """Run an INSPECT query (brokers/state_api/node_status.py), and return its result."""
         return self._request(messages.INSPECT, what, arguments)
 
@@ -70,8 +70,8 @@ class Observer:
 
     def _request(self, kind: int, *fields: Any) -> Any:
         try:
-            self._calls.send(frames.pack(kind, *fields))
-            reply = self._calls.receive()
+            self._rpc.send(frames.pack(kind, *fields))
+            reply = self._rpc.receive()
         except OSError as error:
             reply, reason = None, str(error)
         else:
@@ -90,21 +90,21 @@ class Observer:
 
     def stop(self, reason: str) -> None:
         """Ask the node to stop, and wait up to 10 s until it begins to."""
-        self._calls.send(frames.pack(messages.STOP, reason))
+        self._rpc.send(frames.pack(messages.STOP, reason))
         # If the control channel closed at once, the node could drop the request unread.
         with contextlib.suppress(OSError):
-            self._calls.receive()
+            self._rpc.receive()
 
     def drain(self, node: bytes, timeout_s: float, *, force: bool) -> None:
         """Ask a node to leave its cluster. The "nodes" query shows the progress."""
-        self._calls.send(frames.pack(messages.DRAIN_NODE, node, timeout_s, force))
+        self._rpc.send(frames.pack(messages.DRAIN_NODE, node, timeout_s, force))
         # As in stop(), a reply confirms the request. A node with nothing to drain exits first.
         with contextlib.suppress(errors.NodeDiedError):
-            self.ask("totals")
+            self.query("totals")
 
     def close(self) -> None:
-        self._lifeline.close()
-        self._calls.close()
+        self._control.close()
+        self._rpc.close()
 
     def __enter__(self) -> Self:
         return self
@@ -113,10 +113,10 @@ class Observer:
         self.close()
 
 
-def _connected(directory: str) -> list[unix_stream.Channel]:
+def _connect(directory: str) -> list[unix_stream.Channel]:
     """Open the control channel and the RPC stream. Raise NodeStartError if no node answers."""
     path = os.path.join(directory, "node.sock")
-    process_id = new_process(directory)
+    process_id = new_process_id(directory)
     streams: list[unix_stream.Channel] = []
     try:
         for role in ("observer", "calls"):

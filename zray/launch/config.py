@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Any, Literal, NoReturn
 
 from zray import errors
-from zray.host.text_files import text_of
+from zray.host.text_files import decode_text
 from zray.job_config import JobConfig
 from zray.options.validators import (
     WrongTypeError,
@@ -53,15 +53,15 @@ def byte_count(_name: str, value: Any) -> int:
             raise WrongValueError('it must be a number of bytes, such as 1000000000 or "4GiB"')
         number, unit, binary = match.groups()
         step = 1024 if binary else 1000
-        return _countable(float(number) * step ** (" kmgt".index(unit.lower()) if unit else 0))
+        return _bounded_bytes(float(number) * step ** (" kmgt".index(unit.lower()) if unit else 0))
     if isinstance(value, bool) or not isinstance(value, (int, float)):
         raise WrongTypeError(f"it must be a number of bytes, not {type(value).__name__}")
     if value < 0:
         raise WrongValueError("it must be 0 or more")
-    return _countable(value)
+    return _bounded_bytes(value)
 
 
-def _countable(nbytes: float) -> int:
+def _bounded_bytes(nbytes: float) -> int:
     if not nbytes <= _BYTES_MAX:  # This also rejects NaN.
         raise WrongValueError(f"it must be {_BYTES_MAX >> 40} TiB or less")
     return int(nbytes)
@@ -190,9 +190,9 @@ class Setting:
     """The validator, scope and description of a setting."""
 
     check: Callable[[str, Any], Any]
-    of: Literal["driver", "node", "cluster"]
+    scope: Literal["driver", "node", "cluster"]
     """"node" settings apply to every node, and "cluster" settings only to cluster members."""
-    text: str
+    description: str
 
 
 SETTINGS: dict[str, Setting] = {
@@ -260,9 +260,9 @@ SETTINGS: dict[str, Setting] = {
         _seconds(1, 86_400), "cluster", "seconds that a node with an expired lease keeps its actors"
     ),
 }
-OF_DRIVER_ELSEWHERE = ("driver_host", "driver_port", "driver_bulk_port", "driver_advertise")
-NODE_SETTINGS = tuple(name for name, row in SETTINGS.items() if row.of == "node")
-CLUSTER_SETTINGS = tuple(name for name, row in SETTINGS.items() if row.of == "cluster")
+REMOTE_DRIVER_SETTINGS = ("driver_host", "driver_port", "driver_bulk_port", "driver_advertise")
+NODE_SETTINGS = tuple(name for name, row in SETTINGS.items() if row.scope == "node")
+CLUSTER_SETTINGS = tuple(name for name, row in SETTINGS.items() if row.scope == "cluster")
 
 
 @dataclass(frozen=True, slots=True)
@@ -278,7 +278,7 @@ class Resolved:
         """Return the settings that apply to every node."""
         return {name: self.values[name] for name in NODE_SETTINGS if name in self.values}
 
-    def is_typed(self, name: str) -> bool:
+    def is_explicit(self, name: str) -> bool:
         """Return whether a setting was given in the code or on the command line."""
         return name in self.values and self._rank(name) == 0
 
@@ -320,7 +320,7 @@ def resolve(
     explicit: Mapping[str, Any],
     *,
     environ: Mapping[str, str] | None = None,
-    folder: str | None = None,
+    directory: str | None = None,
     called: str = "zray.init()",
 ) -> Resolved:
     """Merge and validate the settings of all sources.
@@ -339,21 +339,21 @@ def resolve(
     sources: list[tuple[str, Mapping[str, Any]]] = [
         (called, {name: value for name, value in explicit.items() if value is not None}),
         ("environment", _variables(environ)),
-        _file_settings(environ, folder),
+        _file_settings(environ, directory),
         _user_settings(environ),
     ]
     for origin, settings in sources:
         for name, value in settings.items():
-            checked = _checked(name, value, origin)  # Validate overridden values too.
+            checked = _validated(name, value, origin)  # Validate overridden values too.
             if name not in values:
                 values[name], origins[name] = checked, origin
     return Resolved(values, origins, tuple(origin for origin, _settings in sources))
 
 
-def _checked(name: str, value: Any, origin: str) -> Any:
+def _validated(name: str, value: Any, origin: str) -> Any:
     row = SETTINGS.get(name)
     if row is None:
-        _unknown(name, origin)
+        _raise_unknown(name, origin)
     try:
         return row.check(name, value)
     except WrongValueError as error:
@@ -362,7 +362,7 @@ def _checked(name: str, value: Any, origin: str) -> Any:
         raise kind(f"{label}={value!r} ({origin}): {error}", option=name) from None
 
 
-def _unknown(name: str, origin: str) -> NoReturn:
+def _raise_unknown(name: str, origin: str) -> NoReturn:
     close = difflib.get_close_matches(name, SETTINGS, 1)
     hint = f"did you mean {close[0]}?" if close else f"there are {', '.join(SETTINGS)}"
     raise errors.OptionError(f"{origin}: unknown setting {name!r}: {hint}", option=name)
@@ -439,7 +439,7 @@ def _read(path: str) -> dict[str, Any]:
     import tomllib
 
     try:
-        parsed = tomllib.loads(text_of(data))
+        parsed = tomllib.loads(decode_text(data))
     except ValueError as error:
         raise errors.OptionError(
             f"{path} can't be read as TOML: {error}", option="config"
@@ -458,7 +458,7 @@ def _read(path: str) -> dict[str, Any]:
 
 # -- Ray's options of init() ---------------------------------------------------------------------
 
-_REFUSED = {
+_UNSUPPORTED = {
     **dict.fromkeys(
         (name for name in CLUSTER_SETTINGS if name != "keys"),
         "start a cluster node with `zray-node start --head`; to set where the nodes reach"
@@ -467,7 +467,7 @@ _REFUSED = {
     "local_mode": "use the function itself: f.__wrapped__(...)",
     "job_config": "it must be a zray.job_config.JobConfig; or use runtime_env and namespace",
 }
-_ONLY_TUNES = (
+_IGNORED_RAY_OPTIONS = (
     *("include_dashboard", "dashboard_host", "dashboard_port", "dashboard_agent_listen_port"),
     *("configure_logging", "logging_format", "enable_resource_isolation"),
     *("cgroup_path", "system_reserved_cpu", "system_reserved_memory", "proxy_server_url"),
@@ -475,15 +475,15 @@ _ONLY_TUNES = (
 """Ray's options that do not affect results. Those that begin with an underscore also do not."""
 
 
-_NAMES_OF_RAY = {"object_spilling_directory": "spill_directory", "_memory": "memory"}
+_RAY_ALIASES = {"object_spilling_directory": "spill_directory", "_memory": "memory"}
 
 
-def as_named_here(options: Mapping[str, Any]) -> dict[str, Any]:
+def translate_ray_names(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options of init() with Ray's names translated to zray's."""
-    return {_NAMES_OF_RAY.get(name, name): value for name, value in options.items()}
+    return {_RAY_ALIASES.get(name, name): value for name, value in options.items()}
 
 
-def of_job(
+def apply_job_config(
     options: dict[str, Any], runtime_env: Any, namespace: str | None
 ) -> tuple[Any, str | None]:
     """Remove a JobConfig from ``options``, and return the effective runtime_env and namespace.
@@ -497,7 +497,7 @@ def of_job(
     return runtime_env, namespace
 
 
-def without_what_only_tunes(
+def drop_ignored_options(
     options: Mapping[str, Any], called: str, *, callers: int, others: Sequence[str] = ()
 ) -> dict[str, Any]:
     """Remove Ray's options that do not affect results, with one warning for all of them.
@@ -507,7 +507,7 @@ def without_what_only_tunes(
         callers: the number of zray's frames between this function and the user's code.
         others: additional options to remove.
     """
-    known = (*_ONLY_TUNES, *others)
+    known = (*_IGNORED_RAY_OPTIONS, *others)
     ignored = [name for name in options if name in known or name.startswith("_")]
     enabled = [name for name in ignored if options[name] not in (None, False)]
     if enabled:
@@ -520,12 +520,12 @@ def without_what_only_tunes(
 
 def refuse_unsupported(options: Mapping[str, Any]) -> None:
     """Raise OptionError for options that init() does not support, unless they are None."""
-    for name, value in without_what_only_tunes(options, "zray.init()", callers=3).items():
-        if name in _REFUSED and (value is None or (value is False and name == "local_mode")):
+    for name, value in drop_ignored_options(options, "zray.init()", callers=3).items():
+        if name in _UNSUPPORTED and (value is None or (value is False and name == "local_mode")):
             continue
-        why = _REFUSED.get(name)
+        why = _UNSUPPORTED.get(name)
         if why is None:
-            known = [each for each in SETTINGS if each not in _REFUSED]
+            known = [each for each in SETTINGS if each not in _UNSUPPORTED]
             known += ["ignore_reinit_error", "runtime_env", "logging_level", "_temp_dir"]
             close = difflib.get_close_matches(name, known, 1)
             why = f"did you mean {close[0]}?" if close else f"init() takes {', '.join(known)}"
@@ -544,7 +544,7 @@ def session_env(runtime_env: Any) -> dict[str, Any]:
         return env_options.runtime_env("runtime_env", runtime_env)
     except WrongValueError as error:
         description = f"zray.init(runtime_env={runtime_env!r})"
-        raise env_options.refusal(description, error) from None
+        raise env_options.setup_error(description, error) from None
 
 
 def refuse_node_settings(explicit: Mapping[str, Any], location: str) -> None:

@@ -30,12 +30,12 @@ PROBE_S = 3.0
 
 _ROLES = (Role.CLIENT, Role.GATEWAY, Role.NODE)
 """The roles whose key a driver presents, in order of preference."""
-_STORE = ("object_store_memory", "spill_directory")
+_STORE_SETTINGS = ("object_store_memory", "spill_directory")
 """The only node settings that apply to a remote driver's node, which offers no resources."""
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class NodeChoice:
     """The node that a driver is to use.
 
     Args:
@@ -45,10 +45,10 @@ class Place:
 
     directory: str | None
     settings: dict[str, Any] = field(default_factory=dict)
-    why: str = ""
+    reason: str = ""
 
 
-def find(settings: Resolved, explicit: Mapping[str, Any]) -> Place:
+def choose_node(settings: Resolved, explicit: Mapping[str, Any]) -> NodeChoice:
     """Return the node that a driver with these settings is to use.
 
     Args:
@@ -61,43 +61,50 @@ def find(settings: Resolved, explicit: Mapping[str, Any]) -> Place:
     """
     address = settings.values.get("address")
     if address is None:
-        return _last_or_own(settings, explicit)
+        return _recent_or_embedded(settings, explicit)
     if address == "local":
-        return Place(None, settings.node(), "a node of its own: address='local'")
-    joins = None if address == "auto" else node_address.cluster_of(address)
+        return NodeChoice(None, settings.node(), "a node of its own: address='local'")
+    joins = None if address == "auto" else node_address.cluster_endpoints(address)
     if joins is not None:
-        joins = list(dict.fromkeys((*joins, *_known_with(joins, settings.values.get("keys")))))
+        joins = list(dict.fromkeys((*joins, *_cached_voters(joins, settings.values.get("keys")))))
     if joins is None:
         directory = node_address.resolve_address(address)
         assert directory is not None
         refuse_node_settings(explicit, directory)
-        return Place(directory, why=f"the node at {directory}: address={address!r}")
+        return NodeChoice(directory, reason=f"the node at {directory}: address={address!r}")
     refuse_node_settings(
-        {name: value for name, value in explicit.items() if name not in (*_STORE, "_temp_dir")},
+        {
+            name: value
+            for name, value in explicit.items()
+            if name not in (*_STORE_SETTINGS, "_temp_dir")
+        },
         address,
     )
-    local_node = None if _keys_decide(settings) else member_here(joins)
+    local_node = None if _must_use_own_keys(settings) else local_member(joins)
     if local_node is not None:
         refuse_node_settings(explicit, local_node)
-        return Place(
-            local_node, why=f"the node at {local_node}, which belongs to the cluster of {address}"
+        return NodeChoice(
+            local_node,
+            reason=f"the node at {local_node}, which belongs to the cluster of {address}",
         )
-    return Place(None, _joining(settings, joins), f"a node of its own that joins {address}")
+    return NodeChoice(
+        None, _remote_driver_settings(settings, joins), f"a node of its own that joins {address}"
+    )
 
 
-def _known_with(joins: list[str], keys: str | None) -> list[str]:
+def _cached_voters(joins: list[str], keys: str | None) -> list[str]:
     """Return the cached voter addresses of the cluster that these addresses belong to."""
     if keys == NO_KEYS:
         return []
-    return seed_addresses.recall(os.path.expanduser(keys or default_directory()), joins)
+    return seed_addresses.load(os.path.expanduser(keys or default_directory()), joins)
 
 
-def _keys_decide(settings: Resolved) -> bool:
+def _must_use_own_keys(settings: Resolved) -> bool:
     """Return whether the driver must use its own keys instead of a local node's privileges.
 
     That is so if the keys were given explicitly, or if the configured keys lack the node role.
     """
-    if settings.is_typed("keys"):
+    if settings.is_explicit("keys"):
         return True
     setting = settings.values.get("keys")
     if setting is None or setting == NO_KEYS:
@@ -113,46 +120,48 @@ def _keys_decide(settings: Resolved) -> bool:
     return False
 
 
-def _last_or_own(settings: Resolved, explicit: Mapping[str, Any]) -> Place:
+def _recent_or_embedded(settings: Resolved, explicit: Mapping[str, Any]) -> NodeChoice:
     """Without an address, use this user's most recent running node, unless settings are given."""
     explicit_names = [name for name, value in explicit.items() if value is not None]
     if explicit_names:
-        return Place(None, settings.node(), f"a node of its own: {explicit_names[0]} was given")
-    for directory in node_address.living():
+        return NodeChoice(
+            None, settings.node(), f"a node of its own: {explicit_names[0]} was given"
+        )
+    for directory in node_address.running_nodes():
         with contextlib.suppress(errors.NodeStartError):
             node_directory.check_private(directory)
-            return Place(directory, why=f"the last node started here, at {directory}")
-    last = node_address.remembered()
+            return NodeChoice(directory, reason=f"the last node started here, at {directory}")
+    last = node_address.last_started()
     reason = "no node of this user runs" + (f": the one at {last} is gone" if last else "")
-    return Place(None, settings.node(), f"a node of its own: {reason}")
+    return NodeChoice(None, settings.node(), f"a node of its own: {reason}")
 
 
 # -- finding a local node of the cluster ---------------------------------------------------------
 
 
-def member_here(joins: list[str]) -> str | None:
+def local_member(joins: list[str]) -> str | None:
     """Return the directory of a local node of this user in the cluster at ``joins``, or None."""
-    targets = {pair for address in joins for pair in _places(address)}
-    for directory in node_address.living():
+    targets = {pair for address in joins for pair in _resolve(address)}
+    for directory in node_address.running_nodes():
         with contextlib.suppress(errors.ZrayError, OSError):
             node_directory.check_private(directory)
-            node_endpoint = node_directory.report(directory).get("address")
+            node_endpoint = node_directory.read_report(directory).get("address")
             if node_endpoint is not None and (
-                _places(node_endpoint) & targets or _others_of(directory) & targets
+                _resolve(node_endpoint) & targets or _cluster_addresses(directory) & targets
             ):
                 return directory
     return None
 
 
-def _others_of(directory: str) -> set[tuple[str, int]]:
-    from zray.launch.admin_client import Observer
+def _cluster_addresses(directory: str) -> set[tuple[str, int]]:
+    from zray.launch.admin_client import AdminClient
 
-    with Observer(directory) as client:
-        rows = client.ask("nodes")
+    with AdminClient(directory) as client:
+        rows = client.query("nodes")
     return {(row["NodeManagerAddress"], row["NodeManagerPort"]) for row in rows}
 
 
-def _places(address: str) -> set[tuple[str, int]]:
+def _resolve(address: str) -> set[tuple[str, int]]:
     """Resolve "tcp://HOST:PORT" to numeric (address, port) pairs."""
     host, _colon, port = address.removeprefix("tcp://").rpartition(":")
     try:
@@ -165,7 +174,7 @@ def _places(address: str) -> set[tuple[str, int]]:
 # -- the embedded node of a remote driver --------------------------------------------------------
 
 
-def _joining(settings: Resolved, joins: list[str]) -> dict[str, Any]:
+def _remote_driver_settings(settings: Resolved, joins: list[str]) -> dict[str, Any]:
     from zray.net.addresses import address_towards, check_binding
 
     _probe(joins)
@@ -175,7 +184,7 @@ def _joining(settings: Resolved, joins: list[str]) -> dict[str, Any]:
         host = values.get("driver_host") or address_towards(joins[0])
     except OSError as error:
         raise errors.NodeStartError(
-            f"there is no route to {_shown(joins[:1])} ({error.strerror}): check the"
+            f"there is no route to {_format_addresses(joins[:1])} ({error.strerror}): check the"
             " address, or set driver_host to the address at which the nodes reach this"
             " machine"
         ) from None
@@ -192,7 +201,7 @@ def _joining(settings: Resolved, joins: list[str]) -> dict[str, Any]:
     }
     if "driver_advertise" in values:
         cluster["advertise"] = values["driver_advertise"]
-    store = {name: values[name] for name in _STORE if name in values}
+    store = {name: values[name] for name in _STORE_SETTINGS if name in values}
     return {"num_cpus": 0, "num_gpus": 0, "memory": 0, **store, "cluster": cluster}
 
 
@@ -226,7 +235,7 @@ def _probe(joins: list[str]) -> None:
         try:
             socket.create_connection((host.strip("[]"), int(port)), PROBE_S).close()
         except OSError as error:
-            reasons.append(f"{_shown([address])} ({error.strerror or error})")
+            reasons.append(f"{_format_addresses([address])} ({error.strerror or error})")
         else:
             return
     raise errors.NodeStartError(
@@ -235,5 +244,5 @@ def _probe(joins: list[str]) -> None:
     )
 
 
-def _shown(addresses: list[str]) -> str:
+def _format_addresses(addresses: list[str]) -> str:
     return ", ".join(each.removeprefix("tcp://") for each in addresses)

@@ -18,13 +18,13 @@ from zray.host import node_directory
 from zray.launch.config import SETTINGS
 from zray.options.validators import WrongValueError
 
-of_this_process: list[str] = []
+process_local_nodes: list[str] = []
 """The directories of nodes that "auto" finds in this process only."""
 
-_PLACE = re.compile(r"(\[[0-9a-fA-F:.%]+\]|[A-Za-z0-9.-]+):\d{1,5}")
+_HOST_PORT = re.compile(r"(\[[0-9a-fA-F:.%]+\]|[A-Za-z0-9.-]+):\d{1,5}")
 
 
-def context_path() -> str:
+def registry_path() -> str:
     """Return the path of the file that lists this user's started nodes."""
     base = os.environ.get("XDG_RUNTIME_DIR", "")
     if not os.access(base, os.W_OK):  # su, sudo or an ended session can leave a stale value.
@@ -32,42 +32,42 @@ def context_path() -> str:
     return os.path.join(base, f"zray-node-{os.getuid()}.json")
 
 
-def remember(directory: str) -> None:
-    _write([directory, *(each for each in remembered_all() if each != directory)])
+def register(directory: str) -> None:
+    _write([directory, *(each for each in registered() if each != directory)])
 
 
-def forget(directory: str) -> None:
+def unregister(directory: str) -> None:
     """Remove a node from the list. "auto" falls back to the previous node that still runs."""
-    known = remembered_all()
+    known = registered()
     if directory not in known:
         return
     last, *earlier = [each for each in known if each != directory] or [""]
     if directory == known[0]:
-        running = [each for each in known[1:] if node_directory.holder_pid(each) is not None]
+        running = [each for each in known[1:] if node_directory.running_pid(each) is not None]
         last, *earlier = running or [""]
     if last:
         _write([last, *earlier])
     else:
-        os.unlink(context_path())
+        os.unlink(registry_path())
 
 
 def _write(directories: list[str]) -> None:
-    path = context_path()
+    path = registry_path()
     with tempfile.NamedTemporaryFile("w", dir=os.path.dirname(path), delete=False) as file:
         # The file has mode 0600.
         json.dump({"directory": directories[0], "earlier": directories[1:]}, file)
     os.replace(file.name, path)
 
 
-def remembered() -> str | None:
+def last_started() -> str | None:
     """Return the directory of the most recently started node, even if it has died."""
-    return next(iter((*of_this_process, *remembered_all())), None)
+    return next(iter((*process_local_nodes, *registered())), None)
 
 
-def remembered_all() -> list[str]:
+def registered() -> list[str]:
     """Return the directories of the nodes that were started and not stopped, newest first."""
     try:
-        with open(context_path()) as file:
+        with open(registry_path()) as file:
             if os.fstat(file.fileno()).st_uid != os.getuid():
                 return []
             stored: dict[str, Any] = json.load(file)
@@ -76,13 +76,13 @@ def remembered_all() -> list[str]:
         return []
 
 
-def living() -> list[str]:
+def running_nodes() -> list[str]:
     """Return the directories of the recorded nodes that are running, newest first."""
-    known = (*of_this_process, *remembered_all())
-    return [each for each in known if node_directory.holder_pid(each) is not None]
+    known = (*process_local_nodes, *registered())
+    return [each for each in known if node_directory.running_pid(each) is not None]
 
 
-def cluster_of(address: str) -> list[str] | None:
+def cluster_endpoints(address: str) -> list[str] | None:
     """Return the "tcp://HOST:PORT" endpoints in an address, or None if it names no cluster.
 
     The form is "zray://HOST:PORT", optionally with more comma-separated HOST:PORT pairs. A single
@@ -90,7 +90,7 @@ def cluster_of(address: str) -> list[str] | None:
     """
     scheme, separator, rest = address.partition("://")
     if not separator:
-        is_host_port = _PLACE.fullmatch(address) is not None and not os.path.isdir(address)
+        is_host_port = _HOST_PORT.fullmatch(address) is not None and not os.path.isdir(address)
         return [f"tcp://{address}"] if is_host_port else None
     try:
         if scheme not in ("zray", "tcp"):
@@ -117,19 +117,19 @@ def resolve_address(address: str | None) -> str | None:
     if address is None or address == "local":
         return None
     if address == "auto":
-        last = remembered()
+        last = last_started()
         if last is None:
             raise errors.NodeStartError(
                 "address 'auto': no node was started by this user: run `zray-node start`"
             )
-        for each in living():
+        for each in running_nodes():
             return each
         raise errors.NodeStartError(
             f"address 'auto': the last node, at {last}, is gone: run `zray-node start`"
         )
     directory = os.path.abspath(address)
-    check_visible(directory)
-    if node_directory.holder_pid(directory) is None:
+    check_accessible(directory)
+    if node_directory.running_pid(directory) is None:
         raise errors.NodeStartError(
             f"there is no node at {directory}: start one with `zray-node start --dir {directory}`"
         )
@@ -137,7 +137,7 @@ def resolve_address(address: str | None) -> str | None:
     return directory
 
 
-def check_visible(path: str) -> None:
+def check_accessible(path: str) -> None:
     """Raise NodeStartError if this user may not enter ``path`` to check for a node."""
     if os.path.isdir(path) and not os.access(path, os.X_OK):
         raise errors.NodeStartError(

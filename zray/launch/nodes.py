@@ -18,9 +18,9 @@ from collections.abc import Callable
 from typing import Any
 
 from zray import errors
-from zray.host.node_directory import holder_pid
-from zray.host.paths import fits_sockets, is_text, shown, temporary_folders
-from zray.launch.preflight import open_standard_streams, refusals_told, require_gil
+from zray.host.node_directory import running_pid
+from zray.host.paths import fits_sockets, is_utf8, printable, temporary_directories
+from zray.launch.preflight import explain_os_errors, open_standard_streams, require_gil
 from zray.net.poller import is_readable
 from zray.protocol.limits import NODE_JOIN_TIMEOUT_S, NODE_START_TIMEOUT_S
 
@@ -40,8 +40,8 @@ def new_directory(base: str | None = None) -> str:
     """
     configured = base or os.environ.get("ZRAY_TMPDIR")
     reasons = []
-    for parent in [configured] if configured else temporary_folders():
-        reason = _unfit(parent)
+    for parent in [configured] if configured else temporary_directories():
+        reason = _unusable_reason(parent)
         if reason is None:
             try:
                 os.makedirs(parent, exist_ok=True)
@@ -49,16 +49,16 @@ def new_directory(base: str | None = None) -> str:
                 return tempfile.mkdtemp(prefix=_PREFIX, dir=os.path.abspath(parent))
             except OSError as error:
                 reason = str(error.strerror)
-        reasons.append(f"{shown(parent)} ({reason})")
+        reasons.append(f"{printable(parent)} ({reason})")
     raise errors.NodeStartError(
         f"a node's directory can't be created in {', '.join(reasons)}: name another"
         " directory (ZRAY_TMPDIR, or init(_temp_dir=...))"
     )
 
 
-def _unfit(parent: str) -> str | None:
+def _unusable_reason(parent: str) -> str | None:
     """Return why a node below this directory could not bind its sockets, or None."""
-    if not is_text(parent):
+    if not is_utf8(parent):
         return "its name is not UTF-8"
     # mkdtemp() appends eight characters.
     longest = os.path.join(os.path.abspath(parent), _PREFIX + 8 * "x")
@@ -76,12 +76,12 @@ def package_environment() -> dict[str, str]:
     root = os.path.dirname(os.path.dirname(os.path.abspath(errors.__file__)))
     environment = dict(os.environ)
     path = environment.get("PYTHONPATH", "")
-    if root not in (*path.split(os.pathsep), *_installed_folders()):
+    if root not in (*path.split(os.pathsep), *_site_directories()):
         environment["PYTHONPATH"] = root + (os.pathsep + path if path else "")
     return environment
 
 
-def _installed_folders() -> list[str]:
+def _site_directories() -> list[str]:
     """Return the site-packages directories that a child of this Python searches."""
     if sys.flags.no_site:
         return []
@@ -91,7 +91,7 @@ def _installed_folders() -> list[str]:
     ]
 
 
-@refusals_told()
+@explain_os_errors()
 def launch_node(
     directory: str, settings: dict[str, Any], meanwhile: Callable[[], object] = lambda: None
 ) -> subprocess.Popen[bytes]:
@@ -161,12 +161,12 @@ def _spawn(
         )
 
 
-def node_lives(directory: str) -> bool:
+def is_node_alive(directory: str) -> bool:
     """Return whether a node runs in a directory and is not already dying.
 
     The caller may have just killed the node, before the kernel has released its lock.
     """
-    pid = holder_pid(directory)
+    pid = running_pid(directory)
     if not pid:
         return False
     try:
@@ -174,7 +174,7 @@ def node_lives(directory: str) -> bool:
             pending = next(line.split()[1] for line in status if line.startswith("SigPnd:"))
             flags = int(stat.read().rpartition(")")[2].split()[6])
     except (OSError, StopIteration):
-        return holder_pid(directory) is not None  # It has just exited, or there is no /proc.
+        return running_pid(directory) is not None  # It has just exited, or there is no /proc.
     return not (int(pending, 16) & _SIGKILL_BIT or flags & _EXITING)
 
 
@@ -201,12 +201,12 @@ def _wait_ready(descriptor: int, process: subprocess.Popen[bytes], log_path: str
 
 
 def _wait_joined(directory: str, cluster: dict[str, Any]) -> None:
-    from zray.launch.admin_client import Observer  # Embedded nodes start faster without it.
+    from zray.launch.admin_client import AdminClient  # Embedded nodes start faster without it.
 
     deadline = time.monotonic() + NODE_JOIN_TIMEOUT_S
     is_driver = cluster.get("role", "node") != "node"
-    with Observer(directory) as client:
-        while not (status := client.ask("cluster"))["has_joined"]:
+    with AdminClient(directory) as client:
+        while not (status := client.query("cluster"))["has_joined"]:
             for address, reason in status["refused"].items():
                 kind = "driver" if is_driver else "node"
                 keys = "keys=, ZRAY_KEYS" if is_driver else "--keys"
@@ -219,12 +219,12 @@ def _wait_joined(directory: str, cluster: dict[str, Any]) -> None:
                 return
             if time.monotonic() > deadline:
                 raise errors.NodeStartError(
-                    _why_alone(status, cluster["join"], is_driver=is_driver)
+                    _join_timeout_message(status, cluster["join"], is_driver=is_driver)
                 )
             time.sleep(_POLL_S)
 
 
-def _why_alone(status: dict[str, Any], addresses: list[str], *, is_driver: bool) -> str:
+def _join_timeout_message(status: dict[str, Any], addresses: list[str], *, is_driver: bool) -> str:
     """Return an error message that explains why a node could not join in time."""
     waited = f"{NODE_JOIN_TIMEOUT_S:g} s"
     targets = ", ".join(each.removeprefix("tcp://") for each in addresses)

@@ -35,11 +35,11 @@ def prepare(*, threads: bool = True) -> None:
     if threads:
         refuse_green_threads()
     open_standard_streams()
-    refuse_full_table()
+    require_free_descriptors()
 
 
 @contextlib.contextmanager
-def refusals_told() -> Generator[None]:
+def explain_os_errors() -> Generator[None]:
     """Convert the kernel's errors in this block into a NodeStartError with advice.
 
     This includes libzmq's errors, which have an errno but are not OSErrors.
@@ -91,7 +91,7 @@ def refuse_green_threads() -> None:
     )
 
 
-def refuse_full_table() -> None:
+def require_free_descriptors() -> None:
     """Raise NodeStartError if so few descriptors are free that a library might abort."""
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     if limit == resource.RLIM_INFINITY:

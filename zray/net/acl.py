@@ -41,7 +41,7 @@ class KeyState(enum.StrEnum):
     """The key is rejected, and its open connections are closed."""
 
 
-_STEPS = list(KeyState)
+_STATE_ORDER = list(KeyState)
 """The states in the order in which a key passes through them."""
 
 
@@ -62,12 +62,12 @@ class ListedKey:
     since: int
     state: KeyState = KeyState.VALID
 
-    def plain(self) -> list[Any]:
+    def to_plain(self) -> list[Any]:
         return [self.public.decode(), self.member, str(self.role), self.since, str(self.state)]
 
 
 @dataclass(frozen=True, slots=True)
-class Roster:
+class Acl:
     """One version of the ACL. It is immutable because ZAP handlers read it in other threads.
 
     Args:
@@ -121,12 +121,12 @@ class Roster:
             raise SecurityError(
                 f"this key is already listed for {existing.member} ({existing.state})"
             )
-        return self._next((*self.keys, ListedKey(public, member, role, since)))
+        return self._next_version((*self.keys, ListedKey(public, member, role, since)))
 
     def with_state(self, publics: Collection[bytes], state: KeyState) -> Self:
         """Return the next version, with the given keys in a new state."""
         keys = (replace(key, state=state) if key.public in publics else key for key in self.keys)
-        return self._next(tuple(keys))
+        return self._next_version(tuple(keys))
 
     def with_authorities(self, members: Iterable[str], version: int) -> Self:
         """Return the given version with new authorities, or self if they are unchanged."""
@@ -135,7 +135,7 @@ class Roster:
             return self
         return replace(self, authorities=names, version=version)
 
-    def lacks(self, changes: Iterable[ListedKey]) -> list[ListedKey]:
+    def missing_changes(self, changes: Iterable[ListedKey]) -> list[ListedKey]:
         """Return the changed keys that this ACL lacks, or has in an earlier state.
 
         A key is skipped if its member has another role here, because a member has only one role.
@@ -146,7 +146,7 @@ class Roster:
             if known is None:
                 is_new = self.role_of_member(key.member) in (None, key.role)
             else:
-                is_new = _STEPS.index(known.state) < _STEPS.index(key.state)
+                is_new = _STATE_ORDER.index(known.state) < _STATE_ORDER.index(key.state)
             if is_new:
                 missing.append(key)
         return missing
@@ -160,16 +160,16 @@ class Roster:
 
         Raises SecurityError if the ACL would have too many keys.
         """
-        new = {key.public: key for key in self.lacks(changes)}
+        new = {key.public: key for key in self.missing_changes(changes)}
         if not new:
             # A member with a higher version than the others would ignore their next change as
             # stale.
             return self if version <= self.version else replace(self, version=version)
         keys = (*(new.pop(key.public, key) for key in self.keys), *new.values())
-        changed = self._next(keys)
+        changed = self._next_version(keys)
         return replace(changed, version=max(changed.version, version))
 
-    def _next(self, keys: tuple[ListedKey, ...]) -> Self:
+    def _next_version(self, keys: tuple[ListedKey, ...]) -> Self:
         surplus = len(keys) - KEYS_MAX
         if surplus > 0:
             expired = [key for key in keys if key.state is not KeyState.VALID][:surplus]
@@ -178,7 +178,7 @@ class Roster:
             keys = tuple(key for key in keys if key not in expired)
         return replace(self, version=self.version + 1, keys=keys)
 
-    def of_nodes_and(self, member: str) -> Self:
+    def visible_to(self, member: str) -> Self:
         """Return the same version, reduced to the keys of all nodes and of one other member.
 
         A gateway also gets the callers' keys, because it authenticates them.
@@ -190,16 +190,16 @@ class Roster:
 
     # -- serialization ---------------------------------------------------------------------------
 
-    def plain(self) -> dict[str, Any]:
+    def to_plain(self) -> dict[str, Any]:
         return {
             "cluster": self.cluster,
             "authorities": list(self.authorities),
             "version": self.version,
-            "keys": [key.plain() for key in self.keys],
+            "keys": [key.to_plain() for key in self.keys],
         }
 
 
-def read_roster(plain: Any) -> Roster:
+def parse_acl(plain: Any) -> Acl:
     """Parse the result of Acl.to_plain(). Raise SecurityError if any field is invalid."""
     try:
         cluster, version, listed = plain["cluster"], plain["version"], plain["keys"]
@@ -215,20 +215,20 @@ def read_roster(plain: Any) -> Roster:
             raise ValueError("no authorities")
         for authority in authorities:
             check_name(authority)
-        keys = tuple(read_key(*row) for row in listed)
+        keys = tuple(parse_key(*row) for row in listed)
     except (ValueError, TypeError, KeyError) as error:
         raise SecurityError(f"invalid key list: {error!r}") from None
     roles: dict[str, Role] = {}
     for key in keys:
         if roles.setdefault(key.member, key.role) is not key.role:
             raise SecurityError(f"invalid key list: {key.member} has two roles")
-    acl = Roster(cluster, tuple(authorities), version, keys)
+    acl = Acl(cluster, tuple(authorities), version, keys)
     if len(acl.by_public) != len(keys):
         raise SecurityError("invalid key list: a key appears twice")
     return acl
 
 
-def read_key(public: Any, member: Any, role: Any, since: Any, state: Any) -> ListedKey:
+def parse_key(public: Any, member: Any, role: Any, since: Any, state: Any) -> ListedKey:
     """Parse the result of ListedKey.to_plain().
 
     Raises ValueError, TypeError or SecurityError if any field is invalid.

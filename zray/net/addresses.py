@@ -33,7 +33,7 @@ def endpoint(host: str, port: int) -> str:
     return f"tcp://[{bare}]:{port}" if ":" in bare else f"tcp://{bare}:{port}"
 
 
-def dials_ipv6(address: str, *, by_name: bool) -> bool:
+def needs_ipv6(address: str, *, by_name: bool) -> bool:
     """Return whether a libzmq socket needs the IPV6 option to reach "tcp://HOST:PORT".
 
     Args:
@@ -50,7 +50,7 @@ def dials_ipv6(address: str, *, by_name: bool) -> bool:
     return False
 
 
-def numeric(host: str) -> str:
+def resolve_ip(host: str) -> str:
     """Resolve a host to an IP address to bind, or raise OSError.
 
     libzmq would interpret a name as the name of a network interface.
@@ -71,7 +71,7 @@ def advertised(host: str, port: int, advertise: str | None) -> str:
         return endpoint(name, int(advertised_port))
     bare = host.strip("[]")
     if bare in ("0.0.0.0", "::", "*"):
-        return endpoint(_outward_address(bare), port)
+        return endpoint(_default_route_address(bare), port)
     return endpoint(bare, port)
 
 
@@ -82,39 +82,39 @@ def address_towards(address: str) -> str:
     """
     host = address.removeprefix("tcp://").rpartition(":")[0].strip("[]")
     candidates = sockets.getaddrinfo(host, 9, type=sockets.SOCK_DGRAM)
-    return _address_on_the_way(candidates[0][0], str(candidates[0][4][0]))
+    return _source_address(candidates[0][0], str(candidates[0][4][0]))
 
 
-def is_here(address: str) -> bool:
+def is_local(address: str) -> bool:
     """Return whether the host of "tcp://HOST:PORT" is this machine."""
     try:
-        target = numeric(address.removeprefix("tcp://").rpartition(":")[0])
+        target = resolve_ip(address.removeprefix("tcp://").rpartition(":")[0])
         family = sockets.AF_INET6 if ":" in target else sockets.AF_INET
-        return is_loopback(target) or _address_on_the_way(family, target) == target
+        return is_loopback(target) or _source_address(family, target) == target
     except OSError:
         return False
 
 
-def _outward_address(wildcard: str) -> str:
+def _default_route_address(wildcard: str) -> str:
     """Return the local address on the default route, or loopback if there is no such route."""
     family, target, loopback = sockets.AF_INET, "192.0.2.1", "127.0.0.1"
     if wildcard == "::":
         family, target, loopback = sockets.AF_INET6, "2001:db8::1", "::1"
     try:
-        return _address_on_the_way(family, target)
+        return _source_address(family, target)
     except OSError:
         return loopback
 
 
-def _address_on_the_way(family: sockets.AddressFamily, target: str) -> str:
+def _source_address(family: sockets.AddressFamily, target: str) -> str:
     with sockets.socket(family, sockets.SOCK_DGRAM) as probe:
         probe.connect((target, 9))  # This selects a route and sends nothing.
         return str(probe.getsockname()[0])
 
 
-def is_free(host: str, port: int) -> bool:
+def is_port_free(host: str, port: int) -> bool:
     family, kind, _protocol, _name, address = sockets.getaddrinfo(
-        numeric(host), port, type=sockets.SOCK_STREAM
+        resolve_ip(host), port, type=sockets.SOCK_STREAM
     )[0]
     with sockets.socket(family, kind) as probe:
         probe.setsockopt(sockets.SOL_SOCKET, sockets.SO_REUSEADDR, 1)

@@ -13,18 +13,18 @@ from collections.abc import Sequence
 
 import zmq
 
-from zray.net.addresses import numeric
+from zray.net.addresses import resolve_ip
 from zray.net.curve import ClusterKeys, Role
-from zray.net.peer_dealers import Links, LinkState
+from zray.net.peer_dealers import LinkState, PeerDealers
 from zray.net.poller import READABLE, new_poller
 
 _NAME_BYTES = 8
 _TOKEN_BYTES = 16
 _SIGNATURE_BYTES = 10
-_SOMEBODY_ELSE = "another program answers there, so connections to that address do not arrive here"
+_WRONG_LISTENER = "another program answers there, so connections to that address do not arrive here"
 
 
-def troubles(
+def handshake_errors(
     addresses: Sequence[str], keys: ClusterKeys | None, role: Role, timeout_s: float
 ) -> dict[str, str]:
     """Try a handshake with each address, and return the reasons for the failures, by address.
@@ -41,7 +41,7 @@ def troubles(
     """
     context = zmq.Context()
     by_name = any("[" in target for target in addresses)
-    links = Links(context, os.urandom(_NAME_BYTES), keys, role, ipv6_names=by_name)
+    links = PeerDealers(context, os.urandom(_NAME_BYTES), keys, role, ipv6_names=by_name)
     poller = new_poller()
     poller.register(links.descriptor, READABLE)
     silent, refused = dict.fromkeys(addresses), dict[str, str]()
@@ -63,23 +63,23 @@ def troubles(
         context.destroy(0)
     # Probe only after the handshakes, because a node counts an aborted handshake as a rejection.
     for target in silent:
-        refused[target] = _greeting_trouble(target, timeout_s) or "the handshake does not complete"
+        refused[target] = _greeting_error(target, timeout_s) or "the handshake does not complete"
     return refused
 
 
-def _greeting_trouble(address: str, timeout_s: float) -> str:
+def _greeting_error(address: str, timeout_s: float) -> str:
     try:
-        with _connected(address, timeout_s) as stream:
+        with _connect(address, timeout_s) as stream:
             signature = stream.recv(_SIGNATURE_BYTES, socket.MSG_WAITALL)
     except OSError as error:
-        return _reason(error, timeout_s)
+        return _describe_error(error, timeout_s)
     # A libzmq listener sends its greeting first: 0xFF, eight bytes of padding, 0x7F (RFC 37).
     if len(signature) < _SIGNATURE_BYTES or (signature[0], signature[-1]) != (0xFF, 0x7F):
         return "a program other than zray listens there"
     return ""
 
 
-def echo_trouble(host: str, port: int, advertised: str, timeout_s: float) -> str:
+def echo_error(host: str, port: int, advertised: str, timeout_s: float) -> str:
     """Check that connections to ``advertised`` arrive at a local port. Return the error, or "".
 
     The check listens on the port itself, so the port must be free.
@@ -89,32 +89,32 @@ def echo_trouble(host: str, port: int, advertised: str, timeout_s: float) -> str
         port: the port to bind, or 0 for any.
         advertised: "tcp://HOST:PORT". Port 0 stands for the bound port.
     """
-    token, bound = os.urandom(_TOKEN_BYTES), numeric(host)
+    token, bound = os.urandom(_TOKEN_BYTES), resolve_ip(host)
     family = socket.AF_INET6 if ":" in bound else socket.AF_INET
     name, _, advertised_port = advertised.removeprefix("tcp://").rpartition(":")
     try:
         with socket.create_server((bound, port), family=family) as server:
             bound_port = int(server.getsockname()[1])
             # The kernel completes connections before accept(), so one thread is enough.
-            with _connected(f"{name}:{int(advertised_port) or bound_port}", timeout_s) as stream:
+            with _connect(f"{name}:{int(advertised_port) or bound_port}", timeout_s) as stream:
                 stream.sendall(token)
-                return "" if _arrives(server, token, timeout_s) else _SOMEBODY_ELSE
+                return "" if _token_arrives(server, token, timeout_s) else _WRONG_LISTENER
     except OSError as error:
-        return _reason(error, timeout_s)
+        return _describe_error(error, timeout_s)
 
 
-def binding_trouble(host: str, port: int) -> str:
+def bind_error(host: str, port: int) -> str:
     """Return why a local port (0 for any) cannot be bound, or "" if it can."""
     try:
-        bound = numeric(host)
+        bound = resolve_ip(host)
         family = socket.AF_INET6 if ":" in bound else socket.AF_INET
         socket.create_server((bound, port), family=family).close()
     except OSError as error:
-        return _reason(error, 0.0)
+        return _describe_error(error, 0.0)
     return ""
 
 
-def _arrives(server: socket.socket, token: bytes, timeout_s: float) -> bool:
+def _token_arrives(server: socket.socket, token: bytes, timeout_s: float) -> bool:
     deadline = time.monotonic() + timeout_s
     while (left_s := deadline - time.monotonic()) > 0:
         server.settimeout(left_s)
@@ -132,12 +132,12 @@ def _arrives(server: socket.socket, token: bytes, timeout_s: float) -> bool:
     return False
 
 
-def _connected(address: str, timeout_s: float) -> socket.socket:
+def _connect(address: str, timeout_s: float) -> socket.socket:
     host, _, port = address.removeprefix("tcp://").rpartition(":")
     return socket.create_connection((host.strip("[]"), int(port)), timeout_s)
 
 
-def _reason(error: OSError, timeout_s: float) -> str:
+def _describe_error(error: OSError, timeout_s: float) -> str:
     if isinstance(error, TimeoutError):
         return f"no answer within {timeout_s:g} s"
     if isinstance(error, socket.gaierror):

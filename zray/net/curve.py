@@ -23,11 +23,11 @@ import zmq
 from zmq.utils import z85
 
 from zray.errors import SecurityError
-from zray.protocol.roles import LINKED as LINKED
+from zray.protocol.roles import PEER_ROLES as PEER_ROLES
 from zray.protocol.roles import Role as Role
 
 from . import key_files
-from .acl import KeyState, ListedKey, Roster, check_key, check_name, read_key, read_roster
+from .acl import Acl, KeyState, ListedKey, check_key, check_name, parse_acl, parse_key
 
 ZAP_DOMAIN = b"zray"
 
@@ -35,7 +35,7 @@ _FORMAT = 2
 CALLER_FILE = "caller.env"
 """The credentials file for a program that calls through a gateway."""
 _ZAP_ENDPOINT = "inproc://zeromq.zap.01"
-_FOUNDER = "head"
+_FIRST_MEMBER = "head"
 """The name of the member that creates a cluster's keys."""
 
 
@@ -48,7 +48,7 @@ class KeyPair:
 
 
 @dataclass(frozen=True, slots=True)
-class _Own:
+class _Credentials:
     """The key pairs that a directory holds for one role."""
 
     member: str
@@ -57,11 +57,11 @@ class _Own:
 
 
 @dataclass(slots=True)
-class _Table:
+class _KeyFile:
     """The contents of the key file. Once published, an instance is replaced and never modified."""
 
-    own: dict[Role, _Own]
-    roster: Roster
+    own: dict[Role, _Credentials]
+    acl: Acl
     changes: tuple[ListedKey, ...] = ()
     """Local changes that the cluster has not accepted yet."""
 
@@ -84,12 +84,14 @@ class ClusterKeys:
     Use create(), load() or ensure() instead of the constructor.
     """
 
-    def __init__(self, directory: str, contents: _Table, file_version: key_files.Identity) -> None:
+    def __init__(
+        self, directory: str, contents: _KeyFile, file_version: key_files.Fingerprint
+    ) -> None:
         self.directory = directory
         self.revision = 0
         """A counter of the changes that reload() and apply_agreed() have found."""
-        self._table = contents
-        self._seen = file_version
+        self._contents = contents
+        self._file_version = file_version
 
     @classmethod
     def create(cls, directory: str | None = None) -> ClusterKeys:
@@ -98,25 +100,25 @@ class ClusterKeys:
         The directory becomes the cluster's first authority. Raises SecurityError if it already
         holds keys or is accessible to other users.
         """
-        own: dict[Role, _Own] = {}
-        acl = Roster(os.urandom(16).hex(), (_FOUNDER,), 0, ())
-        for role in LINKED:
-            member = _FOUNDER if role is Role.NODE else str(role)
-            own[role] = _Own(member, (make_pair(),))
+        own: dict[Role, _Credentials] = {}
+        acl = Acl(os.urandom(16).hex(), (_FIRST_MEMBER,), 0, ())
+        for role in PEER_ROLES:
+            member = _FIRST_MEMBER if role is Role.NODE else str(role)
+            own[role] = _Credentials(member, (make_pair(),))
             acl = acl.with_key(own[role].pairs[0].public, member, role, int(time.time()))
-        return cls._make(directory or default_directory(), _Table(own, acl))
+        return cls._write_new(directory or default_directory(), _KeyFile(own, acl))
 
     @classmethod
-    def _make(cls, directory: str, contents: _Table) -> ClusterKeys:
+    def _write_new(cls, directory: str, contents: _KeyFile) -> ClusterKeys:
         path = os.path.abspath(directory)
-        key_files.make_folder(path)
+        key_files.make_directory(path)
         with key_files.locked(path):
             if key_files.has_keys(path):
                 raise SecurityError(
                     f"{path} holds cluster keys already: use them, change them with"
                     " `zray-node keys`, or choose another directory"
                 )
-            key_files.write(path, _plain(contents))
+            key_files.write(path, _serialize(contents))
         return cls.load(path)
 
     @classmethod
@@ -143,41 +145,41 @@ class ClusterKeys:
 
         Raises SecurityError if the new file is unusable; the old contents then stay in force.
         """
-        if key_files.identity(self.directory) == self._seen:
+        if key_files.fingerprint(self.directory) == self._file_version:
             return False
         contents, file_version = _read(self.directory)
-        known = self._table.roster
-        if known.cluster == contents.roster.cluster and known.version > contents.roster.version:
+        known = self._contents.acl
+        if known.cluster == contents.acl.cluster and known.version > contents.acl.version:
             # An ACL received from the cluster takes precedence over an older file.
-            contents = _Table(contents.own, _joined(known, contents.changes), contents.changes)
-        self._table, self._seen = contents, file_version
+            contents = _KeyFile(contents.own, _merged(known, contents.changes), contents.changes)
+        self._contents, self._file_version = contents, file_version
         self.revision += 1
         return True
 
     # -- queries ---------------------------------------------------------------------------------
 
     @property
-    def roster(self) -> Roster:
+    def acl(self) -> Acl:
         """The newest ACL that this member knows."""
-        return self._table.roster
+        return self._contents.acl
 
     @property
     def is_authority(self) -> bool:
         """Whether this directory may change the ACL."""
-        own = self._table.own.get(Role.NODE)
-        return own is not None and own.member in self._table.roster.authorities
+        own = self._contents.own.get(Role.NODE)
+        return own is not None and own.member in self._contents.acl.authorities
 
     @property
-    def changes(self) -> tuple[ListedKey, ...]:
+    def pending_changes(self) -> tuple[ListedKey, ...]:
         """Local changes that the cluster has not accepted yet."""
-        return self._table.changes
+        return self._contents.changes
 
     def member(self, role: Role) -> str:
         """Return this directory's member name for a role. Raise SecurityError if it has none."""
-        return self._own(role).member
+        return self._credentials(role).member
 
-    def _own(self, role: Role) -> _Own:
-        own = self._table.own.get(role)
+    def _credentials(self, role: Role) -> _Credentials:
+        own = self._contents.own.get(role)
         if own is None:
             raise SecurityError(
                 f"{self.directory} has no {role} key: create one on the head with"
@@ -187,16 +189,16 @@ class ClusterKeys:
 
     @property
     def roles(self) -> list[Role]:
-        return list(self._table.own)
+        return list(self._contents.own)
 
     def pairs(self, role: Role) -> tuple[KeyPair, ...]:
         """Return a role's pairs, the active one first. Raise SecurityError if there are none."""
-        return self._own(role).pairs
+        return self._credentials(role).pairs
 
     def pair(self, role: Role) -> KeyPair:
         """Return a role's active pair. Raise SecurityError if it is missing or revoked."""
-        own = self._own(role)
-        by_public = self._table.roster.by_public
+        own = self._credentials(role)
+        by_public = self._contents.acl.by_public
         for pair in own.pairs:
             listed = by_public.get(pair.public)
             if listed is not None and listed.state is not KeyState.REVOKED:
@@ -214,7 +216,7 @@ class ClusterKeys:
                 member, or for itself if it is not listed. If there are none, the keys of all nodes
                 are returned.
         """
-        acl = self._table.roster
+        acl = self._contents.acl
         if not known_keys:
             return acl.node_keys()
         candidates: dict[bytes, None] = {}
@@ -232,18 +234,18 @@ class ClusterKeys:
         Args:
             retired: whether to accept retired keys as well.
         """
-        listed = self._table.roster.by_public.get(public)
+        listed = self._contents.acl.by_public.get(public)
         if listed is None or listed.state is KeyState.REVOKED:
             return None
         return listed.role if retired or listed.state is KeyState.VALID else None
 
     def is_revoked(self, public: bytes) -> bool:
-        listed = self._table.roster.by_public.get(public)
+        listed = self._contents.acl.by_public.get(public)
         return listed is not None and listed.state is KeyState.REVOKED
 
     def member_of(self, public: bytes) -> str:
         """Return the member that owns or owned a key, or "" if the key is not listed."""
-        listed = self._table.roster.by_public.get(public)
+        listed = self._contents.acl.by_public.get(public)
         return "" if listed is None else listed.member
 
     # -- changes, which only an authority may make -----------------------------------------------
@@ -251,19 +253,17 @@ class ClusterKeys:
     def add(self, role: Role) -> KeyPair:
         """Create and list another pair for one of this directory's roles (rotation, step 1)."""
         pair = make_pair()
-        with self._changing() as contents:
-            own = self._own(role)
-            contents.own[role] = _Own(own.member, (*own.pairs, pair))
-            contents.roster = contents.roster.with_key(
-                pair.public, own.member, role, int(time.time())
-            )
+        with self._transaction() as contents:
+            own = self._credentials(role)
+            contents.own[role] = _Credentials(own.member, (*own.pairs, pair))
+            contents.acl = contents.acl.with_key(pair.public, own.member, role, int(time.time()))
         return pair
 
     def activate(self, role: Role) -> KeyPair:
         """Switch to a role's newest pair, once all nodes know it (rotation, step 2)."""
-        with self._changing() as contents:
-            *others, newest = self._own(role).pairs
-            contents.own[role] = _Own(self.member(role), (newest, *others))
+        with self._transaction() as contents:
+            *others, newest = self._credentials(role).pairs
+            contents.own[role] = _Credentials(self.member(role), (newest, *others))
         return newest
 
     def retire(self, target: Role | str) -> list[bytes]:
@@ -275,17 +275,17 @@ class ClusterKeys:
             target: a member's name, or one of this directory's roles. This directory's members keep
                 their active key, and any other member keeps its newest.
         """
-        with self._changing() as contents:
+        with self._transaction() as contents:
             own = next(
                 (each for role, each in contents.own.items() if target in (role, each.member)), None
             )
             member = str(target) if own is None else own.member
-            valid = contents.roster.valid_keys(member)
+            valid = contents.acl.valid_keys(member)
             if not valid:
                 raise SecurityError(f"{member} has no valid key: see `zray-node keys list`")
             current = valid[0] if own is None else own.pairs[0].public
             removed = [key for key in valid if key != current]
-            contents.roster = contents.roster.with_state(removed, KeyState.RETIRED)
+            contents.acl = contents.acl.with_state(removed, KeyState.RETIRED)
             self._drop_secrets(contents, removed)
         return removed
 
@@ -295,9 +295,9 @@ class ClusterKeys:
         Raises SecurityError if the key is malformed or its member has another role.
         """
         check_key(public, "the key to admit")
-        with self._changing() as contents:
+        with self._transaction() as contents:
             name = member or f"{role}-{z85.decode(public)[:4].hex()}"
-            contents.roster = contents.roster.with_key(public, name, role, int(time.time()))
+            contents.acl = contents.acl.with_key(public, name, role, int(time.time()))
 
     def issue(self, member: str, role: Role, directory: str) -> ClusterKeys:
         """Create a key for a new or existing member, in a directory that is to be copied to it.
@@ -305,15 +305,15 @@ class ClusterKeys:
         Raises SecurityError if the directory already holds keys, the name is invalid, or the member
         has another role.
         """
-        self._check_new(member)
+        self._check_member_name(member)
         if key_files.has_keys(os.path.abspath(directory)):
             raise SecurityError(f"{directory} holds cluster keys already: choose another directory")
         pair = make_pair()
-        with self._changing() as contents:
-            contents.roster = contents.roster.with_key(pair.public, member, role, int(time.time()))
-        return self._hand_out(directory, role, _Own(member, (pair,)))
+        with self._transaction() as contents:
+            contents.acl = contents.acl.with_key(pair.public, member, role, int(time.time()))
+        return self._write_member_directory(directory, role, _Credentials(member, (pair,)))
 
-    def _check_new(self, member: str) -> None:
+    def _check_member_name(self, member: str) -> None:
         check_name(member)
         if member in tuple(Role):
             raise SecurityError(f"{member!r} is a role: choose another name for the member")
@@ -324,12 +324,10 @@ class ClusterKeys:
         The program need not have zray installed, so the file consists of shell assignments and
         includes the gateway's public key. Raises the same errors as issue().
         """
-        self._check_new(member)
+        self._check_member_name(member)
         pair = make_pair()
-        with self._changing() as contents:
-            contents.roster = contents.roster.with_key(
-                pair.public, member, Role.CALLER, int(time.time())
-            )
+        with self._transaction() as contents:
+            contents.acl = contents.acl.with_key(pair.public, member, Role.CALLER, int(time.time()))
             keys = {
                 "GATEWAY_KEY": self._gateway_key(),
                 "CALLER_KEY": pair.public,
@@ -341,9 +339,9 @@ class ClusterKeys:
 
     def _gateway_key(self) -> bytes:
         """Return this directory's gateway key, or else the newest valid one in the ACL."""
-        if Role.GATEWAY in self._table.own:
+        if Role.GATEWAY in self._contents.own:
             return self.pair(Role.GATEWAY).public
-        for key in reversed(self._table.roster.keys):
+        for key in reversed(self._contents.acl.keys):
             if key.role is Role.GATEWAY and key.state is KeyState.VALID:
                 return key.public
         raise SecurityError(
@@ -357,14 +355,14 @@ class ClusterKeys:
         Raises SecurityError if that directory already holds keys.
         """
         self.pair(role)
-        return self._hand_out(directory, role, self._own(role))
+        return self._write_member_directory(directory, role, self._credentials(role))
 
-    def _hand_out(self, directory: str, role: Role, own: _Own) -> ClusterKeys:
-        acl = self._table.roster
+    def _write_member_directory(self, directory: str, role: Role, own: _Credentials) -> ClusterKeys:
+        acl = self._contents.acl
         if role is not Role.NODE:
             # Members that authenticate only nodes need not know the other members.
-            acl = acl.of_nodes_and(own.member)
-        return self._make(directory, _Table({role: own}, acl))
+            acl = acl.visible_to(own.member)
+        return self._write_new(directory, _KeyFile({role: own}, acl))
 
     def revoke(self, target: bytes | str) -> list[bytes]:
         """Permanently revoke a key, or all keys of a member, and return the revoked keys.
@@ -372,10 +370,10 @@ class ClusterKeys:
         Their connections are closed. Raises SecurityError if no key matches, or if this node's
         active key would be revoked.
         """
-        with self._changing() as contents:
+        with self._transaction() as contents:
             removed = [
                 key.public
-                for key in contents.roster.keys
+                for key in contents.acl.keys
                 if target in (key.public, key.member) and key.state is not KeyState.REVOKED
             ]
             if not removed:
@@ -387,40 +385,40 @@ class ClusterKeys:
                     f"{_text(target)} includes this node's active key: activate another key"
                     " first (`zray-node keys add`, then `zray-node keys activate`)"
                 )
-            contents.roster = contents.roster.with_state(removed, KeyState.REVOKED)
+            contents.acl = contents.acl.with_state(removed, KeyState.REVOKED)
             self._drop_secrets(contents, removed)
         return removed
 
-    def _drop_secrets(self, contents: _Table, removed: list[bytes]) -> None:
+    def _drop_secrets(self, contents: _KeyFile, removed: list[bytes]) -> None:
         for role, own in contents.own.items():
             remaining = tuple(pair for pair in own.pairs if pair.public not in removed)
-            contents.own[role] = _Own(own.member, remaining)
+            contents.own[role] = _Credentials(own.member, remaining)
 
     @contextlib.contextmanager
-    def _changing(self) -> Generator[_Table]:
+    def _transaction(self) -> Generator[_KeyFile]:
         """Lock the directory, yield a copy of its contents to modify, then save and reload it."""
         with key_files.locked(self.directory):
             self.reload()
             if not self.is_authority:
                 raise SecurityError(
                     "keys can be changed only in the key directory of"
-                    f" {' or '.join(self.roster.authorities)}, where the GCS tables are:"
+                    f" {' or '.join(self.acl.authorities)}, where the GCS tables are:"
                     f" the cluster would ignore changes in {self.directory}"
                 )
-            before = self._table
-            contents = _Table(dict(before.own), before.roster)
+            before = self._contents
+            contents = _KeyFile(dict(before.own), before.acl)
             yield contents
-            known = before.roster.by_public
-            new = {key.public: key for key in contents.roster.keys if known.get(key.public) != key}
+            known = before.acl.by_public
+            new = {key.public: key for key in contents.acl.keys if known.get(key.public) != key}
             contents.changes = tuple(
                 {**{key.public: key for key in before.changes}, **new}.values()
             )
-            key_files.write(self.directory, _plain(contents))
+            key_files.write(self.directory, _serialize(contents))
         self.reload()
 
     # -- synchronization with the cluster --------------------------------------------------------
 
-    def wanted(self, agreed: Roster | None, authorities: Collection[str] = ()) -> Roster:
+    def propose(self, agreed: Acl | None, authorities: Collection[str] = ()) -> Acl:
         """Return the ACL that this directory proposes to the cluster.
 
         Args:
@@ -429,12 +427,12 @@ class ClusterKeys:
 
         Raises SecurityError if the ACL would have too many keys.
         """
-        local = self._table.roster
+        local = self._contents.acl
         if agreed is None or agreed.cluster != local.cluster:
             agreed = local  # An ACL of another cluster name predates these keys.
         # An ACL older than the local one was restored from a backup. Merge all local keys into it,
         # so that no revoked key becomes valid again.
-        changes = local.keys if local.version > agreed.version else self._table.changes
+        changes = local.keys if local.version > agreed.version else self._contents.changes
         proposal = agreed.with_changes(changes, local.version)
         if authorities:
             proposal = proposal.with_authorities(
@@ -442,25 +440,25 @@ class ClusterKeys:
             )
         return proposal
 
-    def agree(self, offered: Roster) -> bool:
+    def apply_agreed(self, offered: Acl) -> bool:
         """Apply the ACL that the cluster has agreed on, and return whether the local one changed.
 
         Local changes that it lacks stay in force. An older ACL contributes only the keys and states
         that are new here, above all revocations.
         """
-        before = self._table
-        self._table = _following(before, offered)
-        if self._table == before:
+        before = self._contents
+        self._contents = _with_agreed(before, offered)
+        if self._contents == before:
             return False
         self.revision += 1
         with contextlib.suppress(OSError, SecurityError), key_files.locked(self.directory):
             contents, file_version = _read(self.directory)
-            updated = _following(contents, offered)
+            updated = _with_agreed(contents, offered)
             if updated != contents:
-                key_files.write(self.directory, _plain(updated), replaces=file_version)
-        return self._table.roster != before.roster
+                key_files.write(self.directory, _serialize(updated), replaces=file_version)
+        return self._contents.acl != before.acl
 
-    def adopt(self, plain: Any, sender_key: bytes) -> bool:
+    def apply_received(self, plain: Any, sender_key: bytes) -> bool:
         """Apply an ACL that an authority has sent, and return whether it was newer.
 
         The ACL is saved to the file. If that fails, it still applies for the life of this process.
@@ -471,13 +469,13 @@ class ClusterKeys:
 
         Raises SecurityError if the ACL is invalid or not from an authority of this cluster.
         """
-        offered = read_roster(plain)
-        known = self._table.roster
+        offered = parse_acl(plain)
+        known = self._contents.acl
         if offered.cluster != known.cluster:
             raise SecurityError("the key list belongs to another cluster")
         if self.member_of(sender_key) not in known.authorities or self.is_revoked(sender_key):
             raise SecurityError("the key list comes from a member that may not change it")
-        return offered.version > known.version and self.agree(offered)
+        return offered.version > known.version and self.apply_agreed(offered)
 
 
 class ZapHandler:
@@ -494,7 +492,7 @@ class ZapHandler:
         self,
         context: zmq.Context[zmq.Socket[bytes]],
         keys: ClusterKeys,
-        admits: Collection[Role] = LINKED,
+        admits: Collection[Role] = PEER_ROLES,
     ) -> None:
         self._keys = keys
         self._admits = admits
@@ -514,9 +512,9 @@ class ZapHandler:
             except zmq.Again:
                 return had_requests
             had_requests = True
-            self._socket.send_multipart(self._answer(request))
+            self._socket.send_multipart(self._authenticate(request))
 
-    def _answer(self, request: list[bytes]) -> list[bytes]:
+    def _authenticate(self, request: list[bytes]) -> list[bytes]:
         request_id = request[1] if len(request) > 1 else b""
         if len(request) != 7:
             return self._refuse(request_id, "malformed")
@@ -567,7 +565,7 @@ def secure_client(socket: zmq.Socket[bytes], pair: KeyPair, server_key: bytes) -
 # -- the key file --------------------------------------------------------------------------------
 
 
-def _read(directory: str) -> tuple[_Table, key_files.Identity]:
+def _read(directory: str) -> tuple[_KeyFile, key_files.Fingerprint]:
     plain, file_version = key_files.read(directory)
     try:
         return _parse(plain), file_version
@@ -576,21 +574,21 @@ def _read(directory: str) -> tuple[_Table, key_files.Identity]:
         raise SecurityError(f"{path} is not a valid cluster key file: {error}") from None
 
 
-def _parse(plain: Any) -> _Table:
+def _parse(plain: Any) -> _KeyFile:
     if plain["format"] != _FORMAT:
         raise ValueError(
             f"it has format {plain['format']!r}, and this release reads format {_FORMAT}"
         )
-    own: dict[Role, _Own] = {}
+    own: dict[Role, _Credentials] = {}
     for role, entry in plain["own"].items():
         check_name(entry["member"])
         pairs = (KeyPair(a.encode(), b.encode()) for a, b in entry["pairs"])
-        own[Role(role)] = _Own(entry["member"], tuple(map(_checked, pairs)))
-    changes = tuple(read_key(*row) for row in plain.get("changes", ()))
-    return _Table(own, read_roster(plain["roster"]), changes)
+        own[Role(role)] = _Credentials(entry["member"], tuple(map(_validated, pairs)))
+    changes = tuple(parse_key(*row) for row in plain.get("changes", ()))
+    return _KeyFile(own, parse_acl(plain["roster"]), changes)
 
 
-def _joined(acl: Roster, changes: Iterable[ListedKey]) -> Roster:
+def _merged(acl: Acl, changes: Iterable[ListedKey]) -> Acl:
     """Return the ACL with the changes merged in, or unchanged if they do not fit."""
     try:
         return acl.with_changes(changes, 0)
@@ -598,17 +596,17 @@ def _joined(acl: Roster, changes: Iterable[ListedKey]) -> Roster:
         return acl
 
 
-def _following(contents: _Table, agreed: Roster) -> _Table:
+def _with_agreed(contents: _KeyFile, agreed: Acl) -> _KeyFile:
     """Return the key file's contents after the cluster has agreed on an ACL."""
-    if agreed.cluster != contents.roster.cluster:
+    if agreed.cluster != contents.acl.cluster:
         return contents
-    if agreed.version < contents.roster.version:
-        return _Table(contents.own, _joined(contents.roster, agreed.keys), contents.changes)
-    pending = tuple(agreed.lacks(contents.changes))
-    return _Table(contents.own, _joined(agreed, pending), pending)
+    if agreed.version < contents.acl.version:
+        return _KeyFile(contents.own, _merged(contents.acl, agreed.keys), contents.changes)
+    pending = tuple(agreed.missing_changes(contents.changes))
+    return _KeyFile(contents.own, _merged(agreed, pending), pending)
 
 
-def _checked(pair: KeyPair) -> KeyPair:
+def _validated(pair: KeyPair) -> KeyPair:
     check_key(pair.public, "a public key")
     check_key(pair.secret, "a secret key")
     if zmq.curve_public(pair.secret) != pair.public:
@@ -616,7 +614,7 @@ def _checked(pair: KeyPair) -> KeyPair:
     return pair
 
 
-def _plain(contents: _Table) -> dict[str, Any]:
+def _serialize(contents: _KeyFile) -> dict[str, Any]:
     return {
         "format": _FORMAT,
         "own": {
@@ -626,8 +624,8 @@ def _plain(contents: _Table) -> dict[str, Any]:
             }
             for role, own in contents.own.items()
         },
-        "roster": contents.roster.plain(),
-        "changes": [key.plain() for key in contents.changes],
+        "roster": contents.acl.to_plain(),
+        "changes": [key.to_plain() for key in contents.changes],
     }
 
 

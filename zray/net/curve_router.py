@@ -16,12 +16,12 @@ import zmq
 from zray._records import frozen
 
 from .addresses import advertised, check_binding
-from .curve import LINKED, ClusterKeys, Role, ZapHandler, secure_server
+from .curve import PEER_ROLES, ClusterKeys, Role, ZapHandler, secure_server
 from .listeners import Listeners, PathListener
 from .poller import READABLE, new_poller
-from .tcp_connections import CONNECTIONS_MAX, Connection, Connections
+from .tcp_connections import CONNECTIONS_MAX, Connection, ConnectionTracker
 
-PROPERTY = "X-zray"
+PEER_PROPERTY = "X-zray"
 """The handshake metadata property that carries a peer's name and stream token."""
 
 _PEER_BYTES_MAX = 64
@@ -34,7 +34,7 @@ Socket = zmq.Socket[bytes]
 
 
 @frozen
-class Caller:
+class PeerInfo:
     """The authenticated peer of a connection.
 
     Args:
@@ -54,7 +54,7 @@ class Caller:
     address: str
 
 
-class GuardedPort:
+class CurveRouter:
     """A ROUTER socket with authentication and connection limits.
 
     Poll ``descriptors`` for reading. When one is readable, drain ``socket``, call serve() until it
@@ -90,7 +90,7 @@ class GuardedPort:
         handshake_s: float,
         connections_max: int = CONNECTIONS_MAX,
         role: Role = Role.NODE,
-        admits: Collection[Role] = LINKED,
+        admits: Collection[Role] = PEER_ROLES,
         probes: bool = True,
     ) -> None:
         is_path = host.startswith("/")
@@ -101,8 +101,8 @@ class GuardedPort:
         self._revision = 0 if keys is None else keys.revision
         self.server_key = b"" if keys is None else keys.pair(role).public
         """The public key that peers must expect. It changes with a key rotation."""
-        self._callers: dict[int, tuple[Connection, Caller]] = {}
-        self._names: OrderedDict[bytes, tuple[str, Role]] = OrderedDict()
+        self._peers: dict[int, tuple[Connection, PeerInfo]] = {}
+        self._name_owners: OrderedDict[bytes, tuple[str, Role]] = OrderedDict()
         self._host = host
         self._listeners = PathListener(host) if is_path else Listeners(host, port)
         # RFC 27 requires the handler before the bind, so that no peer connects unchecked.
@@ -114,7 +114,7 @@ class GuardedPort:
             self._listeners.close()
             raise
         self._set_options(frame_bytes_max, queue_messages_max, handshake_s)
-        self._connections = Connections(
+        self._connections = ConnectionTracker(
             context,
             self.socket,
             connections_max=connections_max,
@@ -127,7 +127,7 @@ class GuardedPort:
         try:
             if keys is not None:
                 secure_server(self.socket, keys.pair(role))
-            self._listeners.hand_over(self.socket)
+            self._listeners.attach(self.socket)
         except BaseException:
             self._close_sockets()
             raise
@@ -150,7 +150,7 @@ class GuardedPort:
         # ZMTP heartbeats stay off: with a bounded queue they close connections that are merely
         # slow, and they have crashed processes with an assertion. Leases detect dead nodes, and TCP
         # keepalive detects dead connections.
-        keep_alive(socket)
+        enable_keepalive(socket)
 
     def address(self, advertise: str | None) -> str:
         """Return the endpoint to advertise. Raise ValueError if ``advertise`` has a bad port."""
@@ -165,67 +165,69 @@ class GuardedPort:
         had_handshakes = self._zap is not None and self._zap.serve()
         return self._connections.serve() or had_handshakes
 
-    def identify(self, routing_id: bytes, frame: zmq.Frame) -> tuple[Connection, Caller | None]:
+    def identify(self, routing_id: bytes, frame: zmq.Frame) -> tuple[Connection, PeerInfo | None]:
         """Identify a connection by its first message. The peer is None if it was rejected.
 
         The properties set by libzmq and ZAP come first in the metadata, so a peer cannot override
         its User-Id or descriptor with properties of its own.
         """
         descriptor = int(frame.get(zmq.SRCFD))
-        connection = self._connections.name(routing_id, descriptor)
-        peer, token = _announced(frame)
+        connection = self._connections.identify(routing_id, descriptor)
+        peer, token = _parse_announcement(frame)
         key, role, member = b"", Role.NODE, ""
         if self._keys is not None:
             key = str(frame.get("User-Id")).encode()
             listed_role = self._keys.role_of(key, retired=True)
             if listed_role is None:
-                self.cut(connection, "revoked key")
+                self.disconnect(connection, "revoked key")
                 return connection, None
             role, member = listed_role, self._keys.member_of(key)
-        peer_info = Caller(peer, token, role, key, member, str(frame.get("Peer-Address")))
-        if peer and not self._is_its_own(peer_info):
-            self.cut(connection, "name of another")
+        peer_info = PeerInfo(peer, token, role, key, member, str(frame.get("Peer-Address")))
+        if peer and not self._claim_name(peer_info):
+            self.disconnect(connection, "name of another")
             return connection, None
-        self._callers[descriptor] = connection, peer_info
+        self._peers[descriptor] = connection, peer_info
         return connection, peer_info
 
-    def _is_its_own(self, peer_info: Caller) -> bool:
+    def _claim_name(self, peer_info: PeerInfo) -> bool:
         """Bind a peer name to the first member that uses it; return whether the peer may use it.
 
         A node may take a name from a member of another role. A name lasts for one incarnation of a
         node. If there are too many names, the member with the most loses its oldest one.
         """
         claimant = peer_info.member, peer_info.role
-        owner = self._names.setdefault(peer_info.peer, claimant)
-        self._names.move_to_end(peer_info.peer)
+        owner = self._name_owners.setdefault(peer_info.peer, claimant)
+        self._name_owners.move_to_end(peer_info.peer)
         if owner != claimant:
             if peer_info.role is not Role.NODE or owner[1] is Role.NODE:
                 return False
-            self._names[peer_info.peer] = claimant
-        if len(self._names) > _NAMES_MAX:
-            greediest, _count = Counter(self._names.values()).most_common(1)[0]
-            del self._names[next(name for name, each in self._names.items() if each == greediest)]
+            self._name_owners[peer_info.peer] = claimant
+        if len(self._name_owners) > _NAMES_MAX:
+            greediest, _count = Counter(self._name_owners.values()).most_common(1)[0]
+            del self._name_owners[
+                next(name for name, each in self._name_owners.items() if each == greediest)
+            ]
         return True
 
-    def expect(self, peer: bytes, key: bytes) -> None:
+    def reserve_name(self, peer: bytes, key: bytes) -> None:
         """Reserve a peer name for the owner of ``key``, and disconnect any impostor."""
         if self._keys is None:
             return
         owner = self._keys.member_of(key), self._keys.role_of(key, retired=True) or Role.NODE
-        self._names[peer] = owner
-        self._names.move_to_end(peer)
-        for connection, peer_info in self._callers.values():
+        self._name_owners[peer] = owner
+        self._name_owners.move_to_end(peer)
+        for connection, peer_info in self._peers.values():
             is_impostor = peer_info.peer == peer and (peer_info.member, peer_info.role) != owner
-            if is_impostor and self._connections.has(connection):
-                self.cut(connection, "name of another")
+            if is_impostor and self._connections.is_open(connection):
+                self.disconnect(connection, "name of another")
 
-    def cut(self, connection: Connection, reason: str) -> None:
+    def disconnect(self, connection: Connection, reason: str) -> None:
         """Shut a connection down. The caller must discard its unread messages."""
-        self._connections.cut(connection.descriptor, reason)
+        self._connections.disconnect(connection.descriptor, reason)
 
     # -- periodic work ---------------------------------------------------------------------------
 
-    def sweep(self, *, drained: bool) -> list[bytes]:
+    def tick(self, *, drained: bool) -> list[bytes]:
         """Enforce the traffic limits and apply key changes.
 
         Args:
@@ -236,7 +238,7 @@ class GuardedPort:
         ones are rejected until it is repaired.
         """
         # Querying the socket itself would consume the event of its edge-triggered descriptor.
-        self._connections.sweep(drained=drained and not self._arrivals.poll(0))
+        self._connections.tick(drained=drained and not self._arrivals.poll(0))
         keys = self._keys
         if keys is None:
             return []
@@ -245,17 +247,17 @@ class GuardedPort:
             return []
         self._revision = keys.revision
         revoked: list[bytes] = []
-        for descriptor, (connection, peer_info) in list(self._callers.items()):
-            if not self._connections.has(connection):
-                del self._callers[descriptor]
+        for descriptor, (connection, peer_info) in list(self._peers.items()):
+            if not self._connections.is_open(connection):
+                del self._peers[descriptor]
             elif keys.role_of(peer_info.key, retired=True) is not peer_info.role:
-                del self._callers[descriptor]
-                self.cut(connection, "revoked key")
+                del self._peers[descriptor]
+                self.disconnect(connection, "revoked key")
                 revoked.append(connection.routing_id)
-        self._show_key_in_use(keys)
+        self._present_active_key(keys)
         return revoked
 
-    def _show_key_in_use(self, keys: ClusterKeys) -> None:
+    def _present_active_key(self, keys: ClusterKeys) -> None:
         """Present the active key to new connections. Open connections keep the old key."""
         pair = keys.pair(self._role)
         if pair.public == self.server_key:
@@ -288,7 +290,7 @@ class GuardedPort:
             self._zap.close()
 
 
-def keep_alive(socket: Socket) -> None:
+def enable_keepalive(socket: Socket) -> None:
     """Enable TCP keepalive, which detects a dead host within half a minute."""
     socket.setsockopt(zmq.TCP_KEEPALIVE, 1)
     for option, seconds in _KEEPALIVE_S:
@@ -298,15 +300,15 @@ def keep_alive(socket: Socket) -> None:
 
 def announce(socket: Socket, peer: bytes, token: bytes) -> None:
     """Configure an unconnected socket to announce its name and token in the handshake."""
-    socket.setsockopt(zmq.METADATA, f"{PROPERTY}:{peer.hex()}.{token.hex()}".encode())
+    socket.setsockopt(zmq.METADATA, f"{PEER_PROPERTY}:{peer.hex()}.{token.hex()}".encode())
     # An initial empty message lets the port identify the connection before any traffic.
     socket.setsockopt(zmq.PROBE_ROUTER, 1)
 
 
-def _announced(frame: zmq.Frame) -> tuple[bytes, bytes]:
+def _parse_announcement(frame: zmq.Frame) -> tuple[bytes, bytes]:
     """Return (peer, token) from the handshake's metadata, or empty values if it has none."""
     try:
-        peer, _dot, token = str(frame.get(PROPERTY)).partition(".")
+        peer, _dot, token = str(frame.get(PEER_PROPERTY)).partition(".")
         name = bytes.fromhex(peer)
         return (name, bytes.fromhex(token)) if len(name) <= _PEER_BYTES_MAX else (b"", b"")
     except (zmq.ZMQError, ValueError):

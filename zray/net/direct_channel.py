@@ -13,11 +13,11 @@ from collections.abc import Callable
 from functools import partial
 
 from zray.errors import RemoteProtocolError
-from zray.interrupts.atomic import at_once, called, run_all
-from zray.protocol.limits import EDGE_MESSAGE_BYTES_MAX
+from zray.interrupts.atomic import atomically, called, run_all
+from zray.protocol.limits import DIRECT_MESSAGE_BYTES_MAX
 
-from .retry import is_for_now
-from .send_buffer import READ_BYTES, READ_LONG_BYTES, Outflow
+from .retry import is_transient
+from .send_buffer import READ_BYTES, READ_LONG_BYTES, SendBuffer
 from .zmtp import COMMAND, LENGTH, LONG, MORE, Message
 
 _GREETING_BYTES = 64
@@ -26,7 +26,7 @@ _READY_BYTES_MAX = 512
 _FRAMES_MAX = 1024
 """The limit on the frames of one message."""
 
-Deliver = Callable[["Edge", list[bytes], bytes], Message | None]
+MessageBuilder = Callable[["DirectChannel", list[bytes], bytes], Message | None]
 """Builds a message from its leading frames and its last frame, or returns None to drop it."""
 
 
@@ -54,7 +54,7 @@ class Inbound:
         """The number of bytes that each read has added to ``large``."""
 
 
-class Edge:
+class DirectChannel:
     """A stream to one peer.
 
     Args:
@@ -63,16 +63,16 @@ class Edge:
     """
 
     __slots__ = (
-        "brings",
         "descriptor",
         "inbound",
         "is_direct",
-        "is_mailbox",
-        "outflow",
+        "is_node_socket",
+        "is_relay",
         "peer",
         "read_bytes",
         "receive",
         "send",
+        "send_buffer",
         "socket",
         "trusted",
     )
@@ -88,12 +88,12 @@ class Edge:
         """The peer's READY command has authenticated it."""
         self.is_direct = False
         """The peer is an authenticated process of this node."""
-        self.brings = False
+        self.is_relay = False
         """The peer is the node, which relays messages from processes of other nodes."""
-        self.is_mailbox = False
+        self.is_node_socket = False
         """The peer is the node's ZeroMQ socket, which carries the node's own messages."""
         self.inbound = Inbound([], [])
-        self.outflow = Outflow(sock)
+        self.send_buffer = SendBuffer(sock)
 
     def read(self, arrived: deque[Message]) -> bool | None:
         """Read the available bytes, and return False at the end of the stream.
@@ -110,7 +110,7 @@ class Edge:
                 return bool(inbound.counts[-1])
             received.extend(map(self.receive, (self.read_bytes,)))
         except OSError as error:
-            return is_for_now(error)
+            return is_transient(error)
         data = received[-1]
         end = len(data)
         if end >= READ_BYTES or self.read_bytes > READ_BYTES:
@@ -127,7 +127,7 @@ class Edge:
         run_all(map(called, (arrived.append, received.pop), (message, 0)))
         return None
 
-    def only_message(self, first: bytes) -> bytes | None:
+    def peek_single_message(self, first: bytes) -> bytes | None:
         """Return the last frame if the input is exactly one message, without consuming it.
 
         Args:
@@ -167,27 +167,27 @@ class Edge:
             raise RemoteProtocolError("a message before READY")
         return data[start : start + length]
 
-    def believe(self, ready: bytes) -> None:
+    def mark_trusted(self, ready: bytes) -> None:
         """Consume the greeting, and mark the peer as authenticated."""
         data = b"".join(self.inbound.received)
         offset = _GREETING_BYTES + (9 if data[_GREETING_BYTES] & LONG else 2) + len(ready)
         rest = Inbound([data[offset:]], [])
-        at_once(partial(setattr, self, "inbound", rest), partial(setattr, self, "trusted", True))
+        atomically(partial(setattr, self, "inbound", rest), partial(setattr, self, "trusted", True))
 
-    def take_apart(self, arrived: deque[Message], deliver: Deliver) -> None:
+    def parse(self, arrived: deque[Message], deliver: MessageBuilder) -> None:
         """Append the complete messages to ``arrived``, and keep the remaining bytes.
 
         Raises RemoteProtocolError if the input is not ZMTP or exceeds a limit.
         """
         inbound = self.inbound
         if inbound.large is not None:
-            self._take_large(inbound, arrived, deliver)
+            self._parse_large(inbound, arrived, deliver)
             return
         received = inbound.received
         messages: list[Message] = []
         frames = inbound.frames
         data, at, end = b"", 0, 0
-        for data, at in _joined(received):
+        for data, at in _join_reads(received):
             end = len(data)
             while end - at >= 2:
                 flags, length, start = data[at], data[at + 1], at + 2
@@ -196,13 +196,13 @@ class Edge:
                         break
                     (length,) = LENGTH.unpack_from(data, at + 1)
                     start = at + 9
-                    if length > EDGE_MESSAGE_BYTES_MAX:
+                    if length > DIRECT_MESSAGE_BYTES_MAX:
                         raise RemoteProtocolError(f"a frame of {length} bytes on a direct channel")
                 if end - start < length:
                     if length > READ_BYTES:
                         large = bytearray(length)
                         large[: end - start] = data[start:]
-                        self._go_on(
+                        self._commit(
                             arrived, messages, Inbound([], frames, flags, large, end - start)
                         )
                         return
@@ -222,29 +222,31 @@ class Edge:
                     if frames:
                         frames = []
         if at == end and not frames and not inbound.frames:
-            at_once(partial(arrived.extend, messages), received.clear)
+            atomically(partial(arrived.extend, messages), received.clear)
         else:
-            self._go_on(arrived, messages, Inbound([data[at:]] if at < end else [], frames))
+            self._commit(arrived, messages, Inbound([data[at:]] if at < end else [], frames))
 
     def close(self) -> None:
         self.socket.close()
 
-    def _take_large(self, inbound: Inbound, arrived: deque[Message], deliver: Deliver) -> None:
+    def _parse_large(
+        self, inbound: Inbound, arrived: deque[Message], deliver: MessageBuilder
+    ) -> None:
         assert inbound.large is not None
         if sum(inbound.counts) < len(inbound.large):
             return
         body = bytes(inbound.large)
         if inbound.flags & MORE:
-            self._go_on(arrived, [], Inbound([], [*inbound.frames, body]))
+            self._commit(arrived, [], Inbound([], [*inbound.frames, body]))
             return
         message = deliver(self, inbound.frames, body)
-        self._go_on(arrived, [] if message is None else [message], Inbound([], []))
+        self._commit(arrived, [] if message is None else [message], Inbound([], []))
 
-    def _go_on(self, arrived: deque[Message], messages: list[Message], rest: Inbound) -> None:
-        at_once(partial(arrived.extend, messages), partial(setattr, self, "inbound", rest))
+    def _commit(self, arrived: deque[Message], messages: list[Message], rest: Inbound) -> None:
+        atomically(partial(arrived.extend, messages), partial(setattr, self, "inbound", rest))
 
 
-def _joined(received: list[bytes]) -> list[tuple[bytes, int]]:
+def _join_reads(received: list[bytes]) -> list[tuple[bytes, int]]:
     """Join the reads so that no frame spans two buffers. Return (buffer, start offset) pairs.
 
     The second read usually holds the end of one frame and many complete ones. Joining everything
@@ -260,7 +262,7 @@ def _joined(received: list[bytes]) -> list[tuple[bytes, int]]:
     return [(received[0] if len(received) == 1 else b"".join(received), 0)]
 
 
-class ToRouter(Edge):
+class RouterChannel(DirectChannel):
     """The stream to the node's ROUTER, which sends nothing but its greeting."""
 
     __slots__ = ()
@@ -269,6 +271,6 @@ class ToRouter(Edge):
         super().__init__(sock, peer)
         self.trusted = True
 
-    def take_apart(self, arrived: deque[Message], deliver: Deliver) -> None:
+    def parse(self, arrived: deque[Message], deliver: MessageBuilder) -> None:
         """Discard the input. Only the end of this stream matters."""
         self.inbound.received.clear()

@@ -27,34 +27,34 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from zray.errors import RemoteProtocolError
-from zray.interrupts.atomic import at_once, called, move, run_all
-from zray.interrupts.locks import OwnLock
+from zray.interrupts.atomic import atomically, called, move, run_all
+from zray.interrupts.locks import OwnedRLock
 from zray.protocol import frames, messages
 from zray.protocol.ids import NODE_PREFIX_BYTES
 from zray.protocol.limits import HELLO_TIMEOUT_S, UNNAMED_CONNECTIONS_MAX
 from zray.protocol.relay import Reassembly
 
 from . import tokens
-from .direct_channel import Edge, ToRouter
-from .endpoints import path_of
+from .direct_channel import DirectChannel, RouterChannel
+from .endpoints import listener_path
 from .poller import READABLE, WRITABLE, new_poller
-from .retry import is_for_now, is_shortage
+from .retry import is_resource_error, is_transient
 from .send_buffer import READ_BYTES
 from .unix_stream import Listener, same_user
-from .zmtp import LAST_SHORT, MORE, Message, frame, message_frames, properties_of, ready
+from .zmtp import LAST_SHORT, MORE, Message, frame, message_frames, parse_ready, ready
 
 _ACCEPTS_MAX = 64
 _SEND_BYTES = 512 * 1024
 """SO_SNDBUF. The kernel doubles it if net.core.wmem_max allows, which fits a dozen results of 40
 kB. Any excess waits for the next poll, and threads that run user code poll rarely."""
-_EDGE_ROUNDS = 2 + 2 * _SEND_BYTES // READ_BYTES
+_DRAIN_ROUNDS = 2 + 2 * _SEND_BYTES // READ_BYTES
 """Enough poll rounds to drain a channel, including one to accept it and one for its greeting."""
 _IN, _OUT = READABLE, WRITABLE
 _FORWARDED = frames.pack(messages.FORWARDED, payloads=1)
 _FORWARDED_FIRST = frame(MORE, _FORWARDED)
 
 
-class Edges:
+class DirectTransport:
     """All direct channels of a process.
 
     Args:
@@ -62,7 +62,7 @@ class Edges:
         on_backlog: called from any thread when work is left over, so a thread must poll soon.
     """
 
-    def __init__(self, endpoint: str, own_id: bytes, on_stuck: Callable[[], None]) -> None:
+    def __init__(self, endpoint: str, own_id: bytes, on_backlog: Callable[[], None]) -> None:
         self.own_id = own_id
         self.endpoint = endpoint
         self.timeout_s: float = -1.0
@@ -70,34 +70,34 @@ class Edges:
         self.arrived: deque[Message] = deque()
         """Received messages as (sender, header, payloads). Each is removed after it was handled."""
         self.malformed = 0
-        self.forward: Callable[[bytes, list[bytes], Callable[[int], object]], bool] = _no_way
+        self.forward: Callable[[bytes, list[bytes], Callable[[int], object]], bool] = _no_route
         """Passes a message for a remote process to the local node. The client sets it."""
         self._secret = b""
         self._node = b""
         self._node_routing_id = b""
         self._hello = b""
-        self._unnamed: dict[int, float] = {}
+        self._unauthenticated: dict[int, float] = {}
         """The handshake deadlines of unauthenticated channels, by descriptor, oldest first."""
-        self._on_stuck = on_stuck
-        self._lock = OwnLock()
-        self._by_peer: dict[bytes, Edge] = {}
-        self._by_fd: dict[int, Edge] = {}
-        self.kept: dict[int, int] = {}
+        self._on_backlog = on_backlog
+        self._lock = OwnedRLock()
+        self._by_peer: dict[bytes, DirectChannel] = {}
+        self._by_fd: dict[int, DirectChannel] = {}
+        self.unsent_bytes: dict[int, int] = {}
         """The number of bytes that the kernel has not accepted yet, by descriptor."""
-        self._serving = False
+        self._handling_events = False
         """Events are being handled. If this is set at the next poll, that was interrupted."""
-        self._sending: list[tuple[Edge, bytes, list[int]]] = []
+        self._sending: list[tuple[DirectChannel, bytes, list[int]]] = []
         """The write in progress and its byte counts. A leftover entry means an interrupted write.
         """
-        self._late: dict[bytes, tuple[str, list[bytes]]] = {}
+        self._pending_connects: dict[bytes, tuple[str, list[bytes]]] = {}
         """The endpoint and queued messages of each peer whose connect lacked kernel resources."""
-        self._is_deaf = False
+        self._accept_paused = False
         """Accepting is paused because the kernel lacked resources."""
         self._reassembly = Reassembly()
         self._epoll = new_poller()
         self._from_node: deque[Message] = deque()
         """The node's messages, held back until the peers' earlier messages have been read."""
-        self._server = Listener(path_of(endpoint))
+        self._server = Listener(listener_path(endpoint))
         self._server_fd = self._server.fileno()
         self._epoll.register(self._server_fd, _IN)
         self.closed = False
@@ -108,31 +108,31 @@ class Edges:
         return self._epoll.fileno()
 
     @property
-    def stuck(self) -> int:
-        return len(self.kept)
+    def backlogged_channels(self) -> int:
+        return len(self.unsent_bytes)
 
     @property
     def backlog_bytes(self) -> int:
-        return sum(self.kept.values()) if self.kept else 0
+        return sum(self.unsent_bytes.values()) if self.unsent_bytes else 0
 
     @property
-    def is_short(self) -> bool:
+    def needs_retry(self) -> bool:
         """Whether a connect or accept lacked kernel resources, so retry() must be called."""
-        return self._is_deaf or bool(self._late)
+        return self._accept_paused or bool(self._pending_connects)
 
     @property
-    def was_cut_off(self) -> bool:
+    def was_interrupted(self) -> bool:
         """Whether an exception has interrupted an operation, which the next poll completes."""
-        return self._serving or bool(self._sending)
+        return self._handling_events or bool(self._sending)
 
     @property
-    def is_mine(self) -> bool:
+    def is_held(self) -> bool:
         """Whether the calling thread holds the transport's lock."""
-        return self._lock.is_mine
+        return self._lock.is_owned
 
-    def let_go(self) -> None:
+    def release_after_interrupt(self) -> None:
         """Release the lock if an exception has left it held by the calling thread."""
-        self._lock.let_go()
+        self._lock.release_all()
 
     def authorize(self, secret: bytes, node: bytes) -> None:
         """Set the secret from the node's WELCOME. No channel works before this call."""
@@ -145,27 +145,27 @@ class Edges:
 
     def receive(self, blocking: bool = False) -> Message | None:
         """Return the next message as (sender, header, payloads), or None if there is none."""
-        return self.arrived.popleft() if self.look(blocking) else None
+        return self.arrived.popleft() if self.poll(blocking) else None
 
-    def look(self, blocking: bool = False) -> bool:
+    def poll(self, blocking: bool = False) -> bool:
         """Read the channels; return whether ``arrived`` has a message. One thread at a time."""
         arrived = self.arrived
         if arrived:
             return True
-        if self._serving or self._sending:
+        if self._handling_events or self._sending:
             self.resume()
         timeout = self.timeout_s if blocking else 0.0
         deadline = 0.0
         while not arrived:
             # Node messages that arrived during the last drain have no pending event.
             events = self._epoll.poll(0.0 if self._from_node else timeout)
-            if not events and not self._from_node and not self._unnamed:
+            if not events and not self._from_node and not self._unauthenticated:
                 break
-            self._serving = True
-            self._serve(events)
+            self._handling_events = True
+            self._handle_events(events)
             if self._from_node:
-                self._hear_node()
-            self._serving = False
+                self._deliver_node_messages()
+            self._handling_events = False
             if arrived or not blocking or not events:
                 break
             if timeout > 0:  # There was activity, but no message is complete.
@@ -181,43 +181,45 @@ class Edges:
 
         No event will report them again.
         """
-        self._serving = True  # Another thread may be sending, and this call may be interrupted too.
+        # Another thread may be sending, and this call may be interrupted too.
+        self._handling_events = True
         with self._lock:
-            self._go_on_sending()
+            self._requeue_partial_send()
             for channel in list(self._by_fd.values()):
-                self._push(channel)
-        self._serve([(each, _IN) for each in (*self._by_fd, self._server_fd)])
-        self._hear_node()
-        self._serving = False
+                self._flush(channel)
+        self._handle_events([(each, _IN) for each in (*self._by_fd, self._server_fd)])
+        self._deliver_node_messages()
+        self._handling_events = False
 
-    def _serve(self, events: list[tuple[int, int]]) -> None:
+    def _handle_events(self, events: list[tuple[int, int]]) -> None:
         """Read, write and accept according to the polled events."""
         for descriptor, event in events:
             channel = self._by_fd.get(descriptor)
             if channel is not None:
                 if event & _OUT:
                     with self._lock:
-                        self._push(channel)
+                        self._flush(channel)
                 if event & ~_OUT:
                     is_open = channel.read(self.arrived)
                     if is_open is not None:
-                        self._take_apart(channel, is_open)
+                        self._parse(channel, is_open)
             elif descriptor == self._server_fd:
                 self._accept()
-        if self._unnamed:
-            self._sweep()  # Do this last: a token may have arrived while user code was running.
+        if self._unauthenticated:
+            # Do this last: a token may have arrived while user code was running.
+            self._expire_handshakes()
 
-    def _hear_node(self) -> None:
+    def _deliver_node_messages(self) -> None:
         """Deliver the node's messages after everything that peers had written before them.
 
         Otherwise the notification of an actor's death could overtake its last replies.
         """
         count = len(self._from_node)
-        for _ in range(_EDGE_ROUNDS if count else 0):
+        for _ in range(_DRAIN_ROUNDS if count else 0):
             events = self._epoll.poll(0)
             if not events:
                 break
-            self._serve(events)
+            self._handle_events(events)
         for _ in range(count):
             move(self._from_node, self.arrived)
 
@@ -225,25 +227,25 @@ class Edges:
         """Return whether a message is buffered, without reading any socket."""
         return bool(self.arrived or self._from_node)
 
-    def _take_apart(self, channel: Edge, is_open: bool) -> None:
+    def _parse(self, channel: DirectChannel, is_open: bool) -> None:
         """Parse a channel's input, and close the channel if its stream has ended."""
-        if is_open and self._take_forwarded(channel):
+        if is_open and self._deliver_relayed(channel):
             return
         try:
-            if channel.trusted or self._greet(channel):
-                arrived = self._from_node if channel.is_mailbox else self.arrived
-                channel.take_apart(arrived, self._message)
-                self._reassembly.settle()
+            if channel.trusted or self._authenticate(channel):
+                arrived = self._from_node if channel.is_node_socket else self.arrived
+                channel.parse(arrived, self._build_message)
+                self._reassembly.release_completed()
         except (RemoteProtocolError, struct.error, IndexError):
             self.malformed += 1
             is_open = False
         if not is_open:
-            self._lose(channel)
+            self._close_channel(channel)
 
-    def _take_forwarded(self, channel: Edge) -> bool:
+    def _deliver_relayed(self, channel: DirectChannel) -> bool:
         """Take the fast path if the input is exactly one unfragmented relayed message."""
-        envelope = channel.only_message(_FORWARDED_FIRST) if channel.brings else None
-        if envelope is None or not self._reassembly.is_whole(envelope):
+        envelope = channel.peek_single_message(_FORWARDED_FIRST) if channel.is_relay else None
+        if envelope is None or not self._reassembly.is_unfragmented(envelope):
             return False
         try:
             message = self._reassembly.add(envelope)
@@ -253,10 +255,12 @@ class Edges:
         run_all(map(called, steps, (message, 0)))
         return True
 
-    def _message(self, channel: Edge, first: list[bytes], last: bytes) -> Message | None:
+    def _build_message(
+        self, channel: DirectChannel, first: list[bytes], last: bytes
+    ) -> Message | None:
         """Build a message from its frames, or return None if there is nothing to deliver."""
         assert channel.peer is not None
-        if channel.peer != self._node or channel.is_mailbox:
+        if channel.peer != self._node or channel.is_node_socket:
             return (
                 (channel.peer, first[0], [*first[1:], last]) if first else (channel.peer, last, [])
             )
@@ -271,7 +275,7 @@ class Edges:
             self.malformed += 1
             return None
 
-    def _greet(self, channel: Edge) -> bool:
+    def _authenticate(self, channel: DirectChannel) -> bool:
         """Return whether the peer has authenticated itself as a process of this node.
 
         Raises RemoteProtocolError if its greeting or token is invalid.
@@ -279,77 +283,79 @@ class Edges:
         body = channel.greeting()
         if body is None:
             return False
-        properties = properties_of(body)
+        properties = parse_ready(body)
         peer_id = properties.get(b"identity", b"")
-        if channel.peer is None and tokens.is_same(self._node_routing_id, peer_id):
-            self._unnamed.pop(channel.descriptor, None)
-            channel.peer, channel.is_mailbox = self._node, True
-            channel.believe(body)
+        if channel.peer is None and tokens.constant_time_equal(self._node_routing_id, peer_id):
+            self._unauthenticated.pop(channel.descriptor, None)
+            channel.peer, channel.is_node_socket = self._node, True
+            channel.mark_trusted(body)
             return True
-        if channel.peer not in (None, peer_id) or not tokens.is_token(
+        if channel.peer not in (None, peer_id) or not tokens.is_valid_token(
             self._secret, peer_id, properties.get(b"x-token", b"")
         ):
             raise RemoteProtocolError("the peer of a direct channel does not belong to this node")
         channel.peer = peer_id
-        self._unnamed.pop(channel.descriptor, None)
+        self._unauthenticated.pop(channel.descriptor, None)
         if peer_id != self._node:  # The node's relay channel is never written to.
             with self._lock:
                 # Keep sending on the first channel to this peer, which preserves the order.
                 self._by_peer.setdefault(peer_id, channel)
-                self._send_late(peer_id)
-        channel.believe(body)
+                self._send_pending(peer_id)
+        channel.mark_trusted(body)
         channel.is_direct = peer_id != self._node
-        channel.brings = not channel.is_direct
+        channel.is_relay = not channel.is_direct
         return True
 
     def _accept(self) -> None:
         accepted = self._server.accepted
         for _ in range(_ACCEPTS_MAX):
             try:
-                if not accepted and not self._server.take():
+                if not accepted and not self._server.accept_atomically():
                     return
                 sock = accepted[0]
                 if sock.fileno() not in self._by_fd:
-                    self._unnamed[sock.fileno()] = time.monotonic() + HELLO_TIMEOUT_S
-                    self._adopt(Edge(sock, None))
+                    self._unauthenticated[sock.fileno()] = time.monotonic() + HELLO_TIMEOUT_S
+                    self._register(DirectChannel(sock, None))
             except OSError as error:
-                if not _has_no_room(error):
+                if not _lacks_resources(error):
                     raise
                 # Closing the connection would lose the peer's messages. Leave them in the kernel.
                 self._epoll.modify(self._server_fd, 0)
-                self._is_deaf = True
-                self._on_stuck()
+                self._accept_paused = True
+                self._on_backlog()
                 return
             accepted.popleft()
-            if len(self._unnamed) > UNNAMED_CONNECTIONS_MAX:
-                self._refuse(next(iter(self._unnamed)))
+            if len(self._unauthenticated) > UNNAMED_CONNECTIONS_MAX:
+                self._refuse(next(iter(self._unauthenticated)))
 
-    def _sweep(self) -> None:
+    def _expire_handshakes(self) -> None:
         now = time.monotonic()
-        expired = itertools.takewhile(lambda entry: entry[1] < now, list(self._unnamed.items()))
+        expired = itertools.takewhile(
+            lambda entry: entry[1] < now, list(self._unauthenticated.items())
+        )
         for descriptor, _until in expired:
             self._refuse(descriptor)
 
     def _refuse(self, descriptor: int) -> None:
         channel = self._by_fd.get(descriptor)
-        self._unnamed.pop(descriptor, None)
+        self._unauthenticated.pop(descriptor, None)
         if channel is not None:
             self.malformed += 1
-            self._lose(channel)
+            self._close_channel(channel)
 
-    def _adopt(self, channel: Edge) -> None:
+    def _register(self, channel: DirectChannel) -> None:
         """Add a channel to the poll set, and send this process's greeting."""
         channel.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BYTES)
         with self._lock:
             with contextlib.suppress(FileExistsError):  # An earlier attempt was interrupted.
                 self._epoll.register(channel.descriptor, _IN)
-            channel.outflow.pieces.append((self._hello, []))
+            channel.send_buffer.pieces.append((self._hello, []))
             self._by_fd[channel.descriptor] = channel
-            self._push(channel)
+            self._flush(channel)
 
     # -- sending ---------------------------------------------------------------------------------
 
-    def _is_foreign(self, peer: bytes) -> bool:
+    def _is_remote(self, peer: bytes) -> bool:
         return peer[:NODE_PREFIX_BYTES] != self.own_id[:NODE_PREFIX_BYTES]
 
     def connect(self, peer: bytes, endpoint: str) -> None:
@@ -359,59 +365,62 @@ class Edges:
         resources, messages for the peer are queued until retry() succeeds.
         """
         if not self.knows(peer):
-            self._reach(peer, endpoint)
+            self._open_channel(peer, endpoint)
 
-    def _reach(self, peer: bytes, endpoint: str) -> None:
+    def _open_channel(self, peer: bytes, endpoint: str) -> None:
         sock = None
         try:
-            sock = _connected(path_of(endpoint))
+            sock = _connect_unix(listener_path(endpoint))
             if sock is None:
-                self._late.pop(peer, None)
+                self._pending_connects.pop(peer, None)
                 return  # The peer has died, and the node is about to report it.
             with self._lock:
                 if peer in self._by_peer:
                     sock.close()
                 else:
-                    channel = Edge(sock, peer)
-                    self._adopt(channel)
+                    channel = DirectChannel(sock, peer)
+                    self._register(channel)
                     self._by_peer[peer] = channel
-                self._send_late(peer)
+                self._send_pending(peer)
         except OSError as error:
             if sock is not None:
                 sock.close()
-            if not _has_no_room(error):
+            if not _lacks_resources(error):
                 raise
             with self._lock:
                 if peer not in self._by_peer:
-                    self._late.setdefault(peer, (endpoint, []))
-            self._on_stuck()
+                    self._pending_connects.setdefault(peer, (endpoint, []))
+            self._on_backlog()
 
-    def _send_late(self, peer: bytes) -> None:
+    def _send_pending(self, peer: bytes) -> None:
         """Send the messages that were queued before the peer had a channel."""
-        if peer in self._late:
-            channel, (_endpoint, waiting) = self._by_peer[peer], self._late[peer]
+        if peer in self._pending_connects:
+            channel, (_endpoint, waiting) = self._by_peer[peer], self._pending_connects[peer]
             pieces = [(data, list[int]()) for data in waiting]
-            at_once(partial(channel.outflow.pieces.extend, pieces), partial(self._late.pop, peer))
-            self._push(channel)
+            atomically(
+                partial(channel.send_buffer.pieces.extend, pieces),
+                partial(self._pending_connects.pop, peer),
+            )
+            self._flush(channel)
 
     def retry(self) -> None:
         """Retry failed connects and accepts. Call it several times a second while needs_retry."""
-        if self._is_deaf:
-            self._listen_again()
-        for peer, (endpoint, _waiting) in list(self._late.items()):
-            self._reach(peer, endpoint)
+        if self._accept_paused:
+            self._resume_accepting()
+        for peer, (endpoint, _waiting) in list(self._pending_connects.items()):
+            self._open_channel(peer, endpoint)
 
-    def _listen_again(self) -> None:
+    def _resume_accepting(self) -> None:
         if self._server.accepted:
             # An accepted socket could not be registered and causes no event. Connect to the
             # listener to trigger one.
             try:
-                sock = _connected(path_of(self.endpoint))
+                sock = _connect_unix(listener_path(self.endpoint))
             except OSError:
                 return
             if sock is not None:
                 sock.close()
-        self._is_deaf = False
+        self._accept_paused = False
         self._epoll.modify(self._server_fd, _IN)
 
     def connect_node(self, endpoint: str) -> None:
@@ -420,10 +429,10 @@ class Edges:
         The wait is necessary because ZeroMQ fails the handshake if a message arrives before it has
         sent its own READY. Raises OSError if the node does not listen or does not greet in time.
         """
-        sock = _connected(endpoint.removeprefix("ipc://"))
+        sock = _connect_unix(endpoint.removeprefix("ipc://"))
         if sock is None:
             raise ConnectionRefusedError(f"the node does not listen at {endpoint}")
-        channel = ToRouter(sock, self._node)
+        channel = RouterChannel(sock, self._node)
         token = tokens.token(self._secret, self.own_id)
         sock.settimeout(HELLO_TIMEOUT_S)
         sock.sendall(ready(tokens.routing_id(self._secret, self.own_id), token))
@@ -440,14 +449,14 @@ class Edges:
 
     def knows(self, peer: bytes) -> bool:
         """Return whether messages can be sent to this peer."""
-        return peer in self._by_peer or peer in self._late or self._is_foreign(peer)
+        return peer in self._by_peer or peer in self._pending_connects or self._is_remote(peer)
 
     def send(
         self,
         peer: bytes,
         header: bytes,
         payloads: Sequence[bytes] = (),
-        then: Callable[[int], object] = bool,
+        on_sent: Callable[[int], object] = bool,
     ) -> bool:
         """Send a message. Return False if the peer is dead or was never connected.
 
@@ -459,7 +468,7 @@ class Edges:
         """
         channel = self._by_peer.get(peer)
         if channel is None:
-            return self._send_without_way(peer, header, payloads, then)
+            return self._send_without_channel(peer, header, payloads, on_sent)
         if payloads:
             data = message_frames(header, payloads)
         elif len(header) < 256:
@@ -469,94 +478,100 @@ class Edges:
         lock, sending = self._lock, self._sending
         lock.acquire()
         try:
-            if sending or (self.kept and channel.descriptor in self.kept):
-                self._send_behind(channel, data, then)
+            if sending or (self.unsent_bytes and channel.descriptor in self.unsent_bytes):
+                self._enqueue(channel, data, on_sent)
                 return True
             written: list[int] = []
-            steps = (sending.append, then, written.extend)
+            steps = (sending.append, on_sent, written.extend)
             try:
                 run_all(
                     map(called, steps, ((channel, data, written), 0, map(channel.send, (data,))))
                 )
             except OSError:  # The socket is full or closed.
-                self._go_on_sending()
+                self._requeue_partial_send()
             else:
                 if written[0] == len(data):
                     sending.clear()
                 else:
-                    self._go_on_sending()
+                    self._requeue_partial_send()
         finally:
             lock.release()
         return True
 
-    def _send_without_way(
+    def _send_without_channel(
         self,
         peer: bytes,
         header: bytes,
         payloads: Sequence[bytes],
         on_sent: Callable[[int], object],
     ) -> bool:
-        if self._is_foreign(peer):
+        if self._is_remote(peer):
             return self.forward(peer, [header, *payloads], on_sent)
         with self._lock:
-            if peer in self._late:
+            if peer in self._pending_connects:
                 data = message_frames(header, payloads) if payloads else frame(0, header)
-                at_once(partial(self._late[peer][1].append, data), partial(on_sent, 0))
+                atomically(
+                    partial(self._pending_connects[peer][1].append, data), partial(on_sent, 0)
+                )
                 return True
             if peer not in self._by_peer:
                 on_sent(0)
                 return False
         return self.send(peer, header, payloads, on_sent)  # The channel has just been opened.
 
-    def _send_behind(self, channel: Edge, data: bytes, on_sent: Callable[[int], object]) -> None:
+    def _enqueue(
+        self, channel: DirectChannel, data: bytes, on_sent: Callable[[int], object]
+    ) -> None:
         """Queue a message after unsent bytes, e.g. if a finalizer interrupted a send."""
-        if channel.descriptor not in self.kept:
-            self._keep(channel)  # Do this first: only registered channels are flushed.
-        at_once(partial(channel.outflow.pieces.append, (data, [])), partial(on_sent, 0))
-        self.kept[channel.descriptor] = self.kept.get(channel.descriptor, 0) + len(data)
+        if channel.descriptor not in self.unsent_bytes:
+            self._watch_writable(channel)  # Do this first: only registered channels are flushed.
+        atomically(partial(channel.send_buffer.pieces.append, (data, [])), partial(on_sent, 0))
+        self.unsent_bytes[channel.descriptor] = self.unsent_bytes.get(channel.descriptor, 0) + len(
+            data
+        )
 
-    def _go_on_sending(self) -> None:
+    def _requeue_partial_send(self) -> None:
         """Move the write in progress to the front of its channel's send buffer."""
         for channel, data, written in self._sending:
-            pieces = channel.outflow.pieces
+            pieces = channel.send_buffer.pieces
             if not pieces or pieces[0][1] is not written:
                 pieces.appendleft((data, written))
-            self._push(channel)
+            self._flush(channel)
         self._sending.clear()
 
-    def _push(self, channel: Edge) -> None:
+    def _flush(self, channel: DirectChannel) -> None:
         """Write as much as the kernel accepts, and track whether bytes remain."""
-        send_buffer = channel.outflow
+        send_buffer = channel.send_buffer
         try:
-            send_buffer.push()
+            send_buffer.flush()
         except OSError as error:
-            if is_for_now(error):
-                self._keep(channel)
+            if is_transient(error):
+                self._watch_writable(channel)
                 return
             send_buffer.pieces.clear()  # The next poll will read the end of the stream.
-        if self.kept and channel.descriptor in self.kept:
+        if self.unsent_bytes and channel.descriptor in self.unsent_bytes:
             self._epoll.modify(channel.descriptor, _IN)
-            del self.kept[channel.descriptor]
+            del self.unsent_bytes[channel.descriptor]
 
-    def _keep(self, channel: Edge) -> None:
+    def _watch_writable(self, channel: DirectChannel) -> None:
         """Register a channel with unsent bytes for writability events."""
-        if channel.descriptor not in self.kept:
+        if channel.descriptor not in self.unsent_bytes:
             self._epoll.modify(channel.descriptor, _IN | _OUT)
-            self._on_stuck()
-        self.kept[channel.descriptor] = channel.outflow.nbytes
+            self._on_backlog()
+        self.unsent_bytes[channel.descriptor] = channel.send_buffer.nbytes
 
     # -- closing ---------------------------------------------------------------------------------
 
-    def _lose(self, channel: Edge) -> None:
+    def _close_channel(self, channel: DirectChannel) -> None:
         """Close and forget a channel whose input has been read."""
         with self._lock:
             if self._by_fd.get(channel.descriptor) is not channel:
                 return
             if channel.peer is not None and self._by_peer.get(channel.peer) is channel:
                 del self._by_peer[channel.peer]
-            self._unnamed.pop(channel.descriptor, None)
-            self.kept.pop(channel.descriptor, None)
-            channel.outflow.pieces.clear()
+            self._unauthenticated.pop(channel.descriptor, None)
+            self.unsent_bytes.pop(channel.descriptor, None)
+            channel.send_buffer.pieces.clear()
             with contextlib.suppress(FileNotFoundError):  # An earlier attempt was interrupted.
                 self._epoll.unregister(channel.descriptor)
             del self._by_fd[channel.descriptor]
@@ -570,8 +585,8 @@ class Edges:
         """
         with self._lock:
             self._by_peer.pop(peer, None)
-            self._late.pop(peer, None)
-        if self._is_foreign(peer):
+            self._pending_connects.pop(peer, None)
+        if self._is_remote(peer):
             self._reassembly.forget(peer)
 
     def close(self) -> None:
@@ -585,14 +600,15 @@ class Edges:
         self._server.close()
         self._epoll.close()
         with contextlib.suppress(FileNotFoundError):  # The node may have removed it already.
-            os.unlink(path_of(self.endpoint))
+            os.unlink(listener_path(self.endpoint))
 
 
-def _has_no_room(error: OSError) -> bool:
-    return is_shortage(error) or error.errno == errno.ENOSPC  # epoll's watch limit is reached.
+def _lacks_resources(error: OSError) -> bool:
+    # epoll's watch limit is reached.
+    return is_resource_error(error) or error.errno == errno.ENOSPC
 
 
-def _connected(path: str) -> socket.socket | None:
+def _connect_unix(path: str) -> socket.socket | None:
     """Connect to a unix socket. Return None unless a process of this user listens there.
 
     Raises OSError if the kernel lacks resources.
@@ -604,7 +620,7 @@ def _connected(path: str) -> socket.socket | None:
         sock.setblocking(False)
     except OSError as error:
         sock.close()
-        if is_shortage(error):
+        if is_resource_error(error):
             raise
         return None
     if not same_user(sock):
@@ -613,6 +629,6 @@ def _connected(path: str) -> socket.socket | None:
     return sock
 
 
-def _no_way(_peer: bytes, _frames: list[bytes], on_sent: Callable[[int], object]) -> bool:
+def _no_route(_peer: bytes, _frames: list[bytes], on_sent: Callable[[int], object]) -> bool:
     on_sent(0)
     return False

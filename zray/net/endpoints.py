@@ -4,7 +4,7 @@ import os
 
 from zray.protocol.limits import IPC_PATH_BYTES_MAX
 
-EDGE_SUFFIX = ".e"
+LISTENER_SUFFIX = ".e"
 """The suffix that turns a process's endpoint into the path of its direct channel listener."""
 
 
@@ -19,6 +19,6 @@ def ipc_endpoint(directory: str, name: str) -> str:
     return f"ipc://{path}"
 
 
-def path_of(endpoint: str) -> str:
+def listener_path(endpoint: str) -> str:
     """Return the path at which a process accepts direct channels."""
-    return endpoint.removeprefix("ipc://") + EDGE_SUFFIX
+    return endpoint.removeprefix("ipc://") + LISTENER_SUFFIX

@@ -32,21 +32,21 @@ def is_scarce(descriptor: int, reserve: int) -> bool:
     return descriptor >= limit - reserve * min(limit, 1024) // 1024
 
 
-def leave_to_parent(descriptors: Iterable[int]) -> None:
+def release_in_child(descriptors: Iterable[int]) -> None:
     """In a forked child, release these files under every descriptor that refers to them.
 
     An mmap holds a duplicate descriptor. The descriptors are redirected to /dev/null instead of
     being closed, so that a later close() cannot hit one of the child's own files.
     """
-    files = {_file_of(descriptor) for descriptor in descriptors} - {None}
+    files = {_file_id(descriptor) for descriptor in descriptors} - {None}
     devnull = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
     for name in os.listdir("/dev/fd"):
-        if _file_of(int(name)) in files:
+        if _file_id(int(name)) in files:
             os.dup2(devnull, int(name), inheritable=False)
     os.close(devnull)
 
 
-def _file_of(descriptor: int) -> tuple[int, int] | None:
+def _file_id(descriptor: int) -> tuple[int, int] | None:
     try:
         status = os.fstat(descriptor)
     except OSError:

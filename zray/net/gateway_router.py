@@ -16,11 +16,11 @@ import zmq
 from zmq.backend import Socket as _Backend
 
 from zray.errors import OptionError
-from zray.protocol.limits import HELLO_TIMEOUT_S, INBOX_MESSAGES_MAX
+from zray.protocol.limits import HELLO_TIMEOUT_S, RECEIVE_QUEUE_MESSAGES_MAX
 
 from .addresses import is_loopback
 from .curve import ClusterKeys, Role
-from .curve_router import GuardedPort, Socket
+from .curve_router import CurveRouter, Socket
 from .tcp_connections import Connection
 
 FRAME_BYTES_MAX = 64 * 1024 * 1024
@@ -45,7 +45,7 @@ _MORE = int(zmq.SNDMORE) | _DONTWAIT
 Frames = Sequence[bytes | memoryview]
 
 
-class ClientPort:
+class GatewayRouter:
     """The socket that a gateway's clients connect to.
 
     Poll ``descriptors`` for reading. Call receive() when the first is readable and while has_more()
@@ -60,18 +60,18 @@ class ClientPort:
     """
 
     def __init__(self, keys: ClusterKeys | None, address: str) -> None:
-        host, port = _parts(address)
+        host, port = _parse_address(address)
         self._context: zmq.Context[Socket] = zmq.Context()
         try:
-            self._port = GuardedPort(
+            self._port = CurveRouter(
                 self._context,
                 keys,
                 host=host,
                 port=port,
                 frame_bytes_max=FRAME_BYTES_MAX,
-                queue_messages_max=INBOX_MESSAGES_MAX,
+                queue_messages_max=RECEIVE_QUEUE_MESSAGES_MAX,
                 handshake_s=HELLO_TIMEOUT_S,
-                role=_shown(keys),
+                role=_server_role(keys),
                 admits=tuple(Role),
                 probes=False,
             )
@@ -90,7 +90,7 @@ class ClientPort:
         self._connections: dict[bytes, Connection] = {}
         self._large: dict[bytes, deque[tuple[zmq.MessageTracker, int]]] = {}
         """The tracker and size of each large frame that libzmq has not sent yet, by routing id."""
-        self._is_read = False
+        self._is_drained = False
         """The socket is drained, so its descriptor will signal the next message."""
         self.joined: list[tuple[bytes, str]] = []
         """(routing id, member) of each connection whose first message receive() has returned. The
@@ -106,16 +106,16 @@ class ClientPort:
 
         libzmq's descriptor is edge-triggered, and a send can consume its event.
         """
-        if self._is_read:
+        if self._is_drained:
             return False
-        self._is_read = not int(_get(self._socket, _EVENTS)) & _POLLIN
-        return not self._is_read
+        self._is_drained = not int(_get(self._socket, _EVENTS)) & _POLLIN
+        return not self._is_drained
 
     def receive(self, messages_max: int) -> list[list[bytes]]:
         """Return the available messages. The first frame of each is the routing id."""
         socket, known = self._socket, self._connections
         received: list[list[bytes]] = []
-        self._is_read = False
+        self._is_drained = False
         while len(received) < messages_max:
             # Messages usually arrive singly, and this check costs half as much as the exception.
             if len(received) == 1 and not self.has_more():
@@ -123,7 +123,7 @@ class ClientPort:
             try:
                 frames = [_recv(socket, _DONTWAIT)]
             except zmq.Again:
-                self._is_read = True
+                self._is_drained = True
                 break
             # A routing id is never the last frame. Frame.more is cheaper than RCVMORE.
             frame = _recv(socket, 0, False)
@@ -131,7 +131,7 @@ class ClientPort:
             while frame.more:
                 frame = _recv(socket, 0, False)
                 frames.append(frame.bytes)
-            connection = known.get(frames[0]) or self._join(frames[0], frame)
+            connection = known.get(frames[0]) or self._identify(frames[0], frame)
             connection.messages += 1
             received.append(frames)
         return received
@@ -140,7 +140,7 @@ class ClientPort:
         """Handle handshakes, connects and disconnects."""
         self._port.serve()
 
-    def _join(self, routing_id: bytes, frame: zmq.Frame) -> Connection:
+    def _identify(self, routing_id: bytes, frame: zmq.Frame) -> Connection:
         connection, peer_info = self._port.identify(routing_id, frame)
         self._connections[routing_id] = connection
         if peer_info is not None:
@@ -163,10 +163,10 @@ class ClientPort:
         is_large = (
             len(frames) > _FRAMES_MAX or len(frames[-1]) + len(frames[-2]) >= _LARGE_BYTES_MIN
         )
-        if is_large and not self._takes_large(frames[0]):
+        if is_large and not self._can_send_large(frames[0]):
             return False
         socket = self._socket
-        self._is_read = False
+        self._is_drained = False
         try:
             _send(socket, frames[0], _MORE)
         except zmq.Again:
@@ -184,7 +184,7 @@ class ClientPort:
         _send(socket, frames[-1], _DONTWAIT)
         return True
 
-    def _takes_large(self, routing_id: bytes | memoryview) -> bool:
+    def _can_send_large(self, routing_id: bytes | memoryview) -> bool:
         """Return whether a client may be sent another large message. One is always allowed."""
         unsent = self._large.get(bytes(routing_id))
         while unsent and unsent[0][0].done:
@@ -205,15 +205,15 @@ class ClientPort:
 
     # -- maintenance -----------------------------------------------------------------------------
 
-    def cut(self, routing_id: bytes, reason: str) -> None:
+    def disconnect(self, routing_id: bytes, reason: str) -> None:
         """Close a client's connection, which then appears in ``left``."""
         connection = self._connections.get(routing_id)
         if connection is not None:
-            self._port.cut(connection, reason)
+            self._port.disconnect(connection, reason)
 
-    def sweep(self) -> None:
+    def tick(self) -> None:
         """Enforce the traffic limits and apply key changes. Call it several times a second."""
-        self._port.sweep(drained=not self.has_more())
+        self._port.tick(drained=not self.has_more())
 
     @property
     def refused(self) -> Counter[str]:
@@ -226,19 +226,19 @@ class ClientPort:
         self._context.destroy(0)
 
 
-def is_open(address: str) -> bool:
+def is_local_only(address: str) -> bool:
     """Return whether only local programs can reach an address, so that they need no key."""
-    host, _port = _parts(address)
+    host, _port = _parse_address(address)
     return host.startswith("/") or is_loopback(host)
 
 
-def _shown(keys: ClusterKeys | None) -> Role:
+def _server_role(keys: ClusterKeys | None) -> Role:
     """Return the role whose key the port presents: GATEWAY, or NODE if there is no such key."""
     lacks_gateway_key = keys is not None and Role.GATEWAY not in keys.roles
     return Role.NODE if lacks_gateway_key else Role.GATEWAY
 
 
-def _parts(address: str) -> tuple[str, int]:
+def _parse_address(address: str) -> tuple[str, int]:
     """Return (host, port) for "tcp://HOST:PORT", or (path, 0) for "ipc://PATH"."""
     if address.startswith("ipc://") and len(address) > len("ipc://"):
         return os.path.abspath(address.removeprefix("ipc://")), 0

@@ -42,8 +42,8 @@ _LARGE_BYTES = 1 << 20
 _READS_MAX = 32
 """The reads from one connection before the others get their turn."""
 
-_CONNECT_S = 0.02
-_DESCRIPTORS_LEFT = 16
+_RECONNECT_S = 0.02
+_DESCRIPTOR_RESERVE = 16
 _HELLO = b"zray gcs 1"
 _COUNT = struct.Struct("<I")
 _LENGTHS = tuple(struct.Struct(f"<{count}I") for count in range(_FRAMES_MAX + 1))
@@ -58,7 +58,7 @@ def check_local(endpoint: str) -> None:
         )
 
 
-def packed(frames: Sequence[bytes]) -> bytes:
+def pack_message(frames: Sequence[bytes]) -> bytes:
     lengths = _LENGTHS[len(frames)].pack(*map(len, frames))
     return b"".join((_COUNT.pack(len(frames)), lengths, *frames))
 
@@ -68,16 +68,16 @@ class Unpacker:
 
     def __init__(self) -> None:
         self._inbound = bytearray()
-        self._wanted = 0
+        self._needed_bytes = 0
 
     @property
-    def is_midway(self) -> bool:
+    def is_mid_message(self) -> bool:
         """Whether a large message has partly arrived."""
-        return self._wanted > _SMALL_BYTES
+        return self._needed_bytes > _SMALL_BYTES
 
     @property
     def read_bytes(self) -> int:
-        return _LARGE_BYTES if self._wanted > _SMALL_BYTES else _SMALL_BYTES
+        return _LARGE_BYTES if self._needed_bytes > _SMALL_BYTES else _SMALL_BYTES
 
     def feed(self, data: bytes) -> list[list[bytes]]:
         """Consume received bytes, and return the complete messages.
@@ -86,7 +86,7 @@ class Unpacker:
         """
         if self._inbound:
             self._inbound += data
-            if len(self._inbound) < self._wanted:
+            if len(self._inbound) < self._needed_bytes:
                 return []
             data = bytes(self._inbound)
             self._inbound.clear()
@@ -107,7 +107,7 @@ class Unpacker:
                     f" of {FRAME_BYTES_MAX}"
                 )
             if end < stop:
-                self._wanted = stop - at
+                self._needed_bytes = stop - at
                 self._inbound += data[at:]
                 return messages
             frames: list[bytes] = []
@@ -116,7 +116,7 @@ class Unpacker:
                 begin += length
             messages.append(frames)
             at = stop
-        self._wanted = 0
+        self._needed_bytes = 0
         self._inbound += data[at:]
         return messages
 
@@ -135,8 +135,8 @@ class _Stream:
         self.unpacker = Unpacker()
         self.unsent: deque[memoryview] = deque()
         self.unsent_bytes = 0
-        self.has_come = False
-        self.was_taken = False
+        self.has_received = False
+        self.has_flushed = False
         """The peer has read buffered bytes. Like received bytes, this shows that it is alive."""
 
     @property
@@ -144,7 +144,7 @@ class _Stream:
         return self.unsent_bytes > _UNSENT_BYTES_MAX or len(self.unsent) >= _UNSENT_LEN_MAX
 
     @property
-    def has_room_for_few(self) -> bool:
+    def accepts_priority(self) -> bool:
         """Whether short priority messages are still accepted."""
         return len(self.unsent) < 2 * _UNSENT_LEN_MAX
 
@@ -178,7 +178,7 @@ class _Stream:
             except (BlockingIOError, InterruptedError):
                 return
             self.unsent_bytes -= sent
-            self.was_taken = True
+            self.has_flushed = True
             if sent < len(self.unsent[0]):
                 self.unsent[0] = self.unsent[0][sent:]
             else:
@@ -199,7 +199,7 @@ class _Stream:
                 data = self.socket.recv(size)
                 if not data:
                     return messages, False
-                self.has_come = True
+                self.has_received = True
                 messages += self.unpacker.feed(data)
                 if len(data) < size:
                     break
@@ -221,14 +221,14 @@ class GcsEndpoint:
     """
 
     def __init__(
-        self, endpoint: str, *, goes_first: Callable[[bytes], bool] = lambda _frame: False
+        self, endpoint: str, *, is_priority: Callable[[bytes], bool] = lambda _frame: False
     ) -> None:
         check_local(endpoint)
-        self._goes_first = goes_first
+        self._is_priority = is_priority
         self.endpoint = endpoint
         self._path = endpoint.removeprefix("ipc://")
         try:
-            self._listener = Listener(self._path, descriptors_left=_DESCRIPTORS_LEFT)
+            self._listener = Listener(self._path, descriptor_reserve=_DESCRIPTOR_RESERVE)
         except OSError as error:
             raise NodeStartError(
                 f"the GCS can't bind {endpoint!r} ({error.strerror or error}); choose a"
@@ -237,9 +237,9 @@ class GcsEndpoint:
         self._poller = new_poller()
         self._poller.register(self._listener.fileno(), READABLE)
         self._streams: dict[int, _Stream] = {}
-        self._named: dict[bytes, _Stream] = {}
+        self._by_client: dict[bytes, _Stream] = {}
         self._received: deque[tuple[bytes, list[bytes]]] = deque()
-        self._broken: list[bytes] = []
+        self._disconnected: list[bytes] = []
 
     @property
     def descriptors(self) -> tuple[int, ...]:
@@ -247,20 +247,20 @@ class GcsEndpoint:
 
     def has_message(self) -> bool:
         """Return whether receive() or poll_disconnects() has something buffered."""
-        return bool(self._received or self._broken)
+        return bool(self._received or self._disconnected)
 
     def receive(self) -> tuple[bytes, list[bytes]] | None:
         """Return (client, frames) of the next message that poll_disconnects() read, or None."""
         return self._received.popleft() if self._received else None
 
-    def broken(self) -> list[bytes]:
+    def poll_disconnects(self) -> list[bytes]:
         """Read all connections, and return the clients that disconnected since the last call."""
         for descriptor, events in self._poller.poll(0):
             if descriptor == self._listener.fileno():
                 self._accept()
             else:
                 self._serve(descriptor, events)
-        broken, self._broken = self._broken, []
+        broken, self._disconnected = self._disconnected, []
         return broken
 
     def _accept(self) -> None:
@@ -281,26 +281,26 @@ class GcsEndpoint:
                 self._received.append((stream.name, frames))
             elif len(frames) == 2 and frames[0] == _HELLO and frames[1]:
                 stream.name = frames[1]
-                previous = self._named.get(stream.name)
-                self._named[stream.name] = stream
+                previous = self._by_client.get(stream.name)
+                self._by_client[stream.name] = stream
                 if previous is not None:
                     self._close(previous)  # The client reconnected before its EOF was read.
             else:
                 is_open = False
                 break
         if not is_open:
-            self._end(stream)
+            self._on_disconnect(stream)
 
     def _flush(self, stream: _Stream) -> None:
         try:
             stream.flush()
         except OSError:
-            self._end(stream)
+            self._on_disconnect(stream)
 
-    def _end(self, stream: _Stream) -> None:
-        if self._named.get(stream.name) is stream:
-            del self._named[stream.name]
-            self._broken.append(stream.name)
+    def _on_disconnect(self, stream: _Stream) -> None:
+        if self._by_client.get(stream.name) is stream:
+            del self._by_client[stream.name]
+            self._disconnected.append(stream.name)
         self._close(stream)
 
     def _close(self, stream: _Stream) -> None:
@@ -309,20 +309,20 @@ class GcsEndpoint:
 
     def send(self, peer: bytes, *frames: bytes) -> bool:
         """Send a message. Return False if the client has disconnected or its buffer is full."""
-        stream = self._named.get(peer)
-        first = bool(stream and stream.unsent and self._goes_first(frames[-1]))
-        if stream is None or (stream.is_full and not (first and stream.has_room_for_few)):
+        stream = self._by_client.get(peer)
+        first = bool(stream and stream.unsent and self._is_priority(frames[-1]))
+        if stream is None or (stream.is_full and not (first and stream.accepts_priority)):
             return False
         try:
-            stream.send(packed(frames), first=first)
+            stream.send(pack_message(frames), first=first)
         except OSError:
-            self._end(stream)
+            self._on_disconnect(stream)
             return False
         return True
 
-    def has_room(self, peer: bytes) -> bool:
+    def can_send(self, peer: bytes) -> bool:
         """Return False only if the client is connected and its send buffer is full."""
-        stream = self._named.get(peer)
+        stream = self._by_client.get(peer)
         return stream is None or not stream.is_full
 
     def close(self, linger_ms: int = 0) -> None:
@@ -356,12 +356,12 @@ class GcsPeer:
         endpoint: str,
         client_id: bytes,
         *,
-        goes_first: Callable[[bytes], bool] = lambda _frame: False,
+        is_priority: Callable[[bytes], bool] = lambda _frame: False,
     ) -> None:
         check_local(endpoint)
-        self._goes_first = goes_first
+        self._is_priority = is_priority
         self._path = endpoint.removeprefix("ipc://")
-        self._hello = packed((_HELLO, client_id))
+        self._hello = pack_message((_HELLO, client_id))
         self._poller = new_poller()
         self._stream: _Stream | None = None
         self._received: deque[list[bytes]] = deque()
@@ -373,11 +373,11 @@ class GcsPeer:
         return self._poller.fileno()
 
     @property
-    def is_midway(self) -> bool:
+    def is_mid_message(self) -> bool:
         """Whether a large message has partly arrived."""
-        return self._stream is not None and self._stream.unpacker.is_midway
+        return self._stream is not None and self._stream.unpacker.is_mid_message
 
-    def signs_of_life(self) -> tuple[bool, bool]:
+    def take_activity(self) -> tuple[bool, bool]:
         """Return whether the GCS has sent any bytes, and has read any, since the last call.
 
         This shows that the GCS is alive while a large message is still in transit.
@@ -385,8 +385,8 @@ class GcsPeer:
         stream = self._stream
         if stream is None:
             return False, False
-        activity = stream.has_come, stream.was_taken
-        stream.has_come = stream.was_taken = False
+        activity = stream.has_received, stream.has_flushed
+        stream.has_received = stream.has_flushed = False
         return activity
 
     def has_message(self) -> bool:
@@ -397,7 +397,7 @@ class GcsPeer:
         now = time.monotonic()
         if now < self._connect_at:
             return
-        self._connect_at = now + _CONNECT_S
+        self._connect_at = now + _RECONNECT_S
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         try:
             sock.connect(self._path)
@@ -407,7 +407,7 @@ class GcsPeer:
         self._stream = _Stream(sock, self._poller)
         self._send(self._stream, self._hello)
 
-    def _end(self) -> None:
+    def _disconnect(self) -> None:
         stream, self._stream = self._stream, None
         if stream is not None:
             stream.close()
@@ -416,7 +416,7 @@ class GcsPeer:
         try:
             stream.send(data, first=first)
         except OSError:
-            self._end()
+            self._disconnect()
             return False
         return True
 
@@ -425,10 +425,10 @@ class GcsPeer:
         if self._stream is None:
             self._connect()
         stream = self._stream
-        first = bool(stream and stream.unsent and self._goes_first(frames[-1]))
-        if stream is None or (stream.is_full and not (first and stream.has_room_for_few)):
+        first = bool(stream and stream.unsent and self._is_priority(frames[-1]))
+        if stream is None or (stream.is_full and not (first and stream.accepts_priority)):
             return False
-        return self._send(stream, packed(frames), first=first)
+        return self._send(stream, pack_message(frames), first=first)
 
     def receive(self) -> list[bytes] | None:
         if not self._received:
@@ -442,12 +442,12 @@ class GcsPeer:
         try:
             stream.flush()
         except OSError:
-            self._end()
+            self._disconnect()
             return
         messages, is_open = stream.receive()
         self._received.extend(messages)
         if not is_open:
-            self._end()
+            self._disconnect()
 
     def close(self, linger_ms: int = 0) -> None:
         """Close the stream, waiting up to `linger_ms` for buffered messages to be sent."""
@@ -457,5 +457,5 @@ class GcsPeer:
             if left_s <= 0 or not self._poller.poll(left_s):
                 break
             self._read()
-        self._end()
+        self._disconnect()
         self._poller.close()

@@ -16,16 +16,16 @@ from collections.abc import Generator
 from typing import Any
 
 from zray.errors import SecurityError
-from zray.host.fsync import sync_folder
+from zray.host.fsync import sync_directory
 
 FILE = "keys.json"
 _FILE_BYTES_MAX = 16 * 1024 * 1024
 
-Identity = tuple[int, ...]
+Fingerprint = tuple[int, ...]
 """A fingerprint of the file that changes whenever the file is replaced or written to."""
 
 
-def make_folder(path: str) -> None:
+def make_directory(path: str) -> None:
     """Create the directory if needed. Raise SecurityError if it is not private to this user."""
     os.makedirs(path, mode=0o700, exist_ok=True)
     _check_private(path, os.stat(path), 0o700)
@@ -35,7 +35,7 @@ def has_keys(directory: str) -> bool:
     return os.path.lexists(os.path.join(directory, FILE))
 
 
-def identity(directory: str) -> Identity:
+def fingerprint(directory: str) -> Fingerprint:
     """Return the key file's fingerprint, or () if there is no file."""
     try:
         status = os.stat(os.path.join(directory, FILE))
@@ -55,13 +55,13 @@ def locked(directory: str) -> Generator[None]:
         os.close(descriptor)
 
 
-def read(directory: str) -> tuple[Any, Identity]:
+def read(directory: str) -> tuple[Any, Fingerprint]:
     """Return the file's parsed JSON and its fingerprint.
 
     Raises SecurityError if the file is missing, is accessible to others, or is not JSON.
     """
     path = os.path.join(directory, FILE)
-    version = identity(directory)
+    version = fingerprint(directory)
     try:
         _check_private(directory, os.stat(directory), 0o700)
         with open(path, "rb") as file:
@@ -80,7 +80,7 @@ def read(directory: str) -> tuple[Any, Identity]:
         raise SecurityError(f"{path} is not a valid cluster key file: {error!r}") from None
 
 
-def write(directory: str, plain: Any, *, replaces: Identity | None = None) -> bool:
+def write(directory: str, plain: Any, *, replaces: Fingerprint | None = None) -> bool:
     """Replace the file, unless its fingerprint differs from ``replaces``; return whether it did.
 
     The caller must hold the directory's lock. Raises OSError if the write fails.
@@ -96,7 +96,7 @@ def write(directory: str, plain: Any, *, replaces: Identity | None = None) -> bo
             file.flush()
             os.fsync(file.fileno())
         # An operator who copies a new file here does not take the lock.
-        if replaces is not None and identity(directory) != replaces:
+        if replaces is not None and fingerprint(directory) != replaces:
             os.unlink(temporary)
             return False
         os.replace(temporary, path)
@@ -104,7 +104,7 @@ def write(directory: str, plain: Any, *, replaces: Identity | None = None) -> bo
         with contextlib.suppress(OSError):
             os.unlink(temporary)
         raise
-    sync_folder(directory)
+    sync_directory(directory)
     return True
 
 
@@ -113,7 +113,7 @@ def write_text(directory: str, name: str, text: str) -> str:
 
     Raises SecurityError if the file exists or the directory is accessible to others.
     """
-    make_folder(directory)
+    make_directory(directory)
     path = os.path.join(directory, name)
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)

@@ -15,7 +15,7 @@ import sys
 
 import zmq
 
-from .addresses import endpoint, numeric
+from .addresses import endpoint, resolve_ip
 
 _BACKLOG = 1024
 _ATTACH_REUSEPORT_CBPF = 51
@@ -30,7 +30,7 @@ class Listeners:
     """
 
     def __init__(self, host: str, port: int) -> None:
-        bare = numeric(host)
+        bare = resolve_ip(host)
         self.is_ipv6 = ":" in bare
         self._family = sockets.AF_INET6 if self.is_ipv6 else sockets.AF_INET
         self._address: tuple[str | int, ...] = (bare, port)
@@ -55,18 +55,18 @@ class Listeners:
             listener.bind(self._address)
             listener.listen(_BACKLOG)
             if reuse:
-                self._choose(listener)
+                self._steer_to_newest(listener)
             listener.setblocking(False)
         except BaseException:
             listener.close()
             raise
         return listener
 
-    def hand_over(self, socket: zmq.Socket[bytes]) -> None:
+    def attach(self, socket: zmq.Socket[bytes]) -> None:
         """Let a libzmq socket accept this port's connections."""
-        self._hand_over(socket, self._first.dup())
+        self._attach(socket, self._first.dup())
 
-    def _hand_over(self, socket: zmq.Socket[bytes], listening: sockets.socket) -> None:
+    def _attach(self, socket: zmq.Socket[bytes], listening: sockets.socket) -> None:
         if self.is_ipv6:
             socket.setsockopt(zmq.IPV6, 1)
         descriptor = listening.detach()  # libzmq closes it.
@@ -85,11 +85,11 @@ class Listeners:
             return False
         # Setting this only now keeps the user's other processes from binding the port before.
         self._first.setsockopt(sockets.SOL_SOCKET, sockets.SO_REUSEPORT, 1)
-        self._hand_over(socket, self._bind(reuse=True))
+        self._attach(socket, self._bind(reuse=True))
         self._count += 1
         return True
 
-    def _choose(self, listening: sockets.socket) -> None:
+    def _steer_to_newest(self, listening: sockets.socket) -> None:
         """Make the kernel direct all new connections to the newest listener."""
         instruction = ctypes.create_string_buffer(
             _BPF_INSTRUCTION.pack(_BPF_RETURN_CONSTANT, 0, 0, self._count)
@@ -111,7 +111,7 @@ class PathListener:
     def __init__(self, path: str) -> None:
         self._path = path
 
-    def hand_over(self, socket: zmq.Socket[bytes]) -> None:
+    def attach(self, socket: zmq.Socket[bytes]) -> None:
         """Bind a libzmq socket to the path. libzmq removes the file when the socket closes."""
         socket.bind(f"ipc://{self._path}")
 

@@ -16,7 +16,7 @@ from typing import TypeAlias
 import zmq
 from zmq.backend import Socket as _Backend
 
-from zray.protocol.limits import INBOX_MESSAGES_MAX, MAILBOX_MESSAGE_BYTES_MAX
+from zray.protocol.limits import RECEIVE_QUEUE_MESSAGES_MAX, SOCKET_MESSAGE_BYTES_MAX
 
 from .endpoints import ipc_endpoint as ipc_endpoint
 from .zmtp import Message as Message
@@ -39,15 +39,15 @@ def new_context() -> Context:
     return context
 
 
-class Inbox:
+class NodeRouter:
     """The ROUTER on which a node receives from its processes. One thread at a time."""
 
     def __init__(self, context: Context, endpoint: str) -> None:
         self.endpoint = endpoint
         self.socket = context.socket(zmq.ROUTER)
-        self.socket.set_hwm(INBOX_MESSAGES_MAX)
+        self.socket.set_hwm(RECEIVE_QUEUE_MESSAGES_MAX)
         self.socket.setsockopt(zmq.LINGER, 0)
-        self.socket.setsockopt(zmq.MAXMSGSIZE, MAILBOX_MESSAGE_BYTES_MAX)
+        self.socket.setsockopt(zmq.MAXMSGSIZE, SOCKET_MESSAGE_BYTES_MAX)
         self.socket.setsockopt(zmq.ROUTER_HANDOVER, 1)
         admit_same_user(self.socket)
         self.socket.bind(endpoint)
@@ -90,7 +90,7 @@ def admit_same_user(socket: "zmq.Socket[bytes]") -> None:
             socket.setsockopt(zmq.IPC_FILTER_UID, uid)
 
 
-class Peers:
+class ProcessDealers:
     """Send-only DEALERs, by the peer's process id. Any thread may send.
 
     Args:

@@ -23,9 +23,9 @@ import zmq
 from zmq.backend import Socket as _Backend
 
 from zray.errors import LocalProtocolError, SecurityError
-from zray.net.addresses import dials_ipv6
+from zray.net.addresses import needs_ipv6
 from zray.net.curve import ClusterKeys, Role, secure_client
-from zray.net.curve_router import announce, keep_alive
+from zray.net.curve_router import announce, enable_keepalive
 from zray.net.peer_router import (
     LINK_FRAME_BYTES_MAX,
     LINK_QUEUE_MESSAGES_MAX,
@@ -50,11 +50,11 @@ _RECONNECT_MS = 100
 _RECONNECT_MS_MAX = 2000
 _UNACKNOWLEDGED_MS = 15_000
 """TCP drops a connection whose data stays unacknowledged for this long."""
-_SHORT_LIFE_S = 1.0
-_SHORT_LIVES_MAX = 3
+_SHORT_CONNECTION_S = 1.0
+_SHORT_CONNECTIONS_MAX = 3
 """A link gives up after this many short-lived connections in a row, because reconnecting at that
 rate would keep both sides busy."""
-_ANSWER_BYTES_MAX = 4096
+_HANDSHAKE_BYTES_MAX = 4096
 """A peer's ROUTER sends only its part of the handshake, which is smaller than this."""
 
 _FLUSH_EVERY = 64
@@ -105,27 +105,35 @@ class _Link:
     """The socket and the backlog of one peer."""
 
     __slots__ = (
-        *("backlog", "backlog_bytes", "denied", "endpoint", "is_up", "key_number", "keys_tried"),
-        *("known_by", "large", "large_bytes", "monitor", "peer", "server_keys", "short_lives"),
+        *("backlog", "backlog_bytes", "denied", "endpoint", "is_up", "key_index", "keys_tried"),
+        *(
+            "known_keys",
+            "large",
+            "large_bytes",
+            "monitor",
+            "peer",
+            "server_keys",
+            "short_connections",
+        ),
         *("socket", "up_since"),
     )
 
     def __init__(self, peer: bytes, endpoint: str, known_by: tuple[bytes, ...]) -> None:
         self.peer = peer
         self.endpoint = endpoint
-        self.known_by = known_by
+        self.known_keys = known_by
         self.server_keys: tuple[bytes, ...] = ()
-        self.key_number = 0
+        self.key_index = 0
         self.keys_tried = 0
         self.denied = ""
         self.is_up = False
         self.up_since = 0.0
-        self.short_lives = 0
+        self.short_connections = 0
         self.socket: zmq.Socket[bytes] | None = None
         self.monitor: zmq.Socket[bytes] | None = None
-        self.forget_queued()
+        self.clear_backlog()
 
-    def forget_queued(self) -> None:
+    def clear_backlog(self) -> None:
         self.backlog: deque[tuple[bytes, tuple[Payload, ...], int]] = deque()
         self.backlog_bytes = 0
         self.large: deque[tuple[zmq.MessageTracker, int]] = deque()
@@ -139,7 +147,7 @@ class _Link:
         return self.backlog_bytes + self.large_bytes
 
 
-class Links:
+class PeerDealers:
     """Send-only DEALERs, by peer id.
 
     Poll ``descriptor`` for reading, and call events() when it is readable.
@@ -164,14 +172,14 @@ class Links:
     ) -> None:
         self._ipv6_names = ipv6_names
         self._context = context
-        self._own = own_name
+        self._own_name = own_name
         self._keys = keys
         self._role = role
         self._backlog_bytes_max = backlog_bytes_max
         self._links: dict[bytes, _Link] = {}
         self._by_descriptor: dict[int, _Link] = {}
         self._revision = 0 if keys is None else keys.revision
-        self._told: list[LinkEvent] = []
+        self._pending_events: list[LinkEvent] = []
         """Events from tick() that events() has not returned yet."""
         self._poller = new_poller()
         self.descriptor = self._poller.fileno()
@@ -189,39 +197,39 @@ class Links:
         known_keys = tuple(server_keys)
         link = self._links.get(peer)
         if link is not None and link.socket is not None:
-            if link.endpoint == endpoint and link.known_by == known_keys:
+            if link.endpoint == endpoint and link.known_keys == known_keys:
                 return
             self.drop(peer)
         link = _Link(peer, endpoint, known_keys)
-        self._look_up_keys(link)
+        self._refresh_keys(link)
         self._dial(link)
         self._links[peer] = link
 
-    def _look_up_keys(self, link: _Link) -> None:
+    def _refresh_keys(self, link: _Link) -> None:
         if self._keys is None:
             return
         self._keys.reload()
-        candidates = tuple(self._keys.server_keys(link.known_by))
+        candidates = tuple(self._keys.server_keys(link.known_keys))
         if not candidates:
-            owner = ", ".join(map(self._keys.member_of, link.known_by)) or "any node"
+            owner = ", ".join(map(self._keys.member_of, link.known_keys)) or "any node"
             raise SecurityError(f"there is no valid key of {owner} in {self._keys.directory}")
         link.server_keys = candidates
-        link.key_number = 0
+        link.key_index = 0
 
-    def sweep(self) -> None:
+    def tick(self) -> None:
         """Disconnect the peers whose key was revoked. Call it several times a second."""
         keys = self._keys
         if keys is None or keys.revision == self._revision:
             return
         self._revision = keys.revision
         for link in self._links.values():
-            if link.socket is not None and keys.is_revoked(link.server_keys[link.key_number]):
+            if link.socket is not None and keys.is_revoked(link.server_keys[link.key_index]):
                 if link.is_up:
-                    self._told.append(LinkEvent(link.peer, LinkState.DISCONNECTED))
-                self._hang_up(link)
-                owner = keys.member_of(link.server_keys[link.key_number])
+                    self._pending_events.append(LinkEvent(link.peer, LinkState.DISCONNECTED))
+                self._disconnect(link)
+                owner = keys.member_of(link.server_keys[link.key_index])
                 reason = f"the key of {owner} was revoked"
-                self._told.append(LinkEvent(link.peer, LinkState.REFUSED, reason))
+                self._pending_events.append(LinkEvent(link.peer, LinkState.REFUSED, reason))
 
     def knows(self, peer: bytes) -> bool:
         """Return whether the link to this peer is connected or connecting."""
@@ -320,13 +328,13 @@ class Links:
 
     def events(self) -> list[LinkEvent]:
         """Return the events since the last call, and flush the backlogs."""
-        events_out, self._told = self._told, []
+        events_out, self._pending_events = self._pending_events, []
         ready = {self._by_descriptor[descriptor] for descriptor, _ in self._poller.poll(0)}
         for link in ready:
-            self._attend(link, events_out)
+            self._handle_monitor_events(link, events_out)
         return events_out
 
-    def _attend(self, link: _Link, events_out: list[LinkEvent]) -> None:
+    def _handle_monitor_events(self, link: _Link, events_out: list[LinkEvent]) -> None:
         socket, monitor = link.socket, link.monitor
         # The remaining events of a replaced socket are obsolete.
         while link.socket is socket and monitor is not None:
@@ -340,9 +348,9 @@ class Links:
                 link.keys_tried = 0
                 events_out.append(LinkEvent(link.peer, LinkState.CONNECTED))
             elif kind == _DISCONNECTED and link.is_up:
-                self._disconnected(link, events_out)
+                self._on_disconnected(link, events_out)
             elif kind == _DISCONNECTED:
-                self._handshake_failed(link, events_out)
+                self._on_handshake_failed(link, events_out)
             else:
                 link.denied = _DENIED[kind]
         if link.socket is socket and socket is not None:
@@ -350,52 +358,54 @@ class Links:
             if link.is_up:
                 self._flush(link)
 
-    def _disconnected(self, link: _Link, events_out: list[LinkEvent]) -> None:
+    def _on_disconnected(self, link: _Link, events_out: list[LinkEvent]) -> None:
         events_out.append(LinkEvent(link.peer, LinkState.DISCONNECTED))
-        self._hang_up(link)
-        is_short = time.monotonic() - link.up_since < _SHORT_LIFE_S
-        link.short_lives = link.short_lives + 1 if is_short else 0
-        if link.short_lives < _SHORT_LIVES_MAX:
-            self._dial_again(link, events_out, anew=True)
+        self._disconnect(link)
+        is_short = time.monotonic() - link.up_since < _SHORT_CONNECTION_S
+        link.short_connections = link.short_connections + 1 if is_short else 0
+        if link.short_connections < _SHORT_CONNECTIONS_MAX:
+            self._redial(link, events_out, refresh_keys=True)
             return
         reason = "it closes every connection at once, because another member has our name there"
         events_out.append(LinkEvent(link.peer, LinkState.REFUSED, reason))
 
-    def _handshake_failed(self, link: _Link, events_out: list[LinkEvent]) -> None:
+    def _on_handshake_failed(self, link: _Link, events_out: list[LinkEvent]) -> None:
         link.keys_tried += 1
         # A peer that rejects this node could decrypt the handshake, so its key was the right one.
         if not link.denied and link.keys_tried < len(link.server_keys):
-            link.key_number = (link.key_number + 1) % len(link.server_keys)
+            link.key_index = (link.key_index + 1) % len(link.server_keys)
             self._close_socket(link)
-            self._dial_again(link, events_out)
+            self._redial(link, events_out)
             return
         link.keys_tried = 0
         if not link.denied and self._keys_changed(link):
             self._close_socket(link)
-            self._dial_again(link, events_out)
+            self._redial(link, events_out)
             return
         reason = link.denied or "the handshake broke off: it has another key, or is not a zray port"
         events_out.append(LinkEvent(link.peer, LinkState.REFUSED, reason))
         if link.denied:
-            self._hang_up(link)
+            self._disconnect(link)
 
     def _keys_changed(self, link: _Link) -> bool:
         """Refresh the peer's keys after all have failed, and return whether they have changed."""
-        old_keys, old_index = link.server_keys, link.key_number
+        old_keys, old_index = link.server_keys, link.key_index
         with contextlib.suppress(SecurityError):
-            self._look_up_keys(link)
+            self._refresh_keys(link)
         if set(link.server_keys) != set(old_keys):
             return True
-        link.server_keys, link.key_number = old_keys, old_index
+        link.server_keys, link.key_index = old_keys, old_index
         return False
 
-    def _dial_again(self, link: _Link, events_out: list[LinkEvent], *, anew: bool = False) -> None:
+    def _redial(
+        self, link: _Link, events_out: list[LinkEvent], *, refresh_keys: bool = False
+    ) -> None:
         try:
-            if anew:
-                self._look_up_keys(link)  # The peer may have rotated its key.
+            if refresh_keys:
+                self._refresh_keys(link)  # The peer may have rotated its key.
             self._dial(link)
         except SecurityError as error:  # This node's key or the peer's key was revoked.
-            self._hang_up(link)
+            self._disconnect(link)
             events_out.append(LinkEvent(link.peer, LinkState.REFUSED, str(error)))
 
     def _dial(self, link: _Link) -> None:
@@ -409,18 +419,18 @@ class Links:
         socket.setsockopt(zmq.LINGER, 0)
         socket.setsockopt(zmq.SNDHWM, LINK_QUEUE_MESSAGES_MAX)
         socket.setsockopt(zmq.RCVHWM, 1)
-        socket.setsockopt(zmq.MAXMSGSIZE, _ANSWER_BYTES_MAX)
+        socket.setsockopt(zmq.MAXMSGSIZE, _HANDSHAKE_BYTES_MAX)
         # Queue nothing without a connection, or the next listener at that address would get it.
         socket.setsockopt(zmq.IMMEDIATE, 1)
         socket.setsockopt(zmq.RECONNECT_IVL, _RECONNECT_MS)
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, _RECONNECT_MS_MAX)
         socket.setsockopt(zmq.HANDSHAKE_IVL, int(HELLO_TIMEOUT_S * 1000))
         socket.setsockopt(zmq.TCP_MAXRT, _UNACKNOWLEDGED_MS)
-        keep_alive(socket)
-        announce(socket, self._own, os.urandom(_TOKEN_BYTES))
+        enable_keepalive(socket)
+        announce(socket, self._own_name, os.urandom(_TOKEN_BYTES))
         if pair is not None:
-            secure_client(socket, pair, link.server_keys[link.key_number])
-        is_ipv6 = dials_ipv6(link.endpoint, by_name=self._ipv6_names)
+            secure_client(socket, pair, link.server_keys[link.key_index])
+        is_ipv6 = needs_ipv6(link.endpoint, by_name=self._ipv6_names)
         socket.setsockopt(zmq.IPV6, int(is_ipv6))
         events = _SUCCEEDED | _DISCONNECTED
         for event in _DENIED:
@@ -434,10 +444,10 @@ class Links:
             self._poller.register(descriptor, READABLE)
         socket.connect(link.endpoint)
 
-    def _hang_up(self, link: _Link) -> None:
+    def _disconnect(self, link: _Link) -> None:
         self._close_socket(link)
         link.is_up = False
-        link.forget_queued()
+        link.clear_backlog()
 
     def _close_socket(self, link: _Link, linger_ms: int = 0) -> None:
         socket, monitor = link.socket, link.monitor

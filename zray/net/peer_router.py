@@ -14,7 +14,7 @@ from zmq.backend import Socket as _Backend
 
 from zray._records import frozen
 from zray.net.curve import ClusterKeys, Role
-from zray.net.curve_router import Caller, GuardedPort
+from zray.net.curve_router import CurveRouter, PeerInfo
 from zray.net.tcp_connections import CONNECTIONS_MAX, Connection
 from zray.protocol.limits import HELLO_TIMEOUT_S
 
@@ -76,7 +76,7 @@ class _Inbound:
         self.sender = sender
 
 
-class LinkInbox:
+class PeerRouter:
     """The ROUTER that the PeerDealers of other nodes send to.
 
     Poll ``descriptors`` for reading. When one is readable, call receive() until it returns None,
@@ -100,7 +100,7 @@ class LinkInbox:
         connections_max: int = CONNECTIONS_MAX,
         role: Role = Role.NODE,
     ) -> None:
-        self._port = GuardedPort(
+        self._port = CurveRouter(
             context,
             keys,
             host=host,
@@ -119,7 +119,7 @@ class LinkInbox:
         self._streams: OrderedDict[bytes, Sender] = OrderedDict()
         self._tokens: dict[bytes, bytes] = {}
         self._until_control = _CONTROL_EVERY
-        self._taken = 0
+        self._burst_length = 0
         """The number of messages received since the socket was last empty."""
         self.departed: deque[Sender] = deque()
         """The senders of ended streams, in order after their last messages. The caller removes
@@ -139,15 +139,15 @@ class LinkInbox:
         None means that all descriptors are drained, so the caller may poll again.
         """
         while True:
-            received = self.arrived()
+            received = self.receive_data()
             if received is not None:
                 return received
             if not self._serve_control():
-                self._depart()
+                self._collect_departures()
                 return None
             # A closed connection queues its last messages before its event, so read again.
 
-    def arrived(self) -> LinkMessage | None:
+    def receive_data(self) -> LinkMessage | None:
         """Return the next message, or None once the first descriptor is drained.
 
         This is a faster receive() for callers that watch the second descriptor and
@@ -159,15 +159,15 @@ class LinkInbox:
                 self._serve_control()
             self._until_control -= 1
             # Messages usually arrive singly, and this check costs half as much as the exception.
-            if self._taken == 1 and not int(_get(socket, _EVENTS)) & _POLLIN:
-                self._taken = 0
+            if self._burst_length == 1 and not int(_get(socket, _EVENTS)) & _POLLIN:
+                self._burst_length = 0
                 return None
             try:
                 routing_id = _recv(socket, _DONTWAIT)
             except zmq.Again:
-                self._taken = 0
+                self._burst_length = 0
                 return None
-            self._taken += 1
+            self._burst_length += 1
             frame = _recv(socket, 0, False)
             inbound = self._inbound.get(routing_id) or self._identify(routing_id, frame)
             inbound.connection.messages += 1
@@ -183,7 +183,7 @@ class LinkInbox:
                 return inbound.sender, header, payloads
 
     @property
-    def has_ended(self) -> bool:
+    def has_departures(self) -> bool:
         """Whether a stream has ended. Call receive() to complete ``departed``."""
         return bool(self._port.ended or self.departed)
 
@@ -192,7 +192,7 @@ class LinkInbox:
         self._until_control = _CONTROL_EVERY
         return self._port.serve()
 
-    def _depart(self) -> None:
+    def _collect_departures(self) -> None:
         ended = self._port.ended
         while ended:
             inbound = self._inbound.pop(ended.popleft(), None)
@@ -201,10 +201,10 @@ class LinkInbox:
                 if self._streams.get(inbound.sender.peer) is inbound.sender:
                     self._streams.move_to_end(inbound.sender.peer, last=False)
 
-    def sweep(self) -> None:
+    def tick(self) -> None:
         """Enforce the traffic limits and apply key changes, as CurveRouter.tick() does."""
-        for routing_id in self._port.sweep(drained=not self._taken):
-            self._silence(self._inbound.get(routing_id))
+        for routing_id in self._port.tick(drained=not self._burst_length):
+            self._end_stream(self._inbound.get(routing_id))
 
     # -- identifying senders ---------------------------------------------------------------------
 
@@ -226,7 +226,7 @@ class LinkInbox:
         inbound.sender = sender
         return inbound
 
-    def _begin_stream(self, inbound: _Inbound, sender: Sender, peer_info: Caller) -> _Inbound:
+    def _begin_stream(self, inbound: _Inbound, sender: Sender, peer_info: PeerInfo) -> _Inbound:
         previous = self._streams.get(sender.peer)
         if previous is not None:
             if self._tokens[sender.peer] == peer_info.token:
@@ -253,11 +253,11 @@ class LinkInbox:
             self._refuse(inbound, reason)
 
     def _refuse(self, inbound: _Inbound, reason: str) -> _Inbound:
-        self._silence(inbound)
-        self._port.cut(inbound.connection, reason)
+        self._end_stream(inbound)
+        self._port.disconnect(inbound.connection, reason)
         return inbound
 
-    def _silence(self, inbound: _Inbound | None) -> None:
+    def _end_stream(self, inbound: _Inbound | None) -> None:
         if inbound is not None and inbound.sender is not None:
             self.departed.append(inbound.sender)
             inbound.sender = None

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 
 from . import tokens
-from .endpoints import path_of
+from .endpoints import listener_path
 from .peer_router import Payload
 from .poller import READABLE, WRITABLE, new_poller
 from .zmtp import MORE, frame, prefix, ready
@@ -26,10 +26,10 @@ _PIECES_MAX = 32
 _NO_DESCRIPTORS = (errno.EMFILE, errno.ENFILE)
 
 
-class _Way:
+class _RelayStream:
     """The stream to one process."""
 
-    __slots__ = ("behind", "endpoint", "nbytes", "outbound", "process", "socket")
+    __slots__ = ("endpoint", "nbytes", "on_flushed", "outbound", "process", "socket")
 
     def __init__(self, process: bytes, endpoint: str, sock: socket.socket | None) -> None:
         self.endpoint = endpoint
@@ -40,17 +40,17 @@ class _Way:
         """The unsent bytes, in several buffers because a busy process may have a large backlog."""
         self.nbytes = 0
         """The total size of ``outbound``."""
-        self.behind: list[Callable[[], None]] = []
+        self.on_flushed: list[Callable[[], None]] = []
         """The callbacks to run once ``outbound`` is empty."""
 
-    def keep(self, data: bytes | memoryview) -> None:
+    def buffer(self, data: bytes | memoryview) -> None:
         if not self.outbound or len(self.outbound[-1]) >= _PIECE_BYTES:
             self.outbound.append(bytearray())
         self.outbound[-1] += data
         self.nbytes += len(data)
 
 
-class Deliveries:
+class RelaySender:
     """The relay streams to the processes of this node.
 
     Poll ``descriptor`` for reading, and call serve() when it is readable.
@@ -64,8 +64,8 @@ class Deliveries:
     def __init__(self, node: bytes, secret: bytes, header: bytes) -> None:
         self._first = frame(MORE, header)
         self._hello = ready(node, tokens.token(secret, node))
-        self._ways: dict[bytes, _Way] = {}
-        self._by_descriptor: dict[int, _Way] = {}
+        self._streams: dict[bytes, _RelayStream] = {}
+        self._by_descriptor: dict[int, _RelayStream] = {}
         self._poller = new_poller()
         self.descriptor = self._poller.fileno()
 
@@ -76,7 +76,7 @@ class Deliveries:
             endpoint: the process's "ipc://" endpoint.
             envelopes: the envelopes as received (zray/protocol/relay.py).
         """
-        stream = self._ways.get(process) or self._open(process, endpoint)
+        stream = self._streams.get(process) or self._open(process, endpoint)
         if stream is None:
             return False
         if len(envelopes) == 1:  # This is the common case.
@@ -89,21 +89,21 @@ class Deliveries:
         self._write(stream, b"".join(parts))
         return True
 
-    def _open(self, process: bytes, endpoint: str) -> _Way | None:
-        stream = _Way(process, endpoint, None)
+    def _open(self, process: bytes, endpoint: str) -> _RelayStream | None:
+        stream = _RelayStream(process, endpoint, None)
         try:
             self._connect(stream)
         except OSError as error:
             if error.errno not in _NO_DESCRIPTORS:
                 return None  # The process has died, and its control channel is about to report it.
-        self._ways[process] = stream
+        self._streams[process] = stream
         self._write(stream, self._hello)
         return stream
 
-    def _connect(self, stream: _Way) -> None:
+    def _connect(self, stream: _RelayStream) -> None:
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
-            sock.connect(path_of(stream.endpoint))
+            sock.connect(listener_path(stream.endpoint))
         except OSError:
             sock.close()
             raise
@@ -114,7 +114,7 @@ class Deliveries:
 
     def retry(self) -> None:
         """Retry the connects that found no free descriptor. Call it several times a second."""
-        for stream in [each for each in self._ways.values() if each.socket is None]:
+        for stream in [each for each in self._streams.values() if each.socket is None]:
             try:
                 self._connect(stream)
             except OSError as error:
@@ -125,9 +125,9 @@ class Deliveries:
                 self._poller.modify(stream.socket.fileno(), READABLE | WRITABLE)
                 self._flush(stream)
 
-    def _write(self, stream: _Way, data: bytes) -> None:
+    def _write(self, stream: _RelayStream, data: bytes) -> None:
         if stream.outbound or stream.socket is None:
-            stream.keep(data)
+            stream.buffer(data)
             return
         try:
             sent = stream.socket.send(data)
@@ -137,7 +137,7 @@ class Deliveries:
             self.drop(stream.process)
             return
         if sent < len(data):
-            stream.keep(memoryview(data)[sent:])
+            stream.buffer(memoryview(data)[sent:])
             self._poller.modify(stream.socket.fileno(), READABLE | WRITABLE)
 
     def serve(self) -> None:
@@ -151,7 +151,7 @@ class Deliveries:
             if events & ~WRITABLE:
                 self._read(stream)
 
-    def _flush(self, stream: _Way) -> None:
+    def _flush(self, stream: _RelayStream) -> None:
         assert stream.socket is not None
         outbound = stream.outbound
         for _ in range(_PIECES_MAX):
@@ -169,12 +169,12 @@ class Deliveries:
             outbound.popleft()
             if not outbound:
                 self._poller.modify(stream.socket.fileno(), READABLE)
-                callbacks, stream.behind = stream.behind, []
+                callbacks, stream.on_flushed = stream.on_flushed, []
                 for callback in callbacks:
                     callback()
                 return
 
-    def _read(self, stream: _Way) -> None:
+    def _read(self, stream: _RelayStream) -> None:
         """Discard the process's READY command, or detect the end of the stream."""
         assert stream.socket is not None
         try:
@@ -187,29 +187,29 @@ class Deliveries:
             self.drop(stream.process)
 
     def drop(self, process: bytes) -> None:
-        stream = self._ways.pop(process, None)
+        stream = self._streams.pop(process, None)
         if stream is not None and stream.socket is not None:
             descriptor = stream.socket.fileno()
             del self._by_descriptor[descriptor]
             self._poller.unregister(descriptor)
             stream.socket.close()
 
-    def call_behind(self, process: bytes, callback: Callable[[], None]) -> None:
+    def call_when_flushed(self, process: bytes, callback: Callable[[], None]) -> None:
         """Call back once the kernel has accepted everything sent to a process so far.
 
         That is usually immediately. The callback is dropped if the process dies first.
         """
-        stream = self._ways.get(process)
+        stream = self._streams.get(process)
         if stream is None or not stream.outbound:
             callback()
         else:
-            stream.behind.append(callback)
+            stream.on_flushed.append(callback)
 
     def backlog_bytes(self, process: bytes) -> int:
-        stream = self._ways.get(process)
+        stream = self._streams.get(process)
         return 0 if stream is None else stream.nbytes
 
     def close(self) -> None:
-        for process in list(self._ways):
+        for process in list(self._streams):
             self.drop(process)
         self._poller.close()

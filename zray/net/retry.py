@@ -12,22 +12,22 @@ import time
 from collections.abc import Callable
 from typing import TypeVar
 
-_SHORTAGES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
+_RESOURCE_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 _PAUSE_S = 0.01
 T = TypeVar("T")
 
 
-def is_shortage(error: OSError) -> bool:
+def is_resource_error(error: OSError) -> bool:
     """Return whether the kernel lacked a resource, so that the call may succeed later."""
-    return error.errno in _SHORTAGES
+    return error.errno in _RESOURCE_ERRORS
 
 
-def is_for_now(error: OSError) -> bool:
+def is_transient(error: OSError) -> bool:
     """Return whether a non-blocking call should be retried later."""
-    return isinstance(error, BlockingIOError | InterruptedError) or is_shortage(error)
+    return isinstance(error, BlockingIOError | InterruptedError) or is_resource_error(error)
 
 
-def patiently(attempt: Callable[[], T], timeout_s: float = float("inf")) -> T:
+def retry_on_resource_error(attempt: Callable[[], T], timeout_s: float = float("inf")) -> T:
     """Call ``attempt`` until it no longer fails with a resource error, and return its result.
 
     Args:
@@ -41,7 +41,7 @@ def patiently(attempt: Callable[[], T], timeout_s: float = float("inf")) -> T:
         except OSError as error:
             now = time.monotonic()
             deadline = now + timeout_s if deadline is None else deadline
-            if not is_shortage(error) or now >= deadline:
+            if not is_resource_error(error) or now >= deadline:
                 raise
             time.sleep(_PAUSE_S)
 

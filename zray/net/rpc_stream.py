@@ -13,34 +13,34 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from zray.errors import RemoteProtocolError
-from zray.interrupts.atomic import at_once
+from zray.interrupts.atomic import atomically
 from zray.protocol.limits import CHANNEL_MESSAGE_BYTES_MAX
 
 from .poller import is_readable
-from .retry import patiently
-from .send_buffer import READ_BYTES, Outflow
+from .retry import retry_on_resource_error
+from .send_buffer import READ_BYTES, SendBuffer
 
 _LENGTH = struct.Struct("<I")
-_TOGETHER_MAX = 64
+_BATCH_MAX = 64
 """The messages joined for one write. Joining copies them, and they may be large."""
 
 
-class Calls:
+class RpcStream:
     """A blocking RPC stream. One thread may send while another receives."""
 
     def __init__(self, sock: socket.socket) -> None:
         self.socket = sock
-        self.answers: deque[bytes] = deque()
+        self.replies: deque[bytes] = deque()
         """Complete replies that the caller has not taken yet."""
-        self._outflow = Outflow(sock)
-        self.unsent = self._outflow.pieces
+        self._send_buffer = SendBuffer(sock)
+        self.unsent = self._send_buffer.pieces
         """The remainder of an interrupted send. The next send() writes it first."""
         self._received: list[bytes] = []
         """The bytes read since the last complete message."""
-        self._wanted = 0
+        self._needed_bytes = 0
         """The size that ``_received`` must reach before it is parsed again."""
 
-    def send(self, messages: Sequence[bytes], then: Callable[[], object] = bool) -> None:
+    def send(self, messages: Sequence[bytes], on_queued: Callable[[], object] = bool) -> None:
         """Send packed messages with few system calls, so that the node wakes only once.
 
         Args:
@@ -53,11 +53,11 @@ class Calls:
         for message in messages:
             parts += (_LENGTH.pack(len(message)), message)
         pieces = [
-            (b"".join(parts[start : start + 2 * _TOGETHER_MAX]), list[int]())
-            for start in range(0, len(parts), 2 * _TOGETHER_MAX)
+            (b"".join(parts[start : start + 2 * _BATCH_MAX]), list[int]())
+            for start in range(0, len(parts), 2 * _BATCH_MAX)
         ]
-        at_once(partial(self._outflow.pieces.extend, pieces), then)
-        patiently(self._outflow.push)
+        atomically(partial(self._send_buffer.pieces.extend, pieces), on_queued)
+        retry_on_resource_error(self._send_buffer.flush)
 
     def receive(self) -> bool:
         """Wait until a reply is available. Return False at the end of the stream.
@@ -65,25 +65,25 @@ class Calls:
         Raises OSError on a timeout, or if the node died with unread requests.
         """
         received = self._received
-        while not self.answers:
-            self._take_apart()
-            if self.answers:
+        while not self.replies:
+            self._parse()
+            if self.replies:
                 break
-            patiently(partial(_read_into, received, self.socket))
+            retry_on_resource_error(partial(_read_into, received, self.socket))
             if not received[-1]:
                 received.pop()
                 return False
         return True
 
     @property
-    def has_come(self) -> bool:
+    def has_input(self) -> bool:
         """Whether the next reply has started to arrive, or the stream has ended."""
-        return bool(self.answers or self._received) or is_readable(self.socket.fileno(), 0.0)
+        return bool(self.replies or self._received) or is_readable(self.socket.fileno(), 0.0)
 
-    def _take_apart(self) -> None:
+    def _parse(self) -> None:
         """Move the complete replies from the input to ``replies``, in one atomic step."""
         received = self._received
-        if sum(map(len, received)) < self._wanted:
+        if sum(map(len, received)) < self._needed_bytes:
             return  # A large reply is joined only once.
         data = b"".join(received)
         replies: list[bytes] = []
@@ -98,8 +98,10 @@ class Calls:
             replies.append(data[at + 4 : at + 4 + length])
             at += 4 + length
         rest = partial(received.__setitem__, slice(None), [data[at:]] if at < len(data) else [])
-        at_once(
-            partial(self.answers.extend, replies), rest, partial(setattr, self, "_wanted", needed)
+        atomically(
+            partial(self.replies.extend, replies),
+            rest,
+            partial(setattr, self, "_needed_bytes", needed),
         )
 
     def close(self) -> None:

@@ -18,7 +18,7 @@ Piece = tuple[bytes, list[int]]
 """A buffer, and the number of bytes that each send() accepted."""
 
 
-class Outflow:
+class SendBuffer:
     """The unsent bytes of one socket. One thread at a time."""
 
     __slots__ = ("pieces", "socket")
@@ -27,7 +27,7 @@ class Outflow:
         self.socket = sock
         self.pieces: deque[Piece] = deque()
 
-    def push(self) -> None:
+    def flush(self) -> None:
         """Write all buffered bytes. Raise the errors of socket.send(), such as BlockingIOError."""
         pieces, send = self.pieces, self.socket.send
         while pieces:

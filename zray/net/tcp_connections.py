@@ -25,10 +25,10 @@ CONNECTIONS_MAX = 2048
 ADDRESS_CONNECTIONS_MAX = 1024
 """The limit on the connections from one IP address. A whole cluster may be behind one NAT."""
 
-ADDRESS_STRANGERS_MAX = 128
+ADDRESS_UNAUTHENTICATED_MAX = 128
 """The limit on the unauthenticated connections from one address. Its oldest one is evicted."""
 
-STRANGER_BYTES_MAX = 16 * 1024
+UNAUTHENTICATED_BYTES_MAX = 16 * 1024
 """The bytes that an unauthenticated connection may send. A CURVE handshake takes 600."""
 
 UNFINISHED_BYTES_MAX = 128 * 1024 * 1024
@@ -53,7 +53,7 @@ _FAILED = {
     int(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL): "handshake broken off",
     int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL): "handshake refused",
 }
-_SWEEP_CONNECTIONS = 128
+_CONNECTIONS_PER_TICK = 128
 """The number of authenticated connections that one tick checks."""
 
 monitor_numbers = itertools.count()
@@ -101,7 +101,14 @@ class Connection:
     """An authenticated TCP connection."""
 
     __slots__ = (
-        *("address", "descriptor", "messages", "messages_seen", "received_then", "routing_id"),
+        *(
+            "address",
+            "descriptor",
+            "messages",
+            "messages_seen",
+            "bytes_at_last_message",
+            "routing_id",
+        ),
     )
 
     def __init__(self, routing_id: bytes, descriptor: int) -> None:
@@ -111,10 +118,10 @@ class Connection:
         self.messages = 0
         """The number of complete messages. The receiver increments it."""
         self.messages_seen = -1
-        self.received_then = 0
+        self.bytes_at_last_message = 0
 
 
-class Connections:
+class ConnectionTracker:
     """The connections of one socket. Create it before the bind, and set ``port`` afterwards.
 
     Args:
@@ -132,9 +139,9 @@ class Connections:
         socket: zmq.Socket[bytes],
         *,
         connections_max: int = CONNECTIONS_MAX,
-        strangers_max: int = UNNAMED_CONNECTIONS_MAX,
+        unauthenticated_max: int = UNNAMED_CONNECTIONS_MAX,
         address_connections_max: int = ADDRESS_CONNECTIONS_MAX,
-        address_strangers_max: int = ADDRESS_STRANGERS_MAX,
+        address_unauthenticated_max: int = ADDRESS_UNAUTHENTICATED_MAX,
         probes: bool = True,
         has_keys: bool = True,
     ) -> None:
@@ -145,18 +152,20 @@ class Connections:
         """The routing ids of closed connections. The caller removes them."""
         self.refused: Counter[str] = Counter()
         self._connections_max = connections_max
-        self._strangers_max = strangers_max if probes else connections_max
+        self._unauthenticated_max = unauthenticated_max if probes else connections_max
         self._address_connections_max = address_connections_max
-        self._address_strangers_max = address_strangers_max if probes else address_connections_max
+        self._address_unauthenticated_max = (
+            address_unauthenticated_max if probes else address_connections_max
+        )
         self._probes = probes
         self._has_keys = has_keys
-        self._strangers: dict[int, str] = {}
+        self._unauthenticated: dict[int, str] = {}
         """The address of each unauthenticated connection, by descriptor, oldest first."""
-        self._named: dict[int, Connection] = {}
-        self._from: Counter[str] = Counter()
+        self._authenticated: dict[int, Connection] = {}
+        self._count_by_address: Counter[str] = Counter()
         """The number of connections from each address."""
-        self._strangers_from: Counter[str] = Counter()
-        self._next_looked_at = 0
+        self._unauthenticated_by_address: Counter[str] = Counter()
+        self._check_cursor = 0
         events = _ACCEPTED | _DISCONNECTED
         for event in _FAILED:
             events |= event
@@ -165,10 +174,10 @@ class Connections:
         self.descriptor = int(self._monitor.get(zmq.FD))
 
     def __len__(self) -> int:
-        return len(self._strangers) + len(self._named)
+        return len(self._unauthenticated) + len(self._authenticated)
 
-    def has(self, connection: Connection) -> bool:
-        return self._named.get(connection.descriptor) is connection
+    def is_open(self, connection: Connection) -> bool:
+        return self._authenticated.get(connection.descriptor) is connection
 
     def serve(self) -> bool:
         """Handle connects and disconnects, enforce the limits; return whether there were any."""
@@ -177,67 +186,69 @@ class Connections:
             had_events = True
             kind, value = event
             if kind == _ACCEPTED:
-                self._accepted(value)
+                self._on_accepted(value)
             elif kind == _DISCONNECTED:
-                self._stranger_left(value)
-                connection = self._named.pop(value, None)
+                self._forget_unauthenticated(value)
+                connection = self._authenticated.pop(value, None)
                 if connection is not None:
                     self._forget(connection)
             else:
                 self.refused[_FAILED[kind]] += 1
         return had_events
 
-    def _accepted(self, descriptor: int) -> None:
+    def _on_accepted(self, descriptor: int) -> None:
         address = _peer_address(descriptor)
-        self._strangers[descriptor] = address
-        _count(self._from, address, 1)
-        _count(self._strangers_from, address, 1)
+        self._unauthenticated[descriptor] = address
+        _count(self._count_by_address, address, 1)
+        _count(self._unauthenticated_by_address, address, 1)
         if len(self) > self._connections_max:
-            self.cut(descriptor, "too many connections")
-        elif self._from[address] > self._address_connections_max:
-            self.cut(descriptor, "too many connections from one address")
-        elif self._strangers_from[address] > self._address_strangers_max:
+            self.disconnect(descriptor, "too many connections")
+        elif self._count_by_address[address] > self._address_connections_max:
+            self.disconnect(descriptor, "too many connections from one address")
+        elif self._unauthenticated_by_address[address] > self._address_unauthenticated_max:
             # A genuine handshake takes milliseconds, so the oldest one is the most suspect.
-            oldest = next(each for each, source in self._strangers.items() if source == address)
-            self.cut(oldest, "too many handshakes from one address")
-        elif len(self._strangers) > self._strangers_max:
-            self.cut(next(iter(self._strangers)), "too many handshakes")
+            oldest = next(
+                each for each, source in self._unauthenticated.items() if source == address
+            )
+            self.disconnect(oldest, "too many handshakes from one address")
+        elif len(self._unauthenticated) > self._unauthenticated_max:
+            self.disconnect(next(iter(self._unauthenticated)), "too many handshakes")
 
-    def _stranger_left(self, descriptor: int) -> None:
-        address = self._strangers.pop(descriptor, None)
+    def _forget_unauthenticated(self, descriptor: int) -> None:
+        address = self._unauthenticated.pop(descriptor, None)
         if address is not None:
-            _count(self._from, address, -1)
-            _count(self._strangers_from, address, -1)
+            _count(self._count_by_address, address, -1)
+            _count(self._unauthenticated_by_address, address, -1)
 
     def _forget(self, connection: Connection) -> None:
         self.ended.append(connection.routing_id)
-        _count(self._from, connection.address, -1)
+        _count(self._count_by_address, connection.address, -1)
 
-    def name(self, routing_id: bytes, descriptor: int) -> Connection:
+    def identify(self, routing_id: bytes, descriptor: int) -> Connection:
         """Mark a connection as authenticated, because its first message has arrived."""
         self.serve()
         connection = Connection(routing_id, descriptor)
-        earlier = self._named.pop(descriptor, None)
+        earlier = self._authenticated.pop(descriptor, None)
         if earlier is not None:
             # The descriptor was reused before its previous connection's first message was read.
             self._forget(earlier)
-        address = self._strangers.pop(descriptor, None)
+        address = self._unauthenticated.pop(descriptor, None)
         if address is not None:
-            _count(self._strangers_from, address, -1)
+            _count(self._unauthenticated_by_address, address, -1)
         elif earlier is not None:
             address = earlier.address
-            _count(self._from, address, 1)
+            _count(self._count_by_address, address, 1)
         else:
             self.ended.append(routing_id)  # It closed before its first message was read.
             return connection
         connection.address = address
-        self._named[descriptor] = connection
+        self._authenticated[descriptor] = connection
         return connection
 
-    def cut(self, descriptor: int, reason: str) -> None:
+    def disconnect(self, descriptor: int, reason: str) -> None:
         """Shut a connection down. libzmq reports the disconnect shortly afterwards."""
         self.refused[reason] += 1
-        self._stranger_left(descriptor)
+        self._forget_unauthenticated(descriptor)
         try:
             duplicate = os.dup(descriptor)
         except OSError:
@@ -257,35 +268,37 @@ class Connections:
             except (OSError, IndexError, TypeError):
                 return  # It is disconnected, or is not a network socket.
 
-    def sweep(self, *, drained: bool) -> None:
+    def tick(self, *, drained: bool) -> None:
         """Close the connections that send too much. Call it several times a second.
 
         Args:
             drained: whether all complete messages have been received. Only then do additional bytes
                 belong to an incomplete message, and count against an admitted peer.
         """
-        for descriptor in list(self._strangers):
+        for descriptor in list(self._unauthenticated):
             acknowledged, received = _traffic(descriptor)
-            if received <= STRANGER_BYTES_MAX:
+            if received <= UNAUTHENTICATED_BYTES_MAX:
                 continue
             if self._probes or (self._has_keys and acknowledged <= _WELCOMED_BYTES + _ERROR_BYTES):
-                self.cut(descriptor, "too many bytes without a key")
+                self.disconnect(descriptor, "too many bytes without a key")
             elif drained and received > UNFINISHED_BYTES_MAX:
-                self.cut(descriptor, "message without end")
-        if not drained or not self._named:
+                self.disconnect(descriptor, "message without end")
+        if not drained or not self._authenticated:
             return
-        start = self._next_looked_at % len(self._named)
-        chosen = list(itertools.islice(self._named.values(), start, start + _SWEEP_CONNECTIONS))
-        self._next_looked_at = start + _SWEEP_CONNECTIONS
-        if self._next_looked_at >= len(self._named):
-            self._next_looked_at = 0
+        start = self._check_cursor % len(self._authenticated)
+        chosen = list(
+            itertools.islice(self._authenticated.values(), start, start + _CONNECTIONS_PER_TICK)
+        )
+        self._check_cursor = start + _CONNECTIONS_PER_TICK
+        if self._check_cursor >= len(self._authenticated):
+            self._check_cursor = 0
         for connection in chosen:
             _acknowledged, received = _traffic(connection.descriptor)
             if connection.messages != connection.messages_seen:
                 connection.messages_seen = connection.messages
-                connection.received_then = received
-            elif received - connection.received_then > UNFINISHED_BYTES_MAX:
-                self.cut(connection.descriptor, "message without end")
+                connection.bytes_at_last_message = received
+            elif received - connection.bytes_at_last_message > UNFINISHED_BYTES_MAX:
+                self.disconnect(connection.descriptor, "message without end")
 
     def close(self) -> None:
         close_monitored(self._socket, self._monitor)

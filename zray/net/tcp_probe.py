@@ -24,28 +24,28 @@ class Prober:
 
     def __init__(self, wake: Callable[[], object]) -> None:
         self._wake = wake
-        self._gone: deque[bytes] = deque()
+        self._dead: deque[bytes] = deque()
 
-    def ask(self, name: bytes, address: str) -> None:
+    def probe(self, name: bytes, address: str) -> None:
         """Probe "tcp://HOST:PORT". If the port is closed, take_dead() returns the name."""
         threading.Thread(
-            target=self._ask, args=(name, address), name="zray-probe", daemon=True
+            target=self._run_probe, args=(name, address), name="zray-probe", daemon=True
         ).start()
 
-    def _ask(self, name: bytes, address: str) -> None:
-        if is_gone(address):
-            self._gone.append(name)
+    def _run_probe(self, name: bytes, address: str) -> None:
+        if is_port_closed(address):
+            self._dead.append(name)
             self._wake()
 
-    def take_gone(self) -> list[bytes]:
+    def take_dead(self) -> list[bytes]:
         """Return the names whose ports were found closed since the last call."""
         dead = []
-        while self._gone:
-            dead.append(self._gone.popleft())
+        while self._dead:
+            dead.append(self._dead.popleft())
         return dead
 
 
-def is_gone(address: str) -> bool:
+def is_port_closed(address: str) -> bool:
     """Return whether "tcp://HOST:PORT" is certainly closed. Blocks for up to two seconds."""
     host, _, port = address.removeprefix("tcp://").rpartition(":")
     try:

@@ -22,12 +22,12 @@ def token(secret: bytes, process: bytes) -> bytes:
     return digest.hexdigest().encode()
 
 
-def is_token(secret: bytes, process: bytes, presented: bytes) -> bool:
+def is_valid_token(secret: bytes, process: bytes, presented: bytes) -> bool:
     """Return whether a presented token is valid for this process id."""
-    return is_same(token(secret, process), presented)
+    return constant_time_equal(token(secret, process), presented)
 
 
-def is_same(expected: bytes, presented: bytes) -> bool:
+def constant_time_equal(expected: bytes, presented: bytes) -> bool:
     import hmac
 
     return hmac.compare_digest(expected, presented)

@@ -22,9 +22,9 @@ from zray._syscalls import libc
 from zray.protocol.limits import HELLO_TIMEOUT_S
 from zray.protocol.transfer_messages import CHUNK_BYTES
 
-from .addresses import dials_ipv6
+from .addresses import needs_ipv6
 from .curve import ClusterKeys, Role, secure_client
-from .curve_router import Caller, GuardedPort, announce, keep_alive
+from .curve_router import CurveRouter, PeerInfo, announce, enable_keepalive
 from .node_sockets import new_context
 from .tcp_connections import CONNECTIONS_MAX, Connection
 
@@ -41,13 +41,13 @@ _QUEUED_MESSAGES_MAX = 64
 """The messages queued per node before TCP applies backpressure."""
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
-_HEAP_KEPT_BYTES = 16 * CHUNK_BYTES
+_HEAP_RETAINED_BYTES = 16 * CHUNK_BYTES
 """Two transfer windows (brokers/transfer/pull_manager.py), for two concurrent sources."""
 
 _TOKEN_BYTES = 8
 _RECONNECT_MS = 50
 _RECONNECT_MS_MAX = 2_000
-_HAND_OVER_MS = 2_000
+_REPLACED_LINGER_MS = 2_000
 """The time that a replaced socket gets to send its queued messages."""
 
 Socket = zmq.Socket[bytes]
@@ -59,9 +59,9 @@ class _Outbound:
 
     socket: Socket
     endpoint: str
-    known_by: bytes
-    expects: bytes
-    shows: bytes
+    known_key: bytes
+    server_key: bytes
+    client_key: bytes
 
 
 @define
@@ -69,10 +69,10 @@ class _Inbound:
     """An inbound connection. Its messages are dropped if ``peer_info`` is None."""
 
     connection: Connection
-    caller: Caller | None
+    peer_info: PeerInfo | None
 
 
-class BulkLink:
+class TransferSockets:
     """The sockets of a node's bulk port. Any thread may create them, but only one may use them.
 
     Args:
@@ -91,21 +91,21 @@ class BulkLink:
         connections_max: int = CONNECTIONS_MAX,
         role: Role = Role.NODE,
     ) -> None:
-        self._own = own_name
+        self._own_name = own_name
         self._keys = keys
         self._role = role
-        _keep_heap()
+        _retain_heap()
         self._context = new_context()
         self._outbound: dict[bytes, _Outbound] = {}
         self._inbound: dict[bytes, _Inbound] = {}
         self._members: dict[bytes, str] = {}
         """The member whose key each node must present, by node name."""
-        self._given_up: set[bytes] = set()
+        self._rejected_by: set[bytes] = set()
         """The nodes that rejected the handshake. libzmq neither reconnects nor queues for them."""
-        self._watches: dict[int, weakref.ref[memoryview]] = {}
+        self._view_refs: dict[int, weakref.ref[memoryview]] = {}
         self._drained = True
         try:
-            self._port = GuardedPort(
+            self._port = CurveRouter(
                 self._context,
                 keys,
                 host=host,
@@ -141,26 +141,26 @@ class BulkLink:
         if peer in self._outbound:
             return
         self._members[peer] = "" if self._keys is None else self._keys.member_of(server_key)
-        self._port.expect(peer, server_key)
+        self._port.reserve_name(peer, server_key)
         self._outbound[peer] = self._dial(endpoint, server_key)
 
     def _dial(self, endpoint: str, known_key: bytes) -> _Outbound:
         socket = self._context.socket(zmq.DEALER)
         socket.set_hwm(0)
         socket.setsockopt(zmq.LINGER, 0)
-        socket.setsockopt(zmq.IPV6, int(dials_ipv6(endpoint, by_name=self._is_ipv6)))
+        socket.setsockopt(zmq.IPV6, int(needs_ipv6(endpoint, by_name=self._is_ipv6)))
         socket.setsockopt(zmq.HANDSHAKE_IVL, int(HELLO_TIMEOUT_S * 1000))
         socket.setsockopt(zmq.RECONNECT_IVL, _RECONNECT_MS)
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, _RECONNECT_MS_MAX)
-        keep_alive(socket)
-        announce(socket, self._own, os.urandom(_TOKEN_BYTES))
+        enable_keepalive(socket)
+        announce(socket, self._own_name, os.urandom(_TOKEN_BYTES))
         outbound = _Outbound(socket, endpoint, known_key, b"", b"")
         if self._keys is not None:
             pair = self._keys.pair(self._role)
             # The member may have rotated its key, so expect one that is valid now.
-            outbound.expects = next(iter(self._keys.server_keys([known_key])), known_key)
-            outbound.shows = pair.public
-            secure_client(socket, pair, outbound.expects)
+            outbound.server_key = next(iter(self._keys.server_keys([known_key])), known_key)
+            outbound.client_key = pair.public
+            secure_client(socket, pair, outbound.server_key)
         socket.connect(endpoint)
         return outbound
 
@@ -183,7 +183,7 @@ class BulkLink:
             try:
                 _send(outbound.socket, header, _DONTWAIT)
             except zmq.Again:
-                self._given_up.add(peer)
+                self._rejected_by.add(peer)
 
     def send_chunk(
         self, peer: bytes, header: bytes, view: memoryview, on_released: Callable[[], Any]
@@ -199,7 +199,7 @@ class BulkLink:
         # A weak reference detects the release: pyzmq holds the view until libzmq calls back, from a
         # thread shared by all contexts. A MessageTracker would cost 9 us and need polling.
         key = id(view)
-        watches = self._watches
+        watches = self._view_refs
 
         def released(_dead: object) -> None:
             watches.pop(key, None)
@@ -212,7 +212,7 @@ class BulkLink:
                 _send(outbound.socket, header, _SNDMORE | _DONTWAIT)
                 _send(outbound.socket, view, _DONTWAIT, False)
             except zmq.Again:
-                self._given_up.add(peer)
+                self._rejected_by.add(peer)
 
     # -- receiving -------------------------------------------------------------------------------
 
@@ -242,9 +242,9 @@ class BulkLink:
             inbound.connection.messages += 1
             if not len(frame) and not frame.more:
                 continue  # An empty message only opens a connection.
-            return self._node_behind(inbound.caller), frame.bytes, bool(frame.more)
+            return self._verified_node(inbound.peer_info), frame.bytes, bool(frame.more)
 
-    def _node_behind(self, peer_info: Caller | None) -> bytes:
+    def _verified_node(self, peer_info: PeerInfo | None) -> bytes:
         if peer_info is None or self._members.get(peer_info.peer) != peer_info.member:
             return b""
         return peer_info.peer
@@ -272,31 +272,32 @@ class BulkLink:
         """Whether tick() has any connection to check (any thread)."""
         return bool(self._outbound) or len(self._port) > 0
 
-    def sweep(self) -> None:
+    def tick(self) -> None:
         """Enforce the traffic limits, and switch to new keys without losing queued messages.
 
         Raises SecurityError if the key directory has become unusable; new peers are then rejected.
         """
-        for routing_id in self._port.sweep(drained=self._drained):
+        for routing_id in self._port.tick(drained=self._drained):
             inbound = self._inbound.get(routing_id)
             if inbound is not None:
-                inbound.caller = None
+                inbound.peer_info = None
         for peer, outbound in list(self._outbound.items()):
-            if self._keys is not None and self._keys.is_revoked(outbound.expects):
+            if self._keys is not None and self._keys.is_revoked(outbound.server_key):
                 outbound.socket.close(0)
                 del self._outbound[peer]
-                if self._keys.server_keys([outbound.known_by]):
-                    self._outbound[peer] = self._dial(outbound.endpoint, outbound.known_by)
-            elif peer in self._given_up or self._has_other_keys(outbound):
-                self._outbound[peer] = self._dial(outbound.endpoint, outbound.known_by)
-                outbound.socket.close(_HAND_OVER_MS)
-        self._given_up.clear()
+                if self._keys.server_keys([outbound.known_key]):
+                    self._outbound[peer] = self._dial(outbound.endpoint, outbound.known_key)
+            elif peer in self._rejected_by or self._has_stale_keys(outbound):
+                self._outbound[peer] = self._dial(outbound.endpoint, outbound.known_key)
+                outbound.socket.close(_REPLACED_LINGER_MS)
+        self._rejected_by.clear()
 
-    def _has_other_keys(self, outbound: _Outbound) -> bool:
+    def _has_stale_keys(self, outbound: _Outbound) -> bool:
         """Return whether a socket was connected with keys that are no longer in use."""
         keys = self._keys
         return keys is not None and (
-            outbound.shows != keys.pair(self._role).public or keys.role_of(outbound.expects) is None
+            outbound.client_key != keys.pair(self._role).public
+            or keys.role_of(outbound.server_key) is None
         )
 
     @property
@@ -315,7 +316,7 @@ class BulkLink:
             self._context.term()
 
 
-def _keep_heap() -> None:
+def _retain_heap() -> None:
     """Make malloc retain enough freed memory for a window of chunks, in the whole process.
 
     By default glibc returns the memory of received frames to the kernel and faults it in again for
@@ -323,5 +324,5 @@ def _keep_heap() -> None:
     """
     mallopt = getattr(libc(), "mallopt", None)
     if mallopt is not None:  # Other C libraries retain it anyway, or have no such setting.
-        mallopt(_M_TRIM_THRESHOLD, _HEAP_KEPT_BYTES)
+        mallopt(_M_TRIM_THRESHOLD, _HEAP_RETAINED_BYTES)
         mallopt(_M_MMAP_THRESHOLD, 2 * CHUNK_BYTES)

@@ -17,7 +17,7 @@ from operator import call, itemgetter
 from zray._syscalls import peer_credentials
 from zray.errors import RemoteProtocolError
 from zray.net.fds import is_scarce
-from zray.net.retry import is_for_now, is_shortage, patiently
+from zray.net.retry import is_resource_error, is_transient, retry_on_resource_error
 from zray.net.send_buffer import READ_BYTES
 from zray.protocol.limits import CHANNEL_MESSAGE_BYTES_MAX
 
@@ -66,19 +66,19 @@ class Channel:
         data = _LENGTH.pack(len(message)) + message
         if descriptors:
             send = partial(socket.send_fds, self.socket, [data], list(descriptors))
-            data = data[patiently(send) :]
-        self._send_whole(data)
+            data = data[retry_on_resource_error(send) :]
+        self._send_all(data)
 
-    def _send_whole(self, data: bytes) -> None:
+    def _send_all(self, data: bytes) -> None:
         """Work like sendall(), which cannot be retried because it does not report its progress."""
         rest = memoryview(data)
         while rest:
-            rest = rest[patiently(partial(self.socket.send, rest)) :]
+            rest = rest[retry_on_resource_error(partial(self.socket.send, rest)) :]
 
     def receive(self) -> bytes | None:
         """Wait for a message. Return None at EOF."""
         while True:
-            message = self._next()
+            message = self._pop_message()
             if message is not None:
                 return message
             if not self._read():
@@ -89,7 +89,9 @@ class Channel:
         data = _LENGTH.pack(len(message)) + message
         if descriptors and not self._outbound:
             try:
-                sent = patiently(partial(socket.send_fds, self.socket, [data], list(descriptors)))
+                sent = retry_on_resource_error(
+                    partial(socket.send_fds, self.socket, [data], list(descriptors))
+                )
             except (BrokenPipeError, ConnectionResetError):
                 return  # The reading side will see the EOF.
             self._outbound += data[sent:]
@@ -103,7 +105,7 @@ class Channel:
             try:
                 sent = self.socket.send(self._outbound)
             except OSError as error:
-                if is_for_now(error):
+                if is_transient(error):
                     return False
                 self._outbound.clear()  # The reading side will see the EOF.
                 return True
@@ -143,14 +145,14 @@ class Channel:
                     break
                 budget -= len(data)
         except OSError as error:
-            alive = is_for_now(error)
+            alive = is_transient(error)
         messages: list[bytes] = []
-        while len(messages) < messages_max and (message := self._next()) is not None:
+        while len(messages) < messages_max and (message := self._pop_message()) is not None:
             messages.append(message)
         return messages, alive
 
     def _read(self) -> int:
-        data = patiently(self._receive)
+        data = retry_on_resource_error(self._receive)
         self._inbound += data
         return len(data)
 
@@ -167,7 +169,7 @@ class Channel:
                 self.descriptors.extend(received)
         return data
 
-    def _next(self) -> bytes | None:
+    def _pop_message(self) -> bytes | None:
         inbound = self._inbound
         if len(inbound) < 4:
             return None
@@ -210,8 +212,8 @@ class Listener:
             descriptors.
     """
 
-    def __init__(self, path: str, *, descriptors_left: int = 0) -> None:
-        self._descriptors_left = descriptors_left
+    def __init__(self, path: str, *, descriptor_reserve: int = 0) -> None:
+        self._descriptor_reserve = descriptor_reserve
         self.socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
             if os.path.exists(path):
@@ -224,7 +226,7 @@ class Listener:
         self.socket.setblocking(False)
         # This descriptor is released briefly when none is free. Without it a connection could not
         # even be refused, and the poll would spin on it forever.
-        self._reserve = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
+        self._spare_descriptor = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
         self.refused = 0
         """The number of connections closed for lack of a descriptor."""
         self.accepted: deque[socket.SocketType] = deque()
@@ -246,12 +248,12 @@ class Listener:
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return None
             except OSError as error:
-                if not is_shortage(error):
+                if not is_resource_error(error):
                     raise
                 if not self._refuse_one():
                     return None
                 continue
-            if self._descriptors_left and is_scarce(sock.fileno(), self._descriptors_left):
+            if self._descriptor_reserve and is_scarce(sock.fileno(), self._descriptor_reserve):
                 sock.close()
                 self.refused += 1
                 continue
@@ -260,7 +262,7 @@ class Listener:
                 return sock
             sock.close()
 
-    def take(self) -> bool:
+    def accept_atomically(self) -> bool:
         """Accept a process of the same user into ``accepted``. Return False if none is pending.
 
         The socket is accepted and stored in one atomic step. Otherwise an asynchronous exception
@@ -282,9 +284,9 @@ class Listener:
 
     def _refuse_one(self) -> bool:
         """Accept and close the first pending connection. Return False if even that fails."""
-        if self._reserve >= 0:
-            os.close(self._reserve)
-            self._reserve = -1
+        if self._spare_descriptor >= 0:
+            os.close(self._spare_descriptor)
+            self._spare_descriptor = -1
         try:
             sock, _address = self.socket.accept()
             sock.close()
@@ -294,14 +296,14 @@ class Listener:
             refused = False
         # Another thread may have taken the descriptor. The next call then tries again.
         with contextlib.suppress(OSError):
-            self._reserve = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
+            self._spare_descriptor = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
         return refused
 
     def close(self) -> None:
         self.socket.close()
-        if self._reserve >= 0:
-            os.close(self._reserve)
-            self._reserve = -1
+        if self._spare_descriptor >= 0:
+            os.close(self._spare_descriptor)
+            self._spare_descriptor = -1
 
 
 def same_user(sock: socket.SocketType) -> bool:

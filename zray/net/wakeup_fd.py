@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 
-class _End:
+class _Descriptor:
     """A descriptor that stays open while it is referenced.
 
     A concurrent set() thus never writes to a closed number, which another file may have reused.
@@ -20,21 +20,21 @@ class _End:
         os.close(self.number)
 
 
-class Wake:
+class WakeupFd:
     """A flag that a poll can wait for. set() takes 0.7 us and is thread-safe."""
 
     __slots__ = ("_read", "_write")
 
     def __init__(self) -> None:
-        self._read: _End | None
-        self._write: _End | None
+        self._read: _Descriptor | None
+        self._write: _Descriptor | None
         if hasattr(os, "eventfd"):
-            self._read = self._write = _End(os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC))
+            self._read = self._write = _Descriptor(os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC))
         else:  # macOS
             read, write = os.pipe()
             os.set_blocking(read, False)
             os.set_blocking(write, False)
-            self._read, self._write = _End(read), _End(write)
+            self._read, self._write = _Descriptor(read), _Descriptor(write)
 
     def fileno(self) -> int:
         """Return the descriptor to poll for reading, or -1 after close()."""

@@ -59,7 +59,7 @@ def ready(routing_id: bytes, token: bytes) -> bytes:
     return GREETING + frame(COMMAND, body)
 
 
-def properties_of(command: bytes) -> dict[bytes, bytes]:
+def parse_ready(command: bytes) -> dict[bytes, bytes]:
     """Return a READY command's properties, with lower-case names.
 
     Raises RemoteProtocolError if the command is not READY.

@@ -24,7 +24,7 @@ def is_feasible(request: Units, nodes: Sequence[Units]) -> bool:
     return False
 
 
-def infeasible(
+def infeasibility_error(
     request: Units, total: Units, requester: str, *, actor: bool
 ) -> errors.UnschedulableError | None:
     """Return the error for a request that a standalone node can never satisfy, or None.

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from zray.errors import OptionError
-from zray.protocol.labels import read_selector
+from zray.protocol.labels import parse_selector
 
 from .validators import WrongTypeError, WrongValueError
 
@@ -45,14 +45,14 @@ def placement_group(_name: str, value: Any) -> Any:
     return value
 
 
-def in_group(group: Any, bundle: int, captures: bool) -> Any:
+def group_strategy(group: Any, bundle: int, captures: bool) -> Any:
     """Return the strategy that is equivalent to the three placement group options."""
     from zray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
     return PlacementGroupSchedulingStrategy(group, bundle, captures)
 
 
-def where(strategy: Any, selector: Mapping[str, str] | None) -> list[Any] | None:
+def encode_constraints(strategy: Any, selector: Mapping[str, str] | None) -> list[Any] | None:
     """Return [strategy, node, soft, label selector, group, soft labels], or None for any node.
 
     The last two are omitted if both are empty. brokers/resources/node_selection.py decodes the
@@ -76,7 +76,7 @@ def label_selector(_name: str, value: Any) -> dict[str, str]:
     ):
         raise WrongTypeError('it must be a dict of strings, such as {"zone": "in(a, b)"}')
     try:
-        read_selector(value)
+        parse_selector(value)
     except OptionError as error:
         raise WrongValueError(str(error)) from None
     return dict(value)

@@ -14,7 +14,7 @@ from .validators import WrongTypeError, WrongValueError, boolean
 
 _NO_IMAGE = "start nodes in that image, and give them a label that tasks select"
 _NO_PROFILER = "start the nodes under it, or profile the function itself"
-_ELSEWHERE = {
+_UNSUPPORTED = {
     "conda": "name the packages with pip or uv, or start nodes in that conda environment",
     **dict.fromkeys(("container", "docker", "image_uri"), _NO_IMAGE),
     "py_executable": "start the nodes with that Python, which their workers then use too",
@@ -24,9 +24,9 @@ _ELSEWHERE = {
     "mpi": "start nodes with `zray-node launch`, and use zray inside them",
 }
 """Ray's fields that zray does not support, with the advice for each."""
-_OF_RELEASE = ("_ray_release", "_ray_commit", "_inject_current_ray")
+_RAY_VERSION_FIELDS = ("_ray_release", "_ray_commit", "_inject_current_ray")
 """Fields that select the Ray version to install. They are ignored."""
-_NOTHING: tuple[Any, ...] = ("", [], (), {})
+_EMPTY: tuple[Any, ...] = ("", [], (), {})
 _FIELDS = {
     "pip": ("packages", "pip_check", "pip_version", "pip_install_options"),
     "uv": ("packages", "uv_check", "uv_version", "uv_pip_install_options"),
@@ -34,7 +34,7 @@ _FIELDS = {
 _CONFIG = ("setup_timeout_seconds", "eager_install", "log_files")
 
 
-def refusal(context: str, error: WrongValueError) -> RuntimeEnvSetupError:
+def setup_error(context: str, error: WrongValueError) -> RuntimeEnvSetupError:
     """Return the public error for a failed validation. ``context`` names the value and its use."""
     kind = RuntimeEnvTypeError if isinstance(error, WrongTypeError) else RuntimeEnvSetupError
     return kind(f"{context}: {error}", option="runtime_env")
@@ -46,24 +46,24 @@ def runtime_env(_name: str, value: Any) -> dict[str, Any]:
         raise WrongTypeError('it must be a dict, such as {"env_vars": {"OMP_NUM_THREADS": "1"}}')
     normalized = {}
     for part, setting in value.items():
-        is_known = part in _CHECKS or part in _ELSEWHERE
-        if part in _OF_RELEASE or setting is None or (is_known and setting in _NOTHING):
+        is_known = part in _VALIDATORS or part in _UNSUPPORTED
+        if part in _RAY_VERSION_FIELDS or setting is None or (is_known and setting in _EMPTY):
             continue
-        if part in _ELSEWHERE:
+        if part in _UNSUPPORTED:
             raise WrongValueError(
-                f"the runtime_env field {part} is not supported: {_ELSEWHERE[part]}"
+                f"the runtime_env field {part} is not supported: {_UNSUPPORTED[part]}"
             )
         if not is_known:
             import difflib
 
-            suggestions = difflib.get_close_matches(str(part), _CHECKS, n=1)
+            suggestions = difflib.get_close_matches(str(part), _VALIDATORS, n=1)
             hint = (
                 f"did you mean {suggestions[0]}?"
                 if suggestions
-                else f"there are {', '.join(_CHECKS)}"
+                else f"there are {', '.join(_VALIDATORS)}"
             )
             raise WrongValueError(f"a runtime_env has no {part!r}: {hint}")
-        if checked := _CHECKS[part](part, setting):
+        if checked := _VALIDATORS[part](part, setting):
             normalized[part] = checked
     if "pip" in normalized and "uv" in normalized:
         raise WrongValueError("pip and uv both define the packages to install: keep one of them")
@@ -180,7 +180,7 @@ def _config(part: str, value: Any) -> dict[str, Any]:
     return {"setup_timeout_seconds": limit_s}
 
 
-_CHECKS: dict[str, Callable[[str, Any], Any]] = {
+_VALIDATORS: dict[str, Callable[[str, Any], Any]] = {
     "env_vars": _env_vars,
     "working_dir": _path,
     "py_modules": _modules,

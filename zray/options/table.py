@@ -22,7 +22,7 @@ from zray.protocol.units import CPU, GPU, MEMORY, RESOURCE_UNITS, to_units
 
 from . import placement, validators
 from . import runtime_env as env_options
-from .validators import Check, NumReturns, WrongTypeError, WrongValueError
+from .validators import NumReturns, Validator, WrongTypeError, WrongValueError
 
 # ------------------------------------------------------------------------------------------ table
 
@@ -38,10 +38,10 @@ class Option:
     name: str
     kind: str
     defaults: Mapping[str, Any]
-    check: Check
+    check: Validator
     doc: str
     alias: str = ""
-    kept: bool = True
+    is_stored: bool = True
 
     @property
     def field(self) -> str:
@@ -53,14 +53,14 @@ def _amount_or_auto(name: str, value: Any) -> float | str:
     return AUTO if isinstance(value, str) and value == AUTO else validators.amount(name, value)
 
 
-def _refused(name: str, why: str, doc: str, **defaults: Any) -> Option:
+def _unsupported(name: str, why: str, doc: str, **defaults: Any) -> Option:
     """Return the row of an unsupported option, which accepts only its default."""
     accepted = [value for value in defaults.values() if value is not None][:1]
     check = validators.only(*accepted, why=why)
-    return Option(name, "not in this release", defaults, check, doc, kept=False)
+    return Option(name, "not in this release", defaults, check, doc, is_stored=False)
 
 
-def _only_tunes(name: str, value: Any) -> bool:
+def _ignored_with_warning(name: str, value: Any) -> bool:
     """Accept one of Ray's options that does not affect results, and warn that it is ignored."""
     if value is not True:
         warnings.warn(f"{name}={value!r} does nothing: events are always kept", stacklevel=7)
@@ -256,30 +256,35 @@ _ROWS = (
     ),
 )  # fmt: skip
 
-_REFUSED_ROWS = (
-    _refused("fallback_strategy", _NO_FALLBACK, "Alternative placements.", task=None, actor=None),
-    _refused("accelerator_type", _NO_MODELS, "The GPU model to run on.", task=None, actor=None),
-    _refused("object_store_memory", "the store is shared", "Store memory to reserve.", actor=None),
+_UNSUPPORTED_ROWS = (
+    _unsupported(
+        "fallback_strategy", _NO_FALLBACK, "Alternative placements.", task=None, actor=None,
+    ),
+    _unsupported("accelerator_type", _NO_MODELS, "The GPU model to run on.", task=None, actor=None),
+    _unsupported(
+        "object_store_memory", "the store is shared", "Store memory to reserve.", actor=None,
+    ),
     Option(
         "allow_out_of_order_execution", "True", {"actor": None},
         validators.only(True, why="sync actors keep the order of calls, others do not"),
-        "Whether calls may run out of order. The calls of a sync actor never do.", kept=False,
+        "Whether calls may run out of order. The calls of a sync actor never do.", is_stored=False,
     ),
     Option(
         "enable_task_events", "bool", {"task": True, "actor": True, "method": True},
-        _only_tunes, "Accepted for compatibility with Ray. Events are always recorded.", kept=False,
+        _ignored_with_warning, "Accepted for compatibility with Ray. Events are always recorded.",
+        is_stored=False,
     ),
-    _refused(
+    _unsupported(
         "enable_tensor_transport", "arrays travel through shared memory",
         "Device-to-device transport of results.", actor=False,
     ),
-    _refused(
+    _unsupported(
         "tensor_transport", "arrays travel through shared memory",
         "Device-to-device transport of the result.", method=None,
     ),
 )  # fmt: skip
 
-OPTIONS: Mapping[str, Option] = {row.name: row for row in (*_ROWS, *_REFUSED_ROWS)}
+OPTIONS: Mapping[str, Option] = {row.name: row for row in (*_ROWS, *_UNSUPPORTED_ROWS)}
 
 
 def describe() -> list[tuple[str, str, str, str, str, str]]:
@@ -304,7 +309,7 @@ def describe() -> list[tuple[str, str, str, str, str, str]]:
     ]
 
 
-_NONE_COUNTS = ("placement_group",)
+_NONE_IS_A_VALUE = ("placement_group",)
 """The options for which None is a real value. For all others it means the default."""
 
 
@@ -323,38 +328,40 @@ class _Options:
 
         Raises OptionError if an option is unknown, invalid, unsupported or not for this target.
         """
-        return cls._made(cls._defaults(), options) if options else cls._of_defaults()
+        return cls._build(cls._defaults(), options) if options else cls._default_record()
 
     @classmethod
     @cache
-    def _of_defaults(cls) -> Self:
-        return cls._made(cls._defaults(), {})
+    def _default_record(cls) -> Self:
+        return cls._build(cls._defaults(), {})
 
     @classmethod
     def _defaults(cls) -> dict[str, Any]:
         return {
             row.field: row.defaults[cls.target]
             for row in OPTIONS.values()
-            if row.kept and cls.target in row.defaults
+            if row.is_stored and cls.target in row.defaults
         }
 
     def merged(self, overrides: Mapping[str, Any]) -> Self:
         """Return a copy with some options overridden. The rules and errors are those of `parse`."""
-        return self._made({each.name: getattr(self, each.name) for each in fields(self)}, overrides)
+        return self._build(
+            {each.name: getattr(self, each.name) for each in fields(self)}, overrides
+        )
 
     @classmethod
-    def _made(cls, values: dict[str, Any], options: Mapping[str, Any]) -> Self:
+    def _build(cls, values: dict[str, Any], options: Mapping[str, Any]) -> Self:
         for name, value in options.items():
             option = _find(name, cls.target)
-            is_default = value is None and name not in _NONE_COUNTS
-            checked = option.defaults[cls.target] if is_default else _checked(option, cls, value)
-            if option.kept:
+            is_default = value is None and name not in _NONE_IS_A_VALUE
+            checked = option.defaults[cls.target] if is_default else _validated(option, cls, value)
+            if option.is_stored:
                 values[option.field] = checked
         record = cls(**values)
-        record._check_together()
+        record._check_consistency()
         return record
 
-    def _check_together(self) -> None:
+    def _check_consistency(self) -> None:
         """Raise OptionError for options that contradict each other."""
 
     def _unpickled(self, state: list[Any]) -> None:
@@ -383,7 +390,7 @@ class _PlacedOptions(_Options):
     """The placement options that tasks and actors share."""
 
     @property
-    def names_strategy(self) -> bool:
+    def has_explicit_placement(self) -> bool:
         """Whether the placement is explicit, so that the caller's group is not inherited."""
         options: Any = self
         return bool(
@@ -391,12 +398,12 @@ class _PlacedOptions(_Options):
         )
 
     @property
-    def _names_group(self) -> bool:
+    def _has_group(self) -> bool:
         options: Any = self
         return options.placement_group is not None and options.placement_group != "default"
 
     @property
-    def learns(self) -> list[str]:
+    def auto_resources(self) -> list[str]:
         """The resources whose amount is "auto"."""
         options: Any = self
         return [
@@ -406,21 +413,21 @@ class _PlacedOptions(_Options):
         ]
 
     @property
-    def where(self) -> list[Any] | None:
+    def constraints(self) -> list[Any] | None:
         """The placement constraints, encoded for messages."""
         options: Any = self
         strategy = options.scheduling_strategy
-        if self._names_group:
-            strategy = placement.in_group(
+        if self._has_group:
+            strategy = placement.group_strategy(
                 options.placement_group,
                 options.placement_group_bundle_index,
                 options.placement_group_capture_child_tasks,
             )
-        return placement.where(strategy, options.label_selector)
+        return placement.encode_constraints(strategy, options.label_selector)
 
-    def _check_together(self) -> None:
+    def _check_consistency(self) -> None:
         options: Any = self
-        if not self._names_group:
+        if not self._has_group:
             if options.placement_group_bundle_index != -1:
                 raise OptionError(
                     "a bundle index needs a placement group: name one with"
@@ -460,8 +467,8 @@ class TaskOptions(_PlacedOptions):
     writable: bool
     speculate: bool
 
-    def _check_together(self) -> None:
-        _PlacedOptions._check_together(self)
+    def _check_consistency(self) -> None:
+        _PlacedOptions._check_consistency(self)
         if self.speculate and self.max_retries == 0:
             raise OptionError(
                 "speculate=True may run a task twice, which max_retries=0 forbids: drop"
@@ -560,8 +567,8 @@ class ActorOptions(_PlacedOptions):
     def env_vars(self) -> dict[str, str]:
         return dict((self.runtime_env or {}).get("env_vars", {}))
 
-    def _check_together(self) -> None:
-        _PlacedOptions._check_together(self)
+    def _check_consistency(self) -> None:
+        _PlacedOptions._check_consistency(self)
         if self.get_if_exists and self.name is None:
             raise OptionError("get_if_exists=True needs a name to look for", option="get_if_exists")
         if self.recovery == "none" and self.max_restarts:
@@ -575,13 +582,13 @@ class ActorOptions(_PlacedOptions):
                 option="recovery",
             )
         self._check_journaled()
-        if self.isolation == "shared" and self.where is not None:
+        if self.isolation == "shared" and self.constraints is not None:
             raise OptionError(
                 'isolation="shared" puts the actor into an existing process, so it can\'t'
                 ' be placed: use isolation="process"',
                 option="label_selector" if self.label_selector else "scheduling_strategy",
             )
-        if self.isolation == "shared" and self.learns:
+        if self.isolation == "shared" and self.auto_resources:
             raise OptionError(
                 '"auto" measures the usage of a process, and isolation="shared" shares the'
                 ' process with other actors: use isolation="process", or name an amount',
@@ -646,7 +653,7 @@ def _find(name: str, target: str) -> Option:
     raise OptionError(f"{name!r} is not an option of {target}s: {advice}", option=name)
 
 
-def _checked(option: Option, cls: type[_Options], value: Any) -> Any:
+def _validated(option: Option, cls: type[_Options], value: Any) -> Any:
     """Validate a value, and return it in the form that the record stores."""
     try:
         checked = option.check(option.name, value)
@@ -655,7 +662,7 @@ def _checked(option: Option, cls: type[_Options], value: Any) -> Any:
         shown = reprlib.repr(value)
         context = f"{cls.target} option {option.name}={shown}"
         if option.name == "runtime_env":
-            raise env_options.refusal(context, wrong) from None
+            raise env_options.setup_error(context, wrong) from None
         kind = OptionTypeError if isinstance(wrong, WrongTypeError) else OptionError
         raise kind(f"{context}: {wrong}", option=option.name) from None
     # The limit applies to the size of the value itself, and not to an amount that it states.

@@ -8,7 +8,7 @@ FOREVER_S = 1e9
 """About thirty years. The system's clocks and locks reject much longer times, such as infinity."""
 
 
-def seconds(timeout: Any, name: str = "timeout", *, may_be_over: bool = False) -> float | None:
+def seconds(timeout: Any, name: str = "timeout", *, allow_negative: bool = False) -> float | None:
     """Return a timeout in seconds, or None for no limit.
 
     Args:
@@ -22,17 +22,17 @@ def seconds(timeout: Any, name: str = "timeout", *, may_be_over: bool = False) -
     if timeout is None:
         return None
     if type(timeout) is not float and type(timeout) is not int:
-        timeout = _plain(timeout, name)
+        timeout = _to_float(timeout, name)
     if timeout >= FOREVER_S:
         return None
     if timeout >= 0:
         return float(timeout)
-    if may_be_over and timeout < 0:
+    if allow_negative and timeout < 0:
         return 0.0
     raise ValueError(f"{name}={timeout!r}: it must be 0 or more seconds, or None to wait forever")
 
 
-def _plain(timeout: Any, name: str) -> float:
+def _to_float(timeout: Any, name: str) -> float:
     """Convert another numeric type, such as numpy's, Decimal or Fraction, to a float."""
     import numbers
 

@@ -12,7 +12,7 @@ from typing import Any, Literal
 from zray.protocol.units import CPU, GPU, MEMORY, RESOURCE_UNITS, to_units
 
 NumReturns = int | Literal["streaming", "dynamic"]
-Check = Callable[[str, Any], Any]
+Validator = Callable[[str, Any], Any]
 
 
 class WrongValueError(Exception):
@@ -42,7 +42,7 @@ def _integer(_name: str, value: Any, expected: str = "an integer") -> int:
     return operator.index(value)
 
 
-def integer_from(least: int, *, but_not: int | None = None) -> Check:
+def integer_from(least: int, *, but_not: int | None = None) -> Validator:
     """Return a validator for integers from `least` up, except `but_not`."""
 
     def check(name: str, value: Any) -> int:
@@ -69,7 +69,7 @@ def text(_name: str, value: Any) -> str:
     return value
 
 
-def one_of(*allowed: str, later: Mapping[str, str] | None = None, otherwise: str = "") -> Check:
+def one_of(*allowed: str, later: Mapping[str, str] | None = None, otherwise: str = "") -> Validator:
     """Return a validator that accepts only the given strings.
 
     Args:
@@ -139,7 +139,7 @@ def concurrency_groups(name: str, value: Any) -> dict[str, int]:
     return {text(name, group): at_least_one(name, calls) for group, calls in value.items()}
 
 
-def only(*accepted: Any, why: str) -> Check:
+def only(*accepted: Any, why: str) -> Validator:
     """Return a validator that accepts only the values that this release supports."""
 
     def check(_name: str, value: Any) -> Any:

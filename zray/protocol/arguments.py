@@ -27,7 +27,7 @@ UNKNOWN_ITEM = -1
 """The placeholder for the index of a map item if the items were pickled together."""
 
 _RECORD = bytes([outcome.RECORD])
-_IN_STORE = (outcome.STORED, outcome.ELSEWHERE)
+_IN_STORE = (outcome.STORED, outcome.REMOTE)
 _new = tuple.__new__
 
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import NamedTuple
 
 
-class NotedTasks(NamedTuple):
+class AtMostOnceRecord(NamedTuple):
     """The progress of a dead worker, as its node reads it from shared memory."""
 
     client: bytes
     """The submitter of the worker's last batch, whose first task number is ``first``."""
     first: int
-    begun: int
+    started: int
     """All items below this index have started. Those before the range may have run on another
     worker."""
     is_running: bool

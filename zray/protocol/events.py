@@ -39,14 +39,14 @@ EVENT_FIELDS: Mapping[str, tuple[str, ...]] = {
 """The field names of each kind of event, in wire order."""
 
 
-def named(names: tuple[str, ...], values: Sequence[Any]) -> dict[str, Any]:
+def fields_by_name(names: tuple[str, ...], values: Sequence[Any]) -> dict[str, Any]:
     """Return the values of one event by name."""
     # A newer worker may send kinds and values that this release has no name for.
     surplus = tuple(f"value_{index}" for index in range(len(names), len(values)))
     return dict(zip(names + surplus, values, strict=False))
 
 
-def opened(batches: Iterable[Sequence[Any]], cursor: int | None) -> Iterator[dict[str, Any]]:
+def decode_events(batches: Iterable[Sequence[Any]], cursor: int | None) -> Iterator[dict[str, Any]]:
     """Yield the events of some batches as rows of the state API, without the node column.
 
     Args:
@@ -59,12 +59,12 @@ def opened(batches: Iterable[Sequence[Any]], cursor: int | None) -> Iterator[dic
                 kind, at, *values = record
                 fields = {
                     name: value.hex() if type(value) is bytes else value
-                    for name, value in named(EVENT_FIELDS.get(kind, ()), values).items()
+                    for name, value in fields_by_name(EVENT_FIELDS.get(kind, ()), values).items()
                 }
                 yield {"kind": kind, "time": at, "fields": fields}
 
 
-def newest(
+def newest_events(
     reply: Mapping[str, Any], cursor: int | None, limit: int
 ) -> tuple[list[dict[str, Any]], int]:
     """Return the newest ``limit`` events in a node's reply, and the number of omitted events.
@@ -73,7 +73,7 @@ def newest(
         reply: a dict with "batches", and with the number of events that the node has "left_out".
         cursor: as for decode_events().
     """
-    rows = list(opened(reply["batches"], cursor))
+    rows = list(decode_events(reply["batches"], cursor))
     surplus = max(0, len(rows) - limit)
     return rows[surplus:], surplus + reply["left_out"]
 

@@ -8,22 +8,22 @@ from functools import partial
 from typing import Any
 
 from zray.errors import LocalProtocolError, RemoteProtocolError
-from zray.interrupts.atomic import succeeds
+from zray.interrupts.atomic import succeeds_on_retry
 
 from .limits import CHANNEL_MESSAGE_BYTES_MAX, PROTOCOL_VERSION
 from .messages import MESSAGES
 from .packing import packb, unpackb
-from .peer_messages import LINK_MESSAGES
-from .schema import LinkMessage, Message
+from .peer_messages import PEER_MESSAGES
+from .schema import Message, PeerMessage
 from .sizes import check_size
 
 KIND, PAYLOAD_COUNT, FIELDS = 1, 2, slice(3, None)
 """The indexes into an unpacked header. Handlers take the fields as named parameters."""
 
-_ROWS: tuple[Message | LinkMessage, ...] = (*MESSAGES, *LINK_MESSAGES)
+_ROWS: tuple[Message | PeerMessage, ...] = (*MESSAGES, *PEER_MESSAGES)
 _FIELD_COUNT = {row.kind: len(row.fields) for row in _ROWS}
 _NAMES = {row.kind: row.name for row in _ROWS}
-_BEGINNINGS = {
+_VALID_PREFIXES = {
     packb([PROTOCOL_VERSION, kind, 0, *[None] * count])[:3]
     for kind, count in _FIELD_COUNT.items()
     if kind < 0x80 and count < 13
@@ -41,11 +41,13 @@ def pack(kind: int, *fields: Any, payloads: int = 0) -> bytes:
     # A shared Packer would save 0.2 us, but the garbage collector may run a __del__ that packs.
     header = packb((PROTOCOL_VERSION, kind, payloads, *fields))
     if len(header) > CHANNEL_MESSAGE_BYTES_MAX:
-        check_size(_NAMES[kind], len(header), CHANNEL_MESSAGE_BYTES_MAX, refusal=LocalProtocolError)
+        check_size(
+            _NAMES[kind], len(header), CHANNEL_MESSAGE_BYTES_MAX, error_type=LocalProtocolError
+        )
     return header
 
 
-def other_version(header: bytes) -> tuple[int, int, dict[str, Any]] | None:
+def parse_other_version(header: bytes) -> tuple[int, int, dict[str, Any]] | None:
     """Return (version, kind, details) of a handshake in another protocol version, or None.
 
     The handshake is [version, kind, 0, details] in all versions, so the receiver can always reply.
@@ -74,12 +76,13 @@ def unpack(header: bytes) -> list[Any]:
         RemoteProtocolError: the bytes are not a header of this protocol version.
     """
     try:
-        if header[:3] in _BEGINNINGS and header[3] < 0x80:  # Fast path: implies the checks below.
+        # Fast path: implies the checks below.
+        if header[:3] in _VALID_PREFIXES and header[3] < 0x80:
             message: list[Any] = _unpack(header, strict_map_key=False)
             return message
         message = _unpack(header, strict_map_key=False)
     except Exception as error:  # msgpack raises a dozen types for malformed input.
-        if succeeds(partial(_unpack, header)):
+        if succeeds_on_retry(partial(_unpack, header)):
             raise
         raise RemoteProtocolError(f"a header that is not msgpack: {error}") from None
     if type(message) is not list or len(message) < 3 or message[0] != PROTOCOL_VERSION:

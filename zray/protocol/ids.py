@@ -53,7 +53,7 @@ def worker_id(node: NodeId, count: int) -> ProcessId:
     return process_id(node, count.to_bytes(PROCESS_ID_BYTES - NODE_PREFIX_BYTES, "big"))
 
 
-def guest_id(node: NodeId, random: bytes) -> ProcessId:
+def external_process_id(node: NodeId, random: bytes) -> ProcessId:
     """Return the id of a process that the node did not start, given 4 random bytes.
 
     The top bit is set, so the id cannot collide with a worker's.
@@ -61,7 +61,7 @@ def guest_id(node: NodeId, random: bytes) -> ProcessId:
     return process_id(node, bytes((random[0] | 0x80, *random[1:])))
 
 
-def is_guest(process: ProcessId) -> bool:
+def is_external_process(process: ProcessId) -> bool:
     """Return whether the process is a driver or another process that the node did not start."""
     return bool(process[NODE_PREFIX_BYTES] & 0x80)
 

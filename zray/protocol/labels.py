@@ -12,14 +12,14 @@ NODE_ID_LABEL = "ray.io/node-id"
 
 
 @frozen
-class LabelRule:
+class LabelCondition:
     """One condition on a node's label: ``=``, ``!=``, ``in``, ``!in``, ``exists``, ``!exists``."""
 
     key: str
     operator: str
     values: tuple[str, ...] = ()
 
-    def holds(self, labels: Mapping[str, str]) -> bool:
+    def matches(self, labels: Mapping[str, str]) -> bool:
         """Return whether these labels satisfy the condition. A missing label equals no value."""
         value = labels.get(self.key)
         match self.operator:
@@ -33,7 +33,7 @@ class LabelRule:
                 return value is None
 
 
-def read_selector(selector: Mapping[str, str]) -> tuple[LabelRule, ...]:
+def parse_selector(selector: Mapping[str, str]) -> tuple[LabelCondition, ...]:
     """Parse a ``label_selector`` and return its conditions, sorted by key.
 
     Args:
@@ -55,11 +55,11 @@ def read_selector(selector: Mapping[str, str]) -> tuple[LabelRule, ...]:
             raise OptionError(message, option="label_selector")
         values = tuple(part.strip() for part in inside.removesuffix(")").split(","))
         if not bracket:
-            conditions.append(LabelRule(key, "!=" if negated else "=", (text,)))
+            conditions.append(LabelCondition(key, "!=" if negated else "=", (text,)))
         elif name == "in" and all(values):
-            conditions.append(LabelRule(key, "!in" if negated else "in", values))
+            conditions.append(LabelCondition(key, "!in" if negated else "in", values))
         elif name == "exists" and values == ("",):
-            conditions.append(LabelRule(key, "!exists" if negated else "exists"))
+            conditions.append(LabelCondition(key, "!exists" if negated else "exists"))
         else:
             message = f"{condition!r} is not a label condition: use in(a, b) or exists()"
             raise OptionError(message, option="label_selector")

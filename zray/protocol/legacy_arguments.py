@@ -47,8 +47,8 @@ def record_fields(data: bytes) -> tuple[Any, dict[Any, Any], dict[ObjectId, byte
     while data and data[0] not in outcome.VALUES:
         if data[0] == _NAMED:
             name, data = data[2 : 2 + data[1]].decode(), data[2 + data[1] :]
-        elif data[0] == outcome.HOLDING:
-            object_ids, data = outcome.held(data)
+        elif data[0] == outcome.WITH_REFS:
+            object_ids, data = outcome.split_refs(data)
             nested = dict.fromkeys(object_ids) | nested
         elif data[0] == _RESOLVED:
             data, resolved = unpackb(data[1:], strict_map_key=False)
@@ -58,7 +58,7 @@ def record_fields(data: bytes) -> tuple[Any, dict[Any, Any], dict[ObjectId, byte
                 elif not argument_positions([position]):
                     nested[object_id] = result
                 elif part:  # A copy in a shared object: the original has the same value.
-                    entries[position] = (part[-1], outcome.ELSEWHERE_OUTCOME)
+                    entries[position] = (part[-1], outcome.REMOTE_OUTCOME)
                 else:
                     entries[position] = (object_id, result)
         else:

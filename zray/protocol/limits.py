@@ -18,10 +18,10 @@ SLAB_PART_BYTES_MAX = 256 * 1024
 SLAB_BYTES = 4 << 20
 """The size of a slab, but at most 1/64 of the store."""
 
-ALONG_BYTES_MAX = 512
+PIGGYBACK_BYTES_MAX = 512
 """A value up to this size is sent along with a nested reference to it, so the reader does not have
 to ask the node."""
-ALONG_FIRST_REFS_MAX = 4
+PIGGYBACK_FIRST_REFS_MAX = 4
 """For this many references in a value, an inline value of any size is sent along the first time
 that the reference leaves its owner. The node gets a copy too."""
 COPIED_VALUE_BYTES_MIN = 2 * 1024
@@ -42,10 +42,10 @@ BATCH_BYTES_MAX = 256 * 1024
 MAP_CHUNK_TASKS = 2048
 """The number of f.map() items in one batch. Even at 0.1 us per item, a map spreads over workers."""
 
-LINGER_US = 2_000
+FLUSH_DELAY_US = 2_000
 """The flush delay: the longest time that a partial batch waits for more tasks."""
 
-LINGER_MAX_US = 8_000
+FLUSH_DELAY_MAX_US = 8_000
 """The flush delay in a long stream of submissions. Calls that are slow to submit, such as those
 with arrays, would otherwise leave in small batches, each of which wakes four processes."""
 
@@ -53,10 +53,10 @@ QUIET_US = 300
 """A call that follows a pause of this length is sent at once, because no other is likely to
 follow."""
 
-RESULT_LINGER_US = 300
+RESULT_DELAY_US = 300
 """The longest time that a worker holds a result in order to batch it with others."""
 
-RESULT_LINGER_MAX_US = 2_400
+RESULT_DELAY_MAX_US = 2_400
 """The same delay in a long stream of results of short tasks."""
 
 WORKER_BACKLOG_US = 5_000
@@ -75,14 +75,14 @@ STRAGGLER_S = 0.02
 """A task that has run for less time is never a straggler: on a busy host, its completion report can
 take this long."""
 
-SECOND_RUNS_SHARE = 0.05
+SPECULATION_SHARE = 0.05
 """The largest share of the total running time that speculative attempts may take."""
 
-SLOW_WORKER_REST_S = 5.0
+SLOW_WORKER_BACKOFF_S = 5.0
 """A worker that was much slower than another worker on the same task gets no tasks for this
 long."""
 
-RECLAIM_TIMEOUT_S = 1.0
+STEAL_TIMEOUT_S = 1.0
 """If a worker has not answered a work stealing request after this time, the node checks whether the
 process has been stopped."""
 
@@ -93,7 +93,7 @@ LEASE_TURN_S = 0.01
 """The time that a caller may keep a leased worker while other work waits: about forty short
 calls."""
 
-WORTH_A_WORKER_US = 300
+WORKER_WAKEUP_US = 300
 """The cost of waking another worker. Short tasks stay on one worker until they add up to this."""
 
 LEASED_TASK_US = 4_000
@@ -109,7 +109,7 @@ LEASED_IN_CLUSTER_US = 2_000
 TICK_S = 0.005
 """How often a submitter checks on tasks that wait for the references nested in their arguments."""
 
-RELEASE_LINGER_S = 0.25
+RELEASE_DELAY_S = 0.25
 """An otherwise idle process releases a dropped reference after at most this time."""
 
 BLOCKED_AFTER_S = 0.001
@@ -169,10 +169,10 @@ STORE_FULL_WAIT_S = 2.0
 CHANNEL_MESSAGE_BYTES_MAX = 256 * 1024 * 1024
 """The largest message on a control channel or RPC stream. A larger length is a protocol error."""
 
-MAILBOX_MESSAGE_BYTES_MAX = 512 * 1024 * 1024
+SOCKET_MESSAGE_BYTES_MAX = 512 * 1024 * 1024
 """The largest frame that the node's ZeroMQ socket accepts (ZMQ_MAXMSGSIZE)."""
 
-EDGE_MESSAGE_BYTES_MAX = 512 * 1024 * 1024
+DIRECT_MESSAGE_BYTES_MAX = 512 * 1024 * 1024
 """The largest frame on a direct channel. A larger one is a protocol error."""
 
 CALLS_BYTES_MAX = 1024 * 1024
@@ -224,21 +224,21 @@ ACTOR_BACKLOG_BYTES_MAX = 1 << 30
 """The maximum size of the arguments of one process's pending calls to one actor. Further calls are
 rejected."""
 
-EDGE_BACKLOG_BYTES_MAX = 64 * 1024 * 1024
+DIRECT_BACKLOG_BYTES_MAX = 64 * 1024 * 1024
 """The maximum size of the results that a worker buffers for callers that do not read. Beyond it,
 the worker applies backpressure and starts no new work."""
 
-UNREAD_S = 0.1
+DRAIN_INTERVAL_S = 0.1
 """A process that expects results but is not waiting for any reads its sockets at this interval."""
 
-INBOX_MESSAGES_MAX = 256
+RECEIVE_QUEUE_MESSAGES_MAX = 256
 """The maximum number of messages from one sender in a receive queue. The rest stay with the
 sender."""
 
-ANSWERS_BYTES_MAX = 512 * 1024 * 1024
+REPLY_BACKLOG_BYTES_MAX = 512 * 1024 * 1024
 """The node disconnects a process that has more unread replies than this."""
 
-LIFELINE_BACKLOG_BYTES_MAX = 1024 * 1024
+CONTROL_BACKLOG_BYTES_MAX = 1024 * 1024
 """If a control channel has this much unread data, the node skips requests that it will repeat."""
 
 GATEWAY_CALL_BYTES_MAX = 16 * 1024 * 1024
@@ -267,7 +267,7 @@ LINEAGE_MESSAGE_BYTES_MAX = 256 * 1024
 EVENTS_MAX = 1_000_000
 """The number of scheduling events that a node keeps. Older ones are dropped and counted."""
 
-EVENTS_LINGER_S = 0.5
+EVENTS_DELAY_S = 0.5
 """The longest time before a worker reports the events of work that bypassed the node."""
 
 EVENTS_UNSENT_MAX = 16384
@@ -287,7 +287,7 @@ FUNCTIONS_COUNTED_MAX = 1000
 FUNCTION_NAME_CHARACTERS_MAX = 200
 """The maximum length of a function name in events and statistics."""
 
-USES_TOLD_MAX = 32
+USAGE_ROWS_MAX = 32
 """The maximum number of resource usage rows (of long tasks and actors) in one EVENTS message.
 Further rows are omitted."""
 
@@ -321,27 +321,27 @@ METRIC_TEXT_MAX = 500
 METRIC_BUCKETS_MAX = 200
 """The maximum number of bucket boundaries of a histogram."""
 
-ORIGINS_UNSENT_MAX = 16384
+LINEAGE_UNSENT_MAX = 16384
 """The maximum number of lineage records that a process buffers until it reports them with its
 events. Further submissions are counted, and are missing from `zray-node lineage`."""
 
-ORIGINS_CALLS_MAX = 1024
+LINEAGE_CALLS_MAX = 1024
 """The part of that buffer for actor calls that take references, and for runs that submit work. A
 larger part would slow down every call."""
 
-ORIGINS_BATCH_MAX = 1024
+LINEAGE_BATCH_MAX = 1024
 """The maximum number of lineage records in one message."""
 
-ORIGINS_NOTE_BYTES_MAX = 4096
+LINEAGE_RECORD_BYTES_MAX = 4096
 """The maximum size of one lineage record. References that do not fit are omitted."""
 
 BUNDLES_MAX = 1000
 """The maximum number of bundles in a placement group."""
 
-EVENTS_ANSWER_S = 0.25
+EVENTS_REPLY_S = 0.25
 """A query for events waits at most this long for workers that do not reply."""
 
-QUERY_ANSWER_S = 2.0
+QUERY_REPLY_S = 2.0
 """A cluster-wide query waits at most this long for a silent node, and then reports it as
 missing."""
 
@@ -368,20 +368,22 @@ WHY_STEPS_MAX = 64
 """The maximum number of steps in the output of `why`."""
 
 assert BATCH_BYTES_MAX >= INLINE_BYTES_MAX, "one task must fit into a batch"
-assert MAILBOX_MESSAGE_BYTES_MAX > BATCH_BYTES_MAX + INLINE_BYTES_MAX
+assert SOCKET_MESSAGE_BYTES_MAX > BATCH_BYTES_MAX + INLINE_BYTES_MAX
 assert BATCH_TASKS <= BATCH_TASKS_MAX <= MAP_CHUNK_TASKS <= WORKER_BACKLOG_TASKS_MAX
-assert QUIET_US < LINGER_US < WORKER_BACKLOG_US
-assert RESULT_LINGER_US < RESULT_LINGER_MAX_US < WORKER_BACKLOG_US // 2, (
+assert QUIET_US < FLUSH_DELAY_US < WORKER_BACKLOG_US
+assert RESULT_DELAY_US < RESULT_DELAY_MAX_US < WORKER_BACKLOG_US // 2, (
     "a worker would run out of queued tasks"
 )
 assert EVENTS_BATCH_MAX * 1024 < EVENTS_BATCH_BYTES_MAX, (
     "an event has a name of 200 characters and 100 more bytes"
 )
 assert EVENTS_BATCH_MAX <= EVENTS_UNSENT_MAX < EVENTS_MAX
-assert 2 * ORIGINS_BATCH_MAX * ORIGINS_NOTE_BYTES_MAX < CHANNEL_MESSAGE_BYTES_MAX
-assert INLINE_BYTES_MAX < ENVELOPE_BYTES_MAX < EDGE_MESSAGE_BYTES_MAX
-assert CHANNEL_MESSAGE_BYTES_MAX < ANSWERS_BYTES_MAX, "a single reply must fit into the backlog"
-assert EVENTS_ANSWER_S < PROCESS_STATE_S < QUERY_ANSWER_S < QUERY_TIMEOUT_S
+assert 2 * LINEAGE_BATCH_MAX * LINEAGE_RECORD_BYTES_MAX < CHANNEL_MESSAGE_BYTES_MAX
+assert INLINE_BYTES_MAX < ENVELOPE_BYTES_MAX < DIRECT_MESSAGE_BYTES_MAX
+assert CHANNEL_MESSAGE_BYTES_MAX < REPLY_BACKLOG_BYTES_MAX, (
+    "a single reply must fit into the backlog"
+)
+assert EVENTS_REPLY_S < PROCESS_STATE_S < QUERY_REPLY_S < QUERY_TIMEOUT_S
 assert RECONCILE_GRACE_S < 0.1, "a lost task is late by at most 100 ms"
 assert OPTION_BYTES_MAX < KV_VALUE_BYTES_MAX + OPTION_BYTES_MAX < CHANNEL_MESSAGE_BYTES_MAX
 assert FUNCTION_BYTES_WARN < FUNCTION_BYTES_MAX <= CHANNEL_MESSAGE_BYTES_MAX

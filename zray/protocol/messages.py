@@ -19,24 +19,24 @@ zygote    A Unix stream between a node and the process that forks its workers.
 
 from .metrics import is_metrics
 from .purposes import is_purpose
-from .schema import call as _rpc
-from .schema import mail as _transport
+from .schema import control_row as _control
 from .schema import row as _row
 from .schema import rows as _rows
-from .schema import tell as _control
-from .schema import unseen as _unchecked
+from .schema import rpc_row as _rpc
+from .schema import transport_row as _transport
+from .schema import unchecked as _unchecked
 from .task_validators import (
-    is_actor_details,
+    is_actor_spec,
     is_batch,
-    is_class_spec,
     is_events,
     is_integer,
     is_objects,
     is_range,
     is_report,
-    is_taken_back,
-    is_tally,
+    is_stolen_range,
     is_task_number,
+    is_task_spec,
+    is_task_stats,
 )
 from .validators import (
     anything,
@@ -199,9 +199,9 @@ ACTOR_STARTED = _transport(
     {"started": list_of(row_of(is_object, is_count, or_none(is_bytes)))},
     "Reports that constructors have finished. Each is [actor, incarnation, error or null].",
 )
-GIVEN_BACK = _transport(
+TASKS_RETURNED = _transport(
     15,
-    "GIVEN_BACK",
+    "TASKS_RETURNED",
     "worker",
     "client",
     _unchecked("first", "low", "high"),
@@ -242,18 +242,18 @@ RECONCILE = _transport(
     "Asks which of these tasks are queued, are running, or have finished on a worker that"
     " is alive.",
 )
-KEEPS_UP = _transport(
+FLOW_CONTROL = _transport(
     21,
-    "KEEPS_UP",
+    "FLOW_CONTROL",
     "node",
     "client",
     _unchecked("process", "keeps_up"),
     "Backpressure: whether a process on the sender's node keeps up with its callers. While"
     " it does not, the client holds back calls to it.",
 )
-MADE_AGAIN = _transport(
+RECONSTRUCTED = _transport(
     24,
-    "MADE_AGAIN",
+    "RECONSTRUCTED",
     "worker",
     "node",
     {
@@ -275,17 +275,17 @@ FORWARDED = _transport(
     "A message from a process on another node.",
     payload="an envelope (zray/protocol/relay.py)",
 )
-CANCEL_ASKED = _transport(
+CANCEL_REQUEST = _transport(
     25,
-    "CANCEL_ASKED",
+    "CANCEL_REQUEST",
     "client",
     "client",
     _unchecked("number", "force", "recursive"),
     "A process that was given a reference asks the owner to cancel the task or call.",
 )
-LEFT_BEHIND = _transport(
+ORPHANED_RESULTS = _transport(
     23,
-    "LEFT_BEHIND",
+    "ORPHANED_RESULTS",
     "node",
     "client",
     _unchecked("objects"),
@@ -302,11 +302,11 @@ HELLO = _rpc(
     _unchecked("process", "role", "pid", "details"),
     "The first message on either Unix stream, which identifies the process.",
 )
-DECLARE_CLASS = _rpc(
+REGISTER_TASK_SPEC = _rpc(
     33,
-    "DECLARE_CLASS",
+    "REGISTER_TASK_SPEC",
     "client",
-    {"class_no": is_count, "spec": is_class_spec},
+    {"class_no": is_count, "spec": is_task_spec},
     "Registers a function with its options. Later batches refer to it by class_no.",
 )
 PUT_FUNCTION = _rpc(
@@ -374,32 +374,32 @@ SHARE = _rpc(
     " to track it; outcome is null if the object is pending. Otherwise, the message"
     " supplies the outcome.",
 )
-HOLD = _rpc(
+ADD_REF = _rpc(
     40,
-    "HOLD",
+    "ADD_REF",
     "process",
     {"objects": is_objects, "certain": is_flag},
     "Adds a reference of the sender to each object. If certain is true, the message is a"
     " request, and the reply lists the objects that no longer exist.",
 )
-HOLD_FOR = _rpc(
+ADD_NESTED_REFS = _rpc(
     41,
-    "HOLD_FOR",
+    "ADD_NESTED_REFS",
     "process",
     {"object": is_object, "objects": is_objects, "holder": is_process},
     "A result that is being sent directly to its holder contains references to these objects.",
 )
-TRANSFER = _rpc(
+TRANSFER_REFS = _rpc(
     58,
-    "TRANSFER",
+    "TRANSFER_REFS",
     "client",
     {"process": is_process, "objects": is_objects},
     "Adds a reference to each object on behalf of another process, which is about to"
     " receive them as arguments.",
 )
-RELEASE = _rpc(
+REMOVE_REF = _rpc(
     55,
-    "RELEASE",
+    "REMOVE_REF",
     "process",
     {"deltas": list_of(row_of(is_object, is_integer)), "results": is_objects},
     "Releases references. deltas has [object or actor, count] pairs. results lists the"
@@ -440,7 +440,7 @@ CREATE_ACTOR = _rpc(
     {
         "actor": is_object,
         "class_id": is_bytes,
-        "options": is_actor_details,
+        "options": is_actor_spec,
         "arguments": or_none(is_bytes),
     },
     "Creates an actor. The message is a request if the actor has a name, and one-way"
@@ -502,18 +502,18 @@ CANCEL = _rpc(
     "Cancels a task of the sender. worker is the leased worker that has the task, or null"
     " if the node has it. name is used in the error.",
 )
-RECLAIMED = _rpc(
+STEAL_REPLY = _rpc(
     52,
-    "RECLAIMED",
+    "STEAL_REPLY",
     "worker",
-    {"ranges": list_of(is_taken_back)},
+    {"ranges": list_of(is_stolen_range)},
     "The reply to STEAL_REQUEST: unstarted ranges [client, first, low, high] that the"
     " worker gives up.",
 )
 LEASE = _rpc(
     53, "LEASE", "client", {"class_no": is_count}, "Requests an idle worker to call directly."
 )
-UNLEASE = _rpc(54, "UNLEASE", "client", {"worker": is_process}, "Returns a worker lease.")
+RETURN_LEASE = _rpc(54, "RETURN_LEASE", "client", {"worker": is_process}, "Returns a worker lease.")
 KV = _rpc(
     56,
     "KV",
@@ -566,14 +566,14 @@ EVENTS = _rpc(
     62,
     "EVENTS",
     "worker",
-    {"events": is_events, "stats": is_tally, "request": or_none(is_count)},
+    {"events": is_events, "stats": is_task_stats, "request": or_none(is_count)},
     "Reports errors, and work that bypassed the node. events is a packed array for the"
     " ring buffer, or empty. stats has the totals. request is the EVENTS_REQUEST that this"
     " message completes, or null.",
 )
-ORIGINS = _rpc(
+LINEAGE_RECORDS = _rpc(
     75,
-    "ORIGINS",
+    "LINEAGE_RECORDS",
     "client",
     {"records": is_bytes, "dropped": is_count},
     "Lineage records for work that bypassed the node, as a packed array. dropped counts"
@@ -594,9 +594,9 @@ STATE = _rpc(
     {"request": is_count, "state": dict_of(is_text, anything)},
     "The reply to STATE_REQUEST.",
 )
-ANSWER = _row(
+RPC_REPLY = _row(
     81,
-    "ANSWER",
+    "RPC_REPLY",
     "calls",
     "node",
     "process",
@@ -651,9 +651,9 @@ WELCOME = _control(
     "The node's id, endpoint and store capacity. The message carries the segment's two"
     " descriptors.",
 )
-RECLAIM = _control(
+STEAL_REQUEST = _control(
     82,
-    "RECLAIM",
+    "STEAL_REQUEST",
     "worker",
     _unchecked("count"),
     "Work stealing: asks for up to count unstarted tasks back, or for all if count is null.",
@@ -673,9 +673,9 @@ SUPERSEDED = _control(
     "Another attempt at this task has finished first. The worker stops its attempt and"
     " sends no outcome.",
 )
-RECALL = _control(
+REVOKE_LEASE = _control(
     84,
-    "RECALL",
+    "REVOKE_LEASE",
     "client",
     _unchecked("worker"),
     "Asks the client to return the lease as soon as the worker's task has finished.",
@@ -709,17 +709,17 @@ END_ACTOR = _control(
     _unchecked("actor", "incarnation", "killed"),
     "Ends the actor after the calls that have arrived or, if killed is true, before them.",
 )
-JOURNAL_KEPT = _control(
+JOURNAL_ACK = _control(
     95,
-    "JOURNAL_KEPT",
+    "JOURNAL_ACK",
     "worker",
     _unchecked("actor", "calls", "started", "request"),
     "A second node has the actor's journal up to these counts of finished and started"
     " calls, and the objects that JOURNALED named.",
 )
-LIVES_OVER = _control(
+INCARNATIONS_ENDED = _control(
     94,
-    "LIVES_OVER",
+    "INCARNATIONS_ENDED",
     "client",
     _unchecked("incarnations"),
     "Stops calls to these ended incarnations, each [actor, incarnation].",
@@ -731,16 +731,16 @@ RECLAIM_STORE = _control(
     {},
     "Memory is short: asks the process to free idle extents and to register its private objects.",
 )
-EVENTS_WANTED = _control(
+EVENTS_REQUEST = _control(
     90,
-    "EVENTS_WANTED",
+    "EVENTS_REQUEST",
     "worker",
     _unchecked("request"),
     "Asks the worker to send its EVENTS now, the last of them with this request number.",
 )
-STATE_WANTED = _control(
+STATE_REQUEST = _control(
     93,
-    "STATE_WANTED",
+    "STATE_REQUEST",
     "process",
     _unchecked("request", "about"),
     "Asks the process to report its running work.",
@@ -784,9 +784,9 @@ ZYGOTE_READY = _row(
     _unchecked("pid"),
     "The zygote has finished its imports, so a fork now takes 2 ms.",
 )
-GUARD = _row(
+FENCE_WORKER = _row(
     100,
-    "GUARD",
+    "FENCE_WORKER",
     "zygote",
     "node",
     "zygote",

@@ -10,27 +10,27 @@ PICKLE = 0x80
 BLOB = 0x01
 ERROR = 0x02
 STORED = 0x03
-HOLDING = 0x04
-ELSEWHERE = 0x06
+WITH_REFS = 0x04
+REMOTE = 0x06
 RECORD = 0x09
 """An argument record (arguments.py). The tags 0x05, 0x07 and 0x08 are retired."""
 VALUES = frozenset((PICKLE, BLOB))
 """The tags of outcomes that contain the value itself instead of a location."""
 
-_ERROR, _STORED, _HOLDING = bytes([ERROR]), bytes([STORED]), bytes([HOLDING])
-ELSEWHERE_OUTCOME = bytes([ELSEWHERE])
+_ERROR, _STORED, _WITH_REFS = bytes([ERROR]), bytes([STORED]), bytes([WITH_REFS])
+REMOTE_OUTCOME = bytes([REMOTE])
 """The value exists, but the reader must ask its node for the location."""
-AT_NODE = bytes([ELSEWHERE, 0])
+AT_NODE = bytes([REMOTE, 0])
 """The same in an argument record, for an inline value: the node replies with the value itself."""
 
-DATA_HEAD = bytes([BLOB, 1, 4])
+DATA_PREFIX = bytes([BLOB, 1, 4])
 """The prefix of a blob in the data codec, which contains no pickle
 (zray/serialization/safe_codec.py)."""
 
 
 def is_data(blob: bytes) -> bool:
     """Return whether these bytes are decoded without unpickling, whatever they contain."""
-    return blob[:3] == DATA_HEAD
+    return blob[:3] == DATA_PREFIX
 
 
 def error(encoded_exception: bytes) -> bytes:
@@ -55,13 +55,13 @@ def stored_location(outcome: bytes) -> tuple[int, int]:
     return offset, nbytes
 
 
-def holding(contained: list[bytes], outcome: bytes) -> bytes:
+def with_refs(contained: list[bytes], outcome: bytes) -> bytes:
     """Wrap an outcome with the ids of the references that its value contains and keeps alive."""
     packed: bytes = packb((contained, outcome))
-    return _HOLDING + packed
+    return _WITH_REFS + packed
 
 
-def held(outcome: bytes) -> tuple[list[bytes], bytes]:
+def split_refs(outcome: bytes) -> tuple[list[bytes], bytes]:
     """Return (contained ids, inner outcome) of a WITH_REFS outcome."""
     contained, inner = unpackb(outcome[1:])
     return contained, inner

@@ -17,29 +17,27 @@ from typing import Any
 from zray.protocol import messages
 
 from .authorization import (
-    Homes,
-    Speaks,
-    all_of_receiver,
-    borrow_speaks,
-    code_speaks,
-    holdings_speak,
-    home_of_job,
-    lent_speaks,
-    of_either,
-    of_receiver,
-    of_sender,
-    rows_of_either,
-    rows_of_receiver,
-    rows_of_sender,
+    Authorizer,
+    OwnedNodes,
+    authorize_code,
+    authorize_failover_report,
+    authorize_worker_grant,
+    authorize_worker_request,
+    either_owns,
+    either_owns_rows,
+    node_of_job,
+    receiver_owns,
+    receiver_owns_all,
+    receiver_owns_rows,
+    sender_owns,
+    sender_owns_rows,
 )
 from .ids import node_of
 from .peer_validators import (
     is_address,
-    is_begun,
-    is_foreign_outcome,
     is_function,
-    is_greeting,
     is_group,
+    is_handshake,
     is_job,
     is_job_details,
     is_leader,
@@ -47,12 +45,14 @@ from .peer_validators import (
     is_load,
     is_node,
     is_objects,
+    is_peer_outcome,
+    is_started_calls,
     is_texts,
 )
 from .purposes import is_purpose
 from .roles import Role
-from .schema import LinkMessage
-from .task_validators import is_actor_details, is_integer
+from .schema import PeerMessage
+from .task_validators import is_actor_spec, is_integer
 from .units import is_amounts
 from .validators import (
     Check,
@@ -71,14 +71,14 @@ from .validators import (
 )
 
 _NODES = frozenset((Role.NODE,))
-_USERS = frozenset((Role.NODE, Role.CLIENT))
+_NODES_AND_CLIENTS = frozenset((Role.NODE, Role.CLIENT))
 _ALL = frozenset(Role)
-_MANY = 1 << 31
+_UNLIMITED = 1 << 31
 
 
 # -- the table -------------------------------------------------------------------------------------
 
-_rows: list[LinkMessage] = []
+_rows: list[PeerMessage] = []
 
 
 def _row(
@@ -90,36 +90,44 @@ def _row(
     *,
     payload: str = "",
     payloads: tuple[int, int] = (0, 0),
-    authorize: Speaks | None = None,
-    authorize_client: Speaks | None = None,
+    authorize: Authorizer | None = None,
+    authorize_client: Authorizer | None = None,
     uses_barrier: bool = True,
     since: int = 1,
 ) -> int:
     """Add a row to the table and return its message number."""
     details = (payload, payloads, authorize, authorize_client, uses_barrier, since)
-    _rows.append(LinkMessage(kind, name, senders, fields, text, *details))
+    _rows.append(PeerMessage(kind, name, senders, fields, text, *details))
     return kind
 
 
-def _adopt_speaks(fields: Sequence[Any], sender: Homes, receiver: Homes) -> bool:
+def _authorize_failover_workers(
+    fields: Sequence[Any], sender: OwnedNodes, receiver: OwnedNodes
+) -> bool:
     """Check that the sender has taken over the dead node and the receiver owns the workers."""
     dead_node, workers = fields
     return dead_node in sender and all(node_of(worker) in receiver for worker in workers)
 
 
-def _actor_asked_speaks(fields: Sequence[Any], _sender: Homes, receiver: Homes) -> bool:
+def _authorize_actor_request(
+    fields: Sequence[Any], _sender: OwnedNodes, receiver: OwnedNodes
+) -> bool:
     """Check that the receiver owns the actor."""
     _request, actor = fields
     return node_of(actor) in receiver
 
 
-def _code_wanted_speaks(fields: Sequence[Any], _sender: Homes, receiver: Homes) -> bool:
+def _authorize_code_request(
+    fields: Sequence[Any], _sender: OwnedNodes, receiver: OwnedNodes
+) -> bool:
     """Check that the receiver owns the job."""
     _function, job = fields
-    return home_of_job(job) in receiver
+    return node_of_job(job) in receiver
 
 
-def _client_holdings_speak(fields: Sequence[Any], _sender: Homes, _receiver: Homes) -> bool:
+def _authorize_client_report(
+    fields: Sequence[Any], _sender: OwnedNodes, _receiver: OwnedNodes
+) -> bool:
     """Check that a client reports only references: only a node may report a value."""
     _dead_nodes, rows, _is_last = fields
     return all(nbytes == -1 and result is None for _object, _is_held, nbytes, result in rows)
@@ -129,7 +137,7 @@ LINK_HELLO = _row(
     112,
     "LINK_HELLO",
     _ALL,
-    {"details": is_greeting},
+    {"details": is_handshake},
     "The handshake, the first message on a link: the sender's id, addresses and resources.",
     authorize=lambda fields, sender, _receiver: (
         "refused" in fields[0] or fields[0]["node"] in sender
@@ -142,7 +150,7 @@ RELAY = _row(
     {},
     "Messages from the sender's processes to the receiver's processes, in order.",
     payload="envelopes (zray/protocol/relay.py)",
-    payloads=(1, _MANY),
+    payloads=(1, _UNLIMITED),
 )
 OFFER = _row(
     156,
@@ -154,10 +162,10 @@ OFFER = _row(
     authorize=lambda fields, sender, _receiver: bool(fields[0][0] in sender),
     uses_barrier=False,
 )
-BORROW = _row(
+REQUEST_WORKER = _row(
     115,
-    "BORROW",
-    _USERS,
+    "REQUEST_WORKER",
+    _NODES_AND_CLIENTS,
     {
         "request": is_count,
         "placement": is_amounts,
@@ -171,11 +179,11 @@ BORROW = _row(
     " sender. placement is the resources that must be free. If may_queue is true, no other"
     " node can satisfy the request, so it may wait. If was_lost is true, the task has run"
     " before and may use the resources of blocked tasks.",
-    authorize_client=borrow_speaks,
+    authorize_client=authorize_worker_request,
 )
-LENT = _row(
+WORKER_GRANTED = _row(
     116,
-    "LENT",
+    "WORKER_GRANTED",
     _NODES,
     {
         "request": is_count,
@@ -186,50 +194,50 @@ LENT = _row(
     },
     "Grants a remote lease: this worker now takes its work from the receiver. If worker is"
     " null, the sender has none to spare, and load is its current load report.",
-    authorize=lent_speaks,
+    authorize=authorize_worker_grant,
 )
-GIVE_BACK = _row(
+RETURN_WORKER = _row(
     117,
-    "GIVE_BACK",
-    _USERS,
+    "RETURN_WORKER",
+    _NODES_AND_CLIENTS,
     {"worker": is_process, "spent": is_flag},
     "Returns an idle worker to its node. If spent is true, the worker must not be reused.",
-    authorize=of_receiver,
+    authorize=receiver_owns,
 )
-WANTED_BACK = _row(
+REVOKE_WORKER = _row(
     118,
-    "WANTED_BACK",
+    "REVOKE_WORKER",
     _NODES,
     {"worker": is_process, "if_idle": is_flag},
     "Asks for the worker back once it is idle. If if_idle is true, the receiver may keep a"
     " busy worker.",
-    authorize=of_sender,
+    authorize=sender_owns,
 )
 TO_WORKER = _row(
     119,
     "TO_WORKER",
-    _USERS,
+    _NODES_AND_CLIENTS,
     {"worker": is_process},
     "A message for the transport of a worker that the sender has leased.",
     payload="header and payloads",
-    payloads=(1, _MANY),
-    authorize=of_receiver,
+    payloads=(1, _UNLIMITED),
+    authorize=receiver_owns,
 )
-TELL_WORKER = _row(
+CONTROL_WORKER = _row(
     120,
-    "TELL_WORKER",
-    _USERS,
+    "CONTROL_WORKER",
+    _NODES_AND_CLIENTS,
     {"worker": is_process, "packed": is_bytes},
     "A message for the control channel of a worker that the sender has leased.",
-    authorize=of_receiver,
+    authorize=receiver_owns,
 )
-END_WORKER = _row(
+KILL_WORKER = _row(
     121,
-    "END_WORKER",
-    _USERS,
+    "KILL_WORKER",
+    _NODES_AND_CLIENTS,
     {"worker": is_process},
     "Kills a leased worker.",
-    authorize=of_receiver,
+    authorize=receiver_owns,
 )
 FROM_WORKER = _row(
     122,
@@ -237,7 +245,7 @@ FROM_WORKER = _row(
     _NODES,
     {"worker": is_process, "packed": is_bytes},
     "A progress report that a worker leased to the receiver has sent to its own node.",
-    authorize=of_sender,
+    authorize=sender_owns,
 )
 WORKER_DIED = _row(
     123,
@@ -252,15 +260,15 @@ WORKER_DIED = _row(
     "A worker leased to the receiver has died. started has the last call that had started,"
     " by actor and caller, or is null if that is unknown. If lacks_memory is true, the"
     " node killed the worker under memory pressure, and its task does not lose a retry.",
-    authorize=of_sender,
+    authorize=sender_owns,
 )
-SUSPECTED = _row(
+PROBE_WORKER = _row(
     151,
-    "SUSPECTED",
-    _USERS,
+    "PROBE_WORKER",
+    _NODES_AND_CLIENTS,
     {"worker": is_process},
     "A worker that the sender has leased is unresponsive: the receiver checks its process.",
-    authorize=of_receiver,
+    authorize=receiver_owns,
 )
 STOPPED = _row(
     152,
@@ -268,17 +276,17 @@ STOPPED = _row(
     _NODES,
     {"worker": is_process},
     "The worker's process is stopped, so its unstarted tasks may run on other workers.",
-    authorize=of_sender,
+    authorize=sender_owns,
 )
-JOURNAL_OVER = _row(
+JOURNAL_DELETE = _row(
     181,
-    "JOURNAL_OVER",
-    _USERS,
+    "JOURNAL_DELETE",
+    _NODES_AND_CLIENTS,
     {"actor": is_object},
     "This actor of the sender has ended, so the receiver may delete its journal.",
-    authorize=of_sender,
+    authorize=sender_owns,
 )
-_PART: Mapping[str, Check] = {
+_JOURNAL_PART_FIELDS: Mapping[str, Check] = {
     "actor": is_object,
     "file": is_count,
     "is_first": is_flag,
@@ -286,15 +294,15 @@ _PART: Mapping[str, Check] = {
     "done": is_count,
     "started": is_count,
 }
-ACTOR_KEPT = _row(
+REPLICATE_ACTOR = _row(
     185,
-    "ACTOR_KEPT",
+    "REPLICATE_ACTOR",
     _NODES,
     {
         "actor": is_object,
         "owner": is_process,
         "class_id": is_bytes,
-        "options": is_actor_details,
+        "options": is_actor_spec,
         "arguments": is_bytes,
         "incarnation": is_count,
         "restarts_left": lambda value: is_integer(value) and value >= -1,
@@ -306,99 +314,99 @@ ACTOR_KEPT = _row(
     " over if the sender dies. worker is the [id, pid] of a worker in which the actor may"
     " survive. journal_at is the node that has its journal. job has the job's import path.",
 )
-ACTOR_OVER = _row(
+FORGET_ACTOR = _row(
     186,
-    "ACTOR_OVER",
+    "FORGET_ACTOR",
     _NODES,
     {"actor": is_object},
     "The replicated actor is dead or will not restart.",
 )
-ADOPT = _row(
+FAILOVER_WORKERS = _row(
     188,
-    "ADOPT",
+    "FAILOVER_WORKERS",
     _NODES,
     {"dead_node": is_node, "workers": list_of(is_process)},
     "The sender has taken over this dead node. The actors in these workers of the receiver"
     " continue under the sender, and the dead node's other remote leases end.",
-    authorize=_adopt_speaks,
+    authorize=_authorize_failover_workers,
     uses_barrier=False,
 )
 JOURNAL_PART = _row(
     182,
     "JOURNAL_PART",
     _NODES,
-    _PART,
+    _JOURNAL_PART_FIELDS,
     "Replicates the new part of an actor's journal, either to the actor's owner node or"
     " from the owner node to its successor. The journal's first page commits the part.",
     payload="data and first page",
     payloads=(2, 2),  # The handler authorizes this message: the actor must run on the sender.
 )
-JOURNAL_GIVEN = _row(
+JOURNAL_RESTORE = _row(
     184,
-    "JOURNAL_GIVEN",
-    _USERS,
-    _PART,
+    "JOURNAL_RESTORE",
+    _NODES_AND_CLIENTS,
+    _JOURNAL_PART_FIELDS,
     "Sends part of an actor's journal to the node on which the actor will restart.",
     payload="data and first page",
     payloads=(2, 2),
-    authorize=of_sender,
+    authorize=sender_owns,
 )
-JOURNAL_HAS = _row(
+JOURNAL_PART_ACK = _row(
     183,
-    "JOURNAL_HAS",
-    _USERS,
+    "JOURNAL_PART_ACK",
+    _NODES_AND_CLIENTS,
     {"actor": is_object, "file": is_count, "end": is_count, "done": is_count, "started": is_count},
     "Acknowledges a journal part with the end offset and the call counts of the sender's replica.",
-    authorize=of_either,
+    authorize=either_owns,
 )
 JOURNAL_REFUSED = _row(
     187,
     "JOURNAL_REFUSED",
-    _USERS,
+    _NODES_AND_CLIENTS,
     {"actor": is_object, "reason": is_text},
     "The sender could not write the latest part of this actor's journal. The receiver"
     " retries later.",
-    authorize=of_either,
+    authorize=either_owns,
 )
-HOST_RENEW = _row(
+RENEW_ACTOR_LEASE = _row(
     153,
-    "HOST_RENEW",
+    "RENEW_ACTOR_LEASE",
     _NODES,
     {"stamp": is_seconds},
     "Asks to renew the lease under which the sender's workers run the receiver's actors."
     " stamp is the sender's clock, in seconds.",
     uses_barrier=False,
 )
-HOST_RENEWED = _row(
+ACTOR_LEASE_RENEWED = _row(
     154,
-    "HOST_RENEWED",
-    _USERS,  # A driver's own node owns the actors that the driver creates.
+    "ACTOR_LEASE_RENEWED",
+    _NODES_AND_CLIENTS,  # A driver's own node owns the actors that the driver creates.
     {"stamp": is_seconds, "lease_s": is_seconds},
     "Renews the lease for lease_s, counted from the request. After that, the actors are"
     " paused until the next renewal.",
     uses_barrier=False,
 )
-HOSTS_ENDED = _row(
+WORKERS_EXITED = _row(
     155,
-    "HOSTS_ENDED",
+    "WORKERS_EXITED",
     _NODES,
     {},
     "All workers of the sender are dead, so the receiver may restart their actors.",
     uses_barrier=False,
 )
-ACTOR_ASKED = _row(
+ACTOR_REQUEST = _row(
     157,
-    "ACTOR_ASKED",
+    "ACTOR_REQUEST",
     _ALL,
     {"request": is_count, "actor": is_object},
     "Asks whether an actor of the receiver is alive. The reply, ACTOR_REPLY, waits until"
     " no termination of the actor is in progress.",
-    authorize=_actor_asked_speaks,
+    authorize=_authorize_actor_request,
 )
-ACTOR_SAID = _row(
+ACTOR_REPLY = _row(
     158,
-    "ACTOR_SAID",
-    _USERS,
+    "ACTOR_REPLY",
+    _NODES_AND_CLIENTS,
     {"request": is_count, "incarnations": is_count, "error": is_text},
     "The number of incarnations that the actor has had; the current one continues while"
     " the receiver holds a reference. 0 means that the actor is dead and its name is free."
@@ -410,66 +418,66 @@ JOB_ENDED = _row(
     _ALL,
     {"job": is_job},
     "A driver on the sender has exited, so all work of its job ends.",
-    authorize=lambda fields, sender, _receiver: home_of_job(fields[0]) in sender,
+    authorize=lambda fields, sender, _receiver: node_of_job(fields[0]) in sender,
 )
-TAKE_OVER = _row(
+EVACUATE = _row(
     134,
-    "TAKE_OVER",
+    "EVACUATE",
     _NODES,  # A driver's own node stores no objects for other nodes.
     {"objects": list_of(row_of(is_object, is_objects))},
     "The sender is draining and stores these objects of the receiver, each [object, nested"
     " references]. The receiver pulls them and then sends REMOVE_REF.",
-    authorize=rows_of_receiver,
+    authorize=receiver_owns_rows,
 )
-ENTRUST = _row(
+REPLICATE = _row(
     141,
-    "ENTRUST",
+    "REPLICATE",
     _NODES,
     {
-        "objects": list_of(row_of(is_object, is_objects, or_none(is_foreign_outcome))),
+        "objects": list_of(row_of(is_object, is_objects, or_none(is_peer_outcome))),
         "is_leaving": is_flag,
     },
     "Asks the receiver to keep a replica of each [object, nested references, inline"
     " outcome or null if the sender stores the value]. Either the sender is draining and"
     " the receiver is its successor, or the objects must exist on two nodes.",
 )  # Any node's objects are allowed, because the message only asks the receiver to keep them.
-ENTRUSTED = _row(
+REPLICATE_ACK = _row(
     142,
-    "ENTRUSTED",
+    "REPLICATE_ACK",
     _NODES,
     {"objects": is_objects},
     "The sender now has replicas of these objects.",
-    authorize=lambda fields, sender, receiver: rows_of_either(
+    authorize=lambda fields, sender, receiver: either_owns_rows(
         [[[each] for each in fields[0]]], sender, receiver
     ),
 )
-INHERITS = _row(
+FAILOVER_BEGIN = _row(
     137,
-    "INHERITS",
+    "FAILOVER_BEGIN",
     _NODES,
     {"dead_nodes": list_of(is_node)},
     "The sender has taken over these dead nodes, and asks for a FAILOVER_REPORT on their objects.",
     uses_barrier=False,
 )
-HOLDINGS = _row(
+FAILOVER_REPORT = _row(
     138,
-    "HOLDINGS",
+    "FAILOVER_REPORT",
     _ALL,
     {
         "dead_nodes": list_of(is_node),
-        "objects": list_of(row_of(is_object, is_flag, is_length, or_none(is_foreign_outcome))),
+        "objects": list_of(row_of(is_object, is_flag, is_length, or_none(is_peer_outcome))),
         "is_last": is_flag,
     },
     "Reports on the objects of these dead nodes. Each is [object, whether the sender holds"
     " a reference, size of the value that it stores or -1, inline outcome or null]."
     " is_last marks the end of the report.",
-    authorize=holdings_speak,
-    authorize_client=_client_holdings_speak,
+    authorize=authorize_failover_report,
+    authorize_client=_authorize_client_report,
     uses_barrier=False,
 )
-INHERITED = _row(
+FAILOVER_DONE = _row(
     139,
-    "INHERITED",
+    "FAILOVER_DONE",
     _NODES,
     {"dead_nodes": list_of(is_node)},
     "The sender now holds the references that it needs in place of these dead nodes, so"
@@ -501,12 +509,12 @@ LINEAGE = _row(
     {"incarnation": is_count, "job": is_job, "positions": list_of(is_count)},
     "Replicates a job's lineage. positions has the start of each blob and the end of the last.",
     payload="blobs as they are stored in the lineage log",
-    payloads=(0, _MANY),
+    payloads=(0, _UNLIMITED),
     uses_barrier=False,
 )
-LINEAGE_KEPT = _row(
+LINEAGE_ACK = _row(
     132,
-    "LINEAGE_KEPT",
+    "LINEAGE_ACK",
     _NODES,
     {"job": is_job, "position": is_count},
     "The job's lineage below this position is on the sender's disk.",
@@ -526,12 +534,12 @@ OUTPUT = _row(
     _NODES,
     {"job": is_job, "lines": list_of(row_of(is_text, is_flag, is_text))},
     "The output of the sender's workers for a job of the receiver, with lines as in LOG.",
-    authorize=lambda fields, _sender, receiver: home_of_job(fields[0]) in receiver,
+    authorize=lambda fields, _sender, receiver: node_of_job(fields[0]) in receiver,
 )
-GROUP_ASK = _row(
+GROUP_REQUEST = _row(
     163,
-    "GROUP_ASK",
-    _USERS,  # The node that owns the group sends this.
+    "GROUP_REQUEST",
+    _NODES_AND_CLIENTS,  # The node that owns the group sends this.
     {
         "what": lambda value: value in ("PREPARE", "COMMIT", "CANCEL", "UNDO", "REMOVE"),
         "group": is_group,
@@ -542,9 +550,9 @@ GROUP_ASK = _row(
     " UNDO or REMOVE. For PREPARE, bundles lists [bundle, units by resource] pairs.",
     uses_barrier=False,
 )
-GROUP_SAID = _row(
+GROUP_REPLY = _row(
     164,
-    "GROUP_SAID",
+    "GROUP_REPLY",
     _NODES,
     {
         "what": lambda value: value in ("PREPARED", "COMMITTED", "RELEASED", "INQUIRED"),
@@ -556,39 +564,39 @@ GROUP_SAID = _row(
     " result of an attempt.",
     uses_barrier=False,
 )
-GROUP_GONE = _row(
+GROUP_REMOVED = _row(
     165,
-    "GROUP_GONE",
-    _USERS,
+    "GROUP_REMOVED",
+    _NODES_AND_CLIENTS,
     {"group": is_group, "reason": is_text},
     "A placement group was removed, so its work on the workers leased to the receiver ends now.",
     uses_barrier=False,
 )
-ROSTER = _row(
+ACL_UPDATE = _row(
     180,
-    "ROSTER",
+    "ACL_UPDATE",
     _NODES,  # Accepted only from the authority's key (brokers/peers/acl_sync.py).
     {"acl": anything},
     "The authority's current list of authorized keys (zray/net/acl.py), for a peer with an"
     " older one.",
     uses_barrier=False,
 )
-CODE_WANTED = _row(
+CODE_REQUEST = _row(
     124,
-    "CODE_WANTED",
-    _USERS,
+    "CODE_REQUEST",
+    _NODES_AND_CLIENTS,
     {"function": is_function, "job": is_job},
     "Requests the code of a function that a worker of the sender must run.",
-    authorize=_code_wanted_speaks,
+    authorize=_authorize_code_request,
     uses_barrier=False,
 )
 CODE = _row(
     125,
     "CODE",
-    _USERS,
+    _NODES_AND_CLIENTS,
     {"function": is_function, "code": is_bytes, "job": or_none(is_job_details)},
     "The pickled function or class, and the import path of its job.",
-    authorize=code_speaks,
+    authorize=authorize_code,
     uses_barrier=False,
 )
 OWNED_JOB = _row(
@@ -604,37 +612,34 @@ OWNED_JOB = _row(
 STORED_AT = _row(
     126,
     "STORED_AT",
-    _USERS,  # Both workers and programs that serve objects store results for other processes.
+    # Both workers and programs that serve objects store results for other processes.
+    _NODES_AND_CLIENTS,
     {"object": is_object, "nbytes": is_length, "holder": is_process},
     "The sender stores an object for a process of the receiver, until the receiver sends"
     " REMOVE_REF. If nbytes is -1, the sender only holds the references nested in the"
     " value.",
-    authorize=of_receiver,
+    authorize=receiver_owns,
 )
-LOCATE_FOREIGN = _row(
+LOCATE_REMOTE = _row(
     127,
-    "LOCATE_FOREIGN",
+    "LOCATE_REMOTE",
     _ALL,
     {"objects": is_objects, "purpose": is_purpose},
     "Asks the owner node for locations. It sends LOCATE_REPLY once an object exists."
     " purpose is as in LOCATE.",
-    authorize=all_of_receiver,
+    authorize=receiver_owns_all,
     uses_barrier=False,
 )
-FOUND = _row(
+LOCATE_REPLY = _row(
     128,
-    "FOUND",
-    _USERS,
-    {
-        "objects": list_of(
-            row_of(is_object, or_none(is_foreign_outcome), is_length, list_of(is_node))
-        )
-    },
+    "LOCATE_REPLY",
+    _NODES_AND_CLIENTS,
+    {"objects": list_of(row_of(is_object, or_none(is_peer_outcome), is_length, list_of(is_node)))},
     "The locations of objects. Each is [object, outcome or null, nbytes, nodes that have a"
     " copy or are pulling one].",
     payload="the value of the first object, if the sender has it and it is small enough",
     payloads=(0, 1),
-    authorize=rows_of_sender,
+    authorize=sender_owns_rows,
     uses_barrier=False,
 )
 VALUE = _row(
@@ -646,24 +651,24 @@ VALUE = _row(
     " node, the reply; without a payload, the value must be pulled.",
     payload="the value, if it is in memory and the link is not busy",
     payloads=(0, 1),
-    authorize=of_either,
+    authorize=either_owns,
     uses_barrier=False,
 )
-HOLDS_COUNTED = _row(
+ADD_REF_ACK = _row(
     129,
-    "HOLDS_COUNTED",
+    "ADD_REF_ACK",
     _ALL,
     {"count": is_count},
     "Acknowledges this many more ADD_REF messages.",
     uses_barrier=False,
 )
-COPY_GONE = _row(
+COPY_DROPPED = _row(
     130,
-    "COPY_GONE",
+    "COPY_DROPPED",
     _ALL,
     {"objects": is_objects},
     "The sender has evicted its copies of these objects, or failed to pull them.",
-    authorize=all_of_receiver,
+    authorize=receiver_owns_all,
     uses_barrier=False,
 )
 QUERY = _row(
@@ -699,9 +704,9 @@ QUERY_NEXT = _row(
     "Requests the next page. A node sends pages only on request.",
     uses_barrier=False,
 )
-GCS_CALL = _row(
+GCS_REQUEST = _row(
     170,
-    "GCS_CALL",
+    "GCS_REQUEST",
     _ALL,  # brokers/gcs/permissions.py authorizes each command.
     {"offset": is_count, "nbytes": is_count},
     "Carries a frame of the sender's GCS session to the node of the GCS leader. nbytes is"
@@ -710,9 +715,9 @@ GCS_CALL = _row(
     payloads=(1, 1),
     uses_barrier=False,
 )
-GCS_ANSWER = _row(
+GCS_REPLY = _row(
     171,
-    "GCS_ANSWER",
+    "GCS_REPLY",
     _NODES,
     {"offset": is_count, "nbytes": is_count},
     "Carries a frame from the GCS to the receiver's session, in fragments as for GCS_REQUEST.",
@@ -720,9 +725,9 @@ GCS_ANSWER = _row(
     payloads=(1, 1),
     uses_barrier=False,
 )
-GCS_AT = _row(
+GCS_LEADER = _row(
     172,
-    "GCS_AT",
+    "GCS_LEADER",
     _NODES,
     {"term": is_count, "leader": is_leader, "voters": list_of(is_address)},
     "The sender's view of the GCS. It is broadcast on a change, and sent to a node whose"
@@ -730,9 +735,9 @@ GCS_AT = _row(
     " empty. voters has the addresses of all voters. The view with the higher term wins.",
     uses_barrier=False,
 )
-GCS_VOTER = _row(
+GCS_RAFT = _row(
     173,
-    "GCS_VOTER",
+    "GCS_RAFT",
     _NODES,
     {"address": is_address, "offset": is_count, "nbytes": is_count},
     "Carries a Raft message between GCS processes, in fragments as for GCS_REQUEST."
@@ -742,9 +747,9 @@ GCS_VOTER = _row(
     payloads=(1, 1),
     uses_barrier=False,
 )
-GCS_KEEP = _row(
+GCS_REPLICA = _row(
     174,
-    "GCS_KEEP",
+    "GCS_REPLICA",
     _NODES,
     {"is_wanted": is_flag},
     "Asks the receiver to start or stop a GCS replica, and to remember that across restarts.",
@@ -752,44 +757,46 @@ GCS_KEEP = _row(
 )
 
 
-LINK_MESSAGES = tuple(_rows)
+PEER_MESSAGES = tuple(_rows)
 
 
 # -- process messages that nodes also send to each other -----------------------------------------
 
 
-def _also(kind: int, senders: frozenset[Role], fields: Mapping[str, Check], **options: Any) -> int:
+def _shared_row(
+    kind: int, senders: frozenset[Role], fields: Mapping[str, Check], **options: Any
+) -> int:
     """Add a row for a message that messages.py defines."""
     return _row(kind, messages.NAMES[kind], senders, fields, "", **options)
 
 
 AS_CLIENT = (
-    _also(
-        messages.HOLD,
+    _shared_row(
+        messages.ADD_REF,
         _ALL,
         {"objects": is_objects, "certain": is_flag},
-        authorize=all_of_receiver,
+        authorize=receiver_owns_all,
         uses_barrier=False,
     ),
-    _also(
-        messages.RELEASE,
+    _shared_row(
+        messages.REMOVE_REF,
         _ALL,
         {"deltas": list_of(row_of(is_object, is_count)), "results": is_objects},
-        authorize=rows_of_either,
+        authorize=either_owns_rows,
     ),
-    _also(messages.WATCH_ACTOR, _ALL, {"actor": is_object}, authorize=of_receiver),
-    _also(
+    _shared_row(messages.WATCH_ACTOR, _ALL, {"actor": is_object}, authorize=receiver_owns),
+    _shared_row(
         messages.KILL_ACTOR,
-        _USERS,
+        _NODES_AND_CLIENTS,
         {"actor": is_object, "no_restart": is_flag},
-        authorize=of_receiver,
+        authorize=receiver_owns,
     ),
 )
 """The RPCs that a node may send to another node on behalf of its processes."""
-AS_HOME = (
-    _also(
+AS_OWNER_NODE = (
+    _shared_row(
         messages.ACTOR_STATE,
-        _USERS,
+        _NODES_AND_CLIENTS,
         {
             "states": list_of(
                 row_of(
@@ -798,22 +805,22 @@ AS_HOME = (
                     or_none(is_process),
                     or_none(is_text),
                     is_count,
-                    or_none(is_foreign_outcome),
-                    is_begun,
+                    or_none(is_peer_outcome),
+                    is_started_calls,
                 )
             )
         },
-        authorize=rows_of_sender,
+        authorize=sender_owns_rows,
     ),
-    _also(
+    _shared_row(
         messages.PROCESS_DIED,
-        _USERS,
+        _NODES_AND_CLIENTS,
         {"process": is_process, "reason": is_text},
-        authorize_client=of_sender,
+        authorize_client=sender_owns,
     ),
 )
 """The messages that an owner node sends to another node, which passes them on to its processes."""
 
-LINK_ROWS = {row.kind: row for row in _rows}
+PEER_ROWS = {row.kind: row for row in _rows}
 """Every message that a node accepts from another node, by number."""
-UNFENCED = frozenset(row.kind for row in _rows if not row.fenced)
+BARRIER_EXEMPT = frozenset(row.kind for row in _rows if not row.uses_barrier)

@@ -31,7 +31,7 @@ _LABELS_MAX = 256
 _ADDRESS = r"tcp://(\[[0-9A-Fa-f:.%a-z]+\]|[0-9A-Za-z._-]+):[0-9]{1,5}"
 _ADDRESS_LEN_MAX = 300
 _JOB = r"[0-9a-f]{16}"
-_NOT_IN_A_HOLDING = (b"", bytes((outcome.STORED,)), bytes((outcome.HOLDING,)))
+_INVALID_INNER_TAGS = (b"", bytes((outcome.STORED,)), bytes((outcome.WITH_REFS,)))
 
 is_objects = list_of(is_object)
 is_texts = list_of(is_text)
@@ -61,25 +61,25 @@ def is_length(value: Any) -> bool:
     return type(value) is int and -1 <= value < COUNT_MAX
 
 
-def is_foreign_outcome(value: Any) -> bool:
+def is_peer_outcome(value: Any) -> bool:
     """Check an outcome from another node, which must not point into this node's shared memory."""
     if type(value) is not bytes:
         return False
-    if value[:1] != bytes((outcome.HOLDING,)):
+    if value[:1] != bytes((outcome.WITH_REFS,)):
         return value[:1] != bytes((outcome.STORED,))
     try:
-        contained, inner = outcome.held(value)
+        contained, inner = outcome.split_refs(value)
     except Exception:  # msgpack raises a dozen types for malformed input.
         return False
-    return is_objects(contained) and is_bytes(inner) and inner[:1] not in _NOT_IN_A_HOLDING
+    return is_objects(contained) and is_bytes(inner) and inner[:1] not in _INVALID_INNER_TAGS
 
 
-_by_caller = or_none(dict_of(is_process, is_count))
+_is_count_by_caller = or_none(dict_of(is_process, is_count))
 
 
-def is_begun(value: Any) -> bool:
+def is_started_calls(value: Any) -> bool:
     """Check the last started call of each caller; None if unknown, -1 if no call was lost."""
-    return (type(value) is int and value == -1) or _by_caller(value)
+    return (type(value) is int and value == -1) or _is_count_by_caller(value)
 
 
 def is_address(value: Any) -> bool:
@@ -122,7 +122,7 @@ def is_load(value: Any) -> bool:
     )
 
 
-def _with(**fields: Check) -> Check:
+def _dict_with(**fields: Check) -> Check:
     """Return a validator for a dict with string keys that has at least these fields."""
     return lambda value: (
         type(value) is dict
@@ -131,10 +131,10 @@ def _with(**fields: Check) -> Check:
     )
 
 
-is_job_details = _with(job=is_job, cwd=or_none(is_text), path=is_texts)
+is_job_details = _dict_with(job=is_job, cwd=or_none(is_text), path=is_texts)
 
-_is_refusal = _with(refused=is_text, answers=is_text)
-_is_welcome = _with(
+_is_rejection = _dict_with(refused=is_text, answers=is_text)
+_is_welcome = _dict_with(
     node=is_node,
     address=is_address,
     to=is_text,
@@ -153,6 +153,6 @@ _is_welcome = _with(
 )
 
 
-def is_greeting(value: Any) -> bool:
+def is_handshake(value: Any) -> bool:
     """Check the details of LINK_HELLO: a description of the peer, or its reason for a rejection."""
-    return _is_refusal(value) or _is_welcome(value)
+    return _is_rejection(value) or _is_welcome(value)

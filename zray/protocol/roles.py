@@ -23,14 +23,14 @@ class Role(enum.StrEnum):
     CALLER = "caller"
 
 
-LINKED = (Role.NODE, Role.CLIENT, Role.GATEWAY)
+PEER_ROLES = (Role.NODE, Role.CLIENT, Role.GATEWAY)
 """The roles that may connect to a node."""
 
-_RIGHTS = (Role.GATEWAY, Role.CLIENT, Role.NODE)
+_BY_PRIVILEGE = (Role.GATEWAY, Role.CLIENT, Role.NODE)
 
 
 def may_claim(key: Role, claimed: Role) -> bool:
     """Return whether a key with one role may claim another: its own or a less privileged one."""
     if Role.CALLER in (key, claimed):
         return False  # Callers connect only to gateways.
-    return _RIGHTS.index(claimed) <= _RIGHTS.index(key)
+    return _BY_PRIVILEGE.index(claimed) <= _BY_PRIVILEGE.index(key)

@@ -40,7 +40,9 @@ class LocalFiles(NamedTuple):
     """The reason why the files could not be sent."""
 
 
-def merged(inherited: Mapping[str, str], runtime_env: Mapping[str, Any]) -> dict[str, str]:
+def merge_runtime_env(
+    inherited: Mapping[str, str], runtime_env: Mapping[str, Any]
+) -> dict[str, str]:
     """Return the environment variables of a new task or actor.
 
     Args:
@@ -67,7 +69,7 @@ def parts_of(variables: Mapping[str, str]) -> dict[str, Any]:
     return parts
 
 
-def setup_s(variables: Mapping[str, str]) -> float:
+def setup_timeout_s(variables: Mapping[str, str]) -> float:
     """Return the timeout for installing a worker's packages, or 0 if there are none.
 
     The node calls this on input from a client, so malformed input returns 0 instead of raising.
@@ -87,7 +89,7 @@ def files_name(digest: str, location: str) -> str:
     return f"{FILES}{digest}:{location}"
 
 
-def files_at(name: str) -> tuple[str, str]:
+def parse_files_name(name: str) -> tuple[str, str]:
     """Return the hash and the location in the name of uploaded files."""
     _files, digest, location = name.split(":")
     return digest, location

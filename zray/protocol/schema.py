@@ -5,13 +5,13 @@ from typing import Any
 
 from zray._records import frozen
 
-from .authorization import Speaks
+from .authorization import Authorizer
 from .roles import Role
 from .validators import Check, anything
 
 
 @frozen
-class LinkMessage:
+class PeerMessage:
     """A row in the table of peer messages.
 
     Args:
@@ -37,9 +37,9 @@ class LinkMessage:
     text: str
     payload: str = ""
     payloads: tuple[int, int] = (0, 0)
-    speaks: Speaks | None = None
-    speaks_as_client: Speaks | None = None
-    fenced: bool = True
+    authorize: Authorizer | None = None
+    authorize_client: Authorizer | None = None
+    uses_barrier: bool = True
     since: int = 1
 
     channel = "link"
@@ -82,22 +82,24 @@ def row(kind: int, name: str, channel: str, *columns: Any, **options: Any) -> in
     return kind
 
 
-def mail(kind: int, name: str, sender: str, receiver: str, *columns: Any, **options: Any) -> int:
+def transport_row(
+    kind: int, name: str, sender: str, receiver: str, *columns: Any, **options: Any
+) -> int:
     """Add a message that is sent over the transport."""
     return row(kind, name, "mailbox", sender, receiver, *columns, **options)
 
 
-def call(kind: int, name: str, sender: str, *columns: Any, **options: Any) -> int:
+def rpc_row(kind: int, name: str, sender: str, *columns: Any, **options: Any) -> int:
     """Add a message that a process sends on its RPC stream."""
     return row(kind, name, "calls", sender, "node", *columns, **options)
 
 
-def tell(kind: int, name: str, receiver: str, *columns: Any, **options: Any) -> int:
+def control_row(kind: int, name: str, receiver: str, *columns: Any, **options: Any) -> int:
     """Add a message that a node sends on a control channel."""
     return row(kind, name, "lifeline", "node", receiver, *columns, **options)
 
 
-def unseen(*names: str) -> Mapping[str, Check]:
+def unchecked(*names: str) -> Mapping[str, Check]:
     """Return fields that are not validated.
 
     A process trusts its node, and the processes that have presented a token from that node.

@@ -29,7 +29,7 @@ def check_size(
     bytes_max: int,
     *,
     instead: str = "put() the data, and pass its reference",
-    refusal: Callable[[str], Exception] = OptionError,
+    error_type: Callable[[str], Exception] = OptionError,
 ) -> None:
     """Raise an error if a value is larger than ``bytes_max``.
 
@@ -41,4 +41,4 @@ def check_size(
     """
     nbytes = value if type(value) is int else size_of(value)
     if nbytes > bytes_max:
-        raise refusal(f"{name} has {nbytes} bytes, but the limit is {bytes_max}: {instead}")
+        raise error_type(f"{name} has {nbytes} bytes, but the limit is {bytes_max}: {instead}")

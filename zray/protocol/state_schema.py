@@ -10,7 +10,7 @@ OPERATORS = ("=", "!=")
 
 
 @dataclass(frozen=True, slots=True)
-class StateClass:
+class StateTable:
     """The schema of one table.
 
     Args:
@@ -30,8 +30,8 @@ class StateClass:
     detail: Mapping[str, str]
     counted_by: tuple[str, ...]
     covers: str
-    alike_by: tuple[str, ...] = ()
-    added: tuple[str, ...] = ()
+    merge_by: tuple[str, ...] = ()
+    summed: tuple[str, ...] = ()
 
     @property
     def all_columns(self) -> dict[str, str]:
@@ -41,7 +41,7 @@ class StateClass:
 
 _NODE = "the id of its node, in hex"
 
-_TASKS = StateClass(
+_TASKS = StateTable(
     "tasks",
     "task_id",
     {
@@ -81,7 +81,7 @@ _TASKS = StateClass(
     " listed.",
 )
 
-_ACTORS = StateClass(
+_ACTORS = StateTable(
     "actors",
     "actor_id",
     {
@@ -111,7 +111,7 @@ _ACTORS = StateClass(
     " them (10 000 per node). For dead nodes, the GCS supplies the named actors.",
 )
 
-_OBJECTS = StateClass(
+_OBJECTS = StateTable(
     "objects",
     "object_id",
     {
@@ -134,7 +134,7 @@ _OBJECTS = StateClass(
     " object whose reference never left its owner is known only to that process.",
 )
 
-_NODES = StateClass(
+_NODES = StateTable(
     "nodes",
     "node_id",
     {
@@ -169,7 +169,7 @@ _NODES = StateClass(
     "The live nodes, and the dead ones that the GCS remembers (the latest 1000).",
 )
 
-_JOBS = StateClass(
+_JOBS = StateTable(
     "jobs",
     "job_id",
     {
@@ -194,7 +194,7 @@ _JOBS = StateClass(
     " the GCS keep the latest 1 000 finished jobs.",
 )
 
-_WORKERS = StateClass(
+_WORKERS = StateTable(
     "workers",
     "worker_id",
     {
@@ -215,7 +215,7 @@ _WORKERS = StateClass(
     " its own node.",
 )
 
-_GROUPS = StateClass(
+_GROUPS = StateTable(
     "placement_groups",
     "placement_group_id",
     {
@@ -236,7 +236,7 @@ _GROUPS = StateClass(
     "The placement groups that have not been removed.",
 )
 
-_FUNCTIONS = StateClass(
+_FUNCTIONS = StateTable(
     "functions",
     "name",
     {
@@ -250,11 +250,11 @@ _FUNCTIONS = StateClass(
     ("type",),
     "Totals since each node started, which only grow. Beyond 1000 functions on a node,"
     ' further ones are counted as "other".',
-    alike_by=("name", "type"),
-    added=("ran", "failed", "busy_s"),
+    merge_by=("name", "type"),
+    summed=("ran", "failed", "busy_s"),
 )
 
-_ERRORS = StateClass(
+_ERRORS = StateTable(
     "errors",
     "",
     {
@@ -277,11 +277,11 @@ _ERRORS = StateClass(
     "Exceptions, including those of results that were never retrieved, and unexpected"
     " deaths of workers and actors, newest first. Errors of one type from one line of one"
     " function share a row. A node remembers the latest 500 rows since it started.",
-    alike_by=("kind", "function", "type", "place"),
-    added=("count",),
+    merge_by=("kind", "function", "type", "place"),
+    summed=("count",),
 )
 
-_EVENTS = StateClass(
+_EVENTS = StateTable(
     "events",
     "",
     {
@@ -296,7 +296,7 @@ _EVENTS = StateClass(
     " Filters apply to the newest 20 000 events of each node.",
 )
 
-CLASSES: dict[str, StateClass] = {
+STATE_TABLES: dict[str, StateTable] = {
     each.name: each
     for each in (
         *(_TASKS, _ACTORS, _OBJECTS, _NODES, _JOBS, _WORKERS, _GROUPS),

@@ -11,7 +11,7 @@ from typing import Any
 from zray.errors import OptionError
 
 from .ids import GROUP_ID_BYTES, TASK_NUMBER_MAX
-from .labels import read_selector
+from .labels import parse_selector
 from .limits import (
     BUNDLES_MAX,
     ERROR_KINDS_MAX,
@@ -21,7 +21,7 @@ from .limits import (
     FUNCTION_NAME_CHARACTERS_MAX,
     FUNCTIONS_COUNTED_MAX,
     MAP_CHUNK_TASKS,
-    USES_TOLD_MAX,
+    USAGE_ROWS_MAX,
 )
 from .specs import TaskSpec
 from .units import CPU, MEMORY, is_amounts
@@ -90,11 +90,11 @@ def is_report(row: Any) -> bool:
         and all(map(is_count, (first, low, high, busy_us)))
         and low < high <= _BATCH_TASKS_MAX
         and (not optional or _are_failed_items(optional[0], low, high))
-        and (len(optional) < 2 or _is_used(optional[1]))
+        and (len(optional) < 2 or _is_usage(optional[1]))
     )
 
 
-def _is_used(row: Any) -> bool:
+def _is_usage(row: Any) -> bool:
     """Check [wall time in us, CPU time in us or -1 if unknown, peak memory in bytes]."""
     if type(row) is not list or len(row) != 3:
         return False
@@ -110,7 +110,7 @@ def _are_failed_items(items: Any, low: int, high: int) -> bool:
     )
 
 
-def is_taken_back(row: Any) -> bool:
+def is_stolen_range(row: Any) -> bool:
     """Check a STEAL_REPLY range: [client, first, low, high]."""
     return type(row) is list and len(row) == 4 and is_process(row[0]) and is_range(row[1:])
 
@@ -128,22 +128,22 @@ def is_events(value: Any) -> bool:
     return type(value) is bytes and len(value) <= EVENTS_BATCH_BYTES_MAX
 
 
-def _text_of(characters_max: int) -> Check:
+def _text_up_to(characters_max: int) -> Check:
     """Return a validator for a string of at most this many characters."""
     return lambda value: type(value) is str and len(value) <= characters_max
 
 
-_is_name = _text_of(FUNCTION_NAME_CHARACTERS_MAX)
+_is_name = _text_up_to(FUNCTION_NAME_CHARACTERS_MAX)
 _is_named = row_of(_is_name, is_flag)
-_is_sums = row_of(_is_name, is_flag, is_count, is_count, is_seconds)
+_is_function_stats = row_of(_is_name, is_flag, is_count, is_count, is_seconds)
 _is_error = row_of(
-    *(_is_name, _is_name, _text_of(FUNCTION_NAME_CHARACTERS_MAX + 20)),
-    *(_text_of(ERROR_MESSAGE_CHARACTERS_MAX), _text_of(ERROR_TRACEBACK_BYTES_MAX)),
+    *(_is_name, _is_name, _text_up_to(FUNCTION_NAME_CHARACTERS_MAX + 20)),
+    *(_text_up_to(ERROR_MESSAGE_CHARACTERS_MAX), _text_up_to(ERROR_TRACEBACK_BYTES_MAX)),
     *(is_count, is_seconds),
 )
 
 
-def is_tally(value: Any) -> bool:
+def is_task_stats(value: Any) -> bool:
     """Check the statistics in EVENTS: [runs without an event, functions, errors, omitted errors].
 
     A function is [name, is an actor method, ran, failed, seconds]. An error is [function, type,
@@ -155,15 +155,15 @@ def is_tally(value: Any) -> bool:
     runs, functions, errors, errors_dropped, *usage = value
     return (
         is_count(runs)
-        and _is_list(functions, _is_sums, FUNCTIONS_COUNTED_MAX + 2)
+        and _is_list(functions, _is_function_stats, FUNCTIONS_COUNTED_MAX + 2)
         and _is_list(errors, _is_error, ERROR_KINDS_MAX)
         and is_count(errors_dropped)
-        and (not usage or _is_list(usage[0], _is_used_by, USES_TOLD_MAX))
+        and (not usage or _is_list(usage[0], _is_usage_row, USAGE_ROWS_MAX))
     )
 
 
-def _is_used_by(row: Any) -> bool:
-    return type(row) is list and len(row) == 5 and _is_named(row[:2]) and _is_used(row[2:])
+def _is_usage_row(row: Any) -> bool:
+    return type(row) is list and len(row) == 5 and _is_named(row[:2]) and _is_usage(row[2:])
 
 
 def _is_list(value: Any, check: Check, len_max: int) -> bool:
@@ -173,7 +173,7 @@ def _is_list(value: Any, check: Check, len_max: int) -> bool:
 # -- options ---------------------------------------------------------------------------------------
 
 
-def is_class_spec(row: Any) -> bool:
+def is_task_spec(row: Any) -> bool:
     """Check a packed TaskSpec."""
     if type(row) is not list or not _SPEC_FIELDS_MIN <= len(row) <= len(TaskSpec._fields):
         return False
@@ -185,18 +185,18 @@ def is_class_spec(row: Any) -> bool:
         and type(spec.returns) is int
         and type(spec.max_retries) is int
         and _is_environment(spec.env_vars)
-        and is_where(spec.where)
-        and (spec.auto_resources == () or _is_learnt(spec.auto_resources))
+        and is_placement(spec.where)
+        and (spec.auto_resources == () or _is_auto_resources(spec.auto_resources))
     )
 
 
-def _is_learnt(value: Any) -> bool:
+def _is_auto_resources(value: Any) -> bool:
     """Check a list of the resources whose amounts the node estimates automatically."""
     return type(value) is list and len(value) <= 2 and all(each in (CPU, MEMORY) for each in value)
 
 
 _is_objects = list_of(is_object)
-_ACTOR_DETAILS: dict[str, Check] = {
+_ACTOR_SPEC_FIELDS: dict[str, Check] = {
     "name": or_none(is_text),
     "namespace": or_none(is_text),
     "class": is_text,
@@ -209,14 +209,16 @@ _ACTOR_DETAILS: dict[str, Check] = {
 }
 
 
-def is_actor_details(details: Any) -> bool:
+def is_actor_spec(details: Any) -> bool:
     """Check an ActorSpec."""
     return (
         type(details) is dict
         and all(map(is_text, details))
-        and all(name in details and check(details[name]) for name, check in _ACTOR_DETAILS.items())
-        and is_where(details.get("where"))
-        and _is_learnt(details.get("learns", []))
+        and all(
+            name in details and check(details[name]) for name, check in _ACTOR_SPEC_FIELDS.items()
+        )
+        and is_placement(details.get("where"))
+        and _is_auto_resources(details.get("learns", []))
         and _is_objects(details.get("pins", []))
         and ("creator" not in details or is_object(details["creator"]))
         and (details["isolation"] != "service" or _is_served(details))
@@ -235,7 +237,7 @@ def _is_served(details: dict[str, Any]) -> bool:
     )
 
 
-def is_where(value: Any) -> bool:
+def is_placement(value: Any) -> bool:
     """Check placement constraints as zray/options/placement.py writes them, or None.
 
     The form is [strategy, node, soft, label selector, group, soft label selector]. The last two may
@@ -251,7 +253,7 @@ def is_where(value: Any) -> bool:
         and (node == b"" or is_process(node))
         and type(soft) is bool
         and _is_selector(selector)
-        and (group is None or _is_place_in_group(group))
+        and (group is None or _is_bundle_choice(group))
         and (soft_selector is None or _is_selector(soft_selector))
     )
 
@@ -260,13 +262,13 @@ def _is_selector(value: Any) -> bool:
     if not _is_environment(value):
         return False
     try:
-        read_selector(value)
+        parse_selector(value)
     except OptionError:
         return False
     return True
 
 
-def _is_place_in_group(value: Any) -> bool:
+def _is_bundle_choice(value: Any) -> bool:
     if type(value) is not list or len(value) != 3:
         return False
     group_id, bundle_index, capture_child_tasks = value

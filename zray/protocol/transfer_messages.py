@@ -4,7 +4,7 @@ Each message is the msgpack array [version, kind, pull, ...]. Only CHUNK has a s
 holds the data. The puller numbers its pulls, so it can recognize and drop late messages for a pull
 that has ended. Chunk n starts at byte n * CHUNK_BYTES, and the last chunk may be shorter.
 
-    ASK    puller -> source  requests chunks, and updates on the source's progress
+    REQUEST_VOTE    puller -> source  requests chunks, and updates on the source's progress
     CHUNK  source -> puller  carries the data of one chunk
     HAVE   source -> puller  lists the refused and the new chunks of a partial copy
     GONE   source -> puller  reports that the source cannot serve this pull
@@ -28,7 +28,7 @@ CHUNK_BYTES = 1 << 20
 overhead."""
 
 ASK_CHUNKS_MAX = 4096
-"""The maximum number of chunks in one ASK. A longer list is a protocol error."""
+"""The maximum number of chunks in one REQUEST_VOTE. A longer list is a protocol error."""
 
 _ASK, _CHUNK, _HAVE, _GONE, _DROP = range(1, 6)
 _NUMBER_MAX = (1 << 64) - 1
@@ -113,7 +113,7 @@ def pack(message: Message) -> bytes:
         case Ask(pull, object_id, nbytes, priority, chunks):
             return packb((PROTOCOL_VERSION, _ASK, pull, object_id, nbytes, priority, chunks))
         case Have(pull, refused, gained):
-            fields = (_runs(refused), _runs(gained))
+            fields = (_encode_runs(refused), _encode_runs(gained))
             return packb((PROTOCOL_VERSION, _HAVE, pull, *fields))
         case Gone(pull, reason):
             return packb((PROTOCOL_VERSION, _GONE, pull, reason[:_REASON_CHARACTERS_MAX]))
@@ -133,19 +133,19 @@ def unpack(header: bytes) -> Message:
         raise RemoteProtocolError(f"a bulk header that is not msgpack: {error}") from None
     if type(fields) is not list or len(fields) < 3 or fields[0] != PROTOCOL_VERSION:
         raise RemoteProtocolError(f"not a bulk header of version {PROTOCOL_VERSION}")
-    _number(fields[2], _NUMBER_MAX)
+    _check_number(fields[2], _NUMBER_MAX)
     match fields[1:]:
         case [1, pull, bytes(object_id), nbytes, priority, list(chunks)]:
             if len(object_id) != OBJECT_ID_BYTES or len(chunks) > ASK_CHUNKS_MAX:
                 raise RemoteProtocolError("ASK has an invalid object id or too many chunks")
-            count = chunk_count(_number(nbytes, _CHUNKS_MAX * CHUNK_BYTES))
+            count = chunk_count(_check_number(nbytes, _CHUNKS_MAX * CHUNK_BYTES))
             for chunk in chunks:
-                _number(chunk, count - 1)
-            return Ask(pull, object_id, nbytes, _number(priority, 2), chunks)
+                _check_number(chunk, count - 1)
+            return Ask(pull, object_id, nbytes, _check_number(priority, 2), chunks)
         case [2, pull, chunk]:
-            return Chunk(pull, _number(chunk, _CHUNKS_MAX))
+            return Chunk(pull, _check_number(chunk, _CHUNKS_MAX))
         case [3, pull, list(refused), list(gained)]:
-            return Have(pull, _numbers(refused), _numbers(gained))
+            return Have(pull, _decode_runs(refused), _decode_runs(gained))
         case [4, pull, str(reason)]:
             return Gone(pull, reason[:_REASON_CHARACTERS_MAX])
         case [5, pull]:
@@ -155,7 +155,7 @@ def unpack(header: bytes) -> Message:
             raise RemoteProtocolError(text)
 
 
-def _number(value: Any, largest: int) -> int:
+def _check_number(value: Any, largest: int) -> int:
     if type(value) is not int or not 0 <= value <= largest:
         raise RemoteProtocolError(
             f"a bulk header has {value!r} in place of a number up to {largest}"
@@ -163,7 +163,7 @@ def _number(value: Any, largest: int) -> int:
     return value
 
 
-def _runs(chunks: Iterable[int]) -> list[int]:
+def _encode_runs(chunks: Iterable[int]) -> list[int]:
     """Run-length encode chunk numbers as [first, count, first, count, ...]."""
     runs: list[int] = []
     after = -1
@@ -176,14 +176,14 @@ def _runs(chunks: Iterable[int]) -> list[int]:
     return runs
 
 
-def _numbers(runs: list[Any]) -> list[int]:
+def _decode_runs(runs: list[Any]) -> list[int]:
     """Undo _encode_runs(). The limit keeps two numbers from expanding to terabytes."""
     chunks: list[int] = []
     if len(runs) % 2:
         raise RemoteProtocolError("HAVE has an incomplete run of chunks")
     for first, count in zip(runs[::2], runs[1::2], strict=True):
-        _number(first, _CHUNKS_MAX)
-        _number(count, _HAVE_CHUNKS_MAX)
+        _check_number(first, _CHUNKS_MAX)
+        _check_number(count, _HAVE_CHUNKS_MAX)
         if len(chunks) + count > _HAVE_CHUNKS_MAX:
             raise RemoteProtocolError("HAVE names more chunks than an object can have")
         chunks.extend(range(first, first + count))

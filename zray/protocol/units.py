@@ -18,7 +18,7 @@ MEMORY = "memory"
 STORE = "object_store_memory"
 """The size of a node's object store in bytes, reported as a resource for programs that query it."""
 
-VISIBLE = {
+VISIBLE_DEVICES_VARIABLES = {
     GPU: "CUDA_VISIBLE_DEVICES",
     "TPU": "TPU_VISIBLE_CHIPS",
     "HPU": "HABANA_VISIBLE_MODULES",
@@ -32,7 +32,7 @@ VISIBLE = {
 def device_kind(device: str) -> str:
     """Return the resource of a device: "TPU:0" is a TPU, and a name without a prefix a GPU."""
     kind, colon, _name = device.partition(":")
-    return kind if colon and kind in VISIBLE else GPU
+    return kind if colon and kind in VISIBLE_DEVICES_VARIABLES else GPU
 
 
 def devices_of(kind: str, devices: Iterable[str]) -> list[str]:

@@ -27,7 +27,7 @@ _DTYPE_NAMES_MAX = 1000
 _DTYPE_NAMES: dict[Any, str] = {}
 
 
-def learn() -> bool:
+def install_reducers() -> bool:
     """Fill the table if the program has imported numpy; return whether this call filled it."""
     global _numpy, array_type
     if reducers or "numpy" not in sys.modules:
@@ -58,7 +58,7 @@ def _scalar_reducer(kind: type[Any], plain: type[Any]) -> Callable[[Any], Reduce
 
 
 def _reduce_array(value: Any) -> Reduced | None:
-    exported = lent(value)
+    exported = export_buffer(value)
     if exported is not None:
         return array, (exported[0], value.shape, exported[1])
     flags, dtype = value.flags, value.dtype
@@ -78,7 +78,7 @@ def array(name: str, shape: tuple[int, ...], data: Any) -> Any:
     return numpy.ndarray(shape, name, data)
 
 
-def lent(value: Any) -> tuple[str, pickle.PickleBuffer] | None:
+def export_buffer(value: Any) -> tuple[str, pickle.PickleBuffer] | None:
     """Return an array's dtype name and buffer, or None if it needs numpy's own pickle."""
     dtype = value.dtype
     name = _DTYPE_NAMES.get(dtype)
@@ -105,9 +105,9 @@ def _name_of(dtype: Any) -> str:
 # -- Top-level arrays ----------------------------------------------------------------------------
 
 
-def described(value: Any) -> tuple[bytes, memoryview] | None:
+def describe(value: Any) -> tuple[bytes, memoryview] | None:
     """Return the description for rebuild() and the flat memory, or None to use a pickle."""
-    exported = lent(value)
+    exported = export_buffer(value)
     if exported is None:
         return None
     return _description(exported[0], value.shape, value.flags.writeable), exported[1].raw()
@@ -118,9 +118,9 @@ def _description(name: str, shape: tuple[int, ...], is_writeable: bool) -> bytes
     return _dumps((name, shape) if is_writeable else (name, shape, "read-only"), 5)
 
 
-def rebuilt(description: bytes, memory: memoryview, *, writable: bool) -> Any:
+def rebuild(description: bytes, memory: memoryview, *, writable: bool) -> Any:
     """Return an array that views `memory`. A read-only array stays so unless `writable`."""
-    make, shape, dtype, is_read_only = _parsed(description)
+    make, shape, dtype, is_read_only = _parse_description(description)
     result = make(shape, dtype, memory)
     if is_read_only and not writable:
         result.flags.writeable = False
@@ -128,7 +128,7 @@ def rebuilt(description: bytes, memory: memoryview, *, writable: bool) -> Any:
 
 
 @lru_cache(maxsize=1024)
-def _parsed(description: bytes) -> tuple[Any, tuple[int, ...], Any, bool]:
+def _parse_description(description: bytes) -> tuple[Any, tuple[int, ...], Any, bool]:
     import numpy as np
 
     name, shape, *read_only = _loads(description)

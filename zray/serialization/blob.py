@@ -42,12 +42,12 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from zray.errors import NotInitializedError, OutOfMemoryError, SerializationError, ZrayError
-from zray.interrupts.atomic import succeeds
+from zray.interrupts.atomic import succeeds_on_retry
 from zray.protocol.legacy_arguments import register_extension_codes
 
 from . import arrays, contained_refs
 from .contained_refs import open_collectors
-from .pickler import Output, dump_sending, dump_sending_by_value
+from .pickler import Output, dump_fast, dump_with_cloudpickle
 from .reducers import dump_by_value
 from .safe_codec import decode_data
 
@@ -86,7 +86,7 @@ class Encoded(NamedTuple):
         """Return the blob as a list of consecutive parts, without copying its buffers."""
         if not self.buffers:
             return [self.inband]
-        header = _head(self)
+        header = _header(self)
         parts: list[bytes | memoryview] = [header]
         end = len(header)
         for buffer in self.buffers:
@@ -100,12 +100,12 @@ class Encoded(NamedTuple):
         """Wrap bytes that are already a complete blob of the data codec."""
         return Encoded(data, (), (), len(data), _DATA)
 
-    def copied(self) -> Encoded:
+    def with_copied_buffers(self) -> Encoded:
         """Return the same encoding with copies of its buffers."""
         return self._replace(buffers=tuple(map(_copy_of, self.buffers)))
 
 
-class Snapshot:
+class EncodedSnapshot:
     """A value that is encoded at once and sent later: encode() returns the stored encoding.
 
     If the value cannot be pickled, encode() raises that error.
@@ -117,7 +117,7 @@ class Snapshot:
         self.value = value
         self._encoded: Encoded | Exception
         try:
-            self._encoded = encode(value).copied()
+            self._encoded = encode(value).with_copied_buffers()
         except Exception as error:
             self._encoded = error
 
@@ -151,18 +151,18 @@ def encode(value: Any) -> Encoded:
     if kind in _DIRECT:
         return _DIRECT[kind](value)
     if not arrays.reducers:
-        arrays.learn()
+        arrays.install_reducers()
     if kind is arrays.array_type and (direct := encode_array(value)) is not None:
         return direct
     if open_collectors:
-        return _encode_carefully(value)  # An outer collector must not get this value's refs.
+        return _encode_with_collector(value)  # An outer collector must not get this value's refs.
     try:
-        sent = dump_sending(value)
+        sent = dump_fast(value)
     except Exception as error:
         # A member has pickled a reference by itself, or the value cannot be pickled at all.
-        if not isinstance(error, _PICKLE_ERRORS) and succeeds(partial(_dumps, value, 5)):
+        if not isinstance(error, _PICKLE_ERRORS) and succeeds_on_retry(partial(_dumps, value, 5)):
             raise  # An asynchronous exception, such as the program's own timeout.
-        return _encode_carefully(value)
+        return _encode_with_collector(value)
     if sent is None:
         return _encode_by_value(value)
     inband, buffers, refs = sent
@@ -173,7 +173,7 @@ def encode(value: Any) -> Encoded:
 
 def encode_array(array: Any) -> Encoded | None:
     """Encode a numpy array without a pickle; return None if only numpy's pickle preserves it."""
-    described_array = arrays.described(array)
+    described_array = arrays.describe(array)
     if described_array is None:
         return None
     description, memory = described_array
@@ -182,7 +182,7 @@ def encode_array(array: Any) -> Encoded | None:
     return _tuple(Encoded, (description, (memory,), (), nbytes, _NDARRAY))
 
 
-def pickled(value: Any) -> Encoded:
+def encode_plain(value: Any) -> Encoded:
     """Encode plain data with the standard pickler and no checks."""
     inband = _dumps(value, 5)
     return _tuple(Encoded, (inband, (), (), len(inband), _PICKLED))
@@ -216,7 +216,7 @@ def to_bytes(encoded: Encoded) -> bytes:
     """Return the blob as bytes. A blob without buffers is not copied."""
     inband, buffers, _refs, _nbytes, codec = encoded
     if len(buffers) == 1:
-        return _padded_head(inband, codec, len(buffers[0])) + buffers[0]
+        return _padded_header(inband, codec, len(buffers[0])) + buffers[0]
     return b"".join(encoded.to_parts()) if buffers else inband
 
 
@@ -225,7 +225,7 @@ def write_into(encoded: Encoded, dest: memoryview) -> None:
     if not encoded.buffers:
         dest[:] = encoded.inband
         return
-    header = _head(encoded)
+    header = _header(encoded)
     end = len(header)
     dest[:end] = header
     for buffer in encoded.buffers:
@@ -277,23 +277,23 @@ def decode(view: bytes | memoryview, *, writable: bool = False) -> Any:
     except ZrayError:
         raise
     except MemoryError as error:
-        raise _no_memory(len(view)) from error
+        raise _out_of_memory(len(view)) from error
     except Exception as error:
-        if succeeds(partial(_decode_parts, memoryview(view), writable)):
+        if succeeds_on_retry(partial(_decode_parts, memoryview(view), writable)):
             raise  # An asynchronous exception, such as the program's own timeout.
-        from .unreadable import unreadable
+        from .unreadable import unpickling_error
 
-        raise unreadable(view, error) from error
+        raise unpickling_error(view, error) from error
 
 
 # ------------------------------------------------------------------------------------- encoding
 
 
-def _encode_carefully(value: Any) -> Encoded:
+def _encode_with_collector(value: Any) -> Encoded:
     """Encode with a collector open, for members that pickle references by themselves."""
     refs = contained_refs.start()
     try:
-        sent = dump_sending(value)
+        sent = dump_fast(value)
     except Exception:
         sent = None  # cloudpickle may still succeed.
     finally:
@@ -309,29 +309,29 @@ def _encode_by_value(value: Any) -> Encoded:
     output = Output()
     refs = contained_refs.start()
     try:
-        inband = dump_sending_by_value(value, output.keep)
+        inband = dump_with_cloudpickle(value, output.take_buffer)
         return _assemble(inband, output.buffers, tuple(refs))
     except NotInitializedError:
         raise  # The value holds a reference from a session that has ended.
     except Exception as error:
-        if succeeds(partial(dump_by_value, value, Output().keep)):
+        if succeeds_on_retry(partial(dump_by_value, value, Output().take_buffer)):
             raise  # An asynchronous exception, such as the program's own timeout.
-        raise _refusal(value, error) from error
+        raise _pickling_error(value, error) from error
     finally:
         contained_refs.stop(refs)
 
 
-def _no_memory(nbytes: int) -> OutOfMemoryError:
+def _out_of_memory(nbytes: int) -> OutOfMemoryError:
     return OutOfMemoryError(
         f"this process has no memory for another {nbytes} bytes: drop values that it does not need,"
         " or give it more memory"
     )
 
 
-def _refusal(value: Any, error: Exception) -> ZrayError:
-    from .inspect import refusal
+def _pickling_error(value: Any, error: Exception) -> ZrayError:
+    from .inspect import pickling_error
 
-    return refusal({"value": value}, f"a value of type {type(value).__qualname__}", error)
+    return pickling_error({"value": value}, f"a value of type {type(value).__qualname__}", error)
 
 
 def _assemble(
@@ -346,7 +346,7 @@ def _assemble(
     return _tuple(Encoded, (inband, tuple(buffers), refs, end, codec))
 
 
-def _head(encoded: Encoded) -> bytes:
+def _header(encoded: Encoded) -> bytes:
     """Return everything before the first buffer, without padding."""
     inband, buffers = encoded.inband, encoded.buffers
     count = len(buffers)
@@ -354,7 +354,7 @@ def _head(encoded: Encoded) -> bytes:
     return _HEADER.pack(_TAG, _VERSION, encoded.codec, count, len(inband)) + inband + lengths
 
 
-def _padded_head(inband: bytes, codec: int, buffer_bytes: int) -> bytes:
+def _padded_header(inband: bytes, codec: int, buffer_bytes: int) -> bytes:
     """Return everything before the only buffer of a blob, including the padding."""
     header = _HEADER.pack(_TAG, _VERSION, codec, 1, len(inband)) + inband
     return header + buffer_bytes.to_bytes(8 + -(len(header) + 8) % ALIGNMENT_BYTES, "little")
@@ -362,20 +362,20 @@ def _padded_head(inband: bytes, codec: int, buffer_bytes: int) -> bytes:
 
 def _encode_bytes(value: bytes) -> Encoded:
     if len(value) < _DIRECT_BYTES_MIN:
-        return pickled(value)
+        return encode_plain(value)
     return _assemble(b"", [memoryview(value)], (), _BYTES)
 
 
 def _encode_bytearray(value: bytearray) -> Encoded:
     if len(value) < _DIRECT_BYTES_MIN:
-        return pickled(value)
+        return encode_plain(value)
     return _assemble(b"", [memoryview(value)], (), _BYTEARRAY)
 
 
 _DIRECT: dict[type[Any], Callable[[Any], Encoded]] = {
     bytes: _encode_bytes,
     bytearray: _encode_bytearray,
-    Snapshot: Snapshot.encoded,
+    EncodedSnapshot: EncodedSnapshot.encoded,
 }
 """The encoders of types that bypass the pickler."""
 
@@ -400,10 +400,10 @@ def _decode_parts(view: memoryview, writable: bool) -> Any:
         memory = view[start + -start % ALIGNMENT_BYTES :]
         if writable or view.readonly:
             memory = _copy_of(memory)
-        return arrays.rebuilt(bytes(inband), memory, writable=writable)
+        return arrays.rebuild(bytes(inband), memory, writable=writable)
     if codec == _DATA and not count and end == len(view):  # Fast path for gateway calls.
         return decode_data(inband, (), writable=writable)
-    buffers = [view[span] for span in _places(view, end, count)]
+    buffers = [view[span] for span in _buffer_spans(view, end, count)]
     if codec == _BYTES:
         return bytes(buffers[0])
     if codec == _BYTEARRAY:
@@ -419,7 +419,7 @@ def _decode_parts(view: memoryview, writable: bool) -> Any:
     return _loads(inband, buffers=buffers)
 
 
-def _places(view: memoryview, end: int, count: int) -> list[slice]:
+def _buffer_spans(view: memoryview, end: int, count: int) -> list[slice]:
     """Return the slice of each buffer, given the end of the in-band bytes."""
     lengths = struct.unpack_from(f"<{count}Q", view, end)
     end += 8 * count

@@ -87,11 +87,11 @@ _last_installed: dict[type[Any], _Loaded] = {}
 _uncacheable: WeakSet[type[Any]] = WeakSet()
 _seen_once: WeakSet[type[Any]] = WeakSet()
 # A new session needs the source text, which only pickling the class publishes.
-sources.forget_with_session(_sent)
-sources.forget_with_session(_last_installed)
+sources.clear_on_new_session(_sent)
+sources.clear_on_new_session(_last_installed)
 
 
-def remember(cache: dict[Any, Any], key: Any, value: Any) -> None:
+def cache_put(cache: dict[Any, Any], key: Any, value: Any) -> None:
     """Add an entry to a bounded cache, and evict the oldest entry if the cache is full."""
     if len(cache) >= _ENTRIES_MAX and key not in cache:
         cache.pop(next(iter(cache), None), None)
@@ -173,8 +173,8 @@ def _definition_of(cls: type[Any]) -> Definition:
         raise NotCacheableError
     # The newest version comes first. Other threads may be iterating over the old dict.
     newest = {definition.digest: definition}
-    remember(_sent, cls, newest | versions | newest)
-    remember(_sent_by_digest, definition.digest, definition)
+    cache_put(_sent, cls, newest | versions | newest)
+    cache_put(_sent_by_digest, definition.digest, definition)
     return definition
 
 
@@ -297,7 +297,7 @@ class _Loaded:
         self.is_exact = self.is_reusable and all(
             class_state.has_only(cls, state[0]) for cls, state in self.pairs
         )
-        remember(_last_installed, self.pairs[0][0], self)
+        cache_put(_last_installed, self.pairs[0][0], self)
 
     def is_installed(self) -> bool:
         """Return whether the classes have the attributes of this version, and no new ones."""
@@ -320,7 +320,7 @@ def load_class(digest: bytes, data: bytes | None = None) -> type[Any]:
         loaded = _Loaded(digest, loaded.definition.data if loaded else data or fetch(digest))
         loaded.install()
         loaded.reference_counts = loaded.count_references()
-        remember(_loaded, digest, loaded)
+        cache_put(_loaded, digest, loaded)
     return loaded.pairs[0][0]
 
 

@@ -95,4 +95,4 @@ def set_class_state(cls: type[Any], state: tuple[Any, ...]) -> None:
         with suppress(AttributeError):  # Another thread has removed it first.
             delattr(cls, name)
     setter(cls, (attributes, slots))
-    main_module.note(cls)
+    main_module.register(cls)

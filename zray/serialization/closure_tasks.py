@@ -15,10 +15,10 @@ from functools import lru_cache, partial
 from types import CellType, CodeType, FunctionType
 from typing import Any
 
-from zray.interrupts.atomic import succeeds
+from zray.interrupts.atomic import succeeds_on_retry
 
 from . import class_cache, functions, legacy_pickles
-from .pickler import dump_sending
+from .pickler import dump_fast
 from .snapshots import is_by_reference
 
 _PICKLE_BYTES_MAX = 2048
@@ -26,25 +26,25 @@ _PICKLE_BYTES_MAX = 2048
 _SUSPENDS = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 
 
-class Family:
+class ClosureFamily:
     """The closures that share one code object."""
 
     def __init__(self, function: Callable[..., Any], qualname: str) -> None:
         self.function = function
         """The function to export. It takes the values from find() before a task's arguments."""
         self.qualname = qualname
-        self.sent: Any = None
+        self.exported: Any = None
         """The caller keeps the result of the export here."""
         self.path = list(sys.path)
 
 
-class Families:
+class ClosureFamilies:
     """The closure families of one session."""
 
     def __init__(self) -> None:
-        self._known: dict[CodeType | FunctionType, Family | None] = {}
+        self._known: dict[CodeType | FunctionType, ClosureFamily | None] = {}
 
-    def find(self, function: Any) -> tuple[Family, tuple[Any, ...]] | None:
+    def find(self, function: Any) -> tuple[ClosureFamily, tuple[Any, ...]] | None:
         """Return a function's family and its leading arguments, or None if it must be exported."""
         if type(function) is not FunctionType:
             return None
@@ -53,7 +53,7 @@ class Families:
         key = function if is_imported else code
         if key not in self._known:
             # Most functions are created once, and their tasks should carry nothing extra.
-            class_cache.remember(self._known, key, None)
+            class_cache.cache_put(self._known, key, None)
             return None
         values = () if is_imported else _leading_arguments(function)
         if values is None:
@@ -62,7 +62,7 @@ class Families:
         # A new export tells the workers about new entries of sys.path.
         if family is None or family.qualname != qualname or family.path != sys.path:
             label = f"{qualname}:{code.co_firstlineno}"
-            family = Family(function if is_imported else partial(call, label), qualname)
+            family = ClosureFamily(function if is_imported else partial(call, label), qualname)
             self._known[key] = family
         return family, values
 
@@ -71,9 +71,9 @@ def _leading_arguments(function: FunctionType) -> tuple[Any, ...] | None:
     if function.__code__.co_flags & _SUSPENDS:
         return None
     try:
-        sent = dump_sending(function)
+        sent = dump_fast(function)
     except Exception:
-        if succeeds(partial(dump_sending, function)):
+        if succeeds_on_retry(partial(dump_fast, function)):
             raise  # A signal handler has raised it.
         return None  # The export either succeeds with cloudpickle or reports the cause.
     if sent is None:

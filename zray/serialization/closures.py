@@ -28,7 +28,7 @@ _VARIANTS_MAX = 16
 _sent: dict[int, tuple[CodeType, dict[Any, tuple[int, bytes, bytes]]]] = {}
 """The sent templates by id(code), because code objects from different files may be equal."""
 _templates: dict[bytes, tuple[FunctionType, tuple[Any, ...]]] = {}
-sources.forget_with_session(_sent)
+sources.clear_on_new_session(_sent)
 
 
 def reduce_function(function: FunctionType, namespace: dict[str, Any]) -> tuple[Any, ...]:
@@ -92,8 +92,8 @@ def _template(function: FunctionType, modules: dict[str, ModuleType]) -> tuple[b
     except SerializationError:
         raise NotCacheableError from None
     variants[key] = len(sys.modules), digest, data
-    class_cache.remember(_sent, id(code), (code, variants))
-    class_cache.remember(_templates, digest, (template, labels))
+    class_cache.cache_put(_sent, id(code), (code, variants))
+    class_cache.cache_put(_templates, digest, (template, labels))
     return digest, data
 
 
@@ -106,13 +106,13 @@ def make_function(digest: bytes, namespace: dict[str, Any]) -> FunctionType:
     known = _templates.get(digest)
     if known is None:
         known = functions.load(class_cache.fetch(digest))
-        class_cache.remember(_templates, digest, known)
+        class_cache.cache_put(_templates, digest, known)
     template, labels = known
     namespace.update(template.__globals__)
     code = template.__code__
     function = FunctionType(code, namespace, None, None, _empty_cells(code))
     function.__name__, function.__qualname__, function.__module__, function.__doc__ = labels
-    main_module.note(function)
+    main_module.register(function)
     return function
 
 

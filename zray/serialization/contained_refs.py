@@ -24,9 +24,9 @@ class _Collector(NamedTuple):
     The function never sees this object, because it would keep its own frame and locals alive.
     """
 
-    found: list[Any]
+    refs: list[Any]
     function: FrameType
-    hidden: _Collector | None
+    outer: _Collector | None
     """The collector of an enclosing function."""
 
 
@@ -40,8 +40,8 @@ def start() -> list[Any]:
     ident = get_ident()
     function = sys._getframe(1)
     outer = open_collectors.get(ident)
-    while outer is not None and not _runs(outer.function, function):
-        outer = outer.hidden
+    while outer is not None and not _is_on_stack(outer.function, function):
+        outer = outer.outer
     refs: list[Any] = []
     open_collectors[ident] = _Collector(refs, function, outer)
     return refs
@@ -51,32 +51,32 @@ def stop(refs: list[Any]) -> list[Any]:
     """Close the collector whose list start() has returned, and return that list."""
     ident = get_ident()
     collector = open_collectors.get(ident)
-    while collector is not None and collector.found is not refs:
-        collector = collector.hidden  # An inner collector that was never closed.
-    if collector is None or collector.hidden is None:
+    while collector is not None and collector.refs is not refs:
+        collector = collector.outer  # An inner collector that was never closed.
+    if collector is None or collector.outer is None:
         open_collectors.pop(ident, None)
     else:
-        open_collectors[ident] = collector.hidden
+        open_collectors[ident] = collector.outer
     return refs
 
 
-def note(ref: Any) -> None:
+def record(ref: Any) -> None:
     """Record that this thread is pickling `ref`.
 
     Raises:
         SerializationError: no collector is open, so nothing would keep the object alive.
     """
     collector = open_collectors.get(get_ident())
-    if collector is None or not _runs(collector.function, sys._getframe(1)):
+    if collector is None or not _is_on_stack(collector.function, sys._getframe(1)):
         raise SerializationError(
             f"{ref!r} was pickled outside of zray, where nothing would keep its object alive: "
             "pass it as an argument, return it, put it inside a value given to zray.put, or"
             " pickle it with zray.cloudpickle, which keeps the object as long as this session"
         )
-    collector.found.append(ref)
+    collector.refs.append(ref)
 
 
-def _runs(function: FrameType, frame: FrameType | None) -> bool:
+def _is_on_stack(function: FrameType, frame: FrameType | None) -> bool:
     """Return whether `frame` is the frame of a function or of one of its callees."""
     while frame is not None and frame is not function:
         frame = frame.f_back

@@ -26,7 +26,7 @@ def _reduce_weak_table(table: Any) -> Any:
     return type(table), (), None, None, iter(list(table.items()))
 
 
-def _of_main(*arguments: str, **named: str) -> Callable[[Any], Any]:
+def _by_value_in_main(*arguments: str, **named: str) -> Callable[[Any], Any]:
     """Return a reducer that recreates an object of __main__ from these attributes."""
 
     def reduce(value: Any) -> Any:
@@ -52,14 +52,14 @@ REDUCERS: dict[type[Any], Callable[[Any], Any]] = {
     cached_property: _reduce_property,
     weakref.WeakKeyDictionary: _reduce_weak_table,
     weakref.WeakValueDictionary: _reduce_weak_table,
-    typing.NewType: _of_main("__name__", "__supertype__"),
-    typing.ParamSpec: _of_main(
+    typing.NewType: _by_value_in_main("__name__", "__supertype__"),
+    typing.ParamSpec: _by_value_in_main(
         "__name__",
         bound="__bound__",
         covariant="__covariant__",
         contravariant="__contravariant__",
     ),
-    typing.TypeVarTuple: _of_main("__name__"),
+    typing.TypeVarTuple: _by_value_in_main("__name__"),
 }
 if alias := getattr(typing, "TypeAliasType", None):  # From Python 3.12 on.
-    REDUCERS[alias] = _of_main("__name__", "__value__", type_params="__type_params__")
+    REDUCERS[alias] = _by_value_in_main("__name__", "__value__", type_params="__type_params__")

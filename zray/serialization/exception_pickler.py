@@ -27,8 +27,8 @@ _ATOMS = frozenset((int, str, float, bool, bytes, type(None)))
 _PLAIN = frozenset((ValueError, TypeError, KeyError, IndexError, RuntimeError, ZeroDivisionError))
 _LINKS_MAX = 16
 """The most nested exceptions that keep their cause and context. Retry loops make long chains."""
-_OWN_WAYS = frozenset(("__reduce__", "__reduce_ex__", "__getstate__", "__setstate__"))
-_lent: dict[int, Any] = {}
+_PICKLE_HOOKS = frozenset(("__reduce__", "__reduce_ex__", "__getstate__", "__setstate__"))
+_code_by_token: dict[int, Any] = {}
 """Classes and functions by token. A round-trip test passes them by token and does not copy them."""
 _tokens = itertools.count()
 
@@ -44,10 +44,10 @@ def dump_exception(error: BaseException) -> bytes:
     if simple is not None:
         return simple
     try:
-        return _Plans(error, lends=True).dump(error)
+        return _Planner(error, skip_code=True).dump(error)
     except Exception:
         # The class of the exception or of a field cannot be sent, so test the classes too.
-        return _Plans(error, lends=False).dump(error)
+        return _Planner(error, skip_code=False).dump(error)
 
 
 def _dump_simple(error: BaseException) -> bytes | None:
@@ -56,7 +56,7 @@ def _dump_simple(error: BaseException) -> bytes | None:
     if (
         cls.__module__ == "zray.errors"
         or isinstance(error, BaseExceptionGroup)
-        or _has_own_way(cls)
+        or _has_custom_pickling(cls)
     ):
         return None
     args, members, attributes = fields_of(error)
@@ -94,7 +94,7 @@ class _FieldPickler(pickle.Pickler):
                 return self.definitions.reduce(value, inline=True)
         elif isinstance(value, BaseException) or cls in custom_reducers:
             raise NotCacheableError
-        elif getattr(value, "__module__", None) != "__main__" or not _has_own_way(cls):
+        elif getattr(value, "__module__", None) != "__main__" or not _has_custom_pickling(cls):
             return NotImplemented  # A custom reduction could be a name in __main__.
         raise NotCacheableError
 
@@ -117,7 +117,7 @@ def _filled(cls: type[Any], *fields: Any) -> Any:
     return error
 
 
-class _Plans:
+class _Planner:
     """Decides, once for each exception in a pickle, how that exception is reduced.
 
     Args:
@@ -125,11 +125,11 @@ class _Plans:
         skip_code: round trips do not test classes and functions, which is ten times as fast.
     """
 
-    def __init__(self, top: BaseException, *, lends: bool) -> None:
+    def __init__(self, top: BaseException, *, skip_code: bool) -> None:
         self._top = top
-        self._lends = lends
+        self._skip_code = skip_code
         self._links = 0
-        self._made: dict[int, tuple[BaseException, Any]] = {}
+        self._reductions: dict[int, tuple[BaseException, Any]] = {}
 
     def dump(self, value: Any, tokens: list[int] | None = None) -> bytes:
         """Pickle a value that may contain exceptions.
@@ -148,40 +148,40 @@ class _Plans:
             raise SerializationError("it holds ObjectRefs, which an error cannot keep alive")
         return file.getvalue()
 
-    def _there_and_back(self, value: Any) -> Any:
+    def _round_trip(self, value: Any) -> Any:
         """Return the value as a reader would get it, or raise the error that a reader would."""
         tokens: list[int] = []
         try:
-            return pickle.loads(self.dump(value, tokens if self._lends else None))
+            return pickle.loads(self.dump(value, tokens if self._skip_code else None))
         finally:
             for token in tokens:
-                del _lent[token]
+                del _code_by_token[token]
 
     def reduce(self, error: BaseException) -> Any:
         """Return the reduction of an exception, or NotImplemented if its own is good enough."""
-        known = self._made.get(id(error))
+        known = self._reductions.get(id(error))
         if known is None:
             # A placeholder, in case the exception refers to itself.
             bare = (blank, (type(error), new_arguments(error)))
-            self._made[id(error)] = (error, bare)
-            known = self._made[id(error)] = (error, self._plan(error))
+            self._reductions[id(error)] = (error, bare)
+            known = self._reductions[id(error)] = (error, self._plan(error))
         return known[1]
 
     def _plan(self, error: BaseException) -> Any:
         cls = type(error)
         if cls.__module__ == "zray.errors":
             return NotImplemented  # zray's errors are already rebuilt from their fields.
-        if _has_own_way(cls) and self._is_faithful(error):
+        if _has_custom_pickling(cls) and self._is_faithful(error):
             return NotImplemented
         omitted: list[str] = []
         args, members, attributes = fields_of(error)
         fields = Fields(
             tuple(
-                _name(each) if self._is_lost(f"args[{index}]", each, omitted) else each
+                _placeholder(each) if self._is_omitted(f"args[{index}]", each, omitted) else each
                 for index, each in enumerate(args)
             ),
-            self._kept(members, omitted),
-            self._kept(attributes, omitted),
+            self._sendable_fields(members, omitted),
+            self._sendable_fields(attributes, omitted),
         )
         cls = self._sendable_class(error, omitted)
         if omitted:
@@ -193,17 +193,19 @@ class _Plans:
             origin = (error.__cause__, error.__context__, error.__suppress_context__)
         return blank, (cls, new_arguments(error)), (fields, origin), None, None, _fill
 
-    def _kept(self, fields: dict[str, Any], omitted: list[str]) -> dict[str, Any]:
+    def _sendable_fields(self, fields: dict[str, Any], omitted: list[str]) -> dict[str, Any]:
         return {
-            name: value for name, value in fields.items() if not self._is_lost(name, value, omitted)
+            name: value
+            for name, value in fields.items()
+            if not self._is_omitted(name, value, omitted)
         }
 
-    def _is_lost(self, name: str, value: Any, omitted: list[str]) -> bool:
+    def _is_omitted(self, name: str, value: Any, omitted: list[str]) -> bool:
         """Test a field. If it cannot be sent, add it to `omitted` and return True."""
         if type(value) in _ATOMS or isinstance(value, BaseException):
             return False
         try:
-            self._there_and_back(value)
+            self._round_trip(value)
         except Exception as error:
             from .inspect import culprits
 
@@ -219,7 +221,7 @@ class _Plans:
         for cls in type(error).__mro__:
             try:
                 blank(cls, new_arguments(error))  # Some extension types refuse this.
-                if not self._lends:
+                if not self._skip_code:
                     self.dump(cls)
             except Exception as refusal:
                 reason = reason or f"its class ({type(refusal).__name__}: {refusal})"
@@ -237,16 +239,16 @@ class _Plans:
         Some implementations drop the message or return another type. The message from a registered
         serializer is accepted as intended.
         """
-        planned = self._made[id(error)]
-        self._made[id(error)] = (error, NotImplemented)
+        planned = self._reductions[id(error)]
+        self._reductions[id(error)] = (error, NotImplemented)
         try:
-            copy = self._there_and_back(error)
+            copy = self._round_trip(error)
             is_equivalent = type(error) in custom_reducers or str(copy) == str(error)
             return type(copy) is type(error) and is_equivalent
         except Exception:
             return False
         finally:
-            self._made[id(error)] = planned
+            self._reductions[id(error)] = planned
 
 
 @lru_cache(maxsize=1)
@@ -256,42 +258,42 @@ def _pickler_class() -> Any:
     class ExceptionPickler(base):  # type: ignore[misc]
         """The by-value pickler, which lets the planner reduce exceptions."""
 
-        def __init__(self, file: io.BytesIO, planner: _Plans, tokens: list[int] | None) -> None:
+        def __init__(self, file: io.BytesIO, planner: _Planner, tokens: list[int] | None) -> None:
             super().__init__(file, protocol=5)
-            self._plans = planner
-            self._borrowed = tokens
+            self._planner = planner
+            self._tokens = tokens
 
         def reducer_override(self, value: Any) -> Any:
             if isinstance(value, BaseException):
-                return self._plans.reduce(value)
+                return self._planner.reduce(value)
             if (
-                self._borrowed is not None
+                self._tokens is not None
                 and isinstance(value, (type, FunctionType))
                 and value is not _borrow
             ):
                 token = next(_tokens)
-                _lent[token] = value
-                self._borrowed.append(token)
+                _code_by_token[token] = value
+                self._tokens.append(token)
                 return _borrow, (token,)
             return super().reducer_override(value)
 
     return ExceptionPickler
 
 
-def _has_own_way(cls: type[Any]) -> bool:
+def _has_custom_pickling(cls: type[Any]) -> bool:
     """Return whether a class customizes how its instances are pickled."""
     return (
         cls in custom_reducers
         or cls in copyreg.dispatch_table
         or any(
-            not _OWN_WAYS.isdisjoint(vars(base))
+            not _PICKLE_HOOKS.isdisjoint(vars(base))
             for base in cls.__mro__
             if base.__module__ != "builtins"
         )
     )
 
 
-def _name(value: Any) -> str:
+def _placeholder(value: Any) -> str:
     """Return a placeholder for an omitted item of args, so that the others keep their positions."""
     return f"<{type(value).__qualname__} that can't be sent>"
 
@@ -301,7 +303,7 @@ def _note(error: BaseException, omitted: list[str]) -> str:
 
 
 def _borrow(token: int) -> Any:
-    return _lent[token]
+    return _code_by_token[token]
 
 
 def _fill(error: Any, state: tuple[Fields, Any]) -> None:

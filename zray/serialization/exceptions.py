@@ -22,7 +22,7 @@ from zray.errors import (
     TaskError,
     ZrayError,
 )
-from zray.interrupts.atomic import succeeds
+from zray.interrupts.atomic import succeeds_on_retry
 
 from . import blob
 
@@ -48,7 +48,7 @@ def encode_exception(error: BaseException, *, where: str, pid: int = 0, node_id:
         system, reason = _encode_chain(error)
         if system:
             return pickle.dumps((_VERSION, where, system, None, ""), 5)
-        error = _described(error, reason)
+        error = _unpicklable_substitute(error, reason)
     report = TaskError.from_exception(error, function_name=where, pid=pid, node_id=node_id)
     fields = (report.summary, report.function_name, report.traceback_text, pid, node_id)
     chain: list[tuple[bool, bytes]] = []
@@ -67,7 +67,7 @@ def decode_exception(data: bytes | memoryview) -> BaseException:
     try:
         version, where, chain, fields, reason = pickle.loads(data)
     except Exception as error:
-        if succeeds(partial(pickle.loads, data)):
+        if succeeds_on_retry(partial(pickle.loads, data)):
             raise  # An asynchronous exception, such as the program's own timeout.
         raise SerializationError(f"an exception arrived garbled: {error}") from error
     if version != _VERSION:
@@ -172,7 +172,7 @@ def _decode_chain(chain: list[tuple[bool, bytes]]) -> BaseException | None:
     return first
 
 
-def _described(error: ZrayError, reason: str) -> ZrayError:
+def _unpicklable_substitute(error: ZrayError, reason: str) -> ZrayError:
     """Replace a ZrayError whose fields cannot be pickled with one that says so."""
     text = f"{type(error).__name__}: {error} (its fields could not be pickled: {reason})"
     return ZrayError(text).with_traceback(error.__traceback__)

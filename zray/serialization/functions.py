@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 
 from zray.errors import NotInitializedError, SerializationError, ZrayError
-from zray.interrupts.atomic import succeeds
+from zray.interrupts.atomic import succeeds_on_retry
 from zray.protocol.limits import FUNCTION_BYTES_MAX, FUNCTION_BYTES_WARN
 
 from . import contained_refs, reducers, sys_path
@@ -40,13 +40,13 @@ def export(code: Any, pickler: Any = None) -> tuple[bytes, bytes, list[Any]]:
     pickler = pickler or reducers.by_value_pickler(persistent=True)
     collected = contained_refs.start()
     try:
-        data = reducers.dump_by_value(sys_path.with_new(code), None, pickler)
+        data = reducers.dump_by_value(sys_path.with_new_entries(code), None, pickler)
     except NotInitializedError:
         raise  # It captures a reference of a session that has ended.
     except Exception as error:
-        if succeeds(partial(reducers.dump_by_value, code)):
+        if succeeds_on_retry(partial(reducers.dump_by_value, code)):
             raise  # An asynchronous exception, such as the program's own timeout.
-        raise _refusal(code, error) from error
+        raise _pickling_error(code, error) from error
     finally:
         refs = contained_refs.stop(collected)
     _check_size(code, len(data))
@@ -64,7 +64,7 @@ def load(data: bytes) -> Any:
     except ZrayError:
         raise
     except Exception as error:
-        if succeeds(partial(pickle.loads, data)):
+        if succeeds_on_retry(partial(pickle.loads, data)):
             raise
         raise SerializationError(
             "a function or class could not be loaded in this process:"
@@ -77,7 +77,7 @@ def _name(code: Any) -> str:
     return getattr(code, "__qualname__", None) or repr(code)
 
 
-def _refusal(code: Any, error: Exception) -> SerializationError:
+def _pickling_error(code: Any, error: Exception) -> SerializationError:
     from .inspect import culprits
 
     paths = ", ".join(culprits(code, _name(code)))
@@ -96,10 +96,10 @@ def _check_size(code: Any, nbytes: int) -> None:
     advice = "store the data with zray.put and pass the reference as an argument"
     if nbytes > FUNCTION_BYTES_MAX:
         raise SerializationError(f"{text}; the limit is {FUNCTION_BYTES_MAX >> 20} MiB: {advice}")
-    warnings.warn(f"{text}: {advice}", stacklevel=_levels_up_to_the_user())
+    warnings.warn(f"{text}: {advice}", stacklevel=_user_stacklevel())
 
 
-def _levels_up_to_the_user() -> int:
+def _user_stacklevel() -> int:
     """Return the stacklevel of the first frame outside zray, for the caller's warning."""
     level, frame = 1, sys._getframe(1)
     while frame.f_back is not None and frame.f_code.co_filename.startswith(_ZRAY):

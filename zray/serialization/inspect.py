@@ -21,7 +21,7 @@ from . import contained_refs
 from .reducers import dump_by_value
 
 _MEMBERS_MAX = 1_000_000
-_TOGETHER = 256
+_BATCH_SIZE = 256
 """The number of a container's members that are tested in one pickle, to speed up long lists."""
 _CULPRITS_MAX = 3
 _OPAQUE = ("zray.refs", "zray.client.", "zray.session.", "zray.embedding.")
@@ -65,7 +65,7 @@ def inspect_serializability(
         return True, set()
     print(f"{label} cannot be pickled. At fault:", file=file)
     for failure in failures:
-        reason = _refusal(failure.obj)
+        reason = _failure_reason(failure.obj)
         print(f"  {failure.name}: {type(failure.obj).__qualname__} ({reason})", file=file)
     print("Leave it out, create it inside the task, or zray.util.register_serializer.", file=file)
     return False, set(failures)
@@ -77,7 +77,7 @@ def culprits(obj: Any, name: str, depth: int = 20) -> list[str]:
 
 
 def _failures(obj: Any, name: str, depth: int) -> list[Failure]:
-    if _refusal(obj) is None:
+    if _failure_reason(obj) is None:
         return []
     failures = _descend(obj, name, depth, {id(obj)})
     return failures or [Failure(obj, name, obj)]
@@ -89,7 +89,7 @@ def _descend(obj: Any, name: str, depth: int, seen: set[int]) -> list[Failure]:
         return []
     failures: list[Failure] = []
     for suffix, member in _suspects(obj):
-        if id(member) in seen or _refusal(member) is None:
+        if id(member) in seen or _failure_reason(member) is None:
             continue
         seen.add(id(member))
         path = name + suffix
@@ -102,12 +102,15 @@ def _descend(obj: Any, name: str, depth: int, seen: set[int]) -> list[Failure]:
 def _suspects(obj: Any) -> Iterator[tuple[str, Any]]:
     """Yield the members of `obj`, but skip each full batch that pickles without an error."""
     all_members = islice(members(obj), _MEMBERS_MAX)
-    while batch := list(islice(all_members, _TOGETHER)):
-        if len(batch) < _TOGETHER or _refusal([member for _suffix, member in batch]) is not None:
+    while batch := list(islice(all_members, _BATCH_SIZE)):
+        if (
+            len(batch) < _BATCH_SIZE
+            or _failure_reason([member for _suffix, member in batch]) is not None
+        ):
             yield from batch
 
 
-def _refusal(obj: Any) -> str | None:
+def _failure_reason(obj: Any) -> str | None:
     """Return the reason why `obj` cannot be pickled, or None if it can."""
     refs = contained_refs.start()
     try:
@@ -181,7 +184,7 @@ def _attributes(obj: Any) -> Iterator[tuple[str, Any]]:
                 yield f".{key}", getattr(obj, key)
 
 
-def refusal(parts: Mapping[str, Any], subject: str, error: BaseException) -> ZrayError:
+def pickling_error(parts: Mapping[str, Any], subject: str, error: BaseException) -> ZrayError:
     """Return an error that names the member that cannot be pickled, and suggests a fix.
 
     Args:

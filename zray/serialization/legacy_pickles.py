@@ -22,7 +22,7 @@ def class_of(digest: bytes, data: bytes | None = None) -> Any:
     if isinstance(loaded, type):
         with suppress(NotCacheableError):  # Without a snapshot, each use loads the class again.
             snapshot = class_cache.take_snapshot(loaded)[0]
-    class_cache.remember(_loaded, digest, (data, loaded, snapshot))
+    class_cache.cache_put(_loaded, digest, (data, loaded, snapshot))
     return loaded
 
 

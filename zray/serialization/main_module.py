@@ -12,22 +12,22 @@ import sys
 from typing import Any
 from weakref import WeakValueDictionary
 
-_come: WeakValueDictionary[str, Any] = WeakValueDictionary()
+_received: WeakValueDictionary[str, Any] = WeakValueDictionary()
 
 
-def note(definition: Any) -> None:
+def register(definition: Any) -> None:
     """Register a received class or function, if it has a top-level name in __main__."""
     if definition.__module__ == "__main__" and definition.__qualname__.isidentifier():
-        _come[definition.__qualname__] = definition
+        _received[definition.__qualname__] = definition
 
 
-def answer() -> None:
+def install() -> None:
     """Install the __getattr__ in this process's __main__. Only a worker may call this."""
-    vars(sys.modules["__main__"])["__getattr__"] = _named
+    vars(sys.modules["__main__"])["__getattr__"] = _lookup
 
 
-def _named(name: str) -> Any:
-    definition = _come.get(name)
+def _lookup(name: str) -> Any:
+    definition = _received.get(name)
     if definition is None:
         raise AttributeError(f"module '__main__' has no attribute {name!r}")
     return definition

@@ -18,8 +18,8 @@ from .reducers import (
     BufferCallback,
     custom_reducers,
     dump_by_value,
-    learn_reducers,
-    learn_tensors,
+    install_reducers_for,
+    install_tensor_reducer,
     reducers_of_refs,
 )
 from .snapshots import NotCacheableError, is_by_reference
@@ -27,7 +27,7 @@ from .snapshots import NotCacheableError, is_by_reference
 INBAND_BUFFER_BYTES_MAX = 4096
 """Smaller buffers are copied into the pickle. An out-of-band buffer costs 1 us on each side."""
 
-Sent = tuple[bytes, tuple[memoryview, ...], tuple[Any, ...]]
+Pickled = tuple[bytes, tuple[memoryview, ...], tuple[Any, ...]]
 """A pickle, its out-of-band buffers, and the references in it."""
 
 _LOADERS = frozenset(
@@ -50,7 +50,7 @@ class Output:
         self.copied_bytes = 0
         """The total size of the buffers that were copied into the pickle."""
 
-    def keep(self, buffer: pickle.PickleBuffer) -> bool:
+    def take_buffer(self, buffer: pickle.PickleBuffer) -> bool:
         """Take a large buffer out of band; return True if it is small and pickle must copy it."""
         flat = buffer.raw()
         if len(flat) < INBAND_BUFFER_BYTES_MAX:
@@ -60,12 +60,12 @@ class Output:
         return False
 
 
-class _SendingPickler(pickle.Pickler):
+class _FastPickler(pickle.Pickler):
     """Pickles in C, collects ObjectRefs, and names by-value code by its digest."""
 
     def __init__(self) -> None:
         self.output = Output()
-        super().__init__(self.output, 5, buffer_callback=self.output.keep)
+        super().__init__(self.output, 5, buffer_callback=self.output.take_buffer)
         self.refs: list[Any] = []
         self.definitions = class_cache.Definitions()
         self.function_ids: list[int] = []
@@ -99,24 +99,24 @@ class _SendingPickler(pickle.Pickler):
             if isinstance(reduced, str):
                 raise NotCacheableError  # The receiver has another __main__.
             return reduced
-        if module == "torch" and learn_tensors():
+        if module == "torch" and install_tensor_reducer():
             return self.reducer_override(value)
         self.may_name_main = True
         return NotImplemented
 
 
-_idle: list[_SendingPickler] = []
+_idle: list[_FastPickler] = []
 """Creating a pickler costs more than pickling a small value, so finished picklers are reused."""
 _REUSED_BYTES_MAX = 4096
 """A pickler that has written more than this, not counting arrays, may keep a large memo."""
 
 
-def dump_sending(value: Any) -> Sent | None:
+def dump_fast(value: Any) -> Pickled | None:
     """Pickle a value with the C pickler; return None if the value needs cloudpickle."""
     try:
         pickler = _idle.pop()
     except IndexError:
-        pickler = _SendingPickler()
+        pickler = _FastPickler()
     try:
         pickler.dump(value)
     except NotCacheableError:
@@ -129,10 +129,10 @@ def dump_sending(value: Any) -> Sent | None:
     parts = output.parts
     inband = parts[0] if len(parts) == 1 else b"".join(parts)
     if pickler.may_name_main:
-        if b"__main__" in inband or learn_reducers(inband):
+        if b"__main__" in inband or install_reducers_for(inband):
             return None
         pickler.may_name_main = False
-    pickled: Sent = inband, (), ()
+    pickled: Pickled = inband, (), ()
     if output.buffers or pickler.refs:
         pickled = inband, tuple(output.buffers), tuple(pickler.refs)
         output.buffers, pickler.refs = [], []
@@ -148,6 +148,6 @@ def dump_sending(value: Any) -> Sent | None:
     return pickled
 
 
-def dump_sending_by_value(value: Any, buffer_callback: BufferCallback) -> bytes:
+def dump_with_cloudpickle(value: Any, buffer_callback: BufferCallback) -> bytes:
     """Pickle a value and all its by-value code with cloudpickle."""
     return dump_by_value(value, buffer_callback)

@@ -82,8 +82,8 @@ def dump_by_value(
         buffer_callback: takes the out-of-band buffers.
         pickler: a pickler factory to use in place of by_value_pickler().
     """
-    learn_tensors()
-    _learn_state()  # Required for correctness. The Arrow reducer only saves space.
+    install_tensor_reducer()
+    _install_state_reducer()  # Required for correctness. The Arrow reducer only saves space.
     file = io.BytesIO()
     (pickler or by_value_pickler())(file, protocol=5, buffer_callback=buffer_callback).dump(value)
     return file.getvalue()
@@ -127,7 +127,7 @@ def by_value_pickler(*, persistent: bool = False) -> Any:
                 # cloudpickle reads __annotations__, which may raise from Python 3.14 on.
                 if not isinstance(value, FunctionType):
                     raise
-                reduced = super().reducer_override(twin_of(value))
+                reduced = super().reducer_override(copy_function(value))
             if reduced is NotImplemented:
                 if self.sentinels and type(value) not in custom_reducers:
                     return self.sentinels.get(id(value), reduced)
@@ -135,12 +135,16 @@ def by_value_pickler(*, persistent: bool = False) -> Any:
             if isinstance(value, type):
                 self.sentinels |= sentinels.reductions(value)
                 return class_state.amend_reduction(value, reduced, persistent=persistent)
-            return _noted(value, reduced) if isinstance(value, FunctionType) else reduced
+            return (
+                _with_main_registration(value, reduced)
+                if isinstance(value, FunctionType)
+                else reduced
+            )
 
     return ByValuePickler
 
 
-def twin_of(function: FunctionType) -> FunctionType:
+def copy_function(function: FunctionType) -> FunctionType:
     """Return a copy of a function, with its annotations evaluated.
 
     pickle cannot find the copy under its name, and so pickles it by value.
@@ -176,7 +180,7 @@ def _rebuild_code(
             f"code from {filename} was pickled by Python {python}, and this process runs Python"
             f" {_PYTHON}: use Python {python} here too"
         )
-    sources.bring(filename, source, is_main)
+    sources.install(filename, source, is_main)
     return make(*parts).replace(co_filename=filename)
 
 
@@ -192,7 +196,7 @@ def _rebuild_cached(function: Any, maxsize: int | None, typed: bool) -> Any:
     return lru_cache(maxsize, typed)(function)
 
 
-def _noted(function: FunctionType, reduced: Any) -> Any:
+def _with_main_registration(function: FunctionType, reduced: Any) -> Any:
     """Amend cloudpickle's reduction of a function, so that loading registers it in __main__."""
     is_top_level = function.__module__ == "__main__" and function.__qualname__.isidentifier()
     if not is_top_level or type(reduced) is not tuple or len(reduced) < class_state.REDUCTION_LEN:
@@ -204,10 +208,10 @@ def _noted(function: FunctionType, reduced: Any) -> Any:
 def _comes(function: FunctionType, state: tuple[Any, Any]) -> None:
     fill, attributes = state
     fill(function, attributes)
-    main_module.note(function)
+    main_module.register(function)
 
 
-def learn_reducers(inband: bytes) -> bool:
+def install_reducers_for(inband: bytes) -> bool:
     """Install the reducers for the types in this pickle; return whether any was missing.
 
     They are installed only after such a value has appeared, so that other programs pay nothing.
@@ -217,10 +221,10 @@ def learn_reducers(inband: bytes) -> bool:
     if arrow is not None and b"pyarrow.lib" in inband and arrow.Table not in custom_reducers:
         custom_reducers[arrow.Table] = custom_reducers[arrow.RecordBatch] = _reduce_table
         installed = True
-    return (b"starlette.datastructures" in inband and _learn_state()) or installed
+    return (b"starlette.datastructures" in inband and _install_state_reducer()) or installed
 
 
-def learn_tensors() -> bool:
+def install_tensor_reducer() -> bool:
     """Install the reducer of tensors if torch is imported; return whether it was missing."""
     kind = getattr(sys.modules.get("torch"), "Tensor", None)
     if kind is None or kind in custom_reducers:
@@ -229,7 +233,7 @@ def learn_tensors() -> bool:
     return True
 
 
-def _learn_state() -> bool:
+def _install_state_reducer() -> bool:
     """Install the reducer for starlette's State; return whether it was missing."""
     kind = getattr(sys.modules.get("starlette.datastructures"), "State", None)
     if kind is None or kind in custom_reducers:

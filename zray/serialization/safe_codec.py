@@ -17,13 +17,13 @@ from typing import Any, cast
 import msgpack
 
 from zray.errors import SerializationError
-from zray.protocol.outcome import DATA_HEAD
+from zray.protocol.outcome import DATA_PREFIX
 
 ALIGNMENT_BYTES = 64
 _HEADER = struct.Struct("<3sxIQ")
 _TUPLE, _INTEGER, _COMPLEX, _SET, _FROZENSET, _ARRAY, _SCALAR = range(7)
 _DTYPE = re.compile(r"[<>|=]?[biufcmMSU][0-9]*(\[[0-9a-z]+\])?")
-_LOCKED = "read-only"
+_READ_ONLY = "read-only"
 _BUFFERS_MAX = 1 << 16
 _DEPTH_MAX = 32
 """The deepest nesting of tuples and sets. Each level takes 40 KB of the reader's C stack, and a
@@ -50,7 +50,7 @@ def encode_data(value: Any) -> bytes:
 
 def data_blob(inband: bytes, buffers: Sequence[bytes | memoryview] = ()) -> bytes:
     """Return the blob for a packed value and the buffers of its arrays."""
-    header = _HEADER.pack(DATA_HEAD, len(buffers), len(inband)) + inband
+    header = _HEADER.pack(DATA_PREFIX, len(buffers), len(inband)) + inband
     if not buffers:
         return header
     header += struct.pack(f"<{len(buffers)}Q", *map(len, buffers))
@@ -121,7 +121,7 @@ def _array(part: Any, is_array: bool, buffers: list[bytes]) -> Any:
     buffers.append(array.tobytes())
     fields = [name, list(array.shape), len(buffers) - 1]
     if is_array and not array.flags.writeable:
-        fields.append(_LOCKED)  # A read-only array stays read-only at the reader.
+        fields.append(_READ_ONLY)  # A read-only array stays read-only at the reader.
     return msgpack.ExtType(_ARRAY if is_array else _SCALAR, msgpack.packb(fields))
 
 
@@ -147,13 +147,13 @@ def decode_data(inband: memoryview, buffers: Sequence[memoryview], *, writable: 
 
     def extension(code: int, packed: bytes) -> Any:
         if code in (_ARRAY, _SCALAR):
-            array, is_read_only = _rebuilt(read(packed), buffers)
+            array, is_read_only = _rebuild_array(read(packed), buffers)
             if code == _SCALAR:
                 return array[()]
             if is_read_only and not writable:
                 array.flags.writeable = False
             return array
-        constructor = _MAKERS.get(code)
+        constructor = _CONSTRUCTORS.get(code)
         if constructor is None:
             raise ValueError(f"an extension of the unknown kind {code}")
         return constructor(nested(packed) if code in _NESTED else packed)
@@ -171,11 +171,11 @@ def decode_data(inband: memoryview, buffers: Sequence[memoryview], *, writable: 
     return read(inband)
 
 
-def _rebuilt(fields: Any, buffers: Sequence[memoryview]) -> tuple[Any, bool]:
+def _rebuild_array(fields: Any, buffers: Sequence[memoryview]) -> tuple[Any, bool]:
     import numpy as np
 
     name, shape, index, *flags = fields
-    if flags not in ([], [_LOCKED]):
+    if flags not in ([], [_READ_ONLY]):
         raise ValueError("an array has unexpected fields")
     if type(name) is not str or not _DTYPE.fullmatch(name):
         raise ValueError(f"{name!r} is not a dtype of plain data")
@@ -198,7 +198,7 @@ def _integer(packed: bytes) -> int:
 
 
 _NESTED = frozenset((_TUPLE, _SET, _FROZENSET))
-_MAKERS: dict[int, Callable[[Any], Any]] = {
+_CONSTRUCTORS: dict[int, Callable[[Any], Any]] = {
     _TUPLE: tuple,
     _INTEGER: _integer,
     _COMPLEX: _complex,

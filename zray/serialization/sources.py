@@ -22,40 +22,40 @@ from zray.errors import ZrayError
 from zray.protocol.limits import FUNCTION_BYTES_WARN
 
 SOURCE_ID_BYTES = 16
-_FRESH_S = 1.0
+_RECHECK_S = 1.0
 """A file may be edited and run again within a session, so it is checked again after this time."""
 _SHARED_NAMES = frozenset(("<string>", "<stdin>"))
 """File names that many pieces of code share, of which linecache could show only one."""
 
 
 class _Text(NamedTuple):
-    identity: bytes
+    source_id: bytes
     data: bytes
     lines: list[str]
-    looked_at_s: float
+    checked_at_s: float
 
 
 _texts: dict[str, _Text] = {}
 """The text that was last published or installed, by file name."""
-_asked: dict[str, bytes] = {}
+_requested: dict[str, bytes] = {}
 """The source id that was last requested for each file name, whether or not it arrived."""
 _current: Callable[[], Any] | None = None
 _fetch: Callable[[bytes], bytes] | None = None
 
 
-_of_session: list[dict[Any, Any]] = []
+_session_caches: list[dict[Any, Any]] = []
 
 
-def forget_with_session(cache: dict[Any, Any]) -> None:
+def clear_on_new_session(cache: dict[Any, Any]) -> None:
     """Have a cache of sent code cleared for each new session, which needs the source again."""
-    _of_session.append(cache)
+    _session_caches.append(cache)
 
 
 def set_current(current: Callable[[], Any]) -> None:
     """Set the function that returns this process's CoreWorker (zray/_global_state.py)."""
     global _current
     _current = current
-    for cache in _of_session:
+    for cache in _session_caches:
         cache.clear()
 
 
@@ -76,22 +76,22 @@ def publish(code: CodeType) -> tuple[bytes, bool]:
     Also return whether the file is that of __main__, which inspect needs in order to find a class.
     """
     text = _texts.get(code.co_filename)
-    if text is None or time.monotonic() - text.looked_at_s > _FRESH_S:
+    if text is None or time.monotonic() - text.checked_at_s > _RECHECK_S:
         text = _texts[code.co_filename] = _read(code, text)
-    if text.identity:
+    if text.source_id:
         runtime = current_runtime()
         if runtime is not None:
-            runtime.functions.put(text.identity, text.data)
-    return text.identity, code.co_filename == getattr(sys.modules.get("__main__"), "__file__", 0)
+            runtime.functions.put(text.source_id, text.data)
+    return text.source_id, code.co_filename == getattr(sys.modules.get("__main__"), "__file__", 0)
 
 
-def bring(filename: str, source_id: bytes, is_main: bool) -> None:
+def install(filename: str, source_id: bytes, is_main: bool) -> None:
     """Make linecache show the text with this id for `filename`."""
-    if not source_id or _fetch is None or _asked.get(filename) == source_id:
+    if not source_id or _fetch is None or _requested.get(filename) == source_id:
         return
-    _asked[filename] = source_id
+    _requested[filename] = source_id
     known = _texts.get(filename)
-    if known is not None and known.identity == source_id:
+    if known is not None and known.source_id == source_id:
         return
     try:
         data = _fetch(source_id)
@@ -118,7 +118,7 @@ def _read(code: CodeType, known: _Text | None) -> _Text:
         # From Python 3.13 on, interactive input is cached by code object and not by name.
         lines = getattr(linecache, "_getlines_from_code", lambda _code: [])(code)
     if known is not None and known.lines is lines:
-        return known._replace(looked_at_s=now)
+        return known._replace(checked_at_s=now)
     data = "".join(lines).encode("utf-8", "surrogatepass")
     if not data or len(data) > FUNCTION_BYTES_WARN:
         return _Text(b"", b"", lines, now)

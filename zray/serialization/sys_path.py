@@ -11,36 +11,36 @@ import os
 import sys
 from typing import Any
 
-_known: tuple[str, ...] | None = None
+_initial: tuple[str, ...] | None = None
 
 
-def begin() -> None:
+def record_initial() -> None:
     """Record the initial sys.path, which workers get from the node."""
-    global _known
-    _known = tuple(sys.path)
+    global _initial
+    _initial = tuple(sys.path)
 
 
-def with_new(code: Any) -> Any:
+def with_new_entries(code: Any) -> Any:
     """Wrap code with the new entries of sys.path, or return it unchanged if there are none."""
-    if _known is None or _known == tuple(sys.path):
+    if _initial is None or _initial == tuple(sys.path):
         return code
-    new = [os.path.abspath(entry) for entry in sys.path if entry not in _known]
+    new = [os.path.abspath(entry) for entry in sys.path if entry not in _initial]
     # Entries that the program has prepended must shadow other modules in the worker too.
-    at = next((at for at, entry in enumerate(sys.path) if entry in _known), 0)
-    return _Placed(new[:at], new[at:], code) if new else code
+    at = next((at for at, entry in enumerate(sys.path) if entry in _initial), 0)
+    return _CodeWithPath(new[:at], new[at:], code) if new else code
 
 
-class _Placed:
+class _CodeWithPath:
     """Pickles as the new sys.path entries, followed by the code that needs them."""
 
     def __init__(self, first: list[str], last: list[str], code: Any) -> None:
-        self._parts = _Folders(first, last), code
+        self._parts = _PathEntries(first, last), code
 
     def __reduce__(self) -> Any:
         return _code_of, self._parts
 
 
-class _Folders:
+class _PathEntries:
     def __init__(self, first: list[str], last: list[str]) -> None:
         self._parts = first, last
 

@@ -16,11 +16,11 @@ from zray.errors import SerializationError, ZrayError
 from .inspect import members
 
 _PICKLE_TAG = 0x80
-_LOOKED_AT_MAX = 100_000
+_VISITED_MAX = 100_000
 _NAMED_MAX = 3
 
 
-def unreadable(data: bytes | memoryview, error: Exception, root: str = "value") -> ZrayError:
+def unpickling_error(data: bytes | memoryview, error: Exception, root: str = "value") -> ZrayError:
     """Return the error to raise for a failed unpickling. A ZrayError is returned unchanged.
 
     Args:
@@ -60,7 +60,7 @@ class _Broken:
 _unpickler: Any = pickle._Unpickler
 
 
-class _Lenient(_unpickler):  # type: ignore[misc]
+class _LenientUnpickler(_unpickler):  # type: ignore[misc]
     """An unpickler that substitutes a _Broken for each object that it cannot rebuild."""
 
     dispatch: ClassVar[dict[int, Callable[[Any], None]]] = dict(_unpickler.dispatch)
@@ -72,7 +72,7 @@ class _Lenient(_unpickler):  # type: ignore[misc]
             return _Broken(f"{module}.{name}")
 
 
-def _guarded(code: bytes, count: int) -> None:
+def _guard_opcode(code: bytes, count: int) -> None:
     """Make an opcode that pops `count` items push a _Broken if it fails."""
     operate = _unpickler.dispatch[code[0]]
 
@@ -87,7 +87,7 @@ def _guarded(code: bytes, count: int) -> None:
             del stack[height:]
             stack.append(subject if isinstance(subject, _Broken) else _Broken(_name(subject)))
 
-    _Lenient.dispatch[code[0]] = guarded
+    _LenientUnpickler.dispatch[code[0]] = guarded
 
 
 for _code, _count in (
@@ -96,7 +96,7 @@ for _code, _count in (
     (pickle.NEWOBJ_EX, 3),
     (pickle.BUILD, 2),
 ):
-    _guarded(_code, _count)
+    _guard_opcode(_code, _count)
 
 
 def _name(subject: Any) -> str:
@@ -107,7 +107,7 @@ def _name(subject: Any) -> str:
 def _paths(data: bytes | memoryview, root: str) -> str:
     """Return the paths of the first few broken members, or "" if none can be found."""
     try:
-        value = _Lenient(io.BytesIO(data)).load()
+        value = _LenientUnpickler(io.BytesIO(data)).load()
     except Exception:
         return ""  # The pickle itself is corrupt.
     roots = [(root, value)]
@@ -115,7 +115,7 @@ def _paths(data: bytes | memoryview, root: str) -> str:
         roots = [("args", value[0]), ("kwargs", value[1])]
     broken: list[str] = []
     seen: set[int] = set()
-    while roots and len(broken) < _NAMED_MAX and len(seen) < _LOOKED_AT_MAX:
+    while roots and len(broken) < _NAMED_MAX and len(seen) < _VISITED_MAX:
         path, member = roots.pop(0)
         if isinstance(member, _Broken):
             broken.append(f"{path} ({member.reason})")

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Any
 
-from zray.interrupts.atomic import at_once, called, run_all
+from zray.interrupts.atomic import atomically, called, run_all
 from zray.protocol import messages, outcome
 from zray.protocol.arguments import stored_inputs
 from zray.protocol.ids import (
@@ -23,7 +23,7 @@ from zray.protocol.ids import (
     TASK_NUMBER_MAX,
     ActorId,
     ProcessId,
-    is_guest,
+    is_external_process,
     node_of,
     return_number,
 )
@@ -36,8 +36,8 @@ from zray.protocol.method_names import group_of
 from zray.protocol.packing import packb
 
 from .outbox import Outbox
-from .reference_counter import Key, References
-from .routes import CALLS_TOGETHER, CALLS_TOGETHER_FAR, DEAD, ActorCall, ActorRoute
+from .reference_counter import Key, ReferenceCounter
+from .routes import CALL_BATCH_SIZE, DEAD, REMOTE_CALL_BATCH_SIZE, ActorCall, ActorRoute
 
 _ALL = slice(None)
 _ARGUMENTS = 4  # A row of CALL is [actor, number, method, returns, arguments].
@@ -49,10 +49,10 @@ _ROW_FIELDS = 5
 """The length of a row. A late call adds a field: the lowest number that may still arrive."""
 
 
-class ActorCalls:
+class ActorSubmitter:
     """The actor calls that this process made. Methods need the session's lock."""
 
-    def __init__(self, references: References, outbox: Outbox) -> None:
+    def __init__(self, references: ReferenceCounter, outbox: Outbox) -> None:
         self.references = references
         self.outbox = outbox
         self.routes: dict[ActorId, ActorRoute] = {}
@@ -60,9 +60,9 @@ class ActorCalls:
         self.by_number: dict[int, ActorRoute] = {}
         self.cancelled: dict[int, bytes] = {}
         """The errors of calls that are being cancelled at a worker, used if that worker dies."""
-        self.behind: set[ProcessId] = set()
+        self.congested: set[ProcessId] = set()
         """Remote processes that apply backpressure. Calls to them wait here."""
-        self.placeless: dict[ActorId, ActorRoute] = {}
+        self.unlocated: dict[ActorId, ActorRoute] = {}
         """Routes whose calls wait for an ACTOR_STATE, so some thread must read the transport."""
 
     def route(self, actor: ActorId, pending_calls_max: int = -1) -> ActorRoute:
@@ -79,24 +79,24 @@ class ActorCalls:
         self.by_number[number] = route
         if arguments is not None:
             route.pending_bytes += len(arguments)
-        if arguments is None or route.unready:
-            self._line_up(route, call)
+        if arguments is None or route.wait_queues:
+            self._enqueue(route, call)
         elif route.process is None:
             self._ready(route, call)
         else:  # _ready() inlined, which saves 5 % of a pipelined call.
             route.outgoing.append((route.actor, number, call.method, call.returns, arguments))
             self.dirty[route.actor] = route
 
-    def _line_up(self, route: ActorRoute, call: ActorCall) -> None:
+    def _enqueue(self, route: ActorRoute, call: ActorCall) -> None:
         """Queue a call if it is unresolved or follows a blocked call; otherwise send it."""
-        name = _line_of(route, call)
-        queue = route.unready.get(name)
+        name = _queue_key(route, call)
+        queue = route.wait_queues.get(name)
         if queue is not None:
             queue.append(call)
         elif call.arguments is None:
-            route.unready[name] = deque((call,))
+            route.wait_queues[name] = deque((call,))
         else:
-            route.overtaker = call.number
+            route.highest_overtaking = call.number
             self._ready(route, call)
 
     def arguments_ready(self, route: ActorRoute, number: int, arguments: bytes) -> None:
@@ -107,24 +107,25 @@ class ActorCalls:
         if call.arguments is None:
             call.arguments = arguments
             route.pending_bytes += len(arguments)
-        self._let_go(route, _line_of(route, call))  # Even if an interrupted attempt had set them.
+        # Even if an interrupted attempt had set them.
+        self._drain_queue(route, _queue_key(route, call))
 
     def argument_failed(self, route: ActorRoute, number: int, error: bytes) -> None:
         """Fail a waiting call with the error of one of its arguments."""
         call = route.pending.get(number)
         if call is not None:
             self._fail(route, number, error)
-            self._let_go(route, _line_of(route, call))
+            self._drain_queue(route, _queue_key(route, call))
         else:
-            self._let_all_go(route)
+            self._drain_queues(route)
 
-    def _let_all_go(self, route: ActorRoute) -> None:
-        for name in list(route.unready):
-            self._let_go(route, name)
+    def _drain_queues(self, route: ActorRoute) -> None:
+        for name in list(route.wait_queues):
+            self._drain_queue(route, name)
 
-    def _let_go(self, route: ActorRoute, name: str | int) -> None:
+    def _drain_queue(self, route: ActorRoute, name: str | int) -> None:
         """Send the calls of a queue that are no longer blocked, and skip those that have failed."""
-        queue = route.unready.get(name)
+        queue = route.wait_queues.get(name)
         if queue is None:
             return
         pending = route.pending
@@ -135,32 +136,32 @@ class ActorCalls:
                 if ready.arguments is None:
                     return
                 if not self._is_outgoing(route, number):
-                    if number < route.overtaker:
+                    if number < route.highest_overtaking:
                         ready.is_late = True
                     else:
-                        route.overtaker = number
+                        route.highest_overtaking = number
                     self._ready(route, ready)
             queue.popleft()
-        route.unready.pop(name, None)
+        route.wait_queues.pop(name, None)
 
     @staticmethod
     def _is_outgoing(route: ActorRoute, number: int) -> bool:
         """Return whether this is the last outgoing call, as it is after an interrupted attempt."""
         return bool(route.outgoing) and route.outgoing[-1][_CALL_NUMBER] == number
 
-    def disown(self, route: ActorRoute, number: int) -> None:
+    def abort_submission(self, route: ActorRoute, number: int) -> None:
         """Undo a submission that was interrupted before the caller got its reference."""
         if self._is_outgoing(route, number):
             self.references.garbage.append(number)  # The call runs, and its result is dropped.
         else:
             self.by_number.pop(number, None)
             route.pending.pop(number, None)
-        self._let_all_go(route)
+        self._drain_queues(route)
 
     @staticmethod
-    def held_behind(route: ActorRoute, call: ActorCall) -> ActorCall | None:
+    def blocking_call(route: ActorRoute, call: ActorCall) -> ActorCall | None:
         """Return the unresolved call that blocks this one (possibly itself), or None."""
-        queue = route.unready.get(_line_of(route, call)) if route.unready else None
+        queue = route.wait_queues.get(_queue_key(route, call)) if route.wait_queues else None
         return queue[0] if queue is not None and call in queue else None
 
     def cancel_sent(self, number: int, error: bytes) -> None:
@@ -176,14 +177,14 @@ class ActorCalls:
         if route is None:
             return False
         call = route.pending[number]
-        if self.held_behind(route, call) is not None:
+        if self.blocking_call(route, call) is not None:
             self.argument_failed(route, number, error)
             return True
         remaining = [row for row in route.outgoing if row[_CALL_NUMBER] != number]
         if len(remaining) == len(route.outgoing):
             return False
         route.outgoing = remaining
-        self._look_for_place(route)
+        self._update_unlocated(route)
         self._fail(route, number, error)
         return True
 
@@ -198,21 +199,21 @@ class ActorCalls:
         if route.process is not None:
             self.dirty[route.actor] = route
         else:
-            self.placeless[route.actor] = route
+            self.unlocated[route.actor] = route
 
-    def _look_for_place(self, route: ActorRoute) -> None:
+    def _update_unlocated(self, route: ActorRoute) -> None:
         """Update `unlocated` after a route's process or outgoing calls have changed."""
         if route.process is None and route.outgoing:
-            self.placeless[route.actor] = route
-        elif self.placeless.get(route.actor) is route:  # A later handle may have a new route.
-            del self.placeless[route.actor]
+            self.unlocated[route.actor] = route
+        elif self.unlocated.get(route.actor) is route:  # A later handle may have a new route.
+            del self.unlocated[route.actor]
 
     def flush(self) -> None:
         """Turn outgoing calls into one message for each worker."""
         dirty = self.dirty
-        if self.behind:
+        if self.congested:
             for actor, route in list(dirty.items()):
-                if route.process in self.behind:
+                if route.process in self.congested:
                     del dirty[actor]
         if len(dirty) == 1:  # Fast path: one actor is called in a loop.
             ((actor, route),) = dirty.items()
@@ -271,7 +272,7 @@ class ActorCalls:
                 message, nbytes = [], 0
         if message:
             self.outbox.message(worker, messages.CALL, message, incarnation)
-        at_once(*sent)
+        atomically(*sent)
 
     def _to_transfer(self, worker: ProcessId, route: ActorRoute, arguments: bytes) -> list[Key]:
         """Return the large arguments of a single call, whose references the caller transfers.
@@ -284,7 +285,7 @@ class ActorCalls:
             arguments[:1] != _WITH_OBJECTS
             or not route.has_order
             or node_of(worker) != self.references.node
-            or is_guest(worker)  # An embedding program accepts no transfers.
+            or is_external_process(worker)  # An embedding program accepts no transfers.
         ):
             return []
         stored = stored_inputs(arguments).items()
@@ -292,19 +293,21 @@ class ActorCalls:
         before, route.transferred = route.transferred, large
         return [self.references.key_of(object_id) for object_id in large if object_id not in before]
 
-    def replied(self, numbers: list[int], outcomes: list[bytes], special: bool) -> None:
+    def on_replies(self, numbers: list[int], outcomes: list[bytes], special: bool) -> None:
         """Handle REPLIES, which lists outcomes by object number."""
         references, by_number, results = self.references, self.by_number, self.references.results
-        plain = not (special or references.dropped or references.publish or references.doubtful)
+        plain = not (
+            special or references.dropped_pending or references.unpublished or references.orphaned
+        )
         for number, result in zip(numbers, outcomes, strict=True):
             task = number & TASK_NUMBER_MAX
             route = by_number.get(task)
             if route is None:
-                references.arrived_again(number, result)  # The call has already failed.
+                references.duplicate_arrived(number, result)  # The call has already failed.
                 continue
             call = route.pending[task]
             if call.returns > 1 and number != return_number(call.number, call.arrived):
-                references.arrived_again(number, result)  # An earlier execution delivered it.
+                references.duplicate_arrived(number, result)  # An earlier execution delivered it.
                 continue
             # Store the outcome before forgetting the call, so that an interrupt can repeat this.
             if plain:
@@ -320,14 +323,14 @@ class ActorCalls:
             del route.pending[task]
             del by_number[task]
             if route.resent:
-                self._not_again(route, task)
+                self._cancel_resend(route, task)
         if plain and any(references.waiting):
-            references.news.extend(numbers)
+            references.arrivals.extend(numbers)
 
-    def _not_again(self, route: ActorRoute, number: int) -> None:
+    def _cancel_resend(self, route: ActorRoute, number: int) -> None:
         """Withdraw a call that was to be resent, because its reply has arrived after all."""
         route.outgoing = [row for row in route.outgoing if row[_CALL_NUMBER] != number]
-        self._look_for_place(route)
+        self._update_unlocated(route)
 
     def state_changed(
         self,
@@ -353,84 +356,86 @@ class ActorCalls:
             return
         if -1 < route.incarnation < incarnation and state != DEAD:
             is_known = last_started == NOTHING_LOST or incarnation == route.incarnation + 1
-            self._life_over(route, cause, last_started if is_known else None)
+            self._on_restart(route, cause, last_started if is_known else None)
         if state == DEAD:
             route.cause = cause  # First, because repair_after_interrupt() needs it.
         is_same_incarnation = route.incarnation == incarnation
         route.incarnation = incarnation
         route.state = state
         if state == DEAD:
-            self.references.actor_died(actor, cause, told=bool(route.pending))
-            self._died(route, cause)
+            self.references.actor_died(actor, cause, reported=bool(route.pending))
+            self._on_death(route, cause)
             return
-        if incarnation <= route.over:
+        if incarnation <= route.last_dead_incarnation:
             return
         if process is not None and endpoint is not None and process != route.process:
             self.outbox.connect(process, endpoint)
             if is_same_incarnation:  # Its node was unreachable, so calls may have been lost.
-                self._send_again(route, self._sent(route))
+                self._resend(route, self._in_flight(route))
             route.process = process
             is_local = process[:NODE_PREFIX_BYTES] == self.references.node[:NODE_PREFIX_BYTES]
-            route.together = route.together_min = CALLS_TOGETHER if is_local else CALLS_TOGETHER_FAR
-            self._look_for_place(route)
+            route.batch_size = route.batch_size_min = (
+                CALL_BATCH_SIZE if is_local else REMOTE_CALL_BATCH_SIZE
+            )
+            self._update_unlocated(route)
             if route.outgoing:
                 self.dirty[actor] = route
 
-    def is_behind(self, process: ProcessId, is_congested: bool) -> None:
+    def set_congested(self, process: ProcessId, is_congested: bool) -> None:
         """Handle FLOW_CONTROL: a remote process starts or stops applying backpressure."""
         if is_congested:
-            self.behind.add(process)
+            self.congested.add(process)
             return
-        self.behind.discard(process)
+        self.congested.discard(process)
         for route in self.routes.values():
             if route.process == process and route.outgoing:
                 self.dirty[route.actor] = route
 
-    def life_ended(self, actor: ActorId, incarnation: int) -> None:
+    def incarnation_ended(self, actor: ActorId, incarnation: int) -> None:
         """Hold an actor's calls until the node announces an incarnation later than this one."""
         route = self.routes.get(actor)
         if route is not None:
-            route.over = max(route.over, incarnation)
+            route.last_dead_incarnation = max(route.last_dead_incarnation, incarnation)
             if route.incarnation <= incarnation:
-                self._leave(route)
+                self._detach(route)
 
     def process_died(self, process: ProcessId) -> None:
         """Detach the routes of a dead worker. Their calls wait for the node's next ACTOR_STATE."""
         for route in self.routes.values():
             if route.process == process:
-                self._leave(route)
+                self._detach(route)
 
-    def _leave(self, route: ActorRoute) -> None:
+    def _detach(self, route: ActorRoute) -> None:
         process = route.process
         if process is not None:
             route.process = None
-            if process in self.behind:  # Its node may be unreachable and never lift this.
-                self.is_behind(process, False)
-            self._look_for_place(route)
+            if process in self.congested:  # Its node may be unreachable and never lift this.
+                self.set_congested(process, False)
+            self._update_unlocated(route)
 
-    def _life_over(self, route: ActorRoute, cause: bytes, last_started: int | None) -> None:
+    def _on_restart(self, route: ActorRoute, cause: bytes, last_started: int | None) -> None:
         """Resend the calls of a dead incarnation. Those that had started need a retry left."""
-        self._leave(route)
+        self._detach(route)
         resend = []
-        for call in self._sent(route):
+        for call in self._in_flight(route):
             if call.number in self.cancelled:
                 self._fail(route, call.number, self.cancelled[call.number])
                 continue
             if last_started is None or call.number <= last_started:
                 if call.retries_left == 0:
                     self._fail(route, call.number, cause)
-                    self.references.actor_died(route.actor, cause, told=True)
+                    self.references.actor_died(route.actor, cause, reported=True)
                     continue
                 call.retries_left -= 1 if call.retries_left > 0 else 0
             resend.append(call)
-        self._send_again(route, resend)
-        self._look_for_place(route)
+        self._resend(route, resend)
+        self._update_unlocated(route)
 
     @staticmethod
-    def _sent(route: ActorRoute) -> list[ActorCall]:
+    def _in_flight(route: ActorRoute) -> list[ActorCall]:
         """Return the calls that were sent and have no outcome."""
         unsent = {row[_CALL_NUMBER] for row in route.outgoing}
-        unsent.update(call.number for queue in route.unready.values() for call in queue)
+        unsent.update(call.number for queue in route.wait_queues.values() for call in queue)
         return [
             call
             for number, call in route.pending.items()
@@ -438,7 +443,7 @@ class ActorCalls:
         ]
 
     @staticmethod
-    def _send_again(route: ActorRoute, calls: list[ActorCall]) -> None:
+    def _resend(route: ActorRoute, calls: list[ActorCall]) -> None:
         """Resend calls ahead of all others. The worker drops duplicates by their numbers."""
         rows: list[Sequence[Any]] = [
             [route.actor, call.number, call.method, call.returns, call.arguments]
@@ -448,10 +453,10 @@ class ActorCalls:
         route.outgoing = rows + route.outgoing
         route.resent = route.resent or bool(rows)
 
-    def _died(self, route: ActorRoute, cause: bytes) -> None:
+    def _on_death(self, route: ActorRoute, cause: bytes) -> None:
         route.process, route.cause, route.outgoing = None, cause, []
-        self._look_for_place(route)
-        route.unready.clear()
+        self._update_unlocated(route)
+        route.wait_queues.clear()
         for number in list(route.pending):
             self._fail(route, number, cause)
         # Existing handles keep the route. A handle that is created later asks the node again.
@@ -466,21 +471,21 @@ class ActorCalls:
         del route.pending[number]
         self.by_number.pop(number, None)
 
-    def mend(self) -> None:
+    def repair_after_interrupt(self) -> None:
         """Rebuild all derived state from the pending calls after an asynchronous exception."""
         routes = {id(route): route for route in (*self.routes.values(), *self.by_number.values())}
-        self.placeless.clear()
+        self.unlocated.clear()
         for route in routes.values():
             self.by_number.update(dict.fromkeys(route.pending, route))
             route.outgoing = [row for row in route.outgoing if row[_CALL_NUMBER] in route.pending]
             route.pending_bytes = sum(len(call.arguments or b"") for call in route.pending.values())
-            self._let_all_go(route)
+            self._drain_queues(route)
             if route.state == DEAD:
                 route.outgoing = []
-                self._died(route, route.cause)
+                self._on_death(route, route.cause)
             elif route.process is not None and route.outgoing:
                 self.dirty[route.actor] = route
-            self._look_for_place(route)
+            self._update_unlocated(route)
         finished = [
             number for number, route in self.by_number.items() if number not in route.pending
         ]
@@ -493,7 +498,7 @@ class ActorCalls:
         return {
             "routes": len(self.routes),
             "outstanding_calls": len(self.by_number),
-            "waiting_for_place": sum(len(route.outgoing) for route in self.placeless.values()),
+            "waiting_for_place": sum(len(route.outgoing) for route in self.unlocated.values()),
         }
 
     def check(self) -> None:
@@ -507,15 +512,15 @@ class ActorCalls:
             assert in_order == sorted(in_order), "outgoing calls are out of order"
             assert set(numbers) <= route.pending.keys(), "a finished call is still outgoing"
             assert list(route.pending) == sorted(route.pending)
-            unready = {call.number for queue in route.unready.values() for call in queue}
-            for name, queue in route.unready.items():
+            unready = {call.number for queue in route.wait_queues.values() for call in queue}
+            for name, queue in route.wait_queues.items():
                 first = queue[0]
                 assert first.arguments is None, "a resolved call heads a wait queue"
                 assert first.number in route.pending, "a finished call heads a wait queue"
                 queued = [call.number for call in queue]
                 assert queued == sorted(queued)
                 calls = [route.pending[number] for number in numbers]
-                outgoing = [call.number for call in calls if _line_of(route, call) == name]
+                outgoing = [call.number for call in calls if _queue_key(route, call) == name]
                 assert not outgoing or outgoing[-1] < queued[0], "a blocked call was overtaken"
             if route.state == DEAD:
                 assert route.pending.keys() <= unready, (
@@ -524,18 +529,20 @@ class ActorCalls:
             elif route.process is None:
                 unlocated |= {actor} if numbers else set()
             else:
-                assert route.incarnation > route.over, "a route leads to a dead incarnation"
-                waits = actor in self.dirty or route.process in self.behind
+                assert route.incarnation > route.last_dead_incarnation, (
+                    "a route leads to a dead incarnation"
+                )
+                waits = actor in self.dirty or route.process in self.congested
                 assert not numbers or waits, "a route with outgoing calls is not dirty"
             for number in route.pending:
                 assert self.by_number[number] is route
             arguments = [call.arguments or b"" for call in route.pending.values()]
             assert route.pending_bytes == sum(map(len, arguments))
-        assert unlocated == self.placeless.keys(), "the set of unlocated routes is out of date"
+        assert unlocated == self.unlocated.keys(), "the set of unlocated routes is out of date"
         assert len(self.by_number) == sum(len(route.pending) for route in routes.values())
 
 
-def _line_of(route: ActorRoute, call: ActorCall) -> str | int:
+def _queue_key(route: ActorRoute, call: ActorCall) -> str | int:
     """Return the key of a call's wait queue. Calls with the same key must run in order."""
     method = call.method
     if not route.has_order:

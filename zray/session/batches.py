@@ -12,26 +12,27 @@ from zray.protocol.limits import (
     LEASED_TASK_US,
     TASK_ESTIMATE_US,
     WORKER_BACKLOG_US,
-    WORTH_A_WORKER_US,
+    WORKER_WAKEUP_US,
 )
 from zray.protocol.specs import TaskSpec
 
 MODE_CALLS = 0
 MODE_MAP = 1
-_SURELY_LONG_US = 20_000
+_TRUSTED_DURATION_US = 20_000
 """A shorter duration may only show that the worker waited for a CPU, so its weight is capped."""
 _QUICK_US = 2 * WORKER_BACKLOG_US / BATCH_TASKS_MAX
 """A full batch of tasks this short is still only one or two ranges for the scheduler."""
 
-Shape = tuple[tuple[str, int | str], ...]
+SchedulingKey = tuple[tuple[str, int | str], ...]
 
 
 class TaskClass:
     """A function with its options, and its open batch. Messages name it by its number."""
 
     __slots__ = (
-        "each_us",
-        "keep",
+        "batch_size",
+        "estimate_us",
+        "keepalive",
         "max_retries",
         "may_lease",
         "may_pipeline",
@@ -40,17 +41,16 @@ class TaskClass:
         "open_calls",
         "open_first",
         "open_inputs",
-        "open_keep",
+        "open_keepalive",
         "returns",
-        "shape",
+        "scheduling_key",
         "spec",
-        "together",
     )
 
     def __init__(self, number: int, spec: TaskSpec) -> None:
         self.number = number
         self.spec = spec
-        self.shape: Shape = (
+        self.scheduling_key: SchedulingKey = (
             *sorted(spec.resources.items()),
             *sorted(spec.env_vars.items()),
             ("", repr(spec.where)),
@@ -63,32 +63,32 @@ class TaskClass:
         """With max_calls or speculate the node must see every task, so no lease is used."""
         self.may_pipeline = False
         """Whether its tasks may queue at a leased worker; set by record_duration()."""
-        self.each_us: float = TASK_ESTIMATE_US
+        self.estimate_us: float = TASK_ESTIMATE_US
         """The moving average of the task durations that workers have reported."""
-        self.together = BATCH_TASKS
+        self.batch_size = BATCH_TASKS
         """The number of tasks that fill a batch."""
         self.open_calls: list[bytes] = []
         self.open_first = 0
         self.open_bytes = 0
-        self.open_keep: list[object] = []
+        self.open_keepalive: list[object] = []
         self.open_inputs: Sequence[ObjectId] = ()
         """The TaskBatch.inputs of the open batch."""
-        self.keep: object = None
+        self.keepalive: object = None
 
-    def name_in(self, arguments: bytes) -> str:
+    def task_name_in(self, arguments: bytes) -> str:
         """Return the name of the task that has these arguments."""
         return (self.spec.has_task_names and task_name([arguments], 0)) or self.spec.name
 
-    def took(self, mean_us: float, count: int) -> None:
+    def record_duration(self, mean_us: float, count: int) -> None:
         """Update the estimate with `count` finished tasks of this mean duration."""
-        if mean_us < _SURELY_LONG_US:
-            mean_us = min(mean_us, 3 * self.each_us + WORTH_A_WORKER_US)
-        self.each_us += (mean_us - self.each_us) * count / (count + 2)
+        if mean_us < _TRUSTED_DURATION_US:
+            mean_us = min(mean_us, 3 * self.estimate_us + WORKER_WAKEUP_US)
+        self.estimate_us += (mean_us - self.estimate_us) * count / (count + 2)
         # If a worker dies, it is unknown which of its queued tasks had started, so all are retried.
         self.may_pipeline = (
-            self.each_us <= LEASED_TASK_US and self.max_retries != 0 and self.returns == 1
+            self.estimate_us <= LEASED_TASK_US and self.max_retries != 0 and self.returns == 1
         )
-        self.together = BATCH_TASKS_MAX if self.each_us < _QUICK_US else BATCH_TASKS
+        self.batch_size = BATCH_TASKS_MAX if self.estimate_us < _QUICK_US else BATCH_TASKS
 
 
 class TaskBatch:
@@ -100,7 +100,8 @@ class TaskBatch:
         "done",
         "first",
         "inputs",
-        "keep",
+        "keepalive",
+        "materialized",
         "mode",
         "payload",
         "resent",
@@ -108,7 +109,6 @@ class TaskBatch:
         "target",
         "task_class",
         "values",
-        "watched",
     )
 
     def __init__(
@@ -125,7 +125,7 @@ class TaskBatch:
         self.count = count
         self.mode = mode
         self.payload = payload
-        self.keep = keepalive
+        self.keepalive = keepalive
         self.done = bytearray(count)
         self.target: ProcessId | None = None
         self.sent = False
@@ -136,7 +136,7 @@ class TaskBatch:
         """The number of resubmissions of each item that has had any."""
         self.values: list[tuple[int, int, bytes]] | None = None
         """For a map, the (low, count, pickled list) results in order of arrival; otherwise None."""
-        self.watched: set[int] = set()
+        self.materialized: set[int] = set()
         """The items of a map that the program has accessed, which are now separate objects."""
         self.abandoned = False
 

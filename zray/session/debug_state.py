@@ -29,9 +29,9 @@ AWAITED_MAX = 16
 
 _READY = {
     outcome.STORED: "in shared memory",
-    outcome.ELSEWHERE: "on another node, or on disk",
+    outcome.REMOTE: "on another node, or on disk",
     outcome.ERROR: "error",
-    outcome.HOLDING: "a value",
+    outcome.WITH_REFS: "a value",
 }
 
 
@@ -40,7 +40,7 @@ def ids_of(session: Session, keys: Iterable[Key]) -> list[bytes]:
     return [session.references.id_of(key) for key in islice(keys, AWAITED_MAX)]
 
 
-def about(session: Session, object_id: bytes) -> dict[str, Any]:
+def describe_object(session: Session, object_id: bytes) -> dict[str, Any]:
     """Describe an object, or the task or call that produces it.
 
     The "state" field is one of:
@@ -63,29 +63,29 @@ def about(session: Session, object_id: bytes) -> dict[str, Any]:
         is_here = session.references.is_shared(key)
         return {"state": "AWAITED" if is_here else "UNKNOWN"}
     number = task_number_of(key)
-    waiting = _held_of(session, number)
+    waiting = _waiting_call(session, number)
     if waiting is not None:
-        return {**_held(session, waiting), "state": "HELD"}
+        return {**_describe_waiting(session, waiting), "state": "HELD"}
     batch = session.tasks.batch_of(number)
     if batch is not None:
-        return _submitted(session, batch, number)
+        return _describe_task(session, batch, number)
     for task_class in session.tasks.open.values():
         if 0 <= number - task_class.open_first < len(task_class.open_calls):
             return {"state": "GATHERING", "name": session.tasks.name_of(number)}
     route = session.actors.by_number.get(number)
     if route is not None:
-        return _called(session, route, route.pending[number])
+        return _describe_actor_call(session, route, route.pending[number])
     return {"state": "AWAITED" if session.references.is_shared(key) else "UNKNOWN"}
 
 
-def _held_of(session: Session, number: int) -> Waiting | None:
+def _waiting_call(session: Session, number: int) -> Waiting | None:
     for call in session.resolver.calls():
         if 0 <= number - call.origin.first < call.origin.tasks:
             return call
     return None
 
 
-def _submitted(session: Session, batch: TaskBatch, number: int) -> dict[str, Any]:
+def _describe_task(session: Session, batch: TaskBatch, number: int) -> dict[str, Any]:
     row = {"name": batch.name_of(number)}
     if batch.target is not None:
         return {**row, "state": "AT_WORKER", "worker": batch.target}
@@ -94,9 +94,9 @@ def _submitted(session: Session, batch: TaskBatch, number: int) -> dict[str, Any
     return {**row, "state": "SUBMITTED", "first": batch.first}
 
 
-def _called(session: Session, route: ActorRoute, call: ActorCall) -> dict[str, Any]:
+def _describe_actor_call(session: Session, route: ActorRoute, call: ActorCall) -> dict[str, Any]:
     row: dict[str, Any] = {"name": _label(route, call.method), "actor": route.actor}
-    first = session.actors.held_behind(route, call)
+    first = session.actors.blocking_call(route, call)
     if first is not None:
         return {
             **row,
@@ -109,7 +109,7 @@ def _called(session: Session, route: ActorRoute, call: ActorCall) -> dict[str, A
     return {**row, "state": "SENT", "worker": route.process, "ahead": ahead}
 
 
-def _held(session: Session, waiting: Waiting) -> dict[str, Any]:
+def _describe_waiting(session: Session, waiting: Waiting) -> dict[str, Any]:
     _first, _count, name, actor = waiting.origin
     return {
         "name": _label(session.actors.routes.get(actor), name),
@@ -125,7 +125,7 @@ def _label(route: ActorRoute | None, method: str | bytes) -> str:
     return name if route is None or not route.class_name else f"{route.class_name}.{name}"
 
 
-def folded(
+def counted_rows(
     items: Iterable[T],
     listed: int,
     row_of: Callable[[T], Row],
@@ -152,15 +152,15 @@ def folded(
     return [*rows, *kinds.values()]
 
 
-def held(session: Session, listed: int) -> list[Row]:
+def waiting_rows(session: Session, listed: int) -> list[Row]:
     """Return folded rows for the tasks, calls and actors that wait for their arguments."""
     # The waiting items of one map share their origin.
     calls = {call.origin: call for call in session.resolver.calls() if call.ref_args}
-    rows = folded(
+    rows = counted_rows(
         calls,
         listed,
         lambda origin: {
-            **_held(session, calls[origin]),
+            **_describe_waiting(session, calls[origin]),
             "task": object_id(session.process, origin.first),
         },
         attrgetter("name", "actor"),
@@ -169,26 +169,26 @@ def held(session: Session, listed: int) -> list[Row]:
     blocked = (
         (route, call)
         for route in session.actors.routes.values()
-        for queue in route.unready.values()
+        for queue in route.wait_queues.values()
         for call in queue
         if call.arguments is not None and call.number in route.pending
     )
-    return rows + _folded_calls(session, blocked, listed)
+    return rows + _fold_calls(session, blocked, listed)
 
 
-def unsent(session: Session, listed: int) -> list[Row]:
+def unsent_call_rows(session: Session, listed: int) -> list[Row]:
     """Return folded rows for the calls whose actor has no worker or applies backpressure."""
     actors = session.actors
     calls = (
         (route, route.pending[number])
         for route in actors.routes.values()
-        if route.process is None or route.process in actors.behind
+        if route.process is None or route.process in actors.congested
         for _actor, number, *_rest in route.outgoing
     )
-    return _folded_calls(session, calls, listed)
+    return _fold_calls(session, calls, listed)
 
 
-def _folded_calls(
+def _fold_calls(
     session: Session, calls: Iterable[tuple[ActorRoute, ActorCall]], listed: int
 ) -> list[Row]:
     def row_of(item: tuple[ActorRoute, ActorCall]) -> Row:
@@ -196,4 +196,4 @@ def _folded_calls(
         task = object_id(session.process, call.number)
         return {"task": task, "name": _label(route, call.method), "actor": route.actor}
 
-    return folded(calls, listed, row_of, lambda item: (item[0], item[1].method))
+    return counted_rows(calls, listed, row_of, lambda item: (item[0], item[1].method))

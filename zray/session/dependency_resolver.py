@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from zray.interrupts.atomic import at_once
+from zray.interrupts.atomic import atomically
 from zray.protocol import outcome
 from zray.protocol.arguments import ArgumentRecord, Entry, Position
 from zray.protocol.ids import TASK_NUMBER_MAX, ObjectId, return_number
@@ -27,11 +27,11 @@ from zray.protocol.limits import COPIED_BYTES_MAX, COPIED_VALUE_BYTES_MIN
 from zray.protocol.packing import pack_bytes
 from zray.protocol.purposes import Purpose
 
-from .actor_submitter import ActorCalls
+from .actor_submitter import ActorSubmitter
 from .batches import MODE_MAP, TaskBatch, TaskClass
-from .reference_counter import Key, References
+from .reference_counter import Key, ReferenceCounter
 from .routes import ActorRoute
-from .task_submitter import Tasks
+from .task_submitter import TaskSubmitter
 
 RefArgs = dict[Key, list[Position]]
 """The positions that take the value of each reference. A soft dependency has no positions."""
@@ -85,7 +85,16 @@ class WaitingCall:
 class WaitingTask:
     """A task with unresolved references. Thousands may wait, so it uses methods, not closures."""
 
-    __slots__ = ("depth", "keep", "number", "record", "ref_args", "resolver", "since", "task_class")
+    __slots__ = (
+        "depth",
+        "keepalive",
+        "number",
+        "record",
+        "ref_args",
+        "resolver",
+        "since",
+        "task_class",
+    )
 
     def __init__(
         self,
@@ -99,14 +108,14 @@ class WaitingTask:
         self.task_class = task_class
         self.record = record
         self.ref_args = ref_args
-        self.keep = keepalive
+        self.keepalive = keepalive
         self.since = 0.0
         self.depth = 0
         """The length of the longest chain of waiting tasks that this one depends on."""
         for key in ref_args:
             if type(key) is int and (before := resolver.tasks.get(key & TASK_NUMBER_MAX)):
                 self.depth = max(self.depth, before.depth + 1)
-        self.number = resolver.submitter.held_numbers.take(task_class, self.depth)
+        self.number = resolver.submitter.number_blocks.take(task_class, self.depth)
 
     @property
     def origin(self) -> Origin:
@@ -116,9 +125,9 @@ class WaitingTask:
         """Submit the task, unless it was cancelled."""
         resolver, number = self.resolver, self.number
         if number in resolver.tasks:
-            ready = self.task_class, arguments, self.keep, remote_inputs(self.record)
+            ready = self.task_class, arguments, self.keepalive, remote_inputs(self.record)
             add = partial(resolver.submitter.ready.__setitem__, number, ready)
-            at_once(add, partial(resolver.tasks.pop, number))
+            atomically(add, partial(resolver.tasks.pop, number))
 
     def fail(self, error: bytes) -> None:
         """End the task with an error outcome."""
@@ -135,7 +144,7 @@ Waiting = WaitingCall | WaitingTask
 def remote_inputs(record: ArgumentRecord) -> Sequence[ObjectId]:
     """Return the stored arguments if any is not on this node: the scheduler weighs locality."""
     for _object_id, location in record.entries.values():
-        if location == outcome.ELSEWHERE_OUTCOME:
+        if location == outcome.REMOTE_OUTCOME:
             return list(record.stored())
     return ()
 
@@ -143,7 +152,9 @@ def remote_inputs(record: ArgumentRecord) -> Sequence[ObjectId]:
 class DependencyResolver:
     """The calls of one process that wait for their arguments."""
 
-    def __init__(self, references: References, submitter: Tasks, actors: ActorCalls) -> None:
+    def __init__(
+        self, references: ReferenceCounter, submitter: TaskSubmitter, actors: ActorSubmitter
+    ) -> None:
         self.references = references
         self.submitter = submitter
         self._actors = actors
@@ -260,7 +271,8 @@ class DependencyResolver:
                 call.record.nested[self.references.id_of(key)] = result
         else:
             if result[0] == outcome.ERROR:
-                self.references.unheard.dismiss(key)  # The dependent call reports the error.
+                # The dependent call reports the error.
+                self.references.unhandled_errors.dismiss(key)
                 if call.fail is not None:
                     call.fail(result)
                     call.ref_args.clear()
@@ -277,8 +289,8 @@ class DependencyResolver:
         if len(result) >= COPIED_VALUE_BYTES_MIN and self._is_copied_often(key, len(result), actor):
             # A value that the node has cannot move any more, but workers can fetch it once.
             at_node = not actor and references.is_at_node(key)
-            result = outcome.AT_NODE if at_node else references.stored(key)
-        if result[0] == outcome.STORED or result[0] == outcome.ELSEWHERE:
+            result = outcome.AT_NODE if at_node else references.move_to_store(key)
+        if result[0] == outcome.STORED or result[0] == outcome.REMOTE:
             references.share(key)
         return references.id_of(key), result
 
@@ -335,7 +347,7 @@ class DependencyResolver:
 
     def check(self) -> None:
         """Raise AssertionError if an invariant is broken."""
-        arrivals = set(self.references.news)
+        arrivals = set(self.references.arrivals)
         for key, calls in self.waiting.items():
             assert calls, f"no call waits for {key!r}"
             assert key in arrivals or key not in self._results, f"{key!r} was not resolved"

@@ -9,26 +9,26 @@ from zray.protocol import messages
 from zray.protocol.ids import ProcessId, return_number, task_number_of
 
 from .outbox import Outbox
-from .reference_counter import References
+from .reference_counter import ReferenceCounter
 
 
 class Stream:
     """The consumer's position in one generator task."""
 
-    __slots__ = ("arrived", "consumed", "number", "owed", "worker")
+    __slots__ = ("arrived", "consumed", "number", "unacknowledged", "worker")
 
     def __init__(self, number: int) -> None:
         self.number = number
         self.arrived = 0
         self.consumed = 0
         self.worker: ProcessId | None = None
-        self.owed = 0
+        self.unacknowledged = 0
 
 
 class Streams:
     """The generators that this process consumes. Methods need the session's lock."""
 
-    def __init__(self, references: References, outbox: Outbox) -> None:
+    def __init__(self, references: ReferenceCounter, outbox: Outbox) -> None:
         self.references = references
         self.outbox = outbox
         self.open: dict[int, Stream] = {}
@@ -37,16 +37,16 @@ class Streams:
         stream = self.open[number] = Stream(number)
         return stream
 
-    def yielded(self, worker: ProcessId, number: int, index: int, result: bytes) -> None:
+    def on_yielded(self, worker: ProcessId, number: int, index: int, result: bytes) -> None:
         """Handle YIELDED. Items that a retry repeats are acknowledged and discarded."""
         stream = self.open.get(number)
         if stream is None:
-            self.references.arrived_again(return_number(number, index + 1), result)
+            self.references.duplicate_arrived(return_number(number, index + 1), result)
             self.outbox.message(worker, messages.CONSUMED, number, -1)
             return
         stream.worker = worker
         if index < stream.arrived:
-            self.references.arrived_again(return_number(number, index + 1), result)
+            self.references.duplicate_arrived(return_number(number, index + 1), result)
             self.outbox.message(worker, messages.CONSUMED, number, max(stream.consumed, index + 1))
             return
         self.references.arrived(return_number(number, index + 1), result)
@@ -55,17 +55,17 @@ class Streams:
     def consume(self, stream: Stream) -> int:
         """Take the next item and return its object number."""
         stream.consumed += 1
-        stream.owed += 1
+        stream.unacknowledged += 1
         # A consumer that has caught up will block next, and the worker may be waiting for this.
-        if stream.owed >= 8 or stream.consumed >= stream.arrived:
+        if stream.unacknowledged >= 8 or stream.consumed >= stream.arrived:
             self.acknowledge(stream)
         return return_number(stream.number, stream.consumed)
 
     def acknowledge(self, stream: Stream) -> None:
         """Report the consumer's position to the worker."""
-        if stream.worker is not None and stream.owed:
+        if stream.worker is not None and stream.unacknowledged:
             self.outbox.message(stream.worker, messages.CONSUMED, stream.number, stream.consumed)
-            stream.owed = 0
+            stream.unacknowledged = 0
 
     def close(self, stream: Stream) -> None:
         """Tell the generator to stop, and drop its unconsumed items."""
@@ -73,7 +73,9 @@ class Streams:
             return
         for index in range(stream.consumed, stream.arrived):
             self.references.garbage.append(return_number(stream.number, index + 1))
-        orphaned = self.references.doubtful
-        self.references.over([n for n in orphaned if task_number_of(n) == stream.number != n])
+        orphaned = self.references.orphaned
+        self.references.release_orphans(
+            [n for n in orphaned if task_number_of(n) == stream.number != n]
+        )
         if stream.worker is not None:
             self.outbox.message(stream.worker, messages.CONSUMED, stream.number, -1)

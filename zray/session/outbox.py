@@ -8,17 +8,17 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-from zray.interrupts.atomic import at_once
+from zray.interrupts.atomic import atomically
 from zray.protocol import frames
 from zray.protocol.limits import PROTOCOL_VERSION
 from zray.protocol.packing import packb
 
-MailboxMessage = tuple[bytes, bytes, tuple[bytes, ...]]
+QueuedMessage = tuple[bytes, bytes, tuple[bytes, ...]]
 
 
-def packed(
+def pack_message(
     peer: bytes, kind: int, *fields: Any, payloads: tuple[bytes, ...] = ()
-) -> MailboxMessage:
+) -> QueuedMessage:
     """Return a message in the form in which the outbox stores it."""
     # frames.pack() is inlined because every call passes through here.
     return peer, packb((PROTOCOL_VERSION, kind, len(payloads), *fields)), payloads
@@ -31,7 +31,7 @@ class Outbox:
 
     def __init__(self) -> None:
         self.calls: list[bytes] = []
-        self.messages: list[MailboxMessage] = []
+        self.messages: list[QueuedMessage] = []
         self.connections: list[tuple[bytes, str | None]] = []
 
     def call(self, kind: int, *fields: Any, then: Sequence[Callable[[], object]] = ()) -> None:
@@ -42,7 +42,7 @@ class Outbox:
         """
         packed = frames.pack(kind, *fields)
         if then:
-            at_once(partial(self.calls.append, packed), *then)
+            atomically(partial(self.calls.append, packed), *then)
         else:
             self.calls.append(packed)
 
@@ -55,9 +55,9 @@ class Outbox:
         then: Sequence[Callable[[], object]] = (),
     ) -> None:
         """Queue a message to a process; `then` works as in call()."""
-        row = packed(peer, kind, *fields, payloads=payloads)
+        row = pack_message(peer, kind, *fields, payloads=payloads)
         if then:
-            at_once(partial(self.messages.append, row), *then)
+            atomically(partial(self.messages.append, row), *then)
         else:
             self.messages.append(row)
 

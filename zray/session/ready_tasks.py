@@ -16,7 +16,7 @@ from zray.protocol.limits import BATCH_BYTES_MAX, BATCH_TASKS_MAX
 
 from .batches import TaskClass
 
-_LEVELS = 16
+_DEPTHS = 16
 """The dependency depths that get separate blocks. A chain of thousands would gain nothing."""
 
 
@@ -35,7 +35,7 @@ class ReadyTasks(dict[int, ReadyTask]):
                 continue
             task_class, arguments, _keepalive, inputs = head
             tasks, nbytes = [head], len(arguments)
-            for task in map(self.get, range(first + 1, first + task_class.together)):
+            for task in map(self.get, range(first + 1, first + task_class.batch_size)):
                 if task is None or nbytes >= BATCH_BYTES_MAX:
                     break
                 next_class, next_arguments, _keepalive, next_inputs = task
@@ -45,11 +45,11 @@ class ReadyTasks(dict[int, ReadyTask]):
                 nbytes += len(next_arguments)
             yield first, tasks
 
-    def left(self, first: int, count: int) -> None:
+    def remove(self, first: int, count: int) -> None:
         run_all(map(self.pop, range(first, first + count), repeat(None)))  # Atomic.
 
 
-class HeldNumbers:
+class TaskNumberBlocks:
     """Assigns numbers to waiting tasks so that those that resolve together are consecutive.
 
     A batch needs consecutive numbers. Among many calls f(f(f(x))), those at the same depth resolve
@@ -66,7 +66,7 @@ class HeldNumbers:
 
     def take(self, task_class: TaskClass, depth: int) -> int:
         """Return a number for a task at this dependency depth."""
-        key = (task_class.number, depth % _LEVELS)
+        key = (task_class.number, depth % _DEPTHS)
         number, remaining = self._blocks.get(key, (0, 0))
         if not remaining:
             number, remaining = self._take_numbers(BATCH_TASKS_MAX), BATCH_TASKS_MAX

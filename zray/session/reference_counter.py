@@ -37,7 +37,7 @@ from functools import partial
 from itertools import repeat
 from operator import itemgetter
 
-from zray.interrupts.atomic import at_once, called, run_all
+from zray.interrupts.atomic import atomically, called, run_all
 from zray.protocol import frames, messages, outcome
 from zray.protocol.ids import (
     ObjectId,
@@ -48,24 +48,24 @@ from zray.protocol.ids import (
     owner_of,
     task_number_of,
 )
-from zray.protocol.limits import ALONG_BYTES_MAX, ALONG_FIRST_REFS_MAX
+from zray.protocol.limits import PIGGYBACK_BYTES_MAX, PIGGYBACK_FIRST_REFS_MAX
 from zray.protocol.purposes import Purpose
 
 from .outbox import Outbox
-from .unhandled_errors import Unheard
+from .unhandled_errors import UnhandledErrorTracker
 
 Key = int | bytes
 
 
-_REGISTERED = (outcome.STORED, outcome.HOLDING, outcome.ELSEWHERE)
+_REGISTERED = (outcome.STORED, outcome.WITH_REFS, outcome.REMOTE)
 """The tags of results that the node holds on their owner's behalf."""
-_ABSENT = outcome.ELSEWHERE_OUTCOME
+_ABSENT = outcome.REMOTE_OUTCOME
 _tag_of = itemgetter(0)
-_FEW, _TOGETHER = 16, 256
+_BULK_MIN, _BULK_MAX = 16, 256
 """The least and the most dropped references that are collected in bulk."""
 
 
-class References:
+class ReferenceCounter:
     """The reference counts of one process. All methods need the session's lock."""
 
     def __init__(
@@ -82,9 +82,9 @@ class References:
         """The units that the node counts for this process. A private object has no entry."""
         self.registered: set[Key] = set()
         """Results that the node holds for this process: stored ones, or ones that contain refs."""
-        self.doubtful: set[int] = set()
+        self.orphaned: set[int] = set()
         """Results that a dead worker stored for pending tasks. A retry may supersede them."""
-        self.voided: list[ObjectId] = []
+        self.unwanted: list[ObjectId] = []
         """Results to release that this process never kept: those of failed or repeated tasks."""
         self.released: dict[ObjectId, int] = {}
         """The units that the next REMOVE_REF returns."""
@@ -94,20 +94,20 @@ class References:
         """Open views of each object. The counts change only under the session's lock."""
         self._closed_views: deque[Key] = deque()
         """Views that any thread has closed, and that collect() has yet to subtract."""
-        self.dropped: set[Key] = set()
-        self.publish: set[int] = set()
+        self.dropped_pending: set[Key] = set()
+        self.unpublished: set[int] = set()
         """Objects that were shared while pending. The node gets their outcomes on arrival."""
-        self.located: dict[Key, int] = {}
+        self.locating: dict[Key, int] = {}
         """Objects with an unanswered LOCATE, each with its most urgent purpose."""
         self._tickets: dict[Key, int] = {}
         """The ticket of the first unanswered LOCATE for each of those objects."""
         self._last_ticket = 0
         self.adopted: set[Key] = set()
         """Own objects whose reference came back after a release. Only the node has their value."""
-        self.news: list[Key] = []
+        self.arrivals: list[Key] = []
         """Keys whose outcomes have arrived since the session last notified its waiters."""
-        self.unheard = Unheard()
-        self.made_again: dict[ObjectId, int] = {}
+        self.unhandled_errors = UnhandledErrorTracker()
+        self.recreated: dict[ObjectId, int] = {}
         """The local numbers of a dead process's objects that this process creates again."""
         self.restored = 0
         """The number of references that were unpickled here."""
@@ -124,15 +124,15 @@ class References:
         """Set by the store client. Moves an inline value into an extent, if one is idle."""
         self.trusts_node = False
         """Set by the I/O layer: whether tasks may depend on values that only this node has."""
-        self._made_twice = 0
+        self._last_repeated_task = 0
         """The last task for which the node may have had a different result than this process."""
 
     def id_of(self, key: Key) -> ObjectId:
         return object_id(self.process, key) if isinstance(key, int) else key
 
     def key_of(self, object_id: ObjectId) -> Key:
-        if self.made_again and object_id in self.made_again:
-            return self.made_again[object_id]
+        if self.recreated and object_id in self.recreated:
+            return self.recreated[object_id]
         return number_of(object_id) if owner_of(object_id) == self.process else object_id
 
     # -- local counting ------------------------------------------------------------------
@@ -142,7 +142,7 @@ class References:
         self.extra[key] = self.extra.get(key, 0) + 1
 
     @property
-    def holds_at_node(self) -> bool:
+    def has_refs_at_node(self) -> bool:
         """Whether the node holds any object for this process."""
         return bool(self.units or self.registered)
 
@@ -150,34 +150,34 @@ class References:
         """Return whether the node counts this process among the holders."""
         return key in self.units or key in self.registered
 
-    def fetched(self, key: Key, location: bytes) -> bytes:
+    def ref_granted(self, key: Key, location: bytes) -> bytes:
         """Count a reference that the node has granted, and return the object's outcome."""
         if self.is_shared(key):
             self.add(key)
         self.units[key] = self.units.get(key, 0) + 1
         known = self.results.get(key)
-        if known is None or known[0] == outcome.ELSEWHERE:
+        if known is None or known[0] == outcome.REMOTE:
             self.results[key] = known = location
-            self.heard((key,))
+            self.record_arrivals((key,))
         return known
 
-    def created(self, number: int) -> None:
+    def actor_created(self, number: int) -> None:
         """Count the reference that CREATE_ACTOR implies. An actor's number gets no outcome."""
-        at_once(
+        atomically(
             partial(self.units.__setitem__, number, 1),
             partial(self.adopted.add, number),
             partial(self.actors.add, number),
         )
 
-    def actor_died(self, actor: ObjectId, cause: bytes, *, told: bool) -> None:
+    def actor_died(self, actor: ObjectId, cause: bytes, *, reported: bool) -> None:
         """Record the death of an actor created here as an error, unless a call has reported it."""
         key = self.key_of(actor)
         if key in self.actors:
             self.actors.discard(key)
-            if not told:
-                self.unheard.came(key, cause)
+            if not reported:
+                self.unhandled_errors.record(key, cause)
 
-    def along(self, key: Key, nth: int) -> bytes | None:
+    def piggyback_value(self, key: Key, nth: int) -> bytes | None:
         """Return the value to send along with a reference, or None if the reader must fetch it.
 
         Args:
@@ -186,12 +186,12 @@ class References:
         result = self.results.get(key)
         if result is None or result[0] not in outcome.VALUES:
             return None
-        is_first = nth <= ALONG_FIRST_REFS_MAX and not self.is_shared(key)
-        return result if is_first or len(result) <= ALONG_BYTES_MAX else None
+        is_first = nth <= PIGGYBACK_FIRST_REFS_MAX and not self.is_shared(key)
+        return result if is_first or len(result) <= PIGGYBACK_BYTES_MAX else None
 
-    def came_along(self, key: Key, result: bytes) -> None:
+    def accept_piggybacked(self, key: Key, result: bytes) -> None:
         """Keep the value that was piggybacked on an unpickled reference."""
-        if isinstance(key, bytes) and key not in self.located:  # Otherwise the node will reply.
+        if isinstance(key, bytes) and key not in self.locating:  # Otherwise the node will reply.
             self.results.setdefault(key, result)
 
     def restore(self, key: Key) -> None:
@@ -201,12 +201,12 @@ class References:
             self.extra[key] = self.extra.get(key, 0) + 1
             return
         counted = [partial(self.units.__setitem__, key, 1)]
-        if key in self.dropped:
+        if key in self.dropped_pending:
             # The reference came back before the outcome, which will arrive without a request.
-            counted.append(partial(self.dropped.discard, key))
+            counted.append(partial(self.dropped_pending.discard, key))
         elif isinstance(key, int):
             counted.append(partial(self.adopted.add, key))
-        self.outbox.call(messages.HOLD, [self.id_of(key)], False, then=counted)
+        self.outbox.call(messages.ADD_REF, [self.id_of(key)], False, then=counted)
 
     def collect(self) -> None:
         """Subtract the references that were dropped since the last call.
@@ -214,8 +214,13 @@ class References:
         A key leaves `garbage` only after it has been handled, so an interrupted call can be
         repeated.
         """
-        garbage, extra, results, unheard = self.garbage, self.extra, self.results, self.unheard
-        if self.released or self.voided:
+        garbage, extra, results, unheard = (
+            self.garbage,
+            self.extra,
+            self.results,
+            self.unhandled_errors,
+        )
+        if self.released or self.unwanted:
             self._release()  # Left over from an interrupted call.
         if self._closed_views:
             self._subtract_closed_views()
@@ -223,10 +228,10 @@ class References:
         while garbage:
             if singly:
                 singly -= 1
-            elif len(garbage) > _FEW:
-                if self._collect_together():
+            elif len(garbage) > _BULK_MIN:
+                if self._collect_in_bulk():
                     continue
-                singly = _TOGETHER
+                singly = _BULK_MAX
             key = garbage[0]
             count = extra.get(key)
             if count is not None:
@@ -252,21 +257,21 @@ class References:
                 unheard.dropped(key, is_here=result is not None, is_shared=is_shared)
             if isinstance(key, int):
                 if result is None and key not in self.adopted:
-                    self.dropped.add(key)
+                    self.dropped_pending.add(key)
                     if units:
                         unheard.passed_on(key)
                 elif key in self.registered:
-                    self.void(key)
+                    self.discard_result(key)
                     self.registered.discard(key)
                 elif result is not None and result[0] == outcome.STORED and not units:
                     self.free_private(key)
             if self.contained:
                 self.contained.pop(key, None)
             if units:
-                self.located.pop(key, None)
+                self.locating.pop(key, None)
                 self._tickets.pop(key, None)
                 self.actors.discard(key)
-                at_once(
+                atomically(
                     partial(self.released.__setitem__, self.id_of(key), units),
                     partial(self.units.pop, key),
                     partial(self.adopted.discard, key),
@@ -276,19 +281,19 @@ class References:
                 garbage.popleft()
             if result is not None:
                 results.pop(key, None)
-        if self.released or self.voided:
+        if self.released or self.unwanted:
             self._release()
 
-    def _collect_together(self) -> bool:
+    def _collect_in_bulk(self) -> bool:
         """Collect the next keys in one step; return False if they must be handled one by one.
 
         Most dropped objects are small private values. Handling each separately would cost a sixth
         of the time of the tasks that produced them.
         """
         garbage, results = self.garbage, self.results
-        if self.unheard.keys or self.contained:
+        if self.unhandled_errors.keys or self.contained:
             return False
-        keys = [garbage[at] for at in range(min(len(garbage), _TOGETHER))]
+        keys = [garbage[at] for at in range(min(len(garbage), _BULK_MAX))]
         if not (
             self.extra.keys().isdisjoint(keys)
             and self.units.keys().isdisjoint(keys)
@@ -300,9 +305,9 @@ class References:
         return True
 
     def _release(self) -> None:
-        releases, voided = list(self.released.items()), [*self.voided]
-        clear = (self.released.clear, self.voided.clear)
-        self.outbox.call(messages.RELEASE, releases, voided, then=clear)
+        releases, voided = list(self.released.items()), [*self.unwanted]
+        clear = (self.released.clear, self.unwanted.clear)
+        self.outbox.call(messages.REMOVE_REF, releases, voided, then=clear)
 
     def transfer(
         self, process: ProcessId, keys: Iterable[Key]
@@ -322,14 +327,14 @@ class References:
                 stored[self.id_of(key)] = result
         if not stored:
             return [], []
-        rpc = frames.pack(messages.TRANSFER, process, list(stored))
+        rpc = frames.pack(messages.TRANSFER_REFS, process, list(stored))
         return [list(pair) for pair in stored.items()], [partial(self.outbox.calls.append, rpc)]
 
-    def accept(self, transferred: list[list[bytes]]) -> list[Key]:
+    def accept_transfer(self, transferred: list[list[bytes]]) -> list[Key]:
         """Count the references that transfer() took for this process. The caller drops each key."""
         keys = [self.key_of(object_id) for object_id, _result in transferred]
         for key, (_object_id, result) in zip(keys, transferred, strict=True):
-            self.fetched(key, result)
+            self.ref_granted(key, result)
         return keys
 
     # -- views ----------------------------------------------------------------------------
@@ -360,10 +365,10 @@ class References:
         for each in object_ids:
             key = self.key_of(each)
             result = self.results.get(key)
-            if result is None or key in self.located or self.views.get(key):
+            if result is None or key in self.locating or self.views.get(key):
                 continue  # In use, or a location is in flight and must stay valid.
             if result[0] == outcome.STORED:
-                self.results[key] = outcome.ELSEWHERE_OUTCOME
+                self.results[key] = outcome.REMOTE_OUTCOME
             forgotten.append(each)
         return forgotten
 
@@ -371,24 +376,24 @@ class References:
 
     def share(self, key: Key) -> None:
         """Register an object with the node, because a reference leaves the process. Idempotent."""
-        if self.unheard.keys:
-            self.unheard.dismiss(key)  # The new holder may retrieve the error.
+        if self.unhandled_errors.keys:
+            self.unhandled_errors.dismiss(key)  # The new holder may retrieve the error.
         if key in self.units or not isinstance(key, int):
             return
         result = self.results.get(key)
-        if result is not None and result[0] in (outcome.STORED, outcome.ELSEWHERE):
+        if result is not None and result[0] in (outcome.STORED, outcome.REMOTE):
             if key not in self.registered:
                 self.register_private(key, self._ids_in(key))
                 self.registered.add(key)
             return
         counted = partial(self.units.__setitem__, key, 1)
         if result is None:
-            awaited = (counted, partial(self.publish.add, key))
+            awaited = (counted, partial(self.unpublished.add, key))
             self.outbox.call(messages.SHARE, self.id_of(key), None, [], True, then=awaited)
             return
         self._publish(key, result, first=True, then=counted)
 
-    def stored(self, key: Key) -> bytes:
+    def move_to_store(self, key: Key) -> bytes:
         """Move a value into shared memory if possible, and return its outcome.
 
         A value that the node knows cannot move, because other processes already have its outcome.
@@ -397,7 +402,7 @@ class References:
             isinstance(key, int)
             and self.results[key][0] in outcome.VALUES
             and not self.is_shared(key)
-            and task_number_of(key) > self._made_twice
+            and task_number_of(key) > self._last_repeated_task
         ):
             self.store_private(key)
         return self.results[key]
@@ -412,63 +417,65 @@ class References:
             return False
         if isinstance(key, bytes):
             return node_of(key) == self.node
-        return key not in self.publish and task_number_of(key) > self._made_twice
+        return key not in self.unpublished and task_number_of(key) > self._last_repeated_task
 
     def arrived(self, number: int, result: bytes) -> None:
         """Record the outcome of one of this process's objects. Idempotent."""
         tag = result[0]
-        if tag == outcome.STORED or tag == outcome.ELSEWHERE:
+        if tag == outcome.STORED or tag == outcome.REMOTE:
             self.registered.add(number)
-        elif tag == outcome.HOLDING:
+        elif tag == outcome.WITH_REFS:
             self.registered.add(number)
-            _contained, result = outcome.held(result)
+            _contained, result = outcome.split_refs(result)
         elif tag == outcome.ERROR:
             # An earlier attempt may have died between storing a result and reporting it.
-            self.voided.append(self.id_of(number))
-            self.unheard.came(number, result)
-        if number in self.doubtful:
+            self.unwanted.append(self.id_of(number))
+            self.unhandled_errors.record(number, result)
+        if number in self.orphaned:
             if tag not in _REGISTERED:
-                self.void(number)
-            self.doubtful.discard(number)
+                self.discard_result(number)
+            self.orphaned.discard(number)
         self.results[number] = result
-        self.heard((number,))
-        if number in self.publish:
-            if tag != outcome.STORED and tag != outcome.ELSEWHERE:
-                published = partial(self.publish.discard, number)
+        self.record_arrivals((number,))
+        if number in self.unpublished:
+            if tag != outcome.STORED and tag != outcome.REMOTE:
+                published = partial(self.unpublished.discard, number)
                 self._publish(number, result, first=False, then=published)
             else:
-                self.publish.discard(number)
-        if number in self.dropped:
-            at_once(partial(self.garbage.append, number), partial(self.dropped.discard, number))
+                self.unpublished.discard(number)
+        if number in self.dropped_pending:
+            atomically(
+                partial(self.garbage.append, number), partial(self.dropped_pending.discard, number)
+            )
 
-    def heard(self, keys: Iterable[Key]) -> None:
+    def record_arrivals(self, keys: Iterable[Key]) -> None:
         """Record new outcomes, so that waiters check only these keys and not all of theirs."""
         if any(self.waiting):
-            self.news.extend(keys)
+            self.arrivals.extend(keys)
 
-    def arrived_again(self, number: int, result: bytes) -> None:
+    def duplicate_arrived(self, number: int, result: bytes) -> None:
         """Release the outcome of a repeated execution, unless the first result is still held."""
         if result[0] in _REGISTERED and number not in self.registered:
-            self._made_twice = max(self._made_twice, task_number_of(number))
-            self.voided.append(self.id_of(number))
+            self._last_repeated_task = max(self._last_repeated_task, task_number_of(number))
+            self.unwanted.append(self.id_of(number))
 
-    def left_behind(self, number: int, *, is_awaited: bool) -> None:
+    def result_orphaned(self, number: int, *, is_awaited: bool) -> None:
         """Release a result that a dead worker never reported, or wait for the task's retry."""
-        self._made_twice = max(self._made_twice, task_number_of(number))
+        self._last_repeated_task = max(self._last_repeated_task, task_number_of(number))
         if is_awaited:
-            self.doubtful.add(number)
+            self.orphaned.add(number)
         else:
-            self.void(number)
+            self.discard_result(number)
 
-    def over(self, numbers: Iterable[int]) -> None:
+    def release_orphans(self, numbers: Iterable[int]) -> None:
         """Release the orphaned results among these, which no later outcome will claim."""
-        for number in self.doubtful.intersection(numbers):
-            self.void(number)
-            self.doubtful.discard(number)
+        for number in self.orphaned.intersection(numbers):
+            self.discard_result(number)
+            self.orphaned.discard(number)
 
-    def void(self, number: int) -> None:
+    def discard_result(self, number: int) -> None:
         """Release any result that a failed task or call stored before it could report it."""
-        self.voided.append(self.id_of(number))
+        self.unwanted.append(self.id_of(number))
 
     def _ids_in(self, key: int) -> list[ObjectId]:
         return [getattr(ref, "id", b"") for ref in self.contained.get(key, ())]
@@ -481,34 +488,34 @@ class References:
         """Ask the node for a value; return False if the value will arrive without a request."""
         if isinstance(key, int) and key not in self.adopted:
             result = self.results.get(key)
-            if result is None or result[0] != outcome.ELSEWHERE:
+            if result is None or result[0] != outcome.REMOTE:
                 return False
-        pending_purpose = self.located.get(key)
+        pending_purpose = self.locating.get(key)
         if pending_purpose is None or purpose < pending_purpose:
             self._last_ticket = ticket = self._last_ticket + 1
             if pending_purpose is None:
                 self._tickets[key] = ticket
-            record = (partial(self.located.__setitem__, key, purpose),)
+            record = (partial(self.locating.__setitem__, key, purpose),)
             self.outbox.call(messages.LOCATE, [self.id_of(key)], int(purpose), ticket, then=record)
         return True
 
-    def found(self, object_id: ObjectId, outcome_bytes: bytes, ticket: int) -> None:
+    def on_located(self, object_id: ObjectId, outcome_bytes: bytes, ticket: int) -> None:
         """Handle LOCATED, unless the reply is older than the current request.
 
         A reply may be in flight while this process releases or unpins the object and then asks for
         it again. The extent that such a reply names may hold another object by now.
         """
         key = self.key_of(object_id)
-        if key not in self.located or ticket < self._tickets[key]:
+        if key not in self.locating or ticket < self._tickets[key]:
             return
         if self.is_shared(key):
             known = self.results.get(key)
             self.results[key] = outcome_bytes
-            self.heard((key,))
+            self.record_arrivals((key,))
             if outcome_bytes[0] == outcome.ERROR and (known is None or known[0] != outcome.ERROR):
-                self.unheard.came(key, outcome_bytes)
-        if outcome_bytes[0] != outcome.ELSEWHERE or self.located.get(key) == Purpose.PLACE:
-            self.located.pop(key, None)  # Otherwise a reply with the value will follow.
+                self.unhandled_errors.record(key, outcome_bytes)
+        if outcome_bytes[0] != outcome.REMOTE or self.locating.get(key) == Purpose.PLACE:
+            self.locating.pop(key, None)  # Otherwise a reply with the value will follow.
             self._tickets.pop(key, None)
 
     # -- Diagnostics -----------------------------------------------------------------------------
@@ -518,8 +525,8 @@ class References:
             "results": len(self.results),
             "shared": len(self.units),
             "views": sum(self.views.values()) - len(self._closed_views),
-            "awaited": len(self.located),
-            "dropped_early": len(self.dropped),
+            "awaited": len(self.locating),
+            "dropped_early": len(self.dropped_pending),
         }
 
     def check(self) -> None:
@@ -527,14 +534,14 @@ class References:
         assert all(count > 0 for count in self.extra.values()), "a reference count is not positive"
         assert all(units > 0 for units in self.units.values()), "a unit count is not positive"
         assert all(count > 0 for count in self.views.values()), "a view count is not positive"
-        for number in self.publish:
+        for number in self.unpublished:
             assert number not in self.results, f"{number:x} has arrived but is not published"
-        for key in self.dropped:
+        for key in self.dropped_pending:
             assert key not in self.results, f"{key!r} is dropped but has an outcome"
             assert not self.is_shared(key), f"{key!r} is dropped but still shared"
         assert self.adopted <= self.units.keys(), "an adopted object has no unit"
         assert self.registered <= self.results.keys(), "a registered result has no outcome"
         for key, result in self.results.items():
-            assert result[0] != outcome.HOLDING, f"the references in {key!r} were not unwrapped"
-            if isinstance(key, bytes) or result[0] == outcome.ELSEWHERE:
+            assert result[0] != outcome.WITH_REFS, f"the references in {key!r} were not unwrapped"
+            if isinstance(key, bytes) or result[0] == outcome.REMOTE:
                 assert self.is_shared(key), f"{key!r} has a location but no reference"

@@ -5,12 +5,12 @@ from collections.abc import Sequence
 from typing import Any
 
 from zray.errors import PendingCallsLimitError
-from zray.protocol.ids import ActorId, ProcessId, is_guest
+from zray.protocol.ids import ActorId, ProcessId, is_external_process
 from zray.protocol.limits import ACTOR_BACKLOG_BYTES_MAX
 
-CALLS_TOGETHER, CALLS_TOGETHER_FAR = 64, 256
+CALL_BATCH_SIZE, REMOTE_CALL_BATCH_SIZE = 64, 256
 """The batch size in a stream of calls. A message to another node wakes six threads."""
-_TOGETHER_MAX, _TOGETHER_SHARE = 512, 4
+_BATCH_SIZE_MAX, _BATCH_DIVISOR = 512, 4
 """A batch may grow to a quarter of the pending calls, because the actor has enough work."""
 PENDING, ALIVE, RESTARTING, DEAD = "PENDING", "ALIVE", "RESTARTING", "DEAD"
 
@@ -19,7 +19,16 @@ class ActorCall:
     """One call that has no outcome yet."""
 
     __slots__ = (
-        *("arguments", "arrived", "is_late", "keep", "method", "number", "retries_left", "returns"),
+        *(
+            "arguments",
+            "arrived",
+            "is_late",
+            "keepalive",
+            "method",
+            "number",
+            "retries_left",
+            "returns",
+        ),
     )
 
     def __init__(
@@ -35,7 +44,7 @@ class ActorCall:
         self.method = method
         self.returns = returns
         self.arguments = arguments
-        self.keep = keepalive
+        self.keepalive = keepalive
         self.retries_left = retries_left
         self.arrived = 0
         """The number of return values that have arrived. They arrive in order."""
@@ -48,25 +57,25 @@ class ActorRoute:
 
     __slots__ = (
         "actor",
+        "batch_size",
+        "batch_size_min",
         "cause",
         "class_name",
         "data_only",
         "has_order",
+        "highest_overtaking",
         "incarnation",
         "is_journaled",
+        "last_dead_incarnation",
         "outgoing",
-        "over",
-        "overtaker",
         "pending",
         "pending_bytes",
         "pending_calls_max",
         "process",
         "resent",
         "state",
-        "together",
-        "together_min",
         "transferred",
-        "unready",
+        "wait_queues",
         "watched",
     )
 
@@ -77,7 +86,7 @@ class ActorRoute:
         self.state = PENDING
         self.process: ProcessId | None = None
         self.incarnation = -1
-        self.over = -1
+        self.last_dead_incarnation = -1
         """The last incarnation known to be dead. An ACTOR_STATE about it may still arrive."""
         self.cause = b""
         self.pending_calls_max = pending_calls_max
@@ -91,11 +100,11 @@ class ActorRoute:
         self.pending_bytes = 0
         """The total size of the pending calls' arguments."""
         self.outgoing: list[Sequence[Any]] = []
-        self.unready: dict[str | int, deque[ActorCall]] = {}
+        self.wait_queues: dict[str | int, deque[ActorCall]] = {}
         """The wait queues, each headed by a call with unresolved arguments."""
-        self.overtaker = 0
+        self.highest_overtaking = 0
         """The highest call number that was sent while lower ones were waiting."""
-        self.together = self.together_min = CALLS_TOGETHER
+        self.batch_size = self.batch_size_min = CALL_BATCH_SIZE
         """The number of outgoing calls that triggers a flush."""
         self.transferred: list[bytes] = []
         """The large arguments of the last call that had any and was sent alone."""
@@ -103,7 +112,7 @@ class ActorRoute:
         self.resent = False
         """Calls of a dead incarnation wait to be resent. A late reply may still complete them."""
 
-    def check_room(self) -> None:
+    def check_limits(self) -> None:
         """Raise PendingCallsLimitError if another call would exceed a limit."""
         count, limit = len(self.pending), self.pending_calls_max
         if 0 <= limit <= count:
@@ -120,9 +129,9 @@ class ActorRoute:
                 limit=count,
             )
 
-    def streams_on(self) -> None:
+    def grow_batch(self) -> None:
         """Grow the batch size with the number of pending calls. Called when a batch is full."""
-        if self.process is None or is_guest(self.process):
+        if self.process is None or is_external_process(self.process):
             return  # An embedding program handles a whole message in one loop iteration.
-        share = len(self.pending) // _TOGETHER_SHARE
-        self.together = max(self.together_min, min(share, _TOGETHER_MAX))
+        share = len(self.pending) // _BATCH_DIVISOR
+        self.batch_size = max(self.batch_size_min, min(share, _BATCH_SIZE_MAX))

@@ -10,7 +10,7 @@ from typing import Any, ClassVar
 
 import msgpack
 
-from zray.interrupts.atomic import at_once
+from zray.interrupts.atomic import atomically
 from zray.protocol import messages, outcome
 from zray.protocol.arguments import ArgumentRecord
 from zray.protocol.ids import (
@@ -23,15 +23,15 @@ from zray.protocol.ids import (
 from zray.protocol.method_names import name_of
 from zray.protocol.purposes import Purpose
 
-from .actor_submitter import ActorCalls
+from .actor_submitter import ActorSubmitter
 from .batches import TaskBatch
 from .dependency_resolver import DependencyResolver, Origin, RefArgs, WaitingCall
 from .generators import Streams
 from .outbox import Outbox
-from .reference_counter import Key, References
+from .reference_counter import Key, ReferenceCounter
 from .routes import DEAD, ActorRoute
-from .task_submitter import Tasks
-from .wait_set import Watch
+from .task_submitter import TaskSubmitter
+from .wait_set import WaitSet
 
 ErrorOutcome = Callable[[str, str], bytes]
 
@@ -45,37 +45,42 @@ class Session:
         self.error_outcome = error_outcome
         self.results: dict[Key, bytes] = {}
         self.outbox = Outbox()
-        self.references = References(process, node, self.results, self.outbox)
-        self.tasks = Tasks(node, self.results, self.references, self.outbox)
-        self.actors = ActorCalls(self.references, self.outbox)
+        self.references = ReferenceCounter(process, node, self.results, self.outbox)
+        self.tasks = TaskSubmitter(node, self.results, self.references, self.outbox)
+        self.actors = ActorSubmitter(self.references, self.outbox)
         self.streams = Streams(self.references, self.outbox)
         self.resolver = resolver = DependencyResolver(self.references, self.tasks, self.actors)
         self.callbacks: dict[Key, list[Callable[[], None]]] = {}
-        self.watches: list[Watch] = []
-        self.references.waiting = (resolver.waiting, self.callbacks, self.watches)
-        self.lost: set[ProcessId] = set()
+        self.wait_sets: list[WaitSet] = []
+        self.references.waiting = (resolver.waiting, self.callbacks, self.wait_sets)
+        self.dead_workers: set[ProcessId] = set()
         """Workers whose deaths the node has reported since the last RECONCILE."""
         self.is_reconciling = False
         """A RECONCILE is unanswered."""
         # Results that were dropped while pending may hold much memory, and have no waiter.
-        self.served: tuple[Sized, ...] = (
-            *(resolver.waiting, self.callbacks, self.references.publish, self.references.dropped),
-            *(self.actors.placeless, self.actors.behind),
-            *(self.tasks.leases.waiting, self.lost),
+        self.needs_reader: tuple[Sized, ...] = (
+            *(
+                resolver.waiting,
+                self.callbacks,
+                self.references.unpublished,
+                self.references.dropped_pending,
+            ),
+            *(self.actors.unlocated, self.actors.congested),
+            *(self.tasks.leases.waiting, self.dead_workers),
         )
         """If any of these is not empty, progress depends on a thread reading the transport soon."""
-        self.gathered: tuple[Sized, ...] = (
-            *(self.references.garbage, self.references.voided, self.references.released),
-            *(self.references.news, self.tasks.open, self.tasks.ready, self.actors.dirty),
+        self.flushable: tuple[Sized, ...] = (
+            *(self.references.garbage, self.references.unwanted, self.references.released),
+            *(self.references.arrivals, self.tasks.open, self.tasks.ready, self.actors.dirty),
             *(self.outbox.calls, self.outbox.messages, self.outbox.connections),
         )
         """Everything that flush() turns into messages, and the messages that are still unsent."""
-        self.followed: tuple[Sized, ...] = (
+        self.follow_ups: tuple[Sized, ...] = (
             *(self.tasks.ready, self.actors.dirty),
             *(self.outbox.calls, self.outbox.messages, self.outbox.connections),
         )
         """The part of `flushable` that handling an incoming message can fill."""
-        self.on_cancel_asked: Callable[[int, bool, bool], None] = lambda *_fields: None
+        self.on_cancel_request: Callable[[int, bool, bool], None] = lambda *_fields: None
         """Called with the lock held. The arguments are number, force and recursive."""
         self.unhandled = 0
 
@@ -85,7 +90,7 @@ class Session:
         tasks = self.tasks
         waiting = tasks.open or tasks.ready or tasks.batches or self.resolver.tasks
         return bool(
-            waiting or self.resolver.waiting or self.actors.by_number or self.references.publish
+            waiting or self.resolver.waiting or self.actors.by_number or self.references.unpublished
         )
 
     @property
@@ -100,11 +105,11 @@ class Session:
 
     def flush(self) -> None:
         """Collect dropped references and turn all queued work into messages."""
-        if self.references.garbage or self.references.voided:
+        if self.references.garbage or self.references.unwanted:
             self.references.collect()
-        self.gather()
+        self.flush_submissions()
 
-    def gather(self) -> None:
+    def flush_submissions(self) -> None:
         """Turn queued work into messages, but leave the dropped references, which can wait."""
         if self.tasks.open:
             self.tasks.close_open()
@@ -112,13 +117,13 @@ class Session:
             self.tasks.close_ready()
         if self.actors.dirty:
             self.actors.flush()
-        if self.references.news:
+        if self.references.arrivals:
             self.after_arrival()  # The thread that received them was interrupted.
 
     @property
     def has_unsent(self) -> bool:
         """Whether incoming messages have left something for flush() to send."""
-        return any(self.followed)
+        return any(self.follow_ups)
 
     def after_arrival(self, *, more_follow: bool = False) -> None:
         """Notify the waiters of the outcomes that have just arrived.
@@ -132,12 +137,12 @@ class Session:
         """
         references = self.references
         arrived: list[Key] = []
-        while references.news:  # A waiting call that fails may unblock another.
-            keys = references.news[:]
+        while references.arrivals:  # A waiting call that fails may unblock another.
+            keys = references.arrivals[:]
             arrived += keys
             if self.resolver.waiting:
                 self.resolver.arrived(keys)
-            del references.news[: len(keys)]
+            del references.arrivals[: len(keys)]
         if not more_follow:  # No flush follows, and the I/O layer only checks the outbox.
             if self.tasks.ready:
                 self.tasks.close_ready()
@@ -145,55 +150,55 @@ class Session:
                 self.actors.flush()
         if self.callbacks:
             for key in arrived:
-                if key in self.callbacks and self._is_here(key):
+                if key in self.callbacks and self._is_local(key):
                     for callback in self.callbacks[key]:
                         callback()
                     del self.callbacks[key]
-        for wait_set in list(self.watches):
+        for wait_set in list(self.wait_sets):
             if wait_set.closed:
-                self.watches.remove(wait_set)
+                self.wait_sets.remove(wait_set)
             else:
-                self._show(wait_set, arrived)
+                self._notify_wait_set(wait_set, arrived)
 
-    def _is_here(self, key: Key) -> bool:
+    def _is_local(self, key: Key) -> bool:
         """Return whether the outcome is local. If it is remote, request it from the node."""
         result = self.results.get(key)
         if result is None:
             return False
-        if result[0] == outcome.ELSEWHERE:
+        if result[0] == outcome.REMOTE:
             self.references.locate(key)
             return False
         return True
 
-    def follow(self, wait_set: Watch, keys: Collection[Key]) -> None:
+    def add_to_wait_set(self, wait_set: WaitSet, keys: Collection[Key]) -> None:
         """Add keys to a wait set. Those whose outcomes are present arrive in the given order."""
         awaited = keys if isinstance(keys, set) else set(keys)
         # Copy only once: there may be thousands of keys, and one call for each result.
         wait_set.keys = wait_set.keys | awaited if wait_set.keys else awaited.copy()
-        if wait_set not in self.watches:
-            self.watches.append(wait_set)
+        if wait_set not in self.wait_sets:
+            self.wait_sets.append(wait_set)
         if present := self.results.keys() & awaited:
-            self._show(
+            self._notify_wait_set(
                 wait_set, present if awaited is keys else [key for key in keys if key in present]
             )
         # Any object whose value only the node knows has a unit.
         for key in self.references.units.keys() & awaited & wait_set.keys:
             self.references.locate(key, wait_set.purpose)
 
-    def _show(self, wait_set: Watch, keys: Iterable[Key]) -> None:
+    def _notify_wait_set(self, wait_set: WaitSet, keys: Iterable[Key]) -> None:
         awaited = wait_set.keys
         present = [
             key
             for key in dict.fromkeys(filter(awaited.__contains__, keys))
-            if wait_set.purpose == Purpose.PLACE or self._is_here(key)
+            if wait_set.purpose == Purpose.PLACE or self._is_local(key)
         ]
         if present:
-            at_once(
+            atomically(
                 partial(wait_set.arrived.extend, present),
                 partial(awaited.difference_update, present),
             )
 
-    def arguments_later(
+    def defer_actor_arguments(
         self, route: ActorRoute, record: ArgumentRecord, ref_args: RefArgs, keepalive: object = None
     ) -> None:
         """Send the constructor arguments of a registered actor after they have resolved."""
@@ -227,17 +232,17 @@ class Session:
         self.after_arrival()
         return True
 
-    def mend(self) -> None:
+    def repair_after_interrupt(self) -> None:
         """Complete what an asynchronous exception has left half done.
 
         An interrupted message is handled again from its start. Waiters whose outcomes are present
         are notified again, because their arrivals may have been dequeued and then lost.
         """
-        self.tasks.mend()
-        self.actors.mend()
+        self.tasks.repair_after_interrupt()
+        self.actors.repair_after_interrupt()
         awaited = {*self.resolver.waiting, *self.callbacks}
-        awaited.update(*(wait_set.keys for wait_set in self.watches))
-        self.references.news.extend(key for key in awaited if key in self.results)
+        awaited.update(*(wait_set.keys for wait_set in self.wait_sets))
+        self.references.arrivals.extend(key for key in awaited if key in self.results)
 
     def statistics(self) -> dict[str, int]:
         return {
@@ -257,19 +262,23 @@ class Session:
         for number, stream in self.streams.open.items():
             assert stream.number == number
             assert 0 <= stream.consumed <= stream.arrived, "an item was consumed before it arrived"
-        arrivals = set(self.references.news)
+        arrivals = set(self.references.arrivals)
         for key in self.callbacks:
-            assert key in arrivals or not self._has(key), f"the callbacks of {key!r} were not run"
-        for wait_set in self.watches:
+            assert key in arrivals or not self._has_local_outcome(key), (
+                f"the callbacks of {key!r} were not run"
+            )
+        for wait_set in self.wait_sets:
             is_present = (
-                self.results.__contains__ if wait_set.purpose == Purpose.PLACE else self._has
+                self.results.__contains__
+                if wait_set.purpose == Purpose.PLACE
+                else self._has_local_outcome
             )
             assert all(key in arrivals or not is_present(key) for key in wait_set.keys), (
                 "news untold"
             )
 
-    def _has(self, key: Key) -> bool:
-        return self.results.get(key, outcome.ELSEWHERE_OUTCOME)[0] != outcome.ELSEWHERE
+    def _has_local_outcome(self, key: Key) -> bool:
+        return self.results.get(key, outcome.REMOTE_OUTCOME)[0] != outcome.REMOTE
 
     # -- messages ----------------------------------------------------------------------------------
 
@@ -283,7 +292,7 @@ class Session:
         elif sender == self.node:
             self._NODE_HANDLERS[kind](self, *fields)
 
-    def _results(
+    def _on_results(
         self,
         _sender: bytes,
         payloads: list[bytes],
@@ -295,16 +304,20 @@ class Session:
     ) -> None:
         outcomes = payloads if len(payloads) > 1 else msgpack.unpackb(payloads[0])
         if busy_us:
-            self.tasks.timed(first, count, busy_us)
+            self.tasks.record_duration(first, count, busy_us)
         self.tasks.results_arrived(first, low, count, outcomes, special)
 
-    def _given_back(self, sender: bytes, _: list[bytes], first: int, low: int, high: int) -> None:
-        self.tasks.given_back(sender, first, low, high)
+    def _on_tasks_returned(
+        self, sender: bytes, _: list[bytes], first: int, low: int, high: int
+    ) -> None:
+        self.tasks.on_tasks_returned(sender, first, low, high)
 
-    def _map_results(self, _: bytes, values: list[bytes], first: int, low: int, count: int) -> None:
+    def _on_map_results(
+        self, _: bytes, values: list[bytes], first: int, low: int, count: int
+    ) -> None:
         self.tasks.map_arrived(first, low, count, values[0])
 
-    def _replies(
+    def _on_replies(
         self,
         _: bytes,
         payloads: list[bytes],
@@ -315,38 +328,40 @@ class Session:
         batches, outcomes = self.tasks.batches, payloads or inline
         if batches and not batches.keys().isdisjoint(numbers):
             # A worker runs tasks or actors, not both.
-            self.tasks.replied(numbers, outcomes, special)
+            self.tasks.on_replies(numbers, outcomes, special)
         else:
-            self.actors.replied(numbers, outcomes, special)
+            self.actors.on_replies(numbers, outcomes, special)
 
-    def _actor_state(self, states: list[list[Any]]) -> None:
+    def _on_actor_state(self, states: list[list[Any]]) -> None:
         for state in states:
             self.actors.state_changed(*state)
 
-    def _keeps_up(self, sender: bytes, _: list[bytes], process: bytes, keeps_up: bool) -> None:
+    def _on_flow_control(
+        self, sender: bytes, _: list[bytes], process: bytes, keeps_up: bool
+    ) -> None:
         if node_of(process) == sender:
-            self.actors.is_behind(process, not keeps_up)
+            self.actors.set_congested(process, not keeps_up)
 
-    def _process_died(self, process: bytes, reason: str) -> None:
+    def _on_process_died(self, process: bytes, reason: str) -> None:
         self.outbox.disconnect(process)
         for batch in self.tasks.worker_died(process, reason):
-            self._crash(batch, 0, batch.count, reason)
+            self._fail_crashed(batch, 0, batch.count, reason)
         self.actors.process_died(process)
         if self.tasks.batches:
-            self.lost.add(process)
+            self.dead_workers.add(process)
 
-    def _cancel_asked(
+    def _on_cancel_request(
         self, _sender: bytes, _: list[bytes], number: int, force: bool, recursive: bool
     ) -> None:
-        self.on_cancel_asked(number, bool(force), bool(recursive))
+        self.on_cancel_request(number, bool(force), bool(recursive))
 
-    def _left_behind(self, _sender: bytes, _: list[bytes], objects: list[bytes]) -> None:
+    def _on_orphaned_results(self, _sender: bytes, _: list[bytes], objects: list[bytes]) -> None:
         # Any sender is accepted, because only results that were never reported are released.
         references = self.references
         for object_id in objects:
             key = references.key_of(object_id)
             if isinstance(key, int) and key not in references.registered:
-                references.left_behind(key, is_awaited=self._is_awaited(key))
+                references.result_orphaned(key, is_awaited=self._is_awaited(key))
 
     def _is_awaited(self, number: int) -> bool:
         """Return whether an outcome for this object may still arrive, possibly from a retry."""
@@ -373,66 +388,68 @@ class Session:
         rows = self.tasks.unfinished()
         if rows:
             # A message, not an RPC, so that it arrives after the submissions that it lists.
-            mark_sent = (self.lost.clear, partial(setattr, self, "is_reconciling", True))
+            mark_sent = (self.dead_workers.clear, partial(setattr, self, "is_reconciling", True))
             self.outbox.message(self.node, messages.RECONCILE, rows, then=mark_sent)
         else:
-            self.lost.clear()
+            self.dead_workers.clear()
 
-    def _reconciled(self, unknown: list[list[int]]) -> None:
+    def _on_reconciled(self, unknown: list[list[int]]) -> None:
         for first, low, high in unknown:
             batch = self.tasks.batches.get(first)
             if batch is None:
                 continue
             for start, end in list(batch.missing()):
-                for at, to in self.tasks.again(batch, max(start, low), min(end, high)):
-                    self._crash(batch, at, to, "its worker died before the result left it")
+                for at, to in self.tasks.retry(batch, max(start, low), min(end, high)):
+                    self._fail_crashed(batch, at, to, "its worker died before the result left it")
         self.is_reconciling = False
 
-    def _crash(self, batch: TaskBatch, low: int, high: int, reason: str) -> None:
+    def _fail_crashed(self, batch: TaskBatch, low: int, high: int, reason: str) -> None:
         result = self.error_outcome(
             "task", f"{reason}; max_retries={batch.task_class.max_retries} are used up"
         )
         for item in range(low, high):
-            self.tasks.failed(batch, item, result)
+            self.tasks.fail_item(batch, item, result)
 
-    def _task_failed(self, first: int, items: list[int], error: bytes) -> None:
+    def _on_task_failed(self, first: int, items: list[int], error: bytes) -> None:
         batch = self.tasks.batches.get(first)
         if batch is not None:
             for item in items:
-                self.tasks.failed(batch, item, error)
+                self.tasks.fail_item(batch, item, error)
 
-    def _leased(self, class_no: int, worker: bytes | None, endpoint: str, revoked: bool) -> None:
+    def _on_leased(self, class_no: int, worker: bytes | None, endpoint: str, revoked: bool) -> None:
         if worker is not None:
             self.outbox.connect(worker, endpoint)
-        self.tasks.leases.granted(self.tasks.classes[class_no].shape, worker, is_revoked=revoked)
+        self.tasks.leases.on_leased(
+            self.tasks.classes[class_no].scheduling_key, worker, is_revoked=revoked
+        )
 
-    def _located(self, objects: list[list[Any]]) -> None:
+    def _on_located(self, objects: list[list[Any]]) -> None:
         for object_id, result, ticket in objects:
-            self.references.found(object_id, result, ticket)
+            self.references.on_located(object_id, result, ticket)
 
-    def _yielded(
+    def _on_yielded(
         self, sender: bytes, _: list[bytes], number: int, index: int, result: bytes
     ) -> None:
-        self.streams.yielded(sender, number, index, result)
+        self.streams.on_yielded(sender, number, index, result)
 
     _HANDLERS: ClassVar[dict[int, Callable[..., None]]] = {
-        messages.RESULTS: _results,
-        messages.GIVEN_BACK: _given_back,
-        messages.MAP_RESULTS: _map_results,
-        messages.REPLIES: _replies,
-        messages.KEEPS_UP: _keeps_up,
-        messages.LEFT_BEHIND: _left_behind,
-        messages.CANCEL_ASKED: _cancel_asked,
-        messages.YIELDED: _yielded,
+        messages.RESULTS: _on_results,
+        messages.TASKS_RETURNED: _on_tasks_returned,
+        messages.MAP_RESULTS: _on_map_results,
+        messages.REPLIES: _on_replies,
+        messages.FLOW_CONTROL: _on_flow_control,
+        messages.ORPHANED_RESULTS: _on_orphaned_results,
+        messages.CANCEL_REQUEST: _on_cancel_request,
+        messages.YIELDED: _on_yielded,
         messages.PING: lambda *_: None,
     }
     """Each takes the sender, the payloads and the fields of its message."""
     _NODE_HANDLERS: ClassVar[dict[int, Callable[..., None]]] = {
-        messages.ACTOR_STATE: _actor_state,
-        messages.PROCESS_DIED: _process_died,
-        messages.RECONCILED: _reconciled,
-        messages.TASK_FAILED: _task_failed,
-        messages.LEASED: _leased,
-        messages.LOCATED: _located,
+        messages.ACTOR_STATE: _on_actor_state,
+        messages.PROCESS_DIED: _on_process_died,
+        messages.RECONCILED: _on_reconciled,
+        messages.TASK_FAILED: _on_task_failed,
+        messages.LEASED: _on_leased,
+        messages.LOCATED: _on_located,
     }
     """Each takes the fields of a message that only this process's node may send."""

@@ -14,25 +14,29 @@ from typing import Any
 import msgpack
 
 from zray.errors import RemoteProtocolError
-from zray.interrupts.atomic import at_once
+from zray.interrupts.atomic import atomically
 from zray.protocol import messages
 from zray.protocol.ids import ObjectId, ProcessId, return_number
-from zray.protocol.limits import BATCH_BYTES_MAX, BATCH_TASKS_MAX, WORTH_A_WORKER_US
+from zray.protocol.limits import BATCH_BYTES_MAX, BATCH_TASKS_MAX, WORKER_WAKEUP_US
 from zray.protocol.packing import pack_bytes, packb
 from zray.protocol.specs import TaskSpec
 
 from .batches import MODE_CALLS, TaskBatch, TaskClass
 from .outbox import Outbox
-from .ready_tasks import HeldNumbers, ReadyTasks
-from .reference_counter import Key, References
+from .ready_tasks import ReadyTasks, TaskNumberBlocks
+from .reference_counter import Key, ReferenceCounter
 from .worker_leases import WorkerLeases
 
 
-class Tasks:
+class TaskSubmitter:
     """The tasks that this process submitted. Methods need the session's lock."""
 
     def __init__(
-        self, node: ProcessId, results: dict[Key, bytes], references: References, outbox: Outbox
+        self,
+        node: ProcessId,
+        results: dict[Key, bytes],
+        references: ReferenceCounter,
+        outbox: Outbox,
     ) -> None:
         self.node = node
         self.results = results
@@ -42,7 +46,7 @@ class Tasks:
         self.classes: list[TaskClass] = []
         self.open: dict[int, TaskClass] = {}
         self.ready = ReadyTasks()
-        self.held_numbers = HeldNumbers(self.take_numbers)
+        self.number_blocks = TaskNumberBlocks(self.take_numbers)
         self.batches: dict[int, TaskBatch] = {}
         self.cancelled: dict[int, bytes] = {}
         """The errors of tasks cancelled at a leased worker, used if the worker returns them."""
@@ -52,11 +56,11 @@ class Tasks:
 
     # -- submitting --------------------------------------------------------------------------
 
-    def declare(self, spec: TaskSpec) -> TaskClass:
+    def register_class(self, spec: TaskSpec) -> TaskClass:
         """Register a task class with the node under a new number."""
         task_class = TaskClass(len(self.classes), spec)
         register = (partial(self.classes.append, task_class),)
-        self.outbox.call(messages.DECLARE_CLASS, task_class.number, spec, then=register)
+        self.outbox.call(messages.REGISTER_TASK_SPEC, task_class.number, spec, then=register)
         return task_class
 
     def take_numbers(self, count: int = 1) -> int:
@@ -88,9 +92,9 @@ class Tasks:
         number = task_class.open_first + len(calls)
         task_class.open_bytes += len(arguments)
         if keepalive is not None:
-            task_class.open_keep.append(keepalive)
+            task_class.open_keepalive.append(keepalive)
         calls.append(arguments)  # This step commits the submission, so it comes last.
-        if len(calls) >= task_class.together or task_class.open_bytes >= BATCH_BYTES_MAX:
+        if len(calls) >= task_class.batch_size or task_class.open_bytes >= BATCH_BYTES_MAX:
             self._close(task_class)
         return number
 
@@ -99,10 +103,10 @@ class Tasks:
         for first, tasks in self.ready.batches():
             batch = self.batches.get(first)  # It exists if an exception has interrupted this loop.
             if batch is not None:
-                self.ready.left(first, batch.count)
+                self.ready.remove(first, batch.count)
                 continue
             classes, calls, keepalives, inputs = zip(*tasks, strict=True)
-            closed = partial(self.ready.left, first, len(tasks))
+            closed = partial(self.ready.remove, first, len(tasks))
             self._route(
                 classes[0], first, calls, [each for each in keepalives if each], inputs[0], closed
             )
@@ -122,11 +126,11 @@ class Tasks:
             self.batches[batch.first] = batch
             self.enqueue(batch, 0, batch.count)
 
-    def watch_item(self, batch: TaskBatch, item: int) -> int:
+    def materialize_item(self, batch: TaskBatch, item: int) -> int:
         """Make an item of a map a separate object, now or when it arrives; return its number."""
         number = batch.first + item
-        if item not in batch.watched:
-            batch.watched.add(item)
+        if item not in batch.materialized:
+            batch.materialized.add(item)
             for low, count, values in batch.values or ():
                 if low <= item < low + count:
                     self.references.arrived(number, self.split_values(values, item - low))
@@ -150,9 +154,9 @@ class Tasks:
         for task_class in list(self.open.values()):
             self._close(task_class)
 
-    def are_open_and_quick(self) -> bool:
+    def has_short_open_tasks(self) -> bool:
         """Return whether an open batch has tasks shorter than a worker's wakeup (any thread)."""
-        return any(each.each_us < WORTH_A_WORKER_US for each in list(self.open.values()))
+        return any(each.estimate_us < WORKER_WAKEUP_US for each in list(self.open.values()))
 
     def cancel(self, number: int, error: bytes) -> bool:
         """Fail a task that waits for a lease with `error`; return False if it has been sent."""
@@ -161,7 +165,7 @@ class Tasks:
         if batch is None:
             return False
         if batch.count == 1 and batch.first in self.leases.waiting:
-            self.failed(batch, 0, error)
+            self.fail_item(batch, 0, error)
             return True
         self.leases.withdraw(batch)
         if batch.target is not None:
@@ -170,13 +174,15 @@ class Tasks:
 
     def _close(self, task_class: TaskClass) -> None:
         first, calls = task_class.open_first, task_class.open_calls
-        keepalive, inputs = task_class.open_keep, task_class.open_inputs
-        self._route(task_class, first, calls, keepalive, inputs, partial(self._closed, task_class))
+        keepalive, inputs = task_class.open_keepalive, task_class.open_inputs
+        self._route(
+            task_class, first, calls, keepalive, inputs, partial(self._reset_open, task_class)
+        )
         if self.next_number == first + BATCH_TASKS_MAX:
             self.next_number = first + len(calls)
 
-    def _closed(self, task_class: TaskClass) -> None:
-        task_class.open_calls, task_class.open_keep, task_class.open_bytes = [], [], 0
+    def _reset_open(self, task_class: TaskClass) -> None:
+        task_class.open_calls, task_class.open_keepalive, task_class.open_bytes = [], [], 0
         self.open.pop(task_class.number, None)
 
     def _route(
@@ -184,7 +190,7 @@ class Tasks:
         task_class: TaskClass,
         first: int,
         calls: Sequence[bytes],
-        keep: list[object],
+        keepalive: list[object],
         inputs: Sequence[ObjectId],
         closed: Callable[[], None],
     ) -> None:
@@ -200,14 +206,16 @@ class Tasks:
         else:
             self.leases.bypassed(task_class, len(calls))
         if len(sizes) <= 1:
-            batch = TaskBatch(task_class, first, len(calls), MODE_CALLS, pack_bytes(calls), keep)
+            batch = TaskBatch(
+                task_class, first, len(calls), MODE_CALLS, pack_bytes(calls), keepalive
+            )
             batch.inputs, self.batches[first] = inputs, batch
             closed()
             return self.leases.submit(batch) if sizes else self.enqueue(batch, 0, batch.count)
         batches: dict[int, TaskBatch] = {}
         for size, end in zip(sizes, accumulate(sizes), strict=True):
             number, payload = first + end - size, pack_bytes(calls[end - size : end])
-            batches[number] = TaskBatch(task_class, number, size, MODE_CALLS, payload, keep)
+            batches[number] = TaskBatch(task_class, number, size, MODE_CALLS, payload, keepalive)
         self.batches.update(batches)
         closed()
         for batch in batches.values():
@@ -240,15 +248,17 @@ class Tasks:
 
     # -- outcomes ----------------------------------------------------------------------------
 
-    def replied(self, numbers: list[int], outcomes: list[bytes], special: bool) -> None:
+    def on_replies(self, numbers: list[int], outcomes: list[bytes], special: bool) -> None:
         """Handle REPLIES, the outcomes of single tasks that ran on a leased worker."""
         references = self.references  # The first case below saves 5 % of a synchronous task.
-        is_plain = not (special or references.dropped or references.publish or references.doubtful)
+        is_plain = not (
+            special or references.dropped_pending or references.unpublished or references.orphaned
+        )
         for number, result in zip(numbers, outcomes, strict=True):
             batch = self.batches.get(number)
             if is_plain and batch is not None and batch.done == b"\0" and not batch.abandoned:
                 self.results[number] = result
-                references.heard((number,))
+                references.record_arrivals((number,))
                 batch.done[0] = 1
                 self._finish(batch)
             else:
@@ -260,7 +270,7 @@ class Tasks:
         """Handle RESULTS, the outcomes of consecutive tasks of a batch, `returns` for each task."""
         batch = self.batches.get(first)
         if batch is None:
-            self._results_again(first + low, count, outcomes)
+            self._discard_duplicates(first + low, count, outcomes)
             return
         references, returns = self.references, max(1, batch.task_class.returns)
         if not 0 <= low < low + count <= batch.count or len(outcomes) != count * returns:
@@ -269,7 +279,7 @@ class Tasks:
             )
         if batch.done.find(1, low, low + count) >= 0:
             if count == 1:
-                self._results_again(first + low, count, outcomes)
+                self._discard_duplicates(first + low, count, outcomes)
                 return
             # After a crash, the ranges that two executions report may overlap only in part.
             for item in range(count):
@@ -282,37 +292,37 @@ class Tasks:
         if returns > 1:
             indices = range(returns)
             numbers = [return_number(task, index) for task in numbers for index in indices]
-        if special or references.dropped or references.publish or references.doubtful:
+        if special or references.dropped_pending or references.unpublished or references.orphaned:
             for each, result in zip(numbers, outcomes, strict=True):
                 references.arrived(each, result)
         else:
             self.results.update(zip(numbers, outcomes, strict=True))
-            references.heard(numbers)
+            references.record_arrivals(numbers)
         if batch.abandoned:
             self.references.garbage.extend(
-                number + item for item in range(count) if low + item not in batch.watched
+                number + item for item in range(count) if low + item not in batch.materialized
             )
-        self._mark(batch, low, count)
+        self._mark_done(batch, low, count)
 
-    def timed(self, first: int, count: int, busy_us: int) -> None:
+    def record_duration(self, first: int, count: int, busy_us: int) -> None:
         batch = self.batches.get(first)
         if batch is not None and count > 0:
-            batch.task_class.took(busy_us / count, count)
+            batch.task_class.record_duration(busy_us / count, count)
 
-    def _results_again(self, number: int, count: int, outcomes: list[bytes]) -> None:
+    def _discard_duplicates(self, number: int, count: int, outcomes: list[bytes]) -> None:
         """Discard the results of a repeated execution, because the first outcome stands."""
         returns = len(outcomes) // count if count > 0 else 1
         for position, result in enumerate(outcomes):
             index, task = position % returns, position // returns
-            self.references.arrived_again(return_number(number + task, index), result)
+            self.references.duplicate_arrived(return_number(number + task, index), result)
 
     def map_arrived(self, first: int, low: int, count: int, values: bytes) -> None:
         """Handle MAP_RESULTS, one pickled list with the values of consecutive items."""
         batch = self.batches.get(first)
         if batch is None:
             return  # A second execution after a crash: the first outcome stands.
-        if self.references.doubtful:
-            self.references.over(range(first + low, first + low + count))
+        if self.references.orphaned:
+            self.references.release_orphans(range(first + low, first + low + count))
         if not 0 <= low < low + count <= batch.count:
             raise RemoteProtocolError(
                 f"MAP_RESULTS of items {low} to {low + count} of {batch.count}"
@@ -320,18 +330,18 @@ class Tasks:
         if batch.done.find(1, low, low + count) >= 0:
             for item in range(count):
                 if not batch.done[low + item]:
-                    if not batch.abandoned or low + item in batch.watched:
+                    if not batch.abandoned or low + item in batch.materialized:
                         self.references.arrived(first + low + item, self.split_values(values, item))
-                    self._mark(batch, low + item, 1)
+                    self._mark_done(batch, low + item, 1)
             return
         if batch.values is not None and not batch.abandoned:
             batch.values.append((low, count, values))
-        for item in batch.watched:
+        for item in batch.materialized:
             if low <= item < low + count:
                 self.references.arrived(batch.first + item, self.split_values(values, item - low))
-        self._mark(batch, low, count)
+        self._mark_done(batch, low, count)
 
-    def _mark(self, batch: TaskBatch, low: int, count: int) -> None:
+    def _mark_done(self, batch: TaskBatch, low: int, count: int) -> None:
         batch.done[low : low + count] = b"\1" * count
         if batch.done.find(0) < 0:
             self._finish(batch)
@@ -342,19 +352,19 @@ class Tasks:
         if self.cancelled:
             for number in range(batch.first, batch.first + batch.count):
                 self.cancelled.pop(number, None)
-        batch.keep = []
+        batch.keepalive = []
         batch.payload = b""
         del self.batches[batch.first]
 
-    def failed(self, batch: TaskBatch, item: int, outcome_bytes: bytes) -> None:
+    def fail_item(self, batch: TaskBatch, item: int, outcome_bytes: bytes) -> None:
         if batch.done[item]:
             return
         number = batch.first + item
         for index in range(max(1, batch.task_class.returns)):
             self.references.arrived(return_number(number, index), outcome_bytes)
-        if batch.abandoned and item not in batch.watched:
+        if batch.abandoned and item not in batch.materialized:
             self.references.garbage.append(number)
-        self._mark(batch, item, 1)
+        self._mark_done(batch, item, 1)
 
     def batch_of(self, number: int) -> TaskBatch | None:
         """Return the pending batch that contains this task number."""
@@ -370,7 +380,9 @@ class Tasks:
         """Return the name of a pending task, or "" if there is none with this number."""
         for task_class in self.open.values():
             if 0 <= number - task_class.open_first < len(task_class.open_calls):
-                return task_class.name_in(task_class.open_calls[number - task_class.open_first])
+                return task_class.task_name_in(
+                    task_class.open_calls[number - task_class.open_first]
+                )
         batch = self.batch_of(number)
         return "" if batch is None else batch.name_of(number)
 
@@ -390,9 +402,9 @@ class Tasks:
         self.leases.held.pop(worker, None)
         ran = [batch for batch in self.batches.values() if batch.target == worker]
         lost = [(batch, low, high) for batch in ran for low, high in batch.missing()]
-        return [batch for batch, low, high in lost if self.again(batch, low, high)]
+        return [batch for batch, low, high in lost if self.retry(batch, low, high)]
 
-    def again(self, batch: TaskBatch, low: int, high: int) -> list[tuple[int, int]]:
+    def retry(self, batch: TaskBatch, low: int, high: int) -> list[tuple[int, int]]:
         """Resubmit items, and return the ranges whose retries are used up."""
         retries, resent = batch.task_class.max_retries, batch.resent
         spent = []
@@ -407,12 +419,12 @@ class Tasks:
             low = end
         return spent
 
-    def given_back(self, worker: ProcessId, first: int, low: int, high: int) -> None:
+    def on_tasks_returned(self, worker: ProcessId, first: int, low: int, high: int) -> None:
         """Handle TASKS_RETURNED: send the requeued tail of a leased batch to the node."""
         batch = self.batches.get(first)
         if batch is None or batch.target != worker or not 0 <= low < high <= batch.count:
             return  # The worker has died since, or this message is handled a second time.
-        self.leases.stalled(worker)
+        self.leases.on_stalled(worker)
         if low:
             calls = msgpack.unpackb(batch.payload)
             rest = TaskBatch(
@@ -421,9 +433,9 @@ class Tasks:
                 high - low,
                 MODE_CALLS,
                 packb(calls[low:]),
-                batch.keep,
+                batch.keepalive,
             )
-            at_once(
+            atomically(
                 partial(self.batches.__setitem__, rest.first, rest),
                 partial(setattr, batch, "count", low),
                 partial(setattr, batch, "payload", packb(calls[:low])),
@@ -442,7 +454,7 @@ class Tasks:
         """Send an unsent batch to the node, without the tasks that were cancelled at a worker."""
         for item in range(batch.count) if self.cancelled else ():
             if (result := self.cancelled.get(batch.first + item)) is not None:
-                self.failed(batch, item, result)
+                self.fail_item(batch, item, result)
                 self.cancelled.pop(batch.first + item, None)
         if batch.done.find(0) >= 0:
             self.enqueue(batch, 0, batch.count)
@@ -456,13 +468,13 @@ class Tasks:
             for low, high in batch.missing()
         ]
 
-    def mend(self) -> None:
+    def repair_after_interrupt(self) -> None:
         """Complete what an asynchronous exception has left half done."""
         self.close_ready()
         for task_class in self.classes:
             existing = self.batches.get(task_class.open_first) if task_class.open_calls else None
             if existing is not None and existing.task_class is task_class:
-                self._closed(task_class)
+                self._reset_open(task_class)
             if task_class.open_calls:
                 self.open[task_class.number] = task_class
             else:
@@ -472,7 +484,7 @@ class Tasks:
                 self._finish(batch)
             elif not batch.sent and batch.first not in self.leases.waiting:
                 self._requeue(batch)
-        self.leases.mend()
+        self.leases.repair_after_interrupt()
 
     # -- Diagnostics -----------------------------------------------------------------------------
 

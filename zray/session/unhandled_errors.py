@@ -13,63 +13,63 @@ from zray.protocol.ids import task_number_of
 
 Key = int | bytes
 
-_GROUPS_KEPT = 64
+_GROUPS_MAX = 64
 """The number of failed maps whose later errors are suppressed."""
-_CAUSES_KEPT = 1024
+_CAUSES_MAX = 1024
 
 
-class Alarm:
+class FirstErrorWaiter:
     """Detects the first error among many awaited objects.
 
     Args:
         awaited: returns the awaited keys. It is called once, when any error first arrives.
     """
 
-    __slots__ = ("_among", "_awaited", "_rang", "errors")
+    __slots__ = ("_awaited", "_awaited_keys", "_has_failed", "errors")
 
     def __init__(self, awaited: Callable[[], Container[Key]]) -> None:
         self.errors: deque[Key] = deque()
         """The errors that have arrived and have not been checked yet."""
         self._awaited = awaited
-        self._among: Container[Key] | None = None
-        self._rang = False
+        self._awaited_keys: Container[Key] | None = None
+        self._has_failed = False
 
-    def rang(self) -> bool:
+    def has_failed(self) -> bool:
         """Return whether an awaited object has failed, in time linear in the number of errors."""
-        while self.errors and not self._rang:
-            if self._among is None:
-                self._among = self._awaited()
-            self._rang = self.errors.popleft() in self._among
-        return self._rang
+        while self.errors and not self._has_failed:
+            if self._awaited_keys is None:
+                self._awaited_keys = self._awaited()
+            self._has_failed = self.errors.popleft() in self._awaited_keys
+        return self._has_failed
 
 
 class _Failure:
     """The error of one task, shared by all of its return values."""
 
-    __slots__ = ("found", "heard", "refs")
+    __slots__ = ("error", "refs", "was_retrieved")
 
     def __init__(self, error: bytes) -> None:
-        self.found = error
-        self.heard = False
+        self.error = error
+        self.was_retrieved = False
         self.refs = 0
 
 
-class Unheard:
+class UnhandledErrorTracker:
     """The errors of one process's tasks and calls. Methods need the session's lock."""
 
     def __init__(self) -> None:
         self.keys: dict[Key, _Failure | None] = {}
         """The unretrieved errors. None marks a key that was retrieved while still pending."""
-        self.left: deque[tuple[Key, bytes]] = deque()
+        self.to_log: deque[tuple[Key, bytes]] = deque()
         """Errors that can no longer be retrieved. The I/O layer logs them."""
-        self.alarms: list[Alarm] = []
-        self._groups: deque[Container[Key]] = deque(maxlen=_GROUPS_KEPT)
+        self.waiters: list[FirstErrorWaiter] = []
+        self._groups: deque[Container[Key]] = deque(maxlen=_GROUPS_MAX)
         self._causes: dict[int, None] = {}
         """The hashes of raised errors. One actor's death is the same error for many calls."""
 
-    def came(self, key: Key, error: bytes) -> None:
+    def record(self, key: Key, error: bytes) -> None:
         """Record a new error outcome."""
-        self.ring(key)
+        self.notify_waiters(key)
         if key in self.keys:
             self.keys.pop(key)
             return
@@ -83,35 +83,35 @@ class Unheard:
         failure.refs += 1
         self.keys[key] = failure
 
-    def ring(self, key: Key) -> None:
-        for alarm in self.alarms:
+    def notify_waiters(self, key: Key) -> None:
+        for alarm in self.waiters:
             alarm.errors.append(key)
 
-    def asked(self, key: Key, error: bytes) -> None:
+    def mark_retrieved(self, key: Key, error: bytes) -> None:
         """Record that an error was raised to the program, or in a dependent task."""
         failure = self.keys.pop(key, None)
         if failure is not None:
-            failure.heard = True
+            failure.was_retrieved = True
         self._causes[hash(error)] = None
-        if len(self._causes) > _CAUSES_KEPT:
+        if len(self._causes) > _CAUSES_MAX:
             del self._causes[next(iter(self._causes))]
 
-    def not_asked(self, key: Key, error: bytes) -> None:
+    def mark_unretrieved(self, key: Key, error: bytes) -> None:
         """Mark an error as unretrieved again: it was only read into a future."""
         failure = self.keys[key] = _Failure(error)
         failure.refs = 1
         self._causes.pop(hash(error), None)
 
-    def asked_together(self, keys: Iterable[Key], results: Collection[Key]) -> None:
+    def mark_all_retrieved(self, keys: Iterable[Key], results: Collection[Key]) -> None:
         """Mark all these keys as retrieved, even pending ones, because one was raised."""
         for key in keys:
             failure = self.keys.pop(key, None)
             if failure is not None:
-                failure.heard = True
+                failure.was_retrieved = True
             elif key not in results:
                 self.keys[key] = None
 
-    def asked_in_group(self, group: Container[Key]) -> None:
+    def mark_group_retrieved(self, group: Container[Key]) -> None:
         """Do as mark_all_retrieved() does for a map, whose keys are too many to list."""
         for key in [key for key in self.keys if key in group]:
             self.dismiss(key)
@@ -125,7 +125,7 @@ class Unheard:
         """Suppress the error of this key."""
         failure = self.keys.pop(key, None)
         if failure is not None:
-            failure.heard = True
+            failure.was_retrieved = True
 
     def dropped(self, key: Key, *, is_here: bool, is_shared: bool = False) -> None:
         """Handle the drop of the last local reference to a tracked key.
@@ -141,10 +141,10 @@ class Unheard:
             return
         del self.keys[key]
         failure.refs -= 1
-        if not failure.refs and not failure.heard and not is_shared:
-            self.left.append((key, failure.found))
+        if not failure.refs and not failure.was_retrieved and not is_shared:
+            self.to_log.append((key, failure.error))
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Queue all unretrieved errors for logging, because the session is ending."""
         for key in list(self.keys):
             self.dropped(key, is_here=True)
@@ -152,7 +152,7 @@ class Unheard:
     def take(self) -> list[tuple[Key, bytes, bool]]:
         """Return the errors to log, each with whether an identical error was raised."""
         taken = []
-        while self.left:
-            key, error = self.left.popleft()
+        while self.to_log:
+            key, error = self.to_log.popleft()
             taken.append((key, error, hash(error) in self._causes))
         return taken

@@ -7,7 +7,7 @@ from zray.protocol.purposes import Purpose
 from .reference_counter import Key
 
 
-class Watch:
+class WaitSet:
     """The keys that are still awaited, and those that have arrived, in order of arrival.
 
     Args:
@@ -24,5 +24,5 @@ class Watch:
         self.closed = False
         """The caller has stopped waiting. A generator's finalizer sets this without the lock."""
 
-    def has(self, count: int) -> bool:
+    def has_at_least(self, count: int) -> bool:
         return len(self.arrived) >= count

@@ -35,7 +35,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from zray.interrupts.atomic import at_once
+from zray.interrupts.atomic import atomically
 from zray.protocol import messages
 from zray.protocol.ids import ProcessId
 from zray.protocol.limits import (
@@ -43,15 +43,15 @@ from zray.protocol.limits import (
     LEASED_BACKLOG_US,
     LEASED_TASK_US,
     PROTOCOL_VERSION,
-    WORTH_A_WORKER_US,
+    WORKER_WAKEUP_US,
 )
 from zray.protocol.packing import packb
 from zray.protocol.units import CPU, RESOURCE_UNITS
 
 if TYPE_CHECKING:
-    from .batches import Shape, TaskBatch, TaskClass
+    from .batches import SchedulingKey, TaskBatch, TaskClass
     from .outbox import Outbox
-    from .reference_counter import Key, References
+    from .reference_counter import Key, ReferenceCounter
 
 _BACKOFF_MIN, _BACKOFF_MAX = 2, 256
 """The number of submissions between a refusal and the next request."""
@@ -62,9 +62,9 @@ _FORK_AFTER_BACKOFF = 32
 class Lease:
     """A worker that this process may send tasks to."""
 
-    def __init__(self, worker: ProcessId, scheduling_key: Shape) -> None:
+    def __init__(self, worker: ProcessId, scheduling_key: SchedulingKey) -> None:
         self.worker = worker
-        self.shape = scheduling_key
+        self.scheduling_key = scheduling_key
         self.batches: dict[int, TaskBatch] = {}
         """The batches in flight by their first number, in order."""
         self.is_stalled = False
@@ -85,7 +85,7 @@ class Lease:
         for batch in self.batches.values():
             if self.is_stalled or not batch.task_class.may_pipeline:
                 return float("inf")
-            total += batch.count * batch.task_class.each_us
+            total += batch.count * batch.task_class.estimate_us
         return total
 
 
@@ -100,7 +100,7 @@ class WorkerLeases:
     def __init__(
         self,
         outbox: Outbox,
-        references: References,
+        references: ReferenceCounter,
         batches: dict[int, TaskBatch],
         enqueue: Callable[..., None],
     ) -> None:
@@ -109,16 +109,16 @@ class WorkerLeases:
         self._batches = batches
         self._enqueue = enqueue
         self.held: dict[ProcessId, Lease] = {}
-        self.requested: dict[Shape, None] = {}
+        self.requested: dict[SchedulingKey, None] = {}
         self.waiting: dict[int, TaskBatch] = {}
         """The batches that wait for the reply to a lease request, in order."""
-        self.turn_runs = False
+        self.is_turn_running = False
         """A lease is revoked: the I/O layer must call end_turn() after LEASE_TURN_S."""
         self.capacity: Mapping[str, int] = {}
         """The node's resources. While this is empty, only one task at a time uses a lease."""
         self.backlog_us: float = LEASED_BACKLOG_US
         """The bound on the queued time of each worker."""
-        self.took_refs: Callable[[TaskBatch], None] = lambda _batch: None
+        self.record_lineage: Callable[[TaskBatch], None] = lambda _batch: None
         """Records the lineage of tasks that take references, which the node does not see."""
         self._pause = self._backoff = _BACKOFF_MIN
         """The number of admitted submissions that must pass before the next request."""
@@ -130,7 +130,7 @@ class WorkerLeases:
 
     def plan(self, task_class: TaskClass, count: int) -> list[int]:
         """Return the sizes of the batches for submit(), or nothing if the tasks go to the node."""
-        scheduling_key = task_class.shape
+        scheduling_key = task_class.scheduling_key
         if count == 1 and self._idle(scheduling_key) is not None:
             return [1]
         parts = self._admit(task_class, count)
@@ -157,10 +157,10 @@ class WorkerLeases:
         if (
             not task_class.may_pipeline
             or pending >= BATCH_TASKS
-            or pending * task_class.each_us > cpus * self.backlog_us
+            or pending * task_class.estimate_us > cpus * self.backlog_us
         ):
             return 0
-        return min(count, workers, 1 + int(count * task_class.each_us / WORTH_A_WORKER_US))
+        return min(count, workers, 1 + int(count * task_class.estimate_us / WORKER_WAKEUP_US))
 
     def _workers(self, task_class: TaskClass) -> int:
         """Return how many of these tasks the node can run at a time."""
@@ -171,9 +171,9 @@ class WorkerLeases:
     def submit(self, batch: TaskBatch) -> None:
         """Send an admitted batch to the best lease, let it wait for one, or give it to the node."""
         task_class = batch.task_class
-        lease = self._idle(task_class.shape)
+        lease = self._idle(task_class.scheduling_key)
         if lease is None:
-            leases = self._usable(task_class.shape)
+            leases = self._usable(task_class.scheduling_key)
             if self._request(task_class, leases):
                 self.waiting[batch.first] = batch
                 return
@@ -192,29 +192,37 @@ class WorkerLeases:
 
         The node would not revoke them if it had given all of the tasks to one other worker.
         """
-        if count >= BATCH_TASKS or (count > 1 and count * task_class.each_us > LEASED_TASK_US / 4):
+        if count >= BATCH_TASKS or (
+            count > 1 and count * task_class.estimate_us > LEASED_TASK_US / 4
+        ):
             self._release_all()
 
-    def _idle(self, scheduling_key: Shape) -> Lease | None:
+    def _idle(self, scheduling_key: SchedulingKey) -> Lease | None:
         for lease in self.held.values():
-            if not lease.batches and lease.shape == scheduling_key and not lease.is_draining:
+            if (
+                not lease.batches
+                and lease.scheduling_key == scheduling_key
+                and not lease.is_draining
+            ):
                 return lease
         return None
 
-    def _usable(self, scheduling_key: Shape) -> list[Lease]:
+    def _usable(self, scheduling_key: SchedulingKey) -> list[Lease]:
         return [
             each
             for each in self.held.values()
-            if each.shape == scheduling_key and not each.is_draining
+            if each.scheduling_key == scheduling_key and not each.is_draining
         ]
 
     def _request(self, task_class: TaskClass, leases: list[Lease]) -> bool:
         """Request another lease if that is worthwhile; return whether a request is pending."""
-        if task_class.shape not in self.requested:
-            is_enough = leases and (self.turn_runs or len(leases) >= self._workers(task_class))
+        if task_class.scheduling_key not in self.requested:
+            is_enough = leases and (
+                self.is_turn_running or len(leases) >= self._workers(task_class)
+            )
             if self._pause or is_enough:
                 return False
-            requested = partial(self.requested.setdefault, task_class.shape)
+            requested = partial(self.requested.setdefault, task_class.scheduling_key)
             self._outbox.call(messages.LEASE, task_class.number, then=(requested,))
         return True
 
@@ -234,9 +242,9 @@ class WorkerLeases:
             spec = task_class.spec
             steps.append(partial(lease.known_classes.add, task_class.number))
         transferred: list[list[bytes]] = []
-        if batch.keep:
-            self.took_refs(batch)
-            refs: list[Any] = batch.keep
+        if batch.keepalive:
+            self.record_lineage(batch)
+            refs: list[Any] = batch.keepalive
             keys = {ref.key for task_refs in refs for ref in task_refs}
             transferred, notify_node = references.transfer(lease.worker, keys - lease.transferred)
             lease.transferred = keys
@@ -246,7 +254,7 @@ class WorkerLeases:
             batch.first, batch.count, 0, batch.count, batch.mode, (), transferred,
         ))  # fmt: skip
         row = (lease.worker, header, (batch.payload,))
-        at_once(partial(self._outbox.messages.append, row), *steps)
+        atomically(partial(self._outbox.messages.append, row), *steps)
 
     # -- events ----------------------------------------------------------------------------------
 
@@ -263,7 +271,7 @@ class WorkerLeases:
             if self.waiting:
                 self._submit_waiting()
 
-    def stalled(self, worker: ProcessId) -> None:
+    def on_stalled(self, worker: ProcessId) -> None:
         """Pause a worker that has requeued tasks, and free the idle workers for them."""
         for lease in list(self.held.values()):
             if lease.worker == worker:
@@ -271,7 +279,9 @@ class WorkerLeases:
             elif not lease.batches:
                 self._release(lease)
 
-    def granted(self, scheduling_key: Shape, worker: ProcessId | None, *, is_revoked: bool) -> None:
+    def on_leased(
+        self, scheduling_key: SchedulingKey, worker: ProcessId | None, *, is_revoked: bool
+    ) -> None:
         """Handle LEASED: the node has granted a worker, or refused with None."""
         if worker and worker == self._declined and scheduling_key not in self.requested:
             return  # An exception interrupted this message after the lease was returned.
@@ -286,20 +296,20 @@ class WorkerLeases:
             lease = self.held.setdefault(worker, Lease(worker, scheduling_key))
             self._backoff = _BACKOFF_MIN
             if is_revoked or worker in self._revoked_early:
-                lease.is_revoked = self.turn_runs = True
+                lease.is_revoked = self.is_turn_running = True
                 self._revoked_early.discard(worker)
         self._submit_waiting()
         unused = self.held.get(worker or b"")
         if unused is not None and not unused.batches and (unused.is_revoked or self._pause):
             declined = partial(setattr, self, "_declined", worker)
             released = partial(self.held.pop, unused.worker)
-            self._outbox.call(messages.UNLEASE, worker, then=(released, declined))
+            self._outbox.call(messages.RETURN_LEASE, worker, then=(released, declined))
 
     def _submit_waiting(self) -> None:
         for batch in list(self.waiting.values()):
             self.submit(batch)
 
-    def revoked(self, worker: ProcessId, *, busy: bool) -> None:
+    def on_revoked(self, worker: ProcessId, *, busy: bool) -> None:
         """Handle REVOKE_LEASE: return the lease now, or after a turn if this process is `busy`."""
         lease = self.held.get(worker)
         if lease is None:
@@ -310,16 +320,16 @@ class WorkerLeases:
         elif not lease.batches and (self._batches or not busy):
             self._release(lease)  # This process's queued tasks may be waiting for this very worker.
         else:
-            lease.is_revoked = self.turn_runs = True
+            lease.is_revoked = self.is_turn_running = True
 
     def end_turn(self) -> None:
         """Return the revoked leases after their tasks have finished."""
-        self.turn_runs = False
+        self.is_turn_running = False
         for lease in list(self.held.values()):
             if lease.is_revoked:
                 self._release(lease)
 
-    def sweep(self) -> None:
+    def release_idle(self) -> None:
         """Return the leases that have been idle since the last sweep."""
         for lease in list(self.held.values()):
             if not lease.batches:
@@ -339,14 +349,14 @@ class WorkerLeases:
         lease.is_draining = True
         if not lease.batches:
             released = partial(self.held.pop, lease.worker)
-            self._outbox.call(messages.UNLEASE, lease.worker, then=(released,))
+            self._outbox.call(messages.RETURN_LEASE, lease.worker, then=(released,))
 
     def withdraw(self, batch: TaskBatch) -> None:
         """Give a waiting batch to the node, which can cancel its tasks one by one."""
         if batch.first in self.waiting:
             self._to_node(batch)
 
-    def mend(self) -> None:
+    def repair_after_interrupt(self) -> None:
         """Complete what an asynchronous exception has left half done."""
         for lease in list(self.held.values()):
             sent = [b for b in self._batches.values() if b.target == lease.worker and b.sent]
@@ -366,7 +376,7 @@ class WorkerLeases:
                 assert self._batches.get(first) is batch, "a finished batch is still in flight"
                 assert batch.target == worker, "a lease has the batch of another worker"
         for first, batch in self.waiting.items():
-            scheduling_key = batch.task_class.shape
+            scheduling_key = batch.task_class.scheduling_key
             assert self._batches.get(first) is batch, "a finished batch still waits"
             assert scheduling_key in self.requested, "a batch waits without a request"
             assert self._idle(scheduling_key) is None, "a batch waits beside an idle lease"

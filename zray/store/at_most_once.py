@@ -11,7 +11,7 @@ from __future__ import annotations
 import mmap
 import struct
 
-from zray.protocol.at_most_once import NotedTasks
+from zray.protocol.at_most_once import AtMostOnceRecord
 
 AREA_BYTES = 1 << 18
 """The size of the record. A page takes memory only once it is written."""
@@ -21,67 +21,67 @@ _USED, _LATEST = 0, 1
 _ENTRIES = (2, 6)
 """The word indexes of the two range entries. The worker fills in the inactive one and then switches
 to it with one atomic store."""
-_CLIENT, _FIRST, _BEGUN, _ENDED = range(4)
+_CLIENT, _FIRST, _STARTED, _FINISHED = range(4)
 """The words of an entry. Items below _STARTED have started, those below _FINISHED have finished."""
-HEAD_BYTES = 80
+HEADER_BYTES = 80
 """The size of the header before the outcomes. A header of zeros is an empty record."""
-_HEAD = struct.Struct("=8sQII")
+_OUTCOME_HEADER = struct.Struct("=8sQII")
 
 
-def noted_tasks(area: bytes) -> NotedTasks:
+def read_record(area: bytes) -> AtMostOnceRecord:
     """Parse a copy of a worker's area."""
     words = struct.unpack_from("=10Q", area)
     at = _ENTRIES[words[_LATEST] & 1]
     client, first, started, finished = words[at : at + 4]
     outcomes = []
-    at, end = HEAD_BYTES, HEAD_BYTES + min(words[_USED], AREA_BYTES - HEAD_BYTES)
+    at, end = HEADER_BYTES, HEADER_BYTES + min(words[_USED], AREA_BYTES - HEADER_BYTES)
     while at < end:
-        owner, number, item, nbytes = _HEAD.unpack_from(area, at)
-        at += _HEAD.size
+        owner, number, item, nbytes = _OUTCOME_HEADER.unpack_from(area, at)
+        at += _OUTCOME_HEADER.size
         outcomes.append((owner, number, item, area[at : at + nbytes]))
         at += nbytes
-    return NotedTasks(struct.pack("=Q", client), first, started, started > finished, outcomes)
+    return AtMostOnceRecord(struct.pack("=Q", client), first, started, started > finished, outcomes)
 
 
-class TaskNotes:
+class AtMostOnceWriter:
     """Writes the record of one worker, which begins at offset ``start`` of its mapping."""
 
     def __init__(self, mapping: mmap.mmap, start: int) -> None:
         self._mapping = mapping
         self._start = start
-        self.words = memoryview(mapping)[start : start + HEAD_BYTES].cast("Q")
+        self.words = memoryview(mapping)[start : start + HEADER_BYTES].cast("Q")
         self._at = 0
         self._used = 0
 
-    def open(self, client: bytes, first: int, low: int) -> None:
+    def start_range(self, client: bytes, first: int, low: int) -> None:
         """Switch to a batch's items from ``low`` on. After a kill in here, none has started."""
         latest = 1 - self.words[_LATEST]
         at = self._at = _ENTRIES[latest]
         self.words[at] = struct.unpack("=Q", client)[0]
         self.words[at + _FIRST] = first
-        self.words[at + _BEGUN] = self.words[at + _ENDED] = low
+        self.words[at + _STARTED] = self.words[at + _FINISHED] = low
         self.words[_LATEST] = latest
 
-    def begun(self, item: int) -> None:
+    def record_start(self, item: int) -> None:
         """Record that an item is about to run."""
-        self.words[self._at + _BEGUN] = item + 1
+        self.words[self._at + _STARTED] = item + 1
 
-    def ended(self, client: bytes, first: int, item: int, outcomes: bytes) -> bool:
+    def record_outcomes(self, client: bytes, first: int, item: int, outcomes: bytes) -> bool:
         """Record the outcomes of an item. Return False if the area is full until clear()."""
-        begin = HEAD_BYTES + self._used
-        end = begin + _HEAD.size + len(outcomes)
+        begin = HEADER_BYTES + self._used
+        end = begin + _OUTCOME_HEADER.size + len(outcomes)
         if end > AREA_BYTES:
             return False
         self._mapping[self._start + begin : self._start + end] = (
-            _HEAD.pack(client, first, item, len(outcomes)) + outcomes
+            _OUTCOME_HEADER.pack(client, first, item, len(outcomes)) + outcomes
         )
-        self.words[_USED] = self._used = end - HEAD_BYTES
-        self.words[self._at + _ENDED] = item + 1
+        self.words[_USED] = self._used = end - HEADER_BYTES
+        self.words[self._at + _FINISHED] = item + 1
         return True
 
-    def has_left(self, item: int) -> None:
+    def record_sent(self, item: int) -> None:
         """Mark an item as finished whose outcomes have already been sent."""
-        self.words[self._at + _ENDED] = item + 1
+        self.words[self._at + _FINISHED] = item + 1
 
     @property
     def has_outcomes(self) -> bool:

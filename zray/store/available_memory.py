@@ -23,15 +23,15 @@ _CREDIT_S = 0.1
 """A measurement takes 0.1 to 0.2 ms, so small requests draw on a short-lived credit instead."""
 
 
-class Room(NamedTuple):
+class Headroom(NamedTuple):
     """The memory that is left under one limit."""
 
     left_bytes: int
     limit_bytes: int
-    whose: str
+    scope: str
 
 
-class MemoryRoom:
+class AvailableMemory:
     """Checks allocations against the memory limits of this process.
 
     Args:
@@ -55,7 +55,7 @@ class MemoryRoom:
         if nbytes <= self._credit_bytes and now < self._credit_until:
             self._credit_bytes -= nbytes
             return ""
-        headrooms = list(self.rooms())
+        headrooms = list(self.headrooms())
         if not headrooms:
             return ""
         least = min(headrooms)
@@ -64,58 +64,58 @@ class MemoryRoom:
         if spare < 0:
             self._credit_bytes = 0
             return (
-                f"{least.whose} has {max(0, least.left_bytes)} bytes of memory left of"
+                f"{least.scope} has {max(0, least.left_bytes)} bytes of memory left of"
                 f" {least.limit_bytes}, and {reserve} of them are reserved for its"
                 " processes"
             )
         self._credit_bytes, self._credit_until = spare // _CREDIT_SHARE, now + _CREDIT_S
         return ""
 
-    def rooms(self) -> Iterator[Room]:
+    def headrooms(self) -> Iterator[Headroom]:
         """Yield the headroom under each limit. Reclaimable memory counts as free."""
-        machine = _fields(self._root / "proc/meminfo")
+        machine = _read_fields(self._root / "proc/meminfo")
         swap_bytes = machine.get("SwapFree:", 0) * 1024
         if "MemAvailable:" in machine:
-            yield Room(
+            yield Headroom(
                 machine["MemAvailable:"] * 1024 + swap_bytes,
                 machine.get("MemTotal:", 0) * 1024,
                 "the machine",
             )
-        for directory in cgroup_folders(self._root, "memory"):
+        for directory in cgroup_directories(self._root, "memory"):
             # Above memory.high the kernel does not kill, but it throttles the group to a crawl.
-            limits = (_count(directory / name) for name in ("memory.max", "memory.high"))
+            limits = (_read_number(directory / name) for name in ("memory.max", "memory.high"))
             limit = min((limit for limit in limits if limit is not None), default=None)
             if limit is not None:
-                yield _room_v2(directory, limit, swap_bytes)
-            limit = _count(directory / "memory.limit_in_bytes")
+                yield _headroom_v2(directory, limit, swap_bytes)
+            limit = _read_number(directory / "memory.limit_in_bytes")
             if limit is not None and limit < 1 << 62:  # "No limit" is 2**63 minus a page.
-                yield from _rooms_v1(directory, limit, swap_bytes)
+                yield from _headrooms_v1(directory, limit, swap_bytes)
 
 
-def _room_v2(directory: Path, limit: int, swap_bytes: int) -> Room:
-    cache = _fields(directory / "memory.stat")
+def _headroom_v2(directory: Path, limit: int, swap_bytes: int) -> Headroom:
+    cache = _read_fields(directory / "memory.stat")
     cached = sum(cache.get(name, 0) for name in _RECLAIMABLE)
-    swap_limit = _count(directory / "memory.swap.max")
+    swap_limit = _read_number(directory / "memory.swap.max")
     if swap_limit is not None:
-        used = _count(directory / "memory.swap.current") or 0
+        used = _read_number(directory / "memory.swap.current") or 0
         swap_bytes = min(swap_bytes, max(0, swap_limit - used))
-    used = _count(directory / "memory.current") or 0
-    return Room(limit - used + cached + swap_bytes, limit, f"the control group {directory}")
+    used = _read_number(directory / "memory.current") or 0
+    return Headroom(limit - used + cached + swap_bytes, limit, f"the control group {directory}")
 
 
-def _rooms_v1(directory: Path, limit: int, swap_bytes: int) -> Iterator[Room]:
-    cache = _fields(directory / "memory.stat")
+def _headrooms_v1(directory: Path, limit: int, swap_bytes: int) -> Iterator[Headroom]:
+    cache = _read_fields(directory / "memory.stat")
     cached = cache.get("total_inactive_file", 0) + cache.get("total_active_file", 0)
-    used = _count(directory / "memory.usage_in_bytes") or 0
+    used = _read_number(directory / "memory.usage_in_bytes") or 0
     scope = f"the control group {directory}"
-    yield Room(limit - used + cached + swap_bytes, limit, scope)
-    both = _count(directory / "memory.memsw.limit_in_bytes")
+    yield Headroom(limit - used + cached + swap_bytes, limit, scope)
+    both = _read_number(directory / "memory.memsw.limit_in_bytes")
     if both is not None and swap_bytes:  # Memory and swap space together.
-        used = _count(directory / "memory.memsw.usage_in_bytes") or 0
-        yield Room(both - used + cached, limit, scope)
+        used = _read_number(directory / "memory.memsw.usage_in_bytes") or 0
+        yield Headroom(both - used + cached, limit, scope)
 
 
-def cgroup_folders(root: Path, controller: str) -> Iterator[Path]:
+def cgroup_directories(root: Path, controller: str) -> Iterator[Path]:
     """Yield the directories of this process's cgroup and its ancestors, for v2 and v1.
 
     In a container, the path may be the host's while the mounted tree starts at the container's own
@@ -141,13 +141,13 @@ def read_text(path: Path) -> str:
         return ""
 
 
-def _count(path: Path) -> int | None:
+def _read_number(path: Path) -> int | None:
     """Return the number in a file, or None if it has none (for example, if it says "max")."""
     text = read_text(path)
     return int(text) if text.isdigit() else None
 
 
-def _fields(path: Path) -> dict[str, int]:
+def _read_fields(path: Path) -> dict[str, int]:
     """Parse a file of "name number" lines."""
     rows = (line.split() for line in read_text(path).splitlines())
     return {row[0]: int(row[1]) for row in rows if len(row) > 1 and row[1].isdigit()}

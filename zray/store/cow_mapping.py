@@ -31,19 +31,19 @@ not be mapped twice."""
 _MAP_FIXED = 0x10
 _READ_WRITE = mmap.PROT_READ | mmap.PROT_WRITE
 _MADV_DONTNEED = 4
-_SHORTAGES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
+_OUT_OF_RESOURCES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 _MAP_FAILED = ctypes.c_void_p(-1).value
 _MINOR_FAULTS, _MAJOR_FAULTS = 6, 7
 """Indexes into the result of getrusage(). Access by index takes half as long as by name."""
 _ENTRY_BYTES = 8
-_LOOK_BYTES = 64 << 20
+_SCAN_BYTES = 64 << 20
 """The size of the memory that one read of the page map covers."""
 _UNWRITTEN = bytes(byte for byte in range(256) if not byte & 0xC0 or byte & 0x20)
 """The top bytes of page map entries that mean absent (neither 0x80 nor 0x40) or file-backed (0x20).
 A page that was written is in memory or in swap, and is not file-backed."""
 
 
-class PageWatch:
+class WriteDetector:
     """Detects whether this process has written to pages of its private mappings.
 
     The first write to a page causes a page fault, so nothing has been written while the process's
@@ -63,7 +63,7 @@ class PageWatch:
         """One page. A private mapping of it shows what ``canary`` shows until it is copied."""
         try:
             os.ftruncate(self.canary_file, PAGE_BYTES)
-            page = _mapped(self.canary_file, PAGE_BYTES, _READ_WRITE, mmap.MAP_SHARED)
+            page = _new_mapping(self.canary_file, PAGE_BYTES, _READ_WRITE, mmap.MAP_SHARED)
             self.canary = ctypes.c_uint64.from_buffer(page)
             self.serials = itertools.count(1)
             self._open_page_map()
@@ -75,21 +75,21 @@ class PageWatch:
         try:
             self._page_map = os.open("/proc/self/pagemap", os.O_RDONLY | os.O_CLOEXEC)
         except OSError as error:
-            if error.errno in _SHORTAGES:
+            if error.errno in _OUT_OF_RESOURCES:
                 raise
             return
-        if not self._is_right():
+        if not self._self_test():
             self._close_page_map()
 
-    def _is_right(self) -> bool:
+    def _self_test(self) -> bool:
         """Write to a private page, and return whether the write is detected."""
-        page = _mapped(self.canary_file, PAGE_BYTES, _READ_WRITE, mmap.MAP_PRIVATE)
+        page = _new_mapping(self.canary_file, PAGE_BYTES, _READ_WRITE, mmap.MAP_PRIVATE)
         address = ctypes.addressof(page)
         byte = page[0]  # Maps the page without writing to it.
-        before, unwritten = self.count_faults(), not self.wrote(address, PAGE_BYTES)
+        before, unwritten = self.count_faults(), not self.has_written(address, PAGE_BYTES)
         page[0] = byte + 1
         counted = self.count_faults() > before
-        return unwritten and counted and self.wrote(address, PAGE_BYTES)
+        return unwritten and counted and self.has_written(address, PAGE_BYTES)
 
     def count_faults(self) -> int:
         """Return the number of page faults of this process, or -1 if detection is disabled."""
@@ -100,11 +100,11 @@ class PageWatch:
         self.faults = count = usage[_MINOR_FAULTS] + usage[_MAJOR_FAULTS]
         return count
 
-    def wrote(self, address: int, nbytes: int) -> bool:
+    def has_written(self, address: int, nbytes: int) -> bool:
         """Return whether this range of a private mapping may contain a copied page."""
         first, end = address // PAGE_BYTES, -(-(address + nbytes) // PAGE_BYTES)
-        for start in range(first, end, _LOOK_BYTES // PAGE_BYTES):
-            count = min(end - start, _LOOK_BYTES // PAGE_BYTES)
+        for start in range(first, end, _SCAN_BYTES // PAGE_BYTES):
+            count = min(end - start, _SCAN_BYTES // PAGE_BYTES)
             try:
                 entries = os.pread(self._page_map, count * _ENTRY_BYTES, start * _ENTRY_BYTES)
             except OSError:
@@ -127,11 +127,11 @@ class PageWatch:
             self._page_map = -1
 
 
-class Overlay:
+class CowMapping:
     """One private mapping of the whole segment, or of an extent on disk."""
 
     def __init__(
-        self, descriptor: int, nbytes: int, detector: PageWatch, *, first: int = 0, at: int = 0
+        self, descriptor: int, nbytes: int, detector: WriteDetector, *, first: int = 0, at: int = 0
     ) -> None:
         """Map the file.
 
@@ -144,10 +144,12 @@ class Overlay:
             OSError: the process has no address space left, overcommit is disabled
                 (vm.overcommit_memory=2), or mlockall(MCL_FUTURE) would copy the whole file.
         """
-        self.watch = detector
+        self.detector = detector
         # mlockall() copies pages in the order of their addresses. The canary comes first, so it
         # also detects a call that another thread has not finished.
-        self.memory: Any = _mapped(-1, PAGE_BYTES + nbytes, 0, mmap.MAP_PRIVATE | mmap.MAP_ANON)
+        self.memory: Any = _new_mapping(
+            -1, PAGE_BYTES + nbytes, 0, mmap.MAP_PRIVATE | mmap.MAP_ANON
+        )
         """The canary page and the file; unmapped when this and the last array over it are gone."""
         address = ctypes.addressof(self.memory)
         map_private_over(address, detector.canary_file, PAGE_BYTES)
@@ -159,18 +161,18 @@ class Overlay:
         """The extent offset that corresponds to the first byte of ``memory``."""
         self.address = address - self.first
         """The address that corresponds to extent offset 0."""
-        self.taken: dict[int, int] = {}
+        self.readers: dict[int, int] = {}
         """The reader of each extent that is in use, by offset. setdefault() reserves an extent and
         pop() releases it, both atomically under the GIL. There is no lock because the garbage
         collector could not wait for one."""
 
     def is_stale(self) -> bool:
         """Return whether mlockall() has copied the pages, so that they miss later changes."""
-        detector = self.watch
+        detector = self.detector
         detector.canary.value = serial = next(detector.serials)
         return self._canary.value < serial
 
-    def give_back(self, offset: int, nbytes: int, faults: int) -> bool:
+    def release(self, offset: int, nbytes: int, faults: int) -> bool:
         """Discard the writes of a reader that is gone, and free the extent for the next one.
 
         Args:
@@ -179,24 +181,24 @@ class Overlay:
         Returns:
             False if the pages could not be discarded. The extent then stays reserved.
         """
-        if not self.put_right(offset, nbytes, faults):
+        if not self.discard_writes(offset, nbytes, faults):
             return False
-        self.taken.pop(offset, None)
+        self.readers.pop(offset, None)
         return True
 
-    def put_right(self, offset: int, nbytes: int, faults: int) -> bool:
+    def discard_writes(self, offset: int, nbytes: int, faults: int) -> bool:
         """Discard a reader's writes. The arguments and the result are as for release()."""
-        detector, address = self.watch, self.address + offset
+        detector, address = self.detector, self.address + offset
         return (
             detector.count_faults() == faults
-            or not detector.wrote(address, nbytes)
+            or not detector.has_written(address, nbytes)
             or not libc().madvise(address, nbytes, _MADV_DONTNEED)
         )
 
 
 def keep_open(descriptor: int) -> object:
     """Return an object that keeps an open file description alive without using a descriptor."""
-    return _mapped(descriptor, PAGE_BYTES, 0, mmap.MAP_PRIVATE)
+    return _new_mapping(descriptor, PAGE_BYTES, 0, mmap.MAP_PRIVATE)
 
 
 def map_private_over(address: int, descriptor: int, nbytes: int, at: int = 0) -> None:
@@ -204,7 +206,7 @@ def map_private_over(address: int, descriptor: int, nbytes: int, at: int = 0) ->
     _mmap(address, nbytes, _READ_WRITE, mmap.MAP_PRIVATE | _MAP_FIXED, descriptor, at=at)
 
 
-def _mapped(descriptor: int, nbytes: int, protection: int, flags: int) -> Any:
+def _new_mapping(descriptor: int, nbytes: int, protection: int, flags: int) -> Any:
     """Return a new mapping as a ctypes array, which unmaps it when it is garbage collected."""
     # mmap.mmap would keep a descriptor open for each mapping.
     address = _mmap(None, nbytes, protection, flags, descriptor)

@@ -46,7 +46,7 @@ class DiskExtents:
                         flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
                         self._descriptor = os.open(self.path, flags, 0o600)
                     except OSError as error:
-                        raise _no_disk(self.path, 0, error) from error
+                        raise _out_of_disk(self.path, 0, error) from error
         return self._descriptor
 
     def commit(self, offset: int, nbytes: int) -> None:
@@ -58,7 +58,7 @@ class DiskExtents:
         try:
             commit(self.descriptor, offset - ON_DISK, nbytes)
         except OSError as error:
-            raise _no_disk(self.path, nbytes, error) from error
+            raise _out_of_disk(self.path, nbytes, error) from error
 
     def write(self, offset: int, parts: list[bytes | memoryview]) -> None:
         """Write consecutive buffers into an extent, which need not be committed.
@@ -81,9 +81,9 @@ class DiskExtents:
                     parts = [memoryview(parts[first])[left:], *parts[first + 1 :]]
                     first = 0
         except OSError as error:
-            raise _no_disk(self.path, sum(map(len, parts)), error) from error
+            raise _out_of_disk(self.path, sum(map(len, parts)), error) from error
 
-    def mapped(self, offset: int, nbytes: int) -> memoryview:
+    def map_extent(self, offset: int, nbytes: int) -> memoryview:
         """Return a writable view of an extent.
 
         Raises:
@@ -94,7 +94,7 @@ class DiskExtents:
         try:
             mapping = mmap.mmap(self.descriptor, nbytes + begin, mmap.MAP_SHARED, offset=at)
         except OSError as error:
-            raise _no_disk(self.path, nbytes, error) from error
+            raise _out_of_disk(self.path, nbytes, error) from error
         return memoryview(mapping)[begin:]
 
     def free(self, offset: int, nbytes: int) -> None:
@@ -117,7 +117,7 @@ class DiskExtents:
             self._descriptor = -1
 
 
-def _no_disk(path: str, nbytes: int, error: OSError) -> OutOfDiskError:
+def _out_of_disk(path: str, nbytes: int, error: OSError) -> OutOfDiskError:
     return OutOfDiskError(
         f"the object store is full, and its spill file {path} can't take {nbytes} bytes"
         f" more: {error.strerror or error}. Drop references and arrays you do not need,"

@@ -52,22 +52,22 @@ from zray.protocol.ids import ActorId
 _MAGIC = b"zrjrnl\x00\x01"
 """The last byte is the format version."""
 _PAGE_BYTES = mmap.PAGESIZE
-_HEAD = struct.Struct("<IBxxxI")
-_HEAD_BYTES, _pack_head, _crc32 = _HEAD.size, _HEAD.pack_into, zlib.crc32
+_HEADER = struct.Struct("<IBxxxI")
+_HEADER_BYTES, _pack_header, _crc32 = _HEADER.size, _HEADER.pack_into, zlib.crc32
 _STEP_BYTES = 1 << 20
 """The amount of disk space that is reserved and mapped at a time."""
 _LARGE_BYTES = 1 << 20
 """A reader gets a view of a record of this size or more, because a copy would dominate its time."""
 _FIRST_STEP_BYTES = 4 * _PAGE_BYTES
 """A new journal reserves less, because thousands of actors may share a worker."""
-_FULL = (errno.ENOSPC, errno.EDQUOT)
-_CUT_BYTES = 64 << 20
+_DISK_FULL = (errno.ENOSPC, errno.EDQUOT)
+_COMPACT_BYTES = 64 << 20
 """The size of the dead prefix above which the journal is compacted."""
 Record = tuple[int, bytes | memoryview]
 """(kind, data)."""
 _START, _END, _FILE = 1, 2, 8
 """The cells with the start offset, the end offset and the file id."""
-RUNNING, DONE, SENT, FATAL, FATAL_LIVES = 3, 4, 5, 6, 7
+RUNNING, DONE, SENT, FATAL, FATAL_COUNT = 3, 4, 5, 6, 7
 """The cells that belong to the writer: the running call, the last finished call, the last call
 whose reply has been sent, and the call that last killed the actor, with how often in a row it did.
 """
@@ -87,31 +87,31 @@ def journal_path(directory: str, actor: ActorId) -> str:
 def remove_journal(directory: str, actor: ActorId) -> None:
     """Delete the journal of an actor that has ended, with its temporary files."""
     path = journal_path(directory, actor)
-    for each in (path, _successor(path), _partial(path)):
+    for each in (path, _compacted_path(path), _partial_path(path)):
         with contextlib.suppress(FileNotFoundError):  # Never created, or removed with the node.
             os.unlink(each)
 
 
-def _successor(path: str) -> str:
+def _compacted_path(path: str) -> str:
     return f"{path}.new"
 
 
-def _partial(path: str) -> str:
+def _partial_path(path: str) -> str:
     return f"{path}.copy"
 
 
 def is_partial(path: str) -> bool:
     """Return whether a new replica of the journal is being received and is incomplete."""
-    return os.path.exists(_partial(path))
+    return os.path.exists(_partial_path(path))
 
 
 def drop_partial(path: str) -> None:
     """Delete an incomplete replica."""
     with contextlib.suppress(FileNotFoundError):
-        os.unlink(_partial(path))
+        os.unlink(_partial_path(path))
 
 
-def has_begun(path: str) -> bool:
+def journal_exists(path: str) -> bool:
     """Return whether a journal exists. A file whose creation was interrupted does not count."""
     try:
         with open(path, "rb") as file:
@@ -136,16 +136,16 @@ class Journal:
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT | os.O_TRUNC if create else 0)
         self._descriptor = os.open(path, flags, 0o600)
         self._window: mmap.mmap
-        self._former: tuple[int, memoryview] | None = None
+        self._previous: tuple[int, memoryview] | None = None
         """After begin_new_file(): the descriptor and cells of the file that is still the
         journal."""
         try:
-            self._begin(create=create)
+            self._initialize(create=create)
         except BaseException:
             self.close()
             raise
 
-    def _begin(self, *, create: bool) -> None:
+    def _initialize(self, *, create: bool) -> None:
         if create:
             os.posix_fallocate(self._descriptor, 0, _PAGE_BYTES)
             number = int.from_bytes(os.urandom(6), "big") + 1
@@ -153,7 +153,7 @@ class Journal:
             os.pwrite(self._descriptor, cells, 8 * _START)
             os.pwrite(self._descriptor, _MAGIC, 0)  # Last, because it makes the file valid.
         self._open_cells()
-        self._see(self.cells[_END], 0)
+        self._map_window(self.cells[_END], 0)
 
     def _open_cells(self) -> None:
         page = mmap.mmap(self._descriptor, _PAGE_BYTES)
@@ -162,21 +162,21 @@ class Journal:
         self.cells = memoryview(page).cast("Q")
         """The first page. The caller may write the cells that have public names in this module."""
 
-    def _see(self, end: int, nbytes: int) -> None:
+    def _map_window(self, end: int, nbytes: int) -> None:
         """Map the file from offset ``end`` on, with at least ``nbytes`` of reserved space."""
         base = end // _PAGE_BYTES * _PAGE_BYTES
         step = min(max(_FIRST_STEP_BYTES, base), _STEP_BYTES)
         capacity = ((end - base + nbytes) // step + 1) * step
         os.posix_fallocate(self._descriptor, base, capacity)
         self._window = mmap.mmap(self._descriptor, capacity, offset=base)
-        self._base, self._room, self._end = base, capacity, end
+        self._base, self._capacity, self._end = base, capacity, end
 
-    def _make_room(self, end: int, nbytes: int) -> None:
+    def _reserve(self, end: int, nbytes: int) -> None:
         while True:
             try:
-                self._see(end, nbytes)
+                self._map_window(end, nbytes)
             except OSError as error:
-                if self.on_full is None or error.errno not in _FULL:
+                if self.on_full is None or error.errno not in _DISK_FULL:
                     raise
                 self.on_full(error)
             else:
@@ -190,25 +190,25 @@ class Journal:
         """
         begin, nbytes = self._end, len(data)
         at = begin - self._base
-        end = at + _HEAD_BYTES + nbytes
-        if end > self._room:
-            self._make_room(begin, _HEAD_BYTES + nbytes)
+        end = at + _HEADER_BYTES + nbytes
+        if end > self._capacity:
+            self._reserve(begin, _HEADER_BYTES + nbytes)
             at = begin - self._base
-            end = at + _HEAD_BYTES + nbytes
+            end = at + _HEADER_BYTES + nbytes
         window = self._window
-        _pack_head(window, at, nbytes, kind, _crc32(data, kind))
-        window[at + _HEAD_BYTES : end] = data
+        _pack_header(window, at, nbytes, kind, _crc32(data, kind))
+        window[at + _HEADER_BYTES : end] = data
         self._end = self.cells[_END] = self._base + end
         return begin
 
     def append_parts(self, kind: int, parts: Sequence[bytes | memoryview]) -> int:
         """Do as append() does, for data in buffers that are too large to concatenate."""
         begin, nbytes, checksum = self._end, sum(map(len, parts)), kind
-        self._make_room(begin, _HEAD_BYTES + nbytes)
+        self._reserve(begin, _HEADER_BYTES + nbytes)
         for part in parts:
             checksum = _crc32(part, checksum)
         at = begin
-        for part in (_head(nbytes, kind, checksum), *parts):
+        for part in (_header(nbytes, kind, checksum), *parts):
             # pwrite() takes half as long as writing to newly mapped pages.
             at = _write_at(self._descriptor, part, at)
         self._end = self.cells[_END] = at
@@ -220,11 +220,11 @@ class Journal:
         return self.cells[_START]
 
     @property
-    def is_long(self) -> bool:
+    def needs_compaction(self) -> bool:
         """Return whether start_at() with the next record would compact the journal."""
-        return self._end > _CUT_BYTES
+        return self._end > _COMPACT_BYTES
 
-    def begin_anew(self, nbytes: int) -> bool:
+    def begin_new_file(self, nbytes: int) -> bool:
         """Write all further records to a new file, which start_at() makes the journal.
 
         This saves compaction from copying a large checkpoint.
@@ -235,36 +235,36 @@ class Journal:
         Returns:
             False if the disk is full. The journal is then unchanged.
         """
-        partial = _successor(self.path)
+        partial = _compacted_path(self.path)
         try:
             new = Journal(partial, create=True)
         except OSError as error:
-            return _is_without_room(error, partial)
+            return _abandon_file(error, partial)
         try:
             os.posix_fallocate(new._descriptor, _PAGE_BYTES, nbytes + _STEP_BYTES)
         except OSError as error:
             new.close()
-            return _is_without_room(error, partial)
-        self._former = self._descriptor, self.cells
-        self._take(new)
+            return _abandon_file(error, partial)
+        self._previous = self._descriptor, self.cells
+        self._switch_to(new)
         return True
 
-    def _take(self, new: Journal) -> None:
+    def _switch_to(self, new: Journal) -> None:
         self.cells, self._descriptor, self._window = new.cells, new._descriptor, new._window
-        self._base, self._room, self._end = new._base, new._room, new._end
+        self._base, self._capacity, self._end = new._base, new._capacity, new._end
 
     def start_at(self, begin: int) -> None:
         """Make the record at this offset the first live one, and compact if that is worthwhile."""
         self.cells[_START] = begin
-        if self._former is not None:
-            (descriptor, cells), self._former = self._former, None
+        if self._previous is not None:
+            (descriptor, cells), self._previous = self._previous, None
             _copy_cells(cells, self.cells)
-            os.replace(_successor(self.path), self.path)
+            os.replace(_compacted_path(self.path), self.path)
             os.close(descriptor)
             return
-        if begin <= _CUT_BYTES:
+        if begin <= _COMPACT_BYTES:
             return
-        partial = _successor(self.path)
+        partial = _compacted_path(self.path)
         try:
             new = Journal(partial, create=True)
             try:
@@ -274,12 +274,12 @@ class Journal:
                 raise
         except OSError as error:
             os.unlink(partial)
-            if error.errno not in _FULL:
+            if error.errno not in _DISK_FULL:
                 raise
             return  # The file stays long until the next checkpoint tries again.
         os.replace(partial, self.path)
         self.close()
-        self._take(new)
+        self._switch_to(new)
 
     def _copy_to(self, new: Journal, begin: int) -> None:
         """Copy the live records into the file that will replace this one."""
@@ -292,7 +292,7 @@ class Journal:
             )
         _copy_cells(self.cells, new.cells)
         new.cells[_END] = _PAGE_BYTES + left
-        new._see(new.cells[_END], 0)
+        new._map_window(new.cells[_END], 0)
 
     def records(self) -> Iterator[Record]:
         """Yield (kind, data) for each live record.
@@ -305,14 +305,14 @@ class Journal:
     def close(self) -> None:
         os.close(self._descriptor)
 
-    def rest(self) -> None:
+    def suspend(self) -> None:
         """Release the file's descriptors until resume() is called."""
         if self._descriptor >= 0:
             self.close()
             self._descriptor = -1
             del self.cells, self._window  # Each mapping holds a descriptor too.
 
-    def open_again(self) -> None:
+    def resume(self) -> None:
         """Reopen the file if it was suspended.
 
         Raises:
@@ -320,38 +320,38 @@ class Journal:
         """
         if self._descriptor < 0:
             self._descriptor = os.open(self.path, os.O_RDWR | os.O_CLOEXEC)
-            self._begin(create=False)
+            self._initialize(create=False)
 
 
 def _copy_cells(previous: memoryview, new: memoryview) -> None:
-    for cell in (RUNNING, DONE, SENT, FATAL, FATAL_LIVES):
+    for cell in (RUNNING, DONE, SENT, FATAL, FATAL_COUNT):
         new[cell] = previous[cell]
 
 
-def _is_without_room(error: OSError, partial: str) -> bool:
+def _abandon_file(error: OSError, partial: str) -> bool:
     """Delete an unfinished file. Return False if the disk was full, and raise otherwise."""
     with contextlib.suppress(FileNotFoundError):
         os.unlink(partial)
-    if error.errno not in _FULL:
+    if error.errno not in _DISK_FULL:
         raise error
     return False
 
 
-def _head(nbytes: int, kind: int, checksum: int) -> bytes:
+def _header(nbytes: int, kind: int, checksum: int) -> bytes:
     """Return the header of a record whose length may exceed 32 bits."""
-    header = bytearray(_HEAD.pack(nbytes & 0xFFFFFFFF, kind, checksum))
+    header = bytearray(_HEADER.pack(nbytes & 0xFFFFFFFF, kind, checksum))
     header[5:8] = (nbytes >> 32).to_bytes(3, "little")
     return bytes(header)
 
 
-def _read_head(header: bytes) -> tuple[int, int, int]:
+def _read_header(header: bytes) -> tuple[int, int, int]:
     """Return (length, kind, checksum)."""
-    nbytes, kind, checksum = _HEAD.unpack(header.ljust(_HEAD_BYTES))
+    nbytes, kind, checksum = _HEADER.unpack(header.ljust(_HEADER_BYTES))
     return nbytes | int.from_bytes(header[5:8], "little") << 32, kind, checksum
 
 
 @frozen
-class Part:
+class JournalPart:
     """A range of bytes that a replica of a journal lacks."""
 
     file: int
@@ -363,11 +363,11 @@ class Part:
     """The first page if this part completes the replica, and otherwise empty."""
     done: int
     """The number of finished calls according to that page."""
-    begun: int
+    started: int
     """The call that is running, or that ran last."""
 
 
-def read_part(path: str, file: int, end: int, nbytes_max: int) -> Part:
+def read_part(path: str, file: int, end: int, nbytes_max: int) -> JournalPart:
     """Return the next part for a replica. The worker may be writing to the journal.
 
     Args:
@@ -389,7 +389,7 @@ def read_part(path: str, file: int, end: int, nbytes_max: int) -> Part:
         is_complete = begin + len(data) == journal_end
         page = page[: 8 * _START] + bounds + page[8 * _END + 8 :] if is_complete else b""
         started, done = struct.unpack_from("=QQ", page, 8 * RUNNING) if is_complete else (0, 0)
-        return Part(file_id, is_first, begin, data, page, done, started)
+        return JournalPart(file_id, is_first, begin, data, page, done, started)
 
 
 def read_progress(path: str) -> tuple[int, int]:
@@ -408,9 +408,9 @@ def _write_at(descriptor: int, data: bytes | memoryview, at: int) -> int:
     return at
 
 
-def write_part(path: str, part: Part) -> None:
+def write_part(path: str, part: JournalPart) -> None:
     """Add a part to a replica. A new replica replaces the old one only once it is complete."""
-    partial = _partial(path)
+    partial = _partial_path(path)
     is_new_replica = part.is_first or is_partial(path)
     flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | (os.O_TRUNC if part.is_first else 0)
     descriptor = os.open(partial if is_new_replica else path, flags, 0o600)
@@ -457,13 +457,13 @@ def _records(
     view = memoryview(content)
     at, end = start - base, end - base
     while at < end:
-        nbytes, record_kind, checksum = _read_head(content[at : at + _HEAD_BYTES])
-        if kind and record_kind != kind and at + _HEAD_BYTES + nbytes <= end:
-            at += _HEAD_BYTES + nbytes
+        nbytes, record_kind, checksum = _read_header(content[at : at + _HEADER_BYTES])
+        if kind and record_kind != kind and at + _HEADER_BYTES + nbytes <= end:
+            at += _HEADER_BYTES + nbytes
             continue
-        span = slice(at + _HEAD_BYTES, at + _HEAD_BYTES + nbytes)
+        span = slice(at + _HEADER_BYTES, at + _HEADER_BYTES + nbytes)
         data = view[span] if nbytes >= _LARGE_BYTES else content[span]
         if len(data) != nbytes or _crc32(data, record_kind) != checksum:
             raise DamagedJournalError(f"{path} is damaged at byte {base + at}")
-        at += _HEAD_BYTES + nbytes
+        at += _HEADER_BYTES + nbytes
         yield record_kind, data

@@ -16,7 +16,7 @@ from zray.protocol.packing import packb, unpackb
 
 from .journal import Record
 
-BIRTH = 1
+CREATION = 1
 """[random seed, class id, arguments of __init__]."""
 CALLS = 2
 """Calls that are about to run: [number of the first, [[client, client's call number, method,
@@ -29,22 +29,22 @@ CANCELLED = 4
 CHECKPOINT = 5
 """[number of preceding calls, last call number by client, replies that may be unsent, RNG state,
 actor state, whether the last call interacted with other processes and so cannot be replayed]."""
-REFUSAL = 6
+UNRECOVERABLE = 6
 """The reason why later calls cannot be recovered: a required checkpoint could not be pickled."""
-KNOWN = 7
+DEDUP_UPDATE = 7
 """An update of the call deduplication table (actors/replay/dedup_table.py): [call number, added
 calls by parent task and position, removed ranges as [[parent task, first, end], ...]]."""
-ALL_KNOWN = 9
+DEDUP_SNAPSHOT = 9
 """[call number, calls as above]: a snapshot of that table, which replaces all earlier updates."""
-UNFINISHED = 10
+PENDING_TASKS = 10
 """The pending tasks that the next checkpoint's state waits for (actors/replay/pending_refs.py)."""
-HELD = 11
+PINNED_OBJECTS = 11
 """[objects] that the next checkpoint or the next calls refer to. It is written only if the actor
 may restart on another node, which keeps the objects alive until then."""
-_APART = 0
+_OUT_OF_BAND = 0
 """The first byte of a CHECKPOINT with an out-of-band state. The length of the packed fields, those
 fields and the raw state follow. msgpack would copy the state, and is limited to 4 GiB."""
-_OF_KNOWN = (KNOWN, ALL_KNOWN)
+_DEDUP_KINDS = (DEDUP_UPDATE, DEDUP_SNAPSHOT)
 
 
 def large_checkpoint(
@@ -57,10 +57,10 @@ def large_checkpoint(
         is_final: the field after the state.
     """
     packed = packb((*fields, is_final))
-    return [bytes([_APART]) + len(packed).to_bytes(8, "big") + packed, *state]
+    return [bytes([_OUT_OF_BAND]) + len(packed).to_bytes(8, "big") + packed, *state]
 
 
-def _apart(data: bytes | memoryview) -> list[Any]:
+def _unpack_large_checkpoint(data: bytes | memoryview) -> list[Any]:
     """Return the fields of a checkpoint that large_checkpoint() has encoded."""
     end = 9 + int.from_bytes(data[1:9], "big")
     *fields, is_final = unpackb(data[9:end], strict_map_key=False)
@@ -68,7 +68,7 @@ def _apart(data: bytes | memoryview) -> list[Any]:
 
 
 @define
-class PastCall:
+class JournaledCall:
     """A call in the journal."""
 
     row: list[Any]
@@ -79,7 +79,7 @@ class PastCall:
     is_cancelled: bool = False
 
 
-class Past:
+class JournalContents:
     """The parsed contents of a journal."""
 
     def __init__(self, records: Iterable[Record]) -> None:
@@ -87,15 +87,15 @@ class Past:
         self.checkpoint: list[Any] | None = None
         self.first = 1
         """The number of calls[0]."""
-        self.refusal = ""
+        self.unrecoverable_reason = ""
         self.values: list[Any] = []
         """The nondeterministic values that __init__ read."""
-        self.calls: list[PastCall] = []
+        self.calls: list[JournaledCall] = []
         """The calls after the checkpoint. The last ones may not have finished, or even started."""
-        self.unfinished: list[Any] = []
-        self._unfinished: list[Any] = []
+        self.pending_tasks: list[Any] = []
+        self._next_pending_tasks: list[Any] = []
         """The pending tasks of the next checkpoint."""
-        self.known: list[tuple[int, Any]] = []
+        self.dedup_records: list[tuple[int, Any]] = []
         """The deduplication records with their kinds. A checkpoint does not reset them."""
         self.class_id = self.arguments = b""
         """The class and arguments of __init__. Both are empty if the journal starts later."""
@@ -103,7 +103,7 @@ class Past:
             self._add(kind, data)
 
     @classmethod
-    def chapters(cls, records: Iterable[Record]) -> Iterator[Past]:
+    def split_at_checkpoints(cls, records: Iterable[Record]) -> Iterator[JournalContents]:
         """Yield the contents between each checkpoint and the next, from the first record on."""
         interval = cls(())
         for kind, data in records:
@@ -115,57 +115,57 @@ class Past:
         yield interval
 
     def _add(self, kind: int, data: bytes | memoryview) -> None:
-        if kind == CHECKPOINT and data[0] == _APART:
-            fields = _apart(data)
+        if kind == CHECKPOINT and data[0] == _OUT_OF_BAND:
+            fields = _unpack_large_checkpoint(data)
         else:
             fields = unpackb(data, strict_map_key=False)
-        if kind in _OF_KNOWN:
-            self.known.append((kind, fields))
+        if kind in _DEDUP_KINDS:
+            self.dedup_records.append((kind, fields))
         else:
-            self._READ[kind](self, fields)
+            self._READERS[kind](self, fields)
 
-    def _birth(self, fields: list[Any]) -> None:
+    def _read_creation(self, fields: list[Any]) -> None:
         self.seed, self.class_id, self.arguments = fields
 
-    def _calls(self, fields: list[Any]) -> None:
+    def _read_calls(self, fields: list[Any]) -> None:
         first, rows, packed = fields
         del self.calls[first - self.first :]
         digests = array("I", packed)
         if digests:
             for call, digest in zip(self.calls[-len(digests) :], digests, strict=True):
                 call.digest = digest
-        self.calls += [PastCall(row, []) for row in rows]
+        self.calls += [JournaledCall(row, []) for row in rows]
 
-    def _value(self, fields: list[Any]) -> None:
+    def _read_value(self, fields: list[Any]) -> None:
         number, value = fields
         (self.calls[number - self.first].values if number else self.values).append(value)
 
-    def _cancelled(self, number: int) -> None:
+    def _read_cancelled(self, number: int) -> None:
         self.calls[number - self.first].is_cancelled = True
 
-    def _begun(self, rows: list[Any]) -> None:
-        self._unfinished = rows
+    def _read_pending_tasks(self, rows: list[Any]) -> None:
+        self._next_pending_tasks = rows
 
-    def _checkpoint(self, fields: list[Any]) -> None:
+    def _read_checkpoint(self, fields: list[Any]) -> None:
         self.checkpoint = fields
-        self.unfinished, self._unfinished = self._unfinished, []
+        self.pending_tasks, self._next_pending_tasks = self._next_pending_tasks, []
         self.first = fields[0] + 1
-        self.refusal = ""
+        self.unrecoverable_reason = ""
         self.calls = []
 
-    def _held(self, objects: list[bytes]) -> None:
+    def _read_pinned_objects(self, objects: list[bytes]) -> None:
         """Ignore the record: the state and the calls contain the same references."""
 
-    def _refusal(self, reason: str) -> None:
-        self.refusal = reason
+    def _read_unrecoverable(self, reason: str) -> None:
+        self.unrecoverable_reason = reason
 
-    _READ: ClassVar[dict[int, Callable[[Past, Any], None]]] = {
-        BIRTH: _birth,
-        CALLS: _calls,
-        VALUE: _value,
-        CANCELLED: _cancelled,
-        CHECKPOINT: _checkpoint,
-        REFUSAL: _refusal,
-        UNFINISHED: _begun,
-        HELD: _held,
+    _READERS: ClassVar[dict[int, Callable[[JournalContents, Any], None]]] = {
+        CREATION: _read_creation,
+        CALLS: _read_calls,
+        VALUE: _read_value,
+        CANCELLED: _read_cancelled,
+        CHECKPOINT: _read_checkpoint,
+        UNRECOVERABLE: _read_unrecoverable,
+        PENDING_TASKS: _read_pending_tasks,
+        PINNED_OBJECTS: _read_pinned_objects,
     }

@@ -35,7 +35,7 @@ class LeaseTable:
         if not writable and hasattr(mmap, "MADV_DONTFORK"):
             self._mapping.madvise(mmap.MADV_DONTFORK)
         # The slots are aligned, so a reader never sees a torn value.
-        self._ends = memoryview(self._mapping).cast("d")
+        self._expiries = memoryview(self._mapping).cast("d")
 
     @classmethod
     def create(cls) -> LeaseTable:
@@ -44,15 +44,15 @@ class LeaseTable:
         os.ftruncate(descriptor, SLOTS * _SLOT_BYTES)
         return cls(descriptor, writable=True)
 
-    def set_end(self, slot: int, expiry: float) -> None:
+    def set_expiry(self, slot: int, expiry: float) -> None:
         """Set the expiry of a slot's lease, in monotonic seconds."""
-        self._ends[slot] = expiry
+        self._expiries[slot] = expiry
 
-    def end(self, slot: int) -> float:
-        return self._ends[slot]
+    def expiry(self, slot: int) -> float:
+        return self._expiries[slot]
 
     def close(self) -> None:
-        self._ends.release()
+        self._expiries.release()
         self._mapping.close()
         if self.read_only_fd >= 0:
             os.close(self.read_only_fd)

@@ -24,7 +24,7 @@ from typing import Any
 from zray.errors import ForkedProcessError, ObjectStoreFullError
 from zray.protocol.outcome import ON_DISK
 
-from .available_memory import MemoryRoom
+from .available_memory import AvailableMemory
 from .client_locks import ClientLocks
 from .cow_mapping import map_private_over
 from .fallback_allocation import DiskExtents
@@ -69,7 +69,7 @@ class Segment:
         """The size of each extent that is already in this process's page tables, by offset."""
         self._readable: mmap.mmap | None = None
         self.client_locks = ClientLocks(rw_fd)
-        self.room = MemoryRoom()
+        self.available_memory = AvailableMemory()
         self.readers = Readers(ro_fd, capacity_bytes, disk)
         self._forked = False
         self._closed = False
@@ -96,7 +96,7 @@ class Segment:
             return cls(fd, reopen_read_only(fd), capacity_bytes, DiskExtents(disk_path))
         except OSError as error:
             os.close(fd)
-            raise _full(error, capacity_bytes, capacity_bytes) from error
+            raise _store_full_error(error, capacity_bytes, capacity_bytes) from error
 
     @classmethod
     def attach(cls, rw_fd: int, ro_fd: int, capacity_bytes: int, disk_path: str = "") -> Segment:
@@ -122,7 +122,7 @@ class Segment:
                 "the child before it uses zray"
             )
         if offset >= ON_DISK:
-            return self.disk.mapped(offset, nbytes)
+            return self.disk.map_extent(offset, nbytes)
         view = self._writable
         if view is None:
             view = self._map_writable()
@@ -142,13 +142,13 @@ class Segment:
     def readable(self, offset: int, nbytes: int) -> memoryview:
         """Return a read-only view, which is valid only while the extent stays allocated."""
         if offset >= ON_DISK:
-            return self.disk.mapped(offset, nbytes).toreadonly()
+            return self.disk.map_extent(offset, nbytes).toreadonly()
         mapped = self._readable
         if mapped is None:
             mapped = self._map_readable()
         return memoryview(mapped)[offset : offset + nbytes]
 
-    def copied(self, offset: int, nbytes: int) -> bytes:
+    def read_copy(self, offset: int, nbytes: int) -> bytes:
         """Return a copy of the extent's bytes."""
         return bytes(self.readable(offset, nbytes))
 
@@ -210,10 +210,10 @@ class Segment:
         if offset >= ON_DISK:
             self.disk.commit(offset, nbytes)
             return
-        shortage = self.room.shortage(nbytes)
+        shortage = self.available_memory.shortage(nbytes)
         if shortage:  # Finding the uncommitted part is only worthwhile now.
             missing_bytes = sum(size for _offset, size in self.holes(offset, nbytes))
-            shortage = self.room.shortage(missing_bytes) if missing_bytes else ""
+            shortage = self.available_memory.shortage(missing_bytes) if missing_bytes else ""
         if shortage:
             raise ObjectStoreFullError(
                 f"the object store can't grow by {nbytes} bytes: {shortage}. Drop references and"
@@ -225,7 +225,7 @@ class Segment:
         try:
             commit(self._rw_fd, offset, nbytes)
         except OSError as error:
-            raise _full(error, nbytes, self.capacity_bytes) from error
+            raise _store_full_error(error, nbytes, self.capacity_bytes) from error
 
     def holes(self, offset: int, nbytes: int) -> list[tuple[int, int]]:
         """Return the uncommitted ranges of an extent as (offset, bytes).
@@ -270,7 +270,7 @@ class Segment:
         done = 0
         while done < end_bytes and not self._prefault_stop.is_set():
             step = min(_PREFAULT_STEP_BYTES, end_bytes - done)
-            if self.room.shortage(step, reserves=2):
+            if self.available_memory.shortage(step, reserves=2):
                 return
             try:
                 # posix_fallocate() takes a third of the time of madvise(POPULATE_WRITE), and needs
@@ -359,7 +359,7 @@ os.register_at_fork(
 )
 
 
-def _full(error: OSError, wanted_bytes: int, capacity_bytes: int) -> Exception:
+def _store_full_error(error: OSError, wanted_bytes: int, capacity_bytes: int) -> Exception:
     """Convert an out-of-memory error to ObjectStoreFullError, and return others unchanged."""
     if error.errno not in _NO_SPACE:
         return error

@@ -15,9 +15,9 @@ import mmap
 import os
 import struct
 
-from zray.protocol.at_most_once import NotedTasks
+from zray.protocol.at_most_once import AtMostOnceRecord
 
-from .at_most_once import AREA_BYTES, HEAD_BYTES, TaskNotes, noted_tasks
+from .at_most_once import AREA_BYTES, HEADER_BYTES, AtMostOnceWriter, read_record
 from .memfd import memory_file
 
 REGIONS = 1024
@@ -29,15 +29,15 @@ REGION_BYTES = _CALLS_BYTES + AREA_BYTES
 _ENTRY = struct.Struct("=16s8sQ")
 _ENTRIES_MAX = _CALLS_BYTES // _ENTRY.size
 _WORDS = _ENTRY.size // 8
-_COUNT, _IS_FULL, _NOWHERE = 0, 1, 2
+_COUNT, _IS_FULL, _DUMMY_SLOT = 0, 1, 2
 """The words of the header entry: the number of entries, the overflow flag, and a dummy slot for the
 calls that have no entry."""
 
-Begun = dict[bytes, dict[bytes, int]]
+StartedCalls = dict[bytes, dict[bytes, int]]
 """The highest number of a call that has started, by actor and caller."""
 
 
-class BegunCalls:
+class StartedCallsFile:
     """The node's side: the file with all regions."""
 
     def __init__(self) -> None:
@@ -46,11 +46,11 @@ class BegunCalls:
         os.ftruncate(self.descriptor, REGIONS * REGION_BYTES)
         self._free = list(range(REGIONS - 1, -1, -1))
 
-    def take(self) -> int:
+    def allocate(self) -> int:
         """Allocate an empty region. Return -1 if none is free."""
         return self._free.pop() if self._free else -1
 
-    def read(self, region: int) -> Begun | None:
+    def read(self, region: int) -> StartedCalls | None:
         """Return a dead worker's started calls, or None if it had no region or overflowed it."""
         if region < 0:
             return None
@@ -58,31 +58,31 @@ class BegunCalls:
         count, is_full = struct.unpack("=QQ", os.pread(self.descriptor, 16, at))
         if is_full or count >= _ENTRIES_MAX:
             return None
-        started: Begun = {}
+        started: StartedCalls = {}
         rows = os.pread(self.descriptor, count * _ENTRY.size, at + _ENTRY.size)
         for actor, caller, number in _ENTRY.iter_unpack(rows):
             callers = started.setdefault(actor, {})
             callers[caller] = max(number, callers.get(caller, 0))
         return started
 
-    def noted_tasks(self, region: int) -> NotedTasks | None:
+    def read_at_most_once(self, region: int) -> AtMostOnceRecord | None:
         """Return a dead worker's record of at-most-once tasks, or None if it had no region."""
         if region < 0:
             return None
         at = region * REGION_BYTES + _CALLS_BYTES
-        return noted_tasks(os.pread(self.descriptor, AREA_BYTES, at))
+        return read_record(os.pread(self.descriptor, AREA_BYTES, at))
 
-    def give_back(self, region: int) -> None:
+    def free(self, region: int) -> None:
         """Clear and free the region of a dead worker."""
         if region < 0:
             return
         at = region * REGION_BYTES
         (count,) = struct.unpack("=Q", os.pread(self.descriptor, 8, at))
-        self._empty(at, (min(count, _ENTRIES_MAX - 1) + 1) * _ENTRY.size)
-        self._empty(at + _CALLS_BYTES, HEAD_BYTES)
+        self._zero(at, (min(count, _ENTRIES_MAX - 1) + 1) * _ENTRY.size)
+        self._zero(at + _CALLS_BYTES, HEADER_BYTES)
         self._free.append(region)
 
-    def _empty(self, at: int, nbytes: int) -> None:
+    def _zero(self, at: int, nbytes: int) -> None:
         """Zero a range unless it is already zero: a write could need memory that is missing."""
         if os.pread(self.descriptor, nbytes, at).count(0) < nbytes:
             os.pwrite(self.descriptor, bytes(nbytes), at)
@@ -91,7 +91,7 @@ class BegunCalls:
         os.close(self.descriptor)
 
 
-class Notes:
+class StartedCallsWriter:
     """The worker's side: its own region.
 
     Args:
@@ -109,7 +109,7 @@ class Notes:
         """Kept open so that a forked child can identify and close the mapping's duplicate of it."""
         self.numbers = memoryview(self._mapping).cast("Q")
         """The array in which the worker stores call numbers, at the index that open() returns."""
-        self.tasks = TaskNotes(self._mapping, _CALLS_BYTES)
+        self.tasks = AtMostOnceWriter(self._mapping, _CALLS_BYTES)
         self._count = 0
         self._unused: list[int] = []
 
@@ -118,7 +118,7 @@ class Notes:
         entry = self._unused.pop() if self._unused else self._count + 1
         if entry == _ENTRIES_MAX:
             self.numbers[_IS_FULL] = 1
-            return _NOWHERE
+            return _DUMMY_SLOT
         # A kill here leaves no entry, or one with the number 0. Both mean that no call started.
         _ENTRY.pack_into(self._mapping, entry * _ENTRY.size, actor, caller, 0)
         if entry > self._count:
@@ -127,6 +127,6 @@ class Notes:
 
     def close(self, index: int) -> None:
         """Free the entry at this index after its actor has ended."""
-        if index != _NOWHERE:
+        if index != _DUMMY_SLOT:
             self.numbers[index] = 0
             self._unused.append(index // _WORDS)

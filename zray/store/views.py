@@ -22,11 +22,11 @@ from zray.errors import ForkedProcessError, NotInitializedError, OutOfMemoryErro
 from zray.protocol.outcome import ON_DISK
 
 from .client_locks import narrow_to, reopen_locked, wait_unlocked
-from .cow_mapping import Overlay, PageWatch, keep_open
+from .cow_mapping import CowMapping, WriteDetector, keep_open
 from .fallback_allocation import DiskExtents
 from .memfd import PAGE_BYTES, memory_file
 
-_kept: list[object] = []
+_kept_forever: list[object] = []
 """Objects kept until exit: inherited locks, and views whose child cannot be waited for."""
 
 
@@ -66,12 +66,12 @@ class ForkedViews:
                 return
             except RuntimeError:
                 pass  # No thread can be started, so the views are kept forever.
-        _kept.extend(self.views)
+        _kept_forever.extend(self.views)
         self._close()
 
     def in_child(self) -> None:
         """Hold the lock until this process exits or calls exec."""
-        _kept.append(self._lock)
+        _kept_forever.append(self._lock)
         self.views.clear()
         self._close()
 
@@ -98,37 +98,37 @@ class _Root(Protocol):
     nbytes: int
 
 
-class _Watch(weakref.ref[_Root]):
+class _ViewRef(weakref.ref[_Root]):
     """A weak reference to the root array of a view, with the data for its release."""
 
-    __slots__ = ("key", "on_release", "place")
+    __slots__ = ("key", "location", "on_release")
     key: int
-    place: tuple[Overlay, int, int, int]
+    location: tuple[CowMapping, int, int, int]
     """(overlay, offset, length, page fault count when the view was created)."""
     on_release: Callable[[], Any]
 
 
-class KeptView:
+class CachedView:
     """A cached view, which the next reader can reuse at a fifth of the cost of a new one.
 
     It is not thread-safe: a thread removes it from its cache before using it.
     """
 
-    __slots__ = ("_root", "_watch")
+    __slots__ = ("_root", "_view_ref")
 
-    def __init__(self, root: _Root, view_ref: _Watch) -> None:
+    def __init__(self, root: _Root, view_ref: _ViewRef) -> None:
         self._root = root
-        self._watch = view_ref
+        self._view_ref = view_ref
 
-    def again(self) -> memoryview | None:
+    def reuse(self) -> memoryview | None:
         """Return the view with its original bytes, or None if an earlier reader still has it."""
         if getrefcount(self._root) > 2:  # This object's reference and the argument of the call.
             return None
-        overlay, offset, nbytes, faults = self._watch.place
-        if overlay.watch.count_faults() != faults:
-            if not overlay.put_right(offset, nbytes, faults):
+        overlay, offset, nbytes, faults = self._view_ref.location
+        if overlay.detector.count_faults() != faults:
+            if not overlay.discard_writes(offset, nbytes, faults):
                 return None
-            self._watch.place = (overlay, offset, nbytes, overlay.watch.faults)
+            self._view_ref.location = (overlay, offset, nbytes, overlay.detector.faults)
         root: Any = self._root
         return memoryview(root)
 
@@ -142,11 +142,11 @@ class Readers:
         self._descriptor = descriptor
         self._capacity_bytes = capacity_bytes
         self._lock = threading.Lock()
-        self._overlays: list[Overlay] = []
-        self._pages: PageWatch
+        self._overlays: list[CowMapping] = []
+        self._detector: WriteDetector
         self._frombuffer: Callable[..., Any]
         # Keyed by a number: weak references to arrays cannot be hashed.
-        self._watches: dict[int, _Watch] = {}
+        self._view_refs: dict[int, _ViewRef] = {}
         self._keys = itertools.count()  # next() is atomic under the GIL, and += 1 is not.
         self._is_ready = False
         self._forked = False
@@ -182,14 +182,14 @@ class Readers:
         # An extent that starts within a page would share copy-on-write pages with its neighbour.
         overlay = None if offset % PAGE_BYTES else self._overlay_for(offset, nbytes, key)
         if overlay is None:
-            return self._copied(offset, nbytes, on_release)
+            return self._copy(offset, nbytes, on_release)
         # Do not slice one array of the whole overlay: numpy would make that the base of all views.
         root = self._frombuffer(overlay.memory, "u1", nbytes, offset - overlay.first)
-        view_ref = _Watch(root, self._released)
+        view_ref = _ViewRef(root, self._on_view_released)
         view_ref.key = key
-        view_ref.place = (overlay, offset, nbytes, self._pages.faults)
+        view_ref.location = (overlay, offset, nbytes, self._detector.faults)
         view_ref.on_release = on_release
-        self._watches[key] = view_ref
+        self._view_refs[key] = view_ref
         # Another thread may have listed the views, to fork or to close, before this one existed.
         if self._forks:
             for fork in list(self._forks):
@@ -198,25 +198,25 @@ class Readers:
             raise _closed_error()
         return memoryview(root)
 
-    def _overlay_for(self, offset: int, nbytes: int, key: int) -> Overlay | None:
+    def _overlay_for(self, offset: int, nbytes: int, key: int) -> CowMapping | None:
         """Reserve an extent for one reader in some overlay. Return None if none is available."""
         for overlay in self._overlays if offset < ON_DISK else ():
-            if overlay.taken.setdefault(offset, key) == key:
+            if overlay.readers.setdefault(offset, key) == key:
                 if not overlay.is_stale():
                     return overlay
                 self._overlays.clear()  # Existing views keep their mappings, which are correct.
                 break
-        return self._another(offset, nbytes, key)
+        return self._new_overlay(offset, nbytes, key)
 
-    def kept(self, view: memoryview) -> KeptView | None:
+    def cache(self, view: memoryview) -> CachedView | None:
         """Keep a whole view open until the result is dropped. Return None for a copied view."""
         root = cast(_Root, view.obj)
         for view_ref in weakref.getweakrefs(root):
-            if type(view_ref) is _Watch:
-                return KeptView(root, view_ref)
+            if type(view_ref) is _ViewRef:
+                return CachedView(root, view_ref)
         return None
 
-    def _another(self, offset: int, nbytes: int, key: int) -> Overlay | None:
+    def _new_overlay(self, offset: int, nbytes: int, key: int) -> CowMapping | None:
         """Map a new overlay for an extent that is in use in all others; return None on failure.
 
         An extent on disk always gets an overlay of its own.
@@ -236,13 +236,13 @@ class Readers:
                     return None
                 if offset >= ON_DISK:
                     disk, at = self._disk.descriptor, offset - ON_DISK
-                    overlay = Overlay(disk, nbytes, self._pages, first=offset, at=at)
+                    overlay = CowMapping(disk, nbytes, self._detector, first=offset, at=at)
                     overlay.memory.client_locks = self._client_locks
                     return overlay
-                overlay = Overlay(self._descriptor, self._capacity_bytes, self._pages)
+                overlay = CowMapping(self._descriptor, self._capacity_bytes, self._detector)
             except OSError:
                 return None
-            overlay.taken[offset] = key
+            overlay.readers[offset] = key
             self._overlays.append(overlay)
             return overlay
 
@@ -257,11 +257,11 @@ class Readers:
 
         self._frombuffer = np.frombuffer
         self._client_locks = keep_open(self._descriptor)
-        self._pages = PageWatch()
+        self._detector = WriteDetector()
         self._is_ready = True
         return True
 
-    def _copied(self, offset: int, nbytes: int, on_release: Callable[[], Any]) -> memoryview:
+    def _copy(self, offset: int, nbytes: int, on_release: Callable[[], Any]) -> memoryview:
         """Copy an extent into private memory and release it at once."""
         import numpy as np
 
@@ -283,12 +283,12 @@ class Readers:
         on_release()
         return copy
 
-    def _released(self, dead: weakref.ref[_Root]) -> None:
-        view_ref = cast(_Watch, dead)
-        if self._watches.pop(view_ref.key, None) is None:
+    def _on_view_released(self, dead: weakref.ref[_Root]) -> None:
+        view_ref = cast(_ViewRef, dead)
+        if self._view_refs.pop(view_ref.key, None) is None:
             return
-        overlay, offset, nbytes, faults = view_ref.place
-        if offset < ON_DISK and not overlay.give_back(offset, nbytes, faults):
+        overlay, offset, nbytes, faults = view_ref.location
+        if offset < ON_DISK and not overlay.release(offset, nbytes, faults):
             with contextlib.suppress(ValueError):  # Another view has already removed it.
                 self._overlays.remove(overlay)
         view_ref.on_release()
@@ -296,24 +296,25 @@ class Readers:
     @property
     def count(self) -> int:
         """Return the number of live views."""
-        return len(self._watches)
+        return len(self._view_refs)
 
     def close(self) -> None:
         """Hand out no more views. Existing views stay valid, and on_release is not called."""
         self._closed = True  # Without the lock: a signal handler may call this during view().
         if not self._forked:
             narrow_to(
-                self._descriptor, {view_ref.place[1] for view_ref in list(self._watches.values())}
+                self._descriptor,
+                {view_ref.location[1] for view_ref in list(self._view_refs.values())},
             )
-        self._forget()
+        self._drop_references()
 
-    def _forget(self) -> None:
+    def _drop_references(self) -> None:
         """Drop all references to the store, so that only live arrays keep it mapped."""
-        self._watches.clear()
+        self._view_refs.clear()
         self._overlays.clear()
         self._client_locks = None
         if self._is_ready:
-            self._pages.close()
+            self._detector.close()
 
     # -- forks -------------------------------------------------------------------------------
 
@@ -322,7 +323,7 @@ class Readers:
         if not (self._closed or self._forked):
             fork = ForkedViews()
             self._forks.append(fork)
-            roots = [view_ref() for view_ref in list(self._watches.values())]
+            roots = [view_ref() for view_ref in list(self._view_refs.values())]
             fork.views.extend(root for root in roots if root is not None)
 
     def after_fork(self) -> None:
@@ -333,7 +334,7 @@ class Readers:
     def after_fork_in_child(self) -> None:
         """Keep the inherited arrays valid in a forked child, but report no releases."""
         self._forked = True
-        self._forget()
+        self._drop_references()
         while self._forks:
             self._forks.pop().in_child()
         self._lock = threading.Lock()

@@ -44,7 +44,7 @@ if TYPE_CHECKING:
         remove_placement_group,
     )
 
-_HOME = {
+_MODULE_OF = {
     "ActorPool": "zray.util.actor_pool",
     "as_completed": "zray.util.completion",
     **dict.fromkeys(
@@ -100,7 +100,7 @@ __all__ = [
 
 def __getattr__(name: str) -> Any:
     """Import a public name, or a module of this package, when it is first used."""
-    module_name = _HOME.get(name)
+    module_name = _MODULE_OF.get(name)
     if module_name is not None:
         value = globals()[name] = getattr(importlib.import_module(module_name), name)
         return value

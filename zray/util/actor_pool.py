@@ -88,7 +88,7 @@ class ActorPool:
         if timed_out and not ignore_if_timedout:
             raise errors.GetTimeoutError(f"no result within {timeout} s", timeout_s=timeout or 0)
         self._next_returned += 1
-        returned = self._done(ref)
+        returned = self._finish(ref)
         if timed_out:
             raise errors.GetTimeoutError(
                 f"no result within {timeout} s; it is left out", timeout_s=timeout or 0
@@ -100,11 +100,11 @@ class ActorPool:
             raise StopIteration("no more results to get")
         while self._next_returned not in self._by_index:
             if self._next_returned >= self._next_submitted:
-                raise self._without_actors()
+                raise self._empty_pool_error()
             self._next_returned += 1  # get_next_unordered() has returned this one.
         return self._by_index[self._next_returned]
 
-    def _without_actors(self) -> errors.ZrayError:
+    def _empty_pool_error(self) -> errors.ZrayError:
         """Return the error for the next waiting call of an empty pool."""
         death = self._last_death
         if death is None:
@@ -121,11 +121,11 @@ class ActorPool:
 
     def _next_or_error(self) -> Any:
         ref = _global_state.runtime().getter.await_next(self._next_in_order(), list(self._busy))
-        return api.get(self._done(ref))
+        return api.get(self._finish(ref))
 
-    def _raised(self) -> None:
+    def _mark_errors_retrieved(self) -> None:
         """Mark the errors of the running calls as retrieved, because another error ends the map."""
-        _global_state.runtime().getter.heard_for(self._busy)
+        _global_state.runtime().getter.mark_all_retrieved(self._busy)
 
     def get_next_unordered(
         self, timeout: float | None = None, ignore_if_timedout: bool = False
@@ -138,26 +138,26 @@ class ActorPool:
         if not self.has_next():
             raise StopIteration("no more results to get")
         if not self._busy:
-            raise self._without_actors()
+            raise self._empty_pool_error()
         ready, waiting = api.wait(list(self._busy), num_returns=1, timeout=timeout)
         if not ready:
             if ignore_if_timedout:
-                self._done(waiting[0])
+                self._finish(waiting[0])
             raise errors.GetTimeoutError(f"no result within {timeout} s", timeout_s=timeout or 0)
-        return api.get(self._done(ready[0]))
+        return api.get(self._finish(ready[0]))
 
-    def _done(self, ref: ObjectRef[Any]) -> Any:
+    def _finish(self, ref: ObjectRef[Any]) -> Any:
         """Give a finished call's actor its next call, and return the finished call's refs."""
         index, actor, returned = self._busy.pop(ref)
         del self._by_index[index]
         death = _death_of(actor, ref)
         if death is None:
-            self._return(actor)
+            self._release_actor(actor)
         elif not self._idle and not self._busy:
             self._last_death = death
         return returned
 
-    def _return(self, actor: Any) -> None:
+    def _release_actor(self, actor: Any) -> None:
         self._idle.append(actor)
         if self._waiting:
             self.submit(*self._waiting.popleft())
@@ -187,14 +187,14 @@ class ActorPool:
             try:
                 value = take()
             except BaseException:
-                self._raised()
+                self._mark_errors_retrieved()
                 raise
             yield value
 
     def _drain(self) -> None:
         """Discard earlier calls without waiting for them, which could take a long time."""
         while self._busy:
-            self._done(next(iter(self._busy)))
+            self._finish(next(iter(self._busy)))
         if self._last_death is not None:
             self._waiting.clear()
 
@@ -215,7 +215,7 @@ class ActorPool:
         ):
             raise ValueError("this actor is in the pool already")
         self._last_death = None
-        self._return(actor)
+        self._release_actor(actor)
 
 
 def _death_of(actor: Any, ref: ObjectRef[Any]) -> errors.ActorDiedError | None:

@@ -37,26 +37,26 @@ def Deprecated(*args: Any, message: str = "", warning: bool = False) -> Any:
     note = f"Deprecated: {message}" if message else "Deprecated."
 
     def mark(target: T) -> T:
-        _note(target, note)
-        return _warning(target, message) if warning else target
+        _append_note(target, note)
+        return _with_warning(target, message) if warning else target
 
     return mark(args[0]) if args else mark
 
 
 def _decorator(args: tuple[Any, ...], note: str) -> Any:
     def mark(target: T) -> T:
-        return _note(target, note)
+        return _append_note(target, note)
 
     return mark(args[0]) if args else mark
 
 
-def _note(target: T, note: str) -> T:
+def _append_note(target: T, note: str) -> T:
     if note:
         target.__doc__ = f"{inspect.cleandoc(target.__doc__ or '')}\n\n{note}".strip()
     return target
 
 
-def _warning(target: Any, message: str) -> Any:
+def _with_warning(target: Any, message: str) -> Any:
     text = f"{target.__qualname__} will be removed in a later release. {message}".strip()
     function: Callable[..., Any] = target.__init__ if inspect.isclass(target) else target
 

@@ -8,7 +8,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from zray import _global_state, api, errors
-from zray.client.wait import Arrivals
+from zray.client.wait import CompletionQueue
 from zray.options.timeout import seconds
 from zray.refs import ObjectRef
 
@@ -46,7 +46,7 @@ def _completed(
     refs: list[ObjectRef[Any]], chunk_size: int, yield_obj_refs: bool, deadline: float | None
 ) -> Iterator[Any]:
     api.check_refs(refs, "util.as_completed")
-    pending = Arrivals(_global_state.runtime())
+    pending = CompletionQueue(_global_state.runtime())
     count = len(refs)
     try:
         pending.add(refs)
@@ -58,12 +58,14 @@ def _completed(
                 raise errors.GetTimeoutError(
                     f"{len(pending)} of {count} refs are not ready in time"
                 )
-            yield from _each(ready, pending, yield_obj_refs)
+            yield from _yield_ready(ready, pending, yield_obj_refs)
     finally:
         pending.close()
 
 
-def _each(ready: list[ObjectRef[Any]], pending: Arrivals, yield_obj_refs: bool) -> Iterator[Any]:
+def _yield_ready(
+    ready: list[ObjectRef[Any]], pending: CompletionQueue, yield_obj_refs: bool
+) -> Iterator[Any]:
     ready.reverse()
     while ready:
         ref = ready.pop()
@@ -73,7 +75,7 @@ def _each(ready: list[ObjectRef[Any]], pending: Arrivals, yield_obj_refs: bool) 
         try:
             value = api.get(ref)
         except BaseException:
-            pending.end_with_error(ready)
+            pending.mark_all_retrieved(ready)
             raise
         del ref
         yield value
@@ -115,13 +117,13 @@ def _unordered(
     chunk_size: int,
     yield_obj_refs: bool,
 ) -> Iterator[Any]:
-    pending = Arrivals(_global_state.runtime())
+    pending = CompletionQueue(_global_state.runtime())
     try:
         pending.add([fn.remote(item) for item in islice(items, limit)])
         while pending:
             ready = pending.take(chunk_size)
             pending.add([fn.remote(item) for item in islice(items, len(ready))])
-            yield from _each(ready, pending, yield_obj_refs)
+            yield from _yield_ready(ready, pending, yield_obj_refs)
     finally:
         pending.close()
 

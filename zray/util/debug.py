@@ -4,30 +4,30 @@ from __future__ import annotations
 
 import time
 
-_said: dict[str, float] = {}
-_again_after_s = float("inf")
-_is_off = False
+_logged_at: dict[str, float] = {}
+_interval_s = float("inf")
+_is_disabled = False
 
 
 def log_once(key: str) -> bool:
     """Return True the first time that it is called with this key, and False afterwards."""
     now = time.monotonic()
-    if _is_off or now - _said.get(key, float("-inf")) < _again_after_s:
+    if _is_disabled or now - _logged_at.get(key, float("-inf")) < _interval_s:
         return False
-    _said[key] = now
+    _logged_at[key] = now
     return True
 
 
 def disable_log_once_globally() -> None:
     """Make log_once() always return False in this process."""
-    global _is_off
-    _is_off = True
+    global _is_disabled
+    _is_disabled = True
 
 
 def enable_periodic_logging() -> None:
     """Make log_once() return True once a minute for each key."""
-    global _again_after_s
-    _again_after_s = 60.0
+    global _interval_s
+    _interval_s = 60.0
 
 
 __all__ = ["disable_log_once_globally", "enable_periodic_logging", "log_once"]

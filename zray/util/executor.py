@@ -26,19 +26,19 @@ from zray.remote_function import RemoteFunction
 from zray.state import cluster_resources
 
 if TYPE_CHECKING:
-    from zray.client.core_worker import Runtime
+    from zray.client.core_worker import CoreWorker
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 _IDLE_S = 0.05
 """The idle time after which the thread exits, so that a missing shutdown() delays nothing."""
-_LOOK_S = 1.0
+_RESIZE_CHECK_S = 1.0
 """The interval at which to check whether the cluster has grown, while calls are queued."""
 _NAMES_MAX = 256
-_TAKEN_MAX = 256
+_COLLECT_MAX = 256
 """The maximum number of results to collect before submitting more calls."""
-_REFUSED = {
+_UNSUPPORTED = {
     "initializer": (
         "workers are shared with other tasks: pass the initializer's result as an argument or"
         " a ref, or use zray.util.multiprocessing.Pool, which has its own workers and an"
@@ -49,10 +49,10 @@ _REFUSED = {
     "thread_name_prefix": "calls run in processes",
     "num_returns": "a future has one result",
 }
-_REFUSED["initargs"] = _REFUSED["initializer"]
+_UNSUPPORTED["initargs"] = _UNSUPPORTED["initializer"]
 
 
-class _Ahead:
+class _Window:
     """An adaptive limit on the number of submitted calls.
 
     A submitted call saves a round trip when a worker becomes free, but can no longer be cancelled.
@@ -66,23 +66,23 @@ class _Ahead:
     COUNT_MAX = 4096
 
     def __init__(self, slots: int) -> None:
-        self.places = slots
+        self.slots = slots
         self.count = min(2 * slots, self.COUNT_MAX)
-        self._left = self.count
+        self._remaining = self.count
         self._since = 0.0
 
-    def ended(self, count: int, now: float) -> None:
+    def on_finished(self, count: int, now: float) -> None:
         """Count finished calls. After a full window, resize it by the time that it took."""
-        self._left -= count
-        if self._left > 0:
+        self._remaining -= count
+        if self._remaining > 0:
             return
         took_s, self._since = now - self._since, now
         if took_s < self.QUICK_S:
             self.count *= 4
         elif took_s > 4 * self.QUICK_S:
             self.count //= 4
-        self.count = max(min(2 * self.places, self.COUNT_MAX), min(self.count, self.COUNT_MAX))
-        self._left = self.count
+        self.count = max(min(2 * self.slots, self.COUNT_MAX), min(self.count, self.COUNT_MAX))
+        self._remaining = self.count
 
 
 class _BrokenWorkerError(errors.WorkerCrashedError, BrokenProcessPool):
@@ -132,7 +132,7 @@ def places_for(request: Mapping[str, int]) -> int:
     """
     totals = cluster_resources()
     fits = [int(totals.get(name, 0) * RESOURCE_UNITS // amount) for name, amount in request.items()]
-    return max(1, min(fits, default=_Ahead.COUNT_MAX))
+    return max(1, min(fits, default=_Window.COUNT_MAX))
 
 
 def _call(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -171,8 +171,8 @@ class Executor(concurrent.futures.Executor):
     def __init__(self, max_workers: int | None = None, **task_options: Any) -> None:
         if max_workers is not None and (isinstance(max_workers, bool) or max_workers < 1):
             raise ValueError(f"max_workers must be greater than 0, and is {max_workers!r}")
-        for name in _REFUSED.keys() & task_options:
-            raise errors.OptionError(f"{name}: {_REFUSED[name]}", option=name)
+        for name in _UNSUPPORTED.keys() & task_options:
+            raise errors.OptionError(f"{name}: {_UNSUPPORTED[name]}", option=name)
         if not task_options.get("retry_exceptions"):
             task_options.setdefault("max_retries", 0)
         options = TaskOptions.parse(task_options)
@@ -180,14 +180,14 @@ class Executor(concurrent.futures.Executor):
         self._request = options.resource_request()
         self._task = RemoteFunction(_call, options)
         self._by_name: dict[str, RemoteFunction] = {}
-        self._client: Runtime = _global_state.runtime()
+        self._client: CoreWorker = _global_state.runtime()
         self._limit = max_workers
-        self._ahead = _Ahead(places_for(self._request))
-        self._max_workers = max_workers or self._ahead.places
+        self._window = _Window(places_for(self._request))
+        self._max_workers = max_workers or self._window.slots
         """Dask reads this attribute to decide how many calls to keep in flight."""
         self._changed = threading.Condition()
         self._waiting: deque[_Call] = deque()
-        self._under_way: dict[Any, tuple[ObjectRef[Any], RefFuture[Any]]] = {}
+        self._in_flight: dict[Any, tuple[ObjectRef[Any], RefFuture[Any]]] = {}
         self._arrived: deque[Any] = deque()
         self._thread: threading.Thread | None = None
         self._closed = False
@@ -222,10 +222,10 @@ class Executor(concurrent.futures.Executor):
             for call in calls:
                 # Submit only this caller's own calls: an interrupt here must not affect a future
                 # that another caller already holds.
-                if self._waiting or len(self._under_way) >= self._room():
+                if self._waiting or len(self._in_flight) >= self._in_flight_limit():
                     self._waiting.append(call)
                 else:
-                    self._hand_over(call)
+                    self._submit_task(call)
             self._changed.notify_all()
         return [call.future for call in calls]
 
@@ -256,7 +256,7 @@ class Executor(concurrent.futures.Executor):
             raise ValueError("chunksize must be >= 1.")
         if buffersize is not None and buffersize < 1:
             raise ValueError("buffersize must be None or > 0")
-        timeout_s = seconds(timeout, may_be_over=True)
+        timeout_s = seconds(timeout, allow_negative=True)
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
         items = zip(*iterables, strict=False)
         if chunksize == 1:
@@ -268,16 +268,16 @@ class Executor(concurrent.futures.Executor):
         if buffersize is not None:
             buffersize = -(-buffersize // chunksize)
         parts = _results(self._submit, calls, deadline, buffersize)
-        return _flat(parts)
+        return _flatten(parts)
 
     # -- submitting and collecting ---------------------------------------------------------------
 
-    def _room(self) -> int:
+    def _in_flight_limit(self) -> int:
         """Return the limit on submitted calls. Those without a free CPU wait at the nodes."""
-        limit, window = self._limit, self._ahead
-        return window.count if limit is None or limit >= window.places else limit
+        limit, window = self._limit, self._window
+        return window.count if limit is None or limit >= window.slots else limit
 
-    def _hand_over(self, call: _Call) -> None:
+    def _submit_task(self, call: _Call) -> None:
         """Submit a call as a task, unless it was cancelled."""
         future, function, args, kwargs = call.future, call.function, call.args, call.kwargs
         if not future.set_running_or_notify_cancel():
@@ -290,8 +290,8 @@ class Executor(concurrent.futures.Executor):
         except Exception as error:  # An unpicklable call fails only its own future.
             future.set_exception(error)
             return
-        self._under_way[ref.key] = (ref, future)
-        if self._client.waiter.call_back(ref.key, partial(self._arrived.append, ref.key)):
+        self._in_flight[ref.key] = (ref, future)
+        if self._client.waiter.add_callback(ref.key, partial(self._arrived.append, ref.key)):
             self._arrived.append(ref.key)
 
     def _task_of(self, function: Any) -> RemoteFunction:
@@ -309,51 +309,51 @@ class Executor(concurrent.futures.Executor):
 
     def _serve(self) -> None:
         """Collect results and submit calls until the executor is idle."""
-        while self._goes_on():
+        while self._keep_running():
             self._await_result()
             self._settle()
 
-    def _goes_on(self) -> bool:
+    def _keep_running(self) -> bool:
         """Fill the window. Return False if the thread should exit."""
         with self._changed:
-            self._hand_out()
-            if self._under_way:
+            self._fill_window()
+            if self._in_flight:
                 return True
             if not self._closed:
-                self._changed.wait_for(lambda: self._under_way or self._closed, _IDLE_S)
-            if not self._under_way:
+                self._changed.wait_for(lambda: self._in_flight or self._closed, _IDLE_S)
+            if not self._in_flight:
                 self._thread = None
                 return False
         return True
 
-    def _hand_out(self) -> None:
+    def _fill_window(self) -> None:
         """Submit queued calls until the window is full. The caller holds the lock."""
-        limit = self._room()
-        while self._waiting and len(self._under_way) < limit:
-            self._hand_over(self._waiting.popleft())
+        limit = self._in_flight_limit()
+        while self._waiting and len(self._in_flight) < limit:
+            self._submit_task(self._waiting.popleft())
 
     def _await_result(self) -> None:
         """Wait for a result, and check on timeout whether the cluster has grown."""
         try:
-            if self._client.receiver.wait_until(partial(bool, self._arrived), _LOOK_S):
+            if self._client.receiver.wait_until(partial(bool, self._arrived), _RESIZE_CHECK_S):
                 return
             if self._waiting:
-                self._ahead.places = places_for(self._request)
-                self._ahead.count = max(self._ahead.count, 2 * self._ahead.places)
+                self._window.slots = places_for(self._request)
+                self._window.count = max(self._window.count, 2 * self._window.slots)
         except errors.ZrayError:  # The session has ended. Each future gets the error from its ref.
             with self._changed:
-                self._arrived.extend(self._under_way.keys() - set(self._arrived))
+                self._arrived.extend(self._in_flight.keys() - set(self._arrived))
 
     def _settle(self) -> None:
         """Refill the window, and then resolve the futures of the finished calls."""
         arrived = self._arrived
         with self._changed:
-            count = min(len(arrived), _TAKEN_MAX)
+            count = min(len(arrived), _COLLECT_MAX)
             # When the session ends, both _await_result() and a callback may report a key.
             keys = dict.fromkeys(arrived.popleft() for _ in range(count))
-            finished = [self._under_way.pop(key) for key in keys if key in self._under_way]
-            self._ahead.ended(count, time.monotonic())
-            self._hand_out()
+            finished = [self._in_flight.pop(key) for key in keys if key in self._in_flight]
+            self._window.on_finished(count, time.monotonic())
+            self._fill_window()
         for ref, future in finished:
             future.settle(ref)
 
@@ -383,7 +383,7 @@ class Executor(concurrent.futures.Executor):
         """Stop accepting calls, and cancel the queued and running ones. See zray.cancel()."""
         self.shutdown(wait=False, cancel_futures=True)
         with self._changed:
-            running = [ref for ref, _future in self._under_way.values()]
+            running = [ref for ref, _future in self._in_flight.values()]
         for ref in running:
             api.cancel(ref)
 
@@ -418,7 +418,7 @@ def _result(future: RefFuture[Any], deadline: float | None) -> Any:
         del future  # Break the cycle between the error and this frame.
 
 
-def _flat(parts: Iterator[list[Any]]) -> Generator[Any]:
+def _flatten(parts: Iterator[list[Any]]) -> Generator[Any]:
     for part in parts:
         part.reverse()
         while part:

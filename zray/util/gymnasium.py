@@ -41,12 +41,12 @@ else:
 
 _MODES: Any = getattr(gymnasium.vector, "AutoresetMode", None)
 """None in gymnasium 1.0, which resets at the next step and has no reset_mask."""
-_REFUSED = {
+_UNSUPPORTED = {
     "context": "zray starts its workers in its own way",
     "worker": "the environments run in actors: put that code into a gymnasium.Wrapper",
 }
 
-Make = Callable[[], Any]
+EnvFactory = Callable[[], Any]
 Info = tuple[int, dict[str, Any]]
 """The index of an environment and its info dict."""
 
@@ -71,7 +71,7 @@ class _MaskError(ValueError, TypeError):
     """A reset_mask is malformed. Gymnasium raises either of the two."""
 
 
-def _row_of(space: Any) -> np.dtype[Any] | None:
+def _row_dtype(space: Any) -> np.dtype[Any] | None:
     """Return a structured dtype for one environment's step, or None if that is not a small array.
 
     Pickling and concatenating four small arrays per actor takes longer than a step of CartPole.
@@ -87,7 +87,7 @@ def _row_of(space: Any) -> np.dtype[Any] | None:
 # -- in an actor -----------------------------------------------------------------------------------
 
 
-class _Numbered(list[Any]):
+class _TrackedEnvs(list[Any]):
     """An actor's environments. The list remembers the last one accessed, for error notes."""
 
     last = 0
@@ -101,7 +101,7 @@ class _Numbered(list[Any]):
             yield self[index]
 
 
-class _Part(_SyncVectorEnv):
+class _EnvSlice(_SyncVectorEnv):
     """One actor's environments. Their infos are passed to the driver without being merged."""
 
     def _add_info(self, vector_infos: Any, env_info: dict[str, Any], env_num: int) -> Any:
@@ -119,17 +119,17 @@ class _Stepper:
         modes: observation_mode and autoreset_mode, for SyncVectorEnv.
     """
 
-    _part: _Part
-    _envs: _Numbered
+    _part: _EnvSlice
+    _envs: _TrackedEnvs
     _row: np.dtype[Any] | None
 
-    def __init__(self, env_fns: Sequence[Make], first: int, modes: dict[str, Any]) -> None:
-        self._makers = env_fns
+    def __init__(self, env_fns: Sequence[EnvFactory], first: int, modes: dict[str, Any]) -> None:
+        self._env_fns = env_fns
         self._first = first
         self._modes = modes
         self._spaces: tuple[Any, Any] | None = None
 
-    def _make(self, index: int, make: Make) -> Any:
+    def _make(self, index: int, make: EnvFactory) -> Any:
         try:
             env = make()
         except Exception as error:
@@ -148,10 +148,10 @@ class _Stepper:
 
         This is not done in __init__, where an error would become an ActorDiedError.
         """
-        factories = [partial(self._make, *entry) for entry in enumerate(self._makers, self._first)]
-        self._part = part = _Part(factories, copy=False, **self._modes)
-        part.envs = self._envs = _Numbered(part.envs)
-        self._row = _row_of(part.single_observation_space)
+        factories = [partial(self._make, *entry) for entry in enumerate(self._env_fns, self._first)]
+        self._part = part = _EnvSlice(factories, copy=False, **self._modes)
+        part.envs = self._envs = _TrackedEnvs(part.envs)
+        self._row = _row_dtype(part.single_observation_space)
         observation_spaces = [env.observation_space for env in part.envs]
         return (
             (observation_spaces[0], part.single_action_space),
@@ -212,28 +212,31 @@ def _check_same(checked: tuple[Any, int], reference: tuple[Any, int], mode: Any)
 # -- in the driver ---------------------------------------------------------------------------------
 
 
-def _cut(space: Any, batch: Any, parts: Sequence[slice]) -> list[Any]:
+def _split(space: Any, batch: Any, parts: Sequence[slice]) -> list[Any]:
     """Split a batch of actions among the actors. Raise ValueError if its length is wrong."""
     if isinstance(space, spaces.Dict):
-        by_key = {key: _cut(subspace, batch[key], parts) for key, subspace in space.items()}
+        by_key = {key: _split(subspace, batch[key], parts) for key, subspace in space.items()}
         return [{key: cut[index] for key, cut in by_key.items()} for index in range(len(parts))]
     if isinstance(space, spaces.Tuple):
-        by_position = [_cut(subspace, batch[index], parts) for index, subspace in enumerate(space)]
+        by_position = [
+            _split(subspace, batch[index], parts) for index, subspace in enumerate(space)
+        ]
         return [tuple(cut[index] for cut in by_position) for index in range(len(parts))]
     if len(batch) != parts[-1].stop:
         raise ValueError(f"{len(batch)} actions for {parts[-1].stop} environments")
     return [batch[part] for part in parts]
 
 
-def _joined(space: Any, parts: Sequence[Any]) -> Any:
+def _concatenate(space: Any, parts: Sequence[Any]) -> Any:
     """Concatenate the actors' batches."""
     if isinstance(space, spaces.Dict):
         return {
-            key: _joined(subspace, [part[key] for part in parts]) for key, subspace in space.items()
+            key: _concatenate(subspace, [part[key] for part in parts])
+            for key, subspace in space.items()
         }
     if isinstance(space, spaces.Tuple):
         return tuple(
-            _joined(subspace, [part[index] for part in parts])
+            _concatenate(subspace, [part[index] for part in parts])
             for index, subspace in enumerate(space)
         )
     if isinstance(parts[0], np.ndarray):
@@ -266,7 +269,7 @@ class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
 
     def __init__(
         self,
-        env_fns: Sequence[Make],
+        env_fns: Sequence[EnvFactory],
         num_actors: int | None = None,
         autoreset_mode: str | AutoresetMode = "NextStep",
         *,
@@ -286,7 +289,7 @@ class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
         for name, limit in (("num_actors", num_actors), ("max_concurrency", max_concurrency)):
             if limit is not None and not (isinstance(cast(object, limit), Integral) and limit >= 1):
                 raise ValueError(f"{name}={limit!r}: it must be 1 or more, or None")
-        for name, hint in _REFUSED.items():
+        for name, hint in _UNSUPPORTED.items():
             if actor_options.pop(name, None) is not None:
                 raise errors.OptionError(f"{name}: {hint}", option=name)
         modes: dict[str, Any] = {"observation_mode": observation_mode}
@@ -303,19 +306,19 @@ class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
         count = min(num_actors, self.num_envs, max_concurrency or num_actors)
         cuts = [self.num_envs * index // count for index in range(count + 1)]
         self._parts = [slice(*ends) for ends in pairwise(cuts)]
-        self._waits_for = ""
+        self._pending_operation = ""
         self._refs: list[Any] = []
         actor_class = remote(_Stepper).options(**actor_options)
         self._actors: list[Any] = [
             actor_class.remote(env_fns[part], part.start, modes) for part in self._parts
         ]
         try:
-            self._take_over(api.get([actor.make.remote() for actor in self._actors]))
+            self._init_spaces(api.get([actor.make.remote() for actor in self._actors]))
         except BaseException:
             self._kill()
             raise
 
-    def _take_over(self, replies: list[tuple[Any, ...]]) -> None:
+    def _init_spaces(self, replies: list[tuple[Any, ...]]) -> None:
         first, metadata, self.render_mode, _spaces = replies[0]
         for part, (env_spaces, *_rest) in zip(self._parts, replies, strict=True):
             _check_same((env_spaces, part.start), (first, 0), self.observation_mode)
@@ -328,7 +331,7 @@ class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
             self.observation_space = batch_differing_spaces(own_spaces)
         else:
             self.observation_space = batch_space(self.single_observation_space, self.num_envs)
-        self._row = _row_of(self.single_observation_space)
+        self._row = _row_dtype(self.single_observation_space)
         self.action_space = batch_space(self.single_action_space, self.num_envs)
 
     # -- calls to the actors ---------------------------------------------------------------------
@@ -337,23 +340,24 @@ class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
         if self.closed:
             raise ClosedEnvironmentError(f"{operation} of a VectorEnv after close()")
 
-    def _begin(self, operation: str, refs: Callable[[], list[Any]]) -> None:
+    def _start_call(self, operation: str, refs: Callable[[], list[Any]]) -> None:
         self._check_open(operation)
-        if self._waits_for:
+        if self._pending_operation:
             raise AlreadyPendingCallError(
-                f"{operation} while the results of {self._waits_for} are awaited", self._waits_for
+                f"{operation} while the results of {self._pending_operation} are awaited",
+                self._pending_operation,
             )
         self._refs = refs()
-        self._waits_for = operation
+        self._pending_operation = operation
 
-    def _end(self, operation: str, timeout: float | None = None) -> list[Any]:
+    def _finish_call(self, operation: str, timeout: float | None = None) -> list[Any]:
         """Return the actors' replies to the pending call. Raise GetTimeoutError on timeout."""
         self._check_open(operation)
-        if self._waits_for != operation:
+        if self._pending_operation != operation:
             raise NoAsyncCallError(
                 f"{operation} was not called, whose results are awaited", operation
             )
-        refs, self._refs, self._waits_for = self._refs, [], ""
+        refs, self._refs, self._pending_operation = self._refs, [], ""
         try:
             replies: list[Any] = api.get(refs, timeout=seconds(timeout))
         except errors.GetTimeoutError as error:
@@ -417,7 +421,7 @@ class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
                 f"reset_mask must be an array of {self.num_envs} bools, at least one of"
                 f" them true, not {mask!r}"
             )
-        self._begin(
+        self._start_call(
             "reset",
             lambda: [
                 actor.reset.remote(seeds[part], options, None if mask is None else mask[part])
@@ -427,8 +431,8 @@ class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
 
     def reset_wait(self, timeout: float | None = None) -> tuple[Any, dict[str, Any]]:
         """Return the result of reset_async(). Raise GetTimeoutError after ``timeout`` seconds."""
-        observations, infos = zip(*self._end("reset", timeout), strict=True)
-        return _joined(self.single_observation_space, observations), self._infos(iter(infos))
+        observations, infos = zip(*self._finish_call("reset", timeout), strict=True)
+        return _concatenate(self.single_observation_space, observations), self._infos(iter(infos))
 
     def step(self, actions: Any) -> tuple[Any, Any, Any, Any, dict[str, Any]]:
         """Take one action in each environment.
@@ -442,24 +446,24 @@ class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
     def step_async(self, actions: Any) -> None:
         """Start a step. step_wait() returns its result."""
         space, parts = self.single_action_space, self._parts
-        self._begin(
+        self._start_call(
             "step",
             lambda: [
                 actor.step.remote(part_actions)
                 for actor, part_actions in zip(
-                    self._actors, _cut(space, actions, parts), strict=True
+                    self._actors, _split(space, actions, parts), strict=True
                 )
             ],
         )
 
     def step_wait(self, timeout: float | None = None) -> tuple[Any, Any, Any, Any, dict[str, Any]]:
         """Return the result of step_async(). Raise GetTimeoutError after ``timeout`` seconds."""
-        replies = self._end("step", timeout)
+        replies = self._finish_call("step", timeout)
         if self._row is not None:
             return self._unpacked(replies, self._row)
         observations, rewards, terminated, truncated, infos = zip(*replies, strict=True)
         return (
-            _joined(self.single_observation_space, observations),
+            _concatenate(self.single_observation_space, observations),
             np.concatenate(rewards),
             np.concatenate(terminated),
             np.concatenate(truncated),
@@ -492,11 +496,13 @@ class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
     def call_async(self, name: str, /, *args: Any, **kwargs: Any) -> None:
         """Start a call(). call_wait() returns its result."""
         actors = self._actors
-        self._begin("call", lambda: [a.do.remote("call", name, *args, **kwargs) for a in actors])
+        self._start_call(
+            "call", lambda: [a.do.remote("call", name, *args, **kwargs) for a in actors]
+        )
 
     def call_wait(self, timeout: float | None = None) -> tuple[Any, ...]:
         """Return the result of call_async(). Raise GetTimeoutError after ``timeout`` seconds."""
-        return tuple(value for part in self._end("call", timeout) for value in part)
+        return tuple(value for part in self._finish_call("call", timeout) for value in part)
 
     def get_attr(self, name: str) -> tuple[Any, ...]:
         """Return an attribute of each environment."""
@@ -507,14 +513,14 @@ class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
         per_env = list(values) if isinstance(values, (list, tuple)) else [values] * self.num_envs
         if len(per_env) != self.num_envs:
             raise ValueError(f"{len(per_env)} values for {self.num_envs} environments")
-        self._begin(
+        self._start_call(
             "set_attr",
             lambda: [
                 actor.do.remote("set_attr", name, per_env[part])
                 for actor, part in zip(self._actors, self._parts, strict=True)
             ],
         )
-        self._end("set_attr")
+        self._finish_call("set_attr")
 
     @property
     def np_random(self) -> Any:

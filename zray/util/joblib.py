@@ -30,7 +30,7 @@ _Threads: Any = ThreadingBackend
 _Terminated: Any = TerminatedWorkerError
 """Untyped classes of joblib."""
 
-_OF_OTHER_BACKENDS = frozenset(
+_IGNORED_OPTIONS = frozenset(
     (
         *("max_nbytes", "temp_folder", "mmap_mode", "prefer", "require", "verbose", "context"),
         *("idle_worker_timeout", "maxtasksperchild"),
@@ -45,7 +45,7 @@ class _WorkerTerminatedError(errors.WorkerCrashedError, _Terminated):  # type: i
     """The worker of a batch died. Handlers for loky's error catch it too."""
 
 
-class _OwnThreads(_Threads):  # type: ignore[misc]
+class _NestedThreads(_Threads):  # type: ignore[misc]
     """Runs nested joblib calls in threads, limited to the CPUs of the task."""
 
     cpus = 1
@@ -80,13 +80,13 @@ class ZrayBackend(AutoBatchingMixin, _Backend):  # type: ignore[misc]
         super().__init__(nesting_level=nesting_level, inner_max_num_threads=inner_max_num_threads)
         self._options = {**(ray_remote_args or {}), **task_options}
         self._executor: Executor | None = None
-        self._of_parallel: dict[str, Any] = {}
+        self._parallel_options: dict[str, Any] = {}
         self._initializer: tuple[Any, ...] | None = None
         self._packer = Packer()
 
     def _task_options(self) -> dict[str, Any]:
-        options = self._options | self._of_parallel
-        ignored = _OF_OTHER_BACKENDS | {"initializer", "initargs"}
+        options = self._options | self._parallel_options
+        ignored = _IGNORED_OPTIONS | {"initializer", "initargs"}
         return {name: value for name, value in options.items() if name not in ignored}
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
@@ -100,7 +100,7 @@ class ZrayBackend(AutoBatchingMixin, _Backend):  # type: ignore[misc]
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **of_parallel: Any) -> int:
         """Prepare for a call of Parallel, whose keyword arguments are also task options."""
-        self.parallel, self._of_parallel = parallel, of_parallel
+        self.parallel, self._parallel_options = parallel, of_parallel
         n_jobs = self.effective_n_jobs(n_jobs)
         variables: dict[str, str] = {}
         if self.inner_max_num_threads is not None:  # joblib may set it after __init__.
@@ -147,7 +147,7 @@ class ZrayBackend(AutoBatchingMixin, _Backend):  # type: ignore[misc]
         assert self._executor is not None
         self._executor.abort()
         if ensure_ready:
-            self.configure(self.parallel.n_jobs, self.parallel, **self._of_parallel)
+            self.configure(self.parallel.n_jobs, self.parallel, **self._parallel_options)
 
     def stop_call(self) -> None:
         """Drop the stored copies of large arguments, which may change before the next call."""
@@ -168,7 +168,7 @@ class ZrayBackend(AutoBatchingMixin, _Backend):  # type: ignore[misc]
         cpus = 1 if num_cpus == "auto" else int(num_cpus)
         if cpus <= 1 or level > 1:
             return SequentialBackend(nesting_level=level), None
-        threads = _OwnThreads(nesting_level=level)
+        threads = _NestedThreads(nesting_level=level)
         threads.cpus = cpus
         return threads, None
 

@@ -25,7 +25,7 @@ import numpy as np
 
 from zray import api, errors, state
 from zray.serialization import contained_refs
-from zray.serialization.inspect import refusal
+from zray.serialization.inspect import pickling_error
 from zray.serialization.reducers import by_value_pickler, dump_by_value
 
 _SHARED_BYTES_MIN = 64 * 1024
@@ -101,7 +101,7 @@ class Packer:
             raise
         except Exception as error:
             parts = {"calls": getattr(batch, "items", batch)}
-            raise refusal(parts, "a batch of joblib's calls", error) from error
+            raise pickling_error(parts, "a batch of joblib's calls", error) from error
         finally:
             contained_refs.stop(refs)
 

@@ -15,10 +15,10 @@ from zray.protocol import messages
 from zray.protocol.limits import KV_VALUE_BYTES_MAX, OPTION_BYTES_MAX
 from zray.protocol.sizes import check_size
 
-_check = partial(check_size, refusal=GcsError)
+_check = partial(check_size, error_type=GcsError)
 
 
-def _ask(op: str, key: str | bytes, namespace: str, *rest: Any) -> Any:
+def _request(op: str, key: str | bytes, namespace: str, *rest: Any) -> Any:
     """Check the size of the key and the namespace, and send a request to the node."""
     advice = "store a hash of a longer name instead"
     _check("a key of the key-value table", key, OPTION_BYTES_MAX, instead=advice)
@@ -42,29 +42,29 @@ def put(key: str | bytes, value: bytes, *, namespace: str = "", overwrite: bool 
     if not isinstance(value, bytes):
         raise TypeError(f"a value of the key-value table is bytes, not {type(value).__name__}")
     _check("a value of the key-value table", value, KV_VALUE_BYTES_MAX)
-    new: bool = _ask("put", key, namespace, value, overwrite)
+    new: bool = _request("put", key, namespace, value, overwrite)
     return new
 
 
 def get(key: str | bytes, *, namespace: str = "") -> bytes | None:
     """Return the value of a key, or None if the key does not exist."""
-    value: bytes | None = _ask("get", key, namespace)
+    value: bytes | None = _request("get", key, namespace)
     return value
 
 
 def delete(key: str | bytes, *, namespace: str = "") -> bool:
     """Delete a key, and return whether it existed."""
-    existed: bool = _ask("delete", key, namespace)
+    existed: bool = _request("delete", key, namespace)
     return existed
 
 
 def exists(key: str | bytes, *, namespace: str = "") -> bool:
     """Return whether a key exists."""
-    is_present: bool = _ask("exists", key, namespace)
+    is_present: bool = _request("exists", key, namespace)
     return is_present
 
 
 def keys(prefix: str | bytes = b"", *, namespace: str = "") -> list[bytes]:
     """Return the keys that start with a prefix, in sorted order."""
-    matches: list[bytes] = _ask("keys", prefix, namespace)
+    matches: list[bytes] = _request("keys", prefix, namespace)
     return matches

@@ -104,7 +104,7 @@ class AsyncResult:
         self._lock = threading.Lock()
         self._done = threading.Event()
         self._parts: list[list[Any]] = [[] for _ in range(chunk_count)]
-        self._left = chunk_count
+        self._remaining = chunk_count
         self._single = single
         self._callback = callback
         self._error_callback = error_callback
@@ -118,11 +118,11 @@ class AsyncResult:
             if self._done.is_set():
                 return  # An earlier chunk has failed.
             self._parts[position] = results
-            self._left -= 1
+            self._remaining -= 1
             failed = next((value for value in results if isinstance(value, _Failed)), None)
             if failed is not None:
                 self._error = failed.error()
-            elif self._left:
+            elif self._remaining:
                 return
             self._done.set()
         self._settle()
@@ -143,7 +143,7 @@ class AsyncResult:
 
     def wait(self, timeout: float | None = None) -> None:
         """Wait until the result is available, or until ``timeout`` seconds have passed."""
-        self._done.wait(seconds(timeout, may_be_over=True))
+        self._done.wait(seconds(timeout, allow_negative=True))
 
     def ready(self) -> bool:
         """Return whether the result is available."""
@@ -161,7 +161,7 @@ class AsyncResult:
         Raises:
             multiprocessing.TimeoutError: the result is not ready after ``timeout`` seconds.
         """
-        if not self._done.wait(seconds(timeout, may_be_over=True)):
+        if not self._done.wait(seconds(timeout, allow_negative=True)):
             raise TimeoutError(f"no result within {timeout} s")
         if self._error is not None:
             raise self._error
@@ -227,7 +227,7 @@ class ResultIterator:
         Raises:
             multiprocessing.TimeoutError: the result is not ready after ``timeout`` seconds.
         """
-        timeout = seconds(timeout, may_be_over=True)
+        timeout = seconds(timeout, allow_negative=True)
         if not self._ready:
             self._take_chunk(timeout)
         value = self._ready.popleft()
@@ -241,7 +241,7 @@ class ResultIterator:
         if self._taken == self._submitted:
             raise StopIteration
         with self._changed:
-            if not self._changed.wait_for(self._chunk_is_there, timeout):
+            if not self._changed.wait_for(self._has_chunk, timeout):
                 raise TimeoutError(f"no result within {timeout} s")
             position = self._taken if self._ordered else next(iter(self._arrived))
             self._ready.extend(self._arrived.pop(position))
@@ -249,15 +249,15 @@ class ResultIterator:
         if not self._exhausted:
             self._submit_next()
 
-    def _chunk_is_there(self) -> bool:
+    def _has_chunk(self) -> bool:
         return self._taken in self._arrived if self._ordered else bool(self._arrived)
 
 
-def _begin_session(address: str | None, processes: int | None) -> None:
+def _init_session(address: str | None, processes: int | None) -> None:
     """Call init(). If that starts an embedded node, give it one CPU per process."""
     from zray.launch import config, discovery
 
-    choice = discovery.find(config.resolve({"address": address}), {})
+    choice = discovery.choose_node(config.resolve({"address": address}), {})
     if processes is None or choice.directory is not None or "cluster" in choice.settings:
         _global_state.init(address)
     else:
@@ -299,7 +299,7 @@ class Pool:
             if count is not None:
                 _check_count(name, count)
         if not _global_state.is_initialized():
-            _begin_session(ray_address, processes)
+            _init_session(ray_address, processes)
         if processes is None:
             processes = max(1, int(cluster_resources().get("CPU", 1)))
         self._setup = (initializer, tuple(initargs or ()))
@@ -307,7 +307,7 @@ class Pool:
         self._calls_max = maxtasksperchild
         self._changed = threading.Condition()
         self._waiting: deque[_Chunk] = deque()
-        self._under_way = 0
+        self._in_flight = 0
         self._closed = False
         self._workers: list[Any] = [self._new_worker() for _ in range(processes)]
         self._idle: deque[int] = deque(range(processes))
@@ -321,15 +321,15 @@ class Pool:
     def _submit(self, chunk: _Chunk) -> None:
         with self._changed:
             self._waiting.append(chunk)
-        self._hand_out()
+        self._dispatch()
 
-    def _hand_out(self) -> None:
+    def _dispatch(self) -> None:
         while True:
             with self._changed:
                 if not self._waiting or not self._idle:
                     return
                 chunk, position = self._waiting.popleft(), self._idle.popleft()
-                self._under_way += 1
+                self._in_flight += 1
             self._run(chunk, position)
 
     def _run(self, chunk: _Chunk, position: int) -> None:
@@ -337,12 +337,12 @@ class Pool:
             ref = self._workers[position].run.remote(chunk.function, chunk.calls)
         except Exception as error:
             # An unpicklable argument fails only its own chunk.
-            self._ended(chunk, position, [_failed(error)] * len(chunk.calls))
+            self._on_chunk_done(chunk, position, [_failed(error)] * len(chunk.calls))
             return
 
         def done(future: Any) -> None:
             error = future.exception()
-            self._ended(
+            self._on_chunk_done(
                 chunk,
                 position,
                 future.result() if error is None else [_failed(error)] * len(chunk.calls),
@@ -350,18 +350,18 @@ class Pool:
 
         ref.future().add_done_callback(done)
 
-    def _ended(self, chunk: _Chunk, position: int, results: list[Any]) -> None:
+    def _on_chunk_done(self, chunk: _Chunk, position: int, results: list[Any]) -> None:
         self._calls[position] += 1
         if self._calls[position] == self._calls_max and not self._closed:
             self._calls[position] = 0
             self._workers[position] = self._new_worker()  # The old actor exits with its handle.
         with self._changed:
             self._idle.append(position)
-            self._under_way -= 1
+            self._in_flight -= 1
         try:
             chunk.finished(results)
         finally:
-            self._hand_out()
+            self._dispatch()
             with self._changed:
                 self._changed.notify_all()
 
@@ -509,7 +509,7 @@ class Pool:
         if not self._closed:
             raise ValueError("Pool is still running: close() or terminate() it first")
         with self._changed:
-            self._changed.wait_for(lambda: not self._under_way and not self._waiting)
+            self._changed.wait_for(lambda: not self._in_flight and not self._waiting)
         self.terminate()
 
     def __enter__(self) -> Pool:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import zray
 from zray import _global_state, errors
-from zray._delegation import call_on_a_node
+from zray._delegation import call_in_cluster
 from zray.client.placement_groups import bundles_of
 from zray.options.placement import label_selector
 from zray.options.timeout import seconds
@@ -35,7 +35,7 @@ STRATEGIES = ("PACK", "SPREAD", "STRICT_PACK", "STRICT_SPREAD")
 
 VALID_PLACEMENT_GROUP_STRATEGIES = frozenset(STRATEGIES)
 
-_LOOK_AGAIN_S = 0.05
+_POLL_S = 0.05
 
 
 class _GroupId(bytes):
@@ -118,12 +118,12 @@ class PlacementGroup:
 @zray.remote(num_cpus=0, max_retries=-1, name="PlacementGroup.ready")
 def _is_ready(group: PlacementGroup) -> PlacementGroup:
     # This task runs in any bundle, so it can start while another bundle has lost its node.
-    while not _is_whole(group):
-        time.sleep(_LOOK_AGAIN_S)
+    while not _is_fully_placed(group):
+        time.sleep(_POLL_S)
     return group
 
 
-def _is_whole(group: PlacementGroup) -> bool:
+def _is_fully_placed(group: PlacementGroup) -> bool:
     """Return whether every bundle is on a live node. The table learns of a death slightly later."""
     row = placement_group_table(group)
     if row["state"] == "REMOVED":
@@ -187,7 +187,7 @@ def _change(op: str, fields: list[Any]) -> Any:
     runtime = _global_state.runtime()
     if not runtime.is_remote_driver:
         return runtime.rpc.request(messages.GROUP, op, fields)
-    created = call_on_a_node(f"{op}_placement_group", _change, op, fields)
+    created = call_in_cluster(f"{op}_placement_group", _change, op, fields)
     runtime.rpc.request(messages.GROUP, "await", [created or fields[0], op == "remove"])
     return created
 
@@ -288,7 +288,7 @@ def _amounts(units: Mapping[str, int]) -> dict[str, float]:
     return {name: count / RESOURCE_UNITS for name, count in units.items()}
 
 
-class _Module(ModuleType):
+class _CallableModule(ModuleType):
     """Makes this module callable as its function placement_group().
 
     Importing zray.util.placement_group binds the module to the attribute of zray.util that programs
@@ -302,7 +302,7 @@ class _Module(ModuleType):
         return importlib.import_module, (__name__,)
 
 
-sys.modules[__name__].__class__ = _Module
+sys.modules[__name__].__class__ = _CallableModule
 
 __all__ = [
     "PlacementGroup",

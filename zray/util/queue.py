@@ -71,12 +71,12 @@ class Queue:
         Raises:
             Full: the queue is full, and ``block`` is false or the timeout expired.
         """
-        if not api.get(self.actor.put.remote(item, _patience(block, timeout))):
+        if not api.get(self.actor.put.remote(item, _timeout_s(block, timeout))):
             raise Full("the queue is full")
 
     async def put_async(self, item: Any, block: bool = True, timeout: float | None = None) -> None:
         """Add an item like put(), without blocking the event loop."""
-        if not await self.actor.put.remote(item, _patience(block, timeout)):
+        if not await self.actor.put.remote(item, _timeout_s(block, timeout)):
             raise Full("the queue is full")
 
     def put_nowait(self, item: Any) -> None:
@@ -101,11 +101,11 @@ class Queue:
         Raises:
             Empty: the queue is empty, and ``block`` is false or the timeout expired.
         """
-        return _only(api.get(self.actor.get.remote(_patience(block, timeout))))
+        return _unwrap(api.get(self.actor.get.remote(_timeout_s(block, timeout))))
 
     async def get_async(self, block: bool = True, timeout: float | None = None) -> Any:
         """Remove and return the oldest item like get(), without blocking the event loop."""
-        return _only(await self.actor.get.remote(_patience(block, timeout)))
+        return _unwrap(await self.actor.get.remote(_timeout_s(block, timeout)))
 
     def get_nowait(self) -> Any:
         """Remove and return the oldest item, or raise Empty if there is none."""
@@ -134,14 +134,14 @@ class Queue:
         api.kill(self.actor)
 
 
-def _patience(block: bool, timeout: float | None) -> float | None:
+def _timeout_s(block: bool, timeout: float | None) -> float | None:
     """Return the time to wait in seconds: None for no limit, and 0 for a non-blocking call."""
     if not block:
         return 0.0
     return seconds(timeout)
 
 
-def _only(items: list[Any]) -> Any:
+def _unwrap(items: list[Any]) -> Any:
     if not items:
         raise Empty("the queue is empty")
     return items[0]

@@ -11,9 +11,9 @@ from collections.abc import Sequence
 from typing import Any, Protocol, TypeAlias
 
 from zray import _import_hooks, errors
-from zray.protocol.events import newest
-from zray.protocol.limits import QUERY_ANSWER_S, QUERY_ROWS_MAX
-from zray.protocol.state_schema import CLASSES, OPERATORS
+from zray.protocol.events import newest_events
+from zray.protocol.limits import QUERY_REPLY_S, QUERY_ROWS_MAX
+from zray.protocol.state_schema import OPERATORS, STATE_TABLES
 from zray.refs import ObjectRef, ObjectRefGenerator
 from zray.state import ask
 from zray.util.explanations import Why
@@ -55,7 +55,7 @@ def rows(
         OptionError: the table, a column, an operator or the limit is invalid.
         StateMissingError: a node or one of its processes did not reply within 2 s.
     """
-    conditions = _checked(of, filters or [], limit)
+    conditions = _validate_query(of, filters or [], limit)
     arguments = {"of": of, "filters": conditions, "limit": limit, "detail": detail}
     if largest:
         arguments["largest"] = True
@@ -64,18 +64,20 @@ def rows(
         map(StateRow, reply["rows"]), reply["missing"], is_truncated=reply["is_truncated"]
     )
     if result.missing and raise_on_missing_output:
-        raise _missing(result, result.missing)
+        raise _missing_error(result, result.missing)
     return result
 
 
-def _checked(of: str, filters: Sequence[Filter], limit: int) -> list[list[Any]]:
-    if of not in CLASSES:
-        raise errors.OptionError(f"there are no {of!r}: ask for {', '.join(CLASSES)}", option="of")
+def _validate_query(of: str, filters: Sequence[Filter], limit: int) -> list[list[Any]]:
+    if of not in STATE_TABLES:
+        raise errors.OptionError(
+            f"there are no {of!r}: ask for {', '.join(STATE_TABLES)}", option="of"
+        )
     if type(limit) is not int or not 0 <= limit <= QUERY_ROWS_MAX:
         raise errors.OptionError(
             f"limit={limit!r}: it must be from 0 to {QUERY_ROWS_MAX}", option="limit"
         )
-    columns, conditions = CLASSES[of].all_columns, []
+    columns, conditions = STATE_TABLES[of].all_columns, []
     for condition in filters:
         if len(fields := list(condition)) != 3 or fields[1] not in OPERATORS:
             raise errors.OptionError(
@@ -91,7 +93,7 @@ def _checked(of: str, filters: Sequence[Filter], limit: int) -> list[list[Any]]:
     return conditions
 
 
-def _missing(partial_result: Any, missing: dict[str, str]) -> StateMissingError:
+def _missing_error(partial_result: Any, missing: dict[str, str]) -> StateMissingError:
     sources = "; ".join(f"{name}: {reason}" for name, reason in missing.items())
     return StateMissingError(
         f"the result is incomplete: {sources}. Pass raise_on_missing_output=False for partial"
@@ -103,9 +105,9 @@ def _missing(partial_result: Any, missing: dict[str, str]) -> StateMissingError:
 
 def _check_timeout(timeout: float | None) -> None:
     """Accept any timeout that is at least the fixed time that nodes have to reply."""
-    if timeout is not None and timeout < QUERY_ANSWER_S:
+    if timeout is not None and timeout < QUERY_REPLY_S:
         raise errors.OptionError(
-            f"timeout={timeout!r}: it must be at least {QUERY_ANSWER_S:g} s, the time that"
+            f"timeout={timeout!r}: it must be at least {QUERY_REPLY_S:g} s, the time that"
             " nodes have to answer",
             option="timeout",
         )
@@ -185,7 +187,7 @@ def _getter(of: str) -> GetRow:
         id: str, address: str | None = None, timeout: float | None = None
     ) -> StateRow | None:
         _check_timeout(timeout)
-        key = CLASSES[of].key
+        key = STATE_TABLES[of].key
         matches = rows(of, address=address, filters=[(key, "=", id)], limit=1, detail=True)
         return matches[0] if matches else None
 
@@ -204,7 +206,7 @@ def summary(
         "missing": {...}}``. A group of waiting or running tasks also has ``oldest``, the id of the
         task that has been in that state longest, and ``since_ms``, the time at which it entered it.
     """
-    _checked(of, [], 0)
+    _validate_query(of, [], 0)
     reply = ask("summary", address=address, of=of)
     groups = [
         {**dict(zip(reply["by"], values, strict=True)), "count": count, **_oldest(*oldest)}
@@ -216,7 +218,7 @@ def summary(
         "missing": reply["missing"],
     }
     if reply["missing"] and raise_on_missing_output:
-        raise _missing(result, reply["missing"])
+        raise _missing_error(result, reply["missing"])
     return result
 
 
@@ -280,13 +282,13 @@ def events_since(
     Raises:
         OptionError: the limit is invalid.
     """
-    _checked("events", [], limit)
+    _validate_query("events", [], limit)
     known = marks or {}
     reply = ask("events_since", address=address, marks=known, limit=limit)
     result = NewEvents((), reply["missing"], is_truncated=False)
     result.marks, result.left_out = dict(known), {}
     for node, node_events in reply["nodes"].items():
-        events, left_out = newest(node_events, known.get(node), limit)
+        events, left_out = newest_events(node_events, known.get(node), limit)
         result.extend(StateRow({**row, "node_id": node}) for row in events)
         result.marks[node] = node_events["next"]
         if left_out and node in known:

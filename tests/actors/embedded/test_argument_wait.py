@@ -1,6 +1,6 @@
 """Calls whose arguments are elsewhere: they run in order, when all is here.
 
-What    AbsentArguments on a session without sockets; the test says what has come.
+What    ArgumentWaiter on a session without sockets; the test says what has come.
 Never   reads a value.
 """
 
@@ -13,9 +13,9 @@ import pytest
 
 from tests.actors.fakes import CALLER, ME, FakeRuntime
 from tests.argument_records import record
-from zray.actors.embedded.argument_wait import AbsentArguments
+from zray.actors.embedded.argument_wait import ArgumentWaiter
 from zray.actors.work_queue import ActorCall
-from zray.client.core_worker import Runtime
+from zray.client.core_worker import CoreWorker
 from zray.protocol import frames, messages, outcome
 from zray.protocol.ids import object_id
 
@@ -48,15 +48,15 @@ def woken() -> list[None]:
 
 
 @pytest.fixture
-def absent(runtime: Arriving, woken: list[None]) -> AbsentArguments:
-    return AbsentArguments(cast(Runtime, runtime), lambda: woken.append(None))
+def absent(runtime: Arriving, woken: list[None]) -> ArgumentWaiter:
+    return ArgumentWaiter(cast(CoreWorker, runtime), lambda: woken.append(None))
 
 
 def call(
     number: int, *objects: int, actor: bytes = ONE, client: bytes = NEIGHBOUR, place: bytes = b""
 ) -> ActorCall:
     """Return a call that takes these objects, which lie elsewhere unless it is said where."""
-    found = place or outcome.ELSEWHERE_OUTCOME
+    found = place or outcome.REMOTE_OUTCOME
     filled = {at: (object_id(CALLER, each), found) for at, each in enumerate(objects)}
     arguments = record(entries=filled).pack()
     return ActorCall(client, [actor, number, "m", 1, arguments], 0)
@@ -66,8 +66,8 @@ def test_a_call_waits_for_all_its_arguments_and_the_calls_behind_it_wait_too(
     runtime, absent, woken
 ):
     first, second, third = call(1, 7, 8), call(2), call(3, 9)
-    assert [absent.holds_back(each) for each in (first, second, third)] == [True, True, True]
-    assert not absent.holds_back(call(1, actor=OTHER)), "others are not held up"
+    assert [absent.defer(each) for each in (first, second, third)] == [True, True, True]
+    assert not absent.defer(call(1, actor=OTHER)), "others are not held up"
     seven, eight = runtime.awaited
     runtime.awaited[seven]()
     assert (list(absent.ready), woken) == ([], [])
@@ -79,19 +79,19 @@ def test_a_call_waits_for_all_its_arguments_and_the_calls_behind_it_wait_too(
     assert len(runtime.awaited) == 3, "what the next one needs was asked for"
     runtime.awaited[next(reversed(runtime.awaited))]()
     assert absent.take()[0] is third
-    assert not absent.holds_back(call(4)), "nobody waits any more"
+    assert not absent.defer(call(4)), "nobody waits any more"
 
 
 def test_what_is_stored_is_here_only_for_callers_of_this_node(runtime, absent):
     stored = bytes([outcome.STORED]) + bytes(16)
-    assert not absent.holds_back(call(1, 7, place=stored))
-    assert absent.holds_back(call(2, 7, place=stored, client=CALLER))
+    assert not absent.defer(call(1, 7, place=stored))
+    assert absent.defer(call(2, 7, place=stored, client=CALLER))
 
 
 def test_the_arguments_are_held_as_long_as_the_call_needs_them(runtime, absent):
-    assert absent.holds_back(call(1, 7))
+    assert absent.defer(call(1, 7))
     said = [frames.unpack(each)[1] for each in runtime.session.outbox.calls]
-    assert said == [messages.HOLD], "the node is asked to keep them"
+    assert said == [messages.ADD_REF], "the node is asked to keep them"
     ((key, came),) = runtime.awaited.items()
     came()
     assert runtime.session.references.is_shared(key)

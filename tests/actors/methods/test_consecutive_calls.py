@@ -13,7 +13,7 @@ import pytest
 
 from tests.actors.fakes import CALLER, NODE, FakeRuntime, workplace_of
 from zray.actors.methods import actor_executor
-from zray.actors.methods.actor_executor import ActorRunner
+from zray.actors.methods.actor_executor import ActorExecutor
 from zray.actors.methods.instance import Instance
 from zray.actors.work_queue import ActorCall, ActorStart
 
@@ -31,10 +31,10 @@ class Log:
         runtime: Any = FakeRuntime()
         runtime.transport.knows, runtime.node = lambda _peer: True, NODE[:4] + bytes(4)
         self.workplace = workplace_of(runtime)
-        self.runner = ActorRunner(self.workplace)
+        self.runner = ActorExecutor(self.workplace)
         self.instance = Instance(ActorStart([ACTOR, 0, b"class", DETAILS, b"", (CALLER, "")]))
         self.instance.value = self
-        self.runner.lives.begin(self.instance)
+        self.runner.incarnations.register(self.instance)
         self.ran: list[int] = []
         self.begun: list[int] = []
         self.now = 0.0
@@ -43,7 +43,7 @@ class Log:
     def note(self, number: int) -> None:
         self.ran.append(number)
         self.begun.append(
-            max(self.workplace.notes.numbers[at] for at in self.instance.places.values())
+            max(self.workplace.started_calls.numbers[at] for at in self.instance.slots.values())
         )
 
     def take_long(self, number: int) -> None:
@@ -59,7 +59,7 @@ class Log:
         items = self.workplace.queue.items
         items.extend(others)
         self.runner.call(first)
-        self.runner.run_following(first, self.workplace.events.stretch)
+        self.runner.run_following(first, self.workplace.events.span)
         return list(items)
 
 
@@ -113,4 +113,4 @@ def test_none_follows_when_results_are_due_or_the_worker_ends(log: Log, method: 
 
 def test_those_of_another_node_are_known_to_run_should_they_come_again(log: Log) -> None:
     log.run(*(call(number, client=CALLER) for number in (1, 2, 3)))
-    assert list(log.workplace.outbound.answers.running[CALLER]) == [1, 2, 3]
+    assert list(log.workplace.outbound.reply_cache.running[CALLER]) == [1, 2, 3]

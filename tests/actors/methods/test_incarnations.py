@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zray.actors.methods.incarnations import Lives
+from zray.actors.methods.incarnations import Incarnations
 from zray.actors.work_queue import ActorCall, ActorEnd, ActorStart
 
 ACTOR = b"a" * 16
@@ -42,8 +42,8 @@ def end(incarnation: int, *, killed: bool = True) -> ActorEnd:
 
 
 @pytest.fixture
-def lives() -> Lives[Actor]:
-    return Lives()
+def lives() -> Incarnations[Actor]:
+    return Incarnations()
 
 
 def numbers(calls: list[ActorCall] | None) -> list[int]:
@@ -51,68 +51,68 @@ def numbers(calls: list[ActorCall] | None) -> list[int]:
     return [each.number for each in calls]
 
 
-def test_calls_that_come_before_their_actor_are_its_first(lives: Lives[Actor]) -> None:
-    assert lives.of(call(1, 0)) is None
-    assert lives.of(call(2, 0)) is None
+def test_calls_that_come_before_their_actor_are_its_first(lives: Incarnations[Actor]) -> None:
+    assert lives.lookup(call(1, 0)) is None
+    assert lives.lookup(call(2, 0)) is None
     assert numbers(lives.waiting()) == [1, 2]
     actor = Actor(0)
-    assert lives.may_begin(start(0))
-    assert numbers(lives.begin(actor)) == [1, 2]
-    assert lives.of(call(3, 0)) is actor
+    assert lives.may_start(start(0))
+    assert numbers(lives.register(actor)) == [1, 2]
+    assert lives.lookup(call(3, 0)) is actor
     assert lives.waiting() == []
 
 
 def test_a_call_sent_again_for_the_next_life_waits_though_it_came_before_the_kill(
-    lives: Lives[Actor],
+    lives: Incarnations[Actor],
 ) -> None:
     """Found by simulation (several nodes, seed 40107): it was dropped with those of the old."""
     first = Actor(0)
-    lives.begin(first)
-    assert lives.meant_by(end(0)) is first
-    lives.over(first, b"killed")
-    assert lives.of(call(1, 0)) is None
-    assert lives.of(call(1, 1)) is None
+    lives.register(first)
+    assert lives.resolve_end(end(0)) is first
+    lives.record_death(first, b"killed")
+    assert lives.lookup(call(1, 0)) is None
+    assert lives.lookup(call(1, 1)) is None
     assert numbers(lives.waiting()) == [1]
-    assert numbers(lives.begin(Actor(1))) == [1]
+    assert numbers(lives.register(Actor(1))) == [1]
     assert lives.cause(ACTOR) == b""
 
 
-def test_a_call_for_the_next_life_never_runs_in_this_one(lives: Lives[Actor]) -> None:
+def test_a_call_for_the_next_life_never_runs_in_this_one(lives: Incarnations[Actor]) -> None:
     first = Actor(0)
-    lives.begin(first)
-    assert lives.of(call(2, 1)) is None
-    assert lives.of(call(1, 0)) is first
-    lives.over(first, b"why")
+    lives.register(first)
+    assert lives.lookup(call(2, 1)) is None
+    assert lives.lookup(call(1, 0)) is first
+    lives.record_death(first, b"why")
     assert lives.cause(ACTOR) == b"why"
     second = Actor(1)
-    assert numbers(lives.begin(second)) == [2]
-    assert lives.of(call(3, 0)) is None
-    assert lives.of(call(3, 1)) is second
+    assert numbers(lives.register(second)) == [2]
+    assert lives.lookup(call(3, 0)) is None
+    assert lives.lookup(call(3, 1)) is second
 
 
-def test_a_life_killed_before_it_begins_does_not_begin(lives: Lives[Actor]) -> None:
-    lives.of(call(1, 0))
-    lives.of(call(2, 1))
-    assert lives.meant_by(end(0)) is None
-    assert not lives.may_begin(start(0))
+def test_a_life_killed_before_it_begins_does_not_begin(lives: Incarnations[Actor]) -> None:
+    lives.lookup(call(1, 0))
+    lives.lookup(call(2, 1))
+    assert lives.resolve_end(end(0)) is None
+    assert not lives.may_start(start(0))
     assert numbers(lives.waiting()) == [2], "the one for the life that never was is let go"
-    assert lives.may_begin(start(1))
-    assert numbers(lives.begin(Actor(1))) == [2]
+    assert lives.may_start(start(1))
+    assert numbers(lives.register(Actor(1))) == [2]
 
 
-def test_a_life_killed_while_it_begins_ends_at_once(lives: Lives[Actor]) -> None:
-    assert lives.may_begin(start(0))
-    assert lives.meant_by(end(0)) is None
-    assert lives.begin(Actor(0)) is None
-    assert not lives.here
+def test_a_life_killed_while_it_begins_ends_at_once(lives: Incarnations[Actor]) -> None:
+    assert lives.may_start(start(0))
+    assert lives.resolve_end(end(0)) is None
+    assert lives.register(Actor(0)) is None
+    assert not lives.current
 
 
-def test_an_actor_that_ends_with_its_worker_is_still_found(lives: Lives[Actor]) -> None:
+def test_an_actor_that_ends_with_its_worker_is_still_found(lives: Incarnations[Actor]) -> None:
     actor = Actor(0)
-    lives.begin(actor)
-    assert lives.meant_by(end(0, killed=False)) is actor
-    lives.over(actor, b"", stays=True)
-    assert lives.of(call(1, 0)) is actor
+    lives.register(actor)
+    assert lives.resolve_end(end(0, killed=False)) is actor
+    lives.record_death(actor, b"", stays=True)
+    assert lives.lookup(call(1, 0)) is actor
 
 
 @given(st.data())
@@ -123,25 +123,25 @@ def test_each_life_runs_what_was_meant_for_it_in_order_whatever_overtakes_what(d
     calls = [call(each, life) for life, each_of in enumerate(sent) for each in each_of]
     starts = [start(life) for life in range(count)]
     ends = [end(life) for life in range(count - 1)]
-    lives: Lives[Actor] = Lives()
+    lives: Incarnations[Actor] = Incarnations()
     began: dict[int, Actor] = {}
     while calls or starts or ends:
         # A life is started when the one before it has been told to end, never earlier.
         ready = [each for each in (calls, starts, ends) if each]
         item: Any = data.draw(st.sampled_from(ready)).pop(0)
         if isinstance(item, ActorCall):
-            actor = lives.of(item)
+            actor = lives.lookup(item)
             if actor is not None:
                 assert actor.incarnation == item.incarnation
                 actor.ran.append(item.number)
         elif isinstance(item, ActorStart):
-            if lives.may_begin(item):
+            if lives.may_start(item):
                 actor = began[item.incarnation] = Actor(item.incarnation)
-                actor.ran += numbers(lives.begin(actor))
+                actor.ran += numbers(lives.register(actor))
         else:
-            meant = lives.meant_by(item)
+            meant = lives.resolve_end(item)
             if meant is not None:
-                lives.over(meant, b"")
+                lives.record_death(meant, b"")
     assert lives.waiting() == [], "nothing waits for a life that is over"
     last = began[count - 1]
     assert last.ran == sent[-1], "what was meant for the life that goes on has run, in order"

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from zray.actors.methods.reply_cache import KEPT_BYTES_MAX, RUNNING_MAX, Answers
+from zray.actors.methods.reply_cache import CACHE_BYTES_MAX, RUNNING_MAX, ReplyCache
 from zray.protocol import outcome
 from zray.protocol.ids import node_id, process_id, return_number
 
@@ -20,63 +20,63 @@ ONE, TWO, LOST = b"\x80one", b"\x80two", b"\x02lost"
 
 
 @pytest.fixture
-def answers() -> Answers:
-    made = Answers(HERE)
-    made.met(FAR)
-    made.met(NEAR)
+def answers() -> ReplyCache:
+    made = ReplyCache(HERE)
+    made.add_caller(FAR)
+    made.add_caller(NEAR)
     return made
 
 
-def take(answers: Answers, *numbers: int) -> None:
+def take(answers: ReplyCache, *numbers: int) -> None:
     answers.running[FAR].update(dict.fromkeys(numbers))
 
 
-def again(answers: Answers, number: int, returns: int = 1, client: bytes = FAR) -> Any:
-    return answers.again(client, number, returns, lost=lambda: LOST)
+def again(answers: ReplyCache, number: int, returns: int = 1, client: bytes = FAR) -> Any:
+    return answers.replies_for_duplicate(client, number, returns, lost=lambda: LOST)
 
 
-def test_a_call_that_runs_is_answered_when_it_has_ended(answers: Answers) -> None:
+def test_a_call_that_runs_is_answered_when_it_has_ended(answers: ReplyCache) -> None:
     take(answers, 1)
     assert again(answers, 1) == []
-    answers.left(FAR, [1], [ONE])
+    answers.record_sent(FAR, [1], [ONE])
     assert again(answers, 1) == [(1, ONE)]
 
 
-def test_of_several_outcomes_each_is_told(answers: Answers) -> None:
+def test_of_several_outcomes_each_is_told(answers: ReplyCache) -> None:
     take(answers, 1)
     second = return_number(1, 1)
-    answers.left(FAR, [1], [ONE])
-    answers.left(FAR, [second], [TWO])
+    answers.record_sent(FAR, [1], [ONE])
+    answers.record_sent(FAR, [second], [TWO])
     assert again(answers, 1, 2) == [(1, ONE), (second, TWO)]
 
 
-@pytest.mark.parametrize("found", [outcome.ELSEWHERE_OUTCOME, outcome.holding([b"id"], ONE)])
-def test_what_refers_to_others_is_lost_with_the_link(answers: Answers, found: bytes) -> None:
+@pytest.mark.parametrize("found", [outcome.REMOTE_OUTCOME, outcome.with_refs([b"id"], ONE)])
+def test_what_refers_to_others_is_lost_with_the_link(answers: ReplyCache, found: bytes) -> None:
     take(answers, 1)
-    answers.left(FAR, [1], [found])
+    answers.record_sent(FAR, [1], [found])
     assert again(answers, 1) == [(1, LOST)]
 
 
-def test_a_generator_is_not_taken_up_again(answers: Answers) -> None:
+def test_a_generator_is_not_taken_up_again(answers: ReplyCache) -> None:
     take(answers, 1)
     assert again(answers, 1, -1) == [(1, LOST)]
 
 
-def test_what_is_kept_is_bounded(answers: Answers) -> None:
-    large = ONE + bytes(KEPT_BYTES_MAX // 4)
+def test_what_is_kept_is_bounded(answers: ReplyCache) -> None:
+    large = ONE + bytes(CACHE_BYTES_MAX // 4)
     for number in range(1, 6):
         take(answers, number)
-        answers.left(FAR, [number], [large])
+        answers.record_sent(FAR, [number], [large])
     assert [again(answers, number) == [(number, LOST)] for number in range(1, 6)] == [
         *(True, True, False, False, False)
     ]
     take(answers, *range(10, 11 + RUNNING_MAX))
-    answers.left(FAR, [6], [ONE])
+    answers.record_sent(FAR, [6], [ONE])
     assert again(answers, 10) == [(10, LOST)]
     assert again(answers, 11) == []
 
 
-def test_nothing_is_noted_of_callers_on_this_node(answers: Answers) -> None:
-    answers.left(NEAR, [1], [ONE])
+def test_nothing_is_noted_of_callers_on_this_node(answers: ReplyCache) -> None:
+    answers.record_sent(NEAR, [1], [ONE])
     assert NEAR not in answers.running
     assert again(answers, 1, client=NEAR) == []

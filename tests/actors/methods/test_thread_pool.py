@@ -18,7 +18,7 @@ from tests.waiting import wait_until
 from zray.actors import current_task
 from zray.actors.methods import thread_pool
 from zray.actors.methods.instance import Instance
-from zray.actors.methods.thread_pool import Threads
+from zray.actors.methods.thread_pool import ThreadPools
 from zray.actors.work_queue import ActorCall, ActorStart
 from zray.client.task_context import Execution
 
@@ -55,10 +55,10 @@ class Runner:
         self.flushed = self.lingered = 0
         self.after: list[Execution | None] = []
         outbound = SimpleNamespace(unsent=False)
-        self.workplace = SimpleNamespace(
+        self.context = SimpleNamespace(
             outbound=outbound,
             runtime=SimpleNamespace(sender=SimpleNamespace(flush=self._flush)),
-            linger=self._linger,
+            flush_if_due=self._linger,
             shared=False,
         )
 
@@ -71,7 +71,7 @@ class Runner:
         self.lingered += 1
         self.after.append(current_task.current())
 
-    def begins(self, _instance: Instance, call: ActorCall) -> None:
+    def record_start(self, _instance: Instance, call: ActorCall) -> None:
         self.noted.append(call.number)
 
     def was_cancelled(self, call: ActorCall) -> bool:
@@ -82,11 +82,11 @@ class Runner:
         assert number in self.noted, "whoever hears of this worker's end would send it again"
         self.executed_in[number] = threading.get_ident()
         self.seen[number] = current_task.current()
-        assert (execution.client, execution.number) == (call.client, number)
+        assert (execution.submitter, execution.number) == (call.client, number)
         self.began.append(number)
         assert self.gates.setdefault(number, threading.Event()).wait(20)
 
-    def failed(
+    def handle_error(
         self, _instance: Instance, _call: ActorCall, _running: Any, _label: str, error: Any
     ) -> None:
         self.errors.append(error)
@@ -123,7 +123,7 @@ def instance() -> Instance:
 def pool(runner, instance, monkeypatch) -> Iterator[Any]:
     monkeypatch.setattr(thread_pool, "_IDLE_S", 0.2)
     before = set(threading.enumerate())
-    made = Threads(runner, runner.call_ended)
+    made = ThreadPools(runner, runner.call_ended)
     yield made
     runner.let_go(*range(20))
     made.abandon(instance)
@@ -220,7 +220,7 @@ def test_a_group_of_one_call_has_a_thread_that_stays_as_long_as_the_actor(runner
 
 
 def test_idle_threads_end_among_many_actors_and_later_calls_get_new_ones(runner, submit):
-    runner.workplace.shared = True
+    runner.context.shared = True
     submit(1)
     runner.let_go(1)
     runner.await_ended(1)
@@ -240,7 +240,7 @@ def test_a_call_handed_to_a_thread_that_is_about_to_end_runs(runner, pool, submi
             return super().get(block, timeout)
 
     monkeypatch.setattr(thread_pool.queue, "SimpleQueue", Late)
-    runner.workplace.shared = True
+    runner.context.shared = True
     runner.let_go(1)
     submit(1)
     wait_until(lambda: 2 in runner.began)
@@ -253,7 +253,7 @@ def test_what_runs_is_the_context_of_its_thread(runner, submit):
     submit(1)
     submit(2, client=OTHER)
     runner.await_begun(1, 2)
-    found = {number: (run.client, run.number) for number, run in runner.seen.items()}
+    found = {number: (run.submitter, run.number) for number, run in runner.seen.items()}
     assert found == {1: (CALLER, 1), 2: (OTHER, 2)}
     assert current_task.current() is None
     runner.let_go(1, 2)
@@ -272,7 +272,7 @@ def test_a_method_that_does_not_exist_fails_its_call_and_takes_no_room(runner, p
 
 
 def test_results_leave_at_once_where_nothing_of_the_group_waits(runner, submit):
-    runner.workplace.outbound.unsent = True
+    runner.context.outbound.unsent = True
     for number in (1, 2):
         submit(number, "work@narrow")
     runner.await_begun(1)
@@ -293,7 +293,7 @@ def test_a_cancel_marks_the_call_that_runs(runner, pool, submit):
     runner.await_begun(1, 1)
     execution = pool.cancel(OTHER, 1)
     assert execution.is_cancelled
-    assert execution.client == OTHER
+    assert execution.submitter == OTHER
     assert pool.cancel(CALLER, 2) is None
     runner.let_go(1)
     runner.await_ended(2)

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.waiting import wait_until
-from zray.actors.process.lease_fencing import Guards
+from zray.actors.process.lease_fencing import LeaseFencing
 from zray.store.lease_table import LeaseTable
 
 FOREVER = float("inf")
@@ -66,16 +66,16 @@ def test_a_child_stands_still_while_its_lease_is_over(
     child: Child, tables: tuple[LeaseTable, LeaseTable]
 ) -> None:
     ours, theirs = tables
-    guards = Guards(theirs)
+    guards = LeaseFencing(theirs)
     assert guards.enforce(0.0) is None
-    ours.set_end(3, 10.0)
+    ours.set_expiry(3, 10.0)
     guards.add(child.pid, 3)
     assert guards.enforce(9.75) == 0.25
     assert child.state() in "SR"
     assert guards.enforce(10.0) is not None
     wait_until(lambda: child.state() == "T")
     seen = child.count[0]
-    ours.set_end(3, FOREVER)
+    ours.set_expiry(3, FOREVER)
     assert child.count[0] == seen
     guards.enforce(11.0)
     wait_until(lambda: child.count[0] > seen)
@@ -84,7 +84,7 @@ def test_a_child_stands_still_while_its_lease_is_over(
 def test_a_lease_that_never_stood_lets_nothing_run(
     child: Child, tables: tuple[LeaseTable, LeaseTable]
 ) -> None:
-    guards = Guards(tables[1])
+    guards = LeaseFencing(tables[1])
     guards.add(child.pid, 7)
     guards.enforce(time.monotonic())
     wait_until(lambda: child.state() == "T")
@@ -95,9 +95,9 @@ def test_an_end_that_is_moved_nearer_is_seen_in_time(
 ) -> None:
     """A node that has just joined runs actors before it knows of any lease of its own."""
     ours, theirs = tables
-    guards = Guards(theirs)
-    ours.set_end(0, FOREVER)
-    ours.set_end(1, FOREVER)
+    guards = LeaseFencing(theirs)
+    ours.set_expiry(0, FOREVER)
+    ours.set_expiry(1, FOREVER)
     guards.add(child.pid, 1)
     again_s = guards.enforce(0.0)
     assert again_s is not None
@@ -110,8 +110,8 @@ def test_who_was_stopped_by_somebody_else_is_left_alone(
     child: Child, tables: tuple[LeaseTable, LeaseTable]
 ) -> None:
     ours, theirs = tables
-    ours.set_end(1, FOREVER)
-    guards = Guards(theirs)
+    ours.set_expiry(1, FOREVER)
+    guards = LeaseFencing(theirs)
     guards.add(child.pid, 1)
     os.kill(child.pid, signal.SIGSTOP)
     wait_until(lambda: child.state() == "T")
@@ -124,8 +124,8 @@ def test_a_child_that_was_reaped_is_not_signalled_again(
     child: Child, tables: tuple[LeaseTable, LeaseTable]
 ) -> None:
     ours, theirs = tables
-    ours.set_end(1, 5.0)
-    guards = Guards(theirs)
+    ours.set_expiry(1, 5.0)
+    guards = LeaseFencing(theirs)
     guards.add(child.pid, 1)
     guards.forget(child.pid)
     assert guards.enforce(6.0) is None
@@ -134,9 +134,9 @@ def test_a_child_that_was_reaped_is_not_signalled_again(
 
 def test_who_reads_the_table_cannot_write_to_it(tables: tuple[LeaseTable, LeaseTable]) -> None:
     ours, theirs = tables
-    ours.set_end(0, 1.5)
-    assert theirs.end(0) == 1.5
+    ours.set_expiry(0, 1.5)
+    assert theirs.expiry(0) == 1.5
     with pytest.raises(TypeError):
-        theirs.set_end(0, 2.0)
+        theirs.set_expiry(0, 2.0)
     with pytest.raises(PermissionError):
         mmap.mmap(ours.read_only_fd, 4096, mmap.MAP_SHARED, mmap.PROT_WRITE)

@@ -36,8 +36,8 @@ class Numbers(list):
 
 
 def next_life(value):
-    return checkpoint.instance_of(
-        type(value), bytes(checkpoint.blob.to_bytes(checkpoint.state_of(value)))
+    return checkpoint.restore_instance(
+        type(value), bytes(checkpoint.blob.to_bytes(checkpoint.encode_state(value)))
     )
 
 
@@ -79,7 +79,7 @@ def test_what_cannot_be_pickled_is_named():
     slots = Slots()
     slots.count = (each for each in ())
     with pytest.raises(checkpoint.blob.SerializationError, match="generator"):
-        checkpoint.state_of(slots)
+        checkpoint.encode_state(slots)
     assert not checkpoint.custom_reducers.keys() & {Refers, Slots}
 
 
@@ -89,4 +89,4 @@ def test_a_getstate_that_raises_is_a_state_that_cannot_be_pickled():
             raise RuntimeError("not me")
 
     with pytest.raises(checkpoint.SerializationError, match="not me"):
-        checkpoint.state_of(Refuses())
+        checkpoint.encode_state(Refuses())

@@ -12,8 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zray.actors.replay import dedup_table
-from zray.actors.replay.dedup_table import KnownCall, KnownCalls
-from zray.actors.replay.idempotency_keys import Mark
+from zray.actors.replay.dedup_table import DedupTable, FinishedCall
+from zray.actors.replay.idempotency_keys import IdempotencyKey
 from zray.protocol import outcome
 from zray.store import journal_reader
 
@@ -28,7 +28,7 @@ class Book:
     def __init__(self) -> None:
         self.records: list[tuple[int, Any]] = []
         self.dropped: list[int] = []
-        self.known = KnownCalls(
+        self.known = DedupTable(
             self._append, lambda _maker, position: self.dropped.append(position)
         )
 
@@ -39,21 +39,21 @@ class Book:
     def ran(self, maker: bytes, position: int, method: str = "add") -> None:
         number = len(self.records) + 1
         outcomes = [bytes([outcome.PICKLE, position])]
-        self.known.keep(KnownCall(maker, position, method, CALLER, number, outcomes), call=number)
+        self.known.add(FinishedCall(maker, position, method, CALLER, number, outcomes), call=number)
 
     def ran_plainly(self, maker: bytes, position: int) -> None:
-        if position not in self.known.makers.get(maker, {}):
-            self.known.mark, self.known.method = Mark(maker, position, []), "add"
-            self.known.keep_plain(bytes([outcome.PICKLE, position]), len(self.records) + 1)
+        if position not in self.known.parents.get(maker, {}):
+            self.known.key, self.known.method = IdempotencyKey(maker, position, []), "add"
+            self.known.add_plain(bytes([outcome.PICKLE, position]), len(self.records) + 1)
 
     def read_again(self, ended: int = 1 << 30) -> Book:
         later = Book()
-        later.known.read(list(self.records), ended=ended)
+        later.known.read(list(self.records), finished=ended)
         return later
 
 
 def found(book: Book, maker: bytes, position: int, method: str = "add") -> list[bytes] | None:
-    known = book.known.find(Mark(maker, position, []), method)
+    known = book.known.find(IdempotencyKey(maker, position, []), method)
     return None if known is None else known.outcomes
 
 
@@ -63,7 +63,7 @@ def test_a_call_that_comes_again_is_known_until_its_maker_is_over() -> None:
     assert found(book, TASK, 1) == [b"\x80\1"]
     assert found(book, TASK, 2) is None
     assert found(book, OTHER_TASK, 1) is None
-    book.known.over([TASK, OTHER_TASK])
+    book.known.remove_parents([TASK, OTHER_TASK])
     assert found(book, TASK, 1) is None
     assert book.dropped == [1]
     assert book.known.nbytes == 0
@@ -90,15 +90,15 @@ def test_what_had_not_ended_is_not_known_to_the_next_life_nor_to_the_one_behind_
 
 
 def test_the_oldest_makers_go_where_too_many_are_never_over(monkeypatch: Any) -> None:
-    monkeypatch.setattr(dedup_table, "MAKERS_MAX", 3)
+    monkeypatch.setattr(dedup_table, "PARENTS_MAX", 3)
     book = Book()
     for each in range(5):
         book.ran(bytes([each]) * 16, 1)
-    assert [maker[0] for maker in book.known.makers] == [2, 3, 4]
-    assert book.read_again().known.makers == book.known.makers
+    assert [maker[0] for maker in book.known.parents] == [2, 3, 4]
+    assert book.read_again().known.parents == book.known.parents
     for each in range(5, 9):
         book.ran_plainly(bytes([each]) * 16, 1)
-    assert [maker[0] for maker in book.known.makers] == [6, 7, 8]
+    assert [maker[0] for maker in book.known.parents] == [6, 7, 8]
 
 
 def test_the_oldest_outcomes_go_where_they_take_too_much(monkeypatch: Any) -> None:
@@ -106,24 +106,24 @@ def test_the_oldest_outcomes_go_where_they_take_too_much(monkeypatch: Any) -> No
     monkeypatch.setattr(dedup_table, "BYTES_MAX", 4 * LARGE_BYTES)
     for position in range(1, 8):
         outcomes = [outcome.stored(0, LARGE_BYTES)]
-        book.known.keep(KnownCall(TASK, position, "add", CALLER, 1, outcomes), call=1)
-    assert list(book.known.makers[TASK]) == [5, 6, 7]
+        book.known.add(FinishedCall(TASK, position, "add", CALLER, 1, outcomes), call=1)
+    assert list(book.known.parents[TASK]) == [5, 6, 7]
     assert found(book, TASK, 1) is None
-    assert book.read_again().known.makers == book.known.makers
-    assert not book.read_again(ended=0).known.makers
+    assert book.read_again().known.parents == book.known.parents
+    assert not book.read_again(ended=0).known.parents
 
 
 def test_the_journal_begins_behind_what_is_known_only_where_much_lies_there() -> None:
     book = Book()
-    assert book.known.begin_at(5000, 10) == 5000
+    assert book.known.start_offset(5000, 10) == 5000
     book.ran(TASK, 1)
-    assert book.known.begin_at(5000, 10) == 10
+    assert book.known.start_offset(5000, 10) == 10
     far = 100 << 20
-    assert book.known.begin_at(far, 10) == far
-    assert book.records[-1][0] == journal_reader.ALL_KNOWN
+    assert book.known.start_offset(far, 10) == far
+    assert book.records[-1][0] == journal_reader.DEDUP_SNAPSHOT
     later = Book()
-    later.known.read(book.records[-1:], ended=1)
-    assert later.known.makers == book.known.makers
+    later.known.read(book.records[-1:], finished=1)
+    assert later.known.parents == book.known.parents
 
 
 makers = st.sampled_from([TASK, OTHER_TASK])
@@ -137,10 +137,10 @@ steps = st.one_of(
 
 
 def is_same_again(book: Book) -> bool:
-    book.known.say()
+    book.known.write_update()
     later = book.read_again()
-    assert bool(book.known.nbytes) == bool(book.known.makers)
-    assert later.known.makers == book.known.makers
+    assert bool(book.known.nbytes) == bool(book.known.parents)
+    assert later.known.parents == book.known.parents
     return later.known.nbytes == book.known.nbytes
 
 
@@ -153,10 +153,10 @@ def test_the_records_make_the_same_again(taken: list[tuple[str, bytes, int]]) ->
         elif step == "ran plainly":
             book.ran_plainly(maker, number)
         elif step == "forget":
-            book.known.over([maker])
+            book.known.remove_parents([maker])
         elif step == "other way":
-            book.known.find(Mark(maker, number, []), "remove")
+            book.known.find(IdempotencyKey(maker, number, []), "remove")
         else:
-            book.known.begin_at(number, 0)
+            book.known.start_offset(number, 0)
         assert number != 1 or is_same_again(book)  # Else the journal says it with what follows.
     assert is_same_again(book)

@@ -4,7 +4,7 @@ import random
 
 import numpy as np
 
-from zray.actors.replay.rng_state import Chance
+from zray.actors.replay.rng_state import RngState
 
 
 def draws():
@@ -16,35 +16,35 @@ def test_each_goes_on_where_its_own_streams_were():
     random.seed(5)
     np.random.seed(5)
     expected = [draws() for _ in range(1000)]
-    one, other = Chance(), Chance()
+    one, other = RngState(), RngState()
     found = {one: [], other: []}
     for chance in found:
-        chance.bring()
+        chance.install()
         random.seed(5)
         np.random.seed(5)
-        chance.put_away()
+        chance.save()
     for _ in range(1000):
         for chance, its in found.items():
-            chance.bring()
+            chance.install()
             its.append(draws())
-            chance.put_away()
+            chance.save()
     assert found == {one: expected, other: expected}
 
 
 def test_numpy_forgets_the_second_of_a_pair_with_each_call():
-    chance = Chance()
-    chance.bring()
+    chance = RngState()
+    chance.install()
     first = []
     for others_run in (False, True):
         np.random.seed(5)
         drawn = []
         for _ in range(3):
-            chance.forget_second()
+            chance.drop_cached_gaussian()
             drawn.append(np.random.randn())
             if others_run:
-                chance.put_away()
-                Chance().bring()
+                chance.save()
+                RngState().install()
                 np.random.randn()
-                chance.bring()
+                chance.install()
         first.append(drawn)
     assert first[0] == first[1]

@@ -27,12 +27,12 @@ class Archive:
 
 
 def _folder(tmp_path, name="one"):
-    return file_cache.folder_of(str(tmp_path), f"files:{name}:anywhere")
+    return file_cache.cache_path(str(tmp_path), f"files:{name}:anywhere")
 
 
 def test_a_folder_is_made_once_for_all_who_hold_it(tmp_path):
     folder, read = _folder(tmp_path), Archive()
-    held = [file_cache.hold(folder, read) for _ in range(3)]
+    held = [file_cache.acquire(folder, read) for _ in range(3)]
     assert (Path(folder) / "a.txt").read_text() == "text"
     assert read.asked == 1
     for descriptor in held:
@@ -41,15 +41,15 @@ def test_a_folder_is_made_once_for_all_who_hold_it(tmp_path):
 
 def test_a_folder_goes_with_the_last_who_holds_it(tmp_path):
     kept, left = _folder(tmp_path, "kept"), _folder(tmp_path, "left")
-    held = file_cache.hold(kept, Archive())
-    os.close(file_cache.hold(left, Archive()))
+    held = file_cache.acquire(kept, Archive())
+    os.close(file_cache.acquire(left, Archive()))
     place = os.path.dirname(kept)
     file_cache.remove_unused(place)
     assert sorted(os.listdir(place)) == ["kept", "kept.lock"]
     os.close(held)
     file_cache.remove_unused(place)
     assert os.listdir(place) == []
-    os.close(file_cache.hold(kept, Archive()))  # And may come again.
+    os.close(file_cache.acquire(kept, Archive()))  # And may come again.
     assert os.path.isdir(kept)
 
 
@@ -60,9 +60,9 @@ def test_a_folder_that_could_not_be_made_is_not_there(tmp_path):
         raise OSError("no more room")
 
     with pytest.raises(OSError, match="no more room"):
-        file_cache.hold(folder, fails)
+        file_cache.acquire(folder, fails)
     assert not os.path.exists(folder)
-    os.close(file_cache.hold(folder, Archive()))
+    os.close(file_cache.acquire(folder, Archive()))
 
 
 def test_who_waits_for_a_lock_that_was_removed_takes_the_new_one(tmp_path, monkeypatch):
@@ -75,27 +75,27 @@ def test_who_waits_for_a_lock_that_was_removed_takes_the_new_one(tmp_path, monke
         flock(descriptor, how)
 
     monkeypatch.setattr(fcntl, "flock", remove_first)
-    held = file_cache._locked(path, fcntl.LOCK_EX)
+    held = file_cache._open_locked(path, fcntl.LOCK_EX)
     assert os.fstat(held).st_ino == os.stat(path).st_ino
     os.close(held)
 
 
 def test_the_zygote_has_unused_folders_removed_a_while_after_a_worker(tmp_path, monkeypatch):
     monkeypatch.setattr(file_cache, "ENVIRONMENT_KEEP_S", 0.0)
-    unused = file_cache.Unused(str(tmp_path))
-    os.close(file_cache.hold(_folder(tmp_path), Archive()))
-    unused.begin(7, {"A": "1"})
-    unused.ended(7)
-    assert unused.look() is None  # That one had none.
-    unused.begin(8, {ENVIRONMENT_VARIABLE: "{}"})
-    unused.ended(8)
-    assert unused.look() is None
+    unused = file_cache.CacheEvictor(str(tmp_path))
+    os.close(file_cache.acquire(_folder(tmp_path), Archive()))
+    unused.worker_started(7, {"A": "1"})
+    unused.worker_died(7)
+    assert unused.tick() is None  # That one had none.
+    unused.worker_started(8, {ENVIRONMENT_VARIABLE: "{}"})
+    unused.worker_died(8)
+    assert unused.tick() is None
     os.wait()
     assert os.listdir(tmp_path / "files") == []
 
 
 def test_a_zygote_removes_what_a_killed_node_has_left(tmp_path):
-    os.close(file_cache.hold(_folder(tmp_path), Archive()))
-    assert file_cache.Unused(str(tmp_path)).look() is None
+    os.close(file_cache.acquire(_folder(tmp_path), Archive()))
+    assert file_cache.CacheEvictor(str(tmp_path)).tick() is None
     os.wait()
     assert os.listdir(tmp_path / "files") == []

@@ -20,15 +20,15 @@ from zray.errors import RuntimeEnvSetupError
     ],
 )
 def test_what_the_node_has_needs_no_environment(requirement, is_there):
-    assert pip_environments.are_there({"pip": {"packages": [requirement]}}) is is_there
+    assert pip_environments.are_installed({"pip": {"packages": [requirement]}}) is is_there
 
 
 def test_without_packages_there_is_nothing_to_install():
-    assert pip_environments.are_there({"working_dir": "files:ab:cd"})
-    assert not pip_environments.are_there({"pip": {"packages": ["numpy"], "check": True}})
+    assert pip_environments.are_installed({"working_dir": "files:ab:cd"})
+    assert not pip_environments.are_installed({"pip": {"packages": ["numpy"], "check": True}})
 
 
-class Failing(pip_environments.Environment):
+class Failing(pip_environments.VirtualEnvironment):
     """One whose install fails, and is counted."""
 
     installs = 0
@@ -46,23 +46,23 @@ def test_who_has_waited_for_an_install_that_failed_does_not_try_it_again(tmp_pat
     def another_fails_first(descriptor, how):
         monkeypatch.setattr(pip_environments.fcntl, "flock", flock)
         with pytest.raises(RuntimeEnvSetupError):
-            environment.hold(1.0)
+            environment.acquire(1.0)
         flock(descriptor, how)
 
     monkeypatch.setattr(pip_environments.fcntl, "flock", another_fails_first)
     with pytest.raises(RuntimeEnvSetupError, match="the index is away"):
-        environment.hold(1.0)
+        environment.acquire(1.0)
     assert Failing.installs == 1
     with pytest.raises(RuntimeEnvSetupError):
-        environment.hold(1.0)  # Who asks later has it tried anew.
+        environment.acquire(1.0)  # Who asks later has it tried anew.
     assert Failing.installs == 2
 
 
 def test_environments_lie_in_the_cache_or_with_the_node(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    home = pip_environments.home_of("node")
+    home = pip_environments.cache_directory("node")
     assert home == str(tmp_path / "cache" / "zray" / "environments")
     assert os.stat(home).st_mode & 0o077 == 0
     (tmp_path / "file").touch()
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "file"))
-    assert pip_environments.home_of("node") == os.path.join("node", "environments")
+    assert pip_environments.cache_directory("node") == os.path.join("node", "environments")

@@ -18,8 +18,15 @@ import pytest
 from tests.actors.fakes import CALLER, OTHER, FakeRuntime
 from tests.waiting import wait_until
 from zray.actors.tasks import cancellation
-from zray.actors.tasks.cancellation import END, Interrupts, advance, gather, invoke, invoke_each
-from zray.client.task_context import Execution, Place
+from zray.actors.tasks.cancellation import (
+    END,
+    TaskInterrupter,
+    advance,
+    gather,
+    invoke,
+    invoke_each,
+)
+from zray.client.task_context import Execution, ExecutionInfo
 
 TASK, DEADLINE_S = 7, 10.0
 
@@ -36,26 +43,26 @@ def woken() -> list[int]:
 
 
 @pytest.fixture
-def installed(runtime, woken) -> Iterator[Interrupts]:
+def installed(runtime, woken) -> Iterator[TaskInterrupter]:
     before = signal.getsignal(signal.SIGUSR2)
-    made = Interrupts(runtime, lambda: woken.append(1))
+    made = TaskInterrupter(runtime, lambda: woken.append(1))
     made.install()
     yield made
     made.running = None
-    wait_until(lambda: made._wanted is None)
+    wait_until(lambda: made._target is None)
     wait_until(lambda: not [t for t in threading.enumerate() if t.name == "zray-interrupt"])
     signal.signal(signal.SIGUSR2, before)
 
 
 @pytest.fixture
-def quiet(runtime, monkeypatch) -> Interrupts:
+def quiet(runtime, monkeypatch) -> TaskInterrupter:
     """Return interrupts whose insisting thread does nothing: the test calls the handler."""
-    monkeypatch.setattr(Interrupts, "_insist", lambda *_: None)
-    return Interrupts(runtime, lambda: None)
+    monkeypatch.setattr(TaskInterrupter, "_repeat_signal", lambda *_: None)
+    return TaskInterrupter(runtime, lambda: None)
 
 
 def execution(number: int = TASK) -> Execution:
-    return Execution(CALLER, number, "f", Place({}, []))
+    return Execution(CALLER, number, "f", ExecutionInfo({}, []))
 
 
 def loop_until(flag: list[Any]) -> str:
@@ -169,7 +176,7 @@ def test_in_a_map_the_item_that_runs_is_meant(quiet):
 # -- where it raises -------------------------------------------------------------------------------
 
 
-def raised_by(interrupts_: Interrupts, frame: FrameType | None) -> bool:
+def raised_by(interrupts_: TaskInterrupter, frame: FrameType | None) -> bool:
     """Return whether the handler raises when the signal comes in this frame."""
     try:
         interrupts_._on_signal(signal.SIGUSR2, frame)
@@ -178,7 +185,7 @@ def raised_by(interrupts_: Interrupts, frame: FrameType | None) -> bool:
     return False
 
 
-def raised_in(interrupts_: Interrupts, door: Any) -> bool:
+def raised_in(interrupts_: TaskInterrupter, door: Any) -> bool:
     """Return whether the handler raises in a user's frame below a door."""
     frames: list[FrameType] = []
 

@@ -14,16 +14,16 @@ import msgpack
 
 from tests.actors.fakes import CALLER, ME, NODE
 from zray.actors.work_queue import WorkQueue
-from zray.actors.worker_loop import Host
+from zray.actors.worker_loop import WorkerLoop
 
 SPEC = [b"function", "f", {}, 1, 3, None, 0]
 
 
 def busy_host(told: list[tuple[int, int]]) -> Any:
     """Return a Host without processes or sockets, whose main thread runs something else."""
-    host: Any = Host.__new__(Host)
+    host: Any = WorkerLoop.__new__(WorkerLoop)
     host.queue, host.classes = WorkQueue(), {}
-    host._early, host._awaited = OrderedDict(), []
+    host._early_cancels, host._expected_tasks = OrderedDict(), []
     host.interrupts = SimpleNamespace(running=None, request=lambda _client, _number: None)
     host.actors = SimpleNamespace(cancel=lambda *_what: None)
     host.tasks = SimpleNamespace(cancel_waiting=lambda work, item: told.append((work.first, item)))
@@ -42,10 +42,12 @@ def test_a_task_that_comes_after_its_cancel_is_answered_at_once() -> None:
     told: list[tuple[int, int]] = []
     host = busy_host(told)
     host._on_interrupt(CALLER, 100, 2, False)
-    assert host._awaited, "the background thread reads the mailbox until the main thread does"
+    assert host._expected_tasks, (
+        "the background thread reads the mailbox until the main thread does"
+    )
     fields = [CALLER, 0, SPEC, 100, 5, 1, 4, 0, [], []]
     host._on_run(NODE, fields, [msgpack.packb([b"arguments"] * 5)])
     assert told == [(100, 2)]
     (work,) = host.queue.items
     assert work.cancelled == {2}
-    assert not host._early
+    assert not host._early_cancels

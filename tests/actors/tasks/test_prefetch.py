@@ -12,7 +12,7 @@ from typing import Any
 
 from tests.argument_records import record
 from tests.offline import AllParts
-from zray.actors.tasks.prefetch import Prefetch
+from zray.actors.tasks.prefetch import Prefetcher
 from zray.protocol import outcome
 from zray.protocol.purposes import Purpose
 
@@ -49,20 +49,20 @@ class Runtime(AllParts):
 
 
 def _call(*objects: bytes) -> bytes:
-    filled = {at: (each, outcome.ELSEWHERE_OUTCOME) for at, each in enumerate(objects)}
+    filled = {at: (each, outcome.REMOTE_OUTCOME) for at, each in enumerate(objects)}
     return record(entries=filled).pack()
 
 
 def _made() -> tuple[Any, Any]:
     runtime: Any = Runtime()
-    return Prefetch(runtime), runtime
+    return Prefetcher(runtime), runtime
 
 
 def test_what_is_elsewhere_is_asked_for_once_and_least_urgently() -> None:
     prefetch, runtime = _made()
     ahead = [((CALLER, 1), _call(b"a" * 16, b"b" * 16)), ((CALLER, 2), b"\x80plain")]
-    prefetch.ask(ahead)
-    prefetch.ask(ahead)
+    prefetch.request(ahead)
+    prefetch.request(ahead)
     assert runtime.asked == [([b"a" * 16, b"b" * 16], Purpose.PREFETCH)]
     assert runtime.references.held == [b"a" * 16, b"b" * 16]
     assert runtime.flushes == 1
@@ -70,11 +70,11 @@ def test_what_is_elsewhere_is_asked_for_once_and_least_urgently() -> None:
 
 def test_what_has_run_or_was_taken_back_is_let_go() -> None:
     prefetch, runtime = _made()
-    prefetch.ask([((CALLER, 1), _call(b"a" * 16)), ((CALLER, 2), _call(b"b" * 16))])
+    prefetch.request([((CALLER, 1), _call(b"a" * 16)), ((CALLER, 2), _call(b"b" * 16))])
     prefetch.drop((CALLER, 1))
     assert list(runtime.garbage) == [b"a" * 16]
-    prefetch.ask([((CALLER, 3), _call(b"c" * 16))])
+    prefetch.request([((CALLER, 3), _call(b"c" * 16))])
     assert list(runtime.garbage) == [b"a" * 16, b"b" * 16]
     prefetch.clear()
     assert list(runtime.garbage) == [b"a" * 16, b"b" * 16, b"c" * 16]
-    assert not prefetch.held
+    assert not prefetch.refs

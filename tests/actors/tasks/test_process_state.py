@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from zray.actors.tasks.process_state import Surroundings
+from zray.actors.tasks.process_state import ProcessState
 
 WATCHED = (
     *((os, name) for name in ("chdir", "fchdir", "umask", "close", "closerange", "dup2")),
@@ -33,15 +33,15 @@ def told() -> list[str]:
 
 
 @pytest.fixture
-def surroundings(told: list[str]) -> Iterator[Surroundings]:
+def surroundings(told: list[str]) -> Iterator[ProcessState]:
     before = [
         (home, name, getattr(home, name))
         for module, name in WATCHED
         for home in {module, sys.modules[getattr(module, name).__module__]}
         if hasattr(home, name)
     ]
-    made = Surroundings(lambda: told.append("changes"))
-    made.watch()
+    made = ProcessState(lambda: told.append("changes"))
+    made.install()
     yield made
     for module, name, function in before:
         setattr(module, name, function)
@@ -75,11 +75,11 @@ CHANGES: dict[str, tuple[Callable[[], object], Callable[[], object]]] = {
 
 @pytest.mark.parametrize("what", CHANGES)
 def test_a_change_is_told_of_once_and_undone(
-    what: str, surroundings: Surroundings, told: list[str]
+    what: str, surroundings: ProcessState, told: list[str]
 ) -> None:
     change, look = CHANGES[what]
     before = look()
-    surroundings.keep()  # To look is a change, too, and so is what watches over the test.
+    surroundings.commit()  # To look is a change, too, and so is what watches over the test.
     told.clear()
     change()
     changed = look()
@@ -92,18 +92,18 @@ def test_a_change_is_told_of_once_and_undone(
 
 
 def test_what_a_module_changes_when_it_is_imported_stays(
-    surroundings: Surroundings, tmp_path: Path
+    surroundings: ProcessState, tmp_path: Path
 ) -> None:
     before = os.getcwd()
     os.chdir(tmp_path)
-    surroundings.keep()
+    surroundings.commit()
     os.chdir("/")
     surroundings.restore()
     assert os.getcwd() == str(tmp_path)
     os.chdir(before)
 
 
-def test_a_closed_standard_stream_is_opened_again(surroundings: Surroundings) -> None:
+def test_a_closed_standard_stream_is_opened_again(surroundings: ProcessState) -> None:
     before = os.fstat(0)
     os.close(0)
     assert os.open(os.devnull, os.O_WRONLY) == 0, "the next file has its number"
@@ -112,7 +112,7 @@ def test_a_closed_standard_stream_is_opened_again(surroundings: Surroundings) ->
 
 
 def test_a_task_that_silences_itself_does_not_silence_the_next(
-    surroundings: Surroundings, monkeypatch: pytest.MonkeyPatch
+    surroundings: ProcessState, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     out = sys.stdout
     monkeypatch.setattr(sys, "stdout", None)
@@ -120,19 +120,19 @@ def test_a_task_that_silences_itself_does_not_silence_the_next(
     assert sys.stdout is out
 
 
-def test_a_limit_that_was_raised_stays(surroundings: Surroundings) -> None:
+def test_a_limit_that_was_raised_stays(surroundings: ProcessState) -> None:
     before = resource.getrlimit(resource.RLIMIT_CORE)
     if before[1] != resource.RLIM_INFINITY and before[0] >= before[1]:
         pytest.skip("the limit can't be raised here")
     resource.setrlimit(resource.RLIMIT_CORE, (0, before[1]))
-    surroundings.keep()
+    surroundings.commit()
     resource.setrlimit(resource.RLIMIT_CORE, (4096, before[1]))
     surroundings.restore()
     assert resource.getrlimit(resource.RLIMIT_CORE)[0] == 4096
     resource.setrlimit(resource.RLIMIT_CORE, before)
 
 
-def test_wrong_arguments_are_told_of_by_the_function_itself(surroundings: Surroundings) -> None:
+def test_wrong_arguments_are_told_of_by_the_function_itself(surroundings: ProcessState) -> None:
     with pytest.raises(FileNotFoundError):
         os.chdir("/no/such/folder")
     with pytest.raises(TypeError):
@@ -140,7 +140,7 @@ def test_wrong_arguments_are_told_of_by_the_function_itself(surroundings: Surrou
     surroundings.restore()
 
 
-def test_what_is_watched_is_found_by_a_pickle_of_either_name(surroundings: Surroundings) -> None:
+def test_what_is_watched_is_found_by_a_pickle_of_either_name(surroundings: ProcessState) -> None:
     assert pickle.loads(pickle.dumps(os.chdir)) is os.chdir
     assert pickle.loads(b"cposix\nchdir\n.") is os.chdir
     assert pickle.loads(b"c_socket\nsetdefaulttimeout\n.") is socket.setdefaulttimeout

@@ -19,22 +19,22 @@ import pytest
 from tests.actors.fakes import CALLER, task_class, workplace_of
 from tests.actors.test_values import PLACE, NodeThatGrants, ids
 from tests.argument_records import stored_call
-from zray.actors.tasks.blocked_detection import Lender
-from zray.actors.tasks.cancellation import Interrupts
-from zray.actors.tasks.task_executor import TaskRunner
+from zray.actors.tasks.blocked_detection import BlockedNotifier
+from zray.actors.tasks.cancellation import TaskInterrupter
+from zray.actors.tasks.task_executor import TaskExecutor
 from zray.actors.work_queue import TaskRange
-from zray.client.core_worker import Runtime
+from zray.client.core_worker import CoreWorker
 from zray.protocol import messages
 from zray.serialization import blob
 from zray.session.batches import MODE_CALLS, MODE_MAP
 
 
-def runner_of(runtime: Any) -> TaskRunner:
+def runner_of(runtime: Any) -> TaskExecutor:
     """Return the runner of a worker without sockets."""
     workplace = workplace_of(runtime)
-    workplace.values.keeper = workplace.main_thread
-    interrupts = Interrupts(cast(Runtime, runtime), lambda: None)
-    return TaskRunner(workplace, interrupts, Lender(lambda: False, lambda: None))
+    workplace.values.pin_thread = workplace.main_thread
+    interrupts = TaskInterrupter(cast(CoreWorker, runtime), lambda: None)
+    return TaskExecutor(workplace, interrupts, BlockedNotifier(lambda: False, lambda: None))
 
 
 def elsewhere(call: Callable[[], object]) -> None:
@@ -44,7 +44,7 @@ def elsewhere(call: Callable[[], object]) -> None:
     thread.join()
 
 
-def run_twenty(runner: TaskRunner, mode: int, function: Callable[[int], object]) -> None:
+def run_twenty(runner: TaskExecutor, mode: int, function: Callable[[int], object]) -> None:
     """Run a function with 0 to 19."""
     work_class = task_class()
     work_class.runs_once = False
@@ -56,9 +56,9 @@ def run_twenty(runner: TaskRunner, mode: int, function: Callable[[int], object])
     runner.run(TaskRange(CALLER, work_class, 1, 20, 0, 20, mode, payload, [], direct=False))
 
 
-def sent(runtime: NodeThatGrants, runner: TaskRunner) -> int:
+def sent(runtime: NodeThatGrants, runner: TaskExecutor) -> int:
     """Return of how many tasks the outcomes have left since the last look."""
-    runner.workplace.outbound.gather()
+    runner.context.outbound.move_to_outbox()
     kinds = (messages.RESULTS, messages.MAP_RESULTS)
     return sum(fields[2] for _peer, kind, fields, _payloads in runtime.left() if kind in kinds)
 
@@ -72,7 +72,7 @@ def test_what_ended_before_a_long_task_is_sent_while_it_runs(mode: int) -> None:
     def run(item: int) -> int:
         if item == 15:  # Claimed with some before it.
             for _ in range(2):
-                elsewhere(runner.held_up)
+                elsewhere(runner.on_long_task)
                 heard.append(sent(runtime, runner))
         return item
 
@@ -85,13 +85,13 @@ def test_what_ended_before_a_long_task_is_sent_while_it_runs(mode: int) -> None:
 def test_what_was_claimed_with_a_long_task_is_taken_back_while_it_runs(mode: int) -> None:
     runtime = NodeThatGrants()
     runner = runner_of(runtime)
-    queue, ran, taken = runner.workplace.queue, list[int](), list[list[Any]]()
+    queue, ran, taken = runner.context.queue, list[int](), list[list[Any]]()
 
     def run(item: int) -> int:
         ran.append(item)
         if item == 7:
-            elsewhere(runner.release)
-            taken.extend(queue.take_back(10))
+            elsewhere(runner.unclaim_rest)
+            taken.extend(queue.steal(10))
         return item
 
     run_twenty(runner, mode, run)
@@ -105,14 +105,14 @@ def test_tasks_that_go_on_while_they_are_let_go_of_all_run_once(mode: int) -> No
     """Another thread lets go of them and takes some back at any moment of their loop."""
     runtime = NodeThatGrants()
     runner = runner_of(runtime)
-    queue, ran, taken, over = runner.workplace.queue, list[int](), list[int](), threading.Event()
+    queue, ran, taken, over = runner.context.queue, list[int](), list[int](), threading.Event()
 
     def interfere() -> None:
         while not over.is_set():
-            runner.held_up()
-            runner.release()
+            runner.on_long_task()
+            runner.unclaim_rest()
             with queue.lock:  # Or the main thread might count between these two.
-                for _client, first, low, high in queue.take_back(1):
+                for _client, first, low, high in queue.steal(1):
                     taken.extend(range(first - 1 + low, first - 1 + high))
 
     interval = sys.getswitchinterval()
@@ -142,7 +142,7 @@ def test_arguments_of_tasks_that_were_taken_back_are_let_go() -> None:
 
     def take(identity: bytes) -> None:
         ran.append(identity)
-        runner.workplace.queue.take_back(None)
+        runner.context.queue.steal(None)
 
     work_class = task_class()
     work_class.runs_once = False

@@ -11,14 +11,14 @@ import msgpack
 import pytest
 
 from tests.offline import AllParts
-from zray.actors.telemetry.events import CALL, TASK, EventBuffer, Events, Stretch
-from zray.client.lineage_reporter import Origins
+from zray.actors.telemetry.events import CALL, TASK, CoalescedSpan, EventBuffer, EventReporter
+from zray.client.lineage_reporter import LineageReporter
 from zray.protocol import messages
 from zray.protocol.ids import object_id
 from zray.protocol.limits import (
     EVENTS_BATCH_BYTES_MAX,
     EVENTS_BATCH_MAX,
-    EVENTS_LINGER_S,
+    EVENTS_DELAY_S,
     EVENTS_UNSENT_MAX,
 )
 
@@ -36,11 +36,11 @@ def buffer(reminders):
 
 
 def ran(buffer, number=1, began=1.0, duration_s=1e-5, **more):
-    buffer.ran(TASK, "work", CLIENT, number, began, began + duration_s, **more)
+    buffer.record(TASK, "work", CLIENT, number, began, began + duration_s, **more)
 
 
 def test_a_run_is_a_row_that_is_taken_once(buffer):
-    buffer.ran(TASK, "work", CLIENT, 7, 1.0, 3.0, 4, True)
+    buffer.record(TASK, "work", CLIENT, 7, 1.0, 3.0, 4, True)
     assert buffer.take() == ([(TASK, "work", CLIENT, 7, 1.0, 3.0, 4, True)], 0)
     assert buffer.take() == ([], 0)
 
@@ -99,7 +99,7 @@ def test_threads_that_run_while_another_takes_lose_no_row():
 
 
 def test_calls_of_one_method_are_one_row_with_their_count(buffer):
-    stretch = Stretch(buffer.ran)
+    stretch = CoalescedSpan(buffer.record)
     stretch.begin("A.add", CLIENT, 5, 1.0)
     stretch.count += 3
     stretch.close(1.5)
@@ -109,7 +109,7 @@ def test_calls_of_one_method_are_one_row_with_their_count(buffer):
 
 
 def test_another_method_ends_a_stretch(buffer):
-    stretch = Stretch(buffer.ran)
+    stretch = CoalescedSpan(buffer.record)
     stretch.begin("A.add", CLIENT, 5, 1.0)
     stretch.count += 2
     stretch.begin("A.get", CLIENT, 7, 1.1)
@@ -122,7 +122,7 @@ def test_another_method_ends_a_stretch(buffer):
 
 
 def test_a_stretch_without_a_call_is_no_row(buffer):
-    stretch = Stretch(buffer.ran)
+    stretch = CoalescedSpan(buffer.record)
     stretch.begin("A.add", CLIENT, 5, 1.0)
     stretch.close(1.5)
     assert buffer.take() == ([], 0)
@@ -136,7 +136,7 @@ class Runtime(AllParts):
     def __init__(self):
         self.sent = []
         self.due = []
-        self.lineage = Origins(self, self)
+        self.lineage = LineageReporter(self, self)
         self.send_reports = self.lineage.send
 
     def notify(self, kind, *fields):
@@ -152,11 +152,11 @@ def runtime():
 
 
 def test_events_are_sent_half_a_second_after_the_first_of_them(runtime):
-    events = Events(runtime)
+    events = EventReporter(runtime)
     assert not runtime.due, "nothing ran: nothing wakes"
     ran(events)
     ran(events)
-    assert runtime.due == [EVENTS_LINGER_S]
+    assert runtime.due == [EVENTS_DELAY_S]
     assert not runtime.sent
     events.send()
     ((kind, packed, tally, question),) = runtime.sent
@@ -169,8 +169,8 @@ def test_events_are_sent_half_a_second_after_the_first_of_them(runtime):
 def test_a_row_becomes_an_event_of_the_ring(runtime):
     from zray.brokers.telemetry.events import EVENT_FIELDS
 
-    events = Events(runtime)
-    events.ran(CALL, "A.add", CLIENT, 9, 10.0, 10.5, 2, True)
+    events = EventReporter(runtime)
+    events.record(CALL, "A.add", CLIENT, 9, 10.0, 10.5, 2, True)
     events.send()
     ((kind, at_s, *values),) = msgpack.unpackb(runtime.sent[0][1])
     fields = SimpleNamespace(**dict(zip(EVENT_FIELDS[kind], values, strict=True)))
@@ -183,7 +183,7 @@ def test_a_row_becomes_an_event_of_the_ring(runtime):
 
 
 def test_a_question_is_answered_last_and_also_by_who_has_nothing(runtime):
-    events = Events(runtime)
+    events = EventReporter(runtime)
     events.send(3)
     ran(events)
     events.send(4)
@@ -195,10 +195,10 @@ def test_a_question_is_answered_last_and_also_by_who_has_nothing(runtime):
 
 
 def test_no_message_is_larger_than_a_node_takes(runtime):
-    events = Events(runtime)
+    events = EventReporter(runtime)
     name = "\N{GREEK SMALL LETTER ALPHA}" * 5000
     for number in range(EVENTS_UNSENT_MAX + 100):
-        events.ran(CALL, name, CLIENT, number, 1.0, 2.0)
+        events.record(CALL, name, CLIENT, number, 1.0, 2.0)
     events.send()
     assert all(len(sent[1]) <= EVENTS_BATCH_BYTES_MAX for sent in runtime.sent)
     lengths = [len(msgpack.unpackb(sent[1])) for sent in runtime.sent if sent[1]]

@@ -1,6 +1,6 @@
 """Every line of a worker's Python code begins with the name of what runs.
 
-What    NamedStream, over memory.
+What    PrefixedStream, over memory.
 Never   starts a worker, or touches the streams of the test's own process.
 """
 
@@ -12,26 +12,26 @@ from collections.abc import Iterator
 import pytest
 
 from zray.actors import current_task
-from zray.actors.telemetry.log_prefix import NamedStream, finish_lines
-from zray.client.task_context import Execution, Place
+from zray.actors.telemetry.log_prefix import PrefixedStream, finish_lines
+from zray.client.task_context import Execution, ExecutionInfo
 from zray.protocol.log_lines import split
 
 
 @pytest.fixture(autouse=True)
 def running() -> Iterator[Execution]:
     """Run a task in the main thread, as far as anybody can tell."""
-    current_task.main = Execution(b"", 1, "task", Place({}, []))
+    current_task.main = Execution(b"", 1, "task", ExecutionInfo({}, []))
     yield current_task.main
     current_task.main = None
 
 
 @pytest.fixture
-def stream() -> NamedStream:
+def stream() -> PrefixedStream:
     """Return a stream over memory."""
-    return NamedStream(io.TextIOWrapper(io.BytesIO(), encoding="utf-8"))
+    return PrefixedStream(io.TextIOWrapper(io.BytesIO(), encoding="utf-8"))
 
 
-def printed(stream: NamedStream) -> list[tuple[str, str]]:
+def printed(stream: PrefixedStream) -> list[tuple[str, str]]:
     """Return what a node would make of it."""
     stream.flush()
     memory = stream.buffer
@@ -39,7 +39,7 @@ def printed(stream: NamedStream) -> list[tuple[str, str]]:
     return [split(line) for line in memory.getvalue().decode().split("\n")]
 
 
-def test_each_line_has_the_name_however_it_is_written(stream: NamedStream) -> None:
+def test_each_line_has_the_name_however_it_is_written(stream: PrefixedStream) -> None:
     print("a", "b", file=stream)
     print(file=stream)
     assert stream.write("one\ntwo") == len("one\ntwo")
@@ -49,20 +49,20 @@ def test_each_line_has_the_name_however_it_is_written(stream: NamedStream) -> No
     assert printed(stream) == [*(("task", text) for text in texts), ("", "")]
 
 
-def test_an_actor_is_named_by_its_class(stream: NamedStream, running: Execution) -> None:
-    running.place.class_name = running.place.printed_name = "Counter"
+def test_an_actor_is_named_by_its_class(stream: PrefixedStream, running: Execution) -> None:
+    running.info.class_name = running.info.printed_name = "Counter"
     print("x", file=stream)
     assert printed(stream)[0] == ("Counter", "x")
 
 
-def test_where_nothing_runs_there_is_no_name(stream: NamedStream) -> None:
+def test_where_nothing_runs_there_is_no_name(stream: PrefixedStream) -> None:
     current_task.main = None
     print("x", file=stream)
     assert printed(stream)[0] == ("", "x")
 
 
 def test_a_line_without_an_end_stays_one_of_its_task(
-    stream: NamedStream, running: Execution
+    stream: PrefixedStream, running: Execution
 ) -> None:
     stream.write("50 %")
     stream.write(", 100 %")
@@ -71,7 +71,7 @@ def test_a_line_without_an_end_stays_one_of_its_task(
     assert [text for _name, text in printed(stream)][:2] == ["50 %, 100 %", "next"]
 
 
-def test_a_line_without_an_end_goes_out_when_its_task_is_over(stream: NamedStream) -> None:
+def test_a_line_without_an_end_goes_out_when_its_task_is_over(stream: PrefixedStream) -> None:
     stream.write("50 %")
     finish_lines()
     stream.write("next")
@@ -86,7 +86,9 @@ def test_a_line_without_an_end_goes_out_when_its_task_is_over(stream: NamedStrea
 
 
 @pytest.mark.parametrize("end", ["close", "detach"])
-def test_a_stream_that_a_task_has_closed_has_no_line_to_end(stream: NamedStream, end: str) -> None:
+def test_a_stream_that_a_task_has_closed_has_no_line_to_end(
+    stream: PrefixedStream, end: str
+) -> None:
     stream.write("50 %")
     getattr(stream, end)()
     finish_lines()

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from tests.actors.fakes import task_range
-from zray.actors.telemetry.resource_usage import MEASURED_S, Reading, Usage, read_process
+from zray.actors.telemetry.resource_usage import MEASURED_S, Reading, UsageMonitor, read_process
 
 MIB = 1 << 20
 
@@ -23,7 +23,7 @@ class Process:
         self.now = Reading(1.0, 50 * MIB, 50 * MIB)
         self.told: list[Any] = []
         self.looks = 0
-        self.usage = Usage(lambda *told: self.told.append(told), self.read)
+        self.usage = UsageMonitor(lambda *told: self.told.append(told), self.read)
 
     def read(self) -> Reading:
         self.looks += 1
@@ -31,7 +31,7 @@ class Process:
 
     def run(self, work: Any, took_s: float, *, cpu_s: float = 0.0, has: int = 50, peak: int = 50):
         self.now = Reading(self.now.cpu_s + cpu_s, has * MIB, peak * MIB)
-        self.usage.ran(work, took_s)
+        self.usage.tasks_finished(work, took_s)
         used, work.used = work.used, None
         return used
 
@@ -63,7 +63,7 @@ def test_what_others_have_left_in_the_worker_is_not_counted():
 
 def test_of_what_is_to_be_learnt_the_first_runs_are_measured_however_quick():
     process, work = Process(), task_range()
-    work.task_class.looks_left = 2
+    work.task_class.measurements_left = 2
     # What a worker takes to read and answer it is not the task's.
     assert [process.run(work, 0.001, cpu_s=0.01) for _ in range(3)] == [[1000, -1, 0]] * 2 + [None]
 
@@ -71,7 +71,7 @@ def test_of_what_is_to_be_learnt_the_first_runs_are_measured_however_quick():
 def test_to_load_a_function_is_no_run_of_it():
     process, work = Process(), task_range()
     process.now = Reading(process.now.cpu_s + 3.0, 150 * MIB, 150 * MIB)
-    process.usage.loaded()
+    process.usage.code_loaded()
     used = process.run(work, 1.0, cpu_s=0.5, has=150, peak=150)
     assert used == [1_000_000, 500_000, 100 * MIB], "what it imports is in memory"
 
@@ -80,7 +80,7 @@ def test_calls_of_an_actor_add_up_until_they_are_worth_a_look():
     process = Process()
     for _ in range(4):
         process.now = Reading(process.now.cpu_s + 0.02, 50 * MIB, 50 * MIB)
-        process.usage.called([("Learner.fit", 0.02)])
+        process.usage.calls_finished([("Learner.fit", 0.02)])
     ((_name, _is_class, used),) = process.told
     assert used == [60_000, 60_000, 0]
 
@@ -90,9 +90,9 @@ def test_the_node_is_told_of_leased_tasks_and_of_actors_by_their_class():
     work.direct = True
     process.run(work, 1.0, cpu_s=1.0)
     process.now = Reading(process.now.cpu_s + 3.0, 80 * MIB, 90 * MIB)
-    process.usage.called([("Learner.fit", 0.5), ("Learner.loss", 0.5)])
-    process.usage.called([("Learner.fit", 0.01)])
-    process.usage.called([("Learner.fit", 0.5), ("Other.fit", 0.5)])
+    process.usage.calls_finished([("Learner.fit", 0.5), ("Learner.loss", 0.5)])
+    process.usage.calls_finished([("Learner.fit", 0.01)])
+    process.usage.calls_finished([("Learner.fit", 0.5), ("Other.fit", 0.5)])
     name = work.task_class.name
     assert process.told == [
         (name, False, [1_000_000, 1_000_000, 0]),

@@ -9,12 +9,12 @@ from types import SimpleNamespace
 import pytest
 
 from zray import errors
-from zray.actors.telemetry.events import CALL, TASK, Events
-from zray.actors.telemetry.task_stats import Tally, summed
+from zray.actors.telemetry.events import CALL, TASK, EventReporter
+from zray.actors.telemetry.task_stats import ErrorStats, totals_by_function
 from zray.protocol import frames, messages
 from zray.protocol.limits import ERROR_KINDS_MAX, ERROR_TRACEBACK_BYTES_MAX, EVENTS_UNSENT_MAX
 from zray.protocol.packing import packb, unpackb
-from zray.protocol.task_validators import is_tally
+from zray.protocol.task_validators import is_task_stats
 
 
 class BrokenError(Exception):
@@ -32,8 +32,8 @@ def caught(error, depth=0):
 
 
 def test_errors_of_one_place_are_one_row_whatever_they_say():
-    tally = Tally()
-    firsts = [tally.raised(caught(ValueError(f"seed {at}\nmore")), "work") for at in range(3)]
+    tally = ErrorStats()
+    firsts = [tally.record(caught(ValueError(f"seed {at}\nmore")), "work") for at in range(3)]
     assert firsts == [True, False, False], "the first is to be sent soon"
     ((function, kind, place, message, traceback, count, _at),), left_out = tally.take()
     assert (function, kind, message, count, left_out) == ("work", "ValueError", "seed 0", 3, 0)
@@ -43,37 +43,37 @@ def test_errors_of_one_place_are_one_row_whatever_they_say():
 
 
 def test_what_can_not_be_printed_and_what_came_from_another_task_have_a_row():
-    tally = Tally()
-    tally.raised(caught(BrokenError()), "work")
+    tally = ErrorStats()
+    tally.record(caught(BrokenError()), "work")
     inner = errors.TaskError.from_exception(
         caught(KeyError("k")), function_name="inner", pid=1, node_id=""
     )
-    tally.raised(caught(inner.as_instanceof_cause()), "outer")
-    tally.raised(caught(errors.TaskCancelledError("somebody wanted it so")), "work")
+    tally.record(caught(inner.as_instanceof_cause()), "outer")
+    tally.record(caught(errors.TaskCancelledError("somebody wanted it so")), "work")
     rows, _left_out = tally.take()
     assert [row[:2] for row in rows] == [["work", "BrokenError"], ["outer", "KeyError"]]
 
 
 def test_kinds_beyond_the_bound_are_counted_and_tracebacks_are_cut_at_their_beginning():
-    tally = Tally()
+    tally = ErrorStats()
     for number in range(ERROR_KINDS_MAX + 5):
-        tally.raised(caught(ValueError("x" * 9000)), f"f{number}")
+        tally.record(caught(ValueError("x" * 9000)), f"f{number}")
     rows, left_out = tally.take()
     assert (len(rows), left_out) == (ERROR_KINDS_MAX, 5)
-    assert is_tally([0, [], rows, left_out])
+    assert is_task_stats([0, [], rows, left_out])
     assert all(len(row[4].encode()) <= ERROR_TRACEBACK_BYTES_MAX for row in rows)
 
 
 def test_an_error_whose_text_is_no_utf8_can_be_sent():
-    tally = Tally()
-    tally.raised(caught(ValueError("no such file: \udcff")), "work")
+    tally = ErrorStats()
+    tally.record(caught(ValueError("no such file: \udcff")), "work")
     rows, _left_out = tally.take()
-    assert is_tally(unpackb(packb([0, [], rows, 0])))
+    assert is_task_stats(unpackb(packb([0, [], rows, 0])))
     assert rows[0][3] == "no such file: ?"
 
 
 def test_no_row_leaves_before_it_has_its_traceback():
-    tally = Tally()
+    tally = ErrorStats()
     taken = []
 
     class SlowError(Exception):
@@ -81,7 +81,7 @@ def test_no_row_leaves_before_it_has_its_traceback():
             taken.extend(tally.take()[0])  # As another thread may, while this one writes it down.
             return "late"
 
-    tally.raised(caught(SlowError()), "work")
+    tally.record(caught(SlowError()), "work")
     taken.extend(tally.take()[0])
     (row,) = taken
     assert row[3] == "late"
@@ -90,7 +90,7 @@ def test_no_row_leaves_before_it_has_its_traceback():
 
 def test_sums_by_function():
     runs = [("f", False, 2, 1, 0.5), ("f", False, 1, 0, 0.5), ("f", True, 1, 0, 0.1)]
-    assert summed(runs) == [["f", False, 3, 1, 1.0], ["f", True, 1, 0, 0.1]]
+    assert totals_by_function(runs) == [["f", False, 3, 1, 1.0], ["f", True, 1, 0, 0.1]]
 
 
 @pytest.fixture
@@ -103,7 +103,7 @@ def events():
         timers=SimpleNamespace(report_in=lambda _seconds: None),
         sent=sent,
     )
-    return Events(runtime), runtime
+    return EventReporter(runtime), runtime
 
 
 def test_the_sums_are_exact_although_events_are_dropped(events):
@@ -111,8 +111,8 @@ def test_the_sums_are_exact_although_events_are_dropped(events):
     runs = EVENTS_UNSENT_MAX + 1000
     for _second in range(2):
         for number in range(runs):
-            noted.ran(TASK if number % 2 else CALL, "f", b"client--", number, 1.0, 1.0, 1, 0)
-        noted.raised(caught(ValueError("once")), "f")
+            noted.record(TASK if number % 2 else CALL, "f", b"client--", number, 1.0, 1.0, 1, 0)
+        noted.record_error(caught(ValueError("once")), "f")
         noted.send(5)
         tallies = [fields[1] for _kind, *fields in runtime.sent]
         functions = [row for tally in tallies for row in tally[1]]
@@ -122,5 +122,5 @@ def test_the_sums_are_exact_although_events_are_dropped(events):
         assert sum(tally[0] for tally in tallies) > 0, "some have no event"
         for kind, *fields in runtime.sent:
             assert kind == messages.EVENTS
-            assert is_tally(frames.unpack(frames.pack(kind, *fields))[4])
+            assert is_task_stats(frames.unpack(frames.pack(kind, *fields))[4])
         runtime.sent.clear()

@@ -9,9 +9,9 @@ from typing import Any, cast
 
 import pytest
 
-from zray.brokers.actor_manager.death_notices import tell_states
+from zray.brokers.actor_manager.death_notices import send_states
 from zray.brokers.actor_manager.manager import ALIVE, RESTARTING, STARTING
-from zray.brokers.processes.sender import Post
+from zray.brokers.processes.sender import ProcessSender
 from zray.protocol import messages
 
 ACTOR, CALLER, WORKER = b"a" * 16, b"c" * 8, b"w" * 8
@@ -23,8 +23,8 @@ class Heard:
     def __init__(self) -> None:
         self.told: list[Any] = []
 
-    def tell(self, process: bytes, kind: int, *fields: Any) -> None:
-        assert (process, kind) == (CALLER, messages.LIVES_OVER)
+    def notify(self, process: bytes, kind: int, *fields: Any) -> None:
+        assert (process, kind) == (CALLER, messages.INCARNATIONS_ENDED)
         self.told += fields
 
     def send(self, process: bytes, kind: int, rows: list[Any]) -> None:
@@ -47,5 +47,5 @@ def test_the_end_of_a_life_is_told_where_nobody_knows_what_had_begun(
 ) -> None:
     node = Heard()
     row = [ACTOR, state, WORKER, "endpoint", incarnation, b"", begun]
-    tell_states(cast(Post, node), CALLER, [row])
+    send_states(cast(ProcessSender, node), CALLER, [row])
     assert node.told == told

@@ -26,15 +26,15 @@ class World:
         self.collector = JournalCollector(
             self.membership,
             stored=lambda: list(self.journals),
-            home=self.successors.home,
-            is_own=self.own.__contains__,
-            ask=lambda _actor, then: self.asked.append(then),
+            owner_node_of=self.successors.owner_node_of,
+            is_alive_here=self.own.__contains__,
+            query=lambda _actor, then: self.asked.append(then),
             remove=self.journals.remove,
         )
 
     def sweep(self) -> list[bytes]:
         self.now += ROUND_S
-        self.collector.sweep(self.now)
+        self.collector.tick(self.now)
         return self.journals
 
     def home_dies(self, successor: bytes = b"") -> None:
@@ -67,7 +67,7 @@ def test_a_successor_decides_only_when_it_has_taken_over() -> None:
     world.home_dies(OWN)
     assert world.sweep() == [ACTOR]
     world.own.add(ACTOR)
-    world.successors.said(OWN, [HOME])
+    world.successors.announced(OWN, [HOME])
     assert world.sweep() == [ACTOR]
     world.own.clear()
     assert world.sweep() == []

@@ -11,13 +11,13 @@ from typing import Any, cast
 import pytest
 
 from zray.brokers.actor_manager import journal_replication
-from zray.brokers.actor_manager.journal_replication import Journals
+from zray.brokers.actor_manager.journal_replication import JournalReplication
 from zray.protocol import messages, peer_messages
 from zray.protocol.ids import node_id, object_id, worker_id
 from zray.store.journal import (
     DONE,
     Journal,
-    Part,
+    JournalPart,
     is_partial,
     journal_path,
     read_journal,
@@ -39,19 +39,19 @@ class World:
         self.is_cut_off = False
         self.nodes = {node: self.node(node, folder) for node in (HOME, HOST)}
 
-    def node(self, node: bytes, folder: Path) -> Journals:
+    def node(self, node: bytes, folder: Path) -> JournalReplication:
         (folder / node.hex()).mkdir()
         others = _Others(self, node)
         directory = str(folder / node.hex())
-        return Journals(
+        return JournalReplication(
             node,
             directory,
             cast("Any", others),
             cast("Any", self),
-            host=lambda _actor: self.host_of,
+            journal_node_of=lambda _actor: self.host_of,
         )
 
-    def tell(self, process: bytes, kind: int, *fields: Any) -> None:
+    def notify(self, process: bytes, kind: int, *fields: Any) -> None:
         self.told.append((process, kind, *fields))
 
     def deliver(self) -> None:
@@ -63,16 +63,16 @@ class World:
         node, kind, fields = self.sent.popleft()
         its = self.nodes[node]
         other = HOST if node == HOME else HOME
-        if kind in (peer_messages.JOURNAL_PART, peer_messages.JOURNAL_GIVEN):
+        if kind in (peer_messages.JOURNAL_PART, peer_messages.JOURNAL_RESTORE):
             actor, file, is_first, begin, done, begun, data, page = fields
-            part = Part(file, is_first, begin, data, page, done, begun)
-            take = its.arrived if kind == peer_messages.JOURNAL_PART else its.given
+            part = JournalPart(file, is_first, begin, data, page, done, begun)
+            take = its.on_part if kind == peer_messages.JOURNAL_PART else its.on_transferred_part
             take(other, actor, part)
         elif kind == peer_messages.JOURNAL_REFUSED:
-            its.refused(other, *fields)
+            its.on_refused(other, *fields)
         else:
-            assert kind == peer_messages.JOURNAL_HAS
-            its.kept(other, *fields)
+            assert kind == peer_messages.JOURNAL_PART_ACK
+            its.on_ack(other, *fields)
 
 
 class _Others:
@@ -104,21 +104,21 @@ def copy_in(folder: Path) -> list[tuple[int, bytes]]:
 
 def test_replies_may_go_when_the_copy_has_their_calls(world: World, tmp_path: Path) -> None:
     journal = written(tmp_path, 9)
-    world.nodes[HOST].grown(WORKER, ACTOR)
+    world.nodes[HOST].on_journaled(WORKER, ACTOR)
     assert not world.told
     world.deliver()
-    assert world.told == [(WORKER, messages.JOURNAL_KEPT, ACTOR, 9, 0, 0)]
+    assert world.told == [(WORKER, messages.JOURNAL_ACK, ACTOR, 9, 0, 0)]
     assert copy_in(tmp_path) == list(journal.records())
 
 
 def test_what_grows_meanwhile_goes_with_the_next_part(world: World, tmp_path: Path) -> None:
     journal = written(tmp_path, 1)
     for number in range(2, 5):
-        world.nodes[HOST].grown(WORKER, ACTOR)
+        world.nodes[HOST].on_journaled(WORKER, ACTOR)
         journal.append(1, b"more")
         journal.cells[DONE] = number
     assert len(world.sent) == 1
-    world.nodes[HOST].grown(WORKER, ACTOR)
+    world.nodes[HOST].on_journaled(WORKER, ACTOR)
     world.deliver()
     assert [calls for *_who, calls, _begun, _question in world.told] == [1, 4]
 
@@ -126,7 +126,7 @@ def test_what_grows_meanwhile_goes_with_the_next_part(world: World, tmp_path: Pa
 def test_a_link_that_comes_back_is_told_all_again(world: World, tmp_path: Path) -> None:
     journal = written(tmp_path, 3)
     world.is_cut_off = True
-    world.nodes[HOST].grown(WORKER, ACTOR)
+    world.nodes[HOST].on_journaled(WORKER, ACTOR)
     assert not world.sent
     world.is_cut_off = False
     world.nodes[HOST].node_joined(HOME)
@@ -137,11 +137,11 @@ def test_a_link_that_comes_back_is_told_all_again(world: World, tmp_path: Path) 
 
 def test_a_host_that_was_cut_off_has_no_say_in_the_next_life(world: World, tmp_path: Path) -> None:
     written(tmp_path, 3)
-    world.nodes[HOST].grown(WORKER, ACTOR)
+    world.nodes[HOST].on_journaled(WORKER, ACTOR)
     world.deliver()
     before = copy_in(tmp_path)
     written(tmp_path, 5)
-    world.nodes[HOST].grown(WORKER, ACTOR)
+    world.nodes[HOST].on_journaled(WORKER, ACTOR)
     world.host_of = HOME  # It has begun there meanwhile.
     world.deliver()
     assert copy_in(tmp_path) == before
@@ -155,11 +155,11 @@ def test_a_part_that_comes_before_word_of_its_actor_is_sent_again(
     written(tmp_path, 3)
     host = world.nodes[HOST]
     world.host_of = b""
-    host.grown(WORKER, ACTOR)
+    host.on_journaled(WORKER, ACTOR)
     world.deliver()
     assert not world.told
     world.host_of = HOST
-    host.look()
+    host.tick()
     world.deliver()
     assert [calls for *_who, calls, _begun, _question in world.told] == [3]
 
@@ -172,7 +172,7 @@ def full_disk(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[bool]]:
     """Return a list: while it is not empty no part can be written."""
     full = [True]
 
-    def write(path: str, part: Part) -> None:
+    def write(path: str, part: JournalPart) -> None:
         if full:
             Path(f"{path}.copy").touch()
             raise OSError(errno.ENOSPC, "No space left on device")
@@ -188,14 +188,14 @@ def test_a_part_without_room_is_sent_again(
 ) -> None:
     journal = written(tmp_path, 3)
     host = world.nodes[HOST]
-    host.grown(WORKER, ACTOR)
+    host.on_journaled(WORKER, ACTOR)
     world.deliver()
-    host.look()
+    host.tick()
     world.deliver()
     assert not world.told, "nobody has what these replies say"
     assert "No space left" in host.why_held(WORKER)
     full_disk.clear()
-    host.look()
+    host.tick()
     world.deliver()
     assert [calls for *_who, calls, _begun, _question in world.told] == [3]
     assert copy_in(tmp_path) == list(journal.records())
@@ -210,17 +210,17 @@ def test_a_journal_for_the_next_life_is_whole_or_asked_for_again(
     path = Path(journal_path(str(tmp_path / HOST.hex()), ACTOR))
     path.rename(journal_path(str(tmp_path / HOME.hex()), ACTOR))
     home, host = world.nodes[HOME], world.nodes[HOST]
-    home.give(ACTOR, HOST)
+    home.transfer(ACTOR, HOST)
     assert len(world.sent) > 1
     world.deliver_one()
     full_disk.clear()
     world.deliver()
     assert is_partial(str(path)), "its life may not begin"
-    host.look()
+    host.tick()
     world.deliver()
     assert not is_partial(str(path))
     assert list(read_journal(str(path))) == list(journal.records())
-    host.look()
+    host.tick()
     assert not world.sent
 
 
@@ -228,10 +228,10 @@ def test_an_actor_hears_that_its_objects_are_at_two_nodes(world: World, tmp_path
     """Its journal may have got there before them; what a former life had asked counts no more."""
     written(tmp_path, 3)
     host = world.nodes[HOST]
-    host.grown(WORKER, ACTOR)
+    host.on_journaled(WORKER, ACTOR)
     world.deliver()
-    host.copied(ACTOR, 7)
-    host.copied(ACTOR, 2)
+    host.objects_replicated(ACTOR, 7)
+    host.objects_replicated(ACTOR, 2)
     assert [(calls, question) for *_who, calls, _begun, question in world.told] == [
         (3, 0),
         (3, 7),

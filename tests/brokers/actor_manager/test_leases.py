@@ -15,80 +15,80 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.brokers.lease_world import HOST, Span, World
-from zray.brokers.actor_manager.leases import ASK_S, LEASE_S, HostLeases
+from zray.brokers.actor_manager.leases import LEASE_S, RENEW_INTERVAL_S, ActorLeases
 from zray.brokers.peers.membership import LEASE_MARGIN_S
-from zray.brokers.processes.outbox import Send, Tell
+from zray.brokers.processes.outbox import Notify, Send
 from zray.errors import RemoteProtocolError
-from zray.protocol.peer_messages import HOST_RENEW, HOST_RENEWED
+from zray.protocol.peer_messages import ACTOR_LEASE_RENEWED, RENEW_ACTOR_LEASE
 
 OWN, A, B = (bytes([each]) * 4 + bytes(4) for each in (1, 2, 3))
 WORKER, OTHER = OWN[:4] + b"work", OWN[:4] + b"othr"
 
 
-def taken(leases: HostLeases) -> list[Tell | Send]:
+def taken(leases: ActorLeases) -> list[Notify | Send]:
     leases.check()
     return leases.outbox.take()
 
 
 def test_what_another_node_hosts_for_us_stands_still_until_we_have_answered() -> None:
-    leases = HostLeases(OWN)
-    leases.hosts(WORKER, A, 10.0)
-    assert leases.until(A) < 10.0
-    assert taken(leases) == [Send(A, HOST_RENEW, (10.0,))]
-    leases.granted(A, 10.0, 1.9, 10.5)
-    assert leases.until(A) == pytest.approx(11.9)
+    leases = ActorLeases(OWN)
+    leases.add_worker(WORKER, A, 10.0)
+    assert leases.expires_at(A) < 10.0
+    assert taken(leases) == [Send(A, RENEW_ACTOR_LEASE, (10.0,))]
+    leases.on_renewed(A, 10.0, 1.9, 10.5)
+    assert leases.expires_at(A) == pytest.approx(11.9)
 
 
 def test_a_host_asks_again_for_as_long_as_it_hosts_and_no_longer() -> None:
-    leases = HostLeases(OWN)
-    leases.hosts(WORKER, A, 10.0)
-    leases.hosts(OTHER, A, 10.0)
+    leases = ActorLeases(OWN)
+    leases.add_worker(WORKER, A, 10.0)
+    leases.add_worker(OTHER, A, 10.0)
     assert len(taken(leases)) == 1
-    leases.tick(10.0 + ASK_S / 2)
+    leases.tick(10.0 + RENEW_INTERVAL_S / 2)
     assert taken(leases) == []
-    leases.tick(10.0 + ASK_S)
-    assert taken(leases) == [Send(A, HOST_RENEW, (10.0 + ASK_S,))]
-    leases.worker_gone(WORKER)
+    leases.tick(10.0 + RENEW_INTERVAL_S)
+    assert taken(leases) == [Send(A, RENEW_ACTOR_LEASE, (10.0 + RENEW_INTERVAL_S,))]
+    leases.remove_worker(WORKER)
     leases.tick(11.0)
     assert len(taken(leases)) == 1
-    leases.worker_gone(OTHER)
+    leases.remove_worker(OTHER)
     leases.tick(12.0)
     assert taken(leases) == []
 
 
 def test_a_late_answer_counts_from_when_it_was_asked_for_and_an_older_one_takes_nothing() -> None:
-    leases = HostLeases(OWN)
-    leases.granted(A, 10.0, 1.9, 11.8)
-    leases.granted(A, 9.0, 1.9, 11.8)
-    assert leases.until(A) == pytest.approx(11.9)
+    leases = ActorLeases(OWN)
+    leases.on_renewed(A, 10.0, 1.9, 11.8)
+    leases.on_renewed(A, 9.0, 1.9, 11.8)
+    assert leases.expires_at(A) == pytest.approx(11.9)
 
 
 @pytest.mark.parametrize(("stamp", "lease_s"), [(11.0, 1.0), (9.0, LEASE_S * 2), (9.0, -1.0)])
 def test_a_home_that_lies_is_not_believed(stamp: float, lease_s: float) -> None:
-    leases = HostLeases(OWN)
+    leases = ActorLeases(OWN)
     with pytest.raises(RemoteProtocolError):
-        leases.granted(A, stamp, lease_s, 10.0)
-    assert leases.until(A) < 0
+        leases.on_renewed(A, stamp, lease_s, 10.0)
+    assert leases.expires_at(A) < 0
 
 
 def test_a_home_waits_longer_than_its_host_may_run() -> None:
-    leases = HostLeases(OWN)
-    leases.renew(A, 500.0, 10.0)
-    assert taken(leases) == [Send(A, HOST_RENEWED, (500.0, LEASE_S - LEASE_MARGIN_S))]
-    assert leases.stands_still_at(A) == 10.0 + LEASE_S
-    assert leases.stands_still_at(B) < 0
+    leases = ActorLeases(OWN)
+    leases.on_renew(A, 500.0, 10.0)
+    assert taken(leases) == [Send(A, ACTOR_LEASE_RENEWED, (500.0, LEASE_S - LEASE_MARGIN_S))]
+    assert leases.stopped_by(A) == 10.0 + LEASE_S
+    assert leases.stopped_by(B) < 0
 
 
 def test_a_home_lends_no_more_than_it_has_itself() -> None:
-    leases = HostLeases(OWN)
+    leases = ActorLeases(OWN)
     leases.own_until = 10.5
-    leases.renew(A, 500.0, 10.0)
-    assert taken(leases) == [Send(A, HOST_RENEWED, (500.0, 0.5))]
-    leases.renew(A, 501.0, 10.5)
+    leases.on_renew(A, 500.0, 10.0)
+    assert taken(leases) == [Send(A, ACTOR_LEASE_RENEWED, (500.0, 0.5))]
+    leases.on_renew(A, 501.0, 10.5)
     assert taken(leases) == []
-    assert leases.until(OWN) == 10.5
-    leases.granted(B, 10.0, 1.9, 10.0)
-    assert leases.until(B) == 10.5
+    assert leases.expires_at(OWN) == 10.5
+    leases.on_renewed(B, 10.0, 1.9, 10.0)
+    assert leases.expires_at(B) == 10.5
 
 
 SPANS = st.builds(
@@ -157,4 +157,4 @@ def test_a_host_whose_home_is_cut_off_goes_on_when_that_was_short() -> None:
     assert not world.runs()
     world.run(6.0)
     assert world.runs()
-    assert world.home.leases.stands_still_at(HOST) > 7.0
+    assert world.home.leases.stopped_by(HOST) > 7.0

@@ -17,19 +17,19 @@ from zray.brokers.actor_manager.manager import (
     PENDING,
     RESTARTING,
     STARTING,
+    ActorManager,
+    CancelWorkerRequest,
     Command,
     Death,
-    Dispatcher,
-    Record,
+    IncarnationStopped,
+    PublishActorState,
+    RecordActorState,
     ReleaseGrant,
-    Silenced,
     Start,
-    TellState,
-    Withdraw,
 )
-from zray.brokers.processes.outbox import Send, Tell
+from zray.brokers.processes.outbox import Notify, Send
 from zray.brokers.resources.node_resources import Grant
-from zray.brokers.scheduling.types import Claim, Kill
+from zray.brokers.scheduling.types import Kill, WorkerRequest
 from zray.protocol.ids import node_of
 from zray.protocol.messages import END_ACTOR
 
@@ -43,7 +43,7 @@ class Actors:
     """A dispatcher, and what it has commanded since the last look."""
 
     def __init__(self) -> None:
-        self.dispatcher = Dispatcher(shared_hosts=2)
+        self.dispatcher = ActorManager(shared_workers_max=2)
 
     def create(
         self,
@@ -71,12 +71,12 @@ class Actors:
         self.dispatcher.create(OWNER, actor, b"class", details, arguments)
 
     def place(self, actor: bytes, worker: bytes = W1, *, alive: bool = True) -> None:
-        self.dispatcher.claimed(actor, worker, EMPTY, in_host=False)
+        self.dispatcher.worker_assigned(actor, worker, EMPTY, in_shared_worker=False)
         if alive:
             incarnation = self.dispatcher.actors[actor].incarnation
             self.dispatcher.started(worker, actor, incarnation, None)
 
-    def commands(self, *kinds: type) -> list[Command | Tell | Send]:
+    def commands(self, *kinds: type) -> list[Command | Notify | Send]:
         return [each for each in self.dispatcher.commands.take() if type(each) in kinds]
 
     def state(self, actor: bytes) -> str:
@@ -92,9 +92,9 @@ def actors() -> Iterator[Actors]:
 
 def test_an_actor_claims_a_worker_and_is_started_there(actors: Actors) -> None:
     actors.create(A)
-    assert actors.commands(Claim) == [Claim(A, {}, {}, ())]
-    actors.dispatcher.claimed(A, W1, EMPTY, in_host=False)
-    assert actors.commands(Start, TellState) == [Start(A), TellState(OWNER, A)]
+    assert actors.commands(WorkerRequest) == [WorkerRequest(A, {}, {}, ())]
+    actors.dispatcher.worker_assigned(A, W1, EMPTY, in_shared_worker=False)
+    assert actors.commands(Start, PublishActorState) == [Start(A), PublishActorState(OWNER, A)]
     assert actors.state(A) == STARTING
     actors.dispatcher.started(W1, A, 0, None)
     assert actors.state(A) == ALIVE
@@ -114,7 +114,10 @@ def test_it_restarts_as_often_as_it_may(actors: Actors) -> None:
     actors.commands()
     actors.dispatcher.worker_died(W1, b"crash")
     assert actors.state(A) == RESTARTING
-    assert actors.commands(Claim, TellState) == [TellState(OWNER, A), Claim(A, {}, {}, ())]
+    assert actors.commands(WorkerRequest, PublishActorState) == [
+        PublishActorState(OWNER, A),
+        WorkerRequest(A, {}, {}, ()),
+    ]
     actors.place(A, W2)
     assert actors.dispatcher.actors[A].incarnation == 1
     actors.dispatcher.worker_died(W2, b"crash again")
@@ -125,7 +128,7 @@ def test_word_of_an_old_incarnation_is_ignored(actors: Actors) -> None:
     actors.create(A, restarts=1)
     actors.place(A, alive=False)
     actors.dispatcher.worker_died(W1, b"crash")
-    actors.dispatcher.claimed(A, W2, EMPTY, in_host=False)
+    actors.dispatcher.worker_assigned(A, W2, EMPTY, in_shared_worker=False)
     actors.dispatcher.started(W2, A, 0, b"late")
     assert actors.state(A) == STARTING
 
@@ -134,8 +137,8 @@ def test_a_worker_that_dies_in_the_wake_that_gives_it_away_is_claimed_anew(actor
     """Found by simulation (seed 2733): the actor was STARTING for ever."""
     actors.create(A)
     actors.commands()
-    actors.dispatcher.claim_lost(A)
-    assert actors.commands(Claim) == [Claim(A, {}, {}, ())]
+    actors.dispatcher.assignment_lost(A)
+    assert actors.commands(WorkerRequest) == [WorkerRequest(A, {}, {}, ())]
 
 
 def test_what_a_worker_out_of_reach_hosted_restarts_when_that_has_stopped(actors: Actors) -> None:
@@ -144,12 +147,12 @@ def test_what_a_worker_out_of_reach_hosted_restarts_when_that_has_stopped(actors
     actors.commands()
     actors.dispatcher.worker_died(W1, b"its node is gone", may_run=True)
     assert actors.state(A) == RESTARTING
-    assert actors.commands(Claim, TellState) == [TellState(OWNER, A)]
-    actors.dispatcher.stopped(W2)
-    assert actors.commands(Claim) == []
-    actors.dispatcher.stopped(W1)
-    actors.dispatcher.stopped(W1)
-    assert actors.commands(Claim) == [Claim(A, {}, {}, ())]
+    assert actors.commands(WorkerRequest, PublishActorState) == [PublishActorState(OWNER, A)]
+    actors.dispatcher.worker_stopped(W2)
+    assert actors.commands(WorkerRequest) == []
+    actors.dispatcher.worker_stopped(W1)
+    actors.dispatcher.worker_stopped(W1)
+    assert actors.commands(WorkerRequest) == [WorkerRequest(A, {}, {}, ())]
     actors.place(A, W2)
     assert actors.state(A) == ALIVE
 
@@ -162,8 +165,8 @@ def test_an_actor_that_was_killed_while_it_waited_for_that_does_not_restart(
     actors.dispatcher.worker_died(W1, b"its node is gone", may_run=True)
     actors.dispatcher.kill(A, b"killed", no_restart=True)
     actors.commands()
-    actors.dispatcher.stopped(W1)
-    assert actors.commands(Claim) == []
+    actors.dispatcher.worker_stopped(W1)
+    assert actors.commands(WorkerRequest) == []
 
 
 def test_killing_ends_an_actor_and_its_worker(actors: Actors) -> None:
@@ -171,8 +174,8 @@ def test_killing_ends_an_actor_and_its_worker(actors: Actors) -> None:
     actors.place(A)
     actors.commands()
     actors.dispatcher.kill(A, b"killed", no_restart=True)
-    assert actors.commands(Kill, TellState) == [
-        TellState(OWNER, A),
+    assert actors.commands(Kill, PublishActorState) == [
+        PublishActorState(OWNER, A),
         Kill(W1, "its actor has ended"),
     ]
     assert actors.dispatcher.dead[A] == Death(b"killed", "C", "", -1, crashed=False)
@@ -199,7 +202,9 @@ def test_a_kill_takes_a_life_also_of_an_actor_that_waits_for_its_place(
     actors.commands()
     actors.dispatcher.kill(A, b"killed", no_restart=False)
     assert actors.state(A) == state
-    assert actors.commands(Record, Claim) == [Record(A)], "whoever inherits it has to know"
+    assert actors.commands(RecordActorState, WorkerRequest) == [RecordActorState(A)], (
+        "whoever inherits it has to know"
+    )
     actors.dispatcher.kill(A, b"killed", no_restart=False)
     assert actors.dispatcher.dead[A].cause == b"killed"
 
@@ -208,16 +213,16 @@ def test_a_claim_is_withdrawn_with_its_actor(actors: Actors) -> None:
     actors.create(A)
     actors.commands()
     actors.dispatcher.unreferenced(A)
-    assert actors.commands(Withdraw) == [Withdraw(A)]
+    assert actors.commands(CancelWorkerRequest) == [CancelWorkerRequest(A)]
 
 
 def test_an_actor_without_handles_runs_what_was_sent_then_ends(actors: Actors) -> None:
     actors.create(A)
     actors.place(A, alive=False)
     actors.dispatcher.unreferenced(A)
-    assert not actors.commands(Tell), "its constructor still runs"
+    assert not actors.commands(Notify), "its constructor still runs"
     actors.dispatcher.started(W1, A, 0, None)
-    assert actors.commands(Tell) == [Tell(W1, END_ACTOR, (A, 0, False))]
+    assert actors.commands(Notify) == [Notify(W1, END_ACTOR, (A, 0, False))]
     actors.dispatcher.exited(W1, A, b"")
     assert A not in actors.dispatcher.actors
 
@@ -228,11 +233,11 @@ def test_an_actor_without_handles_runs_what_was_sent_then_ends(actors: Actors) -
 def test_shared_actors_take_turns_over_the_hosts(actors: Actors) -> None:
     for actor in (A, B):
         actors.create(actor, shared=True)
-    assert len(actors.commands(Claim)) == 2, "one for each host"
-    actors.dispatcher.claimed(A, W1, EMPTY, in_host=False)
-    actors.dispatcher.claimed(B, W2, EMPTY, in_host=False)
+    assert len(actors.commands(WorkerRequest)) == 2, "one for each host"
+    actors.dispatcher.worker_assigned(A, W1, EMPTY, in_shared_worker=False)
+    actors.dispatcher.worker_assigned(B, W2, EMPTY, in_shared_worker=False)
     actors.create(C, shared=True)
-    assert not actors.commands(Claim)
+    assert not actors.commands(WorkerRequest)
     assert all(actor.worker is not None for actor in actors.dispatcher.actors.values())
 
 
@@ -240,35 +245,35 @@ def test_a_share_is_not_taken_for_a_host(actors: Actors) -> None:
     """Found by simulation (seed 2603): the share was lost, and a worker with it."""
     for actor in (A, B):
         actors.create(actor, shared=True, resources={"seat": 1})
-    actors.dispatcher.claimed(A, W1, EMPTY, in_host=False)
-    claims = [each for each in actors.commands(Claim) if isinstance(each, Claim)]
-    assert [each.shared_host for each in claims if each.shared_host] == [W1, W1]
-    actors.dispatcher.claimed(B, W1, SEAT, in_host=True)
+    actors.dispatcher.worker_assigned(A, W1, EMPTY, in_shared_worker=False)
+    claims = [each for each in actors.commands(WorkerRequest) if isinstance(each, WorkerRequest)]
+    assert [each.shared_worker for each in claims if each.shared_worker] == [W1, W1]
+    actors.dispatcher.worker_assigned(B, W1, SEAT, in_shared_worker=True)
     assert actors.dispatcher.actors[B].worker == W1
-    actors.dispatcher.claimed(B, W2, EMPTY, in_host=False)
-    assert list(actors.dispatcher.hosts.kinds) == [W1, W2]
+    actors.dispatcher.worker_assigned(B, W2, EMPTY, in_shared_worker=False)
+    assert list(actors.dispatcher.shared_workers.kinds) == [W1, W2]
 
 
 def test_a_share_comes_back_when_its_actor_or_its_host_is_gone(actors: Actors) -> None:
     actors.create(A, shared=True, resources={"seat": 1})
-    actors.dispatcher.claimed(A, W1, EMPTY, in_host=False)
+    actors.dispatcher.worker_assigned(A, W1, EMPTY, in_shared_worker=False)
     actors.dispatcher.worker_died(W1, b"crash")
     actors.commands()
-    actors.dispatcher.claimed(A, W1, SEAT, in_host=True)
+    actors.dispatcher.worker_assigned(A, W1, SEAT, in_shared_worker=True)
     assert actors.commands(ReleaseGrant) == [ReleaseGrant(SEAT)]
     actors.dispatcher.kill(A, b"killed", no_restart=True)
-    actors.dispatcher.claimed(A, W1, SEAT, in_host=True)
+    actors.dispatcher.worker_assigned(A, W1, SEAT, in_shared_worker=True)
     assert actors.commands(ReleaseGrant) == [ReleaseGrant(SEAT)]
 
 
 def test_killing_a_shared_actor_leaves_its_neighbours_alone(actors: Actors) -> None:
     for actor in (A, B):
         actors.create(actor, shared=True, restarts=1)
-    actors.dispatcher.claimed(A, W1, EMPTY, in_host=False)
+    actors.dispatcher.worker_assigned(A, W1, EMPTY, in_shared_worker=False)
     actors.commands()
     actors.dispatcher.kill(A, b"killed", no_restart=False)
-    assert actors.commands(Tell, Kill, Start) == [
-        Tell(W1, END_ACTOR, (A, 0, True)),
+    assert actors.commands(Notify, Kill, Start) == [
+        Notify(W1, END_ACTOR, (A, 0, True)),
         Start(A),
     ]
     assert actors.dispatcher.actors[A].incarnation == 1
@@ -285,22 +290,22 @@ def test_a_kill_is_over_when_the_host_begins_no_more_calls(
         actors.place(actor)
     actors.dispatcher.kill(A, b"killed", no_restart=no_restart)
     actors.commands()
-    actors.dispatcher.silenced(W2, A, 0)
-    actors.dispatcher.silenced(W1, A, 1)
-    assert not actors.commands(Silenced), "another worker's word, or of another life"
+    actors.dispatcher.kill_confirmed(W2, A, 0)
+    actors.dispatcher.kill_confirmed(W1, A, 1)
+    assert not actors.commands(IncarnationStopped), "another worker's word, or of another life"
     assert actors.dispatcher.is_ending(A)
     if dies:
         actors.dispatcher.worker_died(W1, b"crash")
     else:
-        actors.dispatcher.silenced(W1, A, 0)
-    assert actors.commands(Silenced) == [Silenced(A)]
+        actors.dispatcher.kill_confirmed(W1, A, 0)
+    assert actors.commands(IncarnationStopped) == [IncarnationStopped(A)]
     assert not actors.dispatcher.is_ending(A)
 
 
 def test_a_hosts_death_restarts_all_its_actors(actors: Actors) -> None:
     for actor in (A, B, C):
         actors.create(actor, shared=True, restarts=1)
-    actors.dispatcher.claimed(A, W1, EMPTY, in_host=False)
+    actors.dispatcher.worker_assigned(A, W1, EMPTY, in_shared_worker=False)
     actors.dispatcher.worker_died(W1, b"crash")
     assert {actor.incarnation for actor in actors.dispatcher.actors.values()} == {1}
 
@@ -308,8 +313,8 @@ def test_a_hosts_death_restarts_all_its_actors(actors: Actors) -> None:
 def test_actors_with_journals_have_workers_of_their_own(actors: Actors) -> None:
     for actor, recovery in ((A, "none"), (B, "replay"), (C, "state")):
         actors.create(actor, shared=True, recovery=recovery, restarts=-1)
-    actors.dispatcher.claimed(A, W1, EMPTY, in_host=False)
-    actors.dispatcher.claimed(B, W2, EMPTY, in_host=False)
+    actors.dispatcher.worker_assigned(A, W1, EMPTY, in_shared_worker=False)
+    actors.dispatcher.worker_assigned(B, W2, EMPTY, in_shared_worker=False)
     places = {identity: actor.worker for identity, actor in actors.dispatcher.actors.items()}
     assert places == {A: W1, B: W2, C: W2}
 
@@ -321,8 +326,8 @@ def test_a_killed_life_with_a_journal_ends_before_the_next_one_begins(actors: Ac
     actors.place(B, W2)
     actors.commands()
     actors.dispatcher.kill(A, b"killed", no_restart=False)
-    assert actors.commands(Start, Tell) == [Tell(W1, END_ACTOR, (A, 0, True))]
-    actors.dispatcher.silenced(W1, A, 0)
+    assert actors.commands(Start, Notify) == [Notify(W1, END_ACTOR, (A, 0, True))]
+    actors.dispatcher.kill_confirmed(W1, A, 0)
     assert not actors.commands(Start)
     actors.dispatcher.exited(W1, A, b"")
     assert actors.commands(Start) == [Start(A)]
@@ -334,9 +339,9 @@ def test_who_waits_for_a_worker_where_its_journal_is_waits_for_no_other(actors: 
     actors.place(A)
     actors.dispatcher.worker_died(W1, b"crash")
     actors.commands()
-    actors.dispatcher.claimed(B, b"elsewhere"[:8], EMPTY, in_host=False)
+    actors.dispatcher.worker_assigned(B, b"elsewhere"[:8], EMPTY, in_shared_worker=False)
     assert not actors.commands(Start)
-    actors.dispatcher.claimed(A, W2, EMPTY, in_host=False)
+    actors.dispatcher.worker_assigned(A, W2, EMPTY, in_shared_worker=False)
     assert actors.commands(Start) == [Start(A), Start(B)]
 
 
@@ -346,12 +351,15 @@ def test_who_waits_for_a_worker_where_its_journal_is_waits_for_no_other(actors: 
 def test_who_watches_is_told_now_and_at_every_change(actors: Actors) -> None:
     actors.create(A)
     actors.dispatcher.watch(FRIEND, A)
-    assert actors.commands(TellState) == [TellState(FRIEND, A)]
+    assert actors.commands(PublishActorState) == [PublishActorState(FRIEND, A)]
     actors.place(A)
-    assert actors.commands(TellState) == [TellState(FRIEND, A), TellState(OWNER, A)]
+    assert actors.commands(PublishActorState) == [
+        PublishActorState(FRIEND, A),
+        PublishActorState(OWNER, A),
+    ]
     actors.dispatcher.process_died(FRIEND, b"it died")
     actors.dispatcher.worker_died(W1, b"crash")
-    assert actors.commands(TellState) == [TellState(OWNER, A)]
+    assert actors.commands(PublishActorState) == [PublishActorState(OWNER, A)]
 
 
 # -- arguments that come later -------------------------------------------------------------------
@@ -360,13 +368,13 @@ def test_who_watches_is_told_now_and_at_every_change(actors: Actors) -> None:
 def test_an_actor_seeks_a_place_when_its_arguments_are_there(actors: Actors) -> None:
     actors.create(A, arguments=None)
     actors.dispatcher.watch(FRIEND, A)
-    assert actors.commands(Claim, TellState) == [TellState(FRIEND, A)]
+    assert actors.commands(WorkerRequest, PublishActorState) == [PublishActorState(FRIEND, A)]
     actors.dispatcher.arguments_arrived(FRIEND, A, b"of another process", b"")
-    assert not actors.commands(Claim)
+    assert not actors.commands(WorkerRequest)
     actors.dispatcher.arguments_arrived(OWNER, A, b"arguments", b"")
-    assert actors.commands(Claim) == [Claim(A, {}, {}, ())]
+    assert actors.commands(WorkerRequest) == [WorkerRequest(A, {}, {}, ())]
     actors.dispatcher.arguments_arrived(OWNER, A, b"once more", b"")
-    assert not actors.commands(Claim)
+    assert not actors.commands(WorkerRequest)
 
 
 @pytest.mark.parametrize("no_restart", [True, False])
@@ -379,12 +387,12 @@ def test_an_actor_killed_before_it_could_start_is_dead_for_all(
     actors.commands()
     for actor in (A, B):
         actors.dispatcher.kill(actor, b"killed", no_restart=no_restart)
-    assert actors.commands(TellState, Withdraw) == [
-        *(TellState(FRIEND, A), TellState(OWNER, A), Withdraw(A)),
-        *(TellState(OWNER, B), Withdraw(B)),
+    assert actors.commands(PublishActorState, CancelWorkerRequest) == [
+        *(PublishActorState(FRIEND, A), PublishActorState(OWNER, A), CancelWorkerRequest(A)),
+        *(PublishActorState(OWNER, B), CancelWorkerRequest(B)),
     ]
     actors.dispatcher.arguments_arrived(OWNER, A, b"arguments", b"")
-    assert not actors.commands(Claim)
+    assert not actors.commands(WorkerRequest)
     assert [actors.dispatcher.dead[each].cause for each in (A, B)] == [b"killed"] * 2
 
 
@@ -394,9 +402,12 @@ def test_an_actor_whose_arguments_never_come_is_dead(actors: Actors) -> None:
         actors.dispatcher.watch(FRIEND, actor)
     actors.commands()
     actors.dispatcher.arguments_arrived(OWNER, A, None, b"its argument failed")
-    assert actors.commands(TellState) == [TellState(FRIEND, A), TellState(OWNER, A)]
+    assert actors.commands(PublishActorState) == [
+        PublishActorState(FRIEND, A),
+        PublishActorState(OWNER, A),
+    ]
     actors.dispatcher.process_died(OWNER, b"its owner died")
-    assert actors.commands(TellState) == [TellState(FRIEND, B)]
+    assert actors.commands(PublishActorState) == [PublishActorState(FRIEND, B)]
     causes = [actors.dispatcher.dead[each].cause for each in (A, B)]
     assert causes == [b"its argument failed", b"its owner died"]
 
@@ -409,7 +420,7 @@ def test_arguments_are_let_go_when_no_start_needs_them_any_more(actors: Actors) 
     actors.place(A)
     assert actors.dispatcher.actors[A].arguments == b"arguments"
     actors.dispatcher.worker_died(W1, b"crash")
-    actors.dispatcher.claimed(A, W2, EMPTY, in_host=False)
+    actors.dispatcher.worker_assigned(A, W2, EMPTY, in_shared_worker=False)
     actors.commands()
     actors.dispatcher.started(W2, A, 1, None)
     assert actors.dispatcher.actors[A].arguments == b""
@@ -428,15 +439,15 @@ def test_what_a_program_serves_is_started_there_and_never_ended(actors: Actors) 
     for actor in (A, B):
         actors.create(actor, isolation="service", name=f"{actor!r}")
         assert actors.dispatcher.actors[actor].worker == OWNER
-        assert actors.commands(Start, Claim) == [Start(actor)]
+        assert actors.commands(Start, WorkerRequest) == [Start(actor)]
         actors.dispatcher.started(OWNER, actor, 0, None)
     actors.commands()
-    assert not actors.dispatcher.move(OWNER), "its node leaves"
+    assert not actors.dispatcher.migrate(OWNER), "its node leaves"
     actors.dispatcher.kill(A, "killed", no_restart=False)
-    assert actors.commands(Tell, Kill) == [Tell(OWNER, END_ACTOR, (A, 0, True))]
+    assert actors.commands(Notify, Kill) == [Notify(OWNER, END_ACTOR, (A, 0, True))]
     assert actors.dispatcher.is_ending(A)
     actors.dispatcher.exited(OWNER, B, b"closed")
-    assert actors.commands(Tell, Kill) == []
+    assert actors.commands(Notify, Kill) == []
     assert actors.dispatcher.dead[B] == Death(b"closed", "C", f"{B!r}", 0, False, is_served=True)
 
 
@@ -455,10 +466,10 @@ def test_only_who_survives_its_node_begins_elsewhere_when_that_is_lost(
     actors.create(A, restarts=-1, recovery="replay", survives=survives)
     actors.place(A)
     actors.commands()
-    actors.dispatcher.is_there = lambda _node: False
+    actors.dispatcher.is_node_available = lambda _node: False
     actors.dispatcher.worker_died(W1, "its node is lost")
-    (claim,) = actors.commands(Claim)
-    assert isinstance(claim, Claim)
+    (claim,) = actors.commands(WorkerRequest)
+    assert isinstance(claim, WorkerRequest)
     assert claim.where.node == (b"" if survives == "node" else node_of(W1))
 
 
@@ -470,17 +481,17 @@ def test_who_survives_its_node_goes_elsewhere_when_that_dies_before_it_begins(
         actors.create(A, restarts=-1, recovery="replay", survives=survives)
         actors.place(A)
         actors.commands()
-        actors.dispatcher.is_there = lambda _node: True
+        actors.dispatcher.is_node_available = lambda _node: True
         actors.dispatcher.worker_died(W1, "killed")
-        (claim,) = actors.commands(Claim)
-        assert isinstance(claim, Claim)
+        (claim,) = actors.commands(WorkerRequest)
+        assert isinstance(claim, WorkerRequest)
         assert (claim.where.node, claim.where.soft) == (node_of(W1), survives == "node")
         actors.dispatcher.kill(A, "killed", no_restart=True)
         actors.commands()
 
 
 def test_the_specs_of_ever_new_classes_do_not_gather() -> None:
-    dispatcher = Dispatcher(shared_hosts=1)
+    dispatcher = ActorManager(shared_workers_max=1)
     for number in range(3000):
-        dispatcher._shared(b"class %d" % number, {"class": "C"})
+        dispatcher._intern_spec(b"class %d" % number, {"class": "C"})
     assert len(dispatcher._latest_details) < 1500

@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
-from zray.brokers.actor_manager.manager import ALIVE, RESTARTING, Dispatcher, Record
-from zray.brokers.actor_manager.spec_replication import Inheritance
+from zray.brokers.actor_manager.manager import ALIVE, RESTARTING, ActorManager, RecordActorState
+from zray.brokers.actor_manager.spec_replication import SpecReplication
 from zray.brokers.processes.jobs import JOB_VARIABLE
 from zray.brokers.resources.node_resources import Grant
-from zray.brokers.scheduling.types import Claim
+from zray.brokers.scheduling.types import WorkerRequest
 from zray.protocol.ids import node_id, object_id, worker_id
-from zray.protocol.peer_messages import ACTOR_KEPT, ACTOR_OVER
+from zray.protocol.peer_messages import FORGET_ACTOR, REPLICATE_ACTOR
 
 HOME, HEIR, THIRD = (node_id(each) for each in (b"home", b"heir", b"thrd"))
 OWNER, WORKER = worker_id(HOME, 1), worker_id(THIRD, 2)
@@ -29,10 +29,10 @@ class World:
     """A home with actors, and its successor."""
 
     def __init__(self) -> None:
-        self.home = Dispatcher(shared_hosts=1)
-        self.leaves = Inheritance({"job": JOB}.get, lambda _worker: PID)
-        self.keeps = Inheritance(lambda _job: None)
-        self.leaves.named(HEIR, ())
+        self.home = ActorManager(shared_workers_max=1)
+        self.leaves = SpecReplication({"job": JOB}.get, lambda _worker: PID)
+        self.keeps = SpecReplication(lambda _job: None)
+        self.leaves.set_successor(HEIR, ())
 
     def create(self, *, restarts: int = -1, arguments: bytes | None = b"", **more: Any) -> None:
         details: dict[str, Any] = {
@@ -51,16 +51,19 @@ class World:
 
     def changed(self) -> None:
         if ACTOR in self.home.actors:
-            self.leaves.changed(self.home.actors[ACTOR])
+            self.leaves.actor_changed(self.home.actors[ACTOR])
         else:
-            self.leaves.ended(ACTOR)
+            self.leaves.actor_ended(ACTOR)
 
     def tell(self) -> list[int]:
         """Bring what the home says to its successor."""
         lines = self.leaves.outbox.take()
         for line in lines:
             assert line.peer == HEIR
-            rule = {ACTOR_KEPT: self.keeps.keep, ACTOR_OVER: self.keeps.over}[line.kind]
+            rule = {
+                REPLICATE_ACTOR: self.keeps.store_replica,
+                FORGET_ACTOR: self.keeps.remove_replica,
+            }[line.kind]
             rule(HOME, *line.fields)
         return [line.kind for line in lines]
 
@@ -86,39 +89,41 @@ def test_the_successor_begins_the_next_life_when_the_last_has_stopped(
     world: World, options: dict[str, Any]
 ) -> None:
     world.create(**options)
-    world.home.claimed(ACTOR, WORKER, Grant(1, {}), in_host=False)
+    world.home.worker_assigned(ACTOR, WORKER, Grant(1, {}), in_shared_worker=False)
     world.changed()
-    assert set(world.tell()) == {ACTOR_KEPT}
-    ((actor, job),) = world.keeps.taken(HOME)
+    assert set(world.tell()) == {REPLICATE_ACTOR}
+    ((actor, job),) = world.keeps.pop_replicas(HOME)
     assert job == JOB
-    heir = Dispatcher(shared_hosts=1)
-    heir.inherit(actor, HOME, "its home is dead")
+    heir = ActorManager(shared_workers_max=1)
+    heir.take_over(actor, HOME, "its home is dead")
     assert (actor.state, actor.incarnation, actor.details) == (
         RESTARTING,
         1,
         world.home.actors[ACTOR].details,
     )
-    assert not [each for each in heir.commands.take() if isinstance(each, Claim)]
-    heir.stopped(HOME)
-    assert [each.actor for each in heir.commands.take() if isinstance(each, Claim)] == [ACTOR]
+    assert not [each for each in heir.commands.take() if isinstance(each, WorkerRequest)]
+    heir.worker_stopped(HOME)
+    assert [each.actor for each in heir.commands.take() if isinstance(each, WorkerRequest)] == [
+        ACTOR
+    ]
     heir.check()
-    assert world.keeps.taken(HOME) == []
+    assert world.keeps.pop_replicas(HOME) == []
 
 
 @pytest.mark.parametrize("options", [{"detached": True}, {"survives": "node"}])
 def test_a_living_actor_lives_on_under_the_successor(world: World, options: dict[str, Any]) -> None:
     world.create(**options)
-    world.home.claimed(ACTOR, WORKER, Grant(1, {}), in_host=False)
+    world.home.worker_assigned(ACTOR, WORKER, Grant(1, {}), in_shared_worker=False)
     world.home.started(WORKER, ACTOR, 0, None)
     world.changed()
     world.tell()
-    ((actor, _job),) = world.keeps.taken(HOME)
+    ((actor, _job),) = world.keeps.pop_replicas(HOME)
     assert world.keeps.pids == {WORKER: PID}
-    heir = Dispatcher(shared_hosts=1)
-    heir.inherit(actor, HOME, "its home is dead")
+    heir = ActorManager(shared_workers_max=1)
+    heir.take_over(actor, HOME, "its home is dead")
     heir.check()
     assert (actor.state, actor.incarnation, actor.worker) == (ALIVE, 0, WORKER)
-    assert heir.commands.take() == [Record(ACTOR)]
+    assert heir.commands.take() == [RecordActorState(ACTOR)]
     heir.worker_died(WORKER, "it died")
     assert (actor.state, actor.incarnation) == (RESTARTING, 1)
 
@@ -126,11 +131,11 @@ def test_a_living_actor_lives_on_under_the_successor(world: World, options: dict
 def test_an_actor_that_shares_its_worker_begins_anew(world: World) -> None:
     """It may live elsewhere by now, and its worker goes on."""
     world.create(detached=True, isolation="shared")
-    world.home.claimed(ACTOR, WORKER, None, in_host=False)
+    world.home.worker_assigned(ACTOR, WORKER, None, in_shared_worker=False)
     world.home.started(WORKER, ACTOR, 0, None)
     world.changed()
     world.tell()
-    ((actor, _job),) = world.keeps.taken(HOME)
+    ((actor, _job),) = world.keeps.pop_replicas(HOME)
     assert actor.worker is None
 
 
@@ -139,17 +144,17 @@ def test_what_is_over_is_not_taken_on(world: World) -> None:
     world.tell()
     world.home.kill(ACTOR, "killed", no_restart=True)
     world.changed()
-    assert world.tell() == [ACTOR_OVER]
-    assert world.keeps.taken(HOME) == []
+    assert world.tell() == [FORGET_ACTOR]
+    assert world.keeps.pop_replicas(HOME) == []
 
 
 def test_another_successor_is_told_all(world: World) -> None:
     world.create(detached=True)
     world.tell()
-    world.leaves.named(b"", world.home.actors.values())
+    world.leaves.set_successor(b"", world.home.actors.values())
     assert world.tell() == []
-    world.leaves.named(HEIR, world.home.actors.values())
-    assert world.tell() == [ACTOR_KEPT]
+    world.leaves.set_successor(HEIR, world.home.actors.values())
+    assert world.tell() == [REPLICATE_ACTOR]
 
 
 def test_a_home_that_is_there_again_tells_all_anew(world: World) -> None:
@@ -157,4 +162,4 @@ def test_a_home_that_is_there_again_tells_all_anew(world: World) -> None:
     world.create(detached=True)
     world.tell()
     world.keeps.node_joined(HOME)
-    assert world.keeps.taken(HOME) == []
+    assert world.keeps.pop_replicas(HOME) == []

@@ -10,10 +10,10 @@ from typing import Any, cast
 
 import pytest
 
-from zray.brokers.actor_manager.subscriptions import ActorWatchers
+from zray.brokers.actor_manager.subscriptions import ActorSubscriptions
 from zray.brokers.peers.members import Members
 from zray.brokers.processes.registry import Processes
-from zray.brokers.processes.sender import Post
+from zray.brokers.processes.sender import ProcessSender
 from zray.protocol import messages
 from zray.protocol.ids import node_id, node_of, process_id
 
@@ -24,7 +24,7 @@ ONE, TWO = b"here one", b"here two"
 
 
 class World(dict[bytes, Any]):
-    """What ActorWatchers sees of a node: its members, its post and its processes."""
+    """What ActorSubscriptions sees of a node: its members, its post and its processes."""
 
     def __init__(self) -> None:
         super().__init__({HOME: None, HOST: None})
@@ -34,11 +34,11 @@ class World(dict[bytes, Any]):
         self.lost: dict[bytes, bytes | None] = {}
         """Homes that can't be reached, and who has their books; b"": nobody; None: who knows."""
         self.here: list[Any] = []
-        self.watchers = ActorWatchers(
+        self.watchers = ActorSubscriptions(
             cast(Members, self),
-            cast(Post, post),
+            cast(ProcessSender, post),
             Processes(),
-            home=self._home,
+            owner_node=self._home,
             watch_here=lambda process, actor: self.here.append((process, actor)),
         )
 
@@ -53,7 +53,7 @@ class World(dict[bytes, Any]):
         self.told.append((process, kind, *fields))
 
     def lives(self, actor: bytes = ACTOR, begun: dict[bytes, int] | None = None) -> None:
-        self.watchers.heard([[actor, "ALIVE", WORKER, None, 1, b"", begun]])
+        self.watchers.on_actor_state([[actor, "ALIVE", WORKER, None, 1, b"", begun]])
 
     def heard(self) -> list[Any]:
         told, self.told = self.told, []
@@ -163,15 +163,15 @@ def test_who_watches_hears_of_an_actor_from_the_successor_of_its_home(world: Wor
     world.lost[HOME] = None
     world.watchers.node_lost(HOME, "gone")
     world.watchers.watch(TWO, ACTOR)
-    world.watchers.look()
+    world.watchers.tick()
     assert not world.heard()
     assert not world.asked
     world.lost[HOME] = HOST
-    world.watchers.look()
+    world.watchers.tick()
     assert world.asked == [(HOST, messages.WATCH_ACTOR, ACTOR)]
     world.lives()
     assert [process for process, *_what in world.heard()] == [ONE, TWO]
-    world.watchers.look()
+    world.watchers.tick()
     assert len(world.asked) == 1
 
 
@@ -190,7 +190,7 @@ def test_an_actor_without_a_home_is_dead_when_nobody_takes_it_on(world: World) -
     world.lost[HOME] = None
     world.watchers.node_lost(HOME, "gone")
     world.lost[HOME] = b""
-    world.watchers.look()
+    world.watchers.tick()
     ((_process, _kind, ((_actor, state, *_rest),)),) = world.heard()
     assert state == "DEAD"
-    assert not world.watchers.homeless
+    assert not world.watchers.awaiting_failover

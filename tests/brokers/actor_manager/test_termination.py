@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from zray.brokers.actor_manager.manager import Dispatcher
-from zray.brokers.actor_manager.termination import BUSY_S, ActorEnds
+from zray.brokers.actor_manager.manager import ActorManager
+from zray.brokers.actor_manager.termination import CONFIRM_TIMEOUT_S, ActorTerminations
 
 ACTOR, OWNER = b"a" * 16, b"o" * 8
 DETAILS: dict[str, Any] = {
@@ -24,33 +24,33 @@ DETAILS: dict[str, Any] = {
 
 
 def test_a_kill_is_answered_when_the_news_of_it_have_left() -> None:
-    actors = Dispatcher(shared_hosts=1)
-    ends = ActorEnds(actors)
+    actors = ActorManager(shared_workers_max=1)
+    ends = ActorTerminations(actors)
     actors.create(OWNER, ACTOR, b"class", DETAILS, b"arguments")
     answers: list[tuple[int, Exception | None]] = []
-    ends.when_told(ACTOR, 0.0, lambda lives, error: answers.append((lives, error)))
+    ends.when_published(ACTOR, 0.0, lambda lives, error: answers.append((lives, error)))
     ends.check()
     assert answers == []
     assert ends.serve()  # The node does so when it has performed all commands.
     assert answers == [(1, None)]
     actors.kill(ACTOR, "killed", no_restart=True)
-    ends.when_told(ACTOR, 0.0, lambda lives, error: answers.append((lives, error)))
+    ends.when_published(ACTOR, 0.0, lambda lives, error: answers.append((lives, error)))
     assert ends.serve()
     assert answers[1:] == [(0, None)]
 
 
 def test_a_program_that_is_busy_is_waited_for_no_longer_than_a_second() -> None:
-    actors = Dispatcher(shared_hosts=1)
-    ends = ActorEnds(actors)
+    actors = ActorManager(shared_workers_max=1)
+    ends = ActorTerminations(actors)
     served = {**DETAILS, "isolation": "service", "restarts": 0}
     actors.create(OWNER, ACTOR, b"class", served, b"")
     actors.kill(ACTOR, "killed", no_restart=True)
     answers: list[tuple[int, Exception | None]] = []
-    ends.when_told(ACTOR, 10.0, lambda lives, error: answers.append((lives, error)))
+    ends.when_published(ACTOR, 10.0, lambda lives, error: answers.append((lives, error)))
     assert not ends.serve(), "it may be about to begin a call"
-    ends.sweep(10.9)
+    ends.tick(10.9)
     assert not ends.serve()
-    ends.sweep(10.0 + BUSY_S)
-    ends.changed(ACTOR)  # As Silenced has the node do.
+    ends.tick(10.0 + CONFIRM_TIMEOUT_S)
+    ends.actor_changed(ACTOR)  # As Silenced has the node do.
     assert ends.serve()
     assert answers == [(0, None)]

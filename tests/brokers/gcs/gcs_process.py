@@ -102,7 +102,7 @@ class Driven:
             if len(frames) == 2:
                 self.news.append(unpackb(frames[1]))
             else:
-                self.session.received(frames[0], time.monotonic())
+                self.session.on_frame(frames[0], time.monotonic())
         self.session.flush()
 
     def until(self, condition: Any, timeout_s: float = 20.0, *others: Driven) -> None:
@@ -116,7 +116,7 @@ class Driven:
     def start(self, name: str, *fields: Any, timeout_s: float = 30.0) -> list[Any]:
         """Ask; the list that is returned gets (result, error)."""
         got: list[Any] = []
-        self.session.ask(
+        self.session.request(
             Command(name, fields),
             lambda result, error: got.append((result, error)),
             timeout_s=timeout_s,

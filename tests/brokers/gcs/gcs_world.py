@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from zray.brokers.gcs.commands import Command
-from zray.brokers.gcs.leader import Replica
+from zray.brokers.gcs.leader import Leader
 from zray.brokers.gcs_client.session import GcsSession
-from zray.brokers.storage.wal_store import open_logged
+from zray.brokers.storage.wal_store import open_wal_store
 from zray.errors import GcsUnavailableError
 
 
@@ -33,7 +33,9 @@ class Client:
 
     def start(self, name, *fields, timeout_s=30.0):
         got = []
-        self.session.ask(Command(name, fields), lambda *done: got.append(done), timeout_s=timeout_s)
+        self.session.request(
+            Command(name, fields), lambda *done: got.append(done), timeout_s=timeout_s
+        )
         return got
 
     def ask(self, name, *fields):
@@ -77,9 +79,9 @@ class World:
         if self.store is not None:
             self.store.close(sync=False)
         self.lives += 1
-        self.store = open_logged(self.folder, **self.options)
-        self.replica = Replica(
-            self.store, boot=b"boot%04d" % self.lives, now=self.now, local_node=self.local_node
+        self.store = open_wal_store(self.folder, **self.options)
+        self.replica = Leader(
+            self.store, term=b"boot%04d" % self.lives, now=self.now, local_node=self.local_node
         )
 
     def client(self, name=b"one"):
@@ -101,11 +103,11 @@ class World:
         else:
             if changes is not None:
                 self.replica.finish(self.now, self.post)
-        self.replica.tell(self.now, self.post)
+        self.replica.flush(self.now, self.post)
         self.replica.check()
 
     def arrive(self, peer, frame):
-        self.replica.received(peer, frame, self.now)
+        self.replica.on_message(peer, frame, self.now)
 
     def settle(self):
         """A good network: everything arrives, in order, until nothing is on its way."""
@@ -120,7 +122,7 @@ class World:
             coming, self.coming = self.coming, []
             for peer, frame in coming:
                 if self.clients[peer].is_connected:
-                    self.clients[peer].session.received(frame, self.now)
+                    self.clients[peer].session.on_frame(frame, self.now)
             if not coming and not any(
                 client.sent for client in self.clients.values() if client.is_connected
             ):

@@ -50,7 +50,7 @@ def states(world) -> list[str]:
 
 def dies(world, session):
     session.is_connected = False
-    world.replica.disconnected(session.name)
+    world.replica.on_peer_died(session.name)
 
 
 def test_the_death_comes_first_and_its_actors_in_parts(world, commits):
@@ -66,7 +66,7 @@ def test_the_death_comes_first_and_its_actors_in_parts(world, commits):
     assert max(map(len, commits)) <= ROWS + 2
     died = [change.key for each in commits for change in each if change.table == "actors"]
     assert sorted(died) == [actor(number) for number in range(MANY)], "each once"
-    assert not world.store.scan(apply_deaths.RESTS).entries
+    assert not world.store.scan(apply_deaths.CLEANUPS).entries
     job = JobRecord.unpack(world.store.get("jobs", NODE[:4] + b"driv").value)
     assert job.state == "failed"
 
@@ -93,7 +93,7 @@ def test_what_a_successor_has_taken_on_meanwhile_stays_as_it_is(world, commits):
     heir.join(HEIR)
     node = populated(world, NODE, outlives_home=True, restarts_left=1)
     assert node.ask("SUCCESSOR", NODE, 1, HEIR)
-    place = apply_deaths.job_place(NODE[:4] + b"driv")
+    place = apply_deaths.job_key(NODE[:4] + b"driv")
     node.ask("TRANSACT", [], [["put", "cluster", place, b"old"]], [])
     dies(world, node)
     world.run()
@@ -138,7 +138,7 @@ def test_names_wait_until_all_actors_have_ended(world, commits):
     node = populated(world, NODE)
     node.is_connected = False
     world.now += NODE_LEASE_S + 0.5  # Its lease is over long before the last part is done.
-    while world.replica.has_requests or world.replica.machine.alive:
+    while world.replica.has_requests or world.replica.state_machine.alive:
         world.now += 0.001
         world.run()
     world.passes(1.0)

@@ -26,7 +26,7 @@ def put_all(client, values):
     answers = []
     for value in values:
         fields = ("n", b"k", value, True)
-        client.session.ask(Command("KV_PUT", fields), lambda *done: answers.append(done))
+        client.session.request(Command("KV_PUT", fields), lambda *done: answers.append(done))
     client.session.flush()
     client.world.settle()
     return answers
@@ -61,7 +61,7 @@ def test_reads_that_are_left_for_the_next_batch_are_answered_once_and_in_order(w
     client.ask("KV_PUT", "n", b"k", bytes(100), True)
     answers = []
     for _ in range(2 * COMMIT_COMMANDS_MAX):
-        client.session.ask(Command("KV_GET", ("n", b"k")), lambda *done: answers.append(done))
+        client.session.request(Command("KV_GET", ("n", b"k")), lambda *done: answers.append(done))
     client.session.flush()
     world.settle()
     assert answers == [(bytes(100), None)] * (2 * COMMIT_COMMANDS_MAX)
@@ -74,11 +74,11 @@ def test_the_deaths_of_many_nodes_are_several_commits(world, commits):
         client.start("JOIN", node, {}, {}, {}, "host", 1, "node")
     client.session.flush()
     world.settle()
-    assert len(world.replica.machine.alive) == len(nodes)
+    assert len(world.replica.state_machine.alive) == len(nodes)
     del commits[:]
     client.is_connected = False
     world.passes(5.0)
-    assert not world.replica.machine.alive
+    assert not world.replica.state_machine.alive
     assert world.replica.deaths == len(nodes)
     assert max(map(len, commits)) <= COMMIT_COMMANDS_MAX
 
@@ -86,7 +86,7 @@ def test_the_deaths_of_many_nodes_are_several_commits(world, commits):
 def test_who_asks_does_not_wait_until_all_that_ended_long_ago_is_forgotten(world, monkeypatch):
     monkeypatch.setattr(state_machine, "COMMIT_COMMANDS_MAX", 20)
     monkeypatch.setattr(gc, "SLICE_ROWS", 10)
-    monkeypatch.setitem(gc.KEPT, "actors", (*gc.KEPT["actors"][:2], 0))
+    monkeypatch.setitem(gc.RETENTION, "actors", (*gc.RETENTION["actors"][:2], 0))
     client = world.client()
     for number in range(100):
         actor = NODE + number.to_bytes(8, "big")

@@ -34,7 +34,7 @@ def begin_anew(one: One) -> None:
         for name in sorted(one.store.names())
         for key, entry in one.store.scan(name).entries
     ]
-    restore.begin(one.store, rows, "anew")
+    restore.bootstrap_store(one.store, rows, "anew")
     one.voter_id = b"anothers"
     one.open()
 
@@ -43,7 +43,7 @@ def test_two_voters_of_the_old_cluster_come_back_together_and_get_the_new_tables
     world = World(3)
     world.add(*world.voters[1:])
     first, *others = world.voters
-    assert [one.voter.clusters for one in world.voters] == [(HEAD,)] * 3
+    assert [one.voter.cluster_ids for one in world.voters] == [(HEAD,)] * 3
     world.cut.add(first.address)
     world.passes(3.0)
     put(world, world.leader, b"old")
@@ -56,8 +56,8 @@ def test_two_voters_of_the_old_cluster_come_back_together_and_get_the_new_tables
     world.add(*others)
     world.passes(2.0)
     assert [keys(one) for one in world.voters] == [[b"n\0new"]] * 3
-    assert [one.voter.clusters for one in world.voters] == [(b"anothers", HEAD)] * 3
-    assert len(world.leader.voter.consensus.group.voters) == 3
+    assert [one.voter.cluster_ids for one in world.voters] == [(b"anothers", HEAD)] * 3
+    assert len(world.leader.voter.raft.config.voters) == 3
 
 
 def test_tables_of_another_cluster_are_neither_mixed_nor_replaced(
@@ -76,7 +76,8 @@ def test_tables_of_another_cluster_are_neither_mixed_nor_replaced(
     world.passes(1.0)
     world.numbers = count(1)
     emptied.hear(("SESSION_OPEN", ("test",)))
-    while emptied.store.applied <= follower.store.applied:  # Else nothing new seems to follow.
+    # Else nothing new seems to follow.
+    while emptied.store.applied_index <= follower.store.applied_index:
         put(world, emptied, b"new")
     world.add(follower)
     put(world, emptied, b"newer")
@@ -94,7 +95,7 @@ def test_a_node_with_tables_of_another_cluster_is_not_taken_in() -> None:
     def join(cluster: bytes) -> object:
         addresses = {"links": "tcp://a:1", "cluster": cluster.hex()}
         fields = (b"node0002", addresses, {}, {}, "host", 1, "node")
-        return apply.RULES["JOIN"](one.store, fields, 0.0)[0]
+        return apply.HANDLERS["JOIN"](one.store, fields, 0.0)[0]
 
     assert join(HEAD) == join(b"") == 1
     with pytest.raises(GcsError, match=f"the cluster there is {HEAD.hex()}.*gcs recover"):
@@ -105,13 +106,13 @@ def test_tables_of_a_release_without_ids_get_one_when_they_are_opened() -> None:
     world = World(3)
     world.add(*world.voters[1:])
     for one in world.voters:
-        members = one.voter.consensus.group.members
-        row = packb([(each.voter_id, each.address, each.votes) for each in members])
-        assert configuration.Group.unpack(row) == configuration.Group(members)
-        run(one.store, [("VOTERS_SET", (apply.group_of(one.store).pack(), row))])
+        members = one.voter.raft.config.members
+        row = packb([(each.voter_id, each.address, each.is_voter) for each in members])
+        assert configuration.Configuration.unpack(row) == configuration.Configuration(members)
+        run(one.store, [("VOTERS_SET", (apply.stored_config(one.store).pack(), row))])
         one.store.close()
         one.open()
-        assert one.voter.clusters == ()
+        assert one.voter.cluster_ids == ()
     world.passes(3.0)
-    known = {one.voter.clusters for one in world.voters}
+    known = {one.voter.cluster_ids for one in world.voters}
     assert known == {(world.leader.voter_id,)}

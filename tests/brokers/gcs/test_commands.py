@@ -8,10 +8,10 @@ from zray.brokers.gcs import apply as rules
 from zray.brokers.gcs import apply_deaths, gc
 from zray.brokers.gcs.commands import COMMANDS, Command, apply, check_command
 from zray.brokers.gcs.records import ActorRecord, JobRecord, NodeRecord, code_hash
-from zray.brokers.gcs.standalone import function_of
-from zray.brokers.raft.configuration import Group
+from zray.brokers.gcs.standalone import read_function
+from zray.brokers.raft.configuration import Configuration
 from zray.brokers.storage.lmdb_store import LmdbStore
-from zray.brokers.storage.write_batch import Overlay
+from zray.brokers.storage.write_batch import WriteBatch
 from zray.errors import GcsError, RemoteProtocolError
 from zray.protocol.packing import packb, unpackb
 
@@ -69,7 +69,7 @@ GOOD = {
     "VOTERS": [],
     "VOTER_ADD": [bytes(8), "tcp://a:1"],
     "VOTER_REMOVE": [bytes(8)],
-    "VOTERS_SET": [Group().pack(), b""],
+    "VOTERS_SET": [Configuration().pack(), b""],
     "VOTER_LEAD": [bytes(8)],
     "RENEW": [1.5, 0.1, b"row"],
     "LOAD": [b"row"],
@@ -115,7 +115,7 @@ def run(store):
     def do(name, *fields, now=1.0):
         given = Command(name, tuple(unpackb(packb(fields), strict_map_key=False)))
         check_command(given)
-        overlay = Overlay(store)
+        overlay = WriteBatch(store)
         result, writes = apply(overlay, given, now)
         assert (result, writes) == apply(overlay, given, now), "not deterministic"
         assert COMMANDS[name].effect in ("write", "internal") or not writes
@@ -262,7 +262,7 @@ def test_actors_that_outlive_their_home_are_left_to_its_successor_and_to_that_on
     run("LEAVE", third, 1)
     assert state_of(store, ACTOR) == "dead", "nobody is left that knows of it"
     assert run("NAME_CLAIM", "", "a", FOREIGN) == ACTOR
-    run("NAMES_FREE", apply_deaths.homes_of(store, third), b"")
+    run("NAMES_FREE", apply_deaths.owned_prefixes(store, third), b"")
     assert run("NAME_CLAIM", "", "a", FOREIGN) is None
 
 
@@ -282,9 +282,9 @@ def test_a_home_that_was_inherited_twice_ends_once_with_its_successor(run, store
 
 def prune(run, store, monkeypatch, table, keep):
     """Do all that one look at a table has to forget."""
-    monkeypatch.setitem(gc.KEPT, table, (*gc.KEPT[table][:2], keep))
-    look = gc.Pruning(store)
-    while not look.is_over:
+    monkeypatch.setitem(gc.RETENTION, table, (*gc.RETENTION[table][:2], keep))
+    look = gc.PruneScan(store)
+    while not look.is_done:
         for name, fields in look.step():
             run(name, *fields)
 
@@ -476,7 +476,7 @@ def test_a_function_is_there_once_all_chunks_are_and_never_changes(run, store, m
     assert run("FUNCTION_CHUNK", name, 1, b"evil") is False
     assert run("FUNCTION_CHUNK", name, 9, b"evil") is False
     assert [run("FUNCTION_GET", name, index)[1] for index in range(3)] == [b"abcd", b"efgh", b"ij"]
-    assert function_of(store, name) == code
+    assert read_function(store, name) == code
     with pytest.raises(GcsError, match="no chunk 3"):
         run("FUNCTION_GET", name, 3)
 
@@ -525,14 +525,14 @@ def test_keys_and_values(run):
 
 
 def test_the_empty_key_does_not_begin_the_list_anew(run):
-    run("KV_PUT", "n", b"", bytes(rules.ANSWER_BYTES_MAX), True)
+    run("KV_PUT", "n", b"", bytes(rules.REPLY_BYTES_MAX), True)
     run("KV_PUT", "n", b"a", b"", True)
     run("KV_PUT", "n", b"b", b"", True)
     assert run("KV_KEYS", "n", b"", 10, b"") == [[b"", b"a", b"b"], None]
 
 
 def test_a_page_ends_at_its_bytes_and_has_at_least_one_row(run, monkeypatch):
-    monkeypatch.setattr(rules, "ANSWER_BYTES_MAX", 100)
+    monkeypatch.setattr(rules, "REPLY_BYTES_MAX", 100)
     for number in range(4):
         run("KV_PUT", "", b"%d" % number, b"v" * 60 * (1 + number), True)
     after, sizes = b"", []
@@ -620,7 +620,7 @@ def test_a_transaction_does_one_branch_whole(run):
 
 def test_a_transaction_whose_answer_could_not_be_kept_is_refused(run, monkeypatch):
     run("KV_PUT", "", b"k", b"v" * 200, True)
-    monkeypatch.setattr(rules, "ANSWER_BYTES_MAX", 100)
+    monkeypatch.setattr(rules, "REPLY_BYTES_MAX", 100)
     with pytest.raises(GcsError, match="read large values with GET"):
         run("TRANSACT", [], [["get", "kv", b"\0k"], ["put", "kv", b"x", b""]], [])
     assert run("GET", "kv", b"x") is None

@@ -6,10 +6,10 @@ import pytest
 
 from tests.brokers.gcs import voters_world
 from zray.brokers.gcs import code_gc, gc, leader, raft_node
-from zray.brokers.gcs.apply_deaths import job_place
+from zray.brokers.gcs.apply_deaths import job_key
 from zray.brokers.gcs.records import code_hash
 from zray.brokers.lineage import local_tables as catalog_module
-from zray.brokers.lineage.local_tables import Catalog
+from zray.brokers.lineage.local_tables import LocalTables
 from zray.protocol.limits import NODE_LEASE_S
 
 HEAD, HEIR = b"head" + bytes(4), b"heir" + bytes(4)
@@ -18,8 +18,8 @@ KEPT = 20
 
 @pytest.fixture
 def small_limits(monkeypatch):
-    for table, (kind, ends, _keep) in list(gc.KEPT.items()):
-        monkeypatch.setitem(gc.KEPT, table, (kind, ends, KEPT))
+    for table, (kind, ends, _keep) in list(gc.RETENTION.items()):
+        monkeypatch.setitem(gc.RETENTION, table, (kind, ends, KEPT))
     monkeypatch.setattr(leader, "_PRUNE_CHANGES", KEPT)
 
 
@@ -73,11 +73,11 @@ def test_remote_drivers_leave_nothing_and_push_out_no_successor(world, small_lim
         driver.ask("LEAVE", name, 1)
         driver.is_connected = False
     world.passes(leader.DEAD_SESSION_S - 1.0, step=0.5)
-    assert len(world.replica.machine.sessions) == 3 * KEPT + 2
+    assert len(world.replica.state_machine.sessions) == 3 * KEPT + 2
     world.passes(NODE_LEASE_S + 3.0, step=0.5)
     assert world.store.get("nodes", HEAD) is not None
     assert rows(world, "nodes") == rows(world, "epochs") <= KEPT + 2 + KEPT // 2
-    assert len(world.replica.machine.sessions) == 1
+    assert len(world.replica.state_machine.sessions) == 1
 
 
 def test_the_history_of_changes_is_trimmed_except_during_a_backup(monkeypatch):
@@ -100,7 +100,7 @@ def test_the_history_of_changes_is_trimmed_except_during_a_backup(monkeypatch):
 def test_a_node_keeps_the_latest_ended_jobs_also_across_a_restart(tmp_path, monkeypatch):
     monkeypatch.setattr(catalog_module, "_ENDED_JOBS_MAX", KEPT)
     for restart in range(2):
-        catalog = Catalog(str(tmp_path), node=HEAD, durable=True, resources={})
+        catalog = LocalTables(str(tmp_path), node=HEAD, durable=True, resources={})
         catalog.job_started(b"running%d" % restart, 1, {}, 0.0)
         jobs = [b"job%d%04d" % (restart, number) for number in range(2 * KEPT)]
         for job in jobs:
@@ -122,12 +122,12 @@ def test_code_is_collected_only_when_nothing_can_use_it(world, monkeypatch, root
 
     def run_job(number):
         job, code = b"head" + number.to_bytes(4, "big"), b"class %d" % number
-        change("put", job_place(job), b"")
+        change("put", job_key(job), b"")
         node.ask("FUNCTION_PUT", code_hash(code), len(code), code)
-        change("delete", job_place(job))
+        change("delete", job_key(job))
         world.settle()
 
-    key = job_place(b"headlong") if root == "job" else code_gc.detached_key(HEAD + bytes(8))
+    key = job_key(b"headlong") if root == "job" else code_gc.detached_key(HEAD + bytes(8))
     if root == "named actor":
         node.ask("ACTOR_REGISTER", named_actor(HEAD, "service"))
     else:
@@ -149,11 +149,11 @@ def test_code_is_collected_only_when_nothing_can_use_it(world, monkeypatch, root
 
 def test_a_node_deletes_its_code_once_enough_has_gathered(tmp_path, monkeypatch):
     monkeypatch.setattr(code_gc, "COLLECT_AFTER", KEPT)
-    catalog = Catalog(str(tmp_path), node=HEAD, durable=False, resources={})
+    catalog = LocalTables(str(tmp_path), node=HEAD, durable=False, resources={})
     codes = [b"class %d" % number for number in range(KEPT - 1)] + [bytes(3 << 20)]
     for code in codes:
         catalog.collect_code()
-        catalog.keep_function(code_hash(code), code)
+        catalog.store_function(code_hash(code), code)
     assert [catalog.code_of(code_hash(code)) for code in codes] == codes
     catalog.collect_code()
     assert not catalog.store.scan("functions").entries

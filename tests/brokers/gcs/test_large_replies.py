@@ -7,10 +7,10 @@ import time
 
 import pytest
 
-from zray.brokers.gcs.backup import next_part, rows_in
-from zray.brokers.gcs.heartbeat_thread import Relief
-from zray.brokers.gcs.requests import BATCH_BYTES_MAX, Requests
-from zray.brokers.gcs.snapshot import PAGE_BYTES
+from zray.brokers.gcs.backup import next_part, rows_from_parts
+from zray.brokers.gcs.heartbeat_thread import HeartbeatThread
+from zray.brokers.gcs.requests import BATCH_BYTES_MAX, RequestQueue
+from zray.brokers.gcs.snapshot import CHUNK_BYTES
 from zray.brokers.gcs.state_machine import READ_BYTES_MAX, Request
 from zray.brokers.gcs.wire import RENEWED, unpack
 from zray.brokers.storage.store import Entry
@@ -50,7 +50,7 @@ def test_many_large_values_that_are_asked_for_at_once_come_in_several_answers(wo
 
 def test_a_part_of_all_tables_has_one_large_value_at_the_most(world):
     """A frame that is too long ends the connection, and with it the node that has asked."""
-    assert PAGE_BYTES + Entry.VALUE_BYTES_MAX + MIB < FRAME_BYTES_MAX
+    assert CHUNK_BYTES + Entry.VALUE_BYTES_MAX + MIB < FRAME_BYTES_MAX
     client = world.client()
     for number in range(10):
         client.ask("KV_PUT", "", b"%d" % number, bytes(MIB), True)
@@ -59,8 +59,8 @@ def test_a_part_of_all_tables_has_one_large_value_at_the_most(world):
     while place:
         place, part = next_part(world.store, place)
         parts.append(part)
-    assert max(map(len, parts)) < MIB + 2 * PAGE_BYTES
-    assert len([row for row in rows_in(parts) if row.table == "kv"]) == 10
+    assert max(map(len, parts)) < MIB + 2 * CHUNK_BYTES
+    assert len([row for row in rows_from_parts(parts) if row.table == "kv"]) == 10
 
 
 def test_who_takes_no_answers_has_nothing_read_and_each_answer_once_there_is_room(
@@ -89,7 +89,7 @@ def test_who_takes_no_answers_has_nothing_read_and_each_answer_once_there_is_roo
 
 
 def test_what_waits_for_a_peer_goes_with_it_and_is_bounded():
-    requests = Requests()
+    requests = RequestQueue()
     large = Request(b"one", b"s", 1, 1, [bytes(BATCH_BYTES_MAX)])
     behind = Request(b"one", b"s", 1, 2, [b"more"])
     requests.add(large)
@@ -107,16 +107,18 @@ def test_a_beat_is_answered_during_a_commit_and_keeps_the_lease(world):
     client = world.client()
     client.join(NODE)
     world.now += NODE_LEASE_S - 0.1
-    client.session.heard_at = world.now
+    client.session.last_received_at = world.now
     client.session.tick(world.now)
     (beat,) = client.sent
-    answer = world.replica.renewed_early(b"one", beat, world.now)
+    answer = world.replica.answer_heartbeat_during_commit(b"one", beat, world.now)
     assert unpack(answer, to_gcs=False)[0] == RENEWED
-    assert world.replica.renewed_early(b"another", beat, world.now) is None, "not its session"
+    assert world.replica.answer_heartbeat_during_commit(b"another", beat, world.now) is None, (
+        "not its session"
+    )
     client.sent.clear()
     world.now += NODE_LEASE_S - 0.1
     world.run()
-    assert NODE in world.replica.machine.alive
+    assert NODE in world.replica.state_machine.alive
 
 
 def test_relief_works_only_while_a_commit_lasts():
@@ -127,7 +129,7 @@ def test_relief_works_only_while_a_commit_lasts():
         rounds.append(now)
         relieved.set()
 
-    relief = Relief(answer)
+    relief = HeartbeatThread(answer)
     try:
         with relief:
             pass
@@ -143,23 +145,23 @@ def test_relief_works_only_while_a_commit_lasts():
 
 
 def test_what_may_go_first_overtakes_what_is_large(tmp_path):
-    endpoint = GcsEndpoint(f"ipc://{tmp_path}/gcs.sock", goes_first=lambda frame: frame == b"beat")
+    endpoint = GcsEndpoint(f"ipc://{tmp_path}/gcs.sock", is_priority=lambda frame: frame == b"beat")
     peer = GcsPeer(endpoint.endpoint, b"me")
     deadline = time.monotonic() + 20
     try:
         while not endpoint.send(b"me", bytes(4 * MIB)):
-            endpoint.broken()
+            endpoint.poll_disconnects()
             assert time.monotonic() < deadline
         assert endpoint.send(b"me", bytes(4 * MIB))
         assert endpoint.send(b"me", b"beat")
         came = []
         while len(came) < 3:
-            endpoint.broken()
+            endpoint.poll_disconnects()
             came += [frames[0] for frames in iter(peer.receive, None)]
             assert time.monotonic() < deadline
         assert [len(frame) for frame in came] == [4 * MIB, 4, 4 * MIB]
-        assert peer.signs_of_life()[0]
-        assert not any(peer.signs_of_life())
+        assert peer.take_activity()[0]
+        assert not any(peer.take_activity())
     finally:
         peer.close()
         endpoint.close()

@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 
 from zray.brokers.gcs import commands, leader, state_machine
-from zray.brokers.gcs.commands import Command, Row
-from zray.brokers.gcs.leader import UNFINISHED_S
+from zray.brokers.gcs.commands import Command, CommandSpec
+from zray.brokers.gcs.leader import UPLOAD_TIMEOUT_S
 from zray.brokers.gcs.records import code_hash
 from zray.brokers.gcs.wire import (
-    ANSWERS,
     COMMANDS,
     EXPECTED,
+    REPLIES,
     SOFT,
     UNAVAILABLE,
     pack,
@@ -57,7 +57,7 @@ def test_a_command_that_comes_twice_happens_once_and_has_one_answer(world):
     world.run()
     world.arrive(b"p", once)
     world.run()
-    answers = [fields[3] for fields in told(world, ANSWERS)]
+    answers = [fields[3] for fields in told(world, REPLIES)]
     assert answers == [[[True, None], [True, True]]] * 4
     assert world.replica.commits == 2
     assert world.replica.repeated == 6
@@ -73,7 +73,7 @@ def test_an_answer_is_remembered_over_a_crash_between_commit_and_answer(world):
     world.arrive(b"p", frame)
     world.run()
     # True: the key was new, which it would not be the second time.
-    assert told(world, ANSWERS)[0][3] == [[True, None], [True, True]]
+    assert told(world, REPLIES)[0][3] == [[True, None], [True, True]]
 
 
 def test_an_answer_is_forgotten_when_it_is_acknowledged_and_its_number_never_used_again(world):
@@ -89,7 +89,7 @@ def test_an_answer_is_forgotten_when_it_is_acknowledged_and_its_number_never_use
     world.arrive(b"p", frame_of(OPEN, put(b"late")))
     world.run()
     assert world.store.get("kv", b"n\0late") is None
-    assert not told(world, ANSWERS)
+    assert not told(world, REPLIES)
     assert world.store.revision == revision
 
 
@@ -104,13 +104,13 @@ def test_a_command_that_comes_too_early_waits_for_those_before_it(world):
 def test_reads_see_the_writes_before_them_and_are_read_again_when_asked_again(world):
     world.arrive(b"p", frame_of(OPEN, put(b"k", b"1"), ("KV_GET", ("n", b"k"))))
     world.run()
-    assert told(world, ANSWERS)[0][3][2] == [True, b"1"]
+    assert told(world, REPLIES)[0][3][2] == [True, b"1"]
     world.arrive(b"q", frame_of(OPEN, put(b"k", b"2"), session=b"t" * 16))
     world.run()
     world.coming.clear()
     world.arrive(b"p", frame_of(("KV_GET", ("n", b"k")), first=3, acknowledged=3))
     world.run()
-    assert told(world, ANSWERS)[0][3] == [[True, b"2"]]
+    assert told(world, REPLIES)[0][3] == [[True, b"2"]]
 
 
 def test_a_batch_is_one_commit(world, monkeypatch):
@@ -144,7 +144,7 @@ def test_a_commit_that_fails_has_no_answer_and_leaves_nothing(world, monkeypatch
         world.run()
         assert world.replica.failed_commits == 1
         for _, frame in world.coming:
-            client.session.received(frame, world.now)
+            client.session.on_frame(frame, world.now)
         world.now += 2.0
         client.session.tick(world.now)
         client.sent.clear()
@@ -163,7 +163,9 @@ def test_a_command_that_meets_a_bug_is_answered_and_the_next_one_done(world, mon
 
     row = commands.COMMANDS["KV_DELETE"]
     monkeypatch.setitem(
-        commands.COMMANDS, "KV_DELETE", Row(row.name, row.effect, row.fields, broken, row.text)
+        commands.COMMANDS,
+        "KV_DELETE",
+        CommandSpec(row.name, row.effect, row.fields, broken, row.description),
     )
     client = world.client()
     bad = client.start("KV_DELETE", "n", b"k")
@@ -176,7 +178,7 @@ def test_a_command_that_meets_a_bug_is_answered_and_the_next_one_done(world, mon
 
 
 def test_no_more_answers_are_kept_than_the_bound_and_the_rest_comes_later(world, monkeypatch):
-    monkeypatch.setattr(state_machine, "ANSWERS_LEN_MAX", 10)
+    monkeypatch.setattr(state_machine, "REPLIES_LEN_MAX", 10)
     client = world.client()
     answers = [client.start("KV_PUT", "n", b"%d" % n, b"", True) for n in range(35)]
     client.session.flush()
@@ -223,7 +225,7 @@ def test_sessions_that_are_silent_for_long_end_but_not_those_of_living_nodes(wor
     idle.ask("NOOP")
     idle.is_connected = False
     world.passes(leader.SESSION_IDLE_S + 5, step=0.9)
-    assert len(world.replica.machine.sessions) == 1
+    assert len(world.replica.state_machine.sessions) == 1
     assert {key[:4] for key, _ in world.store.scan("answers").entries} == {b"node"}
 
 
@@ -235,7 +237,7 @@ def test_malformed_asks_are_refused_before_they_are_sent(world):
         Command("NODE_DIED", (NODE, 1, "")),
     ):
         with pytest.raises(LocalProtocolError):
-            client.session.ask(wrong, lambda *_: None)
+            client.session.request(wrong, lambda *_: None)
     with pytest.raises(LocalProtocolError):
         client.session.watch("answers", b"", lambda _: None)
 
@@ -259,7 +261,7 @@ def test_the_queue_of_asks_is_bounded(world):
         packb([9, 1, b"s" * 16, 1, 1, []]),
         packb([1, 99, b""]),
         packb([1, [], b""]),
-        packb([1, ANSWERS, b"boot", b"s" * 16, 1, []]),
+        packb([1, REPLIES, b"boot", b"s" * 16, 1, []]),
         pack(COMMANDS, b"short", 1, 1, []),
         pack(COMMANDS, b"s" * 16, -1, 1, []),
         pack(COMMANDS, b"s" * 16, 1, 1, [7]),
@@ -290,7 +292,7 @@ def test_a_malformed_message_is_refused_and_counted(world, frame):
 def test_a_malformed_command_is_answered_and_uses_its_number(world, command):
     world.arrive(b"p", frame_of(OPEN, command, put(b"k")))
     world.run()
-    ((_, _, first, answers),) = told(world, ANSWERS)
+    ((_, _, first, answers),) = told(world, REPLIES)
     assert first == 1
     assert answers[1][0] is False
     assert answers[1][1][0] == "malformed"
@@ -303,9 +305,9 @@ def test_chunks_whose_sender_died_are_swept_also_by_the_next_gcs(world):
     for index in (1, 2):
         one.ask("FUNCTION_CHUNK", dead, index, b"x")
     one.session.put_function(b"ab", lambda *_done: None)
-    world.passes(UNFINISHED_S / 2, step=5.0)
+    world.passes(UPLOAD_TIMEOUT_S / 2, step=5.0)
     world.open()
-    world.passes(UNFINISHED_S - 20, step=5.0)
+    world.passes(UPLOAD_TIMEOUT_S - 20, step=5.0)
     assert len(world.store.scan("functions").entries) == 3
     late = b"l" * 16
     one.ask("FUNCTION_CHUNK", late, 1, b"y")
@@ -313,7 +315,7 @@ def test_chunks_whose_sender_died_are_swept_also_by_the_next_gcs(world):
     left = {key for key, _entry in world.store.scan("functions").entries}
     assert left == {whole, late + b"\0\1"}
     assert one.ask("FUNCTION_GET", whole, 0) == [2, b"ab"]
-    world.passes(UNFINISHED_S, step=5.0)
+    world.passes(UPLOAD_TIMEOUT_S, step=5.0)
     assert [key for key, _entry in world.store.scan("functions").entries] == [whole]
     assert not world.store.scan("unfinished").entries
 
@@ -341,7 +343,7 @@ def test_answers_of_several_batches_survive_a_crash_until_they_are_acknowledged(
     for frame in frames:
         world.arrive(b"p", frame)
     world.run()
-    assert [fields[3] for fields in told(world, ANSWERS)] == [[[True, None]], *[[[True, True]]] * 4]
+    assert [fields[3] for fields in told(world, REPLIES)] == [[[True, None]], *[[[True, True]]] * 4]
 
 
 def test_a_session_whose_first_message_was_lost_is_asked_for_it(world):
@@ -356,8 +358,8 @@ def test_late_words_of_an_earlier_life_change_nothing(world):
     assert client.ask("KV_PUT", "n", b"a", b"1", True) is True
     world.open()
     assert client.ask("KV_PUT", "n", b"a", b"2", True) is False
-    heard_at = client.session.heard_at
-    client.session.received(pack(UNAVAILABLE, b"boot0001", b"s" * 16, "late"), world.now + 5)
+    heard_at = client.session.last_received_at
+    client.session.on_frame(pack(UNAVAILABLE, b"boot0001", b"s" * 16, "late"), world.now + 5)
     client.session.flush()
-    assert client.session.heard_at == heard_at
+    assert client.session.last_received_at == heard_at
     assert client.sent == []

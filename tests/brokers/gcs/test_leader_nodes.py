@@ -15,7 +15,7 @@ from zray.brokers.gcs.wire import (
     pack,
     unpack,
 )
-from zray.brokers.gcs_client.session import BEAT_S
+from zray.brokers.gcs_client.session import HEARTBEAT_INTERVAL_S
 from zray.errors import GcsFencedError, GcsUnavailableError, RemoteProtocolError
 from zray.protocol.limits import NODE_LEASE_S
 from zray.protocol.packing import packb
@@ -32,13 +32,13 @@ def test_a_node_that_renews_lives_and_one_that_does_not_is_dead_after_its_lease(
     assert quiet.join(NODE) == 1
     other.join(OTHER)
     world.passes(3.0)
-    assert world.replica.machine.alive == {NODE: 1, OTHER: 1}
+    assert world.replica.state_machine.alive == {NODE: 1, OTHER: 1}
     quiet.is_connected = False
     renewed_at = quiet.session.lease_expires_at - NODE_LEASE_S
     world.passes(NODE_LEASE_S - 0.3)
-    assert NODE in world.replica.machine.alive
+    assert NODE in world.replica.state_machine.alive
     world.passes(0.6)
-    assert world.replica.machine.alive == {OTHER: 1}
+    assert world.replica.state_machine.alive == {OTHER: 1}
     # The node knew first, by the clock it started when it sent its last answered beat.
     assert world.now > renewed_at + NODE_LEASE_S
     assert quiet.session.lease_expires_at <= world.now
@@ -62,7 +62,7 @@ def test_a_node_that_was_silent_while_the_disk_was_full_lives_on_if_it_is_heard_
         world.passes(0.5)
         assert client.session.lease_expires_at > world.now
     world.passes(0.5)
-    assert world.replica.machine.alive == {NODE: 1}
+    assert world.replica.state_machine.alive == {NODE: 1}
     assert client.lost == []
 
 
@@ -98,11 +98,11 @@ def test_a_broken_connection_is_death_at_once_also_after_a_restart(world):
     node.join(NODE)
     world.open()
     world.passes(0.5)
-    assert world.replica.machine.alive == {NODE: 1}
-    world.replica.disconnected(b"node")
+    assert world.replica.state_machine.alive == {NODE: 1}
+    world.replica.on_peer_died(b"node")
     world.run()
-    assert world.replica.machine.alive == {}
-    world.replica.disconnected(b"node")
+    assert world.replica.state_machine.alive == {}
+    world.replica.on_peer_died(b"node")
     world.run()
     assert world.replica.deaths == 1
 
@@ -114,9 +114,9 @@ def test_a_restart_gives_every_node_its_full_lease(world):
     world.passes(NODE_LEASE_S - 0.2)
     world.open()
     world.passes(NODE_LEASE_S - 0.2)
-    assert world.replica.machine.alive == {NODE: 1}
+    assert world.replica.state_machine.alive == {NODE: 1}
     world.passes(0.4)
-    assert world.replica.machine.alive == {}
+    assert world.replica.state_machine.alive == {}
 
 
 def test_nobody_dies_because_the_gcs_stood_still(world):
@@ -124,10 +124,10 @@ def test_nobody_dies_because_the_gcs_stood_still(world):
     node.join(NODE)
     world.now += 60.0
     world.run()
-    assert world.replica.machine.alive == {NODE: 1}
+    assert world.replica.state_machine.alive == {NODE: 1}
     node.is_connected = False
     world.passes(NODE_LEASE_S + 0.3)
-    assert world.replica.machine.alive == {}
+    assert world.replica.state_machine.alive == {}
 
 
 def test_a_link_that_is_cut_is_no_death_and_watches_are_set_again(world):
@@ -137,14 +137,14 @@ def test_a_link_that_is_cut_is_no_death_and_watches_are_set_again(world):
     node.session.watch("kv", b"", follower)
     world.settle()
     node.is_connected = False
-    world.replica.unlinked(b"node")
+    world.replica.on_link_closed(b"node")
     other.ask("KV_PUT", "n", b"k", b"1", True)
     asked = node.start("KV_PUT", "n", b"mine", b"1", False)
     world.passes(1.0)
     node.is_connected = True
     world.passes(1.0)
     assert asked == [(True, None)]
-    assert world.replica.machine.alive == {NODE: 1}
+    assert world.replica.state_machine.alive == {NODE: 1}
     assert not node.lost
     assert follower.state == {b"n\0k": b"1", b"n\0mine": b"1"}
     assert follower.resets == 1, "its place in the history was kept"
@@ -154,35 +154,35 @@ def test_nobody_dies_while_who_brings_their_frames_is_silent(world):
     node, other = world.client(b"node"), world.client(b"other")
     node.join(NODE)
     other.join(OTHER)
-    world.replica.relay_heard(world.now)
+    world.replica.on_proxy_activity(world.now)
     node.is_connected = other.is_connected = False
     world.passes(20.0)
-    assert world.replica.machine.alive == {NODE: 1, OTHER: 1}
+    assert world.replica.state_machine.alive == {NODE: 1, OTHER: 1}
     other.is_connected = True
     # It speaks again: whoever is silent from now on is silent by himself.
     for _ in range(8):
-        world.replica.relay_heard(world.now)
+        world.replica.on_proxy_activity(world.now)
         world.passes(0.2)
-    assert NODE in world.replica.machine.alive
+    assert NODE in world.replica.state_machine.alive
     for _ in range(8):
-        world.replica.relay_heard(world.now)
+        world.replica.on_proxy_activity(world.now)
         world.passes(0.2)
-    assert world.replica.machine.alive == {OTHER: 1}
+    assert world.replica.state_machine.alive == {OTHER: 1}
 
 
 def test_a_gcs_that_stood_still_with_the_head_waits_once_and_not_twice(world):
     node = world.client(b"node")
     node.join(NODE)
-    world.replica.relay_heard(world.now)
+    world.replica.on_proxy_activity(world.now)
     node.is_connected = False
     world.now += 60.0
-    world.replica.relay_heard(world.now)
+    world.replica.on_proxy_activity(world.now)
     world.run()
-    assert world.replica.machine.alive == {NODE: 1}
+    assert world.replica.state_machine.alive == {NODE: 1}
     for _ in range(12):
-        world.replica.relay_heard(world.now)
+        world.replica.on_proxy_activity(world.now)
         world.passes(0.2)
-    assert world.replica.machine.alive == {}
+    assert world.replica.state_machine.alive == {}
 
 
 def test_nobody_speaks_in_another_s_session(world):
@@ -202,11 +202,11 @@ def test_a_node_that_is_heard_and_does_not_hear_is_dead_within_three_seconds(wor
     # A cut in one direction: what it says arrives, and what it is told does not.
     world.takes = lambda peer: peer != b"node"
     began = world.now
-    while NODE in world.replica.machine.alive:
+    while NODE in world.replica.state_machine.alive:
         world.passes(0.05)
     assert world.now - began < 3.0
     assert node.session.lease_expires_at < world.now
-    assert world.replica.machine.alive == {OTHER: 1}
+    assert world.replica.state_machine.alive == {OTHER: 1}
 
 
 def test_a_node_that_is_heard_again_before_that_lives_on(world):
@@ -218,14 +218,14 @@ def test_a_node_that_is_heard_again_before_that_lives_on(world):
         world.takes = lambda _peer: True
         world.passes(0.5)
         assert node.session.lease_expires_at > world.now + NODE_LEASE_S - 0.6
-    assert world.replica.machine.alive == {NODE: 1}
+    assert world.replica.state_machine.alive == {NODE: 1}
 
 
 def test_a_node_that_leaves_is_gone_at_once(world):
     node = world.client(b"node")
     node.join(NODE)
     assert node.ask("LEAVE", NODE, 1) is True
-    assert world.replica.machine.alive == {}
+    assert world.replica.state_machine.alive == {}
 
 
 def named(name: str) -> dict[str, object]:
@@ -239,9 +239,9 @@ def test_the_names_of_a_node_that_is_declared_dead_early_are_free_when_its_lease
     rival = {**named("n"), "actor_id": OTHER[:4] + bytes(12)}
     lease_ends = node.session.lease_expires_at
     node.is_connected = False
-    world.replica.disconnected(b"node")
+    world.replica.on_peer_died(b"node")
     world.run()
-    assert world.replica.machine.alive == {}
+    assert world.replica.state_machine.alive == {}
     # Its process may live on behind a broken connection, and its actors with it.
     assert other.ask("ACTOR_REGISTER", rival) == b""
     assert other.ask("NAME_LIST", None, 10, b"") == [[], None]
@@ -256,7 +256,7 @@ def test_names_that_were_to_be_freed_are_freed_though_the_gcs_started_again(worl
     node.join(NODE)
     assert node.ask("ACTOR_REGISTER", named("n")) is None
     node.is_connected = False
-    world.replica.disconnected(b"node")
+    world.replica.on_peer_died(b"node")
     world.run()
     world.open()
     rival = {**named("n"), "actor_id": OTHER[:4] + bytes(12)}
@@ -327,7 +327,7 @@ def test_what_was_told_over_a_link_that_broke_is_told_again(world):
     two.is_connected = False
     one.session.set_load(b"2")
     world.passes(0.1)
-    world.replica.unlinked(b"two")
+    world.replica.on_link_closed(b"two")
     two.is_connected = True
     world.passes(1.0)
     assert table.rows == {NODE: b"2"}
@@ -400,7 +400,7 @@ def test_who_has_an_answer_has_the_change_it_watches_too(world):
     client.session.watch("kv", b"", follower)
     world.settle()
     seen = []
-    client.session.ask(
+    client.session.request(
         Command("KV_PUT", ("n", b"k", b"v", True)), lambda *_: seen.append(dict(follower.state))
     )
     world.settle()
@@ -463,15 +463,15 @@ def test_a_beat_s_answer_that_overtakes_a_change_has_nothing_told_again(world):
     world.run()
     late = [one for one in world.coming if one[0] == b"r"]
     world.coming = []
-    world.now += BEAT_S
+    world.now += HEARTBEAT_INTERVAL_S
     reader.session.tick(world.now)
     world.arrive(b"r", reader.sent.pop())
     world.run()
     ((_peer, answer),) = world.coming
     assert unpack(answer, to_gcs=False)[0] == RENEWED
-    reader.session.received(answer, world.now)
+    reader.session.on_frame(answer, world.now)
     world.coming = late
-    reader.session.received(late[0][1], world.now)
+    reader.session.on_frame(late[0][1], world.now)
     world.coming = []
     assert follower.state == {b"n\0a": b"1"}
     reader.session.flush()
@@ -573,7 +573,7 @@ def test_a_range_of_many_pages_is_read_whole_while_it_changes(world, monkeypatch
         world.run()
         coming, world.coming = world.coming, []
         for peer, frame in coming:
-            world.clients[peer].session.received(frame, world.now)
+            world.clients[peer].session.on_frame(frame, world.now)
     world.settle()
     expected = {key: entry.value for key, entry in world.store.scan("kv").entries}
     assert follower.state == expected

@@ -30,7 +30,7 @@ def head_and_other(world):
 def relay_for(world, seconds):
     """Let time pass while the local node relays frames."""
     for _ in range(round(seconds * 10)):
-        world.replica.relay_heard(world.now)
+        world.replica.on_proxy_activity(world.now)
         world.passes(0.1, step=0.1)
 
 
@@ -38,7 +38,7 @@ def test_the_gcs_never_expires_the_lease_of_its_own_node(world):
     head, other = head_and_other(world)
     head.is_connected = other.is_connected = False
     relay_for(world, 3 * NODE_LEASE_S)
-    assert world.replica.machine.alive == {HEAD: 1}
+    assert world.replica.state_machine.alive == {HEAD: 1}
 
 
 def test_no_lease_expires_while_the_local_node_has_never_been_heard(world):
@@ -46,12 +46,12 @@ def test_no_lease_expires_while_the_local_node_has_never_been_heard(world):
     head.is_connected = other.is_connected = False
     world.open()
     world.passes(3 * NODE_LEASE_S)
-    assert world.replica.machine.alive == {HEAD: 1, OTHER: 1}
+    assert world.replica.state_machine.alive == {HEAD: 1, OTHER: 1}
     assert world.replica.next_deadline() > world.now, "the GCS would spin during the stall"
     relay_for(world, NODE_LEASE_S - 0.5)
-    assert OTHER in world.replica.machine.alive
+    assert OTHER in world.replica.state_machine.alive
     relay_for(world, 1.0)
-    assert OTHER not in world.replica.machine.alive
+    assert OTHER not in world.replica.state_machine.alive
 
 
 def test_only_a_head_changes_the_settings_and_a_node_keeps_those_it_joined_with(world):
@@ -83,9 +83,9 @@ def test_a_node_is_dead_after_the_configured_lease(world, restarts):
     if restarts:
         world.open()
     world.passes(7.5)
-    assert OTHER in world.replica.machine.alive
+    assert OTHER in world.replica.state_machine.alive
     world.passes(1.0)
-    assert OTHER not in world.replica.machine.alive
+    assert OTHER not in world.replica.state_machine.alive
 
 
 @pytest.mark.parametrize("restarts", [False, True])
@@ -96,7 +96,7 @@ def test_names_of_a_node_declared_dead_early_stay_taken_for_its_whole_lease(worl
     node.ask("ACTOR_REGISTER", {"actor_id": ACTOR, "class_id": b"c", "name": "a"})
     head.ask("LEASE_SETTINGS", {"lease_s": 2.0}, True)
     node.is_connected = False
-    world.replica.disconnected(OTHER)
+    world.replica.on_peer_died(OTHER)
     world.run()
     if restarts:
         world.open()

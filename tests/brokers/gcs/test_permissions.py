@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from zray.brokers.gcs.apply_deaths import job_place
+from zray.brokers.gcs.apply_deaths import job_key
 from zray.brokers.gcs.permissions import Permissions
 from zray.brokers.gcs.wire import COMMANDS, SOFT, pack, unpack
 from zray.errors import RemoteProtocolError
@@ -53,7 +53,7 @@ ITS_OWN: list[tuple[Any, ...]] = [
     ("ACTOR_UPDATE", (DRIVER + bytes(8), {"state": "dead"})),
     ("ACTOR_END", (DRIVER + bytes(8), True)),
     ("NAME_RELEASE", ("namespace", "name", DRIVER + bytes(8))),
-    ("TRANSACT", ([], [["put", "cluster", job_place(DRIVER), b"x"]], [])),
+    ("TRANSACT", ([], [["put", "cluster", job_key(DRIVER), b"x"]], [])),
 ]
 OF_OTHERS: list[tuple[Any, ...]] = [
     ("LEAVE", (NODE, 1)),
@@ -69,7 +69,7 @@ OF_OTHERS: list[tuple[Any, ...]] = [
     ("ACTOR_END", (OTHER + bytes(8), False)),
     ("NAME_RELEASE", ("namespace", "name", OTHER + bytes(8))),
     ("ACTOR_UPDATE", (DRIVER + bytes(8), {"node_id": NODE})),
-    ("TRANSACT", ([], [["put", "cluster", job_place(OTHER), b"x"]], [])),
+    ("TRANSACT", ([], [["put", "cluster", job_key(OTHER), b"x"]], [])),
     ("TRANSACT", ([], [], [["delete", "kv", b"x"]])),
     ("NAME_CLAIM", ("", "n", DRIVER + bytes(8))),
     ("NODE_DIED", (NODE, 1, "")),
@@ -80,64 +80,64 @@ OF_OTHERS: list[tuple[Any, ...]] = [
 @pytest.mark.parametrize("command", ITS_OWN, ids=lambda each: each[0])
 def test_a_client_speaks_of_itself_and_what_it_has_made(command: Any) -> None:
     sent = frame(READ, command)
-    assert joined().screened(Role.CLIENT, sent) == sent
+    assert joined().authorize(Role.CLIENT, sent) == sent
 
 
 @pytest.mark.parametrize("command", OF_OTHERS, ids=repr)
 def test_what_a_client_says_of_others_is_refused_wherever_it_stands(command: Any) -> None:
-    found = names(joined().screened(Role.CLIENT, frame(READ, command, READ)))
+    found = names(joined().authorize(Role.CLIENT, frame(READ, command, READ)))
     assert found == ["KV_GET", "REFUSED", "KV_GET"]
-    assert joined().screened(Role.NODE, frame(command)) == frame(command)
+    assert joined().authorize(Role.NODE, frame(command)) == frame(command)
 
 
 @pytest.mark.parametrize("command", [each for each in ITS_OWN[1:] if "JOB" not in each[0]])
 def test_a_gateway_only_reads_and_comes_and_goes(command: Any) -> None:
     allowed = [command[0]] if command[0] == "LEAVE" else ["REFUSED"]
-    assert names(joined("gateway").screened(Role.GATEWAY, frame(command))) == allowed
+    assert names(joined("gateway").authorize(Role.GATEWAY, frame(command))) == allowed
 
 
 def test_a_gateway_cannot_join_as_a_client() -> None:
-    assert names(fresh().screened(Role.GATEWAY, frame(JOIN))) == ["REFUSED"]
+    assert names(fresh().authorize(Role.GATEWAY, frame(JOIN))) == ["REFUSED"]
     as_gateway = ("JOIN", (*JOIN[1][:-1], "gateway"))
-    assert names(fresh().screened(Role.GATEWAY, frame(as_gateway))) == ["JOIN"]
-    assert names(fresh().screened(Role.CLIENT, frame(as_gateway))) == ["JOIN"]
+    assert names(fresh().authorize(Role.GATEWAY, frame(as_gateway))) == ["JOIN"]
+    assert names(fresh().authorize(Role.CLIENT, frame(as_gateway))) == ["JOIN"]
 
 
 def test_before_it_has_joined_a_client_has_nothing_of_its_own() -> None:
     job = ("JOB_START", ({"job_id": DRIVER},))
     permissions = fresh()
-    assert names(permissions.screened(Role.CLIENT, frame(job))) == ["REFUSED"]
+    assert names(permissions.authorize(Role.CLIENT, frame(job))) == ["REFUSED"]
     # Not even behind its JOIN: that may name a node that is there, and be refused by the tables.
-    assert names(permissions.screened(Role.CLIENT, frame(JOIN, job))) == ["JOIN", "REFUSED"]
-    assert names(permissions.screened(Role.CLIENT, frame(job))) == ["REFUSED"]
-    assert names(joined().screened(Role.CLIENT, frame(JOIN, job))) == ["JOIN", "JOB_START"]
+    assert names(permissions.authorize(Role.CLIENT, frame(JOIN, job))) == ["JOIN", "REFUSED"]
+    assert names(permissions.authorize(Role.CLIENT, frame(job))) == ["REFUSED"]
+    assert names(joined().authorize(Role.CLIENT, frame(JOIN, job))) == ["JOIN", "JOB_START"]
 
 
 @pytest.mark.parametrize("role", ["node", "", "king"])
 def test_the_session_of_a_node_is_for_nodes(role: str) -> None:
     with pytest.raises(RemoteProtocolError, match="session of a node"):
-        joined(role).screened(Role.CLIENT, frame(READ))
+        joined(role).authorize(Role.CLIENT, frame(READ))
 
 
 @pytest.mark.parametrize("malicious", [[], "KV_GET", {}, ["KV_GET"], [1, []], ["KV_GET", 1]])
 def test_what_is_no_command_spoils_its_message(malicious: Any) -> None:
     with pytest.raises(RemoteProtocolError):
-        joined().screened(Role.CLIENT, frame(READ, malicious))
+        joined().authorize(Role.CLIENT, frame(READ, malicious))
 
 
 @pytest.mark.parametrize("command", ITS_OWN[3:], ids=lambda each: each[0])
 def test_fields_of_no_shape_end_nothing_here(command: Any) -> None:
     shapes: list[tuple[Any, ...]] = [(), (None,), (1, 2, 3, 4), ([],), ({},)]
     for fields in shapes:
-        joined().screened(Role.CLIENT, frame((command[0], fields)))
+        joined().authorize(Role.CLIENT, frame((command[0], fields)))
 
 
 def test_beats_and_watches_are_for_all_and_nothing_else_goes_unnumbered() -> None:
     beat = pack(SOFT, SESSION, 1, [packb(("RENEW", (1.0, None)))])
-    assert fresh().screened(Role.GATEWAY, beat) == beat
+    assert fresh().authorize(Role.GATEWAY, beat) == beat
     for other in (("NODE_DIED", ()), ("LOAD", (b"row",))):
         with pytest.raises(RemoteProtocolError):
-            fresh().screened(Role.CLIENT, pack(SOFT, SESSION, 1, [packb(other)]))
+            fresh().authorize(Role.CLIENT, pack(SOFT, SESSION, 1, [packb(other)]))
 
 
 def test_the_list_of_keys_is_read_by_nodes_and_written_by_authorities() -> None:
@@ -148,13 +148,13 @@ def test_the_list_of_keys_is_read_by_nodes_and_written_by_authorities() -> None:
     read = ("RANGE", ("keys", b"", 1, b""))
     of_kv = ("KV_PUT", ("keys", b"keys", b"", True))
     sent = frame(write, read, of_kv)
-    assert joined("node").screened(Role.NODE, sent) == sent
-    found = joined("node").screened(Role.NODE, sent, changes_keys=False)
+    assert joined("node").authorize(Role.NODE, sent) == sent
+    found = joined("node").authorize(Role.NODE, sent, may_change_keys=False)
     assert names(found) == ["REFUSED", "RANGE", "KV_PUT"]
-    assert names(joined().screened(Role.CLIENT, sent)) == ["REFUSED", "REFUSED", "KV_PUT"]
+    assert names(joined().authorize(Role.CLIENT, sent)) == ["REFUSED", "REFUSED", "KV_PUT"]
     watch = pack(SOFT, SESSION, 1, [packb(("WATCH", ("keys", b"", 1)))])
     with pytest.raises(RemoteProtocolError, match="a gateway may not read"):
-        joined("gateway").screened(Role.GATEWAY, watch)
+        joined("gateway").authorize(Role.GATEWAY, watch)
 
 
 def test_another_way_to_pack_its_name_does_not_open_the_list_of_keys() -> None:
@@ -162,4 +162,4 @@ def test_another_way_to_pack_its_name_does_not_open_the_list_of_keys() -> None:
     longer = put.replace(b"\xa4keys", b"\xd9\x04keys")
     assert unpack_plain(longer) == unpack_plain(put)
     sent = pack(COMMANDS, SESSION, 1, 1, [longer])
-    assert names(joined("node").screened(Role.NODE, sent, changes_keys=False)) == ["REFUSED"]
+    assert names(joined("node").authorize(Role.NODE, sent, may_change_keys=False)) == ["REFUSED"]

@@ -9,15 +9,15 @@ import pytest
 from zray.brokers.gcs import proxied_clients
 from zray.brokers.gcs.proxied_clients import (
     DEAD,
-    RENEWALS_MAX,
-    TAKEN,
+    FLOW_ACK,
+    HEARTBEAT_REPLIES_MAX,
     UNLINKED,
     WINDOW_BYTES,
     WINDOW_FRAMES,
-    Ended,
+    ClientMessage,
+    Disconnected,
     Peers,
-    Said,
-    news,
+    pack_notification,
 )
 from zray.brokers.gcs.wire import RENEWED, pack
 from zray.errors import RemoteProtocolError
@@ -40,7 +40,7 @@ class Link:
     def receive(self) -> tuple[bytes, list[bytes]] | None:
         return self.coming.popleft() if self.coming else None
 
-    def broken(self) -> list[bytes]:
+    def poll_disconnects(self) -> list[bytes]:
         cut, self.cut = self.cut, []
         return cut
 
@@ -48,7 +48,7 @@ class Link:
         self.sent.append((peer, frames))
         return True
 
-    def has_room(self, peer: bytes) -> bool:
+    def can_send(self, peer: bytes) -> bool:
         return True
 
 
@@ -57,7 +57,7 @@ class World:
         self.link = Link()
         self.peers = Peers(self.link)
 
-    def says(self, *frames: bytes, by: bytes = HEAD) -> Said | Ended | None:
+    def says(self, *frames: bytes, by: bytes = HEAD) -> ClientMessage | Disconnected | None:
         self.link.coming.append((by, list(frames)))
         said = self.peers.receive()
         self.peers.check()
@@ -67,14 +67,14 @@ class World:
 @pytest.fixture
 def world() -> World:
     made = World()
-    assert made.says(NODE, b"node", b"hello") == Said(NODE, Role.NODE, NODE, b"hello")
+    assert made.says(NODE, b"node", b"hello") == ClientMessage(NODE, Role.NODE, NODE, b"hello")
     return made
 
 
 def test_each_is_answered_where_it_spoke(world: World) -> None:
-    assert world.says(b"own") == Said(HEAD, Role.NODE, b"", b"own")
-    assert world.says(OTHER, b"client", b"x") == Said(OTHER, Role.CLIENT, OTHER, b"x")
-    said = Said(OTHER, Role.NODE, OTHER, b"x", is_authority=True)
+    assert world.says(b"own") == ClientMessage(HEAD, Role.NODE, b"", b"own")
+    assert world.says(OTHER, b"client", b"x") == ClientMessage(OTHER, Role.CLIENT, OTHER, b"x")
+    said = ClientMessage(OTHER, Role.NODE, OTHER, b"x", is_authority=True)
     assert world.says(OTHER, b"authority", b"x") == said
     for peer in (HEAD, NODE, OTHER):
         assert world.peers.send(peer, b"answer")
@@ -94,7 +94,7 @@ def test_a_window_that_is_full_refuses_that_peer_alone_until_its_link_has_taken(
     assert not world.peers.send(NODE, b"12")
     assert world.peers.send(OTHER, b"12")
     assert world.peers.send(HEAD, b"12")
-    assert world.says(b"", news(TAKEN, NODE, 3, 6)) is None
+    assert world.says(b"", pack_notification(FLOW_ACK, NODE, 3, 6)) is None
     for _ in range(3):
         assert world.peers.send(NODE, b"12")
     assert not world.peers.send(NODE, b"12")
@@ -104,7 +104,7 @@ def test_a_window_that_is_full_refuses_that_peer_alone_until_its_link_has_taken(
 def test_one_frame_larger_than_a_window_goes_and_the_next_waits(world: World) -> None:
     assert world.peers.send(NODE, bytes(WINDOW_BYTES + 1))
     assert not world.peers.send(NODE, b"x")
-    world.says(b"", news(TAKEN, NODE, 1, WINDOW_BYTES + 1))
+    world.says(b"", pack_notification(FLOW_ACK, NODE, 1, WINDOW_BYTES + 1))
     assert world.peers.send(NODE, b"x")
 
 
@@ -113,7 +113,7 @@ def test_an_answer_to_a_beat_goes_though_the_window_is_full(world: World) -> Non
     renewed = pack(RENEWED, bytes(8), bytes(16), 1.5, 1, [])
     assert world.peers.send(NODE, bytes(WINDOW_BYTES))
     assert not world.peers.send(NODE, b"not now")
-    for _ in range(RENEWALS_MAX):
+    for _ in range(HEARTBEAT_REPLIES_MAX):
         assert world.peers.send(NODE, renewed)
     world.peers.check()
     for _ in range(WINDOW_FRAMES):
@@ -125,11 +125,11 @@ def test_an_answer_to_a_beat_goes_though_the_window_is_full(world: World) -> Non
 def test_all_peers_of_one_connection_together_are_bounded(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(proxied_clients, "RELAY_BYTES_MAX", 100)
+    monkeypatch.setattr(proxied_clients, "PROXY_BYTES_MAX", 100)
     world.says(OTHER, b"node", b"x")
     assert world.peers.send(NODE, bytes(100))
     assert not world.peers.send(OTHER, b"x")
-    assert world.says(b"", news(UNLINKED, NODE)) == Ended(NODE, is_dead=False)
+    assert world.says(b"", pack_notification(UNLINKED, NODE)) == Disconnected(NODE, is_dead=False)
     assert world.peers.send(OTHER, b"x")
     world.peers.check()
 
@@ -139,17 +139,17 @@ def test_a_link_that_ends_empties_its_window_and_is_told_in_order(world: World) 
     world.link.coming.extend(
         [
             (HEAD, [NODE, b"node", b"before"]),
-            (HEAD, [b"", news(UNLINKED, NODE)]),
+            (HEAD, [b"", pack_notification(UNLINKED, NODE)]),
             (HEAD, [NODE, b"node", b"after"]),
-            (HEAD, [b"", news(DEAD, NODE)]),
+            (HEAD, [b"", pack_notification(DEAD, NODE)]),
         ]
     )
     told = [world.peers.receive() for _ in range(5)]
     assert told == [
-        Said(NODE, Role.NODE, NODE, b"before"),
-        Ended(NODE, is_dead=False),
-        Said(NODE, Role.NODE, NODE, b"after"),
-        Ended(NODE, is_dead=True),
+        ClientMessage(NODE, Role.NODE, NODE, b"before"),
+        Disconnected(NODE, is_dead=False),
+        ClientMessage(NODE, Role.NODE, NODE, b"after"),
+        Disconnected(NODE, is_dead=True),
         None,
     ]
     world.says(NODE, b"node", b"again")
@@ -158,8 +158,8 @@ def test_a_link_that_ends_empties_its_window_and_is_told_in_order(world: World) 
 
 def test_more_taken_than_was_sent_is_what_an_earlier_gcs_had_sent(world: World) -> None:
     assert world.peers.send(NODE, b"123")
-    world.says(b"", news(TAKEN, NODE, 50, 5000))
-    world.says(b"", news(TAKEN, OTHER, 50, 5000))
+    world.says(b"", pack_notification(FLOW_ACK, NODE, 50, 5000))
+    world.says(b"", pack_notification(FLOW_ACK, OTHER, 50, 5000))
     assert world.peers.send(NODE, b"123")
 
 
@@ -167,17 +167,20 @@ def test_with_the_head_s_connection_all_it_brought_are_cut_off_and_only_it_is_de
     world: World,
 ) -> None:
     world.link.cut = [HEAD]
-    assert world.peers.broken() == [Ended(HEAD, is_dead=True), Ended(NODE, is_dead=False)]
+    assert world.peers.poll_disconnects() == [
+        Disconnected(HEAD, is_dead=True),
+        Disconnected(NODE, is_dead=False),
+    ]
     world.peers.check()
 
 
 def test_who_brings_others_is_heard_with_whatever_it_says(world: World) -> None:
-    assert world.peers.take_relay_heard()
-    assert not world.peers.take_relay_heard()
+    assert world.peers.take_proxy_activity()
+    assert not world.peers.take_proxy_activity()
     world.says(b"own")
-    assert world.peers.take_relay_heard()
+    assert world.peers.take_proxy_activity()
     world.says(b"alone", by=OTHER)
-    assert not world.peers.take_relay_heard()
+    assert not world.peers.take_proxy_activity()
 
 
 @pytest.mark.parametrize(
@@ -185,8 +188,8 @@ def test_who_brings_others_is_heard_with_whatever_it_says(world: World) -> None:
     [
         (b"x", b"y"),
         (b"", b""),
-        (b"", packb([TAKEN, NODE, -1, 0])),
-        (b"", packb([TAKEN, NODE, 0])),
+        (b"", packb([FLOW_ACK, NODE, -1, 0])),
+        (b"", packb([FLOW_ACK, NODE, 0])),
         (b"", packb([9, NODE, 0, 0])),
         (b"", packb({})),
         (OTHER, b"king", b"x"),
@@ -200,9 +203,9 @@ def test_what_is_malformed_is_refused_and_changes_nothing(
     with pytest.raises(RemoteProtocolError):
         world.says(*frames)
     world.peers.check()
-    assert world.says(NODE, b"node", b"x") == Said(NODE, Role.NODE, NODE, b"x")
+    assert world.says(NODE, b"node", b"x") == ClientMessage(NODE, Role.NODE, NODE, b"x")
 
 
 def test_another_connection_has_no_news_of_peers_that_it_does_not_bring(world: World) -> None:
     with pytest.raises(RemoteProtocolError):
-        world.says(b"", news(DEAD, NODE), by=OTHER)
+        world.says(b"", pack_notification(DEAD, NODE), by=OTHER)

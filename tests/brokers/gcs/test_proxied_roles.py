@@ -18,14 +18,14 @@ import pytest
 
 from tests.brokers.gcs.gcs_process import GcsProcess
 from zray.brokers.gcs.commands import Command
-from zray.brokers.gcs.proxied_clients import DEAD, news
+from zray.brokers.gcs.proxied_clients import DEAD, pack_notification
 from zray.brokers.gcs.records import NodeRecord
 from zray.brokers.gcs.wire import COMMANDS, pack
 from zray.brokers.gcs_client.session import GcsSession
 from zray.errors import GcsError
 from zray.net.gcs_stream import GcsPeer
 from zray.protocol.packing import packb
-from zray.protocol.roles import LINKED, Role
+from zray.protocol.roles import PEER_ROLES, Role
 
 NODE = b"n" * 4 + bytes(4)
 JOIN: tuple[Any, ...] = (NODE, {}, {}, {}, "", 1, "node")
@@ -56,7 +56,7 @@ class Head:
         while (frames := self.link.receive()) is not None:
             peer, frame = frames
             if peer in self.sessions:  # Else it was said before the GCS heard of its end.
-                self.sessions[peer].received(frame, time.monotonic())
+                self.sessions[peer].on_frame(frame, time.monotonic())
 
     def until(self, condition: Callable[[], Any], timeout_s: float = 20.0) -> None:
         deadline = time.monotonic() + timeout_s
@@ -67,7 +67,7 @@ class Head:
     def ask(self, session: GcsSession, name: str, *fields: Any) -> Any:
         """Ask and wait; raises the error."""
         got: list[Any] = []
-        session.ask(Command(name, fields), lambda *done: got.append(done))
+        session.request(Command(name, fields), lambda *done: got.append(done))
         self.until(lambda: got)
         result, error = got[0]
         if error is not None:
@@ -101,7 +101,7 @@ def test_a_client_cannot_speak_in_the_session_of_a_node(head: Head) -> None:
     client = head.brings(b"client", Role.CLIENT)
     assert head.ask(client, "KV_EXISTS", "", b"k") is False
     leave = pack(COMMANDS, node.session, 1, 3, [packb(("LEAVE", (NODE, 1)))])
-    for role in LINKED:
+    for role in PEER_ROLES:
         assert head.link.send(b"client", role.value.encode(), leave)
     assert head.ask(client, "KV_EXISTS", "", b"k") is False
     (packed,), _more = head.ask(node, "NODE_LIST", 10, b"")
@@ -114,7 +114,7 @@ def test_a_node_that_is_not_there_any_more_is_dead_at_once(head: Head) -> None:
     assert head.ask(head.sessions[NODE], "JOIN", *JOIN) == 1
     del head.sessions[NODE]
     began = time.monotonic()
-    assert head.link.send(b"", news(DEAD, NODE))
+    assert head.link.send(b"", pack_notification(DEAD, NODE))
 
     def is_dead() -> bool:
         (packed,), _more = head.ask(other, "NODE_LIST", 10, b"")

@@ -7,13 +7,18 @@ from itertools import count, pairwise
 import pytest
 
 from tests.brokers.gcs.voters_world import PEER, World
-from zray.brokers.gcs.apply import group_in, group_of
-from zray.brokers.gcs.raft_node import GONE_S
-from zray.brokers.gcs.snapshot import OutgoingTables
-from zray.brokers.gcs.wire import ANSWERS, RENEWED, UNAVAILABLE
-from zray.brokers.raft.configuration import Group, Member, next_group
-from zray.brokers.raft.log import VOTERS
-from zray.brokers.raft.messages import PAGE, PAGE_TAKEN, VoterMessage, pack_voter_message
+from zray.brokers.gcs.apply import config_in_changes, stored_config
+from zray.brokers.gcs.raft_node import UNREACHABLE_S
+from zray.brokers.gcs.snapshot import SnapshotSender
+from zray.brokers.gcs.wire import RENEWED, REPLIES, UNAVAILABLE
+from zray.brokers.raft.configuration import Configuration, RaftMember, next_configuration
+from zray.brokers.raft.log import ENTRY_CONF_CHANGE
+from zray.brokers.raft.messages import (
+    INSTALL_SNAPSHOT,
+    INSTALL_SNAPSHOT_RESPONSE,
+    RaftMessage,
+    pack_raft_message,
+)
 from zray.brokers.storage.store import Reader
 from zray.brokers.storage.wal_store import changes_of
 from zray.errors import GcsError, GcsUnavailableError
@@ -32,14 +37,14 @@ def test_a_second_voter_waits_for_a_third() -> None:
     world = World(3)
     first, second, third = world.voters
     world.add(second)
-    assert first.voter.consensus.group.voters == {first.voter_id}
+    assert first.voter.raft.config.voters == {first.voter_id}
     assert second.store.scan("answers").entries == first.store.scan("answers").entries != ()
     world.add(third)
-    assert len(first.voter.consensus.group.voters) == 3
+    assert len(first.voter.raft.config.voters) == 3
     # And one of two that are left gives its vote back.
     world.leader.hear(("VOTER_REMOVE", (third.voter_id,)))
     world.passes(1.0)
-    assert first.voter.consensus.group.voters == {first.voter_id}
+    assert first.voter.raft.config.voters == {first.voter_id}
 
 
 def test_a_voter_whose_connection_has_just_ended_counts_as_dead_for_a_removal() -> None:
@@ -47,25 +52,27 @@ def test_a_voter_whose_connection_has_just_ended_counts_as_dead_for_a_removal() 
     first, second, third = world.voters
     world.add(second, third)
     world.cut.add(third.address)
-    first.voter.lost(third.address, world.now)
+    first.voter.on_disconnected(third.address, world.now)
     first.hear(("VOTER_REMOVE", (second.voter_id,)))
     world.settle()
-    is_done, (_code, text) = first.said(ANSWERS)[-1][-1][-1]  # type: ignore[index]
+    is_done, (_code, text) = first.said(REPLIES)[-1][-1][-1]  # type: ignore[index]
     assert not is_done
     assert "no answer from voter:2" in text
-    assert len(first.voter.consensus.group.voters) == 3
+    assert len(first.voter.raft.config.voters) == 3
 
 
 def test_one_vote_is_given_or_taken_in_an_entry() -> None:
     world = World(5)
     first = world.voters[0]
     world.add(*world.voters[1:])
-    assert len(first.voter.consensus.group.voters) == 5
+    assert len(first.voter.raft.config.voters) == 5
     removed = [("VOTER_REMOVE", (one.voter_id,)) for one in world.voters[1:3]]
     first.hear(*removed)
     world.passes(1.0)
-    entries = first.store.entries.since(first.store.entries.before)
-    groups = [group_in(changes_of(entry)) for entry in entries if entry.kind == VOTERS]
+    entries = first.store.entries.entries_after(first.store.entries.compacted_index)
+    groups = [
+        config_in_changes(changes_of(entry)) for entry in entries if entry.kind == ENTRY_CONF_CHANGE
+    ]
     votes = [group.voters for group in groups if group is not None]
     assert all(len(one ^ other) <= 1 for one, other in pairwise(votes))
     assert len(votes[-1]) == 3
@@ -76,23 +83,25 @@ def test_one_that_waits_gets_the_vote_of_one_that_is_gone() -> None:
     first, second, third, spare = world.voters
     world.add(second, third, spare)
     all_three = {first.voter_id, second.voter_id, third.voter_id}
-    assert first.voter.consensus.group.voters == all_three
+    assert first.voter.raft.config.voters == all_three
     world.cut.add(third.address)
-    world.passes(GONE_S - 1)
-    assert first.voter.consensus.group.voters == all_three, "it may be back at once"
+    world.passes(UNREACHABLE_S - 1)
+    assert first.voter.raft.config.voters == all_three, "it may be back at once"
     world.passes(3.0)
-    assert first.voter.consensus.group.voters == {first.voter_id, second.voter_id, spare.voter_id}
+    assert first.voter.raft.config.voters == {first.voter_id, second.voter_id, spare.voter_id}
     world.cut = {second.address}
-    world.passes(GONE_S + 2)
-    assert first.voter.consensus.group.voters == {first.voter_id, third.voter_id, spare.voter_id}
+    world.passes(UNREACHABLE_S + 2)
+    assert first.voter.raft.config.voters == {first.voter_id, third.voter_id, spare.voter_id}
 
 
 def test_two_go_on_voting_while_a_third_is_only_late() -> None:
     """Else a spare that falls behind in the midst of the change would leave one vote alone."""
     votes = {b"leader": True, b"second": True, b"lost": False, b"spare": False}
-    group = Group(tuple(Member(one, one.decode(), votes=votes[one]) for one in votes))
-    assert next_group(group, b"leader", {b"second"}, {b"lost"}) is None
-    alone = next_group(group, b"leader", {b"second"}, {b"lost", b"spare"})
+    group = Configuration(
+        tuple(RaftMember(one, one.decode(), is_voter=votes[one]) for one in votes)
+    )
+    assert next_configuration(group, b"leader", {b"second"}, {b"lost"}) is None
+    alone = next_configuration(group, b"leader", {b"second"}, {b"lost", b"spare"})
     assert alone is not None
     assert alone.voters == {b"leader"}
 
@@ -112,13 +121,13 @@ def test_a_leader_that_was_cut_off_renews_no_lease() -> None:
     world.passes(0.2)
     old.hear(put(b"late"))
     world.passes(0.1)
-    assert old.voter.replica is not None, "it does not know yet"
+    assert old.voter.leader is not None, "it does not know yet"
     assert len(old.said(RENEWED)) == 1
     world.passes(3.0)
     assert world.leader is not old
-    assert old.voter.replica is None
+    assert old.voter.leader is None
     # The node is dead for the others by now, and what nobody has acknowledged is gone.
-    assert world.leader.voter.replica.machine.alive == {}  # type: ignore[union-attr]
+    assert world.leader.voter.leader.state_machine.alive == {}  # type: ignore[union-attr]
     world.cut.clear()
     world.passes(1.0)
     assert old.store.scan("kv").entries == ()
@@ -157,13 +166,13 @@ def test_a_voter_alone_answers_beats_while_its_disk_is_full() -> None:
     world.add(other)
     one.hear(JOIN)
     world.settle()
-    replica = one.voter.replica
+    replica = one.voter.leader
     one.folder.fuse.is_full = True
     one.hear(LARGE)
     one.hear(("RENEW", (world.now, 0.0, None)), soft=True)
     world.settle()
     assert len(one.said(UNAVAILABLE)) == len(one.said(RENEWED)) == 1
-    assert one.voter.replica is replica
+    assert one.voter.leader is replica
     one.folder.fuse.is_full = False
     world.numbers = count(next(world.numbers) - 1)  # As a session does, it asks again.
     one.hear(put(b"one"))
@@ -177,13 +186,13 @@ def test_a_term_that_began_on_a_full_disk_does_not_come_twice() -> None:
     (one,) = world.voters
     one.folder.fuse.is_full = True
     one.open()
-    term = one.voter.consensus.term
-    assert one.voter.replica is not None
+    term = one.voter.raft.term
+    assert one.voter.leader is not None
     one.folder.fuse.is_full = False
     one.hear(put(b"one"))
     world.settle()
     one.open()
-    assert one.voter.consensus.term > term
+    assert one.voter.raft.term > term
 
 
 def test_a_term_that_is_not_on_disk_is_told_to_nobody() -> None:
@@ -194,11 +203,11 @@ def test_a_term_that_is_not_on_disk_is_told_to_nobody() -> None:
     one.folder.fuse.is_full = True
     one.open()
     world.passes(1.0)
-    assert one.voter.replica is not None
-    assert other.voter.consensus.term < one.voter.consensus.term
+    assert one.voter.leader is not None
+    assert other.voter.raft.term < one.voter.raft.term
     one.folder.fuse.is_full = False
     world.passes(1.0)
-    assert other.voter.consensus.term == one.voter.consensus.term
+    assert other.voter.raft.term == one.voter.raft.term
 
 
 def test_who_leads_alone_leads_on_where_it_has_no_room_for_another_vote(
@@ -208,7 +217,7 @@ def test_who_leads_alone_leads_on_where_it_has_no_room_for_another_vote(
     one, *others = world.voters
     world.cut |= {other.address for other in others}
     world.add(*others)
-    replica = one.voter.replica
+    replica = one.voter.leader
 
     def is_full(*_what: object) -> None:
         raise GcsUnavailableError("the disk is full")
@@ -217,10 +226,10 @@ def test_who_leads_alone_leads_on_where_it_has_no_room_for_another_vote(
         full.setattr(one.store, "append", is_full)
         world.cut.clear()
         world.passes(1.0)
-        assert one.voter.replica is replica
-        assert one.voter.consensus.is_alone
+        assert one.voter.leader is replica
+        assert one.voter.raft.is_sole_voter
     world.passes(1.0)
-    assert len(one.voter.consensus.group.voters) == 3
+    assert len(one.voter.raft.config.voters) == 3
 
 
 def test_what_a_follower_had_no_room_for_is_kept_until_it_has(
@@ -230,14 +239,16 @@ def test_what_a_follower_had_no_room_for_is_kept_until_it_has(
     first, second, _third = world.voters
     world.add(*world.voters[1:])
     entries = second.store.entries
-    forget = entries.forget
-    monkeypatch.setattr(entries, "forget", lambda index, _nbytes_max: forget(index, 0))
+    forget = entries.compact
+    monkeypatch.setattr(entries, "compact", lambda index, _nbytes_max: forget(index, 0))
     second.folder.fuse.is_full = True
     for command in (LARGE, put(b"one")):
         first.hear(command)
         world.passes(0.5)
     assert capsys.readouterr().out.count("nothing can be written now") == 1
-    assert not second.voter.consensus.take_answers(), "they gather for as long as the disk is full"
+    assert not second.voter.raft.take_messages_after_sync(), (
+        "they gather for as long as the disk is full"
+    )
     second.folder.fuse.is_full = False
     world.passes(0.5)
     second.open()
@@ -249,14 +260,14 @@ def test_each_term_has_a_replica_of_its_own() -> None:
     """One that votes alone leads again at once, before anything has seen that it did not."""
     world = World(1)
     voter = world.voters[0].voter
-    before, term = voter.replica, voter.consensus.term
-    voter.consensus.resign(world.now)
+    before, term = voter.leader, voter.raft.term
+    voter.raft.step_down(world.now)
     world.now += 5.0
     world.settle()
-    assert voter.consensus.term == term + 1
-    assert voter.replica is not None
-    assert voter.replica is not before
-    assert voter.replica.boot == (term + 1).to_bytes(8, "big")
+    assert voter.raft.term == term + 1
+    assert voter.leader is not None
+    assert voter.leader is not before
+    assert voter.leader.term == (term + 1).to_bytes(8, "big")
 
 
 def test_a_copy_that_comes_late_takes_nothing_back() -> None:
@@ -269,9 +280,9 @@ def test_a_copy_that_comes_late_takes_nothing_back() -> None:
     assert len(rows) == 1
     for number, changes in ((0, None), (1, [])):
         fields = [number, 1, 1, 1, [], changes]
-        head = (first.voter_id, first.address, second.voter_id, first.voter.consensus.term)
-        frame = pack_voter_message(VoterMessage(*head, PAGE, fields))
-        second.voter.received(frame, world.now)
+        head = (first.voter_id, first.address, second.voter_id, first.voter.raft.term)
+        frame = pack_raft_message(RaftMessage(*head, INSTALL_SNAPSHOT, fields))
+        second.voter.on_message(frame, world.now)
     assert second.store.scan("kv").entries == rows
 
 
@@ -279,16 +290,16 @@ def test_who_is_removed_while_it_gets_a_copy_may_still_thank_for_it() -> None:
     world = World(2)
     first, second = world.voters
     world.add(second)
-    copy = OutgoingTables(first.store, world.now)
-    copy.turn()
-    first.voter._copies[second.voter_id] = copy
+    copy = SnapshotSender(first.store, world.now)
+    copy.advance()
+    first.voter._snapshot_senders[second.voter_id] = copy
     first.hear(("VOTER_REMOVE", (second.voter_id,)))
     first.run()
-    head = (second.voter_id, second.address, first.voter_id, first.voter.consensus.term)
-    frame = pack_voter_message(VoterMessage(*head, PAGE_TAKEN, [copy.number]))
-    first.voter.received(frame, world.now)
+    head = (second.voter_id, second.address, first.voter_id, first.voter.raft.term)
+    frame = pack_raft_message(RaftMessage(*head, INSTALL_SNAPSHOT_RESPONSE, [copy.chunk_number]))
+    first.voter.on_message(frame, world.now)
     world.settle()
-    assert first.voter.consensus.group.voters == {first.voter_id}
+    assert first.voter.raft.config.voters == {first.voter_id}
 
 
 def test_a_copy_takes_nothing_from_a_voter_that_has_just_come_back() -> None:
@@ -302,13 +313,13 @@ def test_a_copy_takes_nothing_from_a_voter_that_has_just_come_back() -> None:
     world.settle()
     second.open()
     entries = second.store.entries
-    last = entries.last
-    assert second.voter.consensus.committed < last - 1
+    last = entries.last_index
+    assert second.voter.raft.commit_index < last - 1
     fields = [0, last - 1, entries.term_at(last - 1), 1, [], []]
-    head = (first.voter_id, first.address, second.voter_id, first.voter.consensus.term)
-    frame = pack_voter_message(VoterMessage(*head, PAGE, fields))
-    second.voter.received(frame, world.now)
-    assert second.store.entries.last == last
+    head = (first.voter_id, first.address, second.voter_id, first.voter.raft.term)
+    frame = pack_raft_message(RaftMessage(*head, INSTALL_SNAPSHOT, fields))
+    second.voter.on_message(frame, world.now)
+    assert second.store.entries.last_index == last
     world.passes(0.5)
     assert second.store.scan("kv").entries == first.store.scan("kv").entries != ()
 
@@ -323,7 +334,7 @@ def test_a_voter_comes_back_with_its_disk_and_leads_again() -> None:
         one.open()
     world.passes(2.0)
     assert len(world.leader.store.scan("kv").entries) == 1
-    assert [one.voter.consensus.group for one in world.voters] == [group_of(one.store)] * 3
+    assert [one.voter.raft.config for one in world.voters] == [stored_config(one.store)] * 3
 
 
 def test_a_voter_that_has_moved_is_heard_and_answered_though_nobody_leads() -> None:
@@ -351,10 +362,10 @@ def test_who_has_lost_its_disk_is_another_voter_and_gets_all_again() -> None:
     second.open()
     world.passes(0.5)
     assert len(second.store.scan("kv").entries) == 1
-    assert first.voter.replica is not None, "it began a cluster of its own"
+    assert first.voter.leader is not None, "it began a cluster of its own"
     world.add(second)
     assert second.store.scan("kv").entries == rows
-    votes = first.voter.consensus.group.voters
+    votes = first.voter.raft.config.voters
     assert len(votes) == 3
     assert second.voter_id in votes
 
@@ -365,7 +376,7 @@ def test_the_only_vote_is_not_given_to_damaged_tables_beside_whole_ones() -> Non
     world.add(second)
     first.hear(put(b"one"))
     world.passes(0.5)
-    assert first.voter.consensus.group.voters == {first.voter_id}
+    assert first.voter.raft.config.voters == {first.voter_id}
     first.store.close()
     first.voter_id = b"anothers"
     with pytest.raises(GcsError, match=r"voter:1 has an intact copy.*gcs recover"):
@@ -377,10 +388,10 @@ def test_what_was_read_of_the_only_voter_goes_on_alone() -> None:
     (one,) = world.voters
     one.hear(put(b"one"))
     world.settle()
-    assert len(one.said(ANSWERS)) == 2
+    assert len(one.said(REPLIES)) == 2
     one.store.close()
     one.voter_id = b"anothers"
     one.open()
     world.settle()
-    assert one.voter.replica is not None
+    assert one.voter.leader is not None
     assert len(one.store.scan("kv").entries) == 1

@@ -15,7 +15,7 @@ import pytest
 
 from tests.brokers.gcs.gcs_process import GcsProcess
 from zray.brokers.gcs.commands import Command
-from zray.brokers.gcs.proxied_clients import HERE, VOTER, news
+from zray.brokers.gcs.proxied_clients import SUBSCRIBE_LEADER, VOTER, pack_notification
 from zray.brokers.gcs_client.session import GcsSession
 from zray.net.gcs_stream import GcsPeer
 from zray.protocol.packing import unpackb
@@ -41,7 +41,7 @@ class Place:
     def connect(self) -> None:
         """Greet a process that was started."""
         self.link = GcsPeer(self.process.endpoint, b"the node")
-        assert self.link.send(b"", news(HERE, b""))
+        assert self.link.send(b"", pack_notification(SUBSCRIBE_LEADER, b""))
         self.is_there = True
 
     @property
@@ -74,12 +74,12 @@ class Places:
         leader = next((one for one in there if one.address == address), None)
         if leader is not None and leader is not self.leader:
             self.leader = leader
-            self.session.rerouted()
+            self.session.on_rerouted()
         self.session.tick(time.monotonic())
 
     def _take(self, one: Place, frames: list[bytes]) -> None:
         if len(frames) == 1:
-            self.session.received(frames[0], time.monotonic())
+            self.session.on_frame(frames[0], time.monotonic())
         elif len(frames) == 2:
             term, leader, voters = unpackb(frames[1])
             one.news = (term, leader, voters)
@@ -91,7 +91,9 @@ class Places:
 
     def start(self, got: list[Any], name: str, *fields: Any) -> None:
         """Ask whoever leads; the list gets (result, error)."""
-        self.session.ask(Command(name, fields), lambda *done: got.append(done), timeout_s=WAIT_S)
+        self.session.request(
+            Command(name, fields), lambda *done: got.append(done), timeout_s=WAIT_S
+        )
 
     def ask(self, name: str, *fields: Any) -> Any:
         """Ask whoever leads, and wait for the answer."""

@@ -9,10 +9,10 @@ import pytest
 from tests.brokers.gcs.test_raft_node import JOIN, put
 from tests.brokers.gcs.voters_world import PEER, World
 from tests.brokers.raft.test_raft import ONE, leading, saved
-from zray.brokers.gcs.wire import ANSWERS
-from zray.brokers.raft.log import ENTRY
-from zray.brokers.raft.messages import APPENDED
-from zray.brokers.raft.raft import SILENT_S
+from zray.brokers.gcs.wire import REPLIES
+from zray.brokers.raft.log import ENTRY_NORMAL
+from zray.brokers.raft.messages import APPEND_ENTRIES_RESPONSE
+from zray.brokers.raft.raft import ELECTION_TIMEOUT_S
 from zray.protocol.limits import NODE_LEASE_S
 
 
@@ -26,14 +26,14 @@ def world() -> World:
 
 def test_who_was_cut_off_for_long_topples_nobody(world: World) -> None:
     first, second, _third = world.voters
-    term = first.voter.consensus.term
+    term = first.voter.raft.term
     world.cut.add(second.address)
     world.passes(5.0)
-    assert second.voter.consensus.term == term, "it has asked for votes, and not on trial"
+    assert second.voter.raft.term == term, "it has asked for votes, and not on trial"
     world.cut.clear()
     world.passes(1.0)
     assert world.leader is first
-    assert first.voter.consensus.term == term
+    assert first.voter.raft.term == term
 
 
 def test_a_new_leader_gives_every_node_its_whole_lease(world: World) -> None:
@@ -45,28 +45,28 @@ def test_a_new_leader_gives_every_node_its_whole_lease(world: World) -> None:
     world.cut.add(first.address)
     while world.leader is first:
         world.passes(0.05)
-    replica = world.leader.voter.replica
+    replica = world.leader.voter.leader
     assert replica is not None
     world.passes(NODE_LEASE_S - 0.2)
-    assert PEER in replica.machine.alive
+    assert PEER in replica.state_machine.alive
     world.passes(0.5)
-    assert PEER not in replica.machine.alive
+    assert PEER not in replica.state_machine.alive
 
 
 def test_nothing_is_worked_out_on_what_is_not_committed(world: World) -> None:
     first = world.voters[0]
-    last = first.store.entries.last
+    last = first.store.entries.last_index
     world.cut.add(first.address)
     first.hear(put(b"key"))
     world.settle()
-    assert first.store.entries.last == last + 1
+    assert first.store.entries.last_index == last + 1
     first.hear(put(b"key"))
     world.settle()
-    assert first.store.entries.last == last + 1
-    told = len(first.said(ANSWERS))
+    assert first.store.entries.last_index == last + 1
+    told = len(first.said(REPLIES))
     world.cut.clear()
     world.passes(0.5)
-    said: list[Any] = first.said(ANSWERS)[told:]
+    said: list[Any] = first.said(REPLIES)[told:]
     answers = [answer for fields in said for answer in fields[-1]]
     assert answers == [[True, True], [True, False]]
 
@@ -76,24 +76,24 @@ def test_a_leader_that_was_cut_off_answers_no_read(world: World) -> None:
     first = world.voters[0]
     first.hear(put(b"key"))
     world.passes(0.3)
-    told = len(first.said(ANSWERS))
+    told = len(first.said(REPLIES))
     world.cut.add(first.address)
     while world.leader is first:
         first.hear(("KV_GET", ("n", b"key")))
         world.passes(0.05)
-    assert first.said(ANSWERS)[told:] == []
+    assert first.said(REPLIES)[told:] == []
 
 
 def test_who_gives_its_own_vote_back_leads_until_that_is_committed(world: World) -> None:
     first, second, third = world.voters
     world.cut.update((second.address, third.address))
     first.hear(("VOTER_REMOVE", (first.voter_id,)))
-    world.passes(SILENT_S)
-    assert first.voter.consensus.role == "leader"
+    world.passes(ELECTION_TIMEOUT_S)
+    assert first.voter.raft.role == "leader"
     world.cut.clear()
     world.passes(3.0)
     assert world.leader in (second, third)
-    assert first.voter_id not in world.leader.voter.consensus.group.voters
+    assert first.voter_id not in world.leader.voter.raft.config.voters
 
 
 def test_who_hands_over_sleeps_until_its_heir_has_all(world: World) -> None:
@@ -103,7 +103,7 @@ def test_who_hands_over_sleeps_until_its_heir_has_all(world: World) -> None:
     world.settle()
     first.hear(("VOTER_LEAD", (second.voter_id,)))
     world.settle()
-    assert first.voter.consensus.is_handing_over
+    assert first.voter.raft.is_transferring
     for _ in range(6):
         world.now += 0.05
         world.settle()
@@ -112,10 +112,10 @@ def test_who_hands_over_sleeps_until_its_heir_has_all(world: World) -> None:
 
 def test_a_leader_counts_itself_when_its_own_disk_has_the_entry() -> None:
     one = leading(1, term=1)
-    one.received(ONE, 2, APPENDED, [True, 2, 0], 1.0)
-    assert one.committed == 2
-    one.propose(b"new", ENTRY, 1.0)
-    one.received(ONE, 2, APPENDED, [True, 3, 0], 1.0)
-    assert one.committed == 2, "one of three has it on disk"
+    one.step(ONE, 2, APPEND_ENTRIES_RESPONSE, [True, 2, 0], 1.0)
+    assert one.commit_index == 2
+    one.propose(b"new", ENTRY_NORMAL, 1.0)
+    one.step(ONE, 2, APPEND_ENTRIES_RESPONSE, [True, 3, 0], 1.0)
+    assert one.commit_index == 2, "one of three has it on disk"
     saved(one)
-    assert one.committed == 3
+    assert one.commit_index == 3

@@ -8,12 +8,12 @@ import pytest
 
 from tests.brokers.gcs.voters_world import World as Voters
 from zray.brokers.gcs import backup, restore, snapshot
-from zray.brokers.gcs.apply import group_of
+from zray.brokers.gcs.apply import stored_config
 from zray.brokers.gcs.records import ActorRecord, JobRecord, NodeRecord
 from zray.brokers.raft.log import LogEntry
 from zray.brokers.storage.store import Row
-from zray.brokers.storage.voter_id import voter_of
-from zray.brokers.storage.wal_store import open_logged
+from zray.brokers.storage.voter_id import load_voter_id
+from zray.brokers.storage.wal_store import open_wal_store
 from zray.errors import GcsCompactedError, GcsError, GcsUnavailableError
 from zray.host.backup_file import BackupFile, read_parts
 from zray.protocol.limits import NODE_LEASE_S
@@ -64,7 +64,7 @@ def parts_of(store, between=lambda number: None):
 def test_a_backup_is_as_the_tables_were_at_one_moment_though_others_write(
     world, populated, monkeypatch
 ):
-    monkeypatch.setattr(snapshot, "PAGE_BYTES", 100)
+    monkeypatch.setattr(snapshot, "CHUNK_BYTES", 100)
     monkeypatch.setattr(backup, "_PART_BYTES", 50)
 
     def between(number):
@@ -75,12 +75,12 @@ def test_a_backup_is_as_the_tables_were_at_one_moment_though_others_write(
 
     parts = parts_of(world.store, between)
     assert len(parts) > 30
-    rows = table(backup.rows_in(parts))
+    rows = table(backup.rows_from_parts(parts))
     assert rows == dict(world.store.scan("kv").entries)
 
 
 def test_a_backup_that_is_overtaken_by_too_many_changes_says_so(world, populated, monkeypatch):
-    monkeypatch.setattr(snapshot, "PAGE_BYTES", 100)
+    monkeypatch.setattr(snapshot, "CHUNK_BYTES", 100)
     place, _part = backup.next_part(world.store, b"")
     put(populated, b"k", b"v")
     world.store.compact(world.store.revision)
@@ -172,37 +172,37 @@ def test_one_voter_s_directory_becomes_a_cluster_with_all_that_it_has(tmp_path):
     source.leader.hear(("KV_PUT", ("n", b"seen", b"1", True)))
     source.passes(0.5)
     follower = next(one for one in source.voters if one is not source.leader)
-    known = group_of(follower.store)
+    known = stored_config(follower.store)
     assert len(known.voters) == 3
     folder = tmp_path / "tables"
-    store = open_logged(folder, has_voters=True)
+    store = open_wal_store(folder, has_voters=True)
     rows = [
         Row(name, key, entry)
         for name in store_names(follower.store)
         for key, entry in follower.store.scan(name).entries
     ]
-    last, revision = follower.store.applied, follower.store.revision
+    last, revision = follower.store.applied_index, follower.store.revision
     store.replace(rows, revision, index=last, term=1)
     late = packb([[revision + 1, "kv", b"n\0late", b"2", revision + 1]])
     store.append([LogEntry(last + 1, late, 1)])
     store.keeps_log = True
     with pytest.raises(GcsUnavailableError, match="in use"):
-        restore.look(folder)
+        restore.inspect_directory(folder)
     store.close()
-    voter = voter_of(folder)
+    voter = load_voter_id(folder)
     found = restore.recover(folder)
     assert found == {
         "last": last + 1,
         "committed": last,
         "voters": [one.address for one in known.members],
     }
-    store = open_logged(folder, has_voters=True)
+    store = open_wal_store(folder, has_voters=True)
     assert store.get("kv", b"n\0seen").value == b"1"
     assert store.get("kv", b"n\0late").value == b"2"
-    assert not group_of(store).members
-    assert store.entries.last > last + 1_000_000, "whoever has the old log is behind"
+    assert not stored_config(store).members
+    assert store.entries.last_index > last + 1_000_000, "whoever has the old log is behind"
     store.close()
-    assert voter_of(folder) != voter
+    assert load_voter_id(folder) != voter
 
 
 def store_names(store):
@@ -225,7 +225,7 @@ def test_a_voter_of_the_old_cluster_that_comes_back_gets_the_new_tables(tmp_path
         for key, entry in first.store.scan(name).entries
         if key != b"n\x004"
     ]
-    restore.begin(first.store, rows, "anew")
+    restore.bootstrap_store(first.store, rows, "anew")
     first.voter_id = b"voter-ii"
     first.open()
     world.passes(2.0)

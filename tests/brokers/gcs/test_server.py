@@ -14,7 +14,7 @@ import pytest
 
 from tests.brokers.gcs.gcs_process import ADDRESS, Driven, GcsProcess
 from zray.brokers.gcs.commands import Command
-from zray.brokers.gcs.proxied_clients import HERE, news
+from zray.brokers.gcs.proxied_clients import SUBSCRIBE_LEADER, pack_notification
 from zray.brokers.gcs.records import ActorRecord
 from zray.errors import GcsError, GcsFencedError, GcsUnavailableError, NodeStartError
 from zray.net.gcs_stream import check_local
@@ -56,7 +56,7 @@ def test_commands_are_answered_in_their_order(driven):
     answers = []
     for number in range(500):
         fields = ("n", b"k", b"%d" % number, True)
-        one.session.ask(Command("KV_PUT", fields), lambda result, _: answers.append(result))
+        one.session.request(Command("KV_PUT", fields), lambda result, _: answers.append(result))
     assert one.ask("KV_GET", "n", b"k") == b"499"
     assert answers == [True] + [False] * 499
 
@@ -108,7 +108,7 @@ def test_nothing_acknowledged_is_lost_and_nothing_happens_twice_when_the_gcs_is_
             acknowledged[key] = before + 1
             answers[key, before] = answers.get((key, before), 0) + 1
 
-        one.session.ask(Command("TRANSACT", ([compare], [put], [])), done)
+        one.session.request(Command("TRANSACT", ([compare], [put], [])), done)
 
     for _ in range(6):
         goal = sum(acknowledged) + dice.randrange(50, 400)
@@ -351,7 +351,7 @@ def test_a_node_is_told_who_leads_and_each_life_has_a_higher_term(gcs, driven):
     terms = []
     for _ in range(2):
         one = driven(NODE)
-        assert one.link.send(b"", news(HERE, b""))
+        assert one.link.send(b"", pack_notification(SUBSCRIBE_LEADER, b""))
         one.until(lambda told=one.news: told)
         term, leader, voters = one.news.pop()
         assert (leader, voters) == (ADDRESS, [ADDRESS])

@@ -11,7 +11,7 @@ import pytest
 from zray.brokers.gcs import apply
 from zray.brokers.gcs.apply import function_commands
 from zray.brokers.gcs.records import ActorRecord, NodeRecord, code_hash
-from zray.brokers.gcs.standalone import function_of, read, read_all, run
+from zray.brokers.gcs.standalone import read, read_all, read_function, run
 from zray.brokers.storage.lmdb_store import LmdbStore
 from zray.brokers.storage.store import Delete
 from zray.brokers.storage.write_batch import write
@@ -75,9 +75,9 @@ def test_code_of_any_length_comes_back_as_it_was(
     monkeypatch.setattr(apply, "CHUNK_BYTES_MAX", 1024)
     code = bytes(index % 251 for index in range(size))
     name = code_hash(code)
-    assert function_of(store, name) is None
+    assert read_function(store, name) is None
     assert run(store, function_commands(name, code))[-1] is True
-    assert function_of(store, name) == code
+    assert read_function(store, name) == code
     assert read(store, "FUNCTION_EXISTS", name)
 
 
@@ -111,7 +111,7 @@ def test_a_missing_chunk_is_noticed(store: LmdbStore, monkeypatch: pytest.Monkey
     run(store, function_commands(name, code))
     write(store, [Delete("functions", name + b"\0\2")])
     with pytest.raises(GcsError, match="has no chunk 2"):
-        function_of(store, name)
+        read_function(store, name)
     write(store, [Delete("functions", key) for key, _ in store.scan("functions", name).entries])
     run(store, function_commands(name, code))
-    assert function_of(store, name) == code
+    assert read_function(store, name) == code

@@ -14,8 +14,8 @@ import pytest
 
 from tests.brokers.gcs.gcs_world import World
 from zray.brokers.gcs.records import ActorRecord, JobRecord, NodeRecord, code_hash
-from zray.brokers.gcs.wire import ANSWERS, COMMANDS, pack, unpack
-from zray.brokers.lineage.local_tables import Catalog
+from zray.brokers.gcs.wire import COMMANDS, REPLIES, pack, unpack
+from zray.brokers.lineage.local_tables import LocalTables
 from zray.protocol.ids import object_id, process_id
 from zray.protocol.packing import packb
 
@@ -34,7 +34,9 @@ def stored(tmp_path: Path) -> Path:
 
 
 def test_a_lone_node_goes_on_with_its_tables(stored: Path) -> None:
-    catalog = Catalog(str(stored / "alone"), node=b"next" + bytes(4), durable=True, resources={})
+    catalog = LocalTables(
+        str(stored / "alone"), node=b"next" + bytes(4), durable=True, resources={}
+    )
     assert catalog.kv("get", ["space", b"key"]) == b"value"
     assert catalog.kv("get", ["", b""]) == b"of the empty key"
     assert catalog.kv("keys", ["space", b""]) == [b"key"]
@@ -59,14 +61,14 @@ def test_a_lone_node_goes_on_with_its_tables(stored: Path) -> None:
 
 def test_a_gcs_goes_on_with_its_tables_and_sessions(stored: Path) -> None:
     world = World(str(stored / "cluster"))
-    assert (world.store.revision, world.replica.machine.alive) == (17, {NODE: 1})
-    (name,) = world.replica.machine.sessions
+    assert (world.store.revision, world.replica.state_machine.alive) == (17, {NODE: 1})
+    (name,) = world.replica.state_machine.sessions
     again = packb(["KV_PUT", ["space", b"once", b"1", False]])
     world.arrive(b"one", pack(COMMANDS, name, 10, 10, [again]))
     world.run()
     ((_peer, frame),) = world.coming
     kind, fields = unpack(frame, to_gcs=False)
-    assert (kind, fields[1:]) == (ANSWERS, [name, 10, [[True, True]]]), "it was new, once"
+    assert (kind, fields[1:]) == (REPLIES, [name, 10, [[True, True]]]), "it was new, once"
     assert world.store.revision == 17
     world.coming.clear()
 

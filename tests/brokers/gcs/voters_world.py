@@ -8,10 +8,10 @@ from itertools import count
 from pathlib import Path
 
 from tests.sim.disk import Fuse, SimFolder, SimTables
-from zray.brokers.gcs.raft_node import Voter
+from zray.brokers.gcs.raft_node import RaftNode
 from zray.brokers.gcs.wire import COMMANDS, SOFT, pack, unpack
-from zray.brokers.storage.wal import FileLog
-from zray.brokers.storage.wal_store import LoggedStore
+from zray.brokers.storage.wal import WriteAheadLog
+from zray.brokers.storage.wal_store import WalStore
 from zray.protocol.packing import packb
 
 SESSION = b"s" * 16
@@ -35,17 +35,17 @@ class One:
 
     def open(self) -> None:
         """Begin a life."""
-        log = FileLog(self.folder, Path("log"), file_bytes=20_000, new_mark=self._mark)
-        self.store = LoggedStore(self.tables, log, has_voters=True)
-        self.voter = Voter(
+        log = WriteAheadLog(self.folder, Path("log"), file_bytes=20_000, new_salt=self._mark)
+        self.store = WalStore(self.tables, log, has_voters=True)
+        self.voter = RaftNode(
             self.store,
             voter_id=self.voter_id,
             address=self.address,
-            begins=self.begins,
+            bootstrap=self.begins,
             send=lambda to, frame: self.world.coming.append((self.address, to, frame)),
             now=self.world.now,
             wall=self.world.now,
-            chance=self.luck.random,
+            random=self.luck.random,
         )
 
     def _mark(self) -> bytes:
@@ -63,14 +63,14 @@ class One:
     def hear(self, *commands: tuple[str, tuple[object, ...]], soft: bool = False) -> None:
         """A session says something to whoever leads here."""
         packed = [packb(command) for command in commands]
-        assert self.voter.replica is not None
+        assert self.voter.leader is not None
         if soft:
             frame = pack(SOFT, SESSION, 1, packed)
         else:
             number = next(self.world.numbers)
             self.world.numbers = count(number + len(packed))
             frame = pack(COMMANDS, SESSION, 1, number, packed)
-        self.voter.replica.received(PEER, frame, self.world.now)
+        self.voter.leader.on_message(PEER, frame, self.world.now)
 
     def said(self, kind: int) -> list[list[object]]:
         """Return the fields of what it has said of one kind."""
@@ -102,7 +102,7 @@ class World:
                 sender, to, frame = self.coming.popleft()
                 for one in self.voters:
                     if one.address == to and not {sender, to} & self.cut:
-                        one.voter.received(frame, self.now)
+                        one.voter.on_message(frame, self.now)
         raise AssertionError("they never come to rest")
 
     def passes(self, seconds: float) -> None:
@@ -121,5 +121,5 @@ class World:
     @property
     def leader(self) -> One:
         """The one that leads in the highest term."""
-        leading = [one for one in self.voters if one.voter.replica is not None]
-        return max(leading, key=lambda one: one.voter.consensus.term)
+        leading = [one for one in self.voters if one.voter.leader is not None]
+        return max(leading, key=lambda one: one.voter.raft.term)

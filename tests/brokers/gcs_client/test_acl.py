@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from tests.brokers.gcs.gcs_world import World
-from zray.brokers.gcs_client.acl import KeyList
+from zray.brokers.gcs_client.acl import AclSync
 from zray.net.curve import ClusterKeys, Role
 
 
@@ -25,7 +25,7 @@ class Nodes:
         self.world: Any = World(str(folder / "gcs"))
         self.folder = folder
         self.voters: set[str] = set()
-        self.lists: dict[str, KeyList] = {}
+        self.lists: dict[str, AclSync] = {}
         self.keys: dict[str, ClusterKeys] = {}
         self.clients: dict[str, Any] = {}
         self.leader = "head"
@@ -35,10 +35,10 @@ class Nodes:
         name = keys.member(Role.NODE)
         client = self.clients[name] = self.world.client(b"%d" % len(self.world.clients))
         self.keys[name] = keys
-        self.lists[name] = KeyList(
+        self.lists[name] = AclSync(
             client.session,
             keys,
-            leads=lambda: self.leader == name,
+            is_leader=lambda: self.leader == name,
             voters=lambda: self.voters,
         )
         self.settle()
@@ -49,7 +49,7 @@ class Nodes:
         for name, each in self.lists.items():
             if self.clients[name].is_connected:
                 self.keys[name].reload()
-                each.look()
+                each.tick()
         self.world.settle()
 
     def stop(self, name: str) -> None:
@@ -63,7 +63,7 @@ class Nodes:
         there = [n for n in self.keys if self.clients[n].is_connected]
         files = [ClusterKeys.load(self.keys[name].directory) for name in there]
         return all(
-            each.roster.valid_keys(member) for each in (*files, *map(self.keys.__getitem__, there))
+            each.acl.valid_keys(member) for each in (*files, *map(self.keys.__getitem__, there))
         )
 
 
@@ -81,8 +81,8 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
 
 def test_what_was_listed_before_the_cluster_is_taken_over(nodes: Nodes) -> None:
     assert nodes.know("two")  # Whose key was made after that of `one`.
-    assert {each.roster for each in nodes.keys.values()} == {nodes.keys["head"].roster}
-    assert not nodes.keys["head"].changes
+    assert {each.acl for each in nodes.keys.values()} == {nodes.keys["head"].acl}
+    assert not nodes.keys["head"].pending_changes
 
 
 def test_voters_change_the_list_when_the_head_is_gone_for_ever(nodes: Nodes) -> None:
@@ -92,15 +92,17 @@ def test_voters_change_the_list_when_the_head_is_gone_for_ever(nodes: Nodes) -> 
     nodes.stop("head")
     nodes.leader = "two"
     three = nodes.issue("one", "three")
-    assert nodes.keys["one"].changes
+    assert nodes.keys["one"].pending_changes
     nodes.settle()
     assert nodes.know("three")
-    assert not nodes.keys["one"].changes
+    assert not nodes.keys["one"].pending_changes
     nodes.add(three)
     nodes.keys["one"].revoke("head")
     nodes.settle()
-    assert not any(each.roster.valid_keys("head") for each in nodes.keys.values() if each.changes)
-    assert not three.roster.valid_keys("head")
+    assert not any(
+        each.acl.valid_keys("head") for each in nodes.keys.values() if each.pending_changes
+    )
+    assert not three.acl.valid_keys("head")
     nodes.voters = {"one", "two", "three"}
     nodes.settle()
     assert three.is_authority
@@ -128,8 +130,8 @@ def test_changes_at_two_places_both_count(nodes: Nodes) -> None:
     nodes.settle()
     for member in ("three", "four", "five"):
         assert nodes.know(member), member
-    assert not any(each.roster.valid_keys("two") for each in nodes.keys.values())
-    assert not any(each.changes for each in nodes.keys.values())
+    assert not any(each.acl.valid_keys("two") for each in nodes.keys.values())
+    assert not any(each.pending_changes for each in nodes.keys.values())
 
 
 def test_what_is_changed_while_no_node_runs_is_kept_for_the_next_one(nodes: Nodes) -> None:
@@ -158,7 +160,7 @@ def test_nobody_who_was_revoked_comes_back_with_older_tables(nodes: Nodes) -> No
     three = nodes.issue("head", "three")
     nodes.settle()
     assert nodes.know("three")
-    assert three.roster.valid_keys("two") == []
+    assert three.acl.valid_keys("two") == []
 
 
 def test_commands_that_change_nothing_make_nobody_deaf_to_the_next_change(nodes: Nodes) -> None:
@@ -170,7 +172,7 @@ def test_commands_that_change_nothing_make_nobody_deaf_to_the_next_change(nodes:
     (key,) = nodes.keys["one"].revoke("two")
     nodes.settle()
     assert all(each.is_revoked(key) for each in nodes.keys.values())
-    assert {each.roster for each in nodes.keys.values()} == {nodes.keys["head"].roster}
+    assert {each.acl for each in nodes.keys.values()} == {nodes.keys["head"].acl}
 
 
 @pytest.mark.parametrize("row", [b"", b"\x80", b"\x07", "another cluster"])
@@ -196,7 +198,7 @@ def test_a_folder_written_by_a_release_with_one_authority_is_taken_over(tmp_path
     plain["roster"]["authority"], *_ = plain["roster"].pop("authorities")
     file.write_text(json.dumps(plain))
     old = ClusterKeys.load(head.directory)
-    assert old.roster == head.roster
+    assert old.acl == head.acl
     assert old.is_authority
 
 
@@ -208,5 +210,5 @@ def test_an_authority_s_name_is_not_taken_for_another_role(nodes: Nodes) -> None
     change("x", Role.CLIENT, str(nodes.folder / "client"))
     nodes.settle()
     nodes.settle()
-    assert len({each.roster.role_of_member("x") for each in nodes.keys.values()}) == 1
-    assert not any(each.changes for each in nodes.keys.values())
+    assert len({each.acl.role_of_member("x") for each in nodes.keys.values()}) == 1
+    assert not any(each.pending_changes for each in nodes.keys.values())

@@ -10,9 +10,9 @@ import pytest
 
 from tests.brokers.gcs.gcs_world import World
 from zray.brokers.gcs.commands import Command
-from zray.brokers.gcs_client.add_member import Enrolment
-from zray.brokers.gcs_client.admin import VoterQuestions
-from zray.brokers.gcs_service import ClusterGcs
+from zray.brokers.gcs_client.add_member import MemberRegistration
+from zray.brokers.gcs_client.admin import VoterAdmin
+from zray.brokers.gcs_service import GcsService
 from zray.errors import GcsError, GcsUnavailableError, RemoteProtocolError
 from zray.launch import admin_client
 
@@ -48,9 +48,13 @@ class Leader:
             done(None, None)
 
 
-def enrolment(leader: Leader, *, is_wanted: bool, voter: list[bytes] | None = None) -> Enrolment:
+def enrolment(
+    leader: Leader, *, is_wanted: bool, voter: list[bytes] | None = None
+) -> MemberRegistration:
     named = voter or [OWN]
-    return Enrolment(leader.ask, voter=lambda: named[0], address=HERE, is_wanted=is_wanted)
+    return MemberRegistration(
+        leader.ask, voter=lambda: named[0], address=HERE, should_join=is_wanted
+    )
 
 
 def test_a_voter_is_taken_in_and_asks_no_more() -> None:
@@ -58,15 +62,15 @@ def test_a_voter_is_taken_in_and_asks_no_more() -> None:
     wanted = enrolment(leader, is_wanted=True)
     leader.refusal = "another change is under way"
     for now in (1.0, 1.1, 2.5):
-        wanted.look(now)
+        wanted.tick(now)
     assert leader.said == ["VOTERS", "VOTER_ADD"] * 2
-    assert wanted.refusal == leader.refusal
+    assert wanted.error == leader.refusal
     leader.refusal = ""
     for now in (4.0, 6.0, 8.0):
-        wanted.look(now)
+        wanted.tick(now)
     assert leader.voters == {OTHER: THERE, OWN: HERE}
     assert len(leader.said) == 6
-    assert wanted.refusal == ""
+    assert wanted.error == ""
 
 
 @pytest.mark.parametrize("is_third", [False, True])
@@ -76,7 +80,7 @@ def test_a_new_voter_is_pending_until_the_votes_are_given_out(is_third: bool) ->
     wanted = enrolment(leader, is_wanted=True)
     wanted.confirm()
     assert wanted.is_pending
-    wanted.look(1.0)
+    wanted.tick(1.0)
     wanted.confirm()
     assert wanted.is_pending == is_third, "a second member gets no vote, so it waits for none"
     leader.learners.clear()
@@ -86,64 +90,64 @@ def test_a_new_voter_is_pending_until_the_votes_are_given_out(is_third: bool) ->
 
 def test_a_head_that_is_started_again_is_only_told_of_where_it_has_moved() -> None:
     leader = Leader({OTHER: THERE})
-    enrolment(leader, is_wanted=False).look(1.0)
+    enrolment(leader, is_wanted=False).tick(1.0)
     assert OWN not in leader.voters, "somebody has taken it out"
     leader.voters[OWN] = "tcp://10.0.0.9:1"
-    enrolment(leader, is_wanted=False).look(1.0)
+    enrolment(leader, is_wanted=False).tick(1.0)
     assert leader.voters[OWN] == HERE
 
 
 def test_a_voter_whose_disk_was_emptied_comes_back_as_another_one() -> None:
     leader, named = Leader({OWN: HERE}), [OWN]
     known = enrolment(leader, is_wanted=False, voter=named)
-    known.look(1.0)
+    known.tick(1.0)
     named[0] = b"newvoter"
-    known.look(3.0)
+    known.tick(3.0)
     assert leader.voters == {OWN: HERE, b"newvoter": HERE}
 
 
 def test_a_head_whose_disk_was_found_damaged_at_its_start_comes_back_too() -> None:
     leader = Leader({OTHER: THERE, b"formerly": HERE})
-    enrolment(leader, is_wanted=False).look(1.0)
+    enrolment(leader, is_wanted=False).tick(1.0)
     assert leader.voters[OWN] == HERE
 
 
 def test_people_name_nodes_and_the_leader_hears_of_voters() -> None:
     leader = Leader({OTHER: THERE, OWN: HERE})
     told: list[tuple[bytes, bool]] = []
-    questions = VoterQuestions(
+    questions = VoterAdmin(
         leader.ask, lambda node: HERE if node == NODE else "", lambda *said: told.append(said)
     )
     said: list[tuple[Any, Any]] = []
-    questions.ask("remove", NODE, lambda *answer: said.append(answer))
+    questions.execute("remove", NODE, lambda *answer: said.append(answer))
     rows, error = said.pop()
     assert error is None
     assert [(row["address"], row["role"]) for row in rows] == [("10.0.0.2:1", "leader")]
-    questions.ask("lead", NODE, lambda *answer: said.append(answer))
+    questions.execute("lead", NODE, lambda *answer: said.append(answer))
     assert "no GCS process beside node" in str(said.pop()[1])
-    questions.ask("add", NODE, lambda *answer: said.append(answer))
+    questions.execute("add", NODE, lambda *answer: said.append(answer))
     assert said.pop()[1] is None
     assert told == [(NODE, False), (NODE, True)], "each is to remember it"
     leader.voters[OWN] = "tcp://dead:1"
-    questions.ask("add", OWN, lambda *answer: said.append(answer))
+    questions.execute("add", OWN, lambda *answer: said.append(answer))
     assert "is not there" in str(said.pop()[1])
-    questions.ask("remove", OWN, lambda *answer: said.append(answer))
+    questions.execute("remove", OWN, lambda *answer: said.append(answer))
     assert OWN not in leader.voters, "of a dead node people have the voter's own id"
     assert len(told) == 2
     for op, node in (("remove", None), ("praise", NODE)):
         with pytest.raises(RemoteProtocolError):
-            questions.ask(op, node, lambda *_: None)
+            questions.execute(op, node, lambda *_: None)
 
 
 def test_people_hear_that_nobody_leads_before_they_give_the_node_up(tmp_path: Path) -> None:
     world: Any = World(str(tmp_path / "gcs"))
     client = world.client(b"one")
     client.is_connected = False
-    client.session.trouble = "10.0.0.2:1 is away"
+    client.session.outage_reason = "10.0.0.2:1 is away"
     own, gcs = SimpleNamespace(address=HERE), SimpleNamespace(session=client.session)
-    node = ClusterGcs(cast(Any, SimpleNamespace(inbox=own, gcs=gcs)))
+    node = GcsService(cast(Any, SimpleNamespace(inbox=own, gcs=gcs)))
     said: list[tuple[Any, Any]] = []
-    node.voters.ask("list", None, lambda *answer: said.append(answer))
+    node.voters.execute("list", None, lambda *answer: said.append(answer))
     world.passes(admin_client._TIMEOUT_S - 1)
     world.close()
     ((rows, error),) = said
@@ -155,11 +159,11 @@ def test_people_hear_that_nobody_leads_before_they_give_the_node_up(tmp_path: Pa
 def test_who_was_taken_out_asks_again_only_when_people_want_it() -> None:
     leader = Leader({OTHER: THERE})
     known = enrolment(leader, is_wanted=True)
-    known.look(1.0)
+    known.tick(1.0)
     del leader.voters[OWN]
-    known.want(is_wanted=False)
-    known.look(3.0)
+    known.set_should_join(should_join=False)
+    known.tick(3.0)
     assert OWN not in leader.voters
-    known.want(is_wanted=True)
-    known.look(5.0)
+    known.set_should_join(should_join=True)
+    known.tick(5.0)
     assert leader.voters[OWN] == HERE

@@ -30,8 +30,8 @@ def test_a_beat_goes_between_the_pieces_that_fill_its_link(waiting, frame, is_se
     members = SimpleNamespace(
         get={}.get,
         joining={LINK.encode(): LINK},
-        is_clogged=lambda _link: True,
-        send_by=lambda _link, *_fields, payloads: sent.append(payloads) or True,
+        is_congested=lambda _link: True,
+        send_on_link=lambda _link, *_fields, payloads: sent.append(payloads) or True,
     )
     connection = SimpleNamespace(
         _members=members,
@@ -40,7 +40,7 @@ def test_a_beat_goes_between_the_pieces_that_fill_its_link(waiting, frame, is_se
         _send_beside=None,
         _large=deque(waiting),
     )
-    assert GcsConnection._call(connection, frame) is is_sent
+    assert GcsConnection._send_frame(connection, frame) is is_sent
     assert sent == [(frame,)] * is_sent
 
 
@@ -49,6 +49,6 @@ def test_the_lease_has_an_end_from_the_moment_of_joining():
     membership = Membership(b"node" + bytes(4))
     connection = mock.Mock(_membership=membership)
     connection._loop.now, connection.session.lease_expires_at = 100.0, 102.0
-    connection._follow_lease = lambda: GcsConnection._follow_lease(connection)
-    GcsConnection._joined(connection, 1, None)
+    connection._follow_lease = lambda: GcsConnection._update_lease(connection)
+    GcsConnection._on_join_reply(connection, 1, None)
     assert 100.0 < membership.lease_until < 102.0

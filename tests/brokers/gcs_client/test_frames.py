@@ -6,19 +6,19 @@ import os
 
 import pytest
 
-from zray.brokers.gcs_client.frames import FRAME_BYTES_MAX, PIECE_BYTES, Assembly, pieces
+from zray.brokers.gcs_client.frames import FRAGMENT_BYTES, FRAME_BYTES_MAX, Reassembler, split_frame
 from zray.errors import RemoteProtocolError
 
-LARGE = os.urandom(2 * PIECE_BYTES + 7)
+LARGE = os.urandom(2 * FRAGMENT_BYTES + 7)
 
 
-def joined(assembly: Assembly, frame: bytes) -> list[bytes | None]:
-    return [assembly.take(offset, len(frame), piece) for offset, piece in pieces(frame)]
+def joined(assembly: Reassembler, frame: bytes) -> list[bytes | None]:
+    return [assembly.add(offset, len(frame), piece) for offset, piece in split_frame(frame)]
 
 
-@pytest.mark.parametrize("frame", [b"", b"x", LARGE[:PIECE_BYTES], LARGE])
+@pytest.mark.parametrize("frame", [b"", b"x", LARGE[:FRAGMENT_BYTES], LARGE])
 def test_a_frame_is_whole_again_with_its_last_piece(frame: bytes) -> None:
-    assembly = Assembly()
+    assembly = Reassembler()
     for _ in range(2):
         *before, last = joined(assembly, frame)
         assert before == [None] * len(before)
@@ -26,28 +26,28 @@ def test_a_frame_is_whole_again_with_its_last_piece(frame: bytes) -> None:
 
 
 def test_of_a_frame_that_was_given_up_nothing_is_left() -> None:
-    assembly, frame = Assembly(), LARGE
-    begun = list(pieces(frame))[:2]
+    assembly, frame = Reassembler(), LARGE
+    begun = list(split_frame(frame))[:2]
     for offset, piece in begun:
-        assert assembly.take(offset, len(frame), piece) is None
+        assert assembly.add(offset, len(frame), piece) is None
     assert joined(assembly, frame)[-1] == frame
     for offset, piece in begun:
-        assembly.take(offset, len(frame), piece)
-    assert assembly.take(0, len(frame), begun[0][1]) is None
-    assert assembly.take(*last_of(frame)) is None, "there is a hole before it"
+        assembly.add(offset, len(frame), piece)
+    assert assembly.add(0, len(frame), begun[0][1]) is None
+    assert assembly.add(*last_of(frame)) is None, "there is a hole before it"
 
 
 def test_a_short_frame_overtakes_a_long_one() -> None:
-    assembly, frame = Assembly(), LARGE
-    *begun, last = pieces(frame)
+    assembly, frame = Reassembler(), LARGE
+    *begun, last = split_frame(frame)
     for offset, piece in begun:
-        assert assembly.take(offset, len(frame), piece) is None
+        assert assembly.add(offset, len(frame), piece) is None
     assert joined(assembly, b"short") == [b"short"]
-    assert assembly.take(last[0], len(frame), last[1]) == frame
+    assert assembly.add(last[0], len(frame), last[1]) == frame
 
 
 def last_of(frame: bytes) -> tuple[int, int, bytes]:
-    offset, piece = list(pieces(frame))[-1]
+    offset, piece = list(split_frame(frame))[-1]
     return offset, len(frame), piece
 
 
@@ -64,7 +64,7 @@ def last_of(frame: bytes) -> tuple[int, int, bytes]:
     ],
 )
 def test_a_piece_of_nothing_is_refused(offset: int, nbytes: int, piece: bytes) -> None:
-    assembly = Assembly()
+    assembly = Reassembler()
     with pytest.raises(RemoteProtocolError):
-        assembly.take(offset, nbytes, piece)
+        assembly.add(offset, nbytes, piece)
     assert joined(assembly, LARGE)[-1] == LARGE

@@ -6,45 +6,45 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zray.brokers.gcs_client.leader_tracker import Whereabouts
+from zray.brokers.gcs_client.leader_tracker import LeaderTracker
 
 OWN, A, B, C = (f"tcp://10.0.0.{each}:1" for each in range(1, 5))
 
 
-def knows(term: int, leader: str, *voters: str) -> Whereabouts:
-    whereabouts = Whereabouts(OWN)
-    assert whereabouts.heard(term, leader, voters, of=leader)
+def knows(term: int, leader: str, *voters: str) -> LeaderTracker:
+    whereabouts = LeaderTracker(OWN)
+    assert whereabouts.update(term, leader, voters, source=leader)
     return whereabouts
 
 
 def test_the_later_term_counts_whoever_says_it() -> None:
     known = knows(3, A, A, B, C)
-    assert known.heard(4, B, [A, B, C], of=C)
-    assert not known.heard(3, A, [A, B, C], of=A), "it has not heard yet that it leads no more"
+    assert known.update(4, B, [A, B, C], source=C)
+    assert not known.update(3, A, [A, B, C], source=A), "it has not heard yet that it leads no more"
     assert known.fields == [4, B, [A, B, C]]
 
 
 def test_only_who_leads_says_that_it_does_no_more() -> None:
     known = knows(3, A, A, B, C)
-    assert not known.heard(9, "", [A, B, C], of=B), "it may be cut off from the others"
-    assert known.heard(3, "", [A, B, C], of=A)
+    assert not known.update(9, "", [A, B, C], source=B), "it may be cut off from the others"
+    assert known.update(3, "", [A, B, C], source=A)
     assert known.leader == ""
-    assert known.heard(3, A, [A, B, C], of=B), "it leads after all"
+    assert known.update(3, A, [A, B, C], source=B), "it leads after all"
 
 
 def test_who_votes_is_the_leaders_word() -> None:
     known = knows(3, A, A)
-    assert not known.heard(3, A, [A, C], of=B)
-    assert known.heard(3, A, [A, B, C], of=A)
+    assert not known.update(3, A, [A, C], source=B)
+    assert known.update(3, A, [A, B, C], source=A)
     assert known.voters == [A, B, C]
 
 
 def test_voters_are_asked_in_turn_where_the_leader_is_out_of_reach() -> None:
     known = knows(3, A, OWN, A, B, C)
-    assert [known.next_to_ask({C}) for _ in range(3)] == [A, B, A]
-    assert known.heard(4, B, [OWN, A, B, C])
-    assert known.next_to_ask({C}) == B, "the new one first"
-    assert knows(1, OWN, OWN).next_to_ask(()) == ""
+    assert [known.next_to_dial({C}) for _ in range(3)] == [A, B, A]
+    assert known.update(4, B, [OWN, A, B, C])
+    assert known.next_to_dial({C}) == B, "the new one first"
+    assert knows(1, OWN, OWN).next_to_dial(()) == ""
 
 
 _places = st.tuples(st.integers(0, 3), st.sampled_from(["", A, B]), st.sampled_from([A, B, C]))
@@ -52,9 +52,9 @@ _places = st.tuples(st.integers(0, 3), st.sampled_from(["", A, B]), st.sampled_f
 
 @given(st.lists(_places, max_size=20))
 def test_no_term_is_followed_by_a_lower_one(said: list[tuple[int, str, str]]) -> None:
-    known, before = Whereabouts(OWN), 0
+    known, before = LeaderTracker(OWN), 0
     for term, leader, of in said:
-        known.heard(term, leader, [A, B], of=of)
+        known.update(term, leader, [A, B], source=of)
         known.check()
         assert known.term >= before
         before = known.term
@@ -74,6 +74,6 @@ def test_who_is_away_is_said_with_what_it_costs(
     voters: list[str], linked: tuple[str, ...], said: str
 ) -> None:
     known = knows(1, OWN, *voters)
-    assert known.missing(linked).endswith(said)
-    assert bool(known.missing(linked)) is bool(said)
-    assert (known.spare(linked) < 0) is ("nothing can" in said)
+    assert known.describe_missing_voters(linked).endswith(said)
+    assert bool(known.describe_missing_voters(linked)) is bool(said)
+    assert (known.failure_tolerance(linked) < 0) is ("nothing can" in said)

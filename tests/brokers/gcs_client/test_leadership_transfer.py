@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from zray.brokers.gcs.commands import Command
-from zray.brokers.gcs_client.leader_tracker import Whereabouts
-from zray.brokers.gcs_client.leadership_transfer import Departure
+from zray.brokers.gcs_client.leader_tracker import LeaderTracker
+from zray.brokers.gcs_client.leadership_transfer import VoterHandover
 from zray.errors import GcsError
 
 OWN, A, B, C = (bytes([each]) * 8 for each in range(4))
@@ -23,25 +23,25 @@ class World:
         for number, (role, silent_s) in enumerate(others.values(), 1):
             row = [bytes([number]) * 8, f"tcp://{number}:1", role, 9 - number, False, silent_s]
             self.rows.append(row)
-        self.whereabouts = Whereabouts("tcp://own:1")
+        self.whereabouts = LeaderTracker("tcp://own:1")
         self.leads("tcp://own:1")
         self.asked: list[tuple[str, Any, Callable[..., None]]] = []
-        self.departure = Departure(
+        self.departure = VoterHandover(
             self._ask,
             voter=lambda: OWN,
-            whereabouts=self.whereabouts,
+            leader_tracker=self.whereabouts,
             is_linked=lambda address: address != "tcp://own:1",
         )
 
     def leads(self, address: str) -> None:
         voters = [row[1] for row in self.rows if row[2] == "voter"]
-        self.whereabouts.heard(self.whereabouts.term + 1, address, voters, of=address)
+        self.whereabouts.update(self.whereabouts.term + 1, address, voters, source=address)
 
     def _ask(self, command: Command, done: Callable[..., None]) -> None:
         self.asked.append((command.name, command.fields, done))
 
     def stays(self, now: float = 1.0, *, for_good: bool = False) -> bool:
-        return self.departure.goes_on(now, for_good=for_good)
+        return self.departure.advance(now, is_permanent=for_good)
 
     def answer(self, result: Any = None, error: GcsError | None = None) -> tuple[str, Any]:
         name, fields, done = self.asked.pop(0)

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from zray.brokers.gcs_client.frames import PIECE_BYTES
-from zray.brokers.gcs_client.proxy import GcsRelay
-from zray.brokers.gcs_client.raft_transport import VoterLinks, voter_name
+from zray.brokers.gcs_client.frames import FRAGMENT_BYTES
+from zray.brokers.gcs_client.proxy import GcsProxy
+from zray.brokers.gcs_client.raft_transport import RaftTransport, voter_name
 from zray.net.peer_dealers import LinkEvent, LinkState
 from zray.net.peer_router import Sender
 from zray.protocol import frames, peer_messages
@@ -60,8 +60,12 @@ def world() -> SimpleNamespace:
     links, brought = Links(), []
     loop: Any = SimpleNamespace(now=1.0, watch=lambda *_: None)
     ways: Any = links
-    voters = VoterLinks(
-        HERE, ways, loop, expected_at=lambda _address: (), bring=lambda *said: brought.append(said)
+    voters = RaftTransport(
+        HERE,
+        ways,
+        loop,
+        expected_at=lambda _address: (),
+        deliver=lambda *said: brought.append(said),
     )
     return SimpleNamespace(links=links, voters=voters, brought=brought, loop=loop)
 
@@ -71,14 +75,14 @@ def test_beats_go_between_the_pieces_of_a_large_frame_and_both_arrive(
 ) -> None:
     links, voters = world.links, world.voters
     links.up[THERE.encode()] = True
-    large = bytes(range(256)) * (3 * PIECE_BYTES // 256) + b"end"
+    large = bytes(range(256)) * (3 * FRAGMENT_BYTES // 256) + b"end"
     voters.send(THERE, large)
     voters.send(THERE, b"beat")
     sender = Sender(voter_name(NODE), Role.NODE, b"", "10.0.0.2", b"stream")
     while links.sent:
         kind, offset, nbytes, piece = links.sent.popleft()
-        assert kind == peer_messages.GCS_VOTER
-        voters.take(sender, THERE, offset, nbytes, piece)
+        assert kind == peer_messages.GCS_RAFT
+        voters.on_fragment(sender, THERE, offset, nbytes, piece)
         voters.serve()
     assert world.brought == [(NODE, b"voter", b"beat"), (NODE, b"voter", large)]
 
@@ -86,12 +90,12 @@ def test_beats_go_between_the_pieces_of_a_large_frame_and_both_arrive(
 def test_what_goes_to_another_voter_needs_no_look_at_all_else_of_the_node() -> None:
     links, said = Links(), deque[list[bytes]]()
     links.up[THERE.encode()] = True
-    loop: Any = SimpleNamespace(now=1.0, watch=lambda *_, **_more: None, stirred=False)
+    loop: Any = SimpleNamespace(now=1.0, watch=lambda *_, **_more: None, is_dirty=False)
     peer = SimpleNamespace(
         descriptor=0,
         receive=lambda: said.popleft() if said else None,
         has_message=lambda: bool(said),
-        signs_of_life=lambda: (False, False),
+        take_activity=lambda: (False, False),
     )
     others: Any = dict.fromkeys(
         ("members", "prober", "expected_at", "is_authority", "leads", "received", "hears")
@@ -99,28 +103,28 @@ def test_what_goes_to_another_voter_needs_no_look_at_all_else_of_the_node() -> N
     process: Any = SimpleNamespace(starts=1)
     whereabouts: Any = SimpleNamespace(own=HERE)
     ways: dict[str, Any] = {"links": links, "peer": peer}
-    relay = GcsRelay(loop=loop, process=process, whereabouts=whereabouts, **ways, **others)
+    relay = GcsProxy(loop=loop, process=process, leader_tracker=whereabouts, **ways, **others)
     said.append([b"voter", THERE.encode(), b"an entry"])
-    relay._readable()
+    relay._on_readable()
     assert [each[-1] for each in links.sent] == [b"an entry"]
-    assert not loop.stirred
+    assert not loop.is_dirty
     said.extend([[b"an answer to this node's own session"]] * 3000)
     for _ in range(3):  # A turn of the loop may come to it so often before it hears any.
-        relay._readable()
-    assert loop.stirred
+        relay._on_readable()
+    assert loop.is_dirty
     assert len(said) == 2000, "the rest of the node has its turn in between"
 
 
 def test_little_is_kept_for_a_voter_that_is_out_of_reach(world: SimpleNamespace) -> None:
     for _ in range(100):
         world.voters.send(THERE, b"beat")
-    world.voters.send(THERE, bytes(2 * PIECE_BYTES))
+    world.voters.send(THERE, bytes(2 * FRAGMENT_BYTES))
     assert 0 < len(world.links.sent) < 20
 
 
 def test_a_voter_whose_link_ends_is_named_to_the_gcs_process(world: SimpleNamespace) -> None:
     world.links.told = [LinkEvent(THERE.encode(), LinkState.DISCONNECTED)]
-    world.voters._readable()
+    world.voters._on_readable()
     world.voters.serve()
     assert world.brought == [(THERE.encode(), b"voter", b"")]
 
@@ -132,5 +136,5 @@ def test_who_is_heard_and_not_reached_is_dialled_anew(world: SimpleNamespace) ->
     sender = Sender(voter_name(NODE), Role.NODE, b"", "10.0.0.2", b"stream")
     for now, expected in ((1.1, 0), (2.0, 1)):
         world.loop.now = now
-        world.voters.take(sender, THERE, 0, 1, b"x")
+        world.voters.on_fragment(sender, THERE, 0, 1, b"x")
         assert len(dropped) == expected

@@ -10,7 +10,7 @@ from typing import Any
 
 from zray.brokers.gcs.commands import Command
 from zray.brokers.gcs_client.session import Done
-from zray.brokers.gcs_client.successor import Succession
+from zray.brokers.gcs_client.successor import SuccessorRegistration
 from zray.errors import GcsUnavailableError
 
 OWN, A, B = (bytes([each]) * 4 + bytes(4) for each in (1, 2, 3))
@@ -23,8 +23,8 @@ class World:
         self.asked: list[tuple[Any, Done]] = []
         self.keeper = A
         self.told: list[bytes] = []
-        self.succession = Succession(
-            OWN, self._ask, keeper=lambda: self.keeper, changed=self.told.append
+        self.succession = SuccessorRegistration(
+            OWN, self._ask, lineage_replica=lambda: self.keeper, on_changed=self.told.append
         )
 
     def _ask(self, command: Command, done: Done) -> None:
@@ -39,22 +39,22 @@ class World:
 
 def test_the_keeper_is_named_once_the_node_has_joined() -> None:
     world = World()
-    world.succession.look()
+    world.succession.tick()
     assert not world.asked
-    world.succession.joined(1)
+    world.succession.on_joined(1)
     assert world.succession.successor == b""
     assert world.answer() == (OWN, 1, A)
     assert world.succession.successor == A
-    world.succession.look()
+    world.succession.tick()
     assert not world.asked
 
 
 def test_nobody_is_counted_on_while_another_one_is_being_named() -> None:
     world = World()
-    world.succession.joined(1)
+    world.succession.on_joined(1)
     world.answer()
     world.keeper = B
-    world.succession.look()
+    world.succession.tick()
     assert world.succession.successor == b""
     world.keeper = b""
     assert world.answer() == (OWN, 1, B)
@@ -66,17 +66,17 @@ def test_nobody_is_counted_on_while_another_one_is_being_named() -> None:
 
 def test_it_is_asked_again_where_no_answer_came() -> None:
     world = World()
-    world.succession.joined(1)
+    world.succession.on_joined(1)
     world.answer(error=GcsUnavailableError("no answer"))
-    world.succession.look()
+    world.succession.tick()
     world.answer()
     assert world.succession.successor == A
 
 
 def test_an_answer_to_a_former_life_is_none_to_this_one() -> None:
     world = World()
-    world.succession.joined(1)
-    world.succession.joined(2)
+    world.succession.on_joined(1)
+    world.succession.on_joined(2)
     world.answer()
     assert world.succession.successor == b""
     assert world.answer() == (OWN, 2, A)

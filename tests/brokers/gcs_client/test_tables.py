@@ -16,15 +16,15 @@ from unittest.mock import Mock
 import pytest
 
 from tests.brokers.gcs.gcs_world import World
-from zray.brokers.actor_manager.manager import Dispatcher
-from zray.brokers.actor_manager.remote_actors import ActorsElsewhere
-from zray.brokers.actor_manager.termination import ActorEnds
+from zray.brokers.actor_manager.manager import ActorManager
+from zray.brokers.actor_manager.remote_actors import RemoteActors
+from zray.brokers.actor_manager.termination import ActorTerminations
 from zray.brokers.gcs.records import code_hash
-from zray.brokers.gcs_client.function_table import CodeElsewhere
-from zray.brokers.gcs_client.shared_tables import OwnTables
+from zray.brokers.gcs_client.function_table import RemoteFunctions
+from zray.brokers.gcs_client.shared_tables import StandaloneTables
 from zray.brokers.gcs_client.tables import GcsTables
-from zray.brokers.handlers.peer_messages import actor_rules
-from zray.brokers.lineage.local_tables import Catalog
+from zray.brokers.handlers.peer_messages import actor_handlers
+from zray.brokers.lineage.local_tables import LocalTables
 from zray.brokers.peers.membership import Membership, NodeRow
 from zray.brokers.peers.successors import Successors
 from zray.brokers.processes.jobs import JOB_VARIABLE
@@ -53,18 +53,18 @@ class Side:
         self.node: Any = SimpleNamespace(
             process=node,
             loop=SimpleNamespace(now=world.now),
-            catalog=Catalog(str(folder), node=node, durable=False, resources={}),
-            dispatcher=Dispatcher(shared_hosts=1),
+            catalog=LocalTables(str(folder), node=node, durable=False, resources={}),
+            dispatcher=ActorManager(shared_workers_max=1),
             processes=SimpleNamespace(jobs={self.driver.hex(): job}, drivers={}),
         )
-        self.node.actor_ends = ActorEnds(self.node.dispatcher)
+        self.node.actor_terminations = ActorTerminations(self.node.dispatcher)
         membership = Membership(node)
         members: Any = _Members()
         members.send = self.send
         cluster: Any = Mock(node=self.node, members=members, membership=membership)
         self.cluster: Any = cluster
         successors = Successors(membership, members, lambda: b"")
-        cluster.actors_elsewhere = ActorsElsewhere(members, successors.home)
+        cluster.remote_actors = RemoteActors(members, successors.owner_node_of)
         self.tables = self.node.shared_tables = GcsTables(
             node,
             self.client.session,
@@ -72,21 +72,21 @@ class Side:
             members=members,
             membership=membership,
             loop=self.node.loop,
-            catalog=self.node.catalog,
+            local_tables=self.node.catalog,
             processes=self.node.processes,
             actors=self.node.dispatcher.actors,
-            when_settled=self.node.actor_ends.when_settled,
-            ask=cluster.actors_elsewhere.ask,
-            home=successors.home,
-            own=OwnTables(
+            when_settled=self.node.actor_terminations.when_settled,
+            query_remote=cluster.remote_actors.query,
+            owner_node=successors.owner_node_of,
+            standalone=StandaloneTables(
                 self.node.catalog,
                 self.node.loop,
                 actors=self.node.dispatcher.actors,
                 is_ending=self.node.dispatcher.is_ending,
-                when_settled=self.node.actor_ends.when_settled,
-                name_is_free=self.node.actor_ends.name_is_free,
+                when_settled=self.node.actor_terminations.when_settled,
+                on_name_freed=self.node.actor_terminations.name_released,
             ),
-            name_is_free=self.node.actor_ends.name_is_free,
+            on_name_freed=self.node.actor_terminations.name_released,
         )
         self.others: dict[bytes, Side] = {}
         self.holds: list[bytes] = []
@@ -98,7 +98,7 @@ class Side:
     def send(self, node: bytes, kind: int, *fields: Any) -> None:
         """Send to the other node, which has it at once."""
         other = self.others[node]
-        actor_rules(other.cluster)[kind](self.identity, *fields)
+        actor_handlers(other.cluster)[kind](self.identity, *fields)
 
     def find(self, name: str) -> None:
         """Ask for an actor, as a process does."""
@@ -151,7 +151,7 @@ class Side:
         """Do what brokers/handlers/commands.py does of a dead actor."""
         self.node.catalog.actor_died(actor)
         self.tables.actor_died(actor, keeps_name=keeps_name)
-        self.node.actor_ends.changed(actor)
+        self.node.actor_terminations.actor_changed(actor)
 
 
 @pytest.fixture
@@ -222,7 +222,7 @@ def test_nobody_is_told_of_an_actor_that_is_about_to_end(sides: tuple[Side, Side
     actor = one.register("n")
     assert one.answer() is True
     dispatcher = one.node.dispatcher
-    dispatcher.claimed(actor, b"a-worker", Grant(1, {}), in_host=False)
+    dispatcher.worker_assigned(actor, b"a-worker", Grant(1, {}), in_shared_worker=False)
     dispatcher.started(b"a-worker", actor, 0, None)
     two.find("n")
     assert two.answer()[0] == actor
@@ -235,7 +235,7 @@ def test_nobody_is_told_of_an_actor_that_is_about_to_end(sides: tuple[Side, Side
     dispatcher.exited(b"a-worker", actor, b"")
     one.is_recorded(actor)
     one.world.settle()
-    assert one.node.actor_ends.serve()
+    assert one.node.actor_terminations.serve()
     assert [side.answer() for side in sides] == [None, None]
 
 
@@ -251,7 +251,7 @@ def test_a_name_is_not_refused_for_one_that_is_dead_and_the_gcs_has_not_heard(
     assert two.told == []
     one.is_recorded(actor)
     one.world.settle()
-    assert one.node.actor_ends.serve()
+    assert one.node.actor_terminations.serve()
     two.node.loop.now += 0.2
     two.tables.tick(two.node.loop.now)
     assert two.answer() is True
@@ -382,7 +382,7 @@ def test_a_node_that_dies_takes_its_names_and_jobs_with_it(
     assert one.answer() is True
     one.tables.job_started(one.driver, 7, "program", 5.0)
     world.settle()
-    world.replica.disconnected(A)
+    world.replica.on_peer_died(A)
     world.run()
     two.find("n")
     assert two.answer() is None
@@ -404,7 +404,7 @@ def test_a_node_that_joins_again_tells_all_that_is_true_there(
     world.passes(1.0)
     assert len(one.client.lost) == 1
     one.client.join(A)
-    one.tables.joined(world.now)
+    one.tables.on_joined(world.now)
     world.settle()
     two.find("n")
     world.settle()
@@ -429,19 +429,19 @@ def test_a_jobs_home_that_does_not_send_code_is_passed_by() -> None:
     members: Any = {}
     loop: Any = SimpleNamespace(now=10.0)
     processes = Processes()
-    code = CodeElsewhere(
+    code = RemoteFunctions(
         B,
         members,
         Membership(B),
         loop=loop,
-        post=not_asked,
+        sender=not_asked,
         processes=processes,
-        catalog=not_asked,
+        local_tables=not_asked,
         job_of=not_asked,
         has_ended=not_asked,
         has_gcs=lambda: True,
         find=get_function,
-        arrived=lambda function, _code: arrived.append(function),
+        on_code=lambda function, _code: arrived.append(function),
     )
     code.fetch(b"f", job)
     code.fetch(b"f", job)
@@ -450,5 +450,5 @@ def test_a_jobs_home_that_does_not_send_code_is_passed_by() -> None:
     answers[0]([b"code", {"job": job}], None)
     assert arrived == [b"f"]
     assert processes.jobs == {job: {"job": job}}
-    code.sweep()
+    code.tick()
     assert len(asked) == 1, "it has come"

@@ -4,44 +4,44 @@ from __future__ import annotations
 
 import pytest
 
-from zray.brokers.gcs_client.watchdog import SILENT_S, SILENT_S_MAX, STOPPED_S, WORKING_S, Silence
+from zray.brokers.gcs_client.watchdog import SILENT_S, SILENT_S_MAX, STOPPED_S, WORKING_S, Watchdog
 from zray.protocol.limits import NODE_LEASE_S
 
 STEP_S = 0.1
 BEAT_S = 0.25
 
 
-def replaced_after(silence: Silence, now: float, state: str = "S") -> float:
+def replaced_after(silence: Watchdog, now: float, state: str = "S") -> float:
     """Return after how many seconds of silence it is to be replaced."""
-    silence.heard(now)
+    silence.on_activity(now)
     at = now
     while at < now + 60:
         at += STEP_S
-        if silence.is_over_long(silence.lasts(at), state):
-            silence.replaced(at)
+        if silence.is_hung(silence.silent_for(at), state):
+            silence.on_replaced(at)
             return at - now
     raise AssertionError("never")
 
 
 def test_one_that_hangs_is_replaced_before_a_lease_ends() -> None:
-    silence = Silence(0.0)
+    silence = Watchdog(0.0)
     assert replaced_after(silence, 0.0) + BEAT_S + STEP_S < NODE_LEASE_S
     assert SILENT_S > 4 * BEAT_S, "a word that is late is no silence"
 
 
 def test_one_that_was_stopped_is_replaced_at_once() -> None:
-    assert replaced_after(Silence(0.0), 0.0, "T") <= STOPPED_S + 2 * STEP_S
+    assert replaced_after(Watchdog(0.0), 0.0, "T") <= STOPPED_S + 2 * STEP_S
 
 
 @pytest.mark.parametrize("state", ["R", "D"])
 def test_one_that_works_is_given_time(state: str) -> None:
     """A large commit takes as long in whoever takes its place."""
-    assert replaced_after(Silence(0.0), 0.0, state) >= WORKING_S
+    assert replaced_after(Watchdog(0.0), 0.0, state) >= WORKING_S
 
 
 def test_one_that_is_slow_for_a_reason_gets_to_its_end() -> None:
     """The next one meets the same commit, on the same disk."""
-    silence, now, waits = Silence(0.0), 0.0, []
+    silence, now, waits = Watchdog(0.0), 0.0, []
     for _ in range(5):
         waits.append(round(replaced_after(silence, now), 3))
         now += waits[-1]
@@ -51,12 +51,12 @@ def test_one_that_is_slow_for_a_reason_gets_to_its_end() -> None:
 
 
 def test_a_node_that_stood_still_itself_has_heard_nobody() -> None:
-    silence = Silence(0.0)
+    silence = Watchdog(0.0)
     now = 0.0
     for _ in range(20):
         now += STEP_S
-        silence.heard(now)
-        silence.lasts(now)
+        silence.on_activity(now)
+        silence.silent_for(now)
     now += 30.0
-    assert silence.lasts(now) < STOPPED_S
-    assert silence.lasts(now + STEP_S) < STOPPED_S
+    assert silence.silent_for(now) < STOPPED_S
+    assert silence.silent_for(now + STEP_S) < STOPPED_S

@@ -13,8 +13,8 @@ import msgpack
 import pytest
 
 from zray.brokers.gcs.records import code_hash
-from zray.brokers.lineage.job_logs import Written
-from zray.brokers.lineage.local_tables import _FAILURES_SHOWN, Catalog
+from zray.brokers.lineage.job_logs import FlushedRange
+from zray.brokers.lineage.local_tables import _LOGGED_FAILURES_MAX, LocalTables
 from zray.brokers.storage.store import Delete
 from zray.brokers.storage.write_batch import write
 from zray.errors import GcsError, GcsUnavailableError, RemoteProtocolError
@@ -27,8 +27,8 @@ DETAILS = {
 }
 
 
-def opened(folder: Path, *, durable: bool = True) -> Catalog:
-    return Catalog(str(folder), node=NODE, durable=durable, resources={"CPU": 10_000})
+def opened(folder: Path, *, durable: bool = True) -> LocalTables:
+    return LocalTables(str(folder), node=NODE, durable=durable, resources={"CPU": 10_000})
 
 
 def test_a_ledger_that_cannot_be_written_does_not_end_the_node_and_is_tried_again(
@@ -38,20 +38,20 @@ def test_a_ledger_that_cannot_be_written_does_not_end_the_node_and_is_tried_agai
     failing = [True]
     flush = catalog.lineage.flush
 
-    def full() -> list[Written]:
+    def full() -> list[FlushedRange]:
         if failing[0]:
             raise GcsError("no space left on device")
         return flush()
 
     monkeypatch.setattr(catalog.lineage, "flush", full)
-    for _ in range(3 * _FAILURES_SHOWN):
+    for _ in range(3 * _LOGGED_FAILURES_MAX):
         catalog.flush(time.time())
-    assert catalog.statistics()["write_failures"] == 3 * _FAILURES_SHOWN
+    assert catalog.statistics()["write_failures"] == 3 * _LOGGED_FAILURES_MAX
     told = capsys.readouterr().out
-    assert told.count("no space left on device") == _FAILURES_SHOWN, "a log has an end"
+    assert told.count("no space left on device") == _LOGGED_FAILURES_MAX, "a log has an end"
     failing[0] = False
     catalog.flush(time.time())
-    assert catalog.statistics()["write_failures"] == 3 * _FAILURES_SHOWN
+    assert catalog.statistics()["write_failures"] == 3 * _LOGGED_FAILURES_MAX
     catalog.close(time.time())
 
 
@@ -73,10 +73,10 @@ def test_a_batch_that_cannot_be_recorded_is_queued_all_the_same(tmp_path, monkey
 @pytest.mark.parametrize("is_alone", [True, False])
 def test_long_arguments_are_kept_where_a_task_may_have_to_run_again(tmp_path, is_alone):
     catalog, job, row = opened(tmp_path), DRIVER.hex(), [1, 1, 2, 0, 2, 0, 1]
-    payload = msgpack.packb([b"\x80" + bytes(2000) + b".", outcome.holding([ACTOR], b"\x80.")])
+    payload = msgpack.packb([b"\x80" + bytes(2000) + b".", outcome.with_refs([ACTOR], b"\x80.")])
     position = catalog.tasks_submitted(job, DRIVER, [row], [payload], is_alone=is_alone)
     kept = ["took", DRIVER, row, [[1, [ACTOR]]]] if is_alone else ["tasks", DRIVER, row, payload]
-    assert msgpack.unpackb(catalog.submitted(job, position)) == kept
+    assert msgpack.unpackb(catalog.read_lineage_record(job, position)) == kept
     catalog.close(time.time())
 
 
@@ -99,9 +99,9 @@ def test_what_nobody_can_open_again_is_not_written_at_the_end(tmp_path, durable,
 
 def test_of_the_dead_only_the_latest_are_kept_in_this_life_and_the_next(tmp_path, monkeypatch):
     monkeypatch.setattr("zray.brokers.lineage.local_tables._DEAD_ACTORS_MAX", 3)
-    monkeypatch.setattr("zray.brokers.lineage.local_tables._BURIED_TOGETHER", 2)
+    monkeypatch.setattr("zray.brokers.lineage.local_tables._DEAD_IDS_PER_GROUP", 2)
 
-    def lives(catalog: Catalog, numbers: range) -> list[int]:
+    def lives(catalog: LocalTables, numbers: range) -> list[int]:
         for number in numbers:
             name = f"named {number}" if number % 2 else None
             catalog.actor_created(bytes([number]), b"", "00", DETAILS | {"name": name})
@@ -192,7 +192,7 @@ def test_while_the_disk_is_full_all_goes_on_but_for_what_users_store(tmp_path, m
         with pytest.raises(GcsUnavailableError):
             catalog.kv("put", ["", b"key", b"1", True])
         assert catalog.kv("get", ["", b"key"]) is None
-        catalog.keep_function(code_hash(code), code)
+        catalog.store_function(code_hash(code), code)
         assert catalog.function(code_hash(code)) == code
         assert catalog.actor_created(ACTOR, b"", "00", DETAILS | {"name": "a"}) is None
         assert catalog.actor_created(b"other", b"", "00", DETAILS | {"name": "a"}) == ACTOR

@@ -11,22 +11,22 @@ from typing import Any
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from zray.brokers.lineage.replication import RETRY_S, Copying, EndLineage, SendLineage
+from zray.brokers.lineage.replication import RETRY_S, EndLineage, LineageReplication, SendLineage
 
 OWN = b"own-\0\0\0\0"
 NODES = [bytes([n]) * 4 + bytes(4) for n in range(1, 6)]
 JOB, OTHER = "aa" * 8, "bb" * 8
 
 
-def taken(copying: Copying) -> list[Any]:
+def taken(copying: LineageReplication) -> list[Any]:
     copying.check()
     commands, copying.commands = copying.commands, []
     return commands
 
 
 def test_as_many_nodes_as_wanted_get_it_and_stay_chosen() -> None:
-    copying = Copying(OWN, 2)
-    copying.written(JOB, 0, 5, 0.0)
+    copying = LineageReplication(OWN, 2)
+    copying.on_flushed(JOB, 0, 5, 0.0)
     for node in NODES[:2]:
         copying.node_joined(node, 0.0)
     assert set(taken(copying)) == {SendLineage(node, JOB, 0) for node in NODES[:2]}
@@ -39,50 +39,50 @@ def test_as_many_nodes_as_wanted_get_it_and_stay_chosen() -> None:
 def test_a_node_that_has_just_started_looks_around_before_it_chooses() -> None:
     chosen = set()
     for own in range(20):
-        copying = Copying(bytes([9, own]) * 2 + bytes(4), 1, settle_s=0.3)
+        copying = LineageReplication(bytes([9, own]) * 2 + bytes(4), 1, settle_s=0.3)
         for at, node in enumerate(NODES):
             copying.node_joined(node, at / 100)
-            assert not copying.keeper
+            assert not copying.first_backup
         copying.tick(0.2)
-        assert not copying.keeper
+        assert not copying.first_backup
         copying.tick(0.3)
-        chosen.add(copying.keeper)
+        chosen.add(copying.first_backup)
     assert len(chosen) > 2
 
 
 def test_it_chooses_at_once_when_it_has_met_all() -> None:
-    copying = Copying(OWN, 1, settle_s=0.3)
+    copying = LineageReplication(OWN, 1, settle_s=0.3)
     copying.node_joined(NODES[0], 0.0)
     copying.node_joined(NODES[1], 0.0)
-    copying.written(JOB, 0, 5, 0.0)
-    assert not copying.keeper
-    copying.met_all(0.1)
-    assert taken(copying) == [SendLineage(copying.keeper, JOB, 0)]
-    assert not copying.has({JOB: 5})
-    copying.kept(copying.keeper, JOB, 5, 0.1)
-    assert copying.has({JOB: 5})
-    assert not copying.has({JOB: 6})
+    copying.on_flushed(JOB, 0, 5, 0.0)
+    assert not copying.first_backup
+    copying.on_all_linked(0.1)
+    assert taken(copying) == [SendLineage(copying.first_backup, JOB, 0)]
+    assert not copying.is_replicated({JOB: 5})
+    copying.on_ack(copying.first_backup, JOB, 5, 0.1)
+    assert copying.is_replicated({JOB: 5})
+    assert not copying.is_replicated({JOB: 6})
 
 
 def test_one_message_at_a_time_and_the_rest_when_it_is_kept() -> None:
-    copying = Copying(OWN, 1)
+    copying = LineageReplication(OWN, 1)
     copying.node_joined(NODES[0], 0.0)
-    copying.written(JOB, 0, 5, 0.0)
+    copying.on_flushed(JOB, 0, 5, 0.0)
     assert taken(copying) == [SendLineage(NODES[0], JOB, 0)]
-    copying.written(JOB, 0, 9, 0.0)
+    copying.on_flushed(JOB, 0, 9, 0.0)
     assert taken(copying) == []
-    copying.kept(NODES[0], JOB, 5, 0.0)
+    copying.on_ack(NODES[0], JOB, 5, 0.0)
     assert taken(copying) == [SendLineage(NODES[0], JOB, 5)]
-    copying.kept(NODES[0], JOB, 9, 0.0)
+    copying.on_ack(NODES[0], JOB, 9, 0.0)
     assert taken(copying) == []
-    assert copying.behind() == 0
+    assert copying.lag() == 0
 
 
 def test_another_node_gets_all_when_one_is_lost() -> None:
-    copying = Copying(OWN, 1)
+    copying = LineageReplication(OWN, 1)
     copying.node_joined(NODES[0], 0.0)
-    copying.written(JOB, 3, 5, 0.0)
-    copying.kept(NODES[0], JOB, 5, 0.0)
+    copying.on_flushed(JOB, 3, 5, 0.0)
+    copying.on_ack(NODES[0], JOB, 5, 0.0)
     taken(copying)
     copying.node_joined(NODES[1], 0.0)
     copying.node_lost(NODES[0], 0.0)
@@ -90,11 +90,11 @@ def test_another_node_gets_all_when_one_is_lost() -> None:
 
 
 def test_a_node_that_keeps_nothing_is_left_alone_for_a_while() -> None:
-    copying = Copying(OWN, 1)
+    copying = LineageReplication(OWN, 1)
     copying.node_joined(NODES[0], 0.0)
-    copying.written(JOB, 0, 5, 0.0)
+    copying.on_flushed(JOB, 0, 5, 0.0)
     taken(copying)
-    copying.kept(NODES[0], JOB, 0, 0.0)
+    copying.on_ack(NODES[0], JOB, 0, 0.0)
     assert taken(copying) == []
     copying.tick(RETRY_S / 2)
     assert taken(copying) == []
@@ -103,40 +103,40 @@ def test_a_node_that_keeps_nothing_is_left_alone_for_a_while() -> None:
 
 
 def test_another_node_gets_all_where_one_can_not_write() -> None:
-    copying = Copying(OWN, 1)
+    copying = LineageReplication(OWN, 1)
     for node in NODES[:2]:
         copying.node_joined(node, 0.0)
-    copying.written(JOB, 0, 5, 0.0)
+    copying.on_flushed(JOB, 0, 5, 0.0)
     (first,) = copying.backups
     (second,) = copying.nodes - {first}
     taken(copying)
-    copying.kept(first, JOB, 0, 0.0)
+    copying.on_ack(first, JOB, 0, 0.0)
     assert taken(copying) == [EndLineage(first, JOB), SendLineage(second, JOB, 0)]
-    assert copying.can_keep
-    copying.kept(second, JOB, 0, 0.0)
-    assert (copying.keeper, copying.can_keep) == (second, False), "nobody has room"
+    assert copying.can_replicate
+    copying.on_ack(second, JOB, 0, 0.0)
+    assert (copying.first_backup, copying.can_replicate) == (second, False), "nobody has room"
     copying.tick(RETRY_S)
-    copying.kept(second, JOB, 5, RETRY_S)
-    assert copying.can_keep
-    assert copying.has({JOB: 5})
+    copying.on_ack(second, JOB, 5, RETRY_S)
+    assert copying.can_replicate
+    assert copying.is_replicated({JOB: 5})
 
 
 def test_who_has_a_copy_hears_of_the_end_of_the_job() -> None:
-    copying = Copying(OWN, 1)
+    copying = LineageReplication(OWN, 1)
     copying.node_joined(NODES[0], 0.0)
-    copying.written(JOB, 0, 5, 0.0)
+    copying.on_flushed(JOB, 0, 5, 0.0)
     taken(copying)
     copying.job_ended(JOB)
     copying.job_ended(OTHER)
     assert taken(copying) == [EndLineage(NODES[0], JOB)]
-    copying.kept(NODES[0], JOB, 5, 0.0)
+    copying.on_ack(NODES[0], JOB, 5, 0.0)
     assert taken(copying) == []
 
 
 @settings(deadline=None)
 @given(st.data())
 def test_in_the_end_every_chosen_node_has_all(data: st.DataObject) -> None:
-    copying = Copying(OWN, data.draw(st.integers(0, 3)))
+    copying = LineageReplication(OWN, data.draw(st.integers(0, 3)))
     disks: dict[bytes, dict[str, int]] = {node: {} for node in NODES}
     ends: dict[str, int] = {}
     firsts: dict[str, int] = {}
@@ -150,7 +150,7 @@ def test_in_the_end_every_chosen_node_has_all(data: st.DataObject) -> None:
                 on_their_way.append((command.node, command.job, None))
                 continue
             end = min(ends[command.job], command.position + 3)
-            copying.sent(command.node, command.job, end - command.position)
+            copying.on_sent(command.node, command.job, end - command.position)
             on_their_way.append((command.node, command.job, end))
 
     def deliver(node: bytes, job: str, end: int | None) -> None:
@@ -158,7 +158,7 @@ def test_in_the_end_every_chosen_node_has_all(data: st.DataObject) -> None:
             disks[node].pop(job, None)
         else:
             disks[node][job] = end
-            copying.kept(node, job, end, now)
+            copying.on_ack(node, job, end, now)
 
     for _ in range(data.draw(st.integers(0, 40))):
         now += 0.5
@@ -173,7 +173,7 @@ def test_in_the_end_every_chosen_node_has_all(data: st.DataObject) -> None:
         elif event == "write":
             first = firsts.setdefault(job, base)
             ends[job] = ends.get(job, first) + data.draw(st.integers(1, 5))
-            copying.written(job, first, ends[job], now)
+            copying.on_flushed(job, first, ends[job], now)
         elif event == "end":
             firsts.pop(job, None)
             base = max(base, ends.pop(job, 0))
@@ -188,6 +188,6 @@ def test_in_the_end_every_chosen_node_has_all(data: st.DataObject) -> None:
         deliver(*on_their_way.pop(0))
         copying.tick(now)
         perform()
-    assert copying.behind() == 0
+    assert copying.lag() == 0
     for node in copying.backups:
         assert {job: disks[node].get(job, 0) for job in ends} == ends

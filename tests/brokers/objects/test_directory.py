@@ -17,8 +17,8 @@ from zray.brokers.objects.types import (
     Command,
     DeleteSpilled,
     FreeExtent,
-    LeftBehind,
     Locate,
+    NotifyOrphaned,
     Restore,
     Unreferenced,
 )
@@ -68,7 +68,7 @@ def objects() -> Iterator[Objects]:
 
 def test_an_object_lives_as_long_as_somebody_holds_it(objects: Objects) -> None:
     objects.share(X)
-    objects.directory.hold(FRIEND, [X])
+    objects.directory.add_refs(FRIEND, [X])
     objects.release(OWNER, X)
     assert X in objects.directory.entries
     objects.release(FRIEND, X)
@@ -77,7 +77,7 @@ def test_an_object_lives_as_long_as_somebody_holds_it(objects: Objects) -> None:
 
 def test_who_asks_is_told_when_the_outcome_is_there(objects: Objects) -> None:
     objects.share(X, None)
-    objects.directory.hold(FRIEND, [X])
+    objects.directory.add_refs(FRIEND, [X])
     objects.directory.locate(FRIEND, [X])
     assert objects.commands() == []
     objects.directory.share(OWNER, X, PLAIN, [], first=False)
@@ -87,7 +87,7 @@ def test_who_asks_is_told_when_the_outcome_is_there(objects: Objects) -> None:
 def test_an_owner_that_let_go_early_publishes_without_holding_again(objects: Objects) -> None:
     """Found by simulation (seed 11): its outcome was kept until the owner ended."""
     objects.share(X, None)
-    objects.directory.hold(FRIEND, [X])
+    objects.directory.add_refs(FRIEND, [X])
     objects.release(OWNER, X)
     objects.directory.share(OWNER, X, PLAIN, [], first=False)
     objects.release(FRIEND, X)
@@ -116,7 +116,7 @@ def test_a_result_made_twice_is_given_up_once(objects: Objects) -> None:
 
 def test_a_result_on_its_way_holds_what_it_contains(objects: Objects) -> None:
     objects.directory.share(WORKER, Y, PLAIN, [], first=True)
-    objects.directory.hold_for(WORKER, X, [Y])
+    objects.directory.register_inline_result(WORKER, X, [Y])
     objects.release(WORKER, Y)
     assert Y in objects.directory.entries
     objects.give_up(X)
@@ -136,16 +136,16 @@ def test_a_chain_of_containers_goes_at_once(objects: Objects) -> None:
 
 def test_a_hold_alone_brings_nothing_back(objects: Objects) -> None:
     """Found by simulation (seed 159): a second execution waited for ever for what was gone."""
-    objects.directory.hold(FRIEND, [X])
+    objects.directory.add_refs(FRIEND, [X])
     assert not objects.directory.knows([X])
     objects.directory.locate(FRIEND, [X])
     assert objects.commands() == [Locate(FRIEND, X, LOST)]
-    assert objects.directory.hold_certain(WORKER, [X]) == [(X, None)]
+    assert objects.directory.add_refs_and_locate(WORKER, [X]) == [(X, None)]
 
 
 def test_what_a_dead_owner_never_published_is_lost(objects: Objects) -> None:
     objects.share(X, None)
-    objects.directory.hold(FRIEND, [X])
+    objects.directory.add_refs(FRIEND, [X])
     objects.directory.locate(FRIEND, [X])
     objects.directory.process_died(OWNER)
     assert objects.commands() == [Locate(FRIEND, X, DEAD)]
@@ -161,7 +161,7 @@ def test_the_dead_hold_nothing(objects: Objects) -> None:
 
 def test_an_actor_without_handles_is_reported(objects: Objects) -> None:
     objects.directory.actor_created(OWNER, X)
-    objects.directory.hold(FRIEND, [X])
+    objects.directory.add_refs(FRIEND, [X])
     objects.release(OWNER, X)
     assert objects.commands() == []
     objects.directory.process_died(FRIEND)
@@ -214,7 +214,7 @@ def test_an_owner_is_told_what_a_dead_worker_has_made_for_it(objects: Objects) -
     objects.directory.share(WORKER, object_id(WORKER, 1), PLAIN, [], first=True)
     objects.commands()
     objects.directory.process_died(WORKER)
-    assert objects.commands() == [LeftBehind(OWNER, [Y, X])]
+    assert objects.commands() == [NotifyOrphaned(OWNER, [Y, X])]
     objects.directory.process_died(FRIEND)
     assert objects.commands() == []
 
@@ -225,12 +225,12 @@ def test_what_another_worker_has_made_again_is_left_to_that_one(objects: Objects
     objects.directory.process_died(WORKER)
     assert objects.commands() == []
     objects.directory.process_died(FRIEND)
-    assert objects.commands() == [LeftBehind(OWNER, [X])]
+    assert objects.commands() == [NotifyOrphaned(OWNER, [X])]
 
 
 def test_nobody_is_told_of_what_its_owner_has_given_up(objects: Objects) -> None:
     objects.register(X, 4096)
-    objects.directory.hold(FRIEND, [X])
+    objects.directory.add_refs(FRIEND, [X])
     objects.give_up(X)
     objects.directory.process_died(WORKER)
     assert objects.commands() == []

@@ -16,8 +16,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from tests.brokers.nodes_world import COPIES_DIED, HOME_DIED, PLAIN, Node, NodesWorld, is_there
-from zray.brokers.objects.borrow_barrier import HoldFence
-from zray.brokers.objects.types import LeftBehind
+from zray.brokers.objects.borrow_barrier import BorrowBarrier
+from zray.brokers.objects.types import NotifyOrphaned
 from zray.protocol import outcome
 from zray.protocol.ids import node_of
 
@@ -40,7 +40,7 @@ class Trio:
     def link(self, source: int, receiver: int) -> bool:
         """Deliver all that one link carries."""
         moved = False
-        while self.world.deliver(self.nodes[source].process, self.nodes[receiver].process):
+        while self.world.deliver(self.nodes[source].node_id, self.nodes[receiver].node_id):
             moved = True
         self.step()
         return moved
@@ -62,7 +62,7 @@ def _given_to_all(trio: Trio) -> bytes:
 
 
 def test_a_release_does_not_overtake_the_hold_of_who_was_given_the_reference(trio: Trio) -> None:
-    """B passes A's object to C and drops it; C's HOLD is slow, all other links are quick."""
+    """B passes A's object to C and drops it; C's ADD_REF is slow, all other links are quick."""
     world = trio.world
     made = world.put(trio.a, [], large=True)
     world.give(trio.a, trio.b, made)
@@ -106,7 +106,7 @@ def test_a_hold_goes_before_an_answer_of_the_same_wake(trio: Trio) -> None:
     trio.step()
     trio.link(0, 1)
     world.read(trio.b)  # Nobody performs B's commands.
-    while world.deliver(trio.nodes[1].process, trio.nodes[0].process):
+    while world.deliver(trio.nodes[1].node_id, trio.nodes[0].node_id):
         continue
     assert world.read(trio.a)
     world.drop(trio.a, made)
@@ -142,12 +142,12 @@ def test_who_asks_later_is_told_of_those_who_asked_before(trio: Trio) -> None:
         trio.step()
         trio.link(node, 0)
         trio.link(0, node)
-    first: Any = trio.nodes[1].cluster.objects_elsewhere.bulk
-    second: Any = trio.nodes[2].cluster.objects_elsewhere.bulk
-    assert [peer[:8] for peer in first.wanted[made][1]] == [trio.nodes[0].process]
+    first: Any = trio.nodes[1].cluster.remote_objects.bulk
+    second: Any = trio.nodes[2].cluster.remote_objects.bulk
+    assert [peer[:8] for peer in first.wanted[made][1]] == [trio.nodes[0].node_id]
     assert [peer[:8] for peer in second.wanted[made][1]] == [
-        trio.nodes[0].process,
-        trio.nodes[1].process,
+        trio.nodes[0].node_id,
+        trio.nodes[1].node_id,
     ]
     world.settle()
     assert is_there(world.process(trio.c).told[made])
@@ -165,7 +165,7 @@ def test_a_copy_is_dropped_and_fetched_again(trio: Trio) -> None:
     assert node.objects.drop_copy(made)
     world.settle()
     assert not node.store.objects
-    assert node.process not in trio.nodes[0].objects.entries[made].places
+    assert node.node_id not in trio.nodes[0].objects.entries[made].locations
     world.process(trio.b).told.clear()
     world.locate(trio.b, made)
     world.settle()
@@ -195,9 +195,9 @@ def test_what_only_a_dead_node_had_is_lost(trio: Trio) -> None:
     world.settle()
     world.give(trio.a, trio.c, made)
     world.settle()
-    world.kill(trio.nodes[1].process)
+    world.kill(trio.nodes[1].node_id)
     for node in world.living:
-        world.notice(node, trio.nodes[1].process)
+        world.notice(node, trio.nodes[1].node_id)
     world.locate(trio.a, made)
     world.locate(trio.c, made)
     world.settle()
@@ -214,9 +214,9 @@ def test_a_copy_elsewhere_survives_the_node_that_kept_the_first(trio: Trio) -> N
     world.settle()
     world.locate(trio.c, made)
     world.settle()
-    world.kill(trio.nodes[1].process)
+    world.kill(trio.nodes[1].node_id)
     for node in world.living:
-        world.notice(node, trio.nodes[1].process)
+        world.notice(node, trio.nodes[1].node_id)
     world.locate(trio.a, made)
     world.settle()
     assert is_there(world.process(trio.a).told[made])
@@ -231,17 +231,17 @@ def test_an_object_is_lost_when_who_had_its_last_copy_lets_go_of_it(trio: Trio) 
     world.settle()
     world.locate(trio.c, made)
     world.settle()
-    world.kill(trio.nodes[1].process)
+    world.kill(trio.nodes[1].node_id)
     for node in world.living:
-        world.notice(node, trio.nodes[1].process)
+        world.notice(node, trio.nodes[1].node_id)
     world.settle()
-    assert home.objects.entries[made].is_elsewhere
+    assert home.objects.entries[made].is_remote
     assert not home.objects.entries[made].is_lost
     world.drop(trio.c, made)
     world.settle()
     world.locate(trio.a, made)
     world.settle()
-    assert world.process(trio.a).told[made] == home.objects.copies_died_outcome
+    assert world.process(trio.a).told[made] == home.objects.all_copies_lost_outcome
 
 
 def test_an_object_whose_home_is_dead_is_its_owners_death(trio: Trio) -> None:
@@ -249,9 +249,9 @@ def test_an_object_whose_home_is_dead_is_its_owners_death(trio: Trio) -> None:
     world = trio.world
     world.locate(trio.c, made)
     world.settle()
-    world.kill(trio.nodes[0].process)
+    world.kill(trio.nodes[0].node_id)
     for node in world.living:
-        world.notice(node, trio.nodes[0].process)
+        world.notice(node, trio.nodes[0].node_id)
     world.process(trio.c).told.clear()
     world.locate(trio.b, made)
     world.locate(trio.c, made)
@@ -273,8 +273,8 @@ def test_a_dead_node_is_not_waited_for(trio: Trio) -> None:
     world.read(trio.c)
     trio.step()
     assert not trio.link(2, 1)
-    world.kill(trio.nodes[0].process)
-    world.notice(trio.nodes[2], trio.nodes[0].process)
+    world.kill(trio.nodes[0].node_id)
+    world.notice(trio.nodes[2], trio.nodes[0].node_id)
     assert trio.link(2, 1)
     world.finish()
 
@@ -284,7 +284,7 @@ def test_nodes_that_lost_each_other_count_anew(trio: Trio) -> None:
     world = trio.world
     world.part(trio.nodes[0], trio.nodes[1])
     world.settle()
-    assert trio.nodes[1].process in trio.nodes[0].objects.entries[made].holders
+    assert trio.nodes[1].node_id in trio.nodes[0].objects.entries[made].holders
     world.locate(trio.b, made)
     world.settle()
     assert is_there(world.process(trio.b).told[made])
@@ -294,7 +294,7 @@ def test_nodes_that_lost_each_other_count_anew(trio: Trio) -> None:
 def test_a_home_that_is_not_known_yet_is_told_when_it_joins(trio: Trio) -> None:
     """Links are made one by one: C hears of A's object before it hears of A."""
     world = trio.world
-    c, home = trio.nodes[2], trio.nodes[0].process
+    c, home = trio.nodes[2], trio.nodes[0].node_id
     del c.cluster.members[home]
     c.objects.nodes.discard(home)
     made = world.put(trio.a, [], large=True)
@@ -315,15 +315,15 @@ def test_a_home_that_is_not_known_yet_is_told_when_it_joins(trio: Trio) -> None:
 
 
 def test_only_what_was_held_before_is_waited_for() -> None:
-    fence = HoldFence()
-    fence.held(b"a")
+    fence = BorrowBarrier()
+    fence.ref_added(b"a")
     assert not fence.admit(b"b", "first")
-    fence.held(b"c")
+    fence.ref_added(b"c")
     assert not fence.admit(b"b", "second")
     assert not fence.admit(b"a", "for a"), "c's is to be counted first"
-    fence.counted(b"a", 1)
+    fence.acknowledged(b"a", 1)
     assert fence.ready() == [(b"b", "first")]
-    fence.counted(b"c", 1)
+    fence.acknowledged(b"c", 1)
     assert sorted(fence.ready()) == [(b"a", "for a"), (b"b", "second")]
     assert fence.is_open
 
@@ -336,18 +336,18 @@ def test_what_a_leaving_node_keeps_goes_home_with_the_references_in_it(trio: Tri
     made = world.compute(trio.b, trio.a, [inner], large=True)
     small = world.compute(trio.b, trio.a, [inner], large=False)
     world.settle()
-    assert keeper.cluster.objects_elsewhere.kept_for_others == 2
-    keeper.cluster.objects_elsewhere.move_out()
+    assert keeper.cluster.remote_objects.stored_for_others == 2
+    keeper.cluster.remote_objects.evacuate()
     world.drop(trio.b, inner)
     world.drop(trio.c, inner)
     world.settle()
     assert list(home.store.objects.values()) == [made]
     assert made not in keeper.store.objects.values()
-    assert keeper.cluster.objects_elsewhere.kept_for_others == 0
-    world.kill(keeper.process)
+    assert keeper.cluster.remote_objects.stored_for_others == 0
+    world.kill(keeper.node_id)
     for node in (home, trio.nodes[2]):
-        world.notice(node, keeper.process)
-        node.objects.process_died(keeper.process)
+        world.notice(node, keeper.node_id)
+        node.objects.process_died(keeper.node_id)
     world.settle()
     world.locate(trio.a, made)
     world.settle()
@@ -365,10 +365,10 @@ def test_an_owner_hears_from_a_workers_node_what_that_had_made_for_it(trio: Trio
     made = world.compute(trio.b, trio.a, [], large=True)
     world.settle()
     keeper.objects.process_died(trio.b)
-    assert keeper.objects.commands == [LeftBehind(trio.a, [made])]
+    assert keeper.objects.commands == [NotifyOrphaned(trio.a, [made])]
     keeper.objects.commands.clear()
-    home.objects.node_lost(keeper.process)
-    assert LeftBehind(trio.a, [made]) in home.objects.commands, "nobody else could say it now"
+    home.objects.node_lost(keeper.node_id)
+    assert NotifyOrphaned(trio.a, [made]) in home.objects.commands, "nobody else could say it now"
 
 
 class NodesMachine(RuleBasedStateMachine):
@@ -385,7 +385,7 @@ class NodesMachine(RuleBasedStateMachine):
     def begin(self, data: st.DataObject, large: bool) -> None:
         nodes = list(self.world.nodes.values())
         self.world.put(next(iter(nodes[0].processes)), [], large=large)
-        ends = data.draw(st.permutations([node.process for node in nodes]))
+        ends = data.draw(st.permutations([node.node_id for node in nodes]))
         self.slow = (ends[0], ends[1])
 
     def processes(self) -> list[bytes]:
@@ -490,7 +490,7 @@ class NodesMachine(RuleBasedStateMachine):
         pairs = [
             (node, identity)
             for node in self.world.living
-            for identity in node.cluster.objects_elsewhere.bulk.wanted  # type: ignore[attr-defined]
+            for identity in node.cluster.remote_objects.bulk.wanted  # type: ignore[attr-defined]
         ]
         if pairs:
             self.world.pull(*data.draw(st.sampled_from(pairs)))
@@ -498,7 +498,7 @@ class NodesMachine(RuleBasedStateMachine):
     @rule(data=st.data())
     def drop_copies(self, data: st.DataObject) -> None:
         node = data.draw(st.sampled_from(self.world.living))
-        for identity, entry in node.objects.stored():
+        for identity, entry in node.objects.objects_in_memory():
             for process in list(entry.pinned):
                 node.objects.unpinned(process, [identity])
             node.objects.drop_copy(identity)
@@ -509,19 +509,19 @@ class NodesMachine(RuleBasedStateMachine):
         found = self.one_with_something(data)
         if found:
             objects = self.world.nodes[node_of(found[0])].objects
-            objects.copies.want(found[0], 1, [found[1]])
-            objects.copies.sweep()
+            objects.replication.request(found[0], 1, [found[1]])
+            objects.replication.tick()
 
     @rule(data=st.data())
     def move_out(self, data: st.DataObject) -> None:
         """A node that means to leave, and may think better of it, sends home what it keeps."""
-        data.draw(st.sampled_from(self.world.living)).cluster.objects_elsewhere.move_out()
+        data.draw(st.sampled_from(self.world.living)).cluster.remote_objects.evacuate()
 
     @precondition(lambda self: not self.world.dead)
     @rule(data=st.data(), chance=st.integers(0, 3))
     def die(self, data: st.DataObject, chance: int) -> None:
         if not chance:
-            self.world.kill(data.draw(st.sampled_from(self.world.living)).process)
+            self.world.kill(data.draw(st.sampled_from(self.world.living)).node_id)
 
     @precondition(lambda self: self.world.dead)
     @rule(data=st.data())

@@ -28,7 +28,7 @@ def there() -> ObjectDirectory:
     directory = ObjectDirectory(OTHER)
     for process in (ALICE, BOB):
         directory.process_joined(process)
-        directory.hold(process, [OBJECT])
+        directory.add_refs(process, [OBJECT])
     directory.node_joined(HOME)
     directory.node_joined(THIRD)
     _taken(directory)
@@ -42,7 +42,7 @@ def home() -> ObjectDirectory:
     directory.process_joined(OWNER)
     for node in (OTHER, THIRD):
         directory.node_joined(node)
-        directory.hold(node, [OBJECT])
+        directory.add_refs(node, [OBJECT])
     directory.register(OWNER, OBJECT, 4096, MB, [], OWNER)
     _taken(directory)
     return directory
@@ -56,14 +56,14 @@ def _taken(directory: ObjectDirectory) -> list[types.Command]:
 
 def test_who_asks_for_the_place_hears_of_it_and_nothing_is_pulled(there: ObjectDirectory) -> None:
     there.locate(ALICE, [OBJECT], Purpose.PLACE)
-    assert _taken(there) == [types.LocateAt(OBJECT, Purpose.PLACE)]
-    there.found(OBJECT, None, MB, [HOME])
-    assert _taken(there) == [types.Locate(ALICE, OBJECT, outcome.ELSEWHERE_OUTCOME)]
+    assert _taken(there) == [types.LocateRemote(OBJECT, Purpose.PLACE)]
+    there.on_locate_reply(OBJECT, None, MB, [HOME])
+    assert _taken(there) == [types.Locate(ALICE, OBJECT, outcome.REMOTE_OUTCOME)]
 
 
 def test_the_value_is_pulled_for_who_needs_it_after_all(there: ObjectDirectory) -> None:
     there.locate(ALICE, [OBJECT], Purpose.PLACE)
-    there.found(OBJECT, None, MB, [HOME])
+    there.on_locate_reply(OBJECT, None, MB, [HOME])
     _taken(there)
     there.locate(ALICE, [OBJECT], Purpose.ARGUMENT)
     assert _taken(there) == [types.Pull(OBJECT, MB, (HOME,), Purpose.ARGUMENT)]
@@ -74,17 +74,17 @@ def test_the_home_is_asked_again_where_the_value_is_needed_now(there: ObjectDire
     there.locate(BOB, [OBJECT], Purpose.GET)
     there.locate(ALICE, [OBJECT], Purpose.ARGUMENT)
     assert _taken(there) == [
-        types.LocateAt(OBJECT, Purpose.PLACE),
-        types.LocateAt(OBJECT, Purpose.GET),
+        types.LocateRemote(OBJECT, Purpose.PLACE),
+        types.LocateRemote(OBJECT, Purpose.GET),
     ]
-    there.found(OBJECT, None, MB, [HOME])
+    there.on_locate_reply(OBJECT, None, MB, [HOME])
     pulls = [each for each in _taken(there) if isinstance(each, types.Pull)]
     assert min(each.purpose for each in pulls) == Purpose.GET
 
 
 def test_a_pull_becomes_urgent_when_somebody_waits_for_it(there: ObjectDirectory) -> None:
     there.locate(ALICE, [OBJECT], Purpose.PREFETCH)
-    there.found(OBJECT, None, MB, [HOME])
+    there.on_locate_reply(OBJECT, None, MB, [HOME])
     _taken(there)
     there.locate(BOB, [OBJECT], Purpose.ARGUMENT)
     assert _taken(there) == [types.Pull(OBJECT, MB, (HOME,), Purpose.ARGUMENT)]
@@ -96,7 +96,7 @@ def test_who_asked_for_the_place_alone_is_no_source_for_others(home: ObjectDirec
     home.locate(OTHER, [OBJECT], Purpose.PLACE)
     home.locate(THIRD, [OBJECT], Purpose.GET)
     home.locate(OTHER, [OBJECT], Purpose.GET)
-    sources = [each.sources for each in _taken(home) if isinstance(each, types.Found)]
+    sources = [each.sources for each in _taken(home) if isinstance(each, types.LocateReply)]
     assert sources == [(HOME,), (HOME,), (HOME, THIRD)]
 
 
@@ -108,15 +108,15 @@ def test_who_waits_hears_that_a_value_is_lost_when_the_last_who_was_to_get_it_ha
     driver = process_id(home, b"driv")
     result = object_id(driver, 1)
     directory = ObjectDirectory(home)
-    directory.copies_died_outcome = b"\x02copies"
+    directory.all_copies_lost_outcome = b"\x02copies"
     directory.process_joined(driver)
     for node in (source, puller):
         directory.node_joined(node)
-    directory.stored_at(source, result, 4096, driver)
-    directory.hold(puller, [result])
+    directory.on_stored_at(source, result, 4096, driver)
+    directory.add_refs(puller, [result])
     directory.locate(puller, [result], Purpose.GET)
     directory.node_lost(source)
-    directory.copy_gone(puller, [result])
+    directory.on_copy_dropped(puller, [result])
     directory.commands.clear()
     directory.locate(driver, [result], Purpose.GET)
     assert directory.commands == [types.Locate(driver, result, b"\x02copies")]

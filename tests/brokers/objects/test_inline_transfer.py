@@ -7,17 +7,17 @@ from types import SimpleNamespace
 from typing import Any
 
 from tests.brokers.objects.test_store import MB, OTHER, OWN, READER, Memory
-from zray.brokers.objects.inline_transfer import ValuesAlong
+from zray.brokers.objects.inline_transfer import InlineTransfer
 from zray.brokers.objects.types import Pull
 from zray.protocol.ids import object_id, process_id
 
 
-def along(memory: Memory) -> ValuesAlong:
+def along(memory: Memory) -> InlineTransfer:
     members: Any = {OTHER: SimpleNamespace(link=b"link")}
     members = SimpleNamespace(
-        get=members.get, is_clogged=lambda _link: False, send=lambda *_message: None
+        get=members.get, is_congested=lambda _link: False, send=lambda *_message: None
     )
-    return ValuesAlong(OWN, members, directory=memory.directory, store=memory.store)
+    return InlineTransfer(OWN, members, directory=memory.directory, store=memory.store)
 
 
 def test_a_value_goes_to_who_wants_it_there_and_is_kept_where_it_is_waited_for(
@@ -29,23 +29,23 @@ def test_a_value_goes_to_who_wants_it_there_and_is_kept_where_it_is_waited_for(
     entry = memory.directory.entries[identity]
     assert memory.store.segment.fill(entry.offset, MB, b"v" * MB)
     row = [identity, None, MB, [OWN]]
-    assert here.to_send(OTHER, [row]) == (), "it has asked for the place alone"
-    entry.places[OTHER] = None
-    assert here.to_send(OTHER, [[b"", b"small", -1, []], row]) == (b"v" * MB,)
+    assert here.value_for_reply(OTHER, [row]) == (), "it has asked for the place alone"
+    entry.locations[OTHER] = None
+    assert here.value_for_reply(OTHER, [[b"", b"small", -1, []], row]) == (b"v" * MB,)
 
     wanted = object_id(process_id(OTHER, b"made"), 2)
-    memory.directory.hold(READER, [wanted])
+    memory.directory.add_refs(READER, [wanted])
     memory.directory.locate(READER, [wanted])
-    memory.directory.found(wanted, None, MB, [OTHER])
+    memory.directory.on_locate_reply(wanted, None, MB, [OTHER])
     pull = Pull(wanted, MB, (OTHER,), 0)
     assert not here.take(pull), "nothing has come"
-    here.came(wanted, b"short")
+    here.set_received(wanted, b"short")
     assert not here.take(pull), "what has another length is asked for"
-    here.came(wanted, b"w" * MB)
+    here.set_received(wanted, b"w" * MB)
     assert here.take(pull)
     assert here.take(pull), "it is here, and need not be asked for"
     offset = memory.directory.entries[wanted].offset
-    assert memory.store.segment.copied(offset, MB) == b"w" * MB
+    assert memory.store.segment.read_copy(offset, MB) == b"w" * MB
     memory.store.close()
 
 
@@ -55,10 +55,10 @@ def test_a_value_is_no_use_where_it_would_have_to_wait_for_memory(tmp_path: Path
     for number in range(4):
         memory.copy(number)
     wanted = object_id(process_id(OTHER, b"made"), 9)
-    memory.directory.hold(READER, [wanted])
+    memory.directory.add_refs(READER, [wanted])
     memory.directory.locate(READER, [wanted])
-    memory.directory.found(wanted, None, MB, [OTHER])
-    here.came(wanted, b"w" * MB)
+    memory.directory.on_locate_reply(wanted, None, MB, [OTHER])
+    here.set_received(wanted, b"w" * MB)
     assert not here.take(Pull(wanted, MB, (OTHER,), 0))
     assert not memory.store.waiting
     memory.store.close()
@@ -68,18 +68,18 @@ def test_who_keeps_an_object_of_ours_is_asked_for_it_once(tmp_path: Path) -> Non
     memory = Memory(tmp_path)
     here = along(memory)
     made = Pull(object_id(READER, 1), MB, (OTHER,), 0)
-    assert not here.ask(made, []), "who keeps it can't be reached"
-    assert not here.ask(Pull(made.object, 2 * MB, (OTHER,), 0), [OTHER]), "it is large"
-    assert not here.ask(Pull(memory.copy(1), MB, (OTHER,), 0), [OTHER]), "its home is asked"
-    assert here.ask(made, [OTHER])
-    assert here.ask(made, [OTHER])
-    assert here.answered(OWN, made.object) is None, "another one was asked"
-    assert here.answered(OTHER, made.object) == made
-    assert here.answered(OTHER, made.object) is None
-    assert here.ask(made, [OTHER])
+    assert not here.request(made, []), "who keeps it can't be reached"
+    assert not here.request(Pull(made.object, 2 * MB, (OTHER,), 0), [OTHER]), "it is large"
+    assert not here.request(Pull(memory.copy(1), MB, (OTHER,), 0), [OTHER]), "its home is asked"
+    assert here.request(made, [OTHER])
+    assert here.request(made, [OTHER])
+    assert here.take_request(OWN, made.object) is None, "another one was asked"
+    assert here.take_request(OTHER, made.object) == made
+    assert here.take_request(OTHER, made.object) is None
+    assert here.request(made, [OTHER])
     assert here.cancel(made.object)
-    assert here.answered(OTHER, made.object) is None
-    assert here.ask(made, [OTHER])
+    assert here.take_request(OTHER, made.object) is None
+    assert here.request(made, [OTHER])
     assert here.node_lost(OTHER) == [made]
     assert not here.cancel(made.object)
     memory.store.close()

@@ -30,9 +30,9 @@ def trio() -> Trio:
 def _die(trio: Trio, *, heir: int | None) -> None:
     """The first node dies, and all others hear who has its books."""
     world, (victim, *others) = trio.world, trio.nodes
-    world.kill(victim.process)
+    world.kill(victim.node_id)
     for node in others:
-        world.declare(node, victim.process, b"" if heir is None else trio.nodes[heir].process)
+        world.declare(node, victim.node_id, b"" if heir is None else trio.nodes[heir].node_id)
     world.settle()
     world.bury()
 
@@ -105,7 +105,7 @@ def test_without_a_successor_it_is_the_owner_s_death(trio: Trio) -> None:
     made = world.put(trio.a, [], large=True)
     world.give(trio.a, trio.c, made)
     world.settle()
-    world.notice(trio.nodes[2], trio.nodes[0].process)
+    world.notice(trio.nodes[2], trio.nodes[0].node_id)
     world.locate(trio.c, made)
     world.settle()
     assert world.process(trio.c).awaited == {made}, "nobody knows yet whether it is dead"
@@ -120,12 +120,12 @@ def test_what_nobody_has_is_lost_when_all_have_spoken(trio: Trio) -> None:
     for other in (trio.b, trio.c):
         world.give(trio.a, other, made)
     world.settle()
-    world.kill(victim.process)
-    world.declare(heir, victim.process, heir.process)
+    world.kill(victim.node_id)
+    world.declare(heir, victim.node_id, heir.node_id)
     world.locate(trio.b, made)
     world.settle()
     assert world.process(trio.b).awaited == {made}, "C may have it"
-    world.declare(slow, victim.process, heir.process)
+    world.declare(slow, victim.node_id, heir.node_id)
     world.settle()
     assert world.process(trio.b).told[made] == COPIES_DIED
     world.finish()
@@ -139,13 +139,13 @@ def test_books_pass_on_when_the_successor_dies_as_well(trio: Trio) -> None:
     world.settle()
     assert is_there(_told(trio, trio.c, made))
     _die(trio, heir=1)
-    assert last.objects.homes.of(made) == second.process
-    world.kill(second.process)
-    world.declare(last, second.process, last.process)
+    assert last.objects.ownership.owner_node(made) == second.node_id
+    world.kill(second.node_id)
+    world.declare(last, second.node_id, last.node_id)
     world.settle()
     world.bury()
-    assert last.objects.homes.of(made) == last.process
-    assert first.process in last.objects.homes.inherited
+    assert last.objects.ownership.owner_node(made) == last.node_id
+    assert first.node_id in last.objects.ownership.taken_over
     assert _told(trio, trio.c, made)[0] == outcome.STORED
     world.finish()
 
@@ -160,13 +160,13 @@ def test_second_copies_are_the_successor_s_with_what_they_contain(
     inner = world.put(trio.a, [], large=False)
     outer = world.put(trio.a, [inner], large=False)
     world.drop(trio.a, inner)
-    home.objects.copies.want(trio.a, 1, [outer])
+    home.objects.replication.request(trio.a, 1, [outer])
     world.settle()
     assert home.cluster.answered == [(trio.a, 1)]
     assert {inner, outer} <= others[0].objects.entries.keys()
-    world.kill(home.process)
+    world.kill(home.node_id)
     for node in sorted(others, key=lambda node: node is not trio.nodes[first]):
-        world.declare(node, home.process, trio.nodes[heir].process)
+        world.declare(node, home.node_id, trio.nodes[heir].node_id)
     world.settle()
     world.bury()
     world.finish()
@@ -178,12 +178,12 @@ def test_a_successor_is_heard_by_who_does_not_know_of_its_office(trio: Trio) -> 
     world.give(trio.a, trio.b, made)
     world.settle()
     assert _told(trio, trio.b, made) == PLAIN
-    world.kill(home.process)
-    world.declare(heir, home.process, heir.process)
-    heir.objects.copies.want(trio.b, 1, [made])
+    world.kill(home.node_id)
+    world.declare(heir, home.node_id, heir.node_id)
+    heir.objects.replication.request(trio.b, 1, [made])
     world.settle()
     assert made in slow.objects.entries
-    world.declare(slow, home.process, heir.process)
+    world.declare(slow, home.node_id, heir.node_id)
     world.settle()
     world.bury()
     world.finish()
@@ -192,10 +192,10 @@ def test_a_successor_is_heard_by_who_does_not_know_of_its_office(trio: Trio) -> 
 def _leave(trio: Trio) -> None:
     """The first node is to leave; the second one will have its books."""
     world, (leaving, heir, _third) = trio.world, trio.nodes
-    takeovers = leaving.cluster.objects_elsewhere.takeovers
-    takeovers.successor = lambda: heir.process
+    takeovers = leaving.cluster.remote_objects.ownership_transfer
+    takeovers.successor = lambda: heir.node_id
     for _ in range(2):  # What has to be fetched first is there when it is asked for again.
-        takeovers.move_out()
+        takeovers.replicate_to_successor()
         world.settle()
     assert takeovers.at_risk == 0
 
@@ -207,7 +207,7 @@ def test_the_successor_of_a_node_that_leaves_has_its_objects_before(trio: Trio) 
     outer = world.put(trio.a, [inner], large=True)
     world.give(trio.a, trio.c, outer)
     world.settle()
-    assert trio.nodes[0].cluster.objects_elsewhere.at_risk == 0, "nobody would have its books"
+    assert trio.nodes[0].cluster.remote_objects.at_risk == 0, "nobody would have its books"
     _leave(trio)
     _die(trio, heir=1)
     assert _told(trio, trio.c, outer)[0] == outcome.STORED
@@ -227,7 +227,7 @@ def test_a_node_that_stays_after_all_has_its_objects_alone(trio: Trio) -> None:
     world.settle()
     _leave(trio)
     assert made in heir.store.objects.values()
-    heir.cluster.objects_elsewhere.stays(leaving.process)
+    heir.cluster.remote_objects.drain_cancelled(leaving.node_id)
     world.settle()
     assert made not in heir.store.objects.values()
     assert _told(trio, trio.c, made)[0] == outcome.STORED
@@ -247,9 +247,9 @@ class TakeoverMachine(NodesMachine):
     def declare(self, data: st.DataObject) -> None:
         (victim,) = self.world.dead
         living = self.world.living
-        heir = self.heirs.setdefault(victim, data.draw(st.sampled_from(living)).process)
+        heir = self.heirs.setdefault(victim, data.draw(st.sampled_from(living)).node_id)
         node = data.draw(st.sampled_from(living))
-        if victim not in node.cluster.membership.ended:
+        if victim not in node.cluster.membership.dead_incarnations:
             self.world.declare(node, victim, heir)
 
     def teardown(self) -> None:
@@ -257,7 +257,7 @@ class TakeoverMachine(NodesMachine):
         for victim in world.dead:
             heir = self.heirs.get(victim, b"")
             for node in world.living:
-                if victim not in node.cluster.membership.ended:
+                if victim not in node.cluster.membership.dead_incarnations:
                     world.declare(node, victim, heir)
         world.settle()
         world.bury()
@@ -288,7 +288,7 @@ def test_lost_nodes_are_forgotten_unless_an_entry_names_them(trio: Trio) -> None
     trio.world.settle()
     _die(trio, heir=None)
     home, node, _third = trio.nodes
-    node.cluster.membership.table_forgot(home.process)
-    node.objects.gone.update(b"%04d" % number + bytes(4) for number in range(1000))
-    node.cluster.objects_elsewhere._forget_gone()
-    assert node.objects.gone == {home.process}
+    node.cluster.membership.row_pruned(home.node_id)
+    node.objects.lost_nodes.update(b"%04d" % number + bytes(4) for number in range(1000))
+    node.cluster.remote_objects._prune_lost_nodes()
+    assert node.objects.lost_nodes == {home.node_id}

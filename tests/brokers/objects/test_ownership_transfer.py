@@ -11,10 +11,10 @@ from typing import Any, cast
 
 import pytest
 
-from zray.brokers.objects.ownership_transfer import Takeovers
+from zray.brokers.objects.ownership_transfer import OwnershipTransfer
 from zray.brokers.peers.membership import Membership
 from zray.protocol.ids import NodeId, node_id, object_id, worker_id
-from zray.protocol.peer_messages import ENTRUST
+from zray.protocol.peer_messages import REPLICATE
 from zray.protocol.roles import Role
 
 OWN, HEIR, OTHER = (node_id(each) for each in (b"own-", b"heir", b"othr"))
@@ -27,12 +27,12 @@ class World:
         self.sent: list[Any] = []
         self.successor: NodeId | None = b""
         members = SimpleNamespace(send=lambda *message: self.sent.append(message))
-        homes = SimpleNamespace(to_entrust=lambda: [ROW])
-        self.takeovers = Takeovers(
+        homes = SimpleNamespace(objects_at_risk=lambda: [ROW])
+        self.takeovers = OwnershipTransfer(
             cast(Any, members),
             Membership(OWN),
             loop=cast(Any, SimpleNamespace(now=0.0)),
-            directory=cast(Any, SimpleNamespace(homes=homes)),
+            directory=cast(Any, SimpleNamespace(ownership=homes)),
             perform=lambda: None,
             role=Role.NODE,
         )
@@ -45,20 +45,20 @@ def world() -> World:
 
 
 def test_nothing_is_safe_before_the_successor_is_known(world: World) -> None:
-    world.takeovers.move_out()
+    world.takeovers.replicate_to_successor()
     assert (world.takeovers.at_risk, world.sent) == (1, [])
     world.successor = HEIR
-    world.takeovers.move_out()
-    assert world.sent == [(HEIR, ENTRUST, [list(ROW)], True)]
+    world.takeovers.replicate_to_successor()
+    assert world.sent == [(HEIR, REPLICATE, [list(ROW)], True)]
     assert world.takeovers.at_risk == 1
-    world.takeovers.kept(HEIR, [OBJECT])
+    world.takeovers.on_replicate_ack(HEIR, [OBJECT])
     assert world.takeovers.at_risk == 0
 
 
 def test_what_one_successor_has_is_not_safe_with_the_next(world: World) -> None:
     world.successor = HEIR
-    world.takeovers.move_out()
-    world.takeovers.kept(HEIR, [OBJECT])
+    world.takeovers.replicate_to_successor()
+    world.takeovers.on_replicate_ack(HEIR, [OBJECT])
     world.successor = OTHER
     assert world.takeovers.at_risk == 1
 

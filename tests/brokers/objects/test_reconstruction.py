@@ -12,11 +12,11 @@ from typing import Any
 import msgpack
 import pytest
 
-from zray.brokers.failover.object_recovery import keep_lineage
-from zray.brokers.lineage.local_tables import Catalog
+from zray.brokers.failover.object_recovery import maintain_lineage
+from zray.brokers.lineage.local_tables import LocalTables
 from zray.brokers.objects.directory import ObjectDirectory
-from zray.brokers.objects.reconstruction import BEYOND_CAP, NO_TASK, RUNS_ONCE, Batch
-from zray.brokers.objects.types import LINEAGE, Locate, Reconstruct, RunAgain
+from zray.brokers.objects.reconstruction import BEYOND_CAP, NO_TASK, RUNS_ONCE, LineageBatch
+from zray.brokers.objects.types import LINEAGE, Locate, Reconstruct, Resubmit
 from zray.protocol import outcome
 from zray.protocol.ids import node_id, object_id, process_id, return_number, task_of
 from zray.protocol.purposes import Purpose
@@ -31,14 +31,14 @@ class World:
 
     def __init__(self) -> None:
         self.objects = ObjectDirectory(HOME)
-        self.objects.copies_died_outcome = outcome.error(b"lost")
-        self.objects.reconstruction.explain = lambda reason: outcome.error(reason.encode())
+        self.objects.all_copies_lost_outcome = outcome.error(b"lost")
+        self.objects.reconstruction.lost_error = lambda reason: outcome.error(reason.encode())
         for process in (DRIVER, WORKER):
             self.objects.process_joined(process)
         for node in (FAR, THIRD):
             self.objects.node_joined(node)
         self.told: dict[bytes, bytes] = {}
-        self.runs: list[RunAgain] = []
+        self.runs: list[Resubmit] = []
         self.looks_always = True
         """Whether the books are looked through after each step: that takes as long as they are."""
 
@@ -50,11 +50,11 @@ class World:
             for command in commands:
                 match command:
                     case Reconstruct():
-                        objects.reconstruction.serve()
-                    case RunAgain():
+                        objects.reconstruction.advance()
+                    case Resubmit():
                         self.runs.append(command)
                     case Locate(process, identity, found) if process == LINEAGE:
-                        objects.reconstruction.arrived(identity, found)
+                        objects.reconstruction.on_input_ready(identity, found)
                     case Locate(_process, identity, found):
                         self.told[identity] = found
         if self.looks_always:
@@ -69,10 +69,12 @@ class World:
         """A task of the driver has run at a node, and made a large object."""
         identity = object_id(DRIVER, number)
         if node != HOME:
-            self.objects.stored_at(node, identity, MB, DRIVER)
+            self.objects.on_stored_at(node, identity, MB, DRIVER)
         task_class = SimpleNamespace(client=DRIVER)
-        batch = Batch(task_of(identity), "job", number, task_class, number, [inputs], why_not, 100)
-        self.objects.reconstruction.made(identity, batch, 0)
+        batch = LineageBatch(
+            task_of(identity), "job", number, task_class, number, [inputs], why_not, 100
+        )
+        self.objects.reconstruction.record_output(identity, batch, 0)
         self.settle()
         return identity
 
@@ -97,11 +99,11 @@ class World:
         runs, self.runs = self.runs, []
         return [run.batch.first + item for run in runs for item in range(run.low, run.high)]
 
-    def run(self, number: int, found: bytes = outcome.ELSEWHERE_OUTCOME) -> None:
+    def run(self, number: int, found: bytes = outcome.REMOTE_OUTCOME) -> None:
         """A task runs again, and makes what it made."""
-        if found == outcome.ELSEWHERE_OUTCOME:
-            self.objects.stored_at(THIRD, object_id(DRIVER, number), MB, HOME)
-        self.objects.reconstruction.ran(DRIVER, number, 0, 1, [found])
+        if found == outcome.REMOTE_OUTCOME:
+            self.objects.on_stored_at(THIRD, object_id(DRIVER, number), MB, HOME)
+        self.objects.reconstruction.on_reconstructed(DRIVER, number, 0, 1, [found])
         self.settle()
 
 
@@ -127,7 +129,7 @@ def test_who_waits_when_the_node_dies_gets_the_value(world: World) -> None:
     result = world.made(1)
     world.get(result)
     world.lose(FAR)
-    world.objects.pull_failed(result, outcome.error(b"gone"), no_room=False)
+    world.objects.pull_failed(result, outcome.error(b"gone"), store_full=False)
     world.settle()
     assert world.take_runs() == [1]
     assert not world.told
@@ -143,7 +145,7 @@ def test_parts_that_two_nodes_have_are_no_value(world: World) -> None:
     world.lose(FAR)
     assert not world.take_runs()
     for node in (THIRD, other) * 2:  # Neither gets it from the other, and both ask again.
-        world.objects.copy_gone(node, [result])
+        world.objects.on_copy_dropped(node, [result])
         world.objects.locate(node, [result], Purpose.GET)
         world.settle()
     assert world.take_runs() == [1]
@@ -169,7 +171,7 @@ def test_a_chain_of_which_nothing_is_left_is_made_from_its_beginning(world: Worl
     world.objects.pulled(last, 0, MB)
     world.drop(last)
     world.look()
-    assert not world.objects.reconstruction.origins
+    assert not world.objects.reconstruction.tasks
 
 
 def test_what_no_task_can_make_stays_while_it_is_needed(world: World) -> None:
@@ -187,22 +189,22 @@ def test_what_no_task_can_make_stays_while_it_is_needed(world: World) -> None:
 def test_of_several_returns_those_are_made_that_somebody_holds(world: World) -> None:
     world.made(1)
     kept = object_id(DRIVER, return_number(1, 2))
-    world.objects.stored_at(FAR, kept, MB, DRIVER)
-    origin = world.objects.reconstruction.origins[task_of(kept)]
-    world.objects.reconstruction.made(kept, origin.batch, 0)
+    world.objects.on_stored_at(FAR, kept, MB, DRIVER)
+    origin = world.objects.reconstruction.tasks[task_of(kept)]
+    world.objects.reconstruction.record_output(kept, origin.batch, 0)
     world.drop(object_id(DRIVER, 1))
     world.lose(FAR)
     world.get(kept)
     (run,) = world.runs
     assert run.returns == 3
-    world.objects.reconstruction.ran(DRIVER, 1, 0, 1, [b"\x80a", b"\x80b", b"\x80c"])
+    world.objects.reconstruction.on_reconstructed(DRIVER, 1, 0, 1, [b"\x80a", b"\x80b", b"\x80c"])
     world.settle()
     assert world.told == {kept: b"\x80c"}
 
 
 def test_what_can_not_be_made_says_why(world: World) -> None:
     called = object_id(DRIVER, 7)
-    world.objects.stored_at(FAR, called, MB, DRIVER)
+    world.objects.on_stored_at(FAR, called, MB, DRIVER)
     once = world.made(1, why_not=RUNS_ONCE)
     needs_it = world.made(2, once)
     world.drop(once)
@@ -248,7 +250,7 @@ def test_what_can_not_be_read_from_disk_is_made_again(world: World) -> None:
     world.objects.unpinned(DRIVER, [result])
     assert world.objects.spilled(result, "file")
     world.get(result)
-    assert world.objects.reconstruction.unreadable(result)
+    assert world.objects.reconstruction.on_spill_unreadable(result)
     world.settle()
     assert world.take_runs() == [1]
     assert not world.told
@@ -262,32 +264,34 @@ def test_nothing_of_a_job_that_has_ended_runs_again(world: World) -> None:
     world.objects.reconstruction.job_ended("job")
     world.settle()
     assert world.told[result][0] == outcome.ERROR
-    assert not world.objects.reconstruction.origins
+    assert not world.objects.reconstruction.tasks
 
 
-def _node(world: World, catalog: Catalog, store_bytes: int = 100 * MB) -> Any:
+def _node(world: World, catalog: LocalTables, store_bytes: int = 100 * MB) -> Any:
     store = SimpleNamespace(disk_error=None, segment=SimpleNamespace(capacity_bytes=store_bytes))
-    return SimpleNamespace(objects=world.objects, store=store, catalog=catalog)
+    return SimpleNamespace(objects=world.objects, store=store, local_tables=catalog)
 
 
-def _record(catalog: Catalog, number: int, payload: bytes) -> int:
+def _record(catalog: LocalTables, number: int, payload: bytes) -> int:
     return catalog.tasks_submitted("job", DRIVER, [[0, number, 1, 0, 1, 0, 3]], [payload])
 
 
 def test_records_that_are_needed_outlive_the_cap(world: World, tmp_path: Any) -> None:
     """Three times what the ledger may have is submitted after a task whose result is held."""
-    catalog = Catalog(str(tmp_path), node=HOME, durable=False, resources={}, lineage_bytes_max=MB)
+    catalog = LocalTables(
+        str(tmp_path), node=HOME, durable=False, resources={}, lineage_bytes_max=MB
+    )
     try:
         position = _record(catalog, 1, b"needed")
         result = world.made(1)
-        batch = world.objects.reconstruction.made_by[result].batch
+        batch = world.objects.reconstruction.producers[result].batch
         batch.position = position
         for _ in range(96):
             _record(catalog, 2, bytes(32 << 10))
             catalog.flush(0.0)
-            keep_lineage(_node(world, catalog))
-        assert catalog.submitted("job", position) is None
-        kept = catalog.submitted("job", batch.position)
+            maintain_lineage(_node(world, catalog))
+        assert catalog.read_lineage_record("job", position) is None
+        kept = catalog.read_lineage_record("job", batch.position)
         assert kept is not None
         assert msgpack.unpackb(kept)[3] == b"needed"
         assert world.objects.reconstruction.counts()["not_repeatable"] == 0
@@ -298,16 +302,18 @@ def test_records_that_are_needed_outlive_the_cap(world: World, tmp_path: Any) ->
 def test_where_all_that_is_needed_is_too_much_the_oldest_is_given_up(
     world: World, tmp_path: Any
 ) -> None:
-    catalog = Catalog(str(tmp_path), node=HOME, durable=False, resources={}, lineage_bytes_max=MB)
+    catalog = LocalTables(
+        str(tmp_path), node=HOME, durable=False, resources={}, lineage_bytes_max=MB
+    )
     try:
         results = []
         for number in range(1, 41):
             position = _record(catalog, number, bytes(32 << 10))
             results.append(world.made(number))
-            batch = world.objects.reconstruction.made_by[results[-1]].batch
+            batch = world.objects.reconstruction.producers[results[-1]].batch
             batch.position, batch.nbytes = position, 32 << 10
             catalog.flush(0.0)
-            keep_lineage(_node(world, catalog))
+            maintain_lineage(_node(world, catalog))
         world.settle()
         given_up = world.objects.reconstruction.counts()["not_repeatable"]
         assert 0 < given_up < 40
@@ -327,8 +333,8 @@ def test_values_that_lineage_alone_needs_take_no_more_than_the_store(world: Worl
         world.objects.register(DRIVER, put, number * MB, MB, [], DRIVER)
         results.append(world.made(number, put))
         world.drop(put)
-    catalog: Any = SimpleNamespace(lineage_soon_cut=dict)
-    keep_lineage(_node(world, catalog, store_bytes=2 * MB))
+    catalog: Any = SimpleNamespace(lineage_eviction_positions=dict)
+    maintain_lineage(_node(world, catalog, store_bytes=2 * MB))
     world.settle()
     assert set(world.objects.entries) - set(results) == {object_id(DRIVER, 50 + n) for n in (3, 4)}
     assert world.objects.reconstruction.counts()["not_repeatable"] == 2

@@ -26,7 +26,7 @@ def _is_at(node: Node, identity: bytes) -> bool:
 def _copied(trio: Trio, identity: bytes, question: int = 1) -> bool:
     """An actor of the first node names an object; returns whether it hears that it may go on."""
     first = trio.nodes[0]
-    first.objects.copies.want(ACTOR, question, [identity])
+    first.objects.replication.request(ACTOR, question, [identity])
     trio.step()
     assert (ACTOR, question) not in first.cluster.answered, "nobody has it yet"
     trio.world.settle()
@@ -89,7 +89,7 @@ def test_neither_copy_makes_way_where_memory_is_short(trio: Trio) -> None:
     assert _copied(trio, mine)
     assert _copied(trio, theirs, 2)
     for node in trio.nodes:
-        for identity, _entry in node.objects.stored():
+        for identity, _entry in node.objects.objects_in_memory():
             assert not node.objects.drop_copy(identity)
     world.finish()
 
@@ -98,10 +98,10 @@ def test_a_copy_that_is_lost_is_made_anew(trio: Trio) -> None:
     world, (first, second, third) = trio.world, trio.nodes
     made = world.put(trio.a, [], large=True)
     assert _copied(trio, made)
-    world.kill(second.process)
+    world.kill(second.node_id)
     for node in world.living:
-        world.notice(node, second.process)
-    first.objects.copies.sweep()
+        world.notice(node, second.node_id)
+    first.objects.replication.tick()
     world.settle()
     assert _is_at(third, made)
     world.finish()
@@ -114,7 +114,7 @@ def test_the_successor_has_another_copy_made(trio: Trio) -> None:
     world.give(trio.a, trio.b, made)
     world.settle()
     _die(trio, heir=1)
-    trio.nodes[1].objects.copies.sweep()
+    trio.nodes[1].objects.replication.tick()
     world.settle()
     assert _is_at(third, made)
     world.finish()
@@ -122,13 +122,13 @@ def test_the_successor_has_another_copy_made(trio: Trio) -> None:
 
 def test_who_is_alone_is_answered_and_copies_follow_when_others_come(trio: Trio) -> None:
     world, first = trio.world, trio.nodes[0]
-    keeper, first.objects.copies.keeper = first.objects.copies.keeper, lambda: None
+    keeper, first.objects.replication.successor = first.objects.replication.successor, lambda: None
     made = world.put(trio.a, [], large=True)
-    first.objects.copies.want(ACTOR, 1, [made])
+    first.objects.replication.request(ACTOR, 1, [made])
     world.settle()
     assert first.cluster.answered == [(ACTOR, 1)]
-    first.objects.copies.keeper = keeper
-    first.objects.copies.sweep()
+    first.objects.replication.successor = keeper
+    first.objects.replication.tick()
     world.settle()
     assert _is_at(trio.nodes[1], made)
     world.finish()
@@ -136,14 +136,14 @@ def test_who_is_alone_is_answered_and_copies_follow_when_others_come(trio: Trio)
 
 def test_an_actor_waits_until_it_is_known_who_could_keep_it(trio: Trio) -> None:
     world, first = trio.world, trio.nodes[0]
-    keeper, first.objects.copies.keeper = first.objects.copies.keeper, lambda: b""
+    keeper, first.objects.replication.successor = first.objects.replication.successor, lambda: b""
     made = world.put(trio.a, [], large=True)
-    first.objects.copies.want(ACTOR, 1, [made])
-    first.objects.copies.sweep()
+    first.objects.replication.request(ACTOR, 1, [made])
+    first.objects.replication.tick()
     world.settle()
     assert not first.cluster.answered
-    first.objects.copies.keeper = keeper
-    first.objects.copies.sweep()
+    first.objects.replication.successor = keeper
+    first.objects.replication.tick()
     world.settle()
     assert first.cluster.answered == [(ACTOR, 1)]
     world.finish()

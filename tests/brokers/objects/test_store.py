@@ -45,7 +45,7 @@ class Memory:
             SpillStore(str(folder)),
             SpillThread(),
             directory=self.directory,
-            ask_clients=lambda: None,
+            request_reclaim=lambda: None,
             unpin=self.asked.append,
             wake=lambda: None,
         )
@@ -60,9 +60,9 @@ class Memory:
         """Pull an object of the other node, for a process that has it mapped."""
         identity = object_id(process_id(OTHER, b"made"), number)
         directory = self.directory
-        directory.hold(READER, [identity])
+        directory.add_refs(READER, [identity])
         directory.locate(READER, [identity])
-        directory.found(identity, None, MB, [OTHER])
+        directory.on_locate_reply(identity, None, MB, [OTHER])
         (extent,) = self.allocate()
         assert extent is not None
         self.store.registered(extent.offset)
@@ -75,7 +75,7 @@ class Memory:
         for command in commands:
             if isinstance(command, FreeExtent):
                 self.store.free_extent(command.offset)
-        self.store.serve(0.0)
+        self.store.serve_waiting(0.0)
 
 
 @pytest.fixture
@@ -106,7 +106,7 @@ def test_copies_make_way_without_being_written(memory: Memory) -> None:
     got = memory.allocate()
     assert memory.asked == [{READER: copies}], "all of them are mapped"
     memory.directory.unpinned(READER, copies)
-    memory.store.serve(1.0)
+    memory.store.serve_waiting(1.0)
     memory.perform()
     assert got
     assert not memory.store.spilling
@@ -129,7 +129,9 @@ def test_at_the_memory_limit_the_store_makes_room_instead_of_growing(
 ) -> None:
     copies = [memory.copy(number) for number in range(2)]
     memory.directory.unpinned(READER, copies)
-    monkeypatch.setattr(memory.store.segment.room, "shortage", lambda *_, **__: "group x is full")
+    monkeypatch.setattr(
+        memory.store.segment.available_memory, "shortage", lambda *_, **__: "group x is full"
+    )
     memory.store.allocator.prefaulted(0)
     got = memory.allocate()
     memory.perform()
@@ -141,11 +143,13 @@ def test_at_the_memory_limit_the_store_makes_room_instead_of_growing(
 def test_a_store_that_may_not_grow_and_has_nothing_to_give_says_which_limit_it_was(
     memory: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(memory.store.segment.room, "shortage", lambda *_, **__: "group x is full")
+    monkeypatch.setattr(
+        memory.store.segment.available_memory, "shortage", lambda *_, **__: "group x is full"
+    )
     memory.store.spill.capacity_bytes = MB // 2
     errors: list[Exception | None] = []
     memory.store.allocate(OWN, MB, 0.0, lambda _extent, error: errors.append(error))
-    memory.store.serve(STORE_FULL_WAIT_S + 1)
+    memory.store.serve_waiting(STORE_FULL_WAIT_S + 1)
     (error,) = errors
     assert isinstance(error, ObjectStoreFullError)
     assert "can't grow: group x is full" in str(error)
@@ -159,7 +163,7 @@ def test_what_has_no_room_beside_objects_in_use_gets_an_extent_on_disk(memory: M
     assert not got, "they may be given back"
     waiting: list[Extent | None] = []
     memory.store.allocate(OWN, 8 * MB, 0.0, lambda extent, _error: waiting.append(extent))
-    memory.store.serve(STORE_FULL_WAIT_S + 1)
+    memory.store.serve_waiting(STORE_FULL_WAIT_S + 1)
     (large,) = waiting
     assert large is not None
     assert large.offset >= ON_DISK
@@ -177,20 +181,20 @@ def test_what_has_no_room_beside_objects_in_use_gets_an_extent_on_disk(memory: M
 def test_what_tasks_hold_that_wait_for_memory_themselves_is_not_waited_for(memory: Memory) -> None:
     copies = [memory.copy(number) for number in range(4)]
     directory = memory.directory
-    assert not memory.store.is_awaited_by(READER), "it has what it wants"
+    assert not memory.store.is_waiting_for_space(READER), "it has what it wants"
     spilled = object_id(process_id(OWN, b"made"), 1)
-    directory.hold(READER, [spilled])
+    directory.add_refs(READER, [spilled])
     directory.entry(spilled).file = "on disk"
     directory.entry(spilled).known, directory.entry(spilled).outcome = True, b"\2"
     directory.locate(READER, [spilled])
     (*_others, restore) = directory.commands
     assert isinstance(restore, Restore)
-    assert not memory.store.is_awaited_by(READER), "nobody has waited for room yet"
+    assert not memory.store.is_waiting_for_space(READER), "nobody has waited for room yet"
     got = memory.allocate()
-    assert memory.store.is_awaited_by(READER)
-    memory.store.serve(0.01)
+    assert memory.store.is_waiting_for_space(READER)
+    memory.store.serve_waiting(0.01)
     assert not got, "clients may give something back"
-    memory.store.serve(0.1)
+    memory.store.serve_waiting(0.1)
     (extent,) = got
     assert extent is not None
     assert extent.offset >= ON_DISK
@@ -207,11 +211,11 @@ def test_who_waits_for_what_it_has_made_itself_waits_for_memory_too(memory: Memo
     directory.register(READER, made, extent.offset, MB, [], READER)
     directory.unpinned(READER, [made])
     assert directory.spilled(made, "on disk")
-    assert not directory.is_being_served(READER)
+    assert not directory.is_waiting_for_transfers(READER)
     directory.locate(READER, [made])
-    assert directory.is_being_served(READER)
+    assert directory.is_waiting_for_transfers(READER)
     assert directory.restored(made, extent.offset)
-    assert not directory.is_being_served(READER)
+    assert not directory.is_waiting_for_transfers(READER)
 
 
 def test_room_that_is_free_on_disk_again_is_used_though_the_disk_was_full(memory: Memory) -> None:
@@ -219,15 +223,15 @@ def test_room_that_is_free_on_disk_again_is_used_though_the_disk_was_full(memory
         memory.copy(number)
     memory.store.spill.capacity_bytes = MB
     got = memory.allocate()
-    memory.store.serve(0.3)
+    memory.store.serve_waiting(0.3)
     (first,) = got
     assert first is not None
     assert first.offset >= ON_DISK
     got = memory.allocate()
-    memory.store.serve(0.3)
+    memory.store.serve_waiting(0.3)
     assert not got, "all is full"
     memory.store.freed(OWN, [first.offset])
-    memory.store.serve(0.4)
+    memory.store.serve_waiting(0.4)
     assert got[0] is not None
 
 
@@ -236,27 +240,30 @@ def test_spare_extents_have_memory(memory: Memory) -> None:
     for _ in range(2):
         (extent,) = memory.allocate()
         assert extent is not None
-        for offset in [*memory.store.spares(OWN, MB), *([] if extent.fresh else [extent.offset])]:
+        for offset in [
+            *memory.store.lease_spares(OWN, MB),
+            *([] if extent.fresh else [extent.offset]),
+        ]:
             assert not memory.store.segment.holes(offset, MB)
 
 
 def test_what_is_lent_ahead_is_no_more_than_half_of_the_memory(memory: Memory) -> None:
     """And the fresh ones are named, since nobody has committed them."""
     store = memory.store
-    warm, fresh = store.ahead(OWN, MB)
+    warm, fresh = store.lease_ahead(OWN, MB)
     assert len(warm) + len(fresh) == 2
     assert not any(store.segment.holes(offset, MB) for offset in warm)
-    assert store.ahead(OWN, MB) == ([], [])
+    assert store.lease_ahead(OWN, MB) == ([], [])
     store.freed(OWN, [*warm, *fresh])
     assert store.allocator.used_bytes == 0
 
 
 def test_a_fresh_extent_that_comes_back_unused_is_fresh_for_the_next(memory: Memory) -> None:
     store = memory.store
-    _warm, fresh = store.ahead(OWN, MB)
+    _warm, fresh = store.lease_ahead(OWN, MB)
     assert fresh
     store.freed(OWN, fresh)
-    warm_again, fresh_again = store.ahead(READER, MB)
+    warm_again, fresh_again = store.lease_ahead(READER, MB)
     assert set(fresh) <= set(fresh_again)
     assert not any(store.segment.holes(offset, MB) for offset in warm_again)
 
@@ -264,7 +271,7 @@ def test_a_fresh_extent_that_comes_back_unused_is_fresh_for_the_next(memory: Mem
 def test_nothing_is_lent_ahead_while_somebody_waits_for_room(memory: Memory) -> None:
     taken = [memory.allocate() for _ in range(5)]
     assert taken[-1] == []
-    assert memory.store.ahead(READER, 4096) == ([], [])
+    assert memory.store.lease_ahead(READER, 4096) == ([], [])
 
 
 def test_who_waits_for_memory_that_only_those_have_who_wait_too_gets_the_disk_at_once(
@@ -273,7 +280,7 @@ def test_who_waits_for_memory_that_only_those_have_who_wait_too_gets_the_disk_at
     copies = [memory.copy(number) for number in range(4)]
     got: list[Extent | None] = []
     memory.store.allocate(READER, MB, 0.0, lambda extent, _error: got.append(extent))
-    memory.store.serve(0.001)
+    memory.store.serve_waiting(0.001)
     assert not got, "it may have an array that nobody needs"
     memory.store.unpinned(READER, [])
     memory.perform()
@@ -303,7 +310,7 @@ def test_of_much_that_goes_to_disk_at_once_some_old_objects_follow(memory: Memor
     for number in range(17, 33):
         store.allocate(OWN, MB, number * 0.2, lambda extent, _error: passed.append(extent))
     assert list(store.spilling) == [made[1]], "the first is in use still"
-    wait_until(lambda: (store.settle(), not store.spilling)[1])
+    wait_until(lambda: (store.apply_completed(), not store.spilling)[1])
     memory.perform()
     assert [directory.entries[each].file is None for each in made] == [True, False, True, True]
     assert memory.allocate()[0].offset < ON_DISK, "there is room in memory again"
@@ -368,4 +375,4 @@ def test_a_write_that_is_under_way_at_close_does_not_reach_the_store(memory: Mem
     disconnect(memory)
     target[:4] = b"late"
     assert used_bytes(memory) == 0
-    assert memory.store.segment.copied(offset, 4) == bytes(4)
+    assert memory.store.segment.read_copy(offset, 4) == bytes(4)

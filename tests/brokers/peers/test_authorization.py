@@ -21,7 +21,7 @@ from zray.errors import RemoteProtocolError
 from zray.protocol import frames, messages, peer_messages
 from zray.protocol.ids import return_number
 from zray.protocol.packing import packb
-from zray.protocol.peer_messages import LINK_ROWS
+from zray.protocol.peer_messages import PEER_ROWS
 from zray.protocol.relay import seal
 from zray.protocol.roles import Role
 from zray.serialization import blob
@@ -49,8 +49,11 @@ def ended(*actors: bytes) -> list[Any]:
 
 HASH = bytes(16)
 ITS_OWN: list[tuple[int, list[Any]]] = [
-    (peer_messages.BORROW, [1, {}, {}, [["ZRAY_JOB_ID", JOB], ["A", "b"]], False, False, False]),
-    (peer_messages.BORROW, [1, {}, {}, [], False, False, False]),
+    (
+        peer_messages.REQUEST_WORKER,
+        [1, {}, {}, [["ZRAY_JOB_ID", JOB], ["A", "b"]], False, False, False],
+    ),
+    (peer_messages.REQUEST_WORKER, [1, {}, {}, [], False, False, False]),
     (peer_messages.CODE, [HASH, b"code", job(JOB)]),
     (peer_messages.CODE, [HASH, b"code", None]),
     (peer_messages.JOB_ENDED, [JOB]),
@@ -58,7 +61,7 @@ ITS_OWN: list[tuple[int, list[Any]]] = [
     (messages.ACTOR_STATE, [ended(DRIVER + bytes(8))]),
 ]
 OF_OTHERS_AS_A_NODE_MAY: list[tuple[int, list[Any]]] = [
-    (peer_messages.BORROW, [1, {}, {}, [["ZRAY_JOB_ID", OTHERS_JOB]], False, False, False]),
+    (peer_messages.REQUEST_WORKER, [1, {}, {}, [["ZRAY_JOB_ID", OTHERS_JOB]], False, False, False]),
     (messages.PROCESS_DIED, [WORKER, "it is said"]),
 ]
 OF_OTHERS: list[tuple[int, list[Any]]] = [
@@ -98,7 +101,7 @@ def test_what_processes_say_is_of_those_of_the_node_that_brings_it() -> None:
 
 @pytest.mark.parametrize("role", [Role.CLIENT, Role.GATEWAY])
 def test_kinds_of_others_are_refused_whatever_is_in_them(role: Role) -> None:
-    for row in LINK_ROWS.values():
+    for row in PEER_ROWS.values():
         if role not in row.senders:
             with pytest.raises(RoleError, match=role):
                 check_role(row, role, [1, row.kind, 0], PEER)
@@ -106,7 +109,7 @@ def test_kinds_of_others_are_refused_whatever_is_in_them(role: Role) -> None:
 
 @given(st.lists(st.none() | st.integers() | st.binary() | st.text(), max_size=7))
 def test_fields_of_no_shape_are_refused_and_nothing_worse(fields: list[Any]) -> None:
-    for row in LINK_ROWS.values():
+    for row in PEER_ROWS.values():
         fitting = (fields + [None] * len(row.fields))[: len(row.fields)]  # frames.unpack() counts.
         for role in Role:
             try:

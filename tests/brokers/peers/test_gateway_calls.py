@@ -40,7 +40,7 @@ class Door:
 
     def bring(self, *sealed: bytes) -> None:
         """Bring envelopes; whoever they pass to puts them together."""
-        for envelope in self.calls.admitted(PEER, sealed):
+        for envelope in self.calls.admit(PEER, sealed):
             destination = relay.destination_of(envelope)
             message = self.readers[destination].add(envelope)
             if message is not None:

@@ -15,12 +15,12 @@ from zray.brokers.peers.membership import (
     REDIAL_S,
     Command,
     Dial,
-    End,
-    Forget,
-    Inherit,
-    Lost,
+    DropMember,
+    EndIncarnation,
     Membership,
     NodeRow,
+    StopDialling,
+    TakeOver,
 )
 from zray.protocol.roles import Role
 
@@ -59,7 +59,7 @@ def test_a_linked_node_is_not_dialled_until_its_link_is_lost() -> None:
     membership.link_lost(A, 5.0)
     membership.tick(5.0, 10.0)
     assert taken(membership) == []
-    assert membership.is_on_its_way(A)
+    assert membership.is_partitioned(A)
     membership.tick(5.0 + REDIAL_S, 10.0)
     assert taken(membership) == [Dial(A, "tcp://2")]
 
@@ -70,11 +70,11 @@ def test_a_node_that_is_declared_dead_is_lost_though_its_link_stands() -> None:
     linked(membership, A, 0)
     taken(membership)
     membership.table_changed(row(A, alive=False), 1.0)
-    assert [type(each) for each in taken(membership)] == [Lost]
+    assert [type(each) for each in taken(membership)] == [DropMember]
     membership.link_lost(A, 1.0)
     membership.tick(10.0, 20.0)
     assert taken(membership) == []
-    assert not membership.is_on_its_way(A)
+    assert not membership.is_partitioned(A)
 
 
 def dead(node: bytes, successor: bytes) -> NodeRow:
@@ -85,18 +85,18 @@ def test_ids_of_a_dead_node_are_at_home_at_its_successor_and_then_at_that_one_s(
     membership = Membership(OWN)
     actor = A[:4] + b"work" + bytes(8)
     membership.table_read([row(OWN), row(A), row(B)], 0.0)
-    assert membership.home_of(actor) == A
+    assert membership.owner_node_of(actor) == A
     membership.table_changed(dead(A, B), 0.0)
-    assert membership.home_of(actor) == B
+    assert membership.owner_node_of(actor) == B
     membership.table_changed(dead(B, OWN), 0.0)
-    assert membership.home_of(actor) == OWN
-    assert [each for each in taken(membership) if isinstance(each, Inherit)] == [Inherit(B)]
+    assert membership.owner_node_of(actor) == OWN
+    assert [each for each in taken(membership) if isinstance(each, TakeOver)] == [TakeOver(B)]
 
 
 def test_an_id_whose_node_has_no_successor_stays_at_home_there() -> None:
     membership = Membership(OWN)
     membership.table_changed(dead(A, b""), 0.0)
-    assert membership.home_of(A) == A
+    assert membership.owner_node_of(A) == A
     assert taken(membership) == []
 
 
@@ -104,14 +104,14 @@ def test_books_are_inherited_once_however_often_the_table_is_read() -> None:
     membership = Membership(OWN)
     for _ in range(2):
         membership.table_read([row(OWN), dead(A, OWN)], 0.0)
-    assert taken(membership) == [Inherit(A)]
+    assert taken(membership) == [TakeOver(A)]
 
 
 def test_a_node_that_joins_again_is_its_own_home() -> None:
     membership = Membership(OWN)
     membership.table_changed(dead(A, B), 0.0)
     membership.table_changed(row(A, 2), 0.0)
-    assert membership.home_of(A) == A
+    assert membership.owner_node_of(A) == A
     taken(membership)
 
 
@@ -120,7 +120,7 @@ def test_a_dead_node_that_was_never_reached_is_dialled_no_more() -> None:
     membership.table_changed(row(A), 0.0)
     taken(membership)
     membership.table_changed(row(A, alive=False), 1.0)
-    assert taken(membership) == [Forget("tcp://2")]
+    assert taken(membership) == [StopDialling("tcp://2")]
 
 
 def test_what_a_dead_incarnation_says_is_refused_and_a_new_one_is_heard() -> None:
@@ -177,7 +177,7 @@ def test_a_node_ends_when_its_lease_has_been_over_for_long_and_not_before() -> N
     assert membership.lease_until == 102.0 - LEASE_MARGIN_S
     assert taken(membership) == []
     run(membership, 106.9, 108.0, 102.0)
-    assert [type(each) for each in taken(membership)] == [End]
+    assert [type(each) for each in taken(membership)] == [EndIncarnation]
 
 
 def test_a_stall_of_the_node_does_not_use_up_its_grace_period() -> None:
@@ -187,7 +187,7 @@ def test_a_stall_of_the_node_does_not_use_up_its_grace_period() -> None:
     assert taken(membership) == []
     assert membership.lease_until < 160.0, "its actors stay paused"
     run(membership, 164.1, 166.0, 102.0)
-    assert [type(each) for each in taken(membership)] == [End]
+    assert [type(each) for each in taken(membership)] == [EndIncarnation]
 
 
 def test_a_renewal_restores_the_whole_grace_period() -> None:
@@ -210,15 +210,15 @@ def test_a_node_that_the_gcs_has_forgotten_during_a_long_stall_does_not_join_aga
     membership.session_lost(105.0)
     assert taken(membership) == [], "the GCS has lost its files, and nobody has replaced the node"
     membership.session_lost(102.0 + DEAD_SESSION_S)
-    assert [type(each) for each in taken(membership)] == [End]
+    assert [type(each) for each in taken(membership)] == [EndIncarnation]
 
 
 def test_a_pruned_node_is_forgotten() -> None:
     membership = Membership(OWN)
     membership.table_changed(row(A, alive=False), 0.0)
     assert membership.is_dead(A)
-    membership.table_forgot(A)
-    assert not membership.ended
+    membership.row_pruned(A)
+    assert not membership.dead_incarnations
 
 
 def test_the_margin_of_a_long_lease_covers_clock_drift() -> None:
@@ -248,7 +248,7 @@ def test_a_node_that_reads_of_its_own_death_ends() -> None:
     membership.table_changed(row(OWN, 1, alive=False), 0.0)
     assert taken(membership) == []
     membership.table_changed(row(OWN, 2, alive=False), 0.0)
-    assert [type(each) for each in taken(membership)] == [End]
+    assert [type(each) for each in taken(membership)] == [EndIncarnation]
     membership.fenced("it said so")
     assert taken(membership) == [], "once"
 
@@ -285,7 +285,7 @@ def test_whatever_comes_in_whatever_order_the_dead_stay_dead(
         elif what == "tick":
             membership.tick(now, now + 1)
         for command in taken(membership):
-            if isinstance(command, Lost):
+            if isinstance(command, DropMember):
                 membership.link_lost(command.node, now)
             elif isinstance(command, Dial):
                 assert command.node != OWN
@@ -298,9 +298,9 @@ def test_clients_are_not_dialled_and_not_waited_for() -> None:
     client = NodeRow(A, 1, "tcp://2", alive=True, role=Role.CLIENT)
     membership.table_read([row(OWN), client, row(B)], 0.0)
     assert taken(membership) == [Dial(B, "tcp://3")]
-    whole = [membership.is_whole]
+    whole = [membership.is_fully_linked]
     linked(membership, B, 1)
-    whole.append(membership.is_whole)
+    whole.append(membership.is_fully_linked)
     assert whole == [False, True]
     membership.tick(REDIAL_S, 10.0)
     assert taken(membership) == []
@@ -311,7 +311,7 @@ def test_clients_are_not_dialled_and_not_waited_for() -> None:
     assert taken(membership) == []
     linked(membership, A, 1)
     membership.table_changed(NodeRow(A, 1, "tcp://2", alive=False, role=Role.CLIENT), 5.0)
-    assert [type(each) for each in taken(membership)] == [Lost]
+    assert [type(each) for each in taken(membership)] == [DropMember]
 
 
 def test_who_listened_where_another_life_does_is_not_dialled_there_nor_that_one_hung_up_on() -> (
@@ -335,4 +335,4 @@ def test_an_address_is_dialled_as_long_as_one_who_lives_is_to_be_reached_there()
     membership.table_changed(row(A, alive=False), 0.0)
     assert taken(membership) == []
     membership.table_changed(NodeRow(B, 1, later.address, alive=False), 0.0)
-    assert taken(membership) == [Forget(later.address)]
+    assert taken(membership) == [StopDialling(later.address)]

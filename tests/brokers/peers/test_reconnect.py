@@ -22,9 +22,9 @@ def test_a_node_whose_keys_were_revoked_does_not_end_who_dials_it() -> None:
     node: Any = SimpleNamespace(
         members=SimpleNamespace(joining=joining),
         links=SimpleNamespace(knows=lambda _link: False),
-        refusals=SimpleNamespace(refused_us=lambda *said: refused.append(said)),
+        refusals=SimpleNamespace(rejected_by_peer=lambda *said: refused.append(said)),
         dial=dial,
     )
-    Cluster.dial_again(node, ADDRESS)
+    Cluster.ensure_dialling(node, ADDRESS)
     assert refused == [(ADDRESS.encode(), "no key of worker-3 counts any more")]
     assert not joining, "it is dialled again with the next look"

@@ -12,17 +12,17 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from zray.brokers.handlers.process_death import process_gone
+from zray.brokers.handlers.process_death import process_died
 from zray.brokers.node import Node
 from zray.brokers.peers import backpressure
-from zray.brokers.peers.backpressure import BEHIND_BYTES
+from zray.brokers.peers.backpressure import HIGH_WATER_BYTES
 from zray.brokers.peers.members import Members
 from zray.brokers.peers.relay import RELAY_ONE, Relays
 from zray.brokers.processes.loop import Loop
 from zray.errors import RemoteProtocolError
 from zray.net.peer_dealers import LINK_BACKLOG_BYTES_MAX
 from zray.net.poller import READABLE, WRITABLE, new_poller
-from zray.net.wakeup_fd import Wake
+from zray.net.wakeup_fd import WakeupFd
 from zray.protocol import frames, messages, peer_messages
 from zray.protocol.ids import node_id, process_id
 from zray.protocol.relay import Reassembly, seal
@@ -73,7 +73,7 @@ class World:
             deliveries,
             processes=processes,
             loop=loop,
-            refuse=lambda process, _error: self.refused.append(process.identity),
+            refuse=lambda process, _error: self.refused.append(process.process_id),
             end=self.ended.append,
         )
 
@@ -89,7 +89,7 @@ class World:
     def forward(self, source: bytes, *sealed: bytes) -> None:
         process: Any = self.processes[source]
         calls = [frames.pack(messages.FORWARD, each) for each in sealed]
-        assert list(self.relays.passed(process, calls)) == []
+        assert list(self.relays.filter_forwards(process, calls)) == []
 
     def arrived(self, node: bytes) -> list[bytes]:
         """Return what was sent to a node, each RELAY as its header says."""
@@ -141,9 +141,9 @@ def test_what_a_process_says_in_anothers_name_or_to_its_own_node_is_refused(worl
 
 def test_a_call_of_another_kind_has_its_turn_between_what_was_said_before_and_after_it(world):
     one, two = say(ME, AT_B, b"before", b"after")
-    hold = frames.pack(messages.HOLD, [], False)
+    hold = frames.pack(messages.ADD_REF, [], False)
     calls = [frames.pack(messages.FORWARD, one), hold, b"", frames.pack(messages.FORWARD, two)]
-    others = world.relays.passed(world.processes[ME], calls)
+    others = world.relays.filter_forwards(world.processes[ME], calls)
     assert next(others) == hold
     assert world.arrived(B) == [one]
     assert list(others) == [b""]
@@ -155,7 +155,7 @@ def behind(*said: tuple[bytes, bytes, bool]) -> list[bytes]:
     return [
         envelope
         for to, of, is_behind in said
-        for envelope in seal(to, HERE, [frames.pack(messages.KEEPS_UP, of, not is_behind)])
+        for envelope in seal(to, HERE, [frames.pack(messages.FLOW_CONTROL, of, not is_behind)])
     ]
 
 
@@ -164,47 +164,47 @@ def call(size: int = 1) -> bytes:
 
 
 def test_who_calls_a_process_that_does_not_read_is_told_once_and_again_when_it_does(world):
-    world.backlog_bytes = BEHIND_BYTES
-    world.relays.hand_over(B, say(AT_B, ME, call()))
+    world.backlog_bytes = HIGH_WATER_BYTES
+    world.relays.deliver(B, say(AT_B, ME, call()))
     assert world.sent == []
     world.backlog_bytes += 1
-    world.relays.hand_over(B, say(AT_B, ME, call(70_000), call()))
-    world.relays.hand_over(C, say(AT_C, ME, frames.pack(messages.CONSUMED, 1, 2)))
+    world.relays.deliver(B, say(AT_B, ME, call(70_000), call()))
+    world.relays.deliver(C, say(AT_C, ME, frames.pack(messages.CONSUMED, 1, 2)))
     assert world.arrived(B) == behind((AT_B, ME, True))
     assert world.arrived(C) == [], "it has called nothing"
-    world.relays.backlogs.look()
+    world.relays.backpressure.tick()
     assert len(world.sent) == 1
     world.backlog_bytes = 0
-    world.relays.backlogs.look()
+    world.relays.backpressure.tick()
     assert world.arrived(B) == behind((AT_B, ME, True), (AT_B, ME, False))
-    assert (world.arrived(C), world.relays.backlogs.behind, world.ended) == ([], {}, [])
+    assert (world.arrived(C), world.relays.backpressure.behind, world.ended) == ([], {}, [])
 
 
 def test_a_process_is_ended_where_somebody_sends_on_against_its_word(world, monkeypatch):
     monkeypatch.setattr(backpressure, "_NODE_BYTES_MAX", 1500)
-    world.backlog_bytes = BEHIND_BYTES + 1
+    world.backlog_bytes = HIGH_WATER_BYTES + 1
     for node, source in ((B, AT_B), (C, AT_C)):
-        world.relays.hand_over(node, say(source, ME, call(800)))
+        world.relays.deliver(node, say(source, ME, call(800)))
     assert world.ended == [], "each has its own share"
-    world.relays.hand_over(B, say(AT_B, ME, call(800)))
+    world.relays.deliver(B, say(AT_B, ME, call(800)))
     assert world.ended == [ME]
 
 
 def test_what_comes_goes_to_the_processes_in_order_and_past_the_dead(world):
     one, two = say(AT_B, ME, b"1", b"2"), say(AT_B, YOU, b"3")
     dead = say(AT_B, process_id(HERE, b"dead"), b"4")
-    world.relays.hand_over(B, [one[0], *two, *dead, one[1]])
+    world.relays.deliver(B, [one[0], *two, *dead, one[1]])
     assert sorted(world.delivered) == sorted([(ME, one), (YOU, two)])
 
 
 def test_a_node_speaks_for_its_own_processes_alone(world):
     with pytest.raises(RemoteProtocolError, match="is not its sender"):
-        world.relays.hand_over(C, say(AT_B, ME, b"liar"))
+        world.relays.deliver(C, say(AT_B, ME, b"liar"))
     assert world.delivered == []
 
 
 def test_what_the_node_itself_says_comes_from_it(world):
-    assert world.relays.say(AT_B, [b"header", b"payload"])
+    assert world.relays.send(AT_B, [b"header", b"payload"])
     (envelope,) = world.arrived(B)
     assert Reassembly().add(envelope) == (HERE, b"header", [b"payload"])
 
@@ -221,7 +221,7 @@ def test_who_sends_more_than_a_link_takes_is_not_read_until_it_has(world):
     world.relays.resume()
     assert world.listening == {0: 0}
     world.queued[B] = 0
-    world.processes[ME].calls.outbound_bytes = 1
+    world.processes[ME].rpc_stream.outbound_bytes = 1
     world.relays.resume()
     assert world.listening == {0: READABLE | WRITABLE}
     assert world.relays.paused == []
@@ -245,8 +245,8 @@ class Carrying:
     def __init__(self) -> None:
         self.carried = 0
         self.its: Any = Node.__new__(Node)
-        self.its.loop = Loop(new_poller(), Wake(), 0.0)
-        self.its.loop.carriers = {1, 2}
+        self.its.loop = Loop(new_poller(), WakeupFd(), 0.0)
+        self.its.loop.relay_descriptors = {1, 2}
         cluster: Any = Stub(has_more=True, carry=self._carry)
         self.its.cluster = cluster
 
@@ -254,7 +254,7 @@ class Carrying:
         self.carried += 1
 
     def wakes(self, *descriptors: int) -> bool:
-        found: bool = self.its._only_carries([(each, READABLE) for each in descriptors])
+        found: bool = self.its._try_relay_only([(each, READABLE) for each in descriptors])
         return found
 
 
@@ -274,33 +274,33 @@ def test_a_wake_with_anything_else_is_left_to_the_whole_loop():
 
 def test_a_stream_that_brings_a_call_of_its_own_ends_the_short_wake_before_links_are_read():
     node = Carrying()
-    node.its.loop.callbacks = {1: lambda: setattr(node.its.loop, "stirred", True)}
+    node.its.loop.callbacks = {1: lambda: setattr(node.its.loop, "is_dirty", True)}
     assert not node.wakes(1, 2)
     assert node.carried == 0, "streams before links"
 
 
 def test_a_message_of_a_node_for_a_node_ends_the_short_wake():
     node = Carrying()
-    node.its.cluster.carry = lambda: setattr(node.its.loop, "stirred", True)
+    node.its.cluster.relay_only = lambda: setattr(node.its.loop, "is_dirty", True)
     assert not node.wakes(2)
-    node.its.cluster.carry = lambda: None
+    node.its.cluster.relay_only = lambda: None
     assert node.wakes(2), "only that one wake"
 
 
 def test_the_last_words_of_a_process_to_other_nodes_go_on_and_the_rest_is_obeyed_in_order(world):
     sealed = say(ME, AT_B, b"result")
-    hold = frames.pack(messages.HOLD, [], False)
+    hold = frames.pack(messages.ADD_REF, [], False)
     words = [hold, frames.pack(messages.FORWARD, *sealed)]
     process = world.processes[ME]
     process.__dict__.update(role="worker", acquainted=set(), lifeline=MagicMock(), is_done=False)
-    process.calls = MagicMock(drain=lambda: (words, False))
+    process.rpc_stream = MagicMock(drain=lambda: (words, False))
     node = MagicMock(cluster=MagicMock(relays=world.relays), embedded=False)
     node.scheduler.failed_starts = 0
-    for machine in (node.scheduler, node.dispatcher, node.objects):
+    for machine in (node.scheduler, node.actor_manager, node.objects):
         machine.commands = []
-    node.actor_ends.serve.return_value = False
+    node.actor_terminations.serve.return_value = False
     node.processes.by_id = {ME: process}
-    node.own_calls = partial(Node.own_calls, node)
-    process_gone(node, ME, "killed")
-    node.handle_call.assert_called_once_with(process, hold)
+    node.filter_forwards = partial(Node.filter_forwards, node)
+    process_died(node, ME, "killed")
+    node.handle_rpc.assert_called_once_with(process, hold)
     assert world.arrived(B) == sealed

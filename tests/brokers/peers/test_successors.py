@@ -27,7 +27,7 @@ class World:
         self.membership.table_changed(row, 0.0)
 
     def home(self) -> bytes | None:
-        return self.successors.home(ACTOR)
+        return self.successors.owner_node_of(ACTOR)
 
 
 def test_a_home_that_is_out_of_reach_may_come_back() -> None:
@@ -48,7 +48,7 @@ def test_who_has_just_joined_does_not_take_homes_for_dead() -> None:
     assert world.home() is None
     rows = [NodeRow(node, 1, "", alive=True) for node in (OWN, HEIR, HEAD)]
     membership.table_read([NodeRow(HOME, 1, "", alive=False, successor=HEIR), *rows], 0.0)
-    world.successors.said(HEIR, [HOME])
+    world.successors.announced(HEIR, [HOME])
     assert world.home() == HEIR
 
 
@@ -62,14 +62,14 @@ def test_without_a_successor_nobody_knows() -> None:
 def test_a_successor_is_asked_when_it_has_said_that_it_is_one() -> None:
     world = World()
     world.linked.remove(HOME)
-    world.successors.said(HEIR, [HOME])
+    world.successors.announced(HEIR, [HOME])
     assert world.home() is None, "our table does not say so yet"
     world.dies(HOME, HEIR)
     assert world.home() == HEIR
     world.linked.remove(HEIR)
     world.dies(HEIR, HEAD)
     assert world.home() is None
-    world.successors.said(HEAD, [HEIR, HOME])
+    world.successors.announced(HEAD, [HEIR, HOME])
     assert world.home() == HEAD
 
 
@@ -79,11 +79,11 @@ def test_this_node_is_the_home_when_it_has_taken_on_what_was_there() -> None:
     world.linked.remove(HOME)
     world.dies(HOME, OWN)
     assert world.home() is None
-    world.successors.said(OWN, [OWN, HOME])
+    world.successors.announced(OWN, [OWN, HOME])
     assert world.home() == OWN
 
 
 def test_nobody_would_say_that_the_head_is_dead() -> None:
     world = World()
     world.linked.remove(HEAD)
-    assert world.successors.home(HEAD) == b""
+    assert world.successors.owner_node_of(HEAD) == b""

@@ -16,10 +16,10 @@ from hypothesis import strategies as st
 
 from zray.brokers.peers.validation import BreachError, check_link_message
 from zray.protocol import frames, messages, outcome, peer_messages
-from zray.protocol.peer_messages import AS_CLIENT, AS_HOME, LINK_MESSAGES, LINK_ROWS
+from zray.protocol.peer_messages import AS_CLIENT, AS_OWNER_NODE, PEER_MESSAGES, PEER_ROWS
 
 OURS, THEIRS, OTHER = (bytes([each]) * 4 + bytes(4) for each in (1, 2, 3))
-FIELDS = {kind: tuple(row.fields) for kind, row in LINK_ROWS.items()}
+FIELDS = {kind: tuple(row.fields) for kind, row in PEER_ROWS.items()}
 
 
 def _process(node: bytes) -> bytes:
@@ -67,13 +67,13 @@ HONEST: dict[int, list[Any]] = {
     peer_messages.LINK_HELLO: [GREETING],
     peer_messages.OFFER: [LOAD],
     peer_messages.RELAY: [],
-    peer_messages.BORROW: [1, {"CPU": 1}, {}, [["A", "b"]], False, True, False],
-    peer_messages.LENT: [1, _process(THEIRS), 77, ["0"], LOAD],
-    peer_messages.GIVE_BACK: [_process(OURS), False],
-    peer_messages.WANTED_BACK: [_process(THEIRS), True],
+    peer_messages.REQUEST_WORKER: [1, {"CPU": 1}, {}, [["A", "b"]], False, True, False],
+    peer_messages.WORKER_GRANTED: [1, _process(THEIRS), 77, ["0"], LOAD],
+    peer_messages.RETURN_WORKER: [_process(OURS), False],
+    peer_messages.REVOKE_WORKER: [_process(THEIRS), True],
     peer_messages.TO_WORKER: [_process(OURS)],
-    peer_messages.TELL_WORKER: [_process(OURS), b"packed"],
-    peer_messages.END_WORKER: [_process(OURS)],
+    peer_messages.CONTROL_WORKER: [_process(OURS), b"packed"],
+    peer_messages.KILL_WORKER: [_process(OURS)],
     peer_messages.FROM_WORKER: [_process(THEIRS), b"packed"],
     peer_messages.WORKER_DIED: [
         _process(THEIRS),
@@ -81,61 +81,61 @@ HONEST: dict[int, list[Any]] = {
         {_object(OURS): {_process(OTHER): 7}},
         True,
     ],
-    peer_messages.SUSPECTED: [_process(OURS)],
+    peer_messages.PROBE_WORKER: [_process(OURS)],
     peer_messages.STOPPED: [_process(THEIRS)],
-    peer_messages.JOURNAL_OVER: [_object(THEIRS)],
-    peer_messages.ACTOR_KEPT: [
+    peer_messages.JOURNAL_DELETE: [_object(THEIRS)],
+    peer_messages.REPLICATE_ACTOR: [
         *(_object(THEIRS), _process(THEIRS), bytes(16), ACTOR, b"arguments", 1, -1),
         *([_process(OURS), 77], OTHER),
         {"job": _job(THEIRS), "cwd": None, "path": []},
     ],
-    peer_messages.ACTOR_OVER: [_object(THEIRS)],
-    peer_messages.ADOPT: [THEIRS, [_process(OURS)]],
+    peer_messages.FORGET_ACTOR: [_object(THEIRS)],
+    peer_messages.FAILOVER_WORKERS: [THEIRS, [_process(OURS)]],
     peer_messages.JOURNAL_PART: [_object(OURS), 1, True, 4096, 7, 8],
-    peer_messages.JOURNAL_GIVEN: [_object(THEIRS), 1, False, 4096, 7, 8],
-    peer_messages.JOURNAL_HAS: [_object(THEIRS), 1, 5000, 7, 8],
+    peer_messages.JOURNAL_RESTORE: [_object(THEIRS), 1, False, 4096, 7, 8],
+    peer_messages.JOURNAL_PART_ACK: [_object(THEIRS), 1, 5000, 7, 8],
     peer_messages.JOURNAL_REFUSED: [_object(THEIRS), "No space left on device"],
     peer_messages.JOB_ENDED: [_job(THEIRS)],
     peer_messages.OUTPUT: [_job(OURS), [["worker 7", False, "text"]]],
-    peer_messages.CODE_WANTED: [bytes(16), _job(OURS)],
+    peer_messages.CODE_REQUEST: [bytes(16), _job(OURS)],
     peer_messages.OWNED_JOB: [bytes(16), {"job": _job(THEIRS), "cwd": None, "path": []}],
     peer_messages.CODE: [bytes(16), b"code", {"job": _job(THEIRS), "cwd": None, "path": []}],
     peer_messages.STORED_AT: [_object(OURS), -1, _process(OURS)],
-    peer_messages.LOCATE_FOREIGN: [[_object(OURS)], 0],
-    peer_messages.FOUND: [[[_object(THEIRS), b"\x80", -1, [OTHER]]]],
+    peer_messages.LOCATE_REMOTE: [[_object(OURS)], 0],
+    peer_messages.LOCATE_REPLY: [[[_object(THEIRS), b"\x80", -1, [OTHER]]]],
     peer_messages.VALUE: [_object(OURS)],
-    peer_messages.HOLDS_COUNTED: [3],
-    peer_messages.COPY_GONE: [[_object(OURS)]],
-    peer_messages.ROSTER: [{"keys": []}],
+    peer_messages.ADD_REF_ACK: [3],
+    peer_messages.COPY_DROPPED: [[_object(OURS)]],
+    peer_messages.ACL_UPDATE: [{"keys": []}],
     peer_messages.LINEAGE: [1, _job(OTHER), [0, 3]],
-    peer_messages.LINEAGE_KEPT: [_job(OTHER), 3],
+    peer_messages.LINEAGE_ACK: [_job(OTHER), 3],
     peer_messages.LINEAGE_ENDED: [1, _job(OTHER)],
-    peer_messages.HOST_RENEW: [1.5],
-    peer_messages.HOST_RENEWED: [1.5, 3],
-    peer_messages.HOSTS_ENDED: [],
-    peer_messages.ACTOR_ASKED: [1, _object(OURS)],
-    peer_messages.ACTOR_SAID: [1, 1, ""],
-    peer_messages.TAKE_OVER: [[[_object(OURS), [_object(OTHER)]]]],
-    peer_messages.ENTRUST: [[[_object(THEIRS), [_object(OTHER)], None]], True],
-    peer_messages.ENTRUSTED: [[_object(OURS)]],
-    peer_messages.INHERITS: [[OTHER]],
-    peer_messages.HOLDINGS: [[OTHER], [[_object(OTHER), True, -1, b"\x80"]], True],
-    peer_messages.INHERITED: [[OTHER]],
+    peer_messages.RENEW_ACTOR_LEASE: [1.5],
+    peer_messages.ACTOR_LEASE_RENEWED: [1.5, 3],
+    peer_messages.WORKERS_EXITED: [],
+    peer_messages.ACTOR_REQUEST: [1, _object(OURS)],
+    peer_messages.ACTOR_REPLY: [1, 1, ""],
+    peer_messages.EVACUATE: [[[_object(OURS), [_object(OTHER)]]]],
+    peer_messages.REPLICATE: [[[_object(THEIRS), [_object(OTHER)], None]], True],
+    peer_messages.REPLICATE_ACK: [[_object(OURS)]],
+    peer_messages.FAILOVER_BEGIN: [[OTHER]],
+    peer_messages.FAILOVER_REPORT: [[OTHER], [[_object(OTHER), True, -1, b"\x80"]], True],
+    peer_messages.FAILOVER_DONE: [[OTHER]],
     peer_messages.DRAIN: [30, False],
     peer_messages.LEAVING: [["an actor"]],
-    peer_messages.GROUP_ASK: ["PREPARE", bytes(16), 1, [[0, {"CPU": 1}]]],
-    peer_messages.GROUP_SAID: ["PREPARED", bytes(16), 1, True],
-    peer_messages.GROUP_GONE: [bytes(16), "it was removed"],
-    peer_messages.GCS_CALL: [0, 10],
-    peer_messages.GCS_ANSWER: [0, 10],
-    peer_messages.GCS_VOTER: ["tcp://10.0.0.2:1", 0, 10],
-    peer_messages.GCS_KEEP: [True],
-    peer_messages.GCS_AT: [3, "tcp://10.0.0.2:1", ["tcp://10.0.0.2:1"]],
+    peer_messages.GROUP_REQUEST: ["PREPARE", bytes(16), 1, [[0, {"CPU": 1}]]],
+    peer_messages.GROUP_REPLY: ["PREPARED", bytes(16), 1, True],
+    peer_messages.GROUP_REMOVED: [bytes(16), "it was removed"],
+    peer_messages.GCS_REQUEST: [0, 10],
+    peer_messages.GCS_REPLY: [0, 10],
+    peer_messages.GCS_RAFT: ["tcp://10.0.0.2:1", 0, 10],
+    peer_messages.GCS_REPLICA: [True],
+    peer_messages.GCS_LEADER: [3, "tcp://10.0.0.2:1", ["tcp://10.0.0.2:1"]],
     peer_messages.QUERY: [1, "tasks", {"limit": 3}],
     peer_messages.QUERY_ROWS: [1, [["row"]], False, None, 1.5, 2],
     peer_messages.QUERY_NEXT: [1],
-    messages.HOLD: [[_object(OURS)], False],
-    messages.RELEASE: [[[_object(OURS), 1], [_object(THEIRS), 1]], []],
+    messages.ADD_REF: [[_object(OURS)], False],
+    messages.REMOVE_REF: [[[_object(OURS), 1], [_object(THEIRS), 1]], []],
     messages.WATCH_ACTOR: [_object(OURS)],
     messages.KILL_ACTOR: [_object(OURS), True],
     messages.ACTOR_STATE: [
@@ -144,34 +144,34 @@ HONEST: dict[int, list[Any]] = {
     messages.PROCESS_DIED: [_process(OTHER), "it was killed"],
 }
 SPEAKS_FOR_ALL = {
-    peer_messages.BORROW,  # Of its own number.
+    peer_messages.REQUEST_WORKER,  # Of its own number.
     peer_messages.OWNED_JOB,  # The driver and the owner may be of any node.
-    peer_messages.HOLDS_COUNTED,
-    peer_messages.ROSTER,  # Who may is told by its key.
+    peer_messages.ADD_REF_ACK,
+    peer_messages.ACL_UPDATE,  # Who may is told by its key.
     peer_messages.RELAY,  # The envelopes say it, and brokers/peers/relay.py reads them.
-    peer_messages.HOST_RENEW,
-    peer_messages.HOST_RENEWED,
-    peer_messages.HOSTS_ENDED,
-    peer_messages.ACTOR_SAID,  # The number of a question to the sender.
-    peer_messages.INHERITS,  # The GCS says who has whose books.
-    peer_messages.ENTRUST,  # Perhaps a dead one's: what it asks for is to keep something.
+    peer_messages.RENEW_ACTOR_LEASE,
+    peer_messages.ACTOR_LEASE_RENEWED,
+    peer_messages.WORKERS_EXITED,
+    peer_messages.ACTOR_REPLY,  # The number of a question to the sender.
+    peer_messages.FAILOVER_BEGIN,  # The GCS says who has whose books.
+    peer_messages.REPLICATE,  # Perhaps a dead one's: what it asks for is to keep something.
     peer_messages.JOURNAL_PART,  # journals.py knows whose actor lives where.
-    peer_messages.HOLDINGS,  # Of objects of the dead nodes that it names.
-    peer_messages.INHERITED,
+    peer_messages.FAILOVER_REPORT,  # Of objects of the dead nodes that it names.
+    peer_messages.FAILOVER_DONE,
     peer_messages.DRAIN,
     peer_messages.LEAVING,
-    peer_messages.GROUP_ASK,
-    peer_messages.GROUP_SAID,
-    peer_messages.GROUP_GONE,
-    peer_messages.GCS_CALL,
-    peer_messages.GCS_ANSWER,
-    peer_messages.GCS_VOTER,
-    peer_messages.GCS_AT,  # The term says which word counts.
+    peer_messages.GROUP_REQUEST,
+    peer_messages.GROUP_REPLY,
+    peer_messages.GROUP_REMOVED,
+    peer_messages.GCS_REQUEST,
+    peer_messages.GCS_REPLY,
+    peer_messages.GCS_RAFT,
+    peer_messages.GCS_LEADER,  # The term says which word counts.
     peer_messages.LINEAGE,  # Of jobs of anybody that were submitted there.
-    peer_messages.LINEAGE_KEPT,
+    peer_messages.LINEAGE_ACK,
     peer_messages.LINEAGE_ENDED,
-    peer_messages.ACTOR_KEPT,  # Of its own, and of those that it has taken on.
-    peer_messages.ACTOR_OVER,
+    peer_messages.REPLICATE_ACTOR,  # Of its own, and of those that it has taken on.
+    peer_messages.FORGET_ACTOR,
     peer_messages.QUERY,
     peer_messages.QUERY_ROWS,
     peer_messages.QUERY_NEXT,
@@ -182,11 +182,11 @@ SPEAKS_FOR_ALL = {
 WITH_PAYLOADS = (
     peer_messages.RELAY,
     peer_messages.TO_WORKER,
-    peer_messages.GCS_CALL,
-    peer_messages.GCS_ANSWER,
-    peer_messages.GCS_VOTER,
+    peer_messages.GCS_REQUEST,
+    peer_messages.GCS_REPLY,
+    peer_messages.GCS_RAFT,
 )
-WITH_TWO = (peer_messages.JOURNAL_PART, peer_messages.JOURNAL_GIVEN)
+WITH_TWO = (peer_messages.JOURNAL_PART, peer_messages.JOURNAL_RESTORE)
 ANYTHING_GOES = [
     ("stamp", 1.5),
     ("lease_s", 1.5),
@@ -212,10 +212,10 @@ def _check(kind: int, fields: list[Any], payloads: int | None = None) -> None:
 
 
 def test_every_field_of_every_message_of_links_has_a_check() -> None:
-    kinds = {row.kind for row in LINK_MESSAGES} | set(AS_CLIENT) | set(AS_HOME)
-    assert set(LINK_ROWS) == kinds == set(HONEST)
+    kinds = {row.kind for row in PEER_MESSAGES} | set(AS_CLIENT) | set(AS_OWNER_NODE)
+    assert set(PEER_ROWS) == kinds == set(HONEST)
     of_processes = {row.kind: tuple(row.fields) for row in messages.MESSAGES}
-    for kind in (*AS_CLIENT, *AS_HOME):
+    for kind in (*AS_CLIENT, *AS_OWNER_NODE):
         assert FIELDS[kind] == of_processes[kind], "it has one form for processes and nodes"
 
 
@@ -227,14 +227,17 @@ def test_what_an_honest_node_says_is_taken(kind: int) -> None:
 @pytest.mark.parametrize("kind", HONEST)
 def test_no_field_takes_what_it_can_not_be(kind: int) -> None:
     for at, name in enumerate(FIELDS[kind]):
-        if kind == peer_messages.ROSTER:
+        if kind == peer_messages.ACL_UPDATE:
             continue  # zray/net/acl.py reads it.
         wrong = [1.5, b"x", "no such thing", -2, 1 << 63, [[]], {"a": b""}, {1: 2}]
         for value in wrong:
             fields = list(HONEST[kind])
             if (
                 (type(value) is type(fields[at]) and type(value) in (str, bytes))
-                or (kind in (peer_messages.BORROW, peer_messages.LENT) and fields[at] in ([], {}))
+                or (
+                    kind in (peer_messages.REQUEST_WORKER, peer_messages.WORKER_GRANTED)
+                    and fields[at] in ([], {})
+                )
                 or (name, value) in ANYTHING_GOES
             ):
                 continue  # Any text, any bytes, rows of anything.
@@ -246,7 +249,7 @@ def test_no_field_takes_what_it_can_not_be(kind: int) -> None:
 @pytest.mark.parametrize("kind", sorted(set(HONEST) - {peer_messages.LINEAGE}))
 def test_payloads_are_what_the_kind_has(kind: int) -> None:
     count = (
-        2 if kind in (peer_messages.FOUND, peer_messages.VALUE) else 1 - payloads_of(kind)
+        2 if kind in (peer_messages.LOCATE_REPLY, peer_messages.VALUE) else 1 - payloads_of(kind)
     )  # One value, or none.
     with pytest.raises(BreachError, match="payloads"):
         _check(kind, HONEST[kind], count)
@@ -303,11 +306,13 @@ def test_a_node_speaks_for_itself_and_to_whom_it_speaks(kind: int) -> None:
 
 def test_nobody_tells_us_what_lies_in_our_own_memory() -> None:
     stored = outcome.stored(0, 100)
-    for found in (stored, outcome.holding([], stored), outcome.holding([], b""), b"\x04junk"):
+    for found in (stored, outcome.with_refs([], stored), outcome.with_refs([], b""), b"\x04junk"):
         row = [_object(THEIRS), found, -1, []]
         with pytest.raises(BreachError):
-            _check(peer_messages.FOUND, [[row]])
-    _check(peer_messages.FOUND, [[[_object(THEIRS), outcome.holding([], b"\x80"), -1, []]]])
+            _check(peer_messages.LOCATE_REPLY, [[row]])
+    _check(
+        peer_messages.LOCATE_REPLY, [[[_object(THEIRS), outcome.with_refs([], b"\x80"), -1, []]]]
+    )
 
 
 @pytest.mark.parametrize(("kind", "name"), [(messages.STOP, "STOP"), (9999, "9999")])

@@ -24,11 +24,11 @@ from zray.brokers.placement_groups.coordinator import (
     PENDING,
     REMOVED,
     RESCHEDULING,
-    Ask,
     Changed,
-    Forget,
+    Coordinator,
+    DeleteRecord,
     GroupRecord,
-    Groups,
+    NodeRequest,
     Save,
 )
 from zray.brokers.placement_groups.reservations import (
@@ -40,12 +40,12 @@ from zray.brokers.placement_groups.reservations import (
     ReservationCommand,
     Reservations,
 )
-from zray.brokers.placement_groups.strategies import STRATEGIES, plan, why_impossible
-from zray.brokers.resources.bundles import Accounts
+from zray.brokers.placement_groups.strategies import STRATEGIES, plan, why_group_infeasible
+from zray.brokers.resources.bundles import ResourcePools
 from zray.brokers.resources.load_table import LoadTable, NodeLoad
-from zray.brokers.resources.node_selection import Request
+from zray.brokers.resources.node_selection import PlacementRequest
 from zray.errors import OptionError
-from zray.protocol.labels import read_selector
+from zray.protocol.labels import parse_selector
 
 ONE = 10_000
 
@@ -54,8 +54,8 @@ def node(number: int) -> bytes:
     return number.to_bytes(4, "big") + bytes(4)
 
 
-def bundle(cpus: int = 1, **selector: str) -> Request:
-    return Request({"CPU": cpus * ONE}, read_selector(selector))
+def bundle(cpus: int = 1, **selector: str) -> PlacementRequest:
+    return PlacementRequest({"CPU": cpus * ONE}, parse_selector(selector))
 
 
 def table_of(*cpus: int, **labels: str) -> LoadTable:
@@ -64,7 +64,9 @@ def table_of(*cpus: int, **labels: str) -> LoadTable:
     for number, count in enumerate(cpus, 1):
         total = {"CPU": count * ONE}
         zone = labels.get(f"n{number}")
-        table.heard(NodeLoad(node(number), 1, 1, total, total, {"zone": zone} if zone else {}))
+        table.update_from_peer(
+            NodeLoad(node(number), 1, 1, total, total, {"zone": zone} if zone else {})
+        )
     return table
 
 
@@ -120,7 +122,7 @@ def test_the_rest_of_a_group_goes_with_what_is_placed():
 def test_a_plan_by_total_asks_what_idle_nodes_could_hold():
     table = table_of(4, 4)
     for number in (1, 2):
-        table.heard(replace(table.rows[node(number)], revision=2, available={}))
+        table.update_from_peer(replace(table.rows[node(number)], revision=2, available={}))
     for strategy in STRATEGIES:
         assert plan([bundle()] * 2, strategy, table) is None
         assert plan([bundle()] * 2, strategy, table, by_total=True)
@@ -129,10 +131,10 @@ def test_a_plan_by_total_asks_what_idle_nodes_could_hold():
 
 def test_what_waits_for_its_turn_is_possible_and_what_no_idle_node_holds_is_not():
     table = table_of(4, 4)
-    table.heard(replace(table.rows[node(1)], revision=2, available={}))
+    table.update_from_peer(replace(table.rows[node(1)], revision=2, available={}))
     two = [bundle(4)] * 2
-    assert why_impossible(two, "PACK", table, {}) == ""
-    assert "one node with room for all 2" in why_impossible(two, "STRICT_PACK", table, {})
+    assert why_group_infeasible(two, "PACK", table, {}) == ""
+    assert "one node with room for all 2" in why_group_infeasible(two, "STRICT_PACK", table, {})
 
 
 # ------------------------------------------------------------------------------------------ world
@@ -148,19 +150,19 @@ class World:
         self.cpus = dict(enumerate(cpus, 1))
         self.lives = dict.fromkeys(self.cpus, 0)
         self.nodes: dict[int, Reservations] = {}
-        self.to_node: dict[int, deque[Ask]] = {}
+        self.to_node: dict[int, deque[NodeRequest]] = {}
         self.from_node: dict[int, deque[ReservationCommand]] = {}
         self.working: set[tuple[int, bytes]] = set()
-        self.saves: deque[Save | Forget] = deque()
+        self.saves: deque[Save | DeleteRecord] = deque()
         self.told: list[tuple[bytes, str]] = []
         self.revision = 0
-        self.groups = Groups(LoadTable(bytes(8)), epoch=0)
+        self.groups = Coordinator(LoadTable(bytes(8)), epoch=0)
         for number in self.cpus:
             self.start_node(number)
 
     def start_node(self, number: int) -> None:
         self.lives[number] += 1
-        self.nodes[number] = Reservations(Accounts({"CPU": self.cpus[number] * ONE}))
+        self.nodes[number] = Reservations(ResourcePools({"CPU": self.cpus[number] * ONE}))
         self.to_node[number] = deque()
         self.from_node[number] = deque()
         self.working = {each for each in self.working if each[0] != number}
@@ -170,7 +172,7 @@ class World:
         """Every node reports its load, twice, so that nothing is counted as sent any more."""
         for _ in range(2):
             self.revision += 1
-            self.groups.table.published(
+            self.groups.table.apply_published(
                 NodeLoad(
                     node(number),
                     self.lives[number],
@@ -184,7 +186,7 @@ class World:
     def kill_node(self, number: int) -> None:
         """A node dies and comes back; the coordinator hears of the death."""
         life = self.lives[number]
-        self.groups.table.died(node(number), life)
+        self.groups.table.node_died(node(number), life)
         self.start_node(number)
         self.groups.node_died(node(number), life, self.now)
         self.collect()
@@ -196,10 +198,10 @@ class World:
         for answers in self.from_node.values():
             answers.clear()
         table = LoadTable(bytes(8))
-        self.groups = Groups(table, epoch=self.epoch, records=list(self.disk.values()))
+        self.groups = Coordinator(table, epoch=self.epoch, records=list(self.disk.values()))
         self.report()
         lives = {(node(number), life) for number, life in self.lives.items()}
-        for where, life in sorted(self.groups.lives_expected() - lives):
+        for where, life in sorted(self.groups.incarnations_in_use() - lives):
             self.groups.node_died(where, life, self.now)
         self.collect()
 
@@ -207,7 +209,7 @@ class World:
         """Put what the machines command into the links."""
         commands, self.groups.commands = self.groups.commands, []
         for command in commands:
-            if isinstance(command, Ask):
+            if isinstance(command, NodeRequest):
                 self.to_node[int.from_bytes(command.node[:4], "big")].append(command)
             elif isinstance(command, Changed):
                 self.told.append((command.group, command.state))
@@ -224,7 +226,7 @@ class World:
     def save(self) -> None:
         """The disk has done the next write."""
         write = self.saves.popleft()
-        if isinstance(write, Forget):
+        if isinstance(write, DeleteRecord):
             self.disk.pop(write.group, None)
         else:
             self.disk[write.record.group] = write.record
@@ -238,10 +240,10 @@ class World:
             self._tell_node(self.nodes[number], ask)
         self.collect()
 
-    def _tell_node(self, target: Reservations, ask: Ask) -> None:
-        match ask.what:
+    def _tell_node(self, target: Reservations, ask: NodeRequest) -> None:
+        match ask.op:
             case "PREPARE":
-                target.prepare(ask.group, ask.attempt, ask.wanted, self.now, asker=bytes(8))
+                target.prepare(ask.group, ask.attempt, ask.bundles, self.now, coordinator=bytes(8))
             case "COMMIT":
                 target.commit(ask.group, ask.attempt)
             case "CANCEL":
@@ -307,7 +309,7 @@ class World:
             self.pass_time(2.5)
         self.deliver_all()
 
-    def create(self, number: int, strategy: str, *bundles: Request) -> bytes:
+    def create(self, number: int, strategy: str, *bundles: PlacementRequest) -> bytes:
         identity = number.to_bytes(16, "big")
         self.groups.create(GroupRecord(identity, strategy, bundles), self.now)
         self.collect()
@@ -396,13 +398,13 @@ def test_a_coordinator_that_dies_after_it_has_decided_commits(world: World):
         world.deliver_to(number)
         world.deliver_from(number)
     world.save()
-    decided = {index: seat.attempt for index, seat in world.disk[group].seats.items()}
+    decided = {index: seat.attempt for index, seat in world.disk[group].locations.items()}
     for link in world.to_node.values():
         link.clear()
     world.kill_coordinator()
     world.settle()
     assert world.groups.state(group) == CREATED
-    assert {i: seat.attempt for i, seat in world.disk[group].seats.items()} == decided
+    assert {i: seat.attempt for i, seat in world.disk[group].locations.items()} == decided
 
 
 def test_a_prepared_node_that_hears_nothing_asks_and_keeps_until_it_knows(world: World):
@@ -432,7 +434,7 @@ def test_nobody_hears_of_a_decision_before_it_is_safe(world: World):
     world.pass_time(5.0)
     assert not any(world.to_node.values())
     world.save()
-    assert [ask.what for link in world.to_node.values() for ask in link] == ["COMMIT"] * 3
+    assert [ask.op for link in world.to_node.values() for ask in link] == ["COMMIT"] * 3
 
 
 def test_attempts_of_a_new_coordinator_are_later_than_all_before(world: World):
@@ -444,13 +446,13 @@ def test_attempts_of_a_new_coordinator_are_later_than_all_before(world: World):
     world.kill_coordinator()
     world.pass_time(1.0)
     (after,) = (ask for link in world.to_node.values() for ask in link)
-    assert after.what == before.what == "PREPARE"
+    assert after.op == before.op == "PREPARE"
     assert after.attempt > before.attempt
 
 
 def test_who_has_lost_its_term_says_nothing_of_its_successors_attempts(world: World):
     """It does not know their groups, and would have their bundles released."""
-    former = Groups(LoadTable(bytes(8)), epoch=0)
+    former = Coordinator(LoadTable(bytes(8)), epoch=0)
     world.kill_coordinator()
     group = world.create(1, "STRICT_SPREAD", bundle(), bundle(), bundle())
     world.deliver_all()
@@ -459,7 +461,9 @@ def test_who_has_lost_its_term_says_nothing_of_its_successors_attempts(world: Wo
     former.prepared(node(1), group, attempt, True, world.now)
     assert not former.commands
     former.inquired(node(1), group, 0, world.now)
-    assert former.commands == [Ask("REMOVE", node(1), group, 0)], "of its own it says what it knows"
+    assert former.commands == [NodeRequest("REMOVE", node(1), group, 0)], (
+        "of its own it says what it knows"
+    )
 
 
 def test_a_group_that_is_removed_while_it_is_prepared_is_let_go_at_once(world: World):
@@ -532,7 +536,7 @@ def test_a_bundle_is_released_when_nobody_works_in_it_any_more(world: World):
 def test_a_late_prepare_of_a_removed_group_is_refused(world: World):
     node_1 = world.nodes[1]
     node_1.remove(bytes(16), 7)
-    node_1.prepare(bytes(16), 7, {0: {"CPU": ONE}}, 0.0, asker=bytes(8))
+    node_1.prepare(bytes(16), 7, {0: {"CPU": ONE}}, 0.0, coordinator=bytes(8))
     assert node_1.commands == [Removed(bytes(16)), Prepared(bytes(16), 7, False)]
     assert world.free()[1] == 4
     node_1.commands.clear()
@@ -633,7 +637,7 @@ class GroupsMachine(RuleBasedStateMachine):
                 index
                 for each in self.world.nodes.values()
                 for (found, index), held in each.bundles.items()
-                if found == group and held.committed and not held.leaving
+                if found == group and held.committed and not held.is_evicting
             ]
             assert len(indexes) == len(set(indexes)), "a bundle is committed on two nodes"
 

@@ -1,7 +1,7 @@
 """Placement groups of a node that is alone, from what a program asks to what is reserved.
 
-What    The real PlacementGroups with its machines, scheduler and resources; answers and lines for
-        people are lists, time is a number. Several nodes are tests/sim's.
+What    The real PlacementGroupManager with its machines, scheduler and resources; answers and lines
+        for people are lists, time is a number. Several nodes are tests/sim's.
 Never   starts a process.
 """
 
@@ -14,11 +14,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from zray.brokers.actor_manager.manager import Dispatcher
+from zray.brokers.actor_manager.manager import ActorManager
 from zray.brokers.placement_groups import coordinator, strategies
-from zray.brokers.placement_groups.coordinator import GroupRecord, Seat
-from zray.brokers.placement_groups.manager import PlacementGroups
-from zray.brokers.placement_groups.store import OwnStore
+from zray.brokers.placement_groups.coordinator import BundleLocation, GroupRecord
+from zray.brokers.placement_groups.manager import PlacementGroupManager
+from zray.brokers.placement_groups.store import LocalStore
 from zray.brokers.placement_groups.table import (
     RECORD,
     TERM,
@@ -30,10 +30,10 @@ from zray.brokers.placement_groups.table import (
 )
 from zray.brokers.placement_groups.transactions import TABLE
 from zray.brokers.processes.registry import Processes
-from zray.brokers.resources.bundles import Accounts
-from zray.brokers.resources.node_selection import Request, Where
+from zray.brokers.resources.bundles import ResourcePools
+from zray.brokers.resources.node_selection import NodeConstraints, PlacementRequest
 from zray.brokers.scheduling.scheduler import Scheduler
-from zray.brokers.scheduling.types import Claim, Run
+from zray.brokers.scheduling.types import Run, WorkerRequest
 from zray.errors import ClusterError
 from zray.protocol import peer_messages
 from zray.protocol.ids import GROUP_ID_BYTES, node_id, process_id
@@ -49,7 +49,7 @@ class World:
     """One node with two CPUs and a driver."""
 
     def __init__(self) -> None:
-        self.accounts = Accounts({"CPU": 2 * ONE})
+        self.accounts = ResourcePools({"CPU": 2 * ONE})
         self.loop: Any = SimpleNamespace(now=0.0)
         self.processes = Processes()
         unused: Any = None
@@ -59,21 +59,21 @@ class World:
         self.shown: list[str] = []
         self.watched: set[str] = set()
         numbers = itertools.count(1)
-        post: Any = SimpleNamespace(answer=self._answer)
+        post: Any = SimpleNamespace(reply=self._answer)
         printed: Any = SimpleNamespace(show=self._show)
         self.scheduler = Scheduler(self.accounts, pool_size=1, node=OWN)
-        self.dispatcher = Dispatcher(shared_hosts=1)
-        self.groups = PlacementGroups(
+        self.dispatcher = ActorManager(shared_workers_max=1)
+        self.groups = PlacementGroupManager(
             OWN,
             self.accounts,
             loop=self.loop,
-            post=post,
+            sender=post,
             processes=self.processes,
             scheduler=self.scheduler,
-            dispatcher=self.dispatcher,
-            printed=printed,
-            job_of=lambda process: process.identity.hex(),
-            owner_of=lambda process, creator: (creator or process.identity).hex(),
+            actor_manager=self.dispatcher,
+            log_forwarder=printed,
+            job_of=lambda process: process.process_id.hex(),
+            owner_of=lambda process, creator: (creator or process.process_id).hex(),
             watch_owner=self.watched.add,
             random_bytes=lambda count: next(numbers).to_bytes(count),
         )
@@ -85,7 +85,7 @@ class World:
         self.shown += [text for _who, _is_error, text in lines if option == "errors"]
 
     def ask(self, op: str, *fields: Any) -> Any:
-        self.groups.ask(self.driver, op, list(fields))
+        self.groups.on_client_request(self.driver, op, list(fields))
         value, error = self.answers.pop()
         if error is not None:
             raise error
@@ -128,7 +128,7 @@ def test_a_group_ends_with_its_driver(world: World) -> None:
     group = world.create(1)
     world.passes(1.0)
     world.processes.leave(DRIVER)
-    world.groups.rouse()
+    world.groups.wake()
     assert world.groups.due_s == 0.0
     world.passes(1.0)
     assert world.state_of(group) == "gone"
@@ -149,11 +149,11 @@ def test_a_group_that_an_actor_owns_outlives_the_driver_and_ends_with_the_actor(
     actor = DRIVER + bytes(8)
     group = world.ask("create", "", "", "PACK", [[{"CPU": ONE}, {}]], False, actor)
     world.processes.leave(DRIVER)
-    world.groups.owner_left(DRIVER, "its driver has ended")
+    world.groups.owner_died(DRIVER, "its driver has ended")
     world.passes(1.0)
     assert world.state_of(group) == "CREATED"
     assert world.watched == {actor.hex()}
-    world.groups.owner_left(actor, "the actor that owns it has ended")
+    world.groups.owner_died(actor, "the actor that owns it has ended")
     world.passes(1.0)
     assert world.state_of(group) == "gone"
 
@@ -198,14 +198,14 @@ def test_actors_in_a_pending_group_are_left_out_of_scheduling_until_it_is_ready(
 ) -> None:
     first, second = world.create(2), world.create(2)
     world.passes(1.0)
-    claim = Claim(b"actor", {}, {}, (), where=Where(group=second))
+    claim = WorkerRequest(b"actor", {}, {}, (), where=NodeConstraints(group=second))
     world.dispatcher.by_group[second] = {claim.actor: None}
-    world.scheduler.claim(claim)
-    assert not world.scheduler.claims
+    world.scheduler.request_worker(claim)
+    assert not world.scheduler.worker_requests
     assert world.scheduler.statistics()["pending_actors"] == 1
     world.ask("remove", first)
     world.passes(1.0)
-    assert list(world.scheduler.claims) == [claim]
+    assert list(world.scheduler.worker_requests) == [claim]
 
 
 def test_many_groups_that_no_node_can_hold_cost_one_warning(world: World) -> None:
@@ -260,7 +260,7 @@ def others(world: World) -> Others:
     """Return two other nodes; the table is one in memory, and the second has the term."""
     made: Any = Others(OTHER, THIRD)
     world.groups.join(made, made)
-    world.groups.store = OwnStore(world.groups._changed)
+    world.groups.store = LocalStore(world.groups._table_changed)
     _write(world, TERM, Term(7, THIRD).pack())
     return cast(Others, made)
 
@@ -277,7 +277,7 @@ def _is_asked_for(world: World) -> None:
 
 
 def _prepare(world: World, attempt: int = 7 << 32) -> None:
-    world.groups.asked(OTHER, "PREPARE", GROUP, attempt, {0: {"CPU": 2 * ONE}})
+    world.groups.on_coordinator_request(OTHER, "PREPARE", GROUP, attempt, {0: {"CPU": 2 * ONE}})
     assert world.accounts.available["CPU"] == 0
 
 
@@ -298,7 +298,7 @@ def test_what_is_reserved_is_given_back_when_who_has_asked_is_dead_and_has_not_d
     _prepare(world, attempt=9 << 32)
     world.passes(5.0)
     assert world.accounts.available["CPU"] == 0, "it may decide still"
-    assert (THIRD, peer_messages.GROUP_SAID, "INQUIRED", GROUP, 9 << 32, True) in others.sent
+    assert (THIRD, peer_messages.GROUP_REPLY, "INQUIRED", GROUP, 9 << 32, True) in others.sent
     others.dies(OTHER)
     world.passes(3.0)
     assert world.accounts.available["CPU"] == 2 * ONE
@@ -307,16 +307,16 @@ def test_what_is_reserved_is_given_back_when_who_has_asked_is_dead_and_has_not_d
 def test_what_a_dead_coordinator_has_decided_stays_reserved(world: World, others: Others) -> None:
     _is_asked_for(world)
     _prepare(world)
-    seats = {0: Seat(OWN, 1, 7 << 32)}
+    seats = {0: BundleLocation(OWN, 1, 7 << 32)}
     _write(
         world,
         RECORD + GROUP,
-        pack_record(GroupRecord(GROUP, "PACK", (Request({"CPU": 2 * ONE}),) * 2, seats)),
+        pack_record(GroupRecord(GROUP, "PACK", (PlacementRequest({"CPU": 2 * ONE}),) * 2, seats)),
     )
     others.dies(OTHER)
     world.passes(5.0)
     assert world.accounts.available["CPU"] == 0
-    world.groups.asked(THIRD, "COMMIT", GROUP, 7 << 32, {})
+    world.groups.on_coordinator_request(THIRD, "COMMIT", GROUP, 7 << 32, {})
     assert others.sent[-1][2:] == ("COMMITTED", GROUP, 7 << 32, True)
 
 
@@ -337,7 +337,7 @@ def test_a_task_that_has_waited_for_what_was_reserved_begins_when_it_is_given_ba
     scheduler.submit(DRIVER, [[0, 1, 1, 0, 1, 0, 3]], [b"payload"])
     assert not _begun(world)
     if is_told:
-        world.groups.asked(OTHER, "CANCEL", GROUP, 7 << 32, {})
+        world.groups.on_coordinator_request(OTHER, "CANCEL", GROUP, 7 << 32, {})
     else:
         world.passes(3.0)
     assert _begun(world) == 1

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
-from zray.brokers.placement_groups.store import OwnStore
+from zray.brokers.placement_groups.store import LocalStore
 from zray.brokers.placement_groups.transactions import TABLE
 
 
 def test_a_transaction_happens_if_its_comparisons_hold_and_every_change_is_told() -> None:
     told: list[Any] = []
     answers: list[Any] = []
-    store = OwnStore(lambda is_whole, changes: told.append((is_whole, changes)))
+    store = LocalStore(lambda is_whole, changes: told.append((is_whole, changes)))
     missing = [[TABLE, b"name", "missing", None]]
     put = [["put", TABLE, b"group", b"1"], ["put", TABLE, b"name", b"group"]]
     for _ in range(2):

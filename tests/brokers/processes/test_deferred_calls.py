@@ -1,6 +1,6 @@
 """Calls that came before what they name: their order, and who has died meanwhile.
 
-What    EarlyCalls with a rule that puts each call off once; what is handled is a list.
+What    DeferredRpcs with a rule that puts each call off once; what is handled is a list.
 Never   opens a socket.
 """
 
@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from zray.brokers.processes.deferred_calls import EarlyCalls
+from zray.brokers.processes.deferred_calls import DeferredRpcs
 from zray.brokers.processes.registry import Process
 from zray.protocol.ids import node_id, process_id
 
@@ -29,17 +29,17 @@ class World:
     """A node that obeys no call at its first sight."""
 
     def __init__(self) -> None:
-        self.early = EarlyCalls(self.handle)
+        self.early = DeferredRpcs(self.handle)
         self.obeyed: list[tuple[Process, bytes]] = []
         self.dead: list[Process] = []
 
     def handle(self, process: Process, packed: bytes) -> None:
-        if not self.early.put_off(process, packed):
+        if not self.early.defer(process, packed):
             assert process not in self.dead, "a call of somebody who is gone"
             self.obeyed.append((process, packed))
 
     def dies(self, process: Process) -> None:
-        self.early.hear_out(process)
+        self.early.flush_process(process)
         self.dead.append(process)
 
 
@@ -50,9 +50,9 @@ def world() -> World:
 
 def test_a_call_waits_for_one_more_look_at_the_streams(world: World) -> None:
     world.handle(ONE, b"1")
-    world.early.look_again(lambda: world.handle(OTHER, b"2"))
+    world.early.retry(lambda: world.handle(OTHER, b"2"))
     assert world.obeyed == [(ONE, b"1")], "what came with that look waits for the next one"
-    world.early.look_again(lambda: None)
+    world.early.retry(lambda: None)
     assert world.obeyed == [(ONE, b"1"), (OTHER, b"2")]
     assert not world.early.waiting
 
@@ -63,7 +63,7 @@ def test_the_last_calls_of_a_process_are_obeyed_before_its_death_is_told(world: 
     world.handle(ONE, b"3")
     world.dies(ONE)
     assert world.obeyed == [(ONE, b"1"), (ONE, b"3")]
-    world.early.look_again(lambda: None)
+    world.early.retry(lambda: None)
     assert world.obeyed == [(ONE, b"1"), (ONE, b"3"), (OTHER, b"2")]
 
 
@@ -73,5 +73,5 @@ def test_a_death_that_the_second_look_shows_comes_behind_what_was_put_off(world:
         world.dies(ONE)
 
     world.handle(ONE, b"1")
-    world.early.look_again(read)
+    world.early.retry(read)
     assert world.obeyed == [(ONE, b"1"), (ONE, b"2")]

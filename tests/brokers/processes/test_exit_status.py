@@ -13,16 +13,16 @@ from collections.abc import Iterator
 import pytest
 
 from tests.kernel import TELLS_EXIT_STATUS
-from zray.brokers.processes.exit_status import Exits
+from zray.brokers.processes.exit_status import DriverExits
 from zray.brokers.processes.loop import Loop
-from zray.net.wakeup_fd import Wake
+from zray.net.wakeup_fd import WakeupFd
 
 DRIVER = b"driver.."
 
 
 @pytest.fixture
 def loop() -> Iterator[Loop]:
-    wake = Wake()
+    wake = WakeupFd()
     made = Loop(select.epoll(), wake, time.monotonic())
     yield made
     made.close()
@@ -31,18 +31,18 @@ def loop() -> Iterator[Loop]:
 
 def ends(loop: Loop, status: int, *, is_reaped: bool) -> list[bool]:
     """Return what is said of a process that ends with this status."""
-    exits, told = Exits(loop), list[bool]()
+    exits, told = DriverExits(loop), list[bool]()
     with subprocess.Popen(
         ["sh", "-c", f"read line; exit {status}"], stdin=subprocess.PIPE
     ) as child:
-        exits.ends(DRIVER, child.pid)
-        exits.left(DRIVER, told.append)
+        exits.watch(DRIVER, child.pid)
+        exits.when_exited(DRIVER, told.append)
         assert not loop.poll(0)
         assert child.stdin is not None
         child.stdin.close()
         if is_reaped:
             child.wait()
-        loop.call_back(loop.poll(10))
+        loop.run_callbacks(loop.poll(10))
     return told
 
 
@@ -56,16 +56,16 @@ def test_the_status_of_a_program_says_whether_it_has_failed(
 
 
 def test_what_lives_when_the_node_ends_has_not_failed(loop: Loop) -> None:
-    exits, told = Exits(loop), list[bool]()
+    exits, told = DriverExits(loop), list[bool]()
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
-        exits.ends(DRIVER, child.pid)
-        exits.left(DRIVER, told.append)
+        exits.watch(DRIVER, child.pid)
+        exits.when_exited(DRIVER, told.append)
         exits.close()
         child.kill()
     assert told == [False]
 
 
 def test_a_driver_that_could_not_be_watched_has_not_failed(loop: Loop) -> None:
-    exits, told = Exits(loop), list[bool]()
-    exits.left(DRIVER, told.append)
+    exits, told = DriverExits(loop), list[bool]()
+    exits.when_exited(DRIVER, told.append)
     assert told == [False]

@@ -9,34 +9,34 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any, cast
 
-from zray.brokers.processes.log_forwarding import PrintedLines, RepeatedLines
-from zray.brokers.processes.sender import Post
+from zray.brokers.processes.log_forwarding import LogForwarder, RepeatedLines
+from zray.brokers.processes.sender import ProcessSender
 from zray.protocol import messages
-from zray.protocol.ids import guest_id, node_id
-from zray.protocol.limits import LIFELINE_BACKLOG_BYTES_MAX, OUTPUT_BACKLOG_BYTES_MAX
-from zray.protocol.log_lines import MARK
+from zray.protocol.ids import external_process_id, node_id
+from zray.protocol.limits import CONTROL_BACKLOG_BYTES_MAX, OUTPUT_BACKLOG_BYTES_MAX
+from zray.protocol.log_lines import PROGRESS_PREFIX
 
 NODE = node_id(b"node")
-DRIVER = guest_id(NODE, b"dddd")
+DRIVER = external_process_id(NODE, b"dddd")
 LINE = ("f 7", False, "printed")
 
 
 def _driver(unread_bytes: int) -> Any:
     lifeline = SimpleNamespace(outbound_bytes=unread_bytes, queue=lambda _packed: None)
-    return SimpleNamespace(identity=DRIVER, details={}, lifeline=lifeline, dropped_lines=0)
+    return SimpleNamespace(process_id=DRIVER, details={}, control_channel=lifeline, dropped_lines=0)
 
 
 def test_lines_for_a_driver_that_does_not_read_are_bounded_and_counted() -> None:
     told: list[Any] = []
-    post = SimpleNamespace(tell=lambda *said: told.append(said))
+    post = SimpleNamespace(notify=lambda *said: told.append(said))
     driver = _driver(OUTPUT_BACKLOG_BYTES_MAX + 1)
-    printed = PrintedLines(
-        NODE, cast(Post, post), {DRIVER: driver}, job_of=lambda _worker: "", log=None
+    printed = LogForwarder(
+        NODE, cast(ProcessSender, post), {DRIVER: driver}, job_of=lambda _worker: "", log=None
     )
     for each in "abc":
         printed.show(DRIVER.hex(), [(LINE[0], False, each), LINE])
     assert told == []
-    driver.lifeline.outbound_bytes = 0
+    driver.control_channel.outbound_bytes = 0
     last = (LINE[0], False, "last")
     printed.show(DRIVER.hex(), [last])
     ((process, kind, lines),) = told
@@ -46,41 +46,45 @@ def test_lines_for_a_driver_that_does_not_read_are_bounded_and_counted() -> None
 
 def test_a_thousand_equal_lines_are_one_and_a_count() -> None:
     told: list[Any] = []
-    post = SimpleNamespace(tell=lambda *said: told.extend(said[2]))
+    post = SimpleNamespace(notify=lambda *said: told.extend(said[2]))
     drivers = {DRIVER: _driver(0)}
-    printed = PrintedLines(NODE, cast(Post, post), drivers, job_of=lambda _worker: "", log=None)
+    printed = LogForwarder(
+        NODE, cast(ProcessSender, post), drivers, job_of=lambda _worker: "", log=None
+    )
     for pid in range(500):
         printed.show(DRIVER.hex(), [("f 7", False, "same"), (f"f {pid}", False, "same")])
     assert told == [("f 7", False, "same")]
-    printed.count()
+    printed.flush_repeats()
     assert told[1:] == [("f 499", False, "same [999 times more]")]
-    printed.count()
+    printed.flush_repeats()
     printed.show(DRIVER.hex(), [("f 7", False, "same"), ("f 7", True, "same"), ("g 7", True, "")])
     printed.show(DRIVER.hex(), [("g 7", True, "")])
     assert told[2:] == [
         *(("f 7", False, "same"), ("f 7", True, "same"), ("g 7", True, ""), ("g 7", True, "")),
     ]
     drivers.clear()
-    printed.count()
+    printed.flush_repeats()
     assert len(told) == 6
 
 
 def test_what_is_repeated_is_not_said_to_who_does_not_read() -> None:
     queued: list[bytes] = []
-    driver = _driver(LIFELINE_BACKLOG_BYTES_MAX + 1)
-    driver.lifeline.queue = queued.append
+    driver = _driver(CONTROL_BACKLOG_BYTES_MAX + 1)
+    driver.control_channel.queue = queued.append
     processes: Any = SimpleNamespace(by_id={DRIVER: driver})
     nothing: Any = None
-    post = Post(NODE, nothing, nothing, processes, read_lifeline=nothing, read_calls=nothing)
-    post.remind(DRIVER, messages.RECLAIM_STORE)
+    post = ProcessSender(
+        NODE, nothing, nothing, processes, read_control_channel=nothing, read_rpc_stream=nothing
+    )
+    post.notify_best_effort(DRIVER, messages.RECLAIM_STORE)
     assert queued == []
-    driver.lifeline.outbound_bytes = 0
-    post.remind(DRIVER, messages.RECLAIM_STORE)
+    driver.control_channel.outbound_bytes = 0
+    post.notify_best_effort(DRIVER, messages.RECLAIM_STORE)
     assert len(queued) == 1
 
 
 def test_equal_states_of_a_progress_bar_are_not_counted() -> None:
-    state = ("f 7", False, MARK + "{}")
+    state = ("f 7", False, PROGRESS_PREFIX + "{}")
     lines = RepeatedLines()
     assert lines.fold([state, state, state]) == [state, state, state]
-    assert lines.counted() == []
+    assert lines.flush() == []

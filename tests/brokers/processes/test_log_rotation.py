@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from zray.brokers.processes import log_rotation
-from zray.brokers.processes.log_rotation import OutputLog, bound_log
+from zray.brokers.processes.log_rotation import OutputLog, rotate_log
 
 
 def test_lines_are_written_with_time_and_label(tmp_path: Path) -> None:
@@ -71,9 +71,9 @@ def test_a_log_that_another_holds_open_is_bounded_under_its_hands(tmp_path: Path
     path = tmp_path / "node.log"
     writer = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     os.write(writer, b"x" * 100 + b"\n")
-    bound_log(str(path), max_bytes=200)
+    rotate_log(str(path), max_bytes=200)
     assert path.stat().st_size == 101
-    bound_log(str(path), max_bytes=100)
+    rotate_log(str(path), max_bytes=100)
     os.write(writer, b"next\n")
     os.close(writer)
     assert path.read_bytes() == b"next\n"
@@ -91,7 +91,7 @@ def test_a_log_that_a_full_disk_has_no_copy_of_keeps_its_last_lines(
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr(log_rotation.shutil, "copyfile", fails)
-    bound_log(str(path), max_bytes=1 << 20)
+    rotate_log(str(path), max_bytes=1 << 20)
     *_lines, last, note = path.read_text().splitlines()
     assert last == "", "a line of its own"
     assert "last\n" in path.read_text()

@@ -8,7 +8,7 @@ import subprocess
 
 import pytest
 
-from zray.brokers.processes.worker_pool import NoZygote, Workers, describe_exit
+from zray.brokers.processes.worker_pool import NoZygote, WorkerPool, describe_exit
 from zray.net.unix_stream import Channel
 from zray.protocol import frames, messages
 
@@ -37,7 +37,7 @@ def test_who_exits_by_itself_is_quoted_unless_all_was_well() -> None:
 def test_a_kill_before_the_zygote_reports_the_pid_is_delivered_afterwards(is_forgotten):
     """A worker can connect and host an actor while the zygote still waits for a CPU."""
     zygote, readers = NoZygote(), {}
-    workers = Workers(
+    workers = WorkerPool(
         zygote, node=b"node" + bytes(4), watch=readers.__setitem__, unwatch=readers.pop
     )
     with contextlib.ExitStack() as cleanup:

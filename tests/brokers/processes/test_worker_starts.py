@@ -30,7 +30,7 @@ def test_a_worker_that_dies_while_it_starts_is_forked_again_after_a_while_only()
         died_at = now
         while not forks(scheduler):
             now += 0.05
-            scheduler.retire(now, IDLE_S)
+            scheduler.sweep(now, IDLE_S)
         waits.append(now - died_at)
     assert waits == sorted(waits), "each wait is longer than the one before"
     assert scheduler.failed_starts == 4
@@ -41,7 +41,7 @@ def test_a_worker_that_starts_ends_the_back_off():
     scheduler.start_pool()
     scheduler.worker_forked(b"worker-1", ())
     scheduler.worker_died(b"worker-1", "it could not start")
-    scheduler.retire(1.0, IDLE_S)
+    scheduler.sweep(1.0, IDLE_S)
     scheduler.worker_forked(b"worker-2", ())
     scheduler.worker_ready(b"worker-2")
     assert scheduler.failed_starts == 0
@@ -61,5 +61,5 @@ def test_a_node_that_ends_replaces_none_of_its_workers():
     scheduler.worker_died(b"worker-1", "it was told to")
     scheduler.worker_ready(b"worker-2")  # It was on its way.
     scheduler.worker_died(b"worker-2", "it was told to")
-    scheduler.retire(1000.0, IDLE_S)
+    scheduler.sweep(1000.0, IDLE_S)
     assert forks(scheduler) == 0

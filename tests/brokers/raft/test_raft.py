@@ -7,118 +7,140 @@ from typing import Any
 
 import pytest
 
-from zray.brokers.raft.configuration import Group, Member
-from zray.brokers.raft.log import Entries, LogEntry, Vote
-from zray.brokers.raft.messages import APPEND, APPENDED, ASK, BEAT, GIVEN, HEARD, LEAD
-from zray.brokers.raft.raft import HURRY_S, NO_CHANGES, NO_LOG, SILENT_S, Consensus, Words
+from zray.brokers.raft.configuration import Configuration, RaftMember
+from zray.brokers.raft.log import HardState, LogEntry, RaftLog
+from zray.brokers.raft.messages import (
+    APPEND_ENTRIES,
+    APPEND_ENTRIES_RESPONSE,
+    HEARTBEAT,
+    HEARTBEAT_RESPONSE,
+    REQUEST_VOTE,
+    TIMEOUT_NOW,
+    VOTE_RESPONSE,
+)
+from zray.brokers.raft.raft import (
+    ELECTION_TIMEOUT_S,
+    NEEDS_SNAPSHOT,
+    NOOP,
+    PRE_VOTE_RETRY_S,
+    Message,
+    Raft,
+)
 
 ME, ONE, TWO = b"me______", b"one_____", b"two_____"
-GROUP = Group(tuple(Member(voter, voter.decode(), votes=True) for voter in (ME, ONE, TWO)))
+GROUP = Configuration(
+    tuple(RaftMember(voter, voter.decode(), is_voter=True) for voter in (ME, ONE, TWO))
+)
 
 
-def consensus(*terms: int, term: int = 0, committed: int = 0) -> Consensus:
+def consensus(*terms: int, term: int = 0, committed: int = 0) -> Raft:
     """One of three voters whose log has entries of these terms."""
-    entries = Entries(committed, terms[committed - 1] if committed else 0)
+    entries = RaftLog(committed, terms[committed - 1] if committed else 0)
     rows = list(enumerate(terms, 1))[committed:]
     entries.append([LogEntry(index, b"%d" % index, each) for index, each in rows])
-    return Consensus(
+    return Raft(
         ME,
         entries,
         GROUP,
-        group_of=lambda _entry: GROUP,
-        vote=Vote(term or max(terms, default=0)),
+        config_of_entry=lambda _entry: GROUP,
+        hard_state=HardState(term or max(terms, default=0)),
         now=0.0,
-        chance=lambda: 0.5,
-        is_founded=True,
+        random=lambda: 0.5,
+        is_initialized=True,
     )
 
 
-def saved(one: Consensus) -> list[Words]:
+def saved(one: Raft) -> list[Message]:
     """Bring all to disk; returns what is said then."""
-    one.saved()
+    one.mark_stable()
     one.check()
-    return one.take_answers()
+    return one.take_messages_after_sync()
 
 
-def said(words: list[Words], kind: int) -> list[Any]:
+def said(words: list[Message], kind: int) -> list[Any]:
     return [each.fields for each in words if each.kind == kind]
 
 
-def leading(*terms: int, term: int) -> Consensus:
+def leading(*terms: int, term: int) -> Raft:
     """One that was elected for the term after this one."""
     one = consensus(*terms, term=term)
     one.tick(1.0)
-    assert said(saved(one), ASK) == [[True, len(terms), terms[-1] if terms else 0, False]] * 2
-    one.received(ONE, term + 1, GIVEN, [True, True], 1.0)
-    assert said(saved(one), ASK) == [[False, len(terms), terms[-1] if terms else 0, False]] * 2
-    one.received(ONE, term + 1, GIVEN, [False, True], 1.0)
+    assert (
+        said(saved(one), REQUEST_VOTE) == [[True, len(terms), terms[-1] if terms else 0, False]] * 2
+    )
+    one.step(ONE, term + 1, VOTE_RESPONSE, [True, True], 1.0)
+    assert (
+        said(saved(one), REQUEST_VOTE)
+        == [[False, len(terms), terms[-1] if terms else 0, False]] * 2
+    )
+    one.step(ONE, term + 1, VOTE_RESPONSE, [False, True], 1.0)
     assert one.role == "leader"
     saved(one)
     return one
 
 
-def append(one: Consensus, before: int, before_term: int, committed: int, *terms: int) -> None:
+def append(one: Raft, before: int, before_term: int, committed: int, *terms: int) -> None:
     rows = [[term, 1, b"%d" % index] for index, term in enumerate(terms, before + 1)]
     fields = [before, before_term, committed, 0, rows]
-    one.received(ONE, 9, APPEND, fields, 1.0)
+    one.step(ONE, 9, APPEND_ENTRIES, fields, 1.0)
 
 
 def test_a_vote_is_on_disk_before_it_is_given() -> None:
     one = consensus(1, 1)
-    one.received(ONE, 2, ASK, [False, 2, 1, False], 1.0)
+    one.step(ONE, 2, REQUEST_VOTE, [False, 2, 1, False], 1.0)
     assert one.take_messages() == []
-    assert one.to_save() == ([], Vote(2, ONE))
-    assert said(saved(one), GIVEN) == [[False, True]]
+    assert one.unstable() == ([], HardState(2, ONE))
+    assert said(saved(one), VOTE_RESPONSE) == [[False, True]]
 
 
 def test_a_vote_is_given_once_a_term() -> None:
     one = consensus(1)
     for voter in (ONE, TWO, ONE):
-        one.received(voter, 2, ASK, [False, 1, 1, False], 1.0)
-    assert said(saved(one), GIVEN) == [[False, True], [False, False], [False, True]]
+        one.step(voter, 2, REQUEST_VOTE, [False, 1, 1, False], 1.0)
+    assert said(saved(one), VOTE_RESPONSE) == [[False, True], [False, False], [False, True]]
 
 
 def test_a_vote_that_is_asked_for_again_is_written_once() -> None:
     """A log with the same vote twice would be taken for damaged behind the second one."""
     one = consensus(1)
-    for vote in (Vote(2, ONE), None):
-        one.received(ONE, 2, ASK, [False, 1, 1, False], 1.0)
-        assert one.to_save() == ([], vote)
-        assert said(saved(one), GIVEN) == [[False, True]]
+    for vote in (HardState(2, ONE), None):
+        one.step(ONE, 2, REQUEST_VOTE, [False, 1, 1, False], 1.0)
+        assert one.unstable() == ([], vote)
+        assert said(saved(one), VOTE_RESPONSE) == [[False, True]]
 
 
 @pytest.mark.parametrize(("last", "last_term"), [(1, 2), (9, 1)])
 def test_who_has_less_of_the_log_gets_no_vote(last: int, last_term: int) -> None:
     one = consensus(1, 2)
-    one.received(ONE, 3, ASK, [False, last, last_term, False], 1.0)
-    assert said(saved(one), GIVEN) == [[False, False]]
+    one.step(ONE, 3, REQUEST_VOTE, [False, last, last_term, False], 1.0)
+    assert said(saved(one), VOTE_RESPONSE) == [[False, False]]
 
 
 def test_who_hears_a_leader_gives_no_vote() -> None:
     one = consensus(1, term=2)
-    one.received(ONE, 2, BEAT, [0, 0], 1.0)
+    one.step(ONE, 2, HEARTBEAT, [0, 0], 1.0)
     for is_trial in (True, False):
-        one.received(TWO, 7, ASK, [is_trial, 9, 6, False], 1.0 + SILENT_S / 2)
-    assert said(saved(one), GIVEN) == []
+        one.step(TWO, 7, REQUEST_VOTE, [is_trial, 9, 6, False], 1.0 + ELECTION_TIMEOUT_S / 2)
+    assert said(saved(one), VOTE_RESPONSE) == []
     assert one.term == 2
     # But to who is called by the leader, to the leader itself, and after a silence.
-    one.received(TWO, 3, ASK, [False, 9, 2, True], 1.1)
-    one.received(ONE, 4, BEAT, [0, 0], 1.2)
-    one.received(ONE, 5, ASK, [False, 9, 2, False], 1.3)
-    one.received(TWO, 6, ASK, [False, 9, 2, False], 1.3 + SILENT_S)
-    assert said(saved(one), GIVEN) == [[False, True]] * 3
+    one.step(TWO, 3, REQUEST_VOTE, [False, 9, 2, True], 1.1)
+    one.step(ONE, 4, HEARTBEAT, [0, 0], 1.2)
+    one.step(ONE, 5, REQUEST_VOTE, [False, 9, 2, False], 1.3)
+    one.step(TWO, 6, REQUEST_VOTE, [False, 9, 2, False], 1.3 + ELECTION_TIMEOUT_S)
+    assert said(saved(one), VOTE_RESPONSE) == [[False, True]] * 3
 
 
 @pytest.mark.parametrize(("other", "goes_on"), [(TWO, False), (b"a_______", True)])
 def test_of_two_that_ask_on_trial_at_once_one_goes_on(other: bytes, goes_on: bool) -> None:
     one = consensus(1)
     one.tick(1.0)
-    one.received(other, 2, ASK, [True, 1, 1, False], 1.0 + HURRY_S / 2)
-    assert said(saved(one), GIVEN) == [[True, not goes_on]]
+    one.step(other, 2, REQUEST_VOTE, [True, 1, 1, False], 1.0 + PRE_VOTE_RETRY_S / 2)
+    assert said(saved(one), VOTE_RESPONSE) == [[True, not goes_on]]
     assert one.role == ("trial" if goes_on else "follower")
     # But for long nobody is kept from leading: it may be that this one reaches no majority.
-    one.received(other, 2, ASK, [True, 1, 1, False], 1.0 + HURRY_S)
-    assert said(saved(one), GIVEN) == [[True, True]]
+    one.step(other, 2, REQUEST_VOTE, [True, 1, 1, False], 1.0 + PRE_VOTE_RETRY_S)
+    assert said(saved(one), VOTE_RESPONSE) == [[True, True]]
 
 
 def test_a_vote_that_nobody_has_won_is_repeated_soon_and_then_ever_later() -> None:
@@ -126,130 +148,130 @@ def test_a_vote_that_nobody_has_won_is_repeated_soon_and_then_ever_later() -> No
     one.tick(1.0)
     times = [1.0]
     for _ in range(6):
-        times.append(one.due_at)
-        one.tick(one.due_at)
+        times.append(one.next_deadline)
+        one.tick(one.next_deadline)
     pauses = [after - before for before, after in pairwise(times)]
-    assert pauses[0] < SILENT_S / 4
+    assert pauses[0] < ELECTION_TIMEOUT_S / 4
     assert pauses == sorted(pauses)
-    assert pauses[-1] >= SILENT_S
+    assert pauses[-1] >= ELECTION_TIMEOUT_S
 
 
 def test_slow_disks_have_time_to_vote_unless_another_one_was_given_a_vote() -> None:
     one = consensus(1)
     one.tick(1.0)
-    one.received(ONE, 2, GIVEN, [True, True], 1.0)
+    one.step(ONE, 2, VOTE_RESPONSE, [True, True], 1.0)
     assert one.role == "candidate"
-    assert one.due_at >= 1.0 + SILENT_S
-    one.received(ONE, 2, GIVEN, [False, False], 1.0)
-    assert one.due_at < 1.0 + SILENT_S
+    assert one.next_deadline >= 1.0 + ELECTION_TIMEOUT_S
+    one.step(ONE, 2, VOTE_RESPONSE, [False, False], 1.0)
+    assert one.next_deadline < 1.0 + ELECTION_TIMEOUT_S
 
 
 def test_an_entry_is_on_disk_before_it_is_acknowledged() -> None:
     one = consensus(1)
     append(one, 1, 1, 0, 9)
     assert one.take_messages() == []
-    assert one.to_save() == ([LogEntry(2, b"2", 9)], Vote(9))
-    assert said(saved(one), APPENDED) == [[True, 2, 0]]
+    assert one.unstable() == ([LogEntry(2, b"2", 9)], HardState(9))
+    assert said(saved(one), APPEND_ENTRIES_RESPONSE) == [[True, 2, 0]]
 
 
 def test_entries_that_match_are_never_cut() -> None:
     """An older message comes late, or twice: what came behind it was acknowledged."""
     one = consensus(1, 9, 9, 9)
     append(one, 1, 1, 0, 9)
-    assert said(saved(one), APPENDED) == [[True, 2, 0]]
-    assert one.to_save()[0] == []
+    assert said(saved(one), APPEND_ENTRIES_RESPONSE) == [[True, 2, 0]]
+    assert one.unstable()[0] == []
     append(one, 4, 9, 4)
-    assert one.committed == 4
+    assert one.commit_index == 4
 
 
 def test_another_entry_takes_the_place_of_one_that_nobody_has_committed() -> None:
     one = consensus(1, 2, 2, 2)
     append(one, 3, 9, 0, 9)
-    assert said(saved(one), APPENDED) == [[False, 1, 0]], "where the logs may agree"
+    assert said(saved(one), APPEND_ENTRIES_RESPONSE) == [[False, 1, 0]], "where the logs may agree"
     append(one, 1, 1, 2, 9)
-    assert one.to_save()[0] == [LogEntry(2, b"2", 9)]
-    assert one.committed == 2
+    assert one.unstable()[0] == [LogEntry(2, b"2", 9)]
+    assert one.commit_index == 2
 
 
 def test_nothing_is_committed_beyond_what_was_compared() -> None:
     """Behind the entries that a message has there may be others, of a leader that has lost."""
     one = consensus(1, 2, 2)
     append(one, 1, 1, 3)
-    assert one.committed == 1
+    assert one.commit_index == 1
 
 
 def test_an_entry_of_an_earlier_term_is_committed_by_one_of_the_leader_alone() -> None:
     one = leading(2, 2, term=3)
-    one.received(ONE, 4, APPENDED, [True, 2, 0], 1.0)
-    assert one.committed == 0, "another leader might still replace it"
+    one.step(ONE, 4, APPEND_ENTRIES_RESPONSE, [True, 2, 0], 1.0)
+    assert one.commit_index == 0, "another leader might still replace it"
     assert not one.may_serve
-    one.received(ONE, 4, APPENDED, [True, 3, 0], 1.0)
-    assert one.committed == 3
+    one.step(ONE, 4, APPEND_ENTRIES_RESPONSE, [True, 3, 0], 1.0)
+    assert one.commit_index == 3
     assert one.may_serve
 
 
 def test_a_leader_begins_with_an_entry_of_its_own() -> None:
     one = consensus(2, term=3)
     one.tick(1.0)
-    one.received(ONE, 4, GIVEN, [True, True], 1.0)
+    one.step(ONE, 4, VOTE_RESPONSE, [True, True], 1.0)
     saved(one)
-    one.received(ONE, 4, GIVEN, [False, True], 1.0)
-    assert one.to_save()[0] == [LogEntry(2, NO_CHANGES, 4)]
+    one.step(ONE, 4, VOTE_RESPONSE, [False, True], 1.0)
+    assert one.unstable()[0] == [LogEntry(2, NOOP, 4)]
 
 
 def test_a_leader_that_no_majority_answers_gives_up() -> None:
     one = leading(1, term=1)
-    one.received(ONE, 2, HEARD, [0], 1.5)
-    one.tick(1.5 + SILENT_S)
+    one.step(ONE, 2, HEARTBEAT_RESPONSE, [0], 1.5)
+    one.tick(1.5 + ELECTION_TIMEOUT_S)
     assert one.role == "leader"
-    one.tick(1.6 + 2 * SILENT_S)
+    one.tick(1.6 + 2 * ELECTION_TIMEOUT_S)
     assert one.role == "follower"
 
 
 def test_a_round_is_answered_by_a_majority_that_has_heard_of_it() -> None:
     one = leading(1, term=1)
-    first, second = one.ask_round(1.0), one.ask_round(1.0)
-    one.received(ONE, 2, HEARD, [first], 1.0)
-    assert one.has_answered(first)
-    assert not one.has_answered(second)
-    one.received(TWO, 2, HEARD, [second], 1.0)
-    assert one.has_answered(second)
+    first, second = one.request_read_index(1.0), one.request_read_index(1.0)
+    one.step(ONE, 2, HEARTBEAT_RESPONSE, [first], 1.0)
+    assert one.is_read_confirmed(first)
+    assert not one.is_read_confirmed(second)
+    one.step(TWO, 2, HEARTBEAT_RESPONSE, [second], 1.0)
+    assert one.is_read_confirmed(second)
 
 
 def test_a_leader_hands_over_when_its_heir_has_all() -> None:
     one = leading(1, term=1)
     one.take_messages()
-    one.hand_over(ONE, 1.0)
-    assert said(one.take_messages(), LEAD) == []
-    assert one.is_handing_over
-    one.received(ONE, 2, APPENDED, [True, 2, 0], 1.0)
-    assert said(one.take_messages(), LEAD) == [[]]
+    one.transfer_leadership(ONE, 1.0)
+    assert said(one.take_messages(), TIMEOUT_NOW) == []
+    assert one.is_transferring
+    one.step(ONE, 2, APPEND_ENTRIES_RESPONSE, [True, 2, 0], 1.0)
+    assert said(one.take_messages(), TIMEOUT_NOW) == [[]]
 
 
 def test_a_follower_that_lacks_the_tables_since_it_was_started_again_is_given_a_copy() -> None:
     one = leading(1, 1, 1, term=1)
-    one.received(ONE, 2, APPENDED, [True, 3, 0], 1.0)
-    one.received(ONE, 2, APPENDED, [False, 1, 0], 1.0)
-    assert not one.followers[ONE].needs_copy, "that answer is older than what it has now"
-    one.received(ONE, 2, APPENDED, [False, NO_LOG, 0], 1.0)
-    assert one.followers[ONE].needs_copy
+    one.step(ONE, 2, APPEND_ENTRIES_RESPONSE, [True, 3, 0], 1.0)
+    one.step(ONE, 2, APPEND_ENTRIES_RESPONSE, [False, 1, 0], 1.0)
+    assert not one.progress[ONE].needs_snapshot, "that answer is older than what it has now"
+    one.step(ONE, 2, APPEND_ENTRIES_RESPONSE, [False, NEEDS_SNAPSHOT, 0], 1.0)
+    assert one.progress[ONE].needs_snapshot
 
 
 def test_a_voter_alone_leads_at_once_and_knows_all_as_committed() -> None:
-    alone = Group((Member(ME, "here", votes=True),))
-    entries = Entries(0, 0)
+    alone = Configuration((RaftMember(ME, "here", is_voter=True),))
+    entries = RaftLog(0, 0)
     entries.append([LogEntry(1, b"1", 3)])
-    one = Consensus(
+    one = Raft(
         ME,
         entries,
         alone,
-        group_of=lambda _entry: alone,
-        vote=Vote(3),
+        config_of_entry=lambda _entry: alone,
+        hard_state=HardState(3),
         now=0.0,
-        chance=lambda: 0.5,
-        is_founded=True,
+        random=lambda: 0.5,
+        is_initialized=True,
     )
     one.tick(0.0)
-    assert one.to_save() == ([], Vote(4, ME))
+    assert one.unstable() == ([], HardState(4, ME))
     assert one.may_serve
-    assert one.committed == 1
+    assert one.commit_index == 1

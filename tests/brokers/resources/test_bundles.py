@@ -14,7 +14,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from zray.brokers.resources.bundles import Accounts, group_of, in_group, outside_groups
+from zray.brokers.resources.bundles import ResourcePools, group_of, in_group, outside_groups
 from zray.brokers.resources.node_resources import Grant
 from zray.errors import InternalError
 
@@ -22,11 +22,11 @@ ONE = 10_000
 GROUP, OTHER = b"g" * 16, b"h" * 16
 
 
-def accounts(**total: int) -> Accounts:
-    return Accounts({name: count * ONE for name, count in (total or {"CPU": 4}).items()})
+def accounts(**total: int) -> ResourcePools:
+    return ResourcePools({name: count * ONE for name, count in (total or {"CPU": 4}).items()})
 
 
-def opened(found: Accounts, group: bytes, index: int, **amounts: float) -> Grant:
+def opened(found: ResourcePools, group: bytes, index: int, **amounts: float) -> Grant:
     grant = found.acquire({name: int(count * ONE) for name, count in amounts.items()})
     assert grant is not None
     found.open(group, index, grant)
@@ -80,10 +80,10 @@ def test_one_request_is_met_from_one_bundle():
     opened(found, GROUP, 0, CPU=1)
     opened(found, GROUP, 3, CPU=2)
     assert not found.fits(cpus(3))
-    assert found.shortage(cpus(3))
-    assert found.shortage(cpus(2)) == {}
-    assert found.shortage(cpus(2, 0))
-    assert found.shortage(cpus(1, 1)), "there is no such bundle here"
+    assert found.infeasible(cpus(3))
+    assert found.infeasible(cpus(2)) == {}
+    assert found.infeasible(cpus(2, 0))
+    assert found.infeasible(cpus(1, 1)), "there is no such bundle here"
     assert found.acquire(cpus(2)) is not None
     assert found.acquire(cpus(1, 3)) is None
     assert found.acquire(cpus(1)) is not None
@@ -121,11 +121,11 @@ def test_a_task_that_waits_lends_its_cpu_to_others_of_its_bundle():
     opened(found, GROUP, 0, CPU=1)
     first = found.acquire(cpus(1))
     assert first is not None
-    found.lend(first)
-    assert found.lent_count == 1
+    found.release_cpus(first)
+    assert found.blocked_count == 1
     assert not found.fits({"CPU": ONE})
     assert found.acquire(cpus(1)) is not None
-    found.reclaim(first)
+    found.reacquire_cpus(first)
     found.check()
     assert not found.fits(cpus(0.5)), "it is owed"
 
@@ -135,10 +135,10 @@ def test_a_shut_bundle_lets_nobody_in_and_closes_when_it_is_empty():
     grant = opened(found, GROUP, 0, CPU=1)
     drawn = found.acquire(cpus(1))
     assert drawn is not None
-    found.shut(GROUP, 0)
+    found.start_closing(GROUP, 0)
     assert found.offered_total == found.total
-    assert found.drawn_from(GROUP, [0]) == {drawn.number}
-    assert found.drawn_from(GROUP, [1]) == set()
+    assert found.grants_in(GROUP, [0]) == {drawn.number}
+    assert found.grants_in(GROUP, [1]) == set()
     with pytest.raises(InternalError, match="while in use"):
         found.close(GROUP, 0)
     found.release(drawn)
@@ -183,20 +183,20 @@ class AccountsMachine(RuleBasedStateMachine):
         grant = self.accounts.acquire(request)
         assert (grant is not None) == fits
         if grant is not None:
-            assert not self.accounts.shortage(request)
+            assert not self.accounts.infeasible(request)
             self.held.append(grant)
 
     @precondition(lambda self: self.held)
     @rule(data=st.data())
     def lend(self, data: Any) -> None:
         grant = data.draw(st.sampled_from(self.held))
-        self.accounts.lend(grant)
+        self.accounts.release_cpus(grant)
         self.lent.append(grant)
 
     @precondition(lambda self: self.lent)
     @rule(data=st.data())
     def reclaim(self, data: Any) -> None:
-        self.accounts.reclaim(data.draw(st.sampled_from(self.lent)))
+        self.accounts.reacquire_cpus(data.draw(st.sampled_from(self.lent)))
 
     @precondition(lambda self: self.held)
     @rule(data=st.data())
@@ -211,8 +211,8 @@ class AccountsMachine(RuleBasedStateMachine):
     def remove(self, data: Any) -> None:
         """A bundle goes with all who draw from it."""
         group, index = data.draw(st.sampled_from(sorted(self.reserved)))
-        self.accounts.shut(group, index)
-        drawn = self.accounts.drawn_from(group, [index])
+        self.accounts.start_closing(group, index)
+        drawn = self.accounts.grants_in(group, [index])
         for grant in [each for each in self.held if each.number in drawn]:
             self.held.remove(grant)
             self.lent = [each for each in self.lent if each is not grant]

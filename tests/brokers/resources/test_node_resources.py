@@ -51,14 +51,14 @@ def test_an_empty_request_always_fits() -> None:
 
 def test_what_can_never_fit_is_told_with_what_there_is() -> None:
     account = ResourceSet({"CPU": 2 * ONE, "GPU": 2 * ONE})
-    assert account.shortage({"CPU": 2 * ONE}) == {}
-    assert account.shortage({"CPU": 3 * ONE, "tpu": 1}) == {
+    assert account.infeasible({"CPU": 2 * ONE}) == {}
+    assert account.infeasible({"CPU": 3 * ONE, "tpu": 1}) == {
         "CPU": (3 * ONE, 2 * ONE),
         "tpu": (1, 0),
     }
-    assert account.shortage({"GPU": 15_000}) == {"GPU": (15_000, 2 * ONE)}
+    assert account.infeasible({"GPU": 15_000}) == {"GPU": (15_000, 2 * ONE)}
     _granted(account, CPU=2 * ONE)
-    assert account.shortage({"CPU": 2 * ONE}) == {}
+    assert account.infeasible({"CPU": 2 * ONE}) == {}
 
 
 def test_whole_gpus_are_given_out_by_id_and_come_back() -> None:
@@ -93,7 +93,7 @@ def test_devices_of_other_kinds_are_given_out_by_id_too() -> None:
 
 def test_one_and_a_half_devices_of_another_kind_are_one_that_can_be_seen() -> None:
     account = ResourceSet({"TPU": 2 * ONE}, ("TPU:0", "TPU:1"))
-    assert account.shortage({"TPU": 15_000}) == {}
+    assert account.infeasible({"TPU": 15_000}) == {}
     assert _granted(account, TPU=15_000).gpu_ids == ("TPU:0",)
 
 
@@ -110,9 +110,9 @@ def test_halves_on_two_gpus_are_no_whole_one() -> None:
 def test_a_lent_cpu_serves_another_and_is_owed_when_taken_back() -> None:
     account = ResourceSet({"CPU": ONE})
     parent = _granted(account, CPU=ONE)
-    account.lend(parent)
+    account.release_cpus(parent)
     child = _granted(account, CPU=ONE)
-    account.reclaim(parent)
+    account.reacquire_cpus(parent)
     account.check()
     assert account.available == {"CPU": 0}
     account.release(child)
@@ -126,8 +126,8 @@ def test_a_lent_cpu_serves_another_and_is_owed_when_taken_back() -> None:
 def test_a_worker_that_dies_while_its_cpu_is_lent_gives_it_back_once() -> None:
     account = ResourceSet({"CPU": ONE, "disk": ONE})
     grant = _granted(account, CPU=ONE, disk=ONE)
-    account.lend(grant)
-    account.lend(grant)
+    account.release_cpus(grant)
+    account.release_cpus(grant)
     assert account.available == {"CPU": ONE, "disk": 0}
     account.release(grant)
     account.check()
@@ -137,9 +137,9 @@ def test_a_worker_that_dies_while_its_cpu_is_lent_gives_it_back_once() -> None:
 def test_lending_without_cpus_changes_nothing() -> None:
     account = ResourceSet({"disk": ONE})
     grant = _granted(account, disk=ONE)
-    account.lend(grant)
-    account.reclaim(grant)
-    account.reclaim(grant)
+    account.release_cpus(grant)
+    account.reacquire_cpus(grant)
+    account.reacquire_cpus(grant)
     account.check()
     assert account.available == {"disk": 0}
 
@@ -148,7 +148,7 @@ def test_a_second_release_is_a_bug_of_zray() -> None:
     account = ResourceSet({"CPU": ONE})
     grant = _granted(account, CPU=ONE)
     account.release(grant)
-    for act in (account.release, account.lend, account.reclaim):
+    for act in (account.release, account.release_cpus, account.reacquire_cpus):
         with pytest.raises(InternalError, match="grant 1"):
             act(grant)
     account.check()
@@ -234,13 +234,13 @@ class Account(RuleBasedStateMachine):
     @rule(grant=grants)
     def lend(self, grant: Grant | None) -> None:
         if grant is not None and grant.number in self.held:
-            self.account.lend(grant)
+            self.account.release_cpus(grant)
             self.lent.add(grant.number)
 
     @rule(grant=grants)
     def reclaim(self, grant: Grant | None) -> None:
         if grant is not None and grant.number in self.held:
-            self.account.reclaim(grant)
+            self.account.reacquire_cpus(grant)
             self.lent.discard(grant.number)
 
     @invariant()

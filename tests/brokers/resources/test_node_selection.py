@@ -12,12 +12,18 @@ from dataclasses import replace
 import pytest
 
 from zray.brokers.resources.load_table import LoadTable, NodeLoad
-from zray.brokers.resources.node_selection import Locality, Request, chance, choose, shortage
+from zray.brokers.resources.node_selection import (
+    Locality,
+    PlacementRequest,
+    choose,
+    hash_fraction,
+    why_infeasible,
+)
 from zray.errors import OptionError, RemoteProtocolError
-from zray.protocol.labels import read_selector
+from zray.protocol.labels import parse_selector
 
 ONE = 10_000
-CPU = Request({"CPU": ONE})
+CPU = PlacementRequest({"CPU": ONE})
 MB = 1_000_000
 
 
@@ -35,18 +41,18 @@ def cluster(*waits_us: int, own: bytes = OWN) -> LoadTable:
         total = {"CPU": 4 * ONE}
         free_now = {} if wait_us else total
         row = NodeLoad(node(number), 1, 1, total, free_now, {}, 8 if wait_us else 0, wait_us)
-        table.heard(row)
+        table.update_from_peer(row)
         if row.node == own:
-            table.changed_here(row)
+            table.update_own(row)
     return table
 
 
 def change(table: LoadTable, number: int, **changes: object) -> None:
     row = table.rows[node(number)]
     changed = replace(row, revision=row.revision + 1, **changes)  # type: ignore[arg-type]
-    table.heard(changed)
+    table.update_from_peer(changed)
     if row.node == table.own:
-        table.changed_here(changed)
+        table.update_own(changed)
 
 
 # ------------------------------------------------------------------------------------ one request
@@ -72,7 +78,7 @@ def test_of_many_equal_nodes_all_are_chosen_and_none_much_more_often():
 def test_the_same_seed_is_the_same_choice():
     table = cluster(90_000, 0, 0, 0, 0)
     assert choose(CPU, table, seed=5, now=0.0) == choose(CPU, table, seed=5, now=0.0)
-    assert chance(1, b"x") == chance(1, b"x") != chance(2, b"x")
+    assert hash_fraction(1, b"x") == hash_fraction(1, b"x") != hash_fraction(2, b"x")
 
 
 def test_missing_inputs_count_as_the_time_to_fetch_them():
@@ -85,17 +91,17 @@ def test_missing_inputs_count_as_the_time_to_fetch_them():
 
 def test_nobody_is_chosen_who_could_never_run_it():
     table = cluster(0, 0, 0)
-    gpu = Request({"GPU": 2 * ONE})
+    gpu = PlacementRequest({"GPU": 2 * ONE})
     assert choose(gpu, table, seed=1, now=0.0) is None
-    assert shortage(gpu, table) == "the largest node has too little: GPU 2 of 0"
+    assert why_infeasible(gpu, table) == "the largest node has too little: GPU 2 of 0"
     change(table, 3, total={"CPU": ONE, "GPU": 2 * ONE})
     assert choose(gpu, table, seed=1, now=0.0) == node(3)
-    assert shortage(gpu, table) == ""
+    assert why_infeasible(gpu, table) == ""
 
 
 def test_one_whose_gpu_is_held_is_chosen_after_one_whose_gpu_is_free():
     table = cluster(0, 0, 0)
-    gpu = Request({"GPU": ONE})
+    gpu = PlacementRequest({"GPU": ONE})
     change(table, 2, total={"GPU": ONE}, available={})
     change(table, 3, total={"GPU": ONE}, available={"GPU": ONE}, wait_us=5_000)
     assert choose(gpu, table, seed=1, now=0.0) == node(3)
@@ -103,17 +109,20 @@ def test_one_whose_gpu_is_held_is_chosen_after_one_whose_gpu_is_free():
 
 def test_hard_affinity_is_that_node_or_none_and_soft_is_another_where_it_is_gone():
     table = cluster(0, 90_000, 0)
-    hard, soft = Request({"CPU": ONE}, node=node(2)), Request({"CPU": ONE}, node=node(2), soft=True)
+    hard, soft = (
+        PlacementRequest({"CPU": ONE}, node=node(2)),
+        PlacementRequest({"CPU": ONE}, node=node(2), soft=True),
+    )
     assert choose(hard, table, seed=1, now=0.0) == choose(soft, table, seed=1, now=0.0) == node(2)
-    table.died(node(2), 1)
+    table.node_died(node(2), 1)
     assert choose(hard, table, seed=1, now=0.0) is None
-    assert "is not alive" in shortage(hard, table)
+    assert "is not alive" in why_infeasible(hard, table)
     assert choose(soft, table, seed=1, now=0.0) == OWN
 
 
 def test_spread_takes_the_nodes_in_turn_and_the_full_ones_last():
     table = cluster(0, 0, 0, 0)
-    spread = Request({"CPU": ONE}, strategy="SPREAD")
+    spread = PlacementRequest({"CPU": ONE}, strategy="SPREAD")
     turns = [choose(spread, table, seed=counter, now=0.0) for counter in range(8)]
     assert Counter(turns) == {node(number): 2 for number in range(1, 5)}
     change(table, 2, available={})
@@ -127,7 +136,7 @@ def test_labels_select():
     change(table, 3, labels={"zone": "b", "ssd": "yes"})
 
     def fits(**selector: str) -> set[int]:
-        request = Request({"CPU": ONE}, read_selector(selector))
+        request = PlacementRequest({"CPU": ONE}, parse_selector(selector))
         return {number for number in range(1, 5) if request.may_run_on(table, node(number))}
 
     assert fits(zone="a") == {2}
@@ -136,9 +145,9 @@ def test_labels_select():
     assert fits(zone="!in(a)") == {1, 3, 4}
     assert fits(ssd="exists()") == {3}
     assert fits(ssd="!exists()", zone="!a") == {1, 4}
-    nowhere = Request({"CPU": ONE}, read_selector({"zone": "c"}))
+    nowhere = PlacementRequest({"CPU": ONE}, parse_selector({"zone": "c"}))
     assert choose(nowhere, table, seed=1, now=0.0) is None
-    assert shortage(nowhere, table) == "none of 4 nodes has the labels it asks for"
+    assert why_infeasible(nowhere, table) == "none of 4 nodes has the labels it asks for"
 
 
 @pytest.mark.parametrize(
@@ -146,9 +155,9 @@ def test_labels_select():
 )
 def test_a_wrong_condition_on_a_label_is_refused(condition: str):
     with pytest.raises(OptionError, match=r"label"):
-        read_selector({"zone": condition})
+        parse_selector({"zone": condition})
 
 
 def test_an_unknown_strategy_is_refused():
     with pytest.raises(RemoteProtocolError):
-        Request({}, strategy="EVERYWHERE")
+        PlacementRequest({}, strategy="EVERYWHERE")

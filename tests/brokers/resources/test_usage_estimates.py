@@ -6,7 +6,7 @@ Never   measures anything: tests/actors/telemetry/test_resource_usage.py does.
 
 from __future__ import annotations
 
-from zray.brokers.resources.usage_estimates import Uses
+from zray.brokers.resources.usage_estimates import UsageEstimates
 from zray.protocol.units import CPU, MEMORY, RESOURCE_UNITS
 
 ONE = RESOURCE_UNITS
@@ -18,16 +18,16 @@ def used(cpus: float = 1.0, gib: float = 0.0) -> list[int]:
 
 
 def test_it_says_who_uses_more_than_it_asks_for() -> None:
-    uses = Uses()
-    uses.asks("quiet", {CPU: ONE}, (), is_class=False)
-    uses.saw("quiet", used(1.1, 0.1))
-    uses.asks("rollout", {CPU: ONE}, (), is_class=False)
-    uses.saw("rollout", used(3.9))
-    uses.asks("load", {CPU: ONE}, (), is_class=False)
-    uses.saw("load", used(1.0, 2.1))
-    uses.asks("greedy", {CPU: 4 * ONE, MEMORY: GIB * ONE}, (), is_class=False)
-    uses.saw("greedy", used(0.9, 2.0))
-    assert uses.notes(24 * GIB) == [
+    uses = UsageEstimates()
+    uses.record_request("quiet", {CPU: ONE}, (), is_class=False)
+    uses.record_usage("quiet", used(1.1, 0.1))
+    uses.record_request("rollout", {CPU: ONE}, (), is_class=False)
+    uses.record_usage("rollout", used(3.9))
+    uses.record_request("load", {CPU: ONE}, (), is_class=False)
+    uses.record_usage("load", used(1.0, 2.1))
+    uses.record_request("greedy", {CPU: 4 * ONE, MEMORY: GIB * ONE}, (), is_class=False)
+    uses.record_usage("greedy", used(0.9, 2.0))
+    assert uses.advice(24 * GIB) == [
         {
             "name": "greedy",
             "text": "asks for 4 CPUs and uses 0.9, and peaks at 2.0 GiB and asks for 1.0 GiB",
@@ -38,27 +38,27 @@ def test_it_says_who_uses_more_than_it_asks_for() -> None:
 
 
 def test_nothing_is_said_of_what_is_learnt() -> None:
-    uses = Uses()
-    uses.asks("f", {CPU: ONE}, (CPU, MEMORY), is_class=False)
-    uses.saw("f", used(3.9, 9.0))
-    assert uses.notes(24 * GIB) == []
+    uses = UsageEstimates()
+    uses.record_request("f", {CPU: ONE}, (CPU, MEMORY), is_class=False)
+    uses.record_usage("f", used(3.9, 9.0))
+    assert uses.advice(24 * GIB) == []
 
 
 def test_needs_are_a_high_quantile_with_a_margin() -> None:
-    uses = Uses()
-    assert uses.needs("f") is None
+    uses = UsageEstimates()
+    assert uses.estimate("f") is None
     for tenth in range(1, 21):
-        uses.saw("f", used(1.0, tenth / 10))
-    needs = uses.needs("f")
+        uses.record_usage("f", used(1.0, tenth / 10))
+    needs = uses.estimate("f")
     assert needs is not None
     assert needs[CPU] == ONE
     assert 2.0 * GIB * ONE < needs[MEMORY] < 3 * GIB * ONE
     for _ in range(32):
-        uses.saw("f", used(1.0, 0.1))
-    assert (uses.needs("f") or {})[MEMORY] < 0.2 * GIB * ONE, "what was long ago is forgotten"
+        uses.record_usage("f", used(1.0, 0.1))
+    assert (uses.estimate("f") or {})[MEMORY] < 0.2 * GIB * ONE, "what was long ago is forgotten"
 
 
 def test_where_the_cpu_time_is_not_known_one_cpu_is_needed() -> None:
-    uses = Uses()
-    uses.saw("f", [1_000_000, -1, 0])
-    assert uses.needs("f") == {CPU: ONE, MEMORY: 0}
+    uses = UsageEstimates()
+    uses.record_usage("f", [1_000_000, -1, 0])
+    assert uses.estimate("f") == {CPU: ONE, MEMORY: 0}

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from tests.brokers.scheduling.test_spillback import Home
-from zray.brokers.resources.bundles import Accounts, in_group
+from zray.brokers.resources.bundles import ResourcePools, in_group
 from zray.brokers.resources.node_resources import ResourceSet
-from zray.brokers.scheduling.admission import ANYTHING_S, OBJECT_S
+from zray.brokers.scheduling.admission import ANY_WAIT_S, OBJECT_WAIT_S
 from zray.brokers.scheduling.scheduler import Scheduler
-from zray.brokers.scheduling.types import Borrow, Lend, Range, Run
+from zray.brokers.scheduling.types import GrantWorker, Range, RequestRemoteWorker, Run
 from zray.protocol.units import GPU, RESOURCE_UNITS
 
 ONE = RESOURCE_UNITS
@@ -23,7 +23,7 @@ class Node:
         self.resources = ResourceSet({"CPU": 3 * ONE, **SEAT})
         self.scheduler = Scheduler(self.resources, pool_size=3, node=OWN)
         self.awaiting = {W1}
-        self.scheduler.places.room.awaits_object = self.awaiting.__contains__
+        self.scheduler.feasibility.admission.awaits_object = self.awaiting.__contains__
         spec = [b"f", "f", {"CPU": ONE, **SEAT}, 1, 3, None, 0, {}, 0]
         self.scheduler.declare(CLIENT, 0, spec)
         for worker in (W3, W2, W1):
@@ -39,11 +39,11 @@ class Node:
 
     def run_again(self, first: int) -> None:
         task_class = self.scheduler.classes[CLIENT, 0]
-        self.scheduler.run_again(Range(task_class, first, 1, 0, 1, 2, b"", 3))
+        self.scheduler.resubmit(Range(task_class, first, 1, 0, 1, 2, b"", 3))
 
     def begun(self, now: float) -> list[int]:
         """Return the batches that have begun when the node has looked at this time."""
-        self.scheduler.retire(now, 60.0)
+        self.scheduler.sweep(now, 60.0)
         self.scheduler.check()
         runs = [each for each in self.scheduler.commands.take() if isinstance(each, Run)]
         return [each.work.first for each in runs]
@@ -57,8 +57,8 @@ def test_who_waits_for_an_object_makes_room_for_what_was_lost() -> None:
     node = Node()
     node.submit(2)
     node.run_again(3)
-    assert node.begun(OBJECT_S / 2) == []
-    assert node.begun(OBJECT_S) == [3], "and not the one that came before it"
+    assert node.begun(OBJECT_WAIT_S / 2) == []
+    assert node.begun(OBJECT_WAIT_S) == [3], "and not the one that came before it"
     assert node.finish(W2, 3, 2.0) == []
     node.scheduler.unblocked(W1)
     assert node.finish(W1, 1, 3.0) == [2]
@@ -68,22 +68,22 @@ def test_who_waits_for_something_else_makes_room_later() -> None:
     node = Node()
     node.awaiting.clear()
     node.run_again(2)
-    assert node.begun(ANYTHING_S - 1.0) == []
-    assert node.begun(ANYTHING_S) == [2]
+    assert node.begun(ANY_WAIT_S - 1.0) == []
+    assert node.begun(ANY_WAIT_S) == [2]
 
 
 def test_who_runs_makes_no_room() -> None:
     node = Node(holder_waits=False)
     node.run_again(2)
-    assert node.begun(2 * ANYTHING_S) == []
-    assert node.finish(W1, 1, 2 * ANYTHING_S) == [2]
+    assert node.begun(2 * ANY_WAIT_S) == []
+    assert node.finish(W1, 1, 2 * ANY_WAIT_S) == [2]
 
 
 def test_what_was_lost_runs_one_after_the_other_beside_who_waits() -> None:
     node = Node()
     node.run_again(2)
     node.run_again(3)
-    assert node.begun(OBJECT_S) == [2, 3]
+    assert node.begun(OBJECT_WAIT_S) == [2, 3]
     assert [work.first for work in node.scheduler.workers[W2].outstanding] == [2, 3]
 
 
@@ -91,12 +91,12 @@ def test_what_waits_itself_beside_another_one_makes_room_as_well() -> None:
     """A task that makes a lost object again may need another one, which is lost too."""
     node = Node()
     node.run_again(2)
-    assert node.begun(OBJECT_S) == [2]
+    assert node.begun(OBJECT_WAIT_S) == [2]
     node.scheduler.blocked(W2)
     node.awaiting.add(W2)
     node.run_again(3)
-    assert node.begun(OBJECT_S + 0.5) == []
-    assert node.begun(2 * OBJECT_S) == [3]
+    assert node.begun(OBJECT_WAIT_S + 0.5) == []
+    assert node.begun(2 * OBJECT_WAIT_S) == [3]
     node.scheduler.unblocked(W2)
     node.scheduler.unblocked(W1)
     node.submit(4)
@@ -120,7 +120,7 @@ def test_who_waits_for_memory_keeps_its_cpu_until_it_waits_for_something_else() 
     """Else each of many tasks would have a part of its arguments in memory, and none could run."""
     scheduler = Scheduler(ResourceSet({"CPU": ONE}), pool_size=2, node=OWN)
     awaiting = {W1}
-    scheduler.places.room.awaits_memory = awaiting.__contains__
+    scheduler.feasibility.admission.awaits_memory = awaiting.__contains__
     scheduler.declare(CLIENT, 0, [b"f", "f", {"CPU": ONE}, 1, 3, None, 0, {}, 0])
     for worker in (W2, W1):
         scheduler.worker_forked(worker, ())
@@ -130,15 +130,15 @@ def test_who_waits_for_memory_keeps_its_cpu_until_it_waits_for_something_else() 
     scheduler.commands.take()
     scheduler.blocked(W1)
     for now in (1.0, 2.0):
-        scheduler.retire(now, 60.0)
+        scheduler.sweep(now, 60.0)
     scheduler.reclaimed(W1, [[CLIENT, 2, 0, 1]])
     assert not [each for each in scheduler.commands.take() if isinstance(each, Run)]
     awaiting.clear()
-    scheduler.retire(3.0, 60.0)
+    scheduler.sweep(3.0, 60.0)
     assert not [each for each in scheduler.commands.take() if isinstance(each, Run)], (
         "its arguments may all have come"
     )
-    scheduler.retire(4.0, 60.0)
+    scheduler.sweep(4.0, 60.0)
     scheduler.check()
     assert [each.work.first for each in scheduler.commands.take() if isinstance(each, Run)] == [2]
 
@@ -147,16 +147,16 @@ def test_a_node_is_told_that_a_worker_is_for_what_was_lost() -> None:
     node = Node()
     request = {"number": 1, "placement": SEAT, "resources": SEAT, "env": ()}
     for number, was_lost in ((1, False), (2, True)):
-        node.scheduler.lending.borrow(
+        node.scheduler.remote_grants.on_request(
             OTHER,
             **request | {"number": number},
             for_actor=False,
-            patient=True,
-            was_lost=was_lost,
+            may_wait=True,
+            is_recovery=was_lost,
             now=0.0,
         )
-    node.scheduler.retire(OBJECT_S, 60.0)
-    lent = [each for each in node.scheduler.commands.take() if isinstance(each, Lend)]
+    node.scheduler.sweep(OBJECT_WAIT_S, 60.0)
+    lent = [each for each in node.scheduler.commands.take() if isinstance(each, GrantWorker)]
     assert [(each.request, each.worker is not None) for each in lent] == [(2, True)]
 
 
@@ -168,11 +168,11 @@ def test_a_gpu_is_shared_with_who_waits_and_with_nobody_else() -> None:
     waits, runs = account.acquire({GPU: ONE}), account.acquire({GPU: ONE})
     assert waits is not None
     assert runs is not None
-    beside = account.acquire_beside({GPU: ONE}, [waits])
+    beside = account.acquire_overcommitted({GPU: ONE}, [waits])
     account.check()
     assert beside is not None
     assert beside.gpu_ids == waits.gpu_ids
-    assert account.acquire_beside({GPU: ONE}, [waits]) is None
+    assert account.acquire_overcommitted({GPU: ONE}, [waits]) is None
     account.release(runs)
     account.check()
     assert not account.fits({GPU: ONE}), "it is owed"
@@ -182,7 +182,7 @@ def test_a_gpu_is_shared_with_who_waits_and_with_nobody_else() -> None:
 
 
 def test_in_a_bundle_there_is_room_beside_those_of_the_same_bundle() -> None:
-    accounts = Accounts({"CPU": 4 * ONE, "seat": 2 * ONE})
+    accounts = ResourcePools({"CPU": 4 * ONE, "seat": 2 * ONE})
     group = b"group"
     for index in (0, 1):
         grant = accounts.acquire(SEAT)
@@ -190,9 +190,11 @@ def test_in_a_bundle_there_is_room_beside_those_of_the_same_bundle() -> None:
         accounts.open(group, index, grant)
     waits = accounts.acquire(in_group(SEAT, group, 0))
     assert waits is not None
-    assert not accounts.fits_beside(SEAT, [waits]), "what is outside of it is nobody's who waits"
-    assert not accounts.fits_beside(in_group(SEAT, group, 0), [])
-    beside = accounts.acquire_beside(in_group(SEAT, group, 0), [waits])
+    assert not accounts.fits_overcommitted(SEAT, [waits]), (
+        "what is outside of it is nobody's who waits"
+    )
+    assert not accounts.fits_overcommitted(in_group(SEAT, group, 0), [])
+    beside = accounts.acquire_overcommitted(in_group(SEAT, group, 0), [waits])
     assert beside is not None
     accounts.check()
     for each in (waits, beside):
@@ -202,14 +204,14 @@ def test_in_a_bundle_there_is_room_beside_those_of_the_same_bundle() -> None:
 
 
 def test_who_waits_with_the_gpu_of_a_bundle_leaves_it_to_nobody_outside() -> None:
-    accounts = Accounts({"CPU": 2 * ONE, GPU: ONE})
+    accounts = ResourcePools({"CPU": 2 * ONE, GPU: ONE})
     grant = accounts.acquire({"CPU": ONE, GPU: ONE})
     assert grant is not None
     accounts.open(b"group", 0, grant)
     waits = accounts.acquire(in_group({GPU: ONE}, b"group", 0))
     assert waits is not None
-    assert not accounts.fits_beside({GPU: ONE}, [waits])
-    assert accounts.acquire_beside({"CPU": ONE}, [waits]) is not None
+    assert not accounts.fits_overcommitted({GPU: ONE}, [waits])
+    assert accounts.acquire_overcommitted({"CPU": ONE}, [waits]) is not None
 
 
 def test_what_was_lost_asks_another_node_before_all_others() -> None:
@@ -218,6 +220,10 @@ def test_what_was_lost_asks_another_node_before_all_others() -> None:
     home.hear(OTHER, {"CPU": ONE, "disk": ONE}, {"CPU": ONE, "disk": 0})
     first = home.submit(1, disk=ONE)
     task_class = home.scheduler.classes[b"NODEclnt", 1]
-    home.scheduler.run_again(Range(task_class, first + 1, 1, 0, 1, 2, b"", 3))
-    asked = [(each.patient, each.was_lost) for each in home.seek() if isinstance(each, Borrow)]
+    home.scheduler.resubmit(Range(task_class, first + 1, 1, 0, 1, 2, b"", 3))
+    asked = [
+        (each.may_wait, each.is_recovery)
+        for each in home.seek()
+        if isinstance(each, RequestRemoteWorker)
+    ]
     assert asked == [(True, True), (True, False)]

@@ -8,33 +8,33 @@ from __future__ import annotations
 
 from zray.brokers.resources.load_table import NodeLoad
 from zray.brokers.resources.node_resources import ResourceSet
-from zray.brokers.resources.node_selection import ANYWHERE, Where
-from zray.brokers.scheduling.feasibility import Places
-from zray.brokers.scheduling.state import Books
-from zray.brokers.scheduling.types import Claim, Shape
+from zray.brokers.resources.node_selection import ANYWHERE, NodeConstraints
+from zray.brokers.scheduling.feasibility import Feasibility
+from zray.brokers.scheduling.state import SchedulerState
+from zray.brokers.scheduling.types import SchedulingKey, WorkerRequest
 from zray.protocol.units import RESOURCE_UNITS
 
 ONE = RESOURCE_UNITS
 OWN, OTHER = b"NODE\0\0\0\0", b"OTHR\0\0\0\0"
-ONE_CPU = Shape({"CPU": ONE}, ())
+ONE_CPU = SchedulingKey({"CPU": ONE}, ())
 
 
-def places(*, runs_work: bool = True, others: bool = True) -> tuple[Books, Places]:
+def places(*, runs_work: bool = True, others: bool = True) -> tuple[SchedulerState, Feasibility]:
     """Return a node of one CPU, and what it knows of another one of two."""
-    books = Books(ResourceSet({"CPU": ONE}), runs_work=runs_work)
-    made = Places(books, OWN, {"zone": "a"})
+    books = SchedulerState(ResourceSet({"CPU": ONE}), runs_work=runs_work)
+    made = Feasibility(books, OWN, {"zone": "a"})
     for node in (OWN, OTHER)[: 1 + others]:
-        made.table.heard(NodeLoad(node, 1, 1, {"CPU": 2 * ONE}, {"CPU": 2 * ONE}, {}))
+        made.table.update_from_peer(NodeLoad(node, 1, 1, {"CPU": 2 * ONE}, {"CPU": 2 * ONE}, {}))
     return books, made
 
 
 def test_a_node_that_leaves_takes_work_only_where_nobody_else_could() -> None:
     books, known = places()
     assert known.may_run_here(ANYWHERE, {"CPU": ONE})
-    books.is_leaving = True
+    books.is_draining = True
     assert not known.may_run_here(ANYWHERE, {"CPU": ONE})
     books, alone = places(others=False)
-    books.is_leaving = True
+    books.is_draining = True
     assert alone.may_run_here(ANYWHERE, {"CPU": ONE})
 
 
@@ -45,19 +45,19 @@ def test_a_drivers_node_takes_no_work_even_if_it_is_alone() -> None:
 
 def test_what_is_held_fits_later_and_what_is_for_another_node_never() -> None:
     books, known = places()
-    claim = Claim(b"actor", {"CPU": ONE}, {}, ())
+    claim = WorkerRequest(b"actor", {"CPU": ONE}, {}, ())
     assert known.fits_here(ONE_CPU)
-    assert known.claim_fits_here(claim)
+    assert known.request_fits_here(claim)
     assert books.resources.acquire({"CPU": ONE})
     assert not known.fits_here(ONE_CPU)
-    assert not known.claim_fits_here(claim)
+    assert not known.request_fits_here(claim)
     assert known.may_run_here(ANYWHERE, {"CPU": ONE}), "once it is free"
-    assert not known.may_run_here(Where(node=OTHER), {"CPU": ONE})
+    assert not known.may_run_here(NodeConstraints(node=OTHER), {"CPU": ONE})
 
 
 def test_a_node_that_refused_has_no_room_until_it_may_be_asked_again() -> None:
     _books, known = places()
-    assert known.has_room_elsewhere(ONE_CPU, 1.0)
+    assert known.fits_on_other_node(ONE_CPU, 1.0)
     known.refused_until[OTHER] = 1.5
-    assert not known.has_room_elsewhere(ONE_CPU, 1.0)
-    assert known.has_room_elsewhere(ONE_CPU, 1.5)
+    assert not known.fits_on_other_node(ONE_CPU, 1.0)
+    assert known.fits_on_other_node(ONE_CPU, 1.5)

@@ -11,11 +11,19 @@ from typing import Any
 
 import pytest
 
-from zray.brokers.processes.outbox import Tell
+from zray.brokers.processes.outbox import Notify
 from zray.brokers.resources.load_table import NodeLoad
 from zray.brokers.resources.node_resources import ResourceSet
 from zray.brokers.scheduling.scheduler import Scheduler
-from zray.brokers.scheduling.types import Claim, Claimed, Fail, Granted, Kill, Range, Run
+from zray.brokers.scheduling.types import (
+    Fail,
+    Kill,
+    LeaseReply,
+    Range,
+    Run,
+    WorkerAssigned,
+    WorkerRequest,
+)
 from zray.protocol import messages
 from zray.protocol.units import CPU, MEMORY, RESOURCE_UNITS
 
@@ -32,7 +40,7 @@ class Node:
     def __init__(self, *, learns: list[str] = NO_LEARNING, retries: int = 3) -> None:
         total = {CPU: 4 * ONE, MEMORY: LIMIT * ONE}
         self.scheduler = Scheduler(ResourceSet(total), pool_size=4)
-        self.scheduler.retire(1.0, 60.0)
+        self.scheduler.sweep(1.0, 60.0)
         self.now = 1.0
         self.retries = retries
         self.sizes: dict[bytes, int] = {}
@@ -85,10 +93,12 @@ class Node:
             self.sizes[self.runs[int(name[1:])]] = size * MIB
         left = LIMIT - sum(self.sizes.values())
         self.now += 0.05
-        shortage = self.scheduler.shortage
-        watched = shortage.watched(left, LIMIT)
-        shortage.looked(left, LIMIT, {each: self.sizes.get(each, 0) for each in watched}, self.now)
-        self.scheduler.pump()
+        shortage = self.scheduler.oom_policy
+        watched = shortage.workers_to_measure(left, LIMIT)
+        shortage.on_sample(
+            left, LIMIT, {each: self.sizes.get(each, 0) for each in watched}, self.now
+        )
+        self.scheduler.schedule()
         self.heed()
         return sorted(self.runs)
 
@@ -136,8 +146,8 @@ def test_somebody_is_stopped_though_all_have_what_is_usual() -> None:
     node.look(t2=700)
     node.submit(3)
     node.look(t2=800)
-    node.scheduler.books.is_careful = False  # It has begun before that was known.
-    node.scheduler.pump()
+    node.scheduler.state.checks_memory = False  # It has begun before that was known.
+    node.scheduler.schedule()
     node.heed()
     node.look(t2=800, t3=780)
     assert node.die() in (2, 3)
@@ -153,14 +163,14 @@ def test_a_task_that_is_too_large_alone_fails_by_name() -> None:
     node.look(t1=1590)
     node.die()
     (failed,) = [each for each in node.others if isinstance(each, Fail)]
-    assert failed.lacks_memory
+    assert failed.out_of_memory
 
 
 def test_where_others_have_the_memory_nobody_is_stopped() -> None:
     node = Node()
     node.submit(1)
     worker = node.runs[1]
-    node.scheduler.shortage.looked(10 * MIB, LIMIT, {worker: 5 * MIB}, 2.0)
+    node.scheduler.oom_policy.on_sample(10 * MIB, LIMIT, {worker: 5 * MIB}, 2.0)
     node.heed()
     assert node.others == []
     assert node.submit(2) == [1], "but nobody begins beside it"
@@ -171,10 +181,10 @@ def test_who_runs_for_long_and_has_little_does_not_hold_up_others() -> None:
     node = Node()
     node.submit(1)
     worker = node.runs[1]
-    node.scheduler.shortage.looked(10 * MIB, LIMIT, {worker: 5 * MIB}, 2.0)
+    node.scheduler.oom_policy.on_sample(10 * MIB, LIMIT, {worker: 5 * MIB}, 2.0)
     assert node.submit(2, 3) == [1]
-    node.scheduler.shortage.looked(10 * MIB, LIMIT, {worker: 5 * MIB}, 12.0)
-    node.scheduler.pump()
+    node.scheduler.oom_policy.on_sample(10 * MIB, LIMIT, {worker: 5 * MIB}, 12.0)
+    node.scheduler.schedule()
     node.heed()
     assert len(node.runs) > 1, "it may serve for ever"
 
@@ -193,25 +203,25 @@ def test_a_large_task_does_not_wait_for_ever_for_a_small_one() -> None:
 def test_an_actor_has_its_turn_while_memory_is_short() -> None:
     node = Node()
     node.submit(1)
-    node.scheduler.shortage.looked(10 * MIB, LIMIT, {node.runs[1]: 5 * MIB}, 2.0)
+    node.scheduler.oom_policy.on_sample(10 * MIB, LIMIT, {node.runs[1]: 5 * MIB}, 2.0)
     node.submit(2, 3)
-    node.scheduler.claim(Claim(b"actor", {CPU: ONE}, {}, ()))
-    node.scheduler.pump()
+    node.scheduler.request_worker(WorkerRequest(b"actor", {CPU: ONE}, {}, ()))
+    node.scheduler.schedule()
     node.heed()
     assert node.others == []
     node.finish(1)
-    assert [each.actor for each in node.others if isinstance(each, Claimed)] == [b"actor"]
+    assert [each.actor for each in node.others if isinstance(each, WorkerAssigned)] == [b"actor"]
 
 
 @pytest.mark.parametrize("amounts", [{"disk": ONE}, {CPU: 4 * ONE}])
 def test_nobody_makes_room_for_what_could_not_begin_here_anyway(amounts: dict[str, int]) -> None:
     node = Node()
-    node.scheduler.claim(Claim(b"actor", {}, {CPU: ONE}, ()))
+    node.scheduler.request_worker(WorkerRequest(b"actor", {}, {CPU: ONE}, ()))
     node.scheduler.declare(CLIENT, 2, [b"h", "far", amounts, 1, 3, None, 0, {}, 0])
     work = Range(node.scheduler.classes[CLIENT, 2], 50, 1, 0, 1, 0, b"", 3)
-    work.shape = work.shape.alone()
+    work.scheduling_key = work.scheduling_key.isolated()
     node.scheduler.queue(work)
-    node.scheduler.pump()
+    node.scheduler.schedule()
     node.submit(1)
     assert node.look(t1=1) == [1]
     assert node.submit(2) == [1, 2]
@@ -221,10 +231,10 @@ def test_an_idle_worker_that_has_kept_much_ends_first() -> None:
     node = Node()
     node.submit(1)
     (idle, *_others) = node.scheduler.idle[()]
-    node.scheduler.shortage.looked(10 * MIB, LIMIT, {idle.process: 900 * MIB}, 2.0)
+    node.scheduler.oom_policy.on_sample(10 * MIB, LIMIT, {idle.process: 900 * MIB}, 2.0)
     node.heed()
     (told,) = node.others
-    assert isinstance(told, Tell)
+    assert isinstance(told, Notify)
     assert (told.peer, told.kind) == (idle.process, messages.EXIT)
 
 
@@ -282,10 +292,10 @@ def test_others_begin_while_the_first_waits_for_them_or_takes_long() -> None:
     node.scheduler.blocked(node.runs[1])
     node.heed()
     assert sorted(node.runs) == [1, 2]
-    node.scheduler.retire(node.now + 1.0, 60.0)
+    node.scheduler.sweep(node.now + 1.0, 60.0)
     node.heed()
     assert sorted(node.runs) == [1, 2]
-    node.scheduler.retire(node.now + 3.0, 60.0)
+    node.scheduler.sweep(node.now + 3.0, 60.0)
     node.heed()
     assert sorted(node.runs) == [1, 2, 3]
 
@@ -330,12 +340,12 @@ def test_what_is_learnt_fits_one_of_the_nodes_that_may_run_it(
         (b"gpu-node", {CPU: 4 * ONE, "gpu": ONE, MEMORY: 800 * MIB * ONE}),
         (b"big-node", {CPU: ONE, MEMORY: 9000 * MIB * ONE}),
     ):
-        node.scheduler.places.table.heard(NodeLoad(name, 1, 1, total, total))
+        node.scheduler.feasibility.table.update_from_peer(NodeLoad(name, 1, 1, total, total))
     options = [1, 3, None, 0, {}, 0, where, False, False, [CPU, MEMORY]]
     node.scheduler.declare(CLIENT, 7, [b"h", "train", named, *options])
-    node.scheduler.fitting.uses.saw("train", [1_000_000, 4_000_000, 2600 * MIB])
-    node.scheduler.fitting.look_again()
-    assert node.scheduler.classes[CLIENT, 7].shape.amounts == expected
+    node.scheduler.auto_resources.usage.record_usage("train", [1_000_000, 4_000_000, 2600 * MIB])
+    node.scheduler.auto_resources.resize_all()
+    assert node.scheduler.classes[CLIENT, 7].scheduling_key.amounts == expected
 
 
 def test_a_function_of_a_name_that_is_known_needs_no_trial() -> None:
@@ -361,11 +371,11 @@ def test_a_leased_worker_may_run_what_must_not_run_twice() -> None:
     node.scheduler.declare(b"client-2", 0, [b"h", "once", {CPU: ONE}, 1, 0, None, 0, {}, 0])
     node.scheduler.lease(b"client-2", 0)
     node.heed()
-    (leased,) = [each.worker for each in node.others if isinstance(each, Granted)]
+    (leased,) = [each.worker for each in node.others if isinstance(each, LeaseReply)]
     assert leased is not None
     node.submit(1)
     sizes = {leased: 900 * MIB, node.runs[1]: 650 * MIB}
-    node.scheduler.shortage.looked(50 * MIB, LIMIT, sizes, 2.0)
+    node.scheduler.oom_policy.on_sample(50 * MIB, LIMIT, sizes, 2.0)
     node.heed()
     assert node.die() == 1
 
@@ -378,4 +388,4 @@ def test_what_must_not_run_twice_is_stopped_only_before_the_kernel_does() -> Non
     node.look(t1=850, t2=740)
     assert node.die() == 1
     (failed,) = [each for each in node.others if isinstance(each, Fail)]
-    assert failed.lacks_memory
+    assert failed.out_of_memory

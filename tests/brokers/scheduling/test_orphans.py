@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import pytest
 
-from zray.brokers.scheduling.orphans import WAIT_S, Orphans
+from zray.brokers.scheduling.orphans import TAKEOVER_TIMEOUT_S, Orphans
 from zray.protocol.ids import node_id, worker_id
 
 HOME, OTHER = node_id(b"home"), node_id(b"othr")
@@ -20,7 +20,7 @@ class World:
         self.dead: set[bytes] = set()
         self.heirless: set[bytes] = set()
         self.orphans = Orphans(self.dead.__contains__, lambda home: home not in self.heirless)
-        self.orphans.home_lost(HOME, [ONE, TWO], lease_until=1.9, now=0.0)
+        self.orphans.owner_node_lost(HOME, [ONE, TWO], lease_until=1.9, now=0.0)
 
 
 @pytest.fixture
@@ -30,26 +30,26 @@ def world() -> World:
 
 def test_those_of_a_dead_home_wait_for_its_successor(world: World) -> None:
     world.dead.add(HOME)
-    assert world.orphans.over(WAIT_S - 0.1) == []
-    assert world.orphans.taken(ONE)
-    assert not world.orphans.taken(ONE), "once"
-    assert world.orphans.refused(OTHER) == []
-    assert world.orphans.refused(HOME) == [TWO]
-    assert world.orphans.over(WAIT_S * 2) == []
+    assert world.orphans.pop_expired(TAKEOVER_TIMEOUT_S - 0.1) == []
+    assert world.orphans.take_over(ONE)
+    assert not world.orphans.take_over(ONE), "once"
+    assert world.orphans.pop_remaining(OTHER) == []
+    assert world.orphans.pop_remaining(HOME) == [TWO]
+    assert world.orphans.pop_expired(TAKEOVER_TIMEOUT_S * 2) == []
 
 
 def test_those_of_a_home_that_lives_end_with_its_lease(world: World) -> None:
     """It begins their next lives elsewhere after that."""
-    assert world.orphans.over(1.8) == []
-    assert world.orphans.over(1.9) == [ONE, TWO]
-    assert not world.orphans.taken(ONE)
+    assert world.orphans.pop_expired(1.8) == []
+    assert world.orphans.pop_expired(1.9) == [ONE, TWO]
+    assert not world.orphans.take_over(ONE)
 
 
 def test_where_nobody_succeeds_the_home_they_end_at_once(world: World) -> None:
     world.heirless.add(HOME)
-    assert world.orphans.over(0.0) == [ONE, TWO]
+    assert world.orphans.pop_expired(0.0) == [ONE, TWO]
 
 
 def test_a_successor_without_a_way_to_this_node_is_not_waited_for_longer(world: World) -> None:
     world.dead.add(HOME)
-    assert world.orphans.over(WAIT_S) == [ONE, TWO]
+    assert world.orphans.pop_expired(TAKEOVER_TIMEOUT_S) == [ONE, TWO]

@@ -16,7 +16,7 @@ from zray.brokers.resources.node_resources import ResourceSet
 from zray.brokers.scheduling.retries import CRASHES_BEFORE_START_MAX
 from zray.brokers.scheduling.scheduler import Scheduler
 from zray.brokers.scheduling.types import Fail, Run
-from zray.protocol.at_most_once import NotedTasks
+from zray.protocol.at_most_once import AtMostOnceRecord
 from zray.protocol.messages import RESULTS
 
 ONE = 10_000
@@ -40,7 +40,7 @@ def scheduler() -> Scheduler:
 
 
 def start(scheduler: Scheduler, worker: bytes, *, takes_notes: bool = True) -> None:
-    scheduler.worker_forked(worker, (), takes_notes=takes_notes)
+    scheduler.worker_forked(worker, (), has_task_log=takes_notes)
     scheduler.worker_ready(worker)
 
 
@@ -51,13 +51,15 @@ def submit(scheduler: Scheduler, first: int, count: int, number: int = ONCE) -> 
 
 def notes(
     first: int, begun: int, *, runs: bool, ended: tuple[tuple[int, int], ...] = ()
-) -> NotedTasks:
+) -> AtMostOnceRecord:
     """Return notes of a worker whose last range is of batch ``first``."""
     outcomes = [(CLIENT, batch, item, b"outcome") for batch, item in ended]
-    return NotedTasks(CLIENT, first, begun, runs, outcomes)
+    return AtMostOnceRecord(CLIENT, first, begun, runs, outcomes)
 
 
-def after(scheduler: Scheduler, noted: NotedTasks | None) -> tuple[list[int], dict[int, list[int]]]:
+def after(
+    scheduler: Scheduler, noted: AtMostOnceRecord | None
+) -> tuple[list[int], dict[int, list[int]]]:
     """Return what has failed, and what is to run again, by batch, when the worker dies."""
     scheduler.commands.clear()
     scheduler.worker_died(WORKER, "killed", noted)
@@ -139,7 +141,7 @@ def test_what_ran_before_a_task_of_a_dead_caller_does_not_run_again(scheduler: S
     submit(scheduler, 7, 2)
     assert [work.first for work in scheduler.workers[WORKER].outstanding] == [1, 1, 7]
     scheduler.client_died(OTHER)
-    noted = NotedTasks(OTHER, 1, 1, True, [])
+    noted = AtMostOnceRecord(OTHER, 1, 1, True, [])
     assert after(scheduler, noted) == ([], {7: [0, 1]})
 
 
@@ -157,7 +159,7 @@ def test_what_ran_before_a_task_that_is_killed_does_not_run_again(
     submit(scheduler, 1, 2)
     submit(scheduler, 7, 3)
     submit(scheduler, 11, 2)
-    scheduler.forgive(WORKER, CLIENT, 7, killed)
+    scheduler.suppress_retry(WORKER, CLIENT, 7, killed)
     left = {7: list(range(killed + 1, 3)), 11: [0, 1]}
     noted = notes(7, killed + 1, runs=True)
     assert after(scheduler, noted) == ([], {first: items for first, items in left.items() if items})

@@ -12,11 +12,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from zray.brokers.processes.outbox import Send, Tell
+from zray.brokers.processes.outbox import Notify, Send
 from zray.brokers.resources.node_resources import ResourceSet
 from zray.brokers.scheduling.scheduler import Scheduler
-from zray.brokers.scheduling.state import SHAPES_MANY
-from zray.brokers.scheduling.types import Claim, Command, Fail, Fork, Granted, Kill, Run
+from zray.brokers.scheduling.state import MANY_KEYS
+from zray.brokers.scheduling.types import Command, Fail, Fork, Kill, LeaseReply, Run, WorkerRequest
 from zray.protocol import messages
 
 ONE = 10_000
@@ -42,7 +42,7 @@ class Node:
     ) -> None:
         self.scheduler.submit(client, [[number, first, count, 0, count, 0, retries]], [b"payload"])
 
-    def commands(self) -> list[Command | Tell | Send]:
+    def commands(self) -> list[Command | Notify | Send]:
         return self.scheduler.commands.take()
 
     def runs(self) -> list[tuple[bytes, int, int, int]]:
@@ -203,7 +203,7 @@ def test_a_task_without_retries_shares_its_worker_with_nobody(node: Node) -> Non
 def test_nobody_is_blamed_for_a_worker_that_is_killed_on_purpose(node: Node) -> None:
     node.start(W1)
     node.submit(1, 2, retries=0)
-    node.scheduler.forgive(W1, CLIENT, 1, 0)
+    node.scheduler.suppress_retry(W1, CLIENT, 1, 0)
     node.commands()
     node.scheduler.worker_died(W1, "killed")
     assert not [each for each in node.commands() if isinstance(each, Fail)]
@@ -239,7 +239,7 @@ def test_what_waits_behind_a_long_task_is_taken_back_when_resources_are_free(nod
     node.submit(1, 4)
     node.commands()
     node.scheduler.tick(1.0)
-    assert Tell(W1, messages.RECLAIM, (None,)) in node.commands()
+    assert Notify(W1, messages.STEAL_REQUEST, (None,)) in node.commands()
     node.start(W2)
     node.give_back(W1)
     assert node.items(W1) == [0]
@@ -263,7 +263,7 @@ def test_a_blocked_worker_lends_its_cpu_and_is_asked_for_what_it_has_not_begun(n
     node.submit(1, 3)
     node.commands()
     node.scheduler.blocked(W1)
-    assert Tell(W1, messages.RECLAIM, (None,)) in node.commands()
+    assert Notify(W1, messages.STEAL_REQUEST, (None,)) in node.commands()
     assert node.resources.available["CPU"] == 2 * ONE
     node.scheduler.unblocked(W1)
     assert node.resources.available["CPU"] == ONE
@@ -293,30 +293,32 @@ def test_what_waits_for_another_node_is_in_nobodys_way_here(node: Node) -> None:
     node.submit(90, 1, number=1)
     node.submit(1, 3)
     assert node.items(W1) == [0, 1, 2], "a worker is given work ahead"
-    node.scheduler.claim(Claim(b"actor", {"gpu": ONE}, {}, ()))
+    node.scheduler.request_worker(WorkerRequest(b"actor", {"gpu": ONE}, {}, ()))
     node.start(W2)
     node.scheduler.lease(OTHER, 0)
-    (granted,) = [each for each in node.commands() if isinstance(each, Granted)]
+    (granted,) = [each for each in node.commands() if isinstance(each, LeaseReply)]
     assert granted.worker == W2
 
 
 def test_an_actor_takes_no_cpu_from_a_task_that_was_there_before(node: Node) -> None:
     node.declare(CLIENT, 1, {"CPU": 2 * ONE})
     node.submit(1, 1, number=1)
-    node.scheduler.claim(Claim(b"actor", {"CPU": ONE}, {"CPU": ONE}, ()))
-    node.scheduler.pump()
+    node.scheduler.request_worker(WorkerRequest(b"actor", {"CPU": ONE}, {"CPU": ONE}, ()))
+    node.scheduler.schedule()
     node.start(W1, W2)
     assert node.items(W1) == [0]
-    assert node.scheduler.claims, "it has no room beside the task"
+    assert node.scheduler.worker_requests, "it has no room beside the task"
     node.scheduler.finished(W1, [[CLIENT, 1, 0, 1, 10]], 1.0)
-    assert not node.scheduler.claims
+    assert not node.scheduler.worker_requests
 
 
 def test_an_actor_that_comes_back_goes_before_tasks(node: Node) -> None:
     node.submit(1, 2)
-    node.scheduler.claim(Claim(b"actor", {"CPU": 2 * ONE}, {"CPU": 2 * ONE}, (), is_again=True))
+    node.scheduler.request_worker(
+        WorkerRequest(b"actor", {"CPU": 2 * ONE}, {"CPU": 2 * ONE}, (), is_restart=True)
+    )
     node.start(W1)
-    assert not node.scheduler.claims
+    assert not node.scheduler.worker_requests
 
 
 def test_others_have_their_turns_whatever_else_is_handed_out_between(node: Node) -> None:
@@ -368,12 +370,12 @@ def test_what_a_waiting_task_holds_up_goes_behind_what_it_waits_for(node: Node) 
     node.scheduler.blocked(W1)
     node.submit(101, 1, client=W1)
     node.give_back(W1)
-    (queue,) = node.scheduler.queues.by_shape.values()
+    (queue,) = node.scheduler.queues.by_key.values()
     assert [work.first for work in queue] == [101, 1, 1]
 
 
 def test_a_blocked_worker_is_asked_again_for_what_reached_it_late(node: Node) -> None:
-    """Found by simulation: RECLAIM overtook RUN, and nested tasks waited for ever."""
+    """Found by simulation: STEAL_REQUEST overtook RUN, and nested tasks waited for ever."""
     node.start(W1)
     node.submit(1, 3)
     node.scheduler.blocked(W1)
@@ -381,7 +383,7 @@ def test_a_blocked_worker_is_asked_again_for_what_reached_it_late(node: Node) ->
     node.scheduler.reclaimed(W1, [])
     assert node.scheduler.needs_tick()
     node.scheduler.tick(1.0)
-    assert Tell(W1, messages.RECLAIM, (None,)) in node.commands()
+    assert Notify(W1, messages.STEAL_REQUEST, (None,)) in node.commands()
     node.give_back(W1)
     assert node.items(W1) == [0]
 
@@ -396,14 +398,16 @@ def test_a_worker_that_has_nothing_to_give_back_is_left_alone_for_longer_and_lon
     asked = []
     for each_ms in range(3000):
         node.scheduler.tick(each_ms / 1000)
-        if Tell(W1, messages.RECLAIM, (None,)) in node.commands():
+        if Notify(W1, messages.STEAL_REQUEST, (None,)) in node.commands():
             asked.append(each_ms)
             node.scheduler.reclaimed(W1, [])
     assert 5 < len(asked) < 20
     assert asked[-1] > 1900, "nobody would notice that it has something now"
     node.scheduler.finished(W1, [[CLIENT, 1, 0, 1, 10]], 3.0)
     node.scheduler.tick(3.01)
-    assert Tell(W1, messages.RECLAIM, (None,)) in node.commands(), "the pause was for another task"
+    assert Notify(W1, messages.STEAL_REQUEST, (None,)) in node.commands(), (
+        "the pause was for another task"
+    )
 
 
 def test_a_worker_that_has_a_task_twice_gives_back_both(node: Node) -> None:
@@ -415,7 +419,7 @@ def test_a_worker_that_has_a_task_twice_gives_back_both(node: Node) -> None:
     bounds = [(0, 4), (4, 6), (4, 5), (5, 6)]
     worker.outstanding = deque(batch.tail(0).head(high).tail(low) for low, high in bounds)
     rows = [[CLIENT, 1, low, high] for low, high in [(1, 4), *bounds[1:]]]
-    back = node.scheduler.rebalancing.given_back(worker, rows)
+    back = node.scheduler.work_stealing.take_stolen(worker, rows)
     assert [(work.low, work.high) for work in back] == [(5, 6), (4, 5), (4, 6), (1, 4)]
     assert node.items(W1) == [0]
 
@@ -429,8 +433,8 @@ def test_a_lease_is_wanted_back_when_a_task_finds_no_resources(node: Node) -> No
     node.scheduler.lease(CLIENT, 0)
     node.commands()
     node.submit(1, 1, client=OTHER)
-    told = [each for each in node.commands() if isinstance(each, Tell)]
-    assert told == [Tell(CLIENT, messages.RECALL, (W2,))]
+    told = [each for each in node.commands() if isinstance(each, Notify)]
+    assert told == [Notify(CLIENT, messages.REVOKE_LEASE, (W2,))]
     node.scheduler.unlease(CLIENT, W2)
     assert node.runs() == [(W2, 1, 0, 1)]
 
@@ -485,7 +489,7 @@ def test_what_a_worker_has_ended_is_missing_only_when_that_is_dead(node: Node) -
         node.submit(first, 4)
         for low in range(4):
             node.scheduler.finished(W1, [[CLIENT, first, low, low + 1, 10]], 1.0)
-    assert len(node.scheduler.workers[W1].ended) == 2, "one entry a batch"
+    assert len(node.scheduler.workers[W1].finished) == 2, "one entry a batch"
     node.commands()
     node.scheduler.reconcile(CLIENT, [[1, 0, 4], [20, 2, 4]])
     node.scheduler.worker_died(W1, "killed")
@@ -499,8 +503,8 @@ def test_what_a_worker_has_ended_is_missing_only_when_that_is_dead(node: Node) -
 
 def test_idle_workers_beyond_the_pool_are_ended(node: Node) -> None:
     node.start(W1, W2, b"worker-3")
-    node.scheduler.retire(100.0, 5.0)
-    assert node.commands() == [Tell(W1, messages.EXIT, ("",))]
+    node.scheduler.sweep(100.0, 5.0)
+    assert node.commands() == [Notify(W1, messages.EXIT, ("",))]
 
 
 def test_tasks_that_each_name_amounts_of_their_own_all_run_and_leave_no_work_for_later_wakes(
@@ -509,9 +513,9 @@ def test_tasks_that_each_name_amounts_of_their_own_all_run_and_leave_no_work_for
     """Each wake looked at each shape for each other one, also long after they had run."""
     count, scheduler = 200, node.scheduler
     node.start(W1, W2)
-    looks, others_wait = [], scheduler.places.others_wait
+    looks, others_wait = [], scheduler.feasibility.others_wait
     monkeypatch.setattr(
-        scheduler.places, "others_wait", lambda shape: looks.append(1) or others_wait(shape)
+        scheduler.feasibility, "others_wait", lambda shape: looks.append(1) or others_wait(shape)
     )
     for number in range(1, count + 1):
         node.declare(CLIENT, number, {"CPU": ONE, "disk": number})
@@ -523,12 +527,12 @@ def test_tasks_that_each_name_amounts_of_their_own_all_run_and_leave_no_work_for
             scheduler.finished(worker, [[CLIENT, first, low, high, 10]], 0.0)
     assert ran == list(range(1, count + 1))
     assert len(looks) < 15 * count
-    assert max(len(scheduler.queues.by_shape), len(scheduler.running)) < 2 * SHAPES_MANY
+    assert max(len(scheduler.queues.by_key), len(scheduler.running)) < 2 * MANY_KEYS
 
 
 def test_what_needs_no_cpu_runs_while_many_shapes_wait_for_one(node: Node) -> None:
     node.start(W1, W2, W3)
-    for number in range(1, 2 * SHAPES_MANY):
+    for number in range(1, 2 * MANY_KEYS):
         node.declare(CLIENT, number, {"CPU": ONE, "disk": number})
         node.submit(number, 1, number=number)
     node.commands()

@@ -10,7 +10,7 @@ from itertools import count
 from typing import Any
 
 from zray.brokers.processes.jobs import JOB_VARIABLE
-from zray.brokers.processes.outbox import Tell
+from zray.brokers.processes.outbox import Notify
 from zray.brokers.resources.node_resources import ResourceSet
 from zray.brokers.scheduling.scheduler import Scheduler
 from zray.brokers.scheduling.types import Fork, Kill, Run
@@ -35,7 +35,7 @@ def _commands(scheduler: Scheduler, kind: type[Any]) -> list[Any]:
 
 def _ended(scheduler: Scheduler) -> list[bytes]:
     """Return the workers that are to end, in order or at once."""
-    told = [line.peer for line in _commands(scheduler, Tell) if line.kind == messages.EXIT]
+    told = [line.peer for line in _commands(scheduler, Notify) if line.kind == messages.EXIT]
     return told + [kill.worker for kill in _commands(scheduler, Kill)]
 
 
@@ -99,7 +99,7 @@ def test_a_job_that_ends_before_its_last_task_is_reported_leaves_no_shape() -> N
     scheduler.client_died(A)
     scheduler.job_ended(A.hex())
     scheduler.worker_died(run.worker, "")
-    scheduler.retire(1.0, 60.0)
+    scheduler.sweep(1.0, 60.0)
     assert not scheduler.running
 
 
@@ -124,7 +124,7 @@ def test_the_workers_of_a_job_end_with_it_and_fresh_ones_take_their_place() -> N
         ((), 1)
     ]
     _start_forked(scheduler)
-    assert not scheduler.queues.by_shape, "the queues of a job are forgotten with it"
+    assert not scheduler.queues.by_key, "the queues of a job are forgotten with it"
 
 
 def test_idle_workers_of_a_job_are_kept_up_to_the_size_of_the_pool() -> None:
@@ -133,13 +133,13 @@ def test_idle_workers_of_a_job_are_kept_up_to_the_size_of_the_pool() -> None:
         _submit(scheduler, A, first=number + 1)
     for run in _commands(scheduler, Run):
         _finish(scheduler, run)
-    scheduler.retire(100.0, 5.0)
+    scheduler.sweep(100.0, 5.0)
     assert not _ended(scheduler)
     _submit(scheduler, B)
     _start_forked(scheduler)
     (run,) = _commands(scheduler, Run)
     _finish(scheduler, run, now=100.0)
-    scheduler.retire(200.0, 5.0)
+    scheduler.sweep(200.0, 5.0)
     ended = _ended(scheduler)
     assert len(scheduler.workers) - len(ended) == 2
 
@@ -152,12 +152,12 @@ def test_a_worker_that_stays_for_what_it_has_submitted_ends_with_its_job() -> No
         _start_forked(scheduler)
         for run in _commands(scheduler, Run):
             _finish(scheduler, run)
-    scheduler.retire(100.0, 5.0)
+    scheduler.sweep(100.0, 5.0)
     leaving = _ended(scheduler)
     assert leaving, "none is beyond the size of the pool"
     scheduler.client_died(A)
     scheduler.job_ended(A.hex())
-    told = [line for line in _commands(scheduler, Tell) if line.kind == messages.EXIT]
+    told = [line for line in _commands(scheduler, Notify) if line.kind == messages.EXIT]
     assert {line.peer for line in told} >= set(leaving)
     assert all(line.fields[0] for line in told), "they would wait for what is over"
 
@@ -196,10 +196,10 @@ def test_a_gpu_is_given_on_when_the_process_that_had_it_has_ended() -> None:
         assert other.work.task_class.client == B
         _finish(scheduler, other, now=10.0)
         if end == "it stays":
-            scheduler.retire(11.0, 5.0)
+            scheduler.sweep(11.0, 5.0)
             assert not _start_forked(scheduler)
             assert not _commands(scheduler, Run)
-            scheduler.retire(12.1, 5.0)
+            scheduler.sweep(12.1, 5.0)
         else:
             assert not _start_forked(scheduler)
             assert not _commands(scheduler, Run)

@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 
-from zray.brokers.processes.outbox import Send, Tell
+from zray.brokers.processes.outbox import Notify, Send
 from zray.brokers.resources.node_resources import ResourceSet
 from zray.brokers.scheduling.scheduler import Scheduler
-from zray.brokers.scheduling.types import Fail, Fork, Kill, Look, Range, Run, TaskClass
+from zray.brokers.scheduling.types import Fail, Fork, Kill, Range, Run, SampleCpuTime, TaskClass
 from zray.protocol import messages
-from zray.protocol.limits import SECOND_RUNS_SHARE, SLOW_WORKER_REST_S
+from zray.protocol.limits import SLOW_WORKER_BACKOFF_S, SPECULATION_SHARE
 from zray.protocol.units import RESOURCE_UNITS
 
 ONE = 10_000
@@ -57,7 +57,7 @@ class Node:
         self.runs.clear()
 
     def submit(self, first: int, count: int = 1) -> None:
-        self.scheduler.books.now = self.now
+        self.scheduler.state.now = self.now
         self.scheduler.submit(CLIENT, [[0, first, count, 0, count, 0, 3]], [b"payload"])
         self.look()
 
@@ -81,10 +81,12 @@ class Node:
                         self._start()
                 elif isinstance(each, Run):
                     self.runs.append((each.worker, each.work.first))
-                elif isinstance(each, Tell):
+                elif isinstance(each, Notify):
                     self.told.append((each.peer, each.kind, tuple(each.fields)))
-                elif isinstance(each, Look):
-                    scheduler.times.looked(each.worker, self.cpu_s.get(each.worker, self.now))
+                elif isinstance(each, SampleCpuTime):
+                    scheduler.durations.on_cpu_sample(
+                        each.worker, self.cpu_s.get(each.worker, self.now)
+                    )
                 else:
                     self.others.append(each)
             scheduler.check()
@@ -135,7 +137,7 @@ def test_a_task_runs_twice_after_four_times_what_its_like_take() -> None:
 
 def test_nothing_runs_twice_before_it_is_known_how_long_it_takes() -> None:
     node = Node(before=2)
-    node.scheduler.stragglers.share_max = 1.0
+    node.scheduler.speculation.share_max = 1.0
     node.submit(SLOW)
     node.pass_s(100.0, steps=10)
     assert len(node.runs) == 1
@@ -181,10 +183,10 @@ def test_a_worker_that_goes_on_behind_its_straggler_has_its_cpu_again() -> None:
     node.pass_s(4.5 * TASK_S, steps=9)
     assert len(node.runs) == 3
     resources = node.scheduler.resources
-    assert not resources._owed
+    assert not resources._debt
     node.finish(idle, SLOW)
     assert [worker for worker, _number in node.runs[3:]] == [idle]
-    assert resources._owed == {"CPU": RESOURCE_UNITS}, (
+    assert resources._debt == {"CPU": RESOURCE_UNITS}, (
         "three run on two CPUs, and the node knows it"
     )
 
@@ -220,8 +222,8 @@ def test_the_first_run_stops_when_the_second_has_ended_and_its_worker_rests() ->
     assert first not in fresh
     for worker, number in node.runs:
         node.finish(worker, number)
-    node.now += SLOW_WORKER_REST_S
-    node.scheduler.retire(node.now, idle_s=100.0)
+    node.now += SLOW_WORKER_BACKOFF_S
+    node.scheduler.sweep(node.now, idle_s=100.0)
     assert node.scheduler.idle[()][0].process == first, "the last that is taken"
 
 
@@ -354,7 +356,7 @@ def test_nothing_is_left_of_a_caller_that_dies() -> None:
         node.scheduler.worker_died(worker, "killed")
     node.look()
     assert node.runs == []
-    assert not node.scheduler.stragglers.needs_tick
+    assert not node.scheduler.speculation.needs_tick
 
 
 # -- what it costs ---------------------------------------------------------------------------------
@@ -369,10 +371,12 @@ def test_second_runs_take_a_twentieth_of_all_time_at_most() -> None:
         node.pass_s(TASK_S)
         stopped = node.superseded()
         for worker, number in stopped:
-            node.finish(worker, number, busy_s=node.now - node.scheduler.workers[worker].reported)
+            node.finish(
+                worker, number, busy_s=node.now - node.scheduler.workers[worker].reported_at
+            )
         counts = node.count()
         all_s = before_s + 2 * node.now
-        assert counts["seconds"] <= SECOND_RUNS_SHARE * all_s
+        assert counts["seconds"] <= SPECULATION_SHARE * all_s
     assert 2 <= counts["begun"] < 12, "each has twice as long as the one before"
 
 
@@ -388,7 +392,7 @@ def test_a_few_tasks_give_no_time_for_a_second_run_until_one_takes_for_ever() ->
 def test_what_is_made_again_for_its_home_runs_once() -> None:
     node = Node()
     task_class = node.scheduler.classes[CLIENT, 0]
-    node.scheduler.run_again(Range(task_class, SLOW, 1, 0, 1, 2, b"payload", 3))
+    node.scheduler.resubmit(Range(task_class, SLOW, 1, 0, 1, 2, b"payload", 3))
     node.look()
     node.pass_s(20 * TASK_S, steps=40)
     assert [number for _worker, number in node.runs] == [SLOW]

@@ -6,13 +6,13 @@ from dataclasses import replace
 
 import pytest
 
-from zray.brokers.processes.outbox import Send, Tell
+from zray.brokers.processes.outbox import Notify, Send
 from zray.brokers.resources.load_table import NodeLoad
 from zray.brokers.resources.node_resources import Grant, ResourceSet
-from zray.brokers.resources.node_selection import ANYWHERE, Where, read_selector
+from zray.brokers.resources.node_selection import ANYWHERE, NodeConstraints, parse_selector
 from zray.brokers.scheduling import types
 from zray.brokers.scheduling.scheduler import Scheduler
-from zray.brokers.scheduling.types import Claim, Command
+from zray.brokers.scheduling.types import Command, WorkerRequest
 from zray.protocol import messages, peer_messages
 from zray.protocol.limits import BATCH_TASKS
 from zray.protocol.units import RESOURCE_UNITS
@@ -21,7 +21,7 @@ ONE = RESOURCE_UNITS
 OWN, OTHER, THIRD = b"NODE\0\0\0\0", b"OTHR\0\0\0\0", b"THRD\0\0\0\0"
 CLIENT = b"NODEclnt"
 LENT = b"OTHR0001"
-NAMES = messages.NAMES | {row.kind: row.name for row in peer_messages.LINK_MESSAGES}
+NAMES = messages.NAMES | {row.kind: row.name for row in peer_messages.PEER_MESSAGES}
 
 
 class Home:
@@ -40,8 +40,8 @@ class Home:
         self.scheduler = Scheduler(
             resources or ResourceSet(total), pool_size=pool, node=OWN, runs_work=runs_work
         )
-        self.borrowing = self.scheduler.borrowing
-        self.lending = self.scheduler.lending
+        self.borrowing = self.scheduler.spillback
+        self.lending = self.scheduler.remote_grants
         self.now = 1.0
         self.next_number = 1
         self.classes = 0
@@ -60,9 +60,9 @@ class Home:
     ) -> None:
         self.revision += 1
         free = total if available is None else available
-        self.borrowing.heard(NodeLoad(node, 1, self.revision, total, free, {"zone": "b"}))
+        self.borrowing.on_load_report(NodeLoad(node, 1, self.revision, total, free, {"zone": "b"}))
 
-    def take(self) -> list[Command | Tell | Send]:
+    def take(self) -> list[Command | Notify | Send]:
         """Return what was commanded since the last call."""
         commands = self.scheduler.commands.take()
         self.scheduler.check()
@@ -77,41 +77,41 @@ class Home:
         self.scheduler.submit(CLIENT, [[number, first, count, 0, count, 0, 3]], [bytes(nbytes)])
         return first
 
-    def seek(self, after_s: float = 0.0) -> list[types.Borrow]:
+    def seek(self, after_s: float = 0.0) -> list[types.RequestRemoteWorker]:
         """Let time pass, and return what is asked for."""
         self.now += after_s
         self.scheduler.tick(self.now)
-        self.borrowing.seek(self.now)
-        return [each for each in self.take() if isinstance(each, types.Borrow)]
+        self.borrowing.request_workers(self.now)
+        return [each for each in self.take() if isinstance(each, types.RequestRemoteWorker)]
 
-    def waits(self, count: int, **amounts: int) -> list[types.Borrow]:
+    def waits(self, count: int, **amounts: int) -> list[types.RequestRemoteWorker]:
         """Return what is asked for once tasks have waited for longer than a moment."""
         self.submit(count, **amounts)
         self.seek()
         return self.seek(0.02)
 
     def borrow(self, **amounts: int) -> int:
-        """Borrow the worker LENT for two tasks; returns their first number."""
+        """Borrow the worker WORKER_GRANTED for two tasks; returns their first number."""
         first = self.submit(2, disk=ONE, **amounts)
         (asked,) = self.seek()
-        self.borrowing.lent(OTHER, asked.request, LENT, (), self.now)
+        self.borrowing.on_grant(OTHER, asked.request, LENT, (), self.now)
         return first
 
     def finish(self, worker: bytes, first: int, low: int, high: int, busy_us: int = 100) -> None:
         self.scheduler.finished(worker, [[CLIENT, first, low, high, busy_us]], self.now)
 
 
-def kinds(commands: list[Command | Tell | Send]) -> list[str]:
+def kinds(commands: list[Command | Notify | Send]) -> list[str]:
     """Return what is commanded by name: a message by its own."""
     return [
-        NAMES[each.kind] if isinstance(each, Tell | Send) else type(each).__name__
+        NAMES[each.kind] if isinstance(each, Notify | Send) else type(each).__name__
         for each in commands
     ]
 
 
 def wanted_back(worker: bytes, *, if_idle: bool) -> Send:
     """Return the message to OTHER that asks for a worker."""
-    return Send(OTHER, peer_messages.WANTED_BACK, (worker, if_idle))
+    return Send(OTHER, peer_messages.REVOKE_WORKER, (worker, if_idle))
 
 
 # -- asking ----------------------------------------------------------------------------------------
@@ -123,7 +123,7 @@ def test_what_is_to_run_alone_goes_where_nobody_runs(free: int, asked: int) -> N
     home.hear(OTHER, {"CPU": 2 * ONE}, {"CPU": free * ONE})
     home.submit(1)
     stopped = types.Range(home.scheduler.classes[CLIENT, 0], 50, 1, 0, 1, 0, b"", 3)
-    stopped.shape = stopped.shape.alone()
+    stopped.scheduling_key = stopped.scheduling_key.isolated()
     home.scheduler.queue(stopped)
     home.seek()
     assert len(home.seek(after_s=0.3)) == asked
@@ -132,18 +132,18 @@ def test_what_is_to_run_alone_goes_where_nobody_runs(free: int, asked: int) -> N
 def test_an_actor_begins_here_when_the_nodes_that_it_prefers_have_long_had_no_room() -> None:
     home = Home()
     home.hear(OTHER, {"CPU": 2 * ONE}, {"CPU": 0})
-    wish = Where(preferred=read_selector({"zone": "b"}))
-    home.scheduler.claim(Claim(b"actor", {"CPU": ONE}, {}, (), where=wish))
+    wish = NodeConstraints(preferred=parse_selector({"zone": "b"}))
+    home.scheduler.request_worker(WorkerRequest(b"actor", {"CPU": ONE}, {}, (), where=wish))
     home.seek()
     home.now += 0.3
-    home.borrowing.seek(home.now)
+    home.borrowing.request_workers(home.now)
     assert "Claimed" in kinds(home.take())
 
 
 def test_a_wish_that_is_given_up_leaves_the_node_that_is_no_wish() -> None:
-    bound = Where(node=OTHER, preferred=read_selector({"zone": "b"}))
-    assert bound.without_wishes() == Where(node=OTHER)
-    assert Where(node=OTHER, soft=True).without_wishes() is ANYWHERE
+    bound = NodeConstraints(node=OTHER, preferred=parse_selector({"zone": "b"}))
+    assert bound.without_preferences() == NodeConstraints(node=OTHER)
+    assert NodeConstraints(node=OTHER, soft=True).without_preferences() is ANYWHERE
 
 
 def test_what_may_have_a_worker_here_in_a_moment_is_not_asked_for() -> None:
@@ -156,7 +156,7 @@ def test_what_can_never_run_here_is_asked_for_at_once() -> None:
     home = Home()
     home.submit(1, disk=ONE)
     (asked,) = home.seek()
-    assert (asked.node, asked.resources, asked.patient) == (OTHER, {"disk": ONE}, True)
+    assert (asked.node, asked.resources, asked.may_wait) == (OTHER, {"disk": ONE}, True)
 
 
 def test_long_tasks_behind_a_busy_worker_are_asked_for_after_a_moment() -> None:
@@ -222,7 +222,7 @@ def test_a_node_that_has_refused_is_not_asked_again_at_once() -> None:
     home = Home()
     home.submit(1, disk=ONE)
     (asked,) = home.seek()
-    home.borrowing.lent(OTHER, asked.request, None, (), home.now)
+    home.borrowing.on_grant(OTHER, asked.request, None, (), home.now)
     assert home.seek() == []
     assert [each.node for each in home.seek(0.05)] == [OTHER]
 
@@ -238,7 +238,7 @@ def test_one_request_at_a_time_waits_its_turn_at_a_node_that_has_nothing_free() 
     home.hear(OTHER, {"CPU": 2 * ONE, "disk": ONE}, {})
     home.submit(5, disk=ONE)
     (asked,) = home.seek()
-    assert asked.patient
+    assert asked.may_wait
     assert home.seek(0.1) == []
 
 
@@ -247,7 +247,7 @@ def test_what_a_worker_does_not_get_to_is_taken_back_where_another_node_has_room
     home.submit(5)
     assert kinds(home.take()) == ["Run"]
     home.scheduler.tick(1.05)
-    assert "RECLAIM" in kinds(home.take())
+    assert "STEAL_REQUEST" in kinds(home.take())
 
 
 # -- options ---------------------------------------------------------------------------------------
@@ -271,7 +271,9 @@ def test_affinity_to_a_node_that_is_not_there_ends_the_tasks() -> None:
 def test_affinity_to_a_node_that_leaves_ends_what_waits_for_it() -> None:
     home = Home(others=2)
     home.submit(2, where=["DEFAULT", THIRD, False, {}])
-    home.scheduler.claim(Claim(b"a", {}, {}, (), where=Where(node=THIRD)))
+    home.scheduler.request_worker(
+        WorkerRequest(b"a", {}, {}, (), where=NodeConstraints(node=THIRD))
+    )
     home.borrowing.node_lost(THIRD)
     assert set(kinds(home.take())) == {"Unschedulable", "ClaimRefused"}
 
@@ -311,9 +313,9 @@ def dealt(home: Home, busy_us: float, *counts: int) -> list[list[int]]:
         task_class.observe(busy_us, 100)
     sizes, nodes = [], set()
     for count in counts:
-        parts = home.borrowing.deal(types.Range(task_class, 1, count, 0, count, 0, b"", 3))
+        parts = home.borrowing.spread_range(types.Range(task_class, 1, count, 0, count, 0, b"", 3))
         sizes.append([part.high - part.low for part in parts])
-        nodes |= {part.shape.where.node for part in parts}
+        nodes |= {part.scheduling_key.where.node for part in parts}
     assert len(nodes) == 3, "a node was left out"
     return sizes
 
@@ -338,10 +340,10 @@ def test_an_idle_worker_stays_where_what_waits_is_meant_for_another_node() -> No
     home.finish(LENT, first, 0, 2)
     home.submit(1, ["DEFAULT", THIRD, False, {}])
     home.seek(0.001)
-    assert LENT in home.borrowing.borrowed
+    assert LENT in home.borrowing.remote_workers
     home.submit(1, ["DEFAULT", OTHER, False, {}])
     home.seek(0.001)
-    assert LENT not in home.borrowing.borrowed
+    assert LENT not in home.borrowing.remote_workers
 
 
 def test_what_was_dealt_to_a_node_without_room_goes_elsewhere_in_the_end() -> None:
@@ -372,22 +374,22 @@ def test_a_borrowed_worker_without_work_is_given_back_after_a_while() -> None:
     first = home.borrow()
     home.take()
     home.finish(LENT, first, 0, 2)
-    home.borrowing.sweep(home.now + 0.1)
+    home.borrowing.tick(home.now + 0.1)
     assert home.take() == []
-    home.borrowing.sweep(home.now + 0.3)
-    assert home.take() == [types.GiveBack(LENT, OTHER)]
+    home.borrowing.tick(home.now + 0.3)
+    assert home.take() == [types.ReturnWorker(LENT, OTHER)]
 
 
 def test_a_worker_that_is_wanted_back_goes_when_it_has_ended_its_task() -> None:
     home = Home()
     first = home.borrow()
     home.take()
-    home.borrowing.want_back(LENT)
-    assert kinds(home.take()) == ["RECLAIM"]
+    home.borrowing.on_revoke(LENT)
+    assert kinds(home.take()) == ["STEAL_REQUEST"]
     home.scheduler.reclaimed(LENT, [[CLIENT, first, 1, 2]])
     assert home.take() == []
     home.finish(LENT, first, 0, 1)
-    assert home.take() == [types.GiveBack(LENT, OTHER)]
+    assert home.take() == [types.ReturnWorker(LENT, OTHER)]
     assert home.scheduler.queues.task_count == 1
 
 
@@ -395,21 +397,21 @@ def test_a_wish_that_crosses_the_return_of_a_worker_is_nothing() -> None:
     home = Home()
     first = home.borrow()
     home.finish(LENT, first, 0, 2)
-    home.borrowing.sweep(home.now + 1)
+    home.borrowing.tick(home.now + 1)
     home.take()
-    home.borrowing.want_back(LENT)
+    home.borrowing.on_revoke(LENT)
     assert home.take() == []
 
 
 def test_a_worker_that_comes_too_late_goes_straight_back() -> None:
     home = Home()
-    home.scheduler.claim(Claim(b"actor", {"disk": ONE}, {"disk": ONE}, ()))
+    home.scheduler.request_worker(WorkerRequest(b"actor", {"disk": ONE}, {"disk": ONE}, ()))
     (asked,) = home.seek()
-    home.scheduler.withdraw(b"actor")
-    home.borrowing.lent(OTHER, asked.request, LENT, (), home.now)
-    assert home.take() == [types.GiveBack(LENT, OTHER)]
-    home.borrowing.lent(OTHER, 99, b"OTHR0002", (), home.now)
-    assert home.take() == [types.GiveBack(b"OTHR0002", OTHER)]
+    home.scheduler.cancel_request(b"actor")
+    home.borrowing.on_grant(OTHER, asked.request, LENT, (), home.now)
+    assert home.take() == [types.ReturnWorker(LENT, OTHER)]
+    home.borrowing.on_grant(OTHER, 99, b"OTHR0002", (), home.now)
+    assert home.take() == [types.ReturnWorker(b"OTHR0002", OTHER)]
 
 
 def test_a_worker_that_has_had_its_calls_is_given_back_as_spent() -> None:
@@ -418,10 +420,10 @@ def test_a_worker_that_has_had_its_calls_is_given_back_as_spent() -> None:
     home.scheduler.declare(CLIENT, 50, spec)
     home.scheduler.submit(CLIENT, [[50, 500, 1, 0, 1, 0, 3]], [b""])
     (asked,) = home.seek()
-    home.borrowing.lent(OTHER, asked.request, LENT, (), home.now)
+    home.borrowing.on_grant(OTHER, asked.request, LENT, (), home.now)
     home.take()
     home.finish(LENT, 500, 0, 1)
-    assert home.take() == [types.GiveBack(LENT, OTHER, spent=True)]
+    assert home.take() == [types.ReturnWorker(LENT, OTHER, spent=True)]
 
 
 def test_tasks_of_a_lost_node_are_queued_again() -> None:
@@ -440,20 +442,27 @@ def test_borrowed_workers_of_a_job_go_when_it_ends() -> None:
     home.finish(LENT, first, 0, 2)
     home.take()
     home.scheduler.job_ended("")
-    assert types.GiveBack(LENT, OTHER, spent=True) in home.take()
+    assert types.ReturnWorker(LENT, OTHER, spent=True) in home.take()
 
 
 # -- lending ---------------------------------------------------------------------------------------
 
 
 def ask(home: Home, number: int = 1, node: bytes = OTHER, *, patient: bool = False) -> None:
-    home.lending.borrow(
-        node, number, {"CPU": ONE}, {"CPU": ONE}, (), for_actor=False, patient=patient, now=home.now
+    home.lending.on_request(
+        node,
+        number,
+        {"CPU": ONE},
+        {"CPU": ONE},
+        (),
+        for_actor=False,
+        may_wait=patient,
+        now=home.now,
     )
 
 
-def lent(home: Home) -> types.Lend:
-    (command,) = [each for each in home.take() if isinstance(each, types.Lend)]
+def lent(home: Home) -> types.GrantWorker:
+    (command,) = [each for each in home.take() if isinstance(each, types.GrantWorker)]
     return command
 
 
@@ -462,7 +471,7 @@ def test_a_free_worker_is_lent_and_counted() -> None:
     ask(home)
     assert lent(home).worker == b"NODE0000"
     assert home.scheduler.resources.available == {"CPU": 0}
-    home.lending.given_back(OTHER, b"NODE0000", spent=False)
+    home.lending.worker_returned(OTHER, b"NODE0000", spent=False)
     assert home.scheduler.resources.available == {"CPU": ONE}
 
 
@@ -488,7 +497,7 @@ def test_who_must_wait_here_waits_and_goes_before_the_queue() -> None:
 def test_what_waits_for_a_node_that_is_to_come_is_in_nobodys_way() -> None:
     home = Home()
     home.submit(1, gpu=ONE)
-    home.scheduler.claim(types.Claim(b"actor", {"gpu": ONE}, {}, ()))
+    home.scheduler.request_worker(types.WorkerRequest(b"actor", {"gpu": ONE}, {}, ()))
     home.seek(0.02)
     ask(home)
     assert lent(home).worker == b"NODE0000"
@@ -500,7 +509,7 @@ def test_who_must_wait_here_has_its_turn_though_memory_is_short() -> None:
     home = Home()
     first = home.submit(1)
     home.take()
-    home.scheduler.books.is_short = True
+    home.scheduler.state.memory_is_low = True
     ask(home, patient=True)
     home.submit(5)
     assert home.take() == []
@@ -514,7 +523,7 @@ def test_a_second_request_of_a_node_does_not_wait_behind_its_first() -> None:
     home.take()
     ask(home, 1, patient=True)
     ask(home, 2, patient=True)
-    assert lent(home) == types.Lend(OTHER, 2, None)
+    assert lent(home) == types.GrantWorker(OTHER, 2, None)
     ask(home, 1, THIRD, patient=True)
     assert home.take() == []
 
@@ -528,7 +537,7 @@ def test_a_request_that_waits_for_too_long_is_refused() -> None:
     assert home.take() == []
     home.lending.tick(home.now + 1.1)
     assert lent(home).worker is None
-    assert not home.scheduler.claims
+    assert not home.scheduler.worker_requests
 
 
 def test_what_our_own_tasks_wait_for_is_wanted_back_once() -> None:
@@ -549,15 +558,15 @@ def test_what_others_ask_for_in_vain_is_wanted_back_where_it_lies_idle() -> None
     home = Home(others=2)
     ask(home)
     home.take()
-    home.lending.borrow(
-        THIRD, 2, {"CPU": ONE}, {"CPU": ONE}, (), for_actor=False, patient=False, now=home.now
+    home.lending.on_request(
+        THIRD, 2, {"CPU": ONE}, {"CPU": ONE}, (), for_actor=False, may_wait=False, now=home.now
     )
     refused, wanted = home.take()
-    assert isinstance(refused, types.Lend)
+    assert isinstance(refused, types.GrantWorker)
     assert refused.worker is None
     assert wanted == wanted_back(b"NODE0000", if_idle=True)
     ask(home, number=3)
-    assert [type(each) for each in home.take()] == [types.Lend], "not asked of who asks"
+    assert [type(each) for each in home.take()] == [types.GrantWorker], "not asked of who asks"
 
 
 def test_who_was_refused_is_told_when_a_worker_is_free_again() -> None:
@@ -566,13 +575,13 @@ def test_who_was_refused_is_told_when_a_worker_is_free_again() -> None:
     home.take()
     ask(home)
     assert lent(home).worker is None
-    home.scheduler.offering.tick(home.now)
+    home.scheduler.idle_offers.tick(home.now)
     assert home.take() == []
     home.finish(b"NODE0000", first, 0, 1)
     home.take()
-    home.scheduler.offering.tick(home.now)
+    home.scheduler.idle_offers.tick(home.now)
     assert home.take() == [types.Offer(OTHER)]
-    home.scheduler.offering.tick(home.now)
+    home.scheduler.idle_offers.tick(home.now)
     assert home.take() == []
 
 
@@ -581,12 +590,12 @@ def test_a_borrowed_worker_that_is_idle_goes_back_soon_where_others_wait() -> No
     first = home.borrow()
     home.finish(LENT, first, 0, 2)
     home.take()
-    home.borrowing.sweep(home.now + 0.01)
+    home.borrowing.tick(home.now + 0.01)
     assert home.take() == []
     row = home.borrowing.table.rows[THIRD]
     home.revision += 1
-    home.borrowing.heard(replace(row, queue_tasks=5, revision=home.revision))
-    home.borrowing.sweep(home.now + 0.01)
+    home.borrowing.on_load_report(replace(row, queue_tasks=5, revision=home.revision))
+    home.borrowing.tick(home.now + 0.01)
     assert kinds(home.take()) == ["GiveBack"]
 
 
@@ -594,18 +603,18 @@ def test_what_is_wanted_back_where_it_lies_idle_is_kept_where_it_does_not() -> N
     home = Home()
     first = home.borrow()
     home.take()
-    home.borrowing.want_back(LENT, if_idle=True)
+    home.borrowing.on_revoke(LENT, if_idle=True)
     assert home.take() == []
     home.finish(LENT, first, 0, 2)
     home.take()
-    home.borrowing.want_back(LENT, if_idle=True)
+    home.borrowing.on_revoke(LENT, if_idle=True)
     assert kinds(home.take()) == ["GiveBack"]
 
 
 def test_an_actors_worker_is_not_wanted_back() -> None:
     home = Home()
-    home.lending.borrow(
-        OTHER, 1, {"CPU": ONE}, {"CPU": ONE}, (), for_actor=True, patient=False, now=home.now
+    home.lending.on_request(
+        OTHER, 1, {"CPU": ONE}, {"CPU": ONE}, (), for_actor=True, may_wait=False, now=home.now
     )
     home.submit(3)
     home.take()
@@ -616,7 +625,9 @@ def test_an_actors_worker_is_not_wanted_back() -> None:
 
 def test_an_actor_holds_less_than_its_place_needs() -> None:
     home = Home()
-    home.lending.borrow(OTHER, 1, {"CPU": ONE}, {}, (), for_actor=True, patient=False, now=home.now)
+    home.lending.on_request(
+        OTHER, 1, {"CPU": ONE}, {}, (), for_actor=True, may_wait=False, now=home.now
+    )
     assert lent(home).worker is not None
     assert home.scheduler.resources.available == {"CPU": ONE}
 
@@ -626,7 +637,7 @@ def test_the_death_of_a_lent_worker_is_told() -> None:
     ask(home)
     home.take()
     home.scheduler.worker_died(b"NODE0000", "killed")
-    assert types.LoanLost(OTHER, b"NODE0000", "killed") in home.take()
+    assert types.GrantedWorkerDied(OTHER, b"NODE0000", "killed") in home.take()
     assert home.scheduler.resources.available == {"CPU": ONE}
 
 
@@ -637,8 +648,8 @@ def test_workers_of_a_dead_borrower_end_and_its_requests_are_forgotten() -> None
     home.take()
     home.lending.node_lost(OTHER)
     assert kinds(home.take()) == ["Kill"]
-    assert not home.scheduler.claims
-    home.lending.given_back(OTHER, b"NODE0000", spent=False)
+    assert not home.scheduler.worker_requests
+    home.lending.worker_returned(OTHER, b"NODE0000", spent=False)
     assert home.scheduler.resources.available == {"CPU": 0}, "it is not free before it is dead"
     home.scheduler.worker_died(b"NODE0000", "killed")
     assert home.scheduler.resources.available == {"CPU": ONE}
@@ -648,7 +659,7 @@ def test_a_spent_worker_ends() -> None:
     home = Home()
     ask(home)
     home.take()
-    home.lending.given_back(OTHER, b"NODE0000", spent=True)
+    home.lending.worker_returned(OTHER, b"NODE0000", spent=True)
     assert kinds(home.take()) == ["EXIT"]
     assert not home.scheduler.idle.get(())
 
@@ -657,11 +668,11 @@ def test_a_node_speaks_only_to_workers_that_it_has_borrowed() -> None:
     home = Home()
     ask(home)
     home.take()
-    assert not home.lending.is_lent_to(THIRD, b"NODE0000")
-    home.lending.given_back(THIRD, b"NODE0000", spent=False)
-    home.lending.end(THIRD, b"NODE0000")
+    assert not home.lending.is_granted_to(THIRD, b"NODE0000")
+    home.lending.worker_returned(THIRD, b"NODE0000", spent=False)
+    home.lending.on_end_worker(THIRD, b"NODE0000")
     assert home.take() == []
-    assert home.lending.is_lent_to(OTHER, b"NODE0000")
+    assert home.lending.is_granted_to(OTHER, b"NODE0000")
 
 
 def test_a_lent_worker_that_waits_lends_its_cpu_here() -> None:
@@ -683,7 +694,7 @@ def test_a_loan_is_not_asked_for_elsewhere_by_its_lender(loses: bool) -> None:
     assert home.seek(0.5) == []
     if loses:
         home.lending.node_lost(OTHER)
-        assert not home.lending.asked
+        assert not home.lending.pending
 
 
 def test_a_grant_for_another_node_is_of_this_one() -> None:

@@ -12,8 +12,8 @@ from tests.brokers.scheduling.test_spillback import LENT, OTHER, Home, ask
 from zray.brokers.peers.membership import Membership, NodeRow
 from zray.brokers.processes.registry import Processes
 from zray.brokers.resources.load_table import ALIVE, DRAINING, LoadTable, NodeLoad
-from zray.brokers.scheduling.spillback_handlers import Loans
-from zray.brokers.scheduling.types import ALONE, LoanLost
+from zray.brokers.scheduling.spillback_handlers import SpillbackHandlers
+from zray.brokers.scheduling.types import ALONE, GrantedWorkerDied
 from zray.errors import RemoteProtocolError
 from zray.protocol.packing import packb
 from zray.protocol.roles import Role
@@ -22,8 +22,8 @@ OWN, A, B = b"OWN_" + bytes(4), b"AAAA" + bytes(4), b"BBBB" + bytes(4)
 CPU = {"CPU": 40_000}
 
 
-def loans_of(members: Any, membership: Membership, scheduler: Any, loop: Any) -> Loans:
-    return Loans(
+def loans_of(members: Any, membership: Membership, scheduler: Any, loop: Any) -> SpillbackHandlers:
+    return SpillbackHandlers(
         OWN,
         members,
         membership,
@@ -31,7 +31,7 @@ def loans_of(members: Any, membership: Membership, scheduler: Any, loop: Any) ->
         scheduler=scheduler,
         processes=Processes(),
         report=pytest.fail,
-        on_host=pytest.fail,
+        on_actor_worker=pytest.fail,
         on_death=pytest.fail,
     )
 
@@ -41,10 +41,10 @@ class World:
 
     def __init__(self) -> None:
         self.table = LoadTable(OWN)
-        borrowing = SimpleNamespace(table=self.table, heard=self.table.heard)
+        borrowing = SimpleNamespace(table=self.table, on_load_report=self.table.update_from_peer)
         self.members: dict[bytes, Any] = {}
         self.membership = Membership(OWN)
-        scheduler = SimpleNamespace(borrowing=borrowing)
+        scheduler = SimpleNamespace(spillback=borrowing)
         self.loans = loans_of(self.members, self.membership, scheduler, SimpleNamespace(now=0.0))
 
     def joins(self, node: bytes, role: Role = Role.NODE, revision: int = 1) -> None:
@@ -53,7 +53,7 @@ class World:
             self.loans.node_joined(node, row(node, revision).fields())
 
     def told(self, *rows: NodeLoad) -> None:
-        self.loans.published({each.node: packb(each.fields()) for each in rows})
+        self.loans.on_loads_published({each.node: packb(each.fields()) for each in rows})
 
     def revisions(self) -> dict[bytes, int]:
         return {node: each.revision for node, each in self.table.rows.items()}
@@ -75,11 +75,12 @@ def test_what_was_stopped_for_want_of_memory_elsewhere_runs_again_alone_with_all
     loans._on_death = lambda worker, reason, _process, **_: home.scheduler.worker_died(
         worker, reason
     )
-    loans.came(LENT, 77)
+    loans.add_remote_worker(LENT, 77)
     home.take()
-    loans.worker_died(LENT, "memory ran short", None, lacks_memory=True)
+    loans.worker_died(LENT, "memory ran short", None, out_of_memory=True)
     waiting = [
-        (each.low, each.retries, each.shape.care) for each in home.scheduler.queues.all_ranges()
+        (each.low, each.retries, each.scheduling_key.throttle)
+        for each in home.scheduler.queues.all_ranges()
     ]
     assert sorted(waiting) == [(0, 3, ALONE), (1, 3, "")]
 
@@ -88,9 +89,9 @@ def test_the_borrower_hears_that_a_worker_was_stopped_for_want_of_memory() -> No
     home = Home()
     ask(home)
     home.take()
-    home.scheduler.workers[b"NODE0000"].ended_for = "memory ran short"
+    home.scheduler.workers[b"NODE0000"].oom_reason = "memory ran short"
     home.scheduler.worker_died(b"NODE0000", "killed")
-    assert LoanLost(OTHER, b"NODE0000", "killed", lacks_memory=True) in home.take()
+    assert GrantedWorkerDied(OTHER, b"NODE0000", "killed", out_of_memory=True) in home.take()
 
 
 def test_newer_rows_of_members_count_and_older_ones_do_not(world: World) -> None:
@@ -117,7 +118,7 @@ def test_rows_of_a_dead_life_and_rows_in_another_s_name_do_not_count(world: Worl
     world.joins(A)
     world.membership.table_changed(NodeRow(A, 1, "tcp://a:1", alive=False), 0.0)
     world.told(row(A, 9))
-    world.loans.published({A: packb(row(B, 9, incarnation=2).fields())})
+    world.loans.on_loads_published({A: packb(row(B, 9, incarnation=2).fields())})
     assert world.revisions() == {A: 1}
     world.told(row(A, 1, incarnation=2))
     assert world.table.rows[A].incarnation == 2
@@ -126,7 +127,7 @@ def test_rows_of_a_dead_life_and_rows_in_another_s_name_do_not_count(world: Worl
 def test_a_malformed_row_is_said_to_be_one(world: World) -> None:
     world.joins(A)
     with pytest.raises(RemoteProtocolError):
-        world.loans.published({A: packb([A, 1])})
+        world.loans.on_loads_published({A: packb([A, 1])})
 
 
 def test_a_node_that_leaves_or_stays_after_all_says_so_though_nothing_else_has_changed() -> None:
@@ -135,7 +136,7 @@ def test_a_node_that_leaves_or_stays_after_all_says_so_though_nothing_else_has_c
     reports = iter(rows)
     scheduler = SimpleNamespace(
         resources=SimpleNamespace(offered=CPU),
-        borrowing=SimpleNamespace(report=lambda _now: next(reports)),
+        spillback=SimpleNamespace(load_report=lambda _now: next(reports)),
     )
     membership = Membership(OWN)
     membership.joined(1)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from tests.brokers.scheduling.test_spillback import CLIENT, LENT, OTHER, Home
 from zray.brokers.scheduling import types
-from zray.brokers.scheduling.types import Claim
+from zray.brokers.scheduling.types import WorkerRequest
 
 
 def driver() -> Home:
@@ -26,23 +26,25 @@ def test_a_drivers_node_asks_at_once_for_what_it_would_itself_have_room_for() ->
 
 def test_a_drivers_node_forks_nothing_and_keeps_no_actor() -> None:
     home = driver()
-    home.scheduler.claim(Claim(b"actor", {}, {}, (), None))
+    home.scheduler.request_worker(WorkerRequest(b"actor", {}, {}, (), None))
     home.scheduler.start_pool()
     home.scheduler.tick(home.now)
-    home.scheduler.retire(home.now, 0.0)
+    home.scheduler.sweep(home.now, 0.0)
     assert not [each for each in home.take() if isinstance(each, types.Fork)]
     (asked,) = home.seek()
-    home.borrowing.lent(OTHER, asked.request, LENT, (), home.now)
-    claimed = [each for each in home.take() if isinstance(each, types.Claimed)]
+    home.borrowing.on_grant(OTHER, asked.request, LENT, (), home.now)
+    claimed = [each for each in home.take() if isinstance(each, types.WorkerAssigned)]
     assert [each.worker for each in claimed] == [LENT]
 
 
 def test_a_drivers_node_lends_nothing() -> None:
     home = driver()
     for patient in (False, True):
-        home.lending.borrow(OTHER, 1, {}, {}, (), for_actor=False, patient=patient, now=home.now)
+        home.lending.on_request(
+            OTHER, 1, {}, {}, (), for_actor=False, may_wait=patient, now=home.now
+        )
         (answer,) = home.take()
-        assert answer == types.Lend(OTHER, 1, None)
+        assert answer == types.GrantWorker(OTHER, 1, None)
 
 
 def test_a_drivers_node_is_no_candidate_and_deals_itself_nothing() -> None:
@@ -58,5 +60,5 @@ def test_a_drivers_node_refuses_leases() -> None:
     home.take()
     home.scheduler.lease(CLIENT, 0)
     (granted,) = home.take()
-    assert isinstance(granted, types.Granted)
+    assert isinstance(granted, types.LeaseReply)
     assert granted.worker is None

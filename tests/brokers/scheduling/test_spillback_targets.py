@@ -20,11 +20,11 @@ from tests.brokers.scheduling.test_spillback import (
 )
 from zray.brokers.objects.directory import ObjectDirectory
 from zray.brokers.objects.locality import inputs_at
-from zray.brokers.objects.types import Entry
-from zray.brokers.resources.bundles import Accounts, in_group
-from zray.brokers.resources.node_selection import Locality, Where
+from zray.brokers.objects.types import ObjectEntry
+from zray.brokers.resources.bundles import ResourcePools, in_group
+from zray.brokers.resources.node_selection import Locality, NodeConstraints
 from zray.brokers.scheduling import types
-from zray.brokers.scheduling.types import Claim
+from zray.brokers.scheduling.types import WorkerRequest
 
 MB = 1_000_000
 GROUP = b"g" * 16
@@ -45,9 +45,9 @@ def submit(home: Home, locality: Locality | None = None, where: object = None) -
 
 def test_what_waits_for_a_cpu_that_an_actor_keeps_goes_where_one_is_free() -> None:
     home = Home()
-    home.scheduler.claim(Claim(b"keeps", {"CPU": ONE}, {"CPU": ONE}, ()))
+    home.scheduler.request_worker(WorkerRequest(b"keeps", {"CPU": ONE}, {"CPU": ONE}, ()))
     home.submit(1)
-    home.scheduler.claim(Claim(b"waits", {"CPU": ONE}, {"CPU": ONE}, ()))
+    home.scheduler.request_worker(WorkerRequest(b"waits", {"CPU": ONE}, {"CPU": ONE}, ()))
     home.take()
     asked = [each for _ in range(40) for each in home.seek(0.01)]
     assert sorted((each.node, each.for_actor) for each in asked) == [(OTHER, False), (OTHER, True)]
@@ -59,13 +59,13 @@ def test_what_waits_for_a_cpu_that_an_actor_keeps_goes_where_one_is_free() -> No
 def test_a_task_for_a_node_that_is_only_cut_off_waits_and_is_refused_when_that_is_dead() -> None:
     home = Home(others=2)
     living = {THIRD}
-    home.borrowing.is_cut_off = living.__contains__
+    home.borrowing.is_partitioned = living.__contains__
     home.borrowing.node_lost(THIRD)
     submit(home, where=["DEFAULT", THIRD, False, {}])
-    home.borrowing.sweep(1.0)
+    home.borrowing.tick(1.0)
     assert "Unschedulable" not in kinds(home.take())
     living.clear()
-    home.borrowing.sweep(2.0)
+    home.borrowing.tick(2.0)
     (refused,) = (each for each in home.take() if isinstance(each, types.Unschedulable))
     assert THIRD.hex() in refused.reason
 
@@ -92,7 +92,9 @@ def test_a_long_queue_at_the_inputs_is_worse_than_fetching_them() -> None:
     home.hear(THIRD, {"CPU": 2 * ONE}, {})
     row = home.borrowing.table.rows[THIRD]
     home.revision += 1
-    home.borrowing.heard(replace(row, queue_tasks=9, wait_us=900_000, revision=home.revision))
+    home.borrowing.on_load_report(
+        replace(row, queue_tasks=9, wait_us=900_000, revision=home.revision)
+    )
     submit(home, Locality(50 * MB, {THIRD: 50 * MB}))
     assert kinds(home.take()) == ["Run"], "100 ms of fetching, against 900 ms of waiting"
 
@@ -102,7 +104,7 @@ def test_what_waits_long_for_its_inputs_node_runs_anywhere() -> None:
     home.hear(THIRD, {"CPU": 2 * ONE})
     submit(home, Locality(50 * MB, {THIRD: 50 * MB}))
     (asked,) = home.seek()
-    home.borrowing.lent(THIRD, asked.request, None, (), home.now)
+    home.borrowing.on_grant(THIRD, asked.request, None, (), home.now)
     home.hear(THIRD, {"CPU": 2 * ONE}, {})
     home.seek(0.3)
     home.scheduler.tick(home.now)
@@ -113,10 +115,10 @@ def test_the_directory_says_how_much_of_the_inputs_is_where() -> None:
     objects = ObjectDirectory(OWN)
     mine, theirs = OWN[:4] + bytes(11) + b"\1", OWN[:4] + bytes(11) + b"\2"
     for identity, nbytes in ((mine, 3 * MB), (theirs, 5 * MB)):
-        entry = objects.entries[identity] = Entry()
+        entry = objects.entries[identity] = ObjectEntry()
         entry.nbytes = nbytes
     objects.entries[mine].offset = 0
-    objects.entries[theirs].places = {OTHER: None, THIRD: None}
+    objects.entries[theirs].locations = {OTHER: None, THIRD: None}
     found = inputs_at(objects, [mine, theirs, theirs, bytes(16)], OWN)
     assert found == Locality(8 * MB, {OWN: 3 * MB, OTHER: 5 * MB, THIRD: 5 * MB})
     assert found.fetch_us(OTHER) == found.fetch_us(THIRD) == 3 * MB / 500 < found.fetch_us(OWN)
@@ -171,14 +173,16 @@ def test_a_task_of_a_group_asks_who_has_a_bundle_of_it() -> None:
 def test_work_of_a_group_that_is_gone_fails_with_its_name() -> None:
     home = Home()
     first = home.submit(2, in_a_group())
-    home.scheduler.claim(Claim(b"a" * 16, {}, {}, (), where=Where(group=GROUP)))
+    home.scheduler.request_worker(
+        WorkerRequest(b"a" * 16, {}, {}, (), where=NodeConstraints(group=GROUP))
+    )
     home.take()
     assert home.borrowing.groups.unknown == {GROUP}
-    home.borrowing.group_gone(GROUP, "it was removed")
+    home.borrowing.group_removed(GROUP, "it was removed")
     tasks, actor = home.take()
     assert isinstance(tasks, types.Unschedulable)
     assert (tasks.first, tasks.items, tasks.group) == (first, [0, 1], GROUP)
-    assert isinstance(actor, types.ClaimRefused)
+    assert isinstance(actor, types.WorkerRequestRefused)
     assert actor.group == GROUP
     home.submit(1, in_a_group())
     assert kinds(home.take()) == ["Unschedulable"]
@@ -189,9 +193,9 @@ def test_a_task_that_ran_in_a_group_that_is_gone_is_not_blamed_for_its_workers_d
     home.submit(3, in_a_group())
     home.hear(OTHER, {"CPU": 2 * ONE, **in_group({"CPU": ONE}, GROUP, -1)})
     (asked,) = home.seek()
-    home.borrowing.lent(OTHER, asked.request, LENT, (), home.now)
+    home.borrowing.on_grant(OTHER, asked.request, LENT, (), home.now)
     home.take()
-    home.borrowing.group_gone(GROUP, "it was removed")
+    home.borrowing.group_removed(GROUP, "it was removed")
     home.scheduler.worker_died(LENT, "killed")
     assert {type(each).__name__ for each in home.take()} <= {"Unschedulable", "Fork"}
     assert not home.scheduler.queues.task_count
@@ -199,7 +203,7 @@ def test_a_task_that_ran_in_a_group_that_is_gone_is_not_blamed_for_its_workers_d
 
 def lender() -> Home:
     """A node of two CPUs, one of which is a bundle, with two workers."""
-    accounts = Accounts({"CPU": 2 * ONE})
+    accounts = ResourcePools({"CPU": 2 * ONE})
     home = Home(resources=accounts, pool=2)
     grant = accounts.acquire({"CPU": ONE})
     assert grant is not None
@@ -208,13 +212,13 @@ def lender() -> Home:
 
 
 def ask_for(home: Home, number: int, amounts: dict[str, int]) -> None:
-    home.lending.borrow(
-        OTHER, number, amounts, amounts, (), for_actor=False, patient=False, now=home.now
+    home.lending.on_request(
+        OTHER, number, amounts, amounts, (), for_actor=False, may_wait=False, now=home.now
     )
 
 
-def answers(home: Home) -> list[types.Lend]:
-    return [each for each in home.take() if isinstance(each, types.Lend)]
+def answers(home: Home) -> list[types.GrantWorker]:
+    return [each for each in home.take() if isinstance(each, types.GrantWorker)]
 
 
 def test_a_bundle_is_lent_though_the_nodes_own_work_waits() -> None:
@@ -238,9 +242,9 @@ def test_what_is_lent_of_a_bundle_is_not_wanted_back_for_work_outside() -> None:
     for _ in range(3):
         home.now += 0.01
         home.lending.tick(home.now)
-    assert "WANTED_BACK" not in kinds(home.take())
+    assert "REVOKE_WORKER" not in kinds(home.take())
     home.submit(1, in_a_group(0))
     for _ in range(3):
         home.now += 0.01
         home.lending.tick(home.now)
-    assert "WANTED_BACK" in kinds(home.take())
+    assert "REVOKE_WORKER" in kinds(home.take())

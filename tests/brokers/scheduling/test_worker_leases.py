@@ -1,6 +1,6 @@
 """Leases of the scheduler: granted, waited for in turn, recalled, refused.
 
-What    LEASE, UNLEASE and what else comes between, into a scheduler of two CPUs; commands out.
+What    LEASE, RETURN_LEASE and what else comes between, into a scheduler of two CPUs; commands out.
 Never   starts a process or reads a clock.
 """
 
@@ -12,10 +12,10 @@ from typing import NamedTuple
 import pytest
 
 from tests.brokers.scheduling.test_scheduler import CLIENT, ONE, OTHER, W1, W2, Node
-from zray.brokers.processes.outbox import Tell
-from zray.brokers.resources.bundles import Accounts, in_group
+from zray.brokers.processes.outbox import Notify
+from zray.brokers.resources.bundles import ResourcePools, in_group
 from zray.brokers.scheduling.scheduler import Scheduler
-from zray.brokers.scheduling.types import Claim, Granted
+from zray.brokers.scheduling.types import LeaseReply, WorkerRequest
 from zray.protocol import messages
 
 THIRD, FOURTH = b"client-3", b"client-4"
@@ -35,7 +35,7 @@ def lend_both(node: Node) -> None:
     """CLIENT and OTHER have a worker each."""
     node.scheduler.lease(CLIENT, 0)
     node.scheduler.lease(OTHER, 0)
-    granted = [each for each in node.commands() if isinstance(each, Granted)]
+    granted = [each for each in node.commands() if isinstance(each, LeaseReply)]
     assert {each.worker for each in granted} == {W1, W2}
 
 
@@ -49,8 +49,8 @@ class Recalled(NamedTuple):
 def recalled(node: Node) -> Recalled:
     """Return the one lease that is wanted back: nothing else was commanded."""
     (line,) = node.commands()
-    assert isinstance(line, Tell)
-    assert line.kind == messages.RECALL
+    assert isinstance(line, Notify)
+    assert line.kind == messages.REVOKE_LEASE
     return Recalled(line.peer, *line.fields)
 
 
@@ -63,7 +63,7 @@ def lease_of(node: Node, client: bytes) -> bytes:
 
 def test_an_idle_worker_is_lent_at_once(node: Node) -> None:
     node.scheduler.lease(CLIENT, 0)
-    assert [type(each) for each in node.commands()] == [Granted]
+    assert [type(each) for each in node.commands()] == [LeaseReply]
 
 
 def test_who_could_get_nothing_from_any_leases_end_is_refused(node: Node) -> None:
@@ -71,14 +71,14 @@ def test_who_could_get_nothing_from_any_leases_end_is_refused(node: Node) -> Non
     node.scheduler.tick(1.0)
     node.commands()
     node.scheduler.lease(OTHER, 0)
-    assert Granted(OTHER, 0, None, False) in node.commands()
+    assert LeaseReply(OTHER, 0, None, False) in node.commands()
 
 
 @pytest.mark.parametrize("group", [b"", b"some"], ids=["alone", "in a group"])
 @pytest.mark.parametrize("kind", ["GPU", "TPU"])
 def test_who_needs_a_device_has_no_lease_which_would_not_say_which(kind: str, group: bytes) -> None:
     node = Node()
-    accounts = Accounts({"CPU": 2 * ONE, kind: ONE}, ("0" if kind == "GPU" else f"{kind}:0",))
+    accounts = ResourcePools({"CPU": 2 * ONE, kind: ONE}, ("0" if kind == "GPU" else f"{kind}:0",))
     node.scheduler = Scheduler(accounts, pool_size=2)
     node.start(W1, W2)
     if group:
@@ -87,7 +87,7 @@ def test_who_needs_a_device_has_no_lease_which_would_not_say_which(kind: str, gr
         accounts.open(group, 0, held)
     node.declare(CLIENT, 7, in_group({"CPU": ONE, kind: ONE}, group, -1))
     node.scheduler.lease(CLIENT, 7)
-    assert Granted(CLIENT, 7, None, False) in node.commands()
+    assert LeaseReply(CLIENT, 7, None, False) in node.commands()
 
 
 def test_who_finds_only_short_tasks_waits_for_the_end_of_one(node: Node) -> None:
@@ -101,7 +101,7 @@ def test_who_finds_only_short_tasks_waits_for_the_end_of_one(node: Node) -> None
     worker = node.scheduler.workers[W1]
     (work,) = worker.outstanding
     node.scheduler.finished(W1, [[work.task_class.client, work.first, 0, 1, 10]], 0.001)
-    assert Granted(THIRD, 0, W1, False) in node.commands()
+    assert LeaseReply(THIRD, 0, W1, False) in node.commands()
 
 
 def test_who_waits_for_tasks_that_turn_out_to_be_long_is_refused(node: Node) -> None:
@@ -110,7 +110,7 @@ def test_who_waits_for_tasks_that_turn_out_to_be_long_is_refused(node: Node) -> 
     node.scheduler.lease(THIRD, 0)
     node.commands()
     node.scheduler.tick(1.0)
-    assert Granted(THIRD, 0, None, False) in node.commands()
+    assert LeaseReply(THIRD, 0, None, False) in node.commands()
 
 
 def test_who_finds_all_workers_lent_waits_for_one_that_is_recalled(node: Node) -> None:
@@ -118,7 +118,7 @@ def test_who_finds_all_workers_lent_waits_for_one_that_is_recalled(node: Node) -
     node.scheduler.lease(THIRD, 0)
     recall = recalled(node)
     node.scheduler.unlease(recall.client, recall.worker)
-    assert node.commands() == [Granted(THIRD, 0, recall.worker, False)]
+    assert node.commands() == [LeaseReply(THIRD, 0, recall.worker, False)]
 
 
 def test_where_a_recalled_lease_has_a_long_task_the_queue_gets_another_one(node: Node) -> None:
@@ -150,9 +150,9 @@ def test_a_lease_that_others_still_wait_for_is_lent_for_a_turn(node: Node) -> No
     third = recalled(node)
     assert third.client == THIRD
     node.scheduler.unlease(second.client, second.worker)
-    assert node.commands() == [Granted(recall.client, 0, second.worker, False)]
+    assert node.commands() == [LeaseReply(recall.client, 0, second.worker, False)]
     node.scheduler.unlease(THIRD, third.worker)
-    assert node.commands() == [Granted(FOURTH, 0, third.worker, False)]
+    assert node.commands() == [LeaseReply(FOURTH, 0, third.worker, False)]
 
 
 def test_who_has_a_worker_gets_another_only_where_one_idles(node: Node) -> None:
@@ -160,13 +160,13 @@ def test_who_has_a_worker_gets_another_only_where_one_idles(node: Node) -> None:
     node.scheduler.lease(CLIENT, 0)
     assert {each.worker for each in node.commands()} == {W1, W2}
     node.scheduler.lease(CLIENT, 0)
-    assert node.commands() == [Granted(CLIENT, 0, None, False)], "and none is recalled for it"
+    assert node.commands() == [LeaseReply(CLIENT, 0, None, False)], "and none is recalled for it"
     node.scheduler.lease(OTHER, 0)
     recall = recalled(node)
     node.scheduler.lease(CLIENT, 0)
-    assert node.commands() == [Granted(CLIENT, 0, None, False)]
+    assert node.commands() == [LeaseReply(CLIENT, 0, None, False)]
     node.scheduler.unlease(CLIENT, recall.worker)
-    assert node.commands() == [Granted(OTHER, 0, recall.worker, False)]
+    assert node.commands() == [LeaseReply(OTHER, 0, recall.worker, False)]
 
 
 def test_queue_and_waiting_clients_take_turns(node: Node) -> None:
@@ -180,7 +180,7 @@ def test_queue_and_waiting_clients_take_turns(node: Node) -> None:
     assert node.runs() == [(worker, 1, 0, 1)]
     node.scheduler.finished(worker, [[CLIENT, 1, 0, 1, 10]], 1.0)
     (granted, *_recall) = node.commands()
-    assert granted == Granted(THIRD, 0, worker, False), "not the queue's next task"
+    assert granted == LeaseReply(THIRD, 0, worker, False), "not the queue's next task"
     node.scheduler.lease(CLIENT, 0)
     node.scheduler.unlease(THIRD, worker)
     assert node.runs() == [(worker, 2, 0, 1)], "not the next lease"
@@ -190,9 +190,9 @@ def test_an_actor_that_wants_a_worker_ends_the_wait_of_all(node: Node) -> None:
     lend_both(node)
     node.scheduler.lease(THIRD, 0)
     node.commands()
-    node.scheduler.claim(Claim(b"a" * 16, {"CPU": ONE}, {"CPU": ONE}, ()))
-    node.scheduler.pump()
-    assert Granted(THIRD, 0, None, False) in node.commands()
+    node.scheduler.request_worker(WorkerRequest(b"a" * 16, {"CPU": ONE}, {"CPU": ONE}, ()))
+    node.scheduler.schedule()
+    assert LeaseReply(THIRD, 0, None, False) in node.commands()
 
 
 def test_a_dead_client_waits_for_nothing(node: Node) -> None:
@@ -201,7 +201,7 @@ def test_a_dead_client_waits_for_nothing(node: Node) -> None:
     recall = recalled(node)
     node.scheduler.client_died(THIRD)
     node.scheduler.unlease(recall.client, recall.worker)
-    assert not [each for each in node.commands() if isinstance(each, Granted)]
+    assert not [each for each in node.commands() if isinstance(each, LeaseReply)]
 
 
 def test_who_waits_is_refused_when_no_lease_is_left_that_could_end(node: Node) -> None:
@@ -212,10 +212,10 @@ def test_who_waits_is_refused_when_no_lease_is_left_that_could_end(node: Node) -
         node.scheduler.worker_died(worker, "killed")
     commands = node.commands()
     # Two workers are forked in their place: one of those is for it.
-    assert Granted(THIRD, 0, None, False) not in commands
+    assert LeaseReply(THIRD, 0, None, False) not in commands
     node.scheduler.worker_forked(b"worker-3", ())
     node.scheduler.worker_ready(b"worker-3")
-    assert Granted(THIRD, 0, b"worker-3", False) in node.commands()
+    assert LeaseReply(THIRD, 0, b"worker-3", False) in node.commands()
 
 
 def test_a_recalled_lease_whose_task_waits_is_no_hope_for_others(node: Node) -> None:
@@ -228,7 +228,7 @@ def test_a_recalled_lease_whose_task_waits_is_no_hope_for_others(node: Node) -> 
     node.scheduler.worker_forked(third_worker, ())
     node.scheduler.worker_ready(third_worker)
     node.scheduler.blocked(recall.worker)
-    assert Granted(THIRD, 0, third_worker, False) in node.commands()
+    assert LeaseReply(THIRD, 0, third_worker, False) in node.commands()
     node.scheduler.lease(fourth, 0)
     other = recalled(node)
     assert other.worker not in (recall.worker, third_worker)
@@ -244,7 +244,7 @@ def test_what_lies_behind_a_long_task_gets_a_worker_that_is_lent(node: Node) -> 
     node.scheduler.tick(0.01)
     assert node.commands() == [], "most tasks have ended by then"
     node.scheduler.tick(0.03)
-    assert node.commands() == [Tell(busy, messages.RECLAIM, (None,))]
+    assert node.commands() == [Notify(busy, messages.STEAL_REQUEST, (None,))]
     node.give_back(busy)
     assert recalled(node) == (OTHER, lent)
     node.scheduler.unlease(OTHER, lent)

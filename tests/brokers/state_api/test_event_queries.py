@@ -1,6 +1,6 @@
 """Questions for events: whom the node asks, and when it answers.
 
-What    ProcessQuestions around a node that only keeps what it was told; what EVENTS may be.
+What    ProcessQueries around a node that only keeps what it was told; what EVENTS may be.
 Never   starts a process.
 """
 
@@ -9,12 +9,12 @@ from types import SimpleNamespace
 import msgpack
 import pytest
 
-from zray.brokers.lineage.local_tables import Catalog
+from zray.brokers.lineage.local_tables import LocalTables
 from zray.brokers.processes.validation import check_fields
-from zray.brokers.state_api.process_queries import ProcessQuestions
+from zray.brokers.state_api.process_queries import ProcessQueries
 from zray.errors import RemoteProtocolError
 from zray.protocol import frames, messages
-from zray.protocol.limits import EVENTS_ANSWER_S, EVENTS_BATCH_BYTES_MAX, EVENTS_BATCH_MAX
+from zray.protocol.limits import EVENTS_BATCH_BYTES_MAX, EVENTS_BATCH_MAX, EVENTS_REPLY_S
 
 NOTHING = [0, [], [], 0]
 WORKERS = [b"worker-1", b"worker-2"]
@@ -26,16 +26,16 @@ class Node:
     def __init__(self):
         def process(identity, role):
             lifeline = SimpleNamespace(outbound_bytes=0)
-            return SimpleNamespace(identity=identity, role=role, lifeline=lifeline)
+            return SimpleNamespace(process_id=identity, role=role, control_channel=lifeline)
 
         self.asker = process(b"driver-1", "driver")
         rows = [self.asker, *(process(identity, "worker") for identity in WORKERS)]
-        self.processes = SimpleNamespace(by_id={row.identity: row for row in rows})
+        self.processes = SimpleNamespace(by_id={row.process_id: row for row in rows})
         self.loop = SimpleNamespace(now=100.0)
         self.told = []
         self.answers = []
 
-    def tell(self, identity, kind, *fields):
+    def notify(self, identity, kind, *fields):
         self.told.append((identity, kind, *fields))
 
     def answer(self):
@@ -49,57 +49,57 @@ def node():
 
 @pytest.fixture
 def queries(node):
-    return ProcessQuestions(node.processes, node, node.loop)
+    return ProcessQueries(node.processes, node, node.loop)
 
 
 def answer(node, queries, identity, question):
-    queries.sent_events(node.processes.by_id[identity], question)
+    queries.on_events_sent(node.processes.by_id[identity], question)
 
 
 def test_every_worker_is_asked_and_the_answer_waits_for_all_of_them(node, queries):
-    queries.ask_events(node.answer)
-    assert node.told == [(identity, messages.EVENTS_WANTED, 1) for identity in WORKERS]
+    queries.request_events(node.answer)
+    assert node.told == [(identity, messages.EVENTS_REQUEST, 1) for identity in WORKERS]
     for identity in WORKERS:
-        queries.settle(node.loop.now)
+        queries.tick(node.loop.now)
         assert not node.answers
         assert queries, "the loop must look again"
         answer(node, queries, identity, 1)
-    queries.settle(node.loop.now)
+    queries.tick(node.loop.now)
     assert node.answers == ["told"]
     assert not queries
 
 
 def test_a_worker_that_does_not_answer_delays_it_by_a_bound(node, queries):
-    queries.ask_events(node.answer)
-    queries.settle(node.loop.now + EVENTS_ANSWER_S * 0.9)
+    queries.request_events(node.answer)
+    queries.tick(node.loop.now + EVENTS_REPLY_S * 0.9)
     assert not node.answers
-    queries.settle(node.loop.now + EVENTS_ANSWER_S)
+    queries.tick(node.loop.now + EVENTS_REPLY_S)
     assert len(node.answers) == 1
 
 
 def test_nothing_runs_in_a_worker_that_dies_so_it_is_not_missed(node, queries):
-    queries.ask_all(lambda said, missing: node.answers.append((said, missing)))
-    queries.process_left(WORKERS[0])
-    for identity in (WORKERS[1], node.asker.identity):
-        queries.answered(node.processes.by_id[identity], 1, {"threads": []})
-    queries.settle(node.loop.now)
+    queries.query_all(lambda said, missing: node.answers.append((said, missing)))
+    queries.process_died(WORKERS[0])
+    for identity in (WORKERS[1], node.asker.process_id):
+        queries.on_state(node.processes.by_id[identity], 1, {"threads": []})
+    queries.tick(node.loop.now)
     assert node.answers == [({each: {"threads": []} for each in (WORKERS[1], b"driver-1")}, {})]
 
 
 def test_a_worker_that_dies_is_not_waited_for(node, queries):
-    queries.ask_events(node.answer)
+    queries.request_events(node.answer)
     answer(node, queries, WORKERS[0], 1)
-    queries.process_left(WORKERS[1])
-    queries.settle(node.loop.now)
+    queries.process_died(WORKERS[1])
+    queries.tick(node.loop.now)
     assert len(node.answers) == 1
 
 
 def test_the_answer_to_an_older_question_is_none_to_a_newer_one(node, queries):
-    queries.ask_events(node.answer)
-    queries.ask_events(node.answer)
+    queries.request_events(node.answer)
+    queries.request_events(node.answer)
     for identity in WORKERS:
         answer(node, queries, identity, 1)
-    queries.settle(node.loop.now)
+    queries.tick(node.loop.now)
     assert len(node.answers) == 1
     assert queries
 
@@ -110,13 +110,13 @@ def packed(count):
 
 @pytest.fixture
 def catalog(tmp_path):
-    opened = Catalog(str(tmp_path), node=b"node----", durable=False, resources={})
+    opened = LocalTables(str(tmp_path), node=b"node----", durable=False, resources={})
     yield opened
     opened.close(2.0)
 
 
 def test_events_of_a_worker_and_what_it_dropped_are_in_the_ring(catalog):
-    catalog.ran(b"worker-1", 41, packed(3), [7, [], [], 0])
+    catalog.record_worker_events(b"worker-1", 41, packed(3), [7, [], [], 0])
     kinds = [event.kind for event in catalog.events.select()]
     assert kinds == ["node_started", *["call_executed"] * 3, "events_dropped"]
     (dropped,) = catalog.events.select(kind="events_dropped")
@@ -127,7 +127,7 @@ def test_events_of_a_worker_and_what_it_dropped_are_in_the_ring(catalog):
 @pytest.mark.parametrize("batch", [b"\x00", packed(EVENTS_BATCH_MAX + 1)], ids=["none", "many"])
 def test_a_batch_that_is_none_or_claims_too_much_is_refused(catalog, batch):
     with pytest.raises(RemoteProtocolError, match="EVENTS"):
-        catalog.ran(b"worker-1", 41, batch, NOTHING)
+        catalog.record_worker_events(b"worker-1", 41, batch, NOTHING)
     assert len(catalog.events.select()) == 1
 
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from zray.brokers.objects.types import Entry
-from zray.brokers.state_api.explain import _kept, explain
+from zray.brokers.objects.types import ObjectEntry
+from zray.brokers.state_api.explain import _from_entry, explain
 from zray.protocol.purposes import Purpose
 
 DRIVER = b"nodedriv"
@@ -26,14 +26,14 @@ DRIVER = b"nodedriv"
 def test_a_driver_s_why_names_who_is_away_while_a_write_waits(
     trouble: str, unanswered: int, said: str
 ) -> None:
-    session = SimpleNamespace(trouble=trouble, unanswered=unanswered)
+    session = SimpleNamespace(outage_reason=trouble, unanswered=unanswered)
     parts: Any = SimpleNamespace(
         process=b"nodenode",
         processes=SimpleNamespace(by_id={DRIVER: SimpleNamespace(pid=7, role="driver")}),
-        process_questions=SimpleNamespace(
-            ask=lambda asked, _about, answered: answered({asked[0]: {}}, {})
+        process_queries=SimpleNamespace(
+            query=lambda asked, _about, answered: answered({asked[0]: {}}, {})
         ),
-        others=SimpleNamespace(gcs=lambda: SimpleNamespace(session=session)),
+        cluster=SimpleNamespace(gcs=lambda: SimpleNamespace(session=session)),
     )
     rows: list[Any] = []
     explain(parts, {"id": DRIVER}, lambda found, _error: rows.extend(found))
@@ -45,7 +45,7 @@ def test_a_driver_s_why_names_who_is_away_while_a_write_waits(
 def test_why_reports_a_fetch_whatever_it_is_for(purpose):
     """Purpose.GET is 0, which was mistaken for no request."""
     node = SimpleNamespace(objects=SimpleNamespace(homes=SimpleNamespace(of=lambda _id: b"node")))
-    pulled, requested = Entry(), Entry()
-    pulled.pulling = requested.asked = purpose
-    states = [_kept(node, bytes(16), entry)["state"] for entry in (pulled, requested)]
+    pulled, requested = ObjectEntry(), ObjectEntry()
+    pulled.pulling = requested.locating = purpose
+    states = [_from_entry(node, bytes(16), entry)["state"] for entry in (pulled, requested)]
     assert states == ["FETCHED", "ASKED"]

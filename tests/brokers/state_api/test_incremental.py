@@ -10,10 +10,10 @@ import time
 import msgpack
 import pytest
 
-from zray.brokers.state_api.incremental import Slices, in_steps
+from zray.brokers.state_api.incremental import TimeSlicer, in_steps
 from zray.brokers.telemetry.events import EventRing
 from zray.errors import GcsError
-from zray.protocol.events import opened
+from zray.protocol.events import decode_events
 
 LATER = float("inf")
 
@@ -26,13 +26,13 @@ def counting(steps, value, seen):
 
 
 def test_a_short_answer_is_there_at_once_and_a_long_one_in_turns_with_others():
-    slices, seen, done = Slices(), [], []
-    slices.begin(counting(0, "short", seen), lambda *answer: done.append(answer))
+    slices, seen, done = TimeSlicer(), [], []
+    slices.start(counting(0, "short", seen), lambda *answer: done.append(answer))
     assert done == [("short", None)]
     for name in ("a", "b"):
-        slices.begin(counting(3, name, seen), lambda *answer: done.append(answer))
+        slices.start(counting(3, name, seen), lambda *answer: done.append(answer))
     assert slices
-    while slices.go_on(LATER):
+    while slices.run_until(LATER):
         pass
     assert seen == [("a", 0), ("b", 0), ("a", 1), ("b", 1), ("a", 2), ("b", 2)]
     assert [value for value, _error in done] == ["short", "a", "b"]
@@ -40,9 +40,9 @@ def test_a_short_answer_is_there_at_once_and_a_long_one_in_turns_with_others():
 
 
 def test_when_the_time_is_over_the_rest_waits_for_the_next_wake():
-    slices, seen = Slices(), []
-    slices.begin(counting(5, "a", seen), lambda *_answer: None)
-    assert not slices.go_on(time.perf_counter() - 1)
+    slices, seen = TimeSlicer(), []
+    slices.start(counting(5, "a", seen), lambda *_answer: None)
+    assert not slices.run_until(time.perf_counter() - 1)
     assert len(seen) == 1
     assert slices
 
@@ -52,9 +52,9 @@ def test_who_asks_hears_of_a_disk_that_can_not_be_read():
         yield
         raise GcsError("the disk is gone")
 
-    slices, done = Slices(), []
-    slices.begin(broken(), lambda *answer: done.append(answer))
-    assert slices.go_on(LATER)
+    slices, done = TimeSlicer(), []
+    slices.start(broken(), lambda *answer: done.append(answer))
+    assert slices.run_until(LATER)
     ((value, error),) = done
     assert value is None
     assert "the disk is gone" in str(error)
@@ -77,7 +77,7 @@ def batch(first, count):
 
 
 def numbers(batches, mark):
-    return [int(row["time"]) for row in opened(batches, mark)]
+    return [int(row["time"]) for row in decode_events(batches, mark)]
 
 
 def test_reading_goes_on_where_it_paused_whatever_is_written_meanwhile(ring):
@@ -95,30 +95,30 @@ def test_reading_goes_on_where_it_paused_whatever_is_written_meanwhile(ring):
 def test_what_has_come_since_a_mark_is_read_whether_on_disk_or_queued(ring):
     ring.record_batch(batch(0, 100))
     ring.flush(1.0)
-    mark, left_out, batches = ring.news(None, 1000)
+    mark, left_out, batches = ring.batches_since(None, 1000)
     assert (mark, left_out, numbers(batches, None)) == (100, 0, list(range(100)))
-    assert ring.news(mark, 1000) == (100, 0, [])
+    assert ring.batches_since(mark, 1000) == (100, 0, [])
     ring.record_batch(batch(100, 10))
     ring.flush(2.0)
     ring.record("object_lost", 110.0, "id", "reason")
-    newer, left_out, batches = ring.news(mark, 1000)
+    newer, left_out, batches = ring.batches_since(mark, 1000)
     assert (newer, left_out, numbers(batches, mark)) == (111, 0, list(range(100, 111)))
     # Events that are packed together while they wait are told from those that are known.
     ring.record("object_lost", 111.0, "id", "reason")
-    assert numbers(ring.news(newer, 1000)[2], newer) == [111]
+    assert numbers(ring.batches_since(newer, 1000)[2], newer) == [111]
 
 
 def test_of_many_new_events_the_newest_come_and_the_others_are_counted(ring):
     for first in range(0, 1000, 100):
         ring.record_batch(batch(first, 100))
-    mark, left_out, batches = ring.news(50, 250)
+    mark, left_out, batches = ring.batches_since(50, 250)
     assert (mark, left_out) == (1000, 650)
     assert numbers(batches, 50) == list(range(700, 1000))
 
 
 def test_a_garbled_batch_costs_its_events_and_no_others():
     batches = [[0, b"\xc1garbled"], [5, msgpack.packb([["x", 1.0], "no event", ["y", 2.0, 7]])]]
-    assert list(opened(batches, None)) == [
+    assert list(decode_events(batches, None)) == [
         {"kind": "x", "time": 1.0, "fields": {}},
         {"kind": "y", "time": 2.0, "fields": {"value_0": 7}},
     ]

@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from zray.brokers.state_api.peer_queries import Answer, Done, Queries
-from zray.brokers.state_api.scatter_gather import Gathered
+from zray.brokers.state_api.peer_queries import Done, PeerQueries, QueryHandler
+from zray.brokers.state_api.scatter_gather import GatherResult
 from zray.errors import ClusterError
 from zray.protocol import peer_messages
-from zray.protocol.limits import QUERY_ANSWER_S, QUERY_PAGE_BYTES
+from zray.protocol.limits import QUERY_PAGE_BYTES, QUERY_REPLY_S
 from zray.protocol.packing import packb, unpackb
 
 A, B = b"node-a--", b"node-b--"
@@ -44,15 +44,15 @@ class Side:
         self.members = Members(other)
         loop: Any = self.loop
         members: Any = self.members
-        self.queries = Queries(process, loop, self._answer_to)
+        self.queries = PeerQueries(process, loop, self._answer_to)
         self.queries.members = members
-        self.gathered: list[Gathered] = []
+        self.gathered: list[GatherResult] = []
 
-    def _answer_to(self, question: str) -> Answer | None:
+    def _answer_to(self, question: str) -> QueryHandler | None:
         def refuse(_arguments: dict[str, Any], _done: Done) -> None:
             raise ClusterError("not today")
 
-        answers: dict[str, Answer] = {
+        answers: dict[str, QueryHandler] = {
             "name": lambda arguments, done: done([[self.process, arguments["of"]]], None),
             "large": lambda _arguments, done: done([*LARGE], None),
             "refused": refuse,
@@ -61,7 +61,7 @@ class Side:
 
     def ask(self, what: str, *nodes: bytes) -> None:
         arguments = {"of": "nodes"}
-        self.queries.ask(nodes, what, arguments, self.gathered.append, rows_max=100)
+        self.queries.query(nodes, what, arguments, self.gathered.append, rows_max=100)
 
 
 @pytest.fixture
@@ -74,15 +74,15 @@ def settle(*sides: Side) -> int:
     count = 0
     while True:
         for side in sides:
-            side.queries.settle(side.loop.now)
+            side.queries.tick(side.loop.now)
         if not any(side.members.sent for side in sides):
             return count
         for side, other in zip(sides, reversed(sides), strict=True):
             sent, side.members.sent = side.members.sent, []
             rules: dict[int, Callable[..., None]] = {
-                peer_messages.QUERY: other.queries.asked,
-                peer_messages.QUERY_ROWS: other.queries.page_came,
-                peer_messages.QUERY_NEXT: other.queries.more_wanted,
+                peer_messages.QUERY: other.queries.on_query,
+                peer_messages.QUERY_ROWS: other.queries.on_query_rows,
+                peer_messages.QUERY_NEXT: other.queries.on_query_next,
             }
             for kind, fields in sent:
                 rules[kind](side.process, *fields)
@@ -103,7 +103,9 @@ def test_this_node_and_the_other_answer_by_the_same_rule(sides: tuple[Side, Side
 def test_what_is_asked_of_one_node_alone_reaches_no_other(sides: tuple[Side, Side]) -> None:
     one, other = sides
     own = {A: {"of": "this one"}}
-    one.queries.ask((A, B), "name", {"of": "all"}, one.gathered.append, rows_max=100, own=own)
+    one.queries.query(
+        (A, B), "name", {"of": "all"}, one.gathered.append, rows_max=100, per_node=own
+    )
     settle(one, other)
     assert one.gathered[0].rows == {A: [[A, "this one"]], B: [[B, "all"]]}
 
@@ -132,10 +134,10 @@ def test_nobody_waits_for_a_node_that_is_gone_or_silent(sides: tuple[Side, Side]
     one, _other = sides
     one.ask("name", B)
     one.queries.node_lost(B, "its connection ended")
-    one.queries.settle(0.0)
+    one.queries.tick(0.0)
     assert one.gathered[0].missing == {B: "it is gone: its connection ended"}
     one.ask("name", A, B)
-    one.queries.settle(QUERY_ANSWER_S)
+    one.queries.tick(QUERY_REPLY_S)
     assert one.gathered[1].rows == {A: [[A, "nodes"]]}
     assert "has not answered" in one.gathered[1].missing[B]
 
@@ -144,5 +146,5 @@ def test_a_node_that_is_alone_answers_itself(sides: tuple[Side, Side]) -> None:
     one, _other = sides
     one.queries.members = None
     one.ask("name", A)
-    one.queries.settle(0.0)
+    one.queries.tick(0.0)
     assert one.gathered[0].rows == {A: [[A, "nodes"]]}

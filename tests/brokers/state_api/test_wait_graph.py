@@ -1,18 +1,18 @@
 """The way from what waits to what it waits for: order, deadlocks, bounds.
 
-What    WhyWalk with explanations that the test makes up.
+What    WaitGraphWalk with explanations that the test makes up.
 Never   starts a process.
 """
 
 import pytest
 
-from zray.brokers.state_api.wait_graph import Look, Place, WhyWalk
+from zray.brokers.state_api.wait_graph import ExplainStep, WaitGraphWalk, WaitTarget
 
 NODE, OTHER = b"node-one", b"node-two"
 
 
 def place(name, about=b"", node=NODE):
-    return Place(node, name, about)
+    return WaitTarget(node, name, about)
 
 
 def found(text):
@@ -21,25 +21,25 @@ def found(text):
 
 def walk_over(waits_for, begin, steps_max=20):
     """Explain each place by what the dict says it waits for; return the result."""
-    walk = WhyWalk(place(begin), steps_max=steps_max)
+    walk = WaitGraphWalk(place(begin), steps_max=steps_max)
     while walk.commands:
         look = walk.commands.pop(0)
-        name = look.place.identity
+        name = look.target.target_id
         following = [place(each) for each in waits_for.get(name, ())]
-        walk.took(look.step, found(name.decode()), following)
+        walk.explained(look.step, found(name.decode()), following)
         walk.check()
-    assert walk.is_over
+    assert walk.is_complete
     return [(row["depth"], bytes.fromhex(row["id"]), row["state"]) for row in walk.result()]
 
 
 def test_it_asks_at_the_node_that_knows_and_not_twice():
-    walk = WhyWalk(place(b"a"), steps_max=5)
-    assert walk.commands == [Look(0, place(b"a"))]
-    walk.took(0, found("a"), [place(b"b", node=OTHER)])
-    assert walk.commands[1:] == [Look(1, place(b"b", node=OTHER))]
-    walk.took(0, found("again"), [place(b"c")])
+    walk = WaitGraphWalk(place(b"a"), steps_max=5)
+    assert walk.commands == [ExplainStep(0, place(b"a"))]
+    walk.explained(0, found("a"), [place(b"b", node=OTHER)])
+    assert walk.commands[1:] == [ExplainStep(1, place(b"b", node=OTHER))]
+    walk.explained(0, found("again"), [place(b"c")])
     assert len(walk.commands) == 2
-    assert not walk.is_over
+    assert not walk.is_complete
 
 
 def test_steps_come_behind_what_they_explain():
@@ -73,11 +73,11 @@ def test_it_ends_however_long_the_way_is():
 
 @pytest.mark.parametrize("late", [True, False])
 def test_a_node_that_says_nothing_ends_its_way_with_the_reason(late):
-    walk = WhyWalk(place(b"a"), steps_max=5)
+    walk = WaitGraphWalk(place(b"a"), steps_max=5)
     walk.failed(0, "node one: it has not answered")
     if late:
-        walk.took(0, found("too late"), [place(b"b")])
-    assert walk.is_over
+        walk.explained(0, found("too late"), [place(b"b")])
+    assert walk.is_complete
     (row,) = walk.result()
     assert row["state"] == "UNEXPLAINED"
     assert row["text"] == "node one: it has not answered"

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.brokers.storage.test_wal import Stuck
-from zray.brokers.lineage.local_tables import Catalog
+from zray.brokers.lineage.local_tables import LocalTables
 from zray.brokers.storage.lmdb_store import LmdbStore
 from zray.brokers.storage.store import DamagedError, Put
 from zray.brokers.storage.write_batch import write
@@ -85,8 +85,8 @@ def test_without_a_checkpoint_the_store_is_refused_by_name(tmp_path: Path) -> No
         LmdbStore(tmp_path)
 
 
-def opened(folder: Path) -> Catalog:
-    return Catalog(str(folder), node=b"the-node", durable=True, resources={})
+def opened(folder: Path) -> LocalTables:
+    return LocalTables(str(folder), node=b"the-node", durable=True, resources={})
 
 
 def test_a_node_sets_aside_what_it_cannot_trust_and_takes_over_what_it_can_read(
@@ -167,7 +167,7 @@ def test_a_table_is_opened_while_a_checkpoint_has_the_turn_to_write(tmp_path, ta
 def test_values_of_users_are_stored_right_after_a_write_that_has_left_the_tables_stuck(
     tmp_path: Path,
 ) -> None:
-    catalog = Catalog(str(tmp_path / "gcs"), node=b"the-node", durable=False, resources={})
+    catalog = LocalTables(str(tmp_path / "gcs"), node=b"the-node", durable=False, resources={})
     directory = catalog.store.store._directory
     for op, arguments, answer in (("put", [b"1", True], True), ("get", [], b"1")):
         directory._env = Stuck(directory._env)

@@ -10,7 +10,7 @@ import threading
 
 import pytest
 
-from zray.brokers.storage.lineage_log import Ledger
+from zray.brokers.storage.lineage_log import LineageLog
 from zray.errors import ForkedProcessError, GcsError, GcsUnavailableError
 
 
@@ -19,11 +19,11 @@ def specs(start, count, size=20):
 
 
 def small(path, **options):
-    return Ledger(path, **{"max_bytes": 1 << 20, "segment_bytes": 64 << 10, **options})
+    return LineageLog(path, **{"max_bytes": 1 << 20, "segment_bytes": 64 << 10, **options})
 
 
 def test_records_come_back_in_order_under_their_positions(tmp_path):
-    with Ledger(tmp_path) as ledger:
+    with LineageLog(tmp_path) as ledger:
         assert ledger.append(specs(0, 3)) == 0
         assert ledger.append(specs(3, 2)) == 3
         assert ledger.append([]) == 5
@@ -33,7 +33,7 @@ def test_records_come_back_in_order_under_their_positions(tmp_path):
 
 
 def test_a_scan_may_begin_inside_a_blob(tmp_path):
-    with Ledger(tmp_path) as ledger:
+    with LineageLog(tmp_path) as ledger:
         for start in range(0, 50, 10):
             ledger.append(specs(start, 10))
             ledger.flush()
@@ -46,7 +46,7 @@ def test_a_scan_may_begin_inside_a_blob(tmp_path):
 
 def test_records_of_any_length_survive(tmp_path):
     records = [b"", b"a", bytes(5000), bytes(200_000), b"", bytes(100_000), b"end"]
-    with Ledger(tmp_path) as ledger:
+    with LineageLog(tmp_path) as ledger:
         ledger.append(records)
         assert [record for _, record in ledger.scan()] == records
 
@@ -94,7 +94,7 @@ def test_released_segments_go_without_counting_as_dropped(tmp_path):
 
 
 def test_the_queue_is_bounded_by_flushing_itself(tmp_path):
-    with Ledger(tmp_path, pending_bytes_max=10_000) as ledger:
+    with LineageLog(tmp_path, pending_bytes_max=10_000) as ledger:
         for start in range(100):
             ledger.append(specs(start, 1, size=1000))
             assert ledger.statistics().pending_bytes <= 10_000
@@ -187,12 +187,12 @@ def flip(path, marker):
 
 
 def test_a_damaged_blob_at_the_end_is_cut_off_and_its_positions_are_not_used_again(tmp_path):
-    with Ledger(tmp_path) as ledger:
+    with LineageLog(tmp_path) as ledger:
         ledger.append(specs(0, 10))
         ledger.flush()
         ledger.append([b"unmistakable", b"x"])
     flip(next(tmp_path.rglob("data.mdb")), b"unmistakable")
-    with Ledger(tmp_path) as ledger:
+    with LineageLog(tmp_path) as ledger:
         assert ledger.statistics().damaged_blobs == 1
         position = ledger.append([b"next"])
         assert position >= 12
@@ -200,12 +200,12 @@ def test_a_damaged_blob_at_the_end_is_cut_off_and_its_positions_are_not_used_aga
 
 
 def test_a_damaged_blob_in_the_middle_is_a_gap(tmp_path):
-    with Ledger(tmp_path) as ledger:
+    with LineageLog(tmp_path) as ledger:
         for record in (b"first", b"unmistakable", b"last"):
             ledger.append([record])
             ledger.flush()
     flip(next(tmp_path.rglob("data.mdb")), b"unmistakable")
-    with Ledger(tmp_path) as ledger:
+    with LineageLog(tmp_path) as ledger:
         assert list(ledger.scan()) == [(0, b"first"), (2, b"last")]
         assert list(ledger.scan()) == [(0, b"first"), (2, b"last")]
         assert ledger.statistics().damaged_blobs == 1
@@ -259,12 +259,12 @@ def test_a_full_disk_is_told_to_the_appender_and_loses_nothing_queued(tmp_path, 
 
 
 def test_a_ledger_that_is_open_is_refused(tmp_path):
-    with Ledger(tmp_path), pytest.raises(GcsUnavailableError, match=f"pid {os.getpid()};"):
-        Ledger(tmp_path)
+    with LineageLog(tmp_path), pytest.raises(GcsUnavailableError, match=f"pid {os.getpid()};"):
+        LineageLog(tmp_path)
 
 
 def test_a_forked_child_cannot_write(tmp_path):
-    with Ledger(tmp_path) as ledger:
+    with LineageLog(tmp_path) as ledger:
         ledger.append(specs(0, 1))
         ledger.flush()
         pid = os.fork()
@@ -284,12 +284,12 @@ def test_a_forked_child_cannot_write(tmp_path):
 @pytest.mark.parametrize("options", [{"max_bytes": 1000}, {"segment_bytes": 1 << 20}])
 def test_sizes_that_contradict_each_other_are_refused(tmp_path, options):
     with pytest.raises(GcsError, match="at least two"):
-        Ledger(tmp_path, **{"max_bytes": 1 << 20, **options})
+        LineageLog(tmp_path, **{"max_bytes": 1 << 20, **options})
 
 
 def test_a_record_beyond_the_bound_is_refused(tmp_path, monkeypatch):
-    monkeypatch.setattr(Ledger, "RECORD_BYTES_MAX", 100)
-    with Ledger(tmp_path) as ledger:
+    monkeypatch.setattr(LineageLog, "RECORD_BYTES_MAX", 100)
+    with LineageLog(tmp_path) as ledger:
         assert ledger.append([bytes(100)] * 3) == 0
         with pytest.raises(GcsError, match="object store"):
             ledger.append([bytes(101)])

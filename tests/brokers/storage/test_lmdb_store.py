@@ -12,7 +12,7 @@ import pytest
 from tests.waiting import wait_until
 from zray.brokers.storage.lmdb_store import LmdbStore
 from zray.brokers.storage.store import Change, Delete, Entry, Put
-from zray.brokers.storage.write_batch import Overlay, write
+from zray.brokers.storage.write_batch import WriteBatch, write
 from zray.errors import (
     ForkedProcessError,
     GcsCompactedError,
@@ -83,7 +83,7 @@ def test_what_changes_nothing_takes_no_revision(store):
 
 def test_changes_of_many_revisions_are_one_commit(store):
     before = store.statistics().commits
-    overlay = Overlay(store)
+    overlay = WriteBatch(store)
     for number in range(100):
         overlay.write([Put("kv", b"%d" % (number % 60), b"%d" % number)])
     store.commit(overlay.changes)
@@ -94,7 +94,7 @@ def test_changes_of_many_revisions_are_one_commit(store):
 
 def test_of_two_that_write_at_once_one_is_refused_whole(store):
     """Each has read what its changes depend on: made after the other's they would be wrong."""
-    first, second = Overlay(store), Overlay(store)
+    first, second = WriteBatch(store), WriteBatch(store)
     first.write([Put("kv", b"a", b"first")])
     second.write([Put("kv", b"b", b"second")])
     second.write([Put("kv", b"a", b"second")])

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from zray.brokers.storage.lmdb_store import LmdbStore
-from zray.brokers.storage.wal_store import open_logged
+from zray.brokers.storage.wal_store import open_wal_store
 from zray.host import node_directory
 
 
@@ -22,7 +22,7 @@ def synced(monkeypatch: pytest.MonkeyPatch) -> set[Path]:
 
 
 def test_the_directory_of_the_gcs(tmp_path: Path, synced: set[Path]) -> None:
-    open_logged(tmp_path / "gcs").close(sync=False)
+    open_wal_store(tmp_path / "gcs").close(sync=False)
     assert tmp_path in synced
 
 

@@ -17,15 +17,15 @@ import lmdb
 import pytest
 
 from tests.house.sources import ROOT
-from zray.brokers.raft.log import ENTRY, VOTERS, LogEntry, Vote
+from zray.brokers.raft.log import ENTRY_CONF_CHANGE, ENTRY_NORMAL, HardState, LogEntry
 from zray.brokers.storage import wal as log
 from zray.brokers.storage import wal_records, wal_store
-from zray.brokers.storage.lmdb_env import LOG_FOLDER
+from zray.brokers.storage.lmdb_env import WAL_DIRECTORY
 from zray.brokers.storage.lmdb_store import LmdbStore
-from zray.brokers.storage.recovery import recovered
+from zray.brokers.storage.recovery import open_with_recovery
 from zray.brokers.storage.store import DamagedError, Delete, Entry, Put
-from zray.brokers.storage.wal import DiskFolder, FileLog, LogFailedError
-from zray.brokers.storage.wal_store import LoggedStore, open_logged
+from zray.brokers.storage.wal import DiskWalDirectory, LogFailedError, WriteAheadLog
+from zray.brokers.storage.wal_store import WalStore, open_wal_store
 from zray.brokers.storage.write_batch import write
 from zray.errors import GcsError, GcsUnavailableError
 from zray.protocol.packing import packb
@@ -33,8 +33,8 @@ from zray.protocol.packing import packb
 FILE_BYTES = 4000
 
 
-def opened(path: Path) -> FileLog:
-    return FileLog(DiskFolder(path), path, file_bytes=FILE_BYTES)
+def opened(path: Path) -> WriteAheadLog:
+    return WriteAheadLog(DiskWalDirectory(path), path, file_bytes=FILE_BYTES)
 
 
 def written(path: Path, *bodies: bytes) -> list[Path]:
@@ -49,7 +49,7 @@ def written(path: Path, *bodies: bytes) -> list[Path]:
 
 
 def bodies_in(path: Path, after: int = 0) -> list[bytes]:
-    return [entry.body for entry in opened(path).follow(after)]
+    return [entry.body for entry in opened(path).recover(after)]
 
 
 def replaced(file: Path, old: bytes, new: bytes) -> None:
@@ -99,7 +99,7 @@ def test_of_a_write_of_several_entries_any_part_may_be_there(tmp_path: Path) -> 
     log.follow(0)
     log.lead(0)
     log.append(b"one")
-    log.write([LogEntry(number, body) for number, body in enumerate(many, 2)], Vote(3, b"me"))
+    log.write([LogEntry(number, body) for number, body in enumerate(many, 2)], HardState(3, b"me"))
     log.close()
     (file,) = (tmp_path / "log").iterdir()
     content = file.read_bytes()
@@ -150,12 +150,16 @@ def test_a_file_that_is_missing_between_others_is_damage(tmp_path: Path) -> None
 
 def test_a_record_that_follows_another_one_than_is_there_is_damage(tmp_path: Path) -> None:
     mark = bytes(range(8))
-    one, checksum = wal_records.packed(mark, LogEntry(1, b"one"), before=0)
-    two, _ = wal_records.packed(mark, LogEntry(2, b"two"), before=checksum)
-    _, checksum_of_another = wal_records.packed(mark, LogEntry(2, b"TWO"), before=checksum)
-    three, _ = wal_records.packed(mark, LogEntry(3, b"three"), before=checksum_of_another)
+    one, checksum = wal_records.pack_record(mark, LogEntry(1, b"one"), previous_checksum=0)
+    two, _ = wal_records.pack_record(mark, LogEntry(2, b"two"), previous_checksum=checksum)
+    _, checksum_of_another = wal_records.pack_record(
+        mark, LogEntry(2, b"TWO"), previous_checksum=checksum
+    )
+    three, _ = wal_records.pack_record(
+        mark, LogEntry(3, b"three"), previous_checksum=checksum_of_another
+    )
     file = tmp_path / "0000000000000001.log"
-    file.write_bytes(wal_records.file_head(mark) + one + two + three)
+    file.write_bytes(wal_records.file_header(mark) + one + two + three)
     with pytest.raises(DamagedError, match="record 3 of the log"):
         bodies_in(tmp_path)
 
@@ -163,21 +167,27 @@ def test_a_record_that_follows_another_one_than_is_there_is_damage(tmp_path: Pat
 def test_an_entry_of_a_later_file_takes_the_place_of_one_that_was_refused(tmp_path: Path) -> None:
     """Its last bytes were zeroes, as the file had them: so it looks whole though it was not."""
     mark = bytes(range(8))
-    one, checksum = wal_records.packed(mark, LogEntry(1, b"one"), before=0)
-    refused, _ = wal_records.packed(mark, LogEntry(2, b"refused" + bytes(9)), before=checksum)
-    two, _ = wal_records.packed(mark, LogEntry(2, b"two"), before=checksum)
+    one, checksum = wal_records.pack_record(mark, LogEntry(1, b"one"), previous_checksum=0)
+    refused, _ = wal_records.pack_record(
+        mark, LogEntry(2, b"refused" + bytes(9)), previous_checksum=checksum
+    )
+    two, _ = wal_records.pack_record(mark, LogEntry(2, b"two"), previous_checksum=checksum)
     for number, records in enumerate((one + refused, two), 1):
-        (tmp_path / f"{number:016}.log").write_bytes(wal_records.file_head(mark) + records)
+        (tmp_path / f"{number:016}.log").write_bytes(wal_records.file_header(mark) + records)
     assert bodies_in(tmp_path) == [b"one", b"two"]
 
 
 def test_a_copy_of_the_log_within_a_torn_entry_is_none_of_its_records(tmp_path: Path) -> None:
     mark = bytes(range(8))
-    one, checksum = wal_records.packed(mark, LogEntry(1, b"one"), before=0)
-    of_another_log, _ = wal_records.packed(b"another ", LogEntry(7, b"one"), before=0)
-    torn, _ = wal_records.packed(mark, LogEntry(2, one + of_another_log + b"end"), before=checksum)
+    one, checksum = wal_records.pack_record(mark, LogEntry(1, b"one"), previous_checksum=0)
+    of_another_log, _ = wal_records.pack_record(
+        b"another ", LogEntry(7, b"one"), previous_checksum=0
+    )
+    torn, _ = wal_records.pack_record(
+        mark, LogEntry(2, one + of_another_log + b"end"), previous_checksum=checksum
+    )
     file = tmp_path / "0000000000000001.log"
-    file.write_bytes(wal_records.file_head(mark) + one + torn[:-3] + bytes(500))
+    file.write_bytes(wal_records.file_header(mark) + one + torn[:-3] + bytes(500))
     assert bodies_in(tmp_path) == [b"one"]
 
 
@@ -190,7 +200,7 @@ def test_what_a_newer_release_has_written_is_refused_and_stays(
         log = opened(tmp_path / "log")
         log.follow(0)
         log.lead(0)
-        log.write([LogEntry(1, b"one", 1, 7 if what == "kind" else ENTRY)])
+        log.write([LogEntry(1, b"one", 1, 7 if what == "kind" else ENTRY_NORMAL)])
     with pytest.raises(GcsError, match="7") as refused:
         bodies_in(tmp_path / "log")
     assert not isinstance(refused.value, DamagedError), "it would be set aside"
@@ -199,8 +209,8 @@ def test_what_a_newer_release_has_written_is_refused_and_stays(
 def test_after_a_sync_that_has_failed_nothing_is_appended(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    folder = DiskFolder(tmp_path / "log")
-    log = FileLog(folder, tmp_path / "log")
+    folder = DiskWalDirectory(tmp_path / "log")
+    log = WriteAheadLog(folder, tmp_path / "log")
     log.follow(0)
     log.lead(0)
     log.append(b"one")
@@ -219,8 +229,8 @@ def test_after_a_sync_that_has_failed_nothing_is_appended(
 def test_a_full_disk_takes_what_has_its_room_already(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    folder = DiskFolder(tmp_path / "log")
-    log = FileLog(folder, tmp_path / "log", file_bytes=FILE_BYTES)
+    folder = DiskWalDirectory(tmp_path / "log")
+    log = WriteAheadLog(folder, tmp_path / "log", file_bytes=FILE_BYTES)
     log.follow(0)
     log.lead(0)
     log.compact(0)
@@ -229,7 +239,7 @@ def test_a_full_disk_takes_what_has_its_room_already(
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     with monkeypatch.context() as disk:
-        disk.setattr(folder, "make", full)
+        disk.setattr(folder, "create", full)
         for number in range(1, 5):  # Two of them in each file.
             assert log.append(bytes(1500)) == number
         with pytest.raises(GcsUnavailableError, match="no room"):
@@ -241,16 +251,20 @@ def test_entries_in_the_place_of_others_and_the_last_vote_are_found_again(tmp_pa
     log = opened(tmp_path / "log")
     log.follow(0)
     log.lead(0)
-    log.write([LogEntry(1, b"one", 1), LogEntry(2, b"two", 1)], Vote(1, b"me"))
+    log.write([LogEntry(1, b"one", 1), LogEntry(2, b"two", 1)], HardState(1, b"me"))
     log.write([LogEntry(3, b"three", 1)])
-    log.write([], Vote(2))
-    log.write([LogEntry(2, b"TWO", 2, VOTERS)], Vote(2, b"her"))
+    log.write([], HardState(2))
+    log.write([LogEntry(2, b"TWO", 2, ENTRY_CONF_CHANGE)], HardState(2, b"her"))
     log.write([LogEntry(3, b"THREE", 2)])
     log.close()
     log = opened(tmp_path / "log")
-    entries = [LogEntry(1, b"one", 1), LogEntry(2, b"TWO", 2, VOTERS), LogEntry(3, b"THREE", 2)]
+    entries = [
+        LogEntry(1, b"one", 1),
+        LogEntry(2, b"TWO", 2, ENTRY_CONF_CHANGE),
+        LogEntry(3, b"THREE", 2),
+    ]
     assert log.follow(0) == entries
-    assert log.vote == Vote(2, b"her")
+    assert log.vote == HardState(2, b"her")
     log.lead(3)
     for number in range(4, 20):  # Files of votes that are gone leave the last vote.
         log.write([LogEntry(number, bytes(1500), 2)])
@@ -258,7 +272,7 @@ def test_entries_in_the_place_of_others_and_the_last_vote_are_found_again(tmp_pa
     log.close()
     log = opened(tmp_path / "log")
     assert log.follow(19)[-1].index == 19
-    assert log.vote == Vote(2, b"her")
+    assert log.vote == HardState(2, b"her")
 
 
 def test_entries_behind_new_tables_are_found_again_in_their_order(tmp_path: Path) -> None:
@@ -274,13 +288,13 @@ def test_entries_behind_new_tables_are_found_again_in_their_order(tmp_path: Path
     for entry in entries:
         log.write([entry])
     log.close()
-    assert opened(tmp_path / "log").follow(7, first_file) == entries
+    assert opened(tmp_path / "log").recover(7, first_file) == entries
 
 
 # ----------------------------------------------------------------------------- tables and log
 
 
-def put(store: LoggedStore | LmdbStore, key: bytes, value: bytes) -> None:
+def put(store: WalStore | LmdbStore, key: bytes, value: bytes) -> None:
     write(store, [Put("kv", key, value)])
 
 
@@ -308,7 +322,7 @@ def crashed(tmp_path: Path) -> Path:
 
 
 def test_a_killed_store_has_all_and_its_watchers_go_on(crashed: Path) -> None:
-    store = open_logged(crashed)
+    store = open_wal_store(crashed)
     rows = {b"%d" % number: b"value %d" % number for number in range(10)}
     assert {key: entry.value for key, entry in store.scan("kv").entries} == rows
     watch = store.watch("kv", b"", 3)
@@ -318,13 +332,13 @@ def test_a_killed_store_has_all_and_its_watchers_go_on(crashed: Path) -> None:
 
 def test_what_others_may_count_on_stays_though_no_voter_has_come_to_be(tmp_path: Path) -> None:
     """Its address may be taken: then the store is closed before anybody has asked who votes."""
-    store = open_logged(tmp_path / "gcs", has_voters=True)
+    store = open_wal_store(tmp_path / "gcs", has_voters=True)
     entries = [LogEntry(1, packb([]), 1), LogEntry(2, packb([]), 1)]
-    store.append(entries, Vote(1, b"her"))
+    store.append(entries, HardState(1, b"her"))
     store.close()
-    store = open_logged(tmp_path / "gcs", has_voters=True)
-    assert store.entries.since(0) == entries
-    assert store.vote == Vote(1, b"her")
+    store = open_wal_store(tmp_path / "gcs", has_voters=True)
+    assert store.entries.entries_after(0) == entries
+    assert store.hard_state == HardState(1, b"her")
     store.close()
 
 
@@ -336,12 +350,12 @@ def test_a_release_without_logs_refuses_what_is_in_one_and_opens_it_after_a_stop
         (crashed / "unsynced").read_text()
     with pytest.raises(GcsUnavailableError, match="log"):
         LmdbStore(crashed)
-    open_logged(crashed).close()
+    open_wal_store(crashed).close()
     assert not (crashed / "unsynced").exists()
     with LmdbStore(crashed, durability="disk") as tables:
         assert tables.get("kv", b"9") == Entry(b"value 9", 10, 10)
         put(tables, b"9", b"of the older release")
-    store = open_logged(crashed)
+    store = open_wal_store(crashed)
     assert store.get("kv", b"9") == Entry(b"of the older release", 10, 11)
     put(store, b"9", b"of this one")
     assert store.get("kv", b"9") == Entry(b"of this one", 10, 12)
@@ -352,17 +366,17 @@ def test_tables_of_a_life_that_did_not_wait_for_the_disk_get_a_log(tmp_path: Pat
     tables = LmdbStore(tmp_path)
     put(tables, b"a", b"1")
     tables.close(sync=False)
-    assert (tmp_path / LOG_FOLDER).is_file()
-    store = open_logged(tmp_path)
+    assert (tmp_path / WAL_DIRECTORY).is_file()
+    store = open_wal_store(tmp_path)
     assert store.get("kv", b"a") == Entry(b"1", 1, 1)
-    assert (tmp_path / LOG_FOLDER).is_dir()
+    assert (tmp_path / WAL_DIRECTORY).is_dir()
     store.close()
 
 
 def test_of_damaged_tables_the_log_is_taken_over_too(crashed: Path) -> None:
     replaced(crashed / "data.mdb", b"value 2", b"VALUE 2")
     (crashed / "damaged").write_text("found by the life before")
-    store = recovered(crashed, lambda: open_logged(crashed))
+    store = open_with_recovery(crashed, lambda: open_wal_store(crashed))
     left = [b"%d" % key for key in range(10) if key != 2]
     assert [key for key, _entry in store.scan("kv").entries] == left
     store.close()
@@ -371,14 +385,16 @@ def test_of_damaged_tables_the_log_is_taken_over_too(crashed: Path) -> None:
 def test_of_a_damaged_log_all_that_was_before_is_taken_over(
     crashed: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    (file,) = (file for file in (crashed / LOG_FOLDER).iterdir() if b"value 7" in file.read_bytes())
+    (file,) = (
+        file for file in (crashed / WAL_DIRECTORY).iterdir() if b"value 7" in file.read_bytes()
+    )
     replaced(file, b"value 7", b"VALUE 7")
-    store = recovered(crashed, lambda: open_logged(crashed))
+    store = open_with_recovery(crashed, lambda: open_wal_store(crashed))
     assert [key for key, _entry in store.scan("kv").entries] == [b"%d" % key for key in range(7)]
     said = capfd.readouterr().out
     assert "record 8 of the log is damaged" in said
     assert f"set aside as {crashed}.damaged-1" in said
-    assert b"VALUE 7" in (Path(f"{crashed}.damaged-1") / LOG_FOLDER / file.name).read_bytes()
+    assert b"VALUE 7" in (Path(f"{crashed}.damaged-1") / WAL_DIRECTORY / file.name).read_bytes()
     store.close()
 
 
@@ -387,7 +403,7 @@ def test_a_checkpoint_at_any_moment_hides_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moment: str
 ) -> None:
     """It takes changes from memory into the tables, right before or after these are looked at."""
-    store = open_logged(tmp_path)
+    store = open_wal_store(tmp_path)
     tables = store._tables
     for name in ("get", "scan", "reader"):
         read = getattr(tables, name)
@@ -423,7 +439,7 @@ def test_a_checkpoint_at_any_moment_hides_nothing(
 def test_while_a_checkpoint_writes_all_can_be_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store = open_logged(tmp_path)
+    store = open_wal_store(tmp_path)
     commit = store._tables.commit
     seen = []
 
@@ -454,7 +470,7 @@ class Stuck:
 def test_tables_that_refuse_everything_since_a_write_has_failed_are_opened_anew(
     tmp_path: Path, way: str
 ) -> None:
-    store = open_logged(tmp_path)
+    store = open_wal_store(tmp_path)
     directory = store._tables._directory
     put(store, b"a", b"1")
     store.checkpoint()
@@ -474,7 +490,7 @@ def test_tables_that_refuse_everything_since_a_write_has_failed_are_opened_anew(
 
 
 def test_a_write_that_has_come_through_though_it_had_failed_is_not_repeated(tmp_path: Path) -> None:
-    store = open_logged(tmp_path)
+    store = open_wal_store(tmp_path)
     tables = store._tables
     commit = tables.commit
 
@@ -499,7 +515,7 @@ def test_a_write_that_has_come_through_though_it_had_failed_is_not_repeated(tmp_
 def test_tables_that_can_not_be_opened_anew_end_the_process(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store = open_logged(tmp_path)
+    store = open_wal_store(tmp_path)
     put(store, b"a", b"1")
     store.checkpoint()
     directory = store._tables._directory
@@ -513,21 +529,23 @@ def test_tables_that_can_not_be_opened_anew_end_the_process(
 def test_who_opens_the_store_reads_on_where_the_tables_end_and_not_from_the_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(wal_store, "RECALLED", 10)
-    folder = DiskFolder(tmp_path / "log")
+    monkeypatch.setattr(wal_store, "REPLAYED_ENTRIES", 10)
+    folder = DiskWalDirectory(tmp_path / "log")
     tables = LmdbStore(tmp_path / "tables", durability="disk", history_len_max=0)
-    store = LoggedStore(tables, FileLog(folder, tmp_path, file_bytes=50_000))
+    store = WalStore(tables, WriteAheadLog(folder, tmp_path, file_bytes=50_000))
     for number in range(300):
         write(store, [Put("kv", b"%d" % number, bytes(200))])
         if number % 10 == 0:
             store.checkpoint()
     folder.close()
     records = []
-    sound_records = wal_records.sound_records
+    sound_records = wal_records.read_records
     monkeypatch.setattr(
-        log, "sound_records", lambda *file: records.append(sound_records(*file)) or records[-1]
+        log, "read_records", lambda *file: records.append(sound_records(*file)) or records[-1]
     )
-    again = LoggedStore(tables, FileLog(DiskFolder(tmp_path / "log"), tmp_path, file_bytes=50_000))
+    again = WalStore(
+        tables, WriteAheadLog(DiskWalDirectory(tmp_path / "log"), tmp_path, file_bytes=50_000)
+    )
     assert sum(map(len, records)) < 40, "of 300"
     assert again.revision == 300
     assert len(again.watch("kv", b"", 285).events()) == 16, "who watches need not read all again"

@@ -11,9 +11,9 @@ from tests.sim.disk import Fuse, PowerCut, SimFolder, SimTables
 from zray.brokers.raft.log import LogEntry
 from zray.brokers.storage import wal_store as logged_module
 from zray.brokers.storage.store import Change, Delete, Entry, Put, Row, Write
-from zray.brokers.storage.wal import FileLog, LogFailedError
-from zray.brokers.storage.wal_store import LoggedStore
-from zray.brokers.storage.write_batch import Overlay, write
+from zray.brokers.storage.wal import LogFailedError, WriteAheadLog
+from zray.brokers.storage.wal_store import WalStore
+from zray.brokers.storage.write_batch import WriteBatch, write
 from zray.errors import GcsUnavailableError
 from zray.protocol.packing import packb
 
@@ -24,7 +24,7 @@ STEPS = 120
 @pytest.fixture(autouse=True)
 def short_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     """Have each life read on near the end of the log."""
-    monkeypatch.setattr(logged_module, "RECALLED", 3)
+    monkeypatch.setattr(logged_module, "REPLAYED_ENTRIES", 3)
 
 
 class World:
@@ -39,15 +39,15 @@ class World:
         """All that were committed."""
         self.in_doubt: list[Change] = []
         """Those of a commit that did not end."""
-        self.store: LoggedStore | None = None
+        self.store: WalStore | None = None
         self.kept = 0
         """How often a life has found changes of the one before to watch."""
 
-    def open(self) -> LoggedStore:
-        log = FileLog(
-            self.folder, Path("log"), file_bytes=4000, new_mark=lambda: self.rng.randbytes(8)
+    def open(self) -> WalStore:
+        log = WriteAheadLog(
+            self.folder, Path("log"), file_bytes=4000, new_salt=lambda: self.rng.randbytes(8)
         )
-        return LoggedStore(self.tables, log, history_len_max=200)
+        return WalStore(self.tables, log, history_len_max=200)
 
     def step(self) -> None:
         if self.store is None:
@@ -70,7 +70,7 @@ class World:
 
     def commit(self) -> None:
         assert self.store is not None
-        overlay = Overlay(self.store)
+        overlay = WriteBatch(self.store)
         for _ in range(self.rng.choice((1, 1, 2, 5))):
             key = b"%d" % self.rng.randrange(12)
             value = self.rng.randbytes(self.rng.choice((0, 10, 100, 100, 3000)))
@@ -126,7 +126,7 @@ class World:
 def test_what_was_committed_outlives_a_loss_of_power_at_any_step(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(logged_module, "LATE_BYTES_MAX", 20_000)
+    monkeypatch.setattr(logged_module, "MEMTABLE_BYTES_MAX", 20_000)
     kept = 0
     for seed in range(SEEDS):
         world = World(seed)
@@ -143,9 +143,9 @@ def test_a_log_still_counts_where_new_tables_had_no_room() -> None:
     fuse, rng = Fuse(), random.Random(1)
     folder, tables = SimFolder(rng, Fuse()), SimTables(fuse)
 
-    def opened() -> LoggedStore:
-        log = FileLog(folder, Path("log"), new_mark=lambda: rng.randbytes(8))
-        return LoggedStore(tables, log)
+    def opened() -> WalStore:
+        log = WriteAheadLog(folder, Path("log"), new_salt=lambda: rng.randbytes(8))
+        return WalStore(tables, log)
 
     store = opened()
     fuse.is_full = True
@@ -161,8 +161,8 @@ def test_a_log_still_counts_where_new_tables_had_no_room() -> None:
 
 def test_new_tables_are_there_though_their_log_has_no_room_yet() -> None:
     fuse, rng = Fuse(), random.Random(1)
-    log = FileLog(SimFolder(rng, fuse), Path("log"), new_mark=lambda: rng.randbytes(8))
-    store = LoggedStore(SimTables(Fuse()), log)
+    log = WriteAheadLog(SimFolder(rng, fuse), Path("log"), new_salt=lambda: rng.randbytes(8))
+    store = WalStore(SimTables(Fuse()), log)
     fuse.is_full = True
     store.replace([Row("kv", b"1", Entry(b"value", 3, 3))], 3, index=7, term=1)
     with pytest.raises(GcsUnavailableError):
@@ -170,7 +170,7 @@ def test_new_tables_are_there_though_their_log_has_no_room_yet() -> None:
     fuse.is_full = False
     write(store, [Put("kv", b"2", b"value")])
     assert [key for key, _entry in store.scan("kv").entries] == [b"1", b"2"]
-    assert store.applied == 8
+    assert store.applied_index == 8
 
 
 def test_an_old_log_does_not_count_behind_new_tables() -> None:
@@ -178,9 +178,9 @@ def test_an_old_log_does_not_count_behind_new_tables() -> None:
     fuse, rng = Fuse(), random.Random(1)
     folder, tables = SimFolder(rng, fuse), SimTables(Fuse())
 
-    def opened() -> LoggedStore:
-        log = FileLog(folder, Path("log"), file_bytes=300, new_mark=lambda: rng.randbytes(8))
-        return LoggedStore(tables, log, has_voters=True)
+    def opened() -> WalStore:
+        log = WriteAheadLog(folder, Path("log"), file_bytes=300, new_salt=lambda: rng.randbytes(8))
+        return WalStore(tables, log, has_voters=True)
 
     store = opened()
     for index in range(1, 20):
@@ -190,7 +190,7 @@ def test_an_old_log_does_not_count_behind_new_tables() -> None:
         store.replace([Row("kv", b"1", Entry(b"value", 3, 3))], 3, index=17, term=2)
     fuse.steps = None
     assert len(folder.files) > 1
-    assert opened().entries.last == 17
+    assert opened().entries.last_index == 17
 
 
 def test_all_of_a_write_whose_sync_has_failed_is_brought_to_disk_by_the_next_life(
@@ -199,21 +199,21 @@ def test_all_of_a_write_whose_sync_has_failed_is_brought_to_disk_by_the_next_lif
     rng = random.Random(1)
     folder = SimFolder(rng, Fuse())
 
-    def opened() -> FileLog:
-        return FileLog(folder, Path("log"), new_mark=lambda: rng.randbytes(8))
+    def opened() -> WriteAheadLog:
+        return WriteAheadLog(folder, Path("log"), new_salt=lambda: rng.randbytes(8))
 
     def fails(name: str) -> None:
         folder._dirty.pop(name)  # The kernel takes them for written.
         raise OSError("input/output error")
 
     log = opened()
-    log.follow(0)
-    log.lead(0)
+    log.recover(0)
+    log.open_for_append(0)
     entries = [LogEntry(index, bytes([index]) * 500, 1) for index in (1, 2, 3)]
     with monkeypatch.context() as broken:
         broken.setattr(folder, "sync", fails)
         with pytest.raises(LogFailedError):
             log.write(entries)
-    assert opened().follow(0) == entries
+    assert opened().recover(0) == entries
     folder.lose_power()
-    assert opened().follow(0) == entries
+    assert opened().recover(0) == entries

@@ -11,7 +11,7 @@ import pytest
 from zray.brokers.gcs.standalone import run
 from zray.brokers.storage.lmdb_store import LmdbStore
 from zray.brokers.storage.store import Change, Delete, Entry, Put
-from zray.brokers.storage.write_batch import Overlay, write
+from zray.brokers.storage.write_batch import WriteBatch, write
 from zray.brokers.storage.write_behind import WriteBehind
 from zray.errors import GcsUnavailableError
 
@@ -49,7 +49,7 @@ def test_nobody_can_tell_a_full_disk_by_what_is_answered(tmp_path: Path, seed: i
         for _ in range(300):
             if rng.random() < 0.1:
                 behind.is_full = not behind.is_full
-                assert store.flush() is (not behind.is_full or not store.late)
+                assert store.flush() is (not behind.is_full or not store.buffered_keys)
             asked = transaction(rng)
             ((holds, found),), ((expected, wanted),) = run(store, [asked]), run(model, [asked])
             assert holds == expected
@@ -102,11 +102,11 @@ def test_what_waited_follows_what_the_disk_has_taken_meanwhile(tmp_path: Path) -
         behind.is_full = False
         for number in range(5):
             write(behind, [Put("kv", b"a", b"%d" % number)])
-        assert (behind.revision, store.late) == (6, 3)
+        assert (behind.revision, store.buffered_keys) == (6, 3)
         assert store.flush()
         assert store.revision == behind.revision == 9
         assert behind.scan("names").entries == (
             (b"new", Entry(b"1", create_revision=7, modify_revision=7)),
             (b"old", Entry(b"2", create_revision=1, modify_revision=8)),
         )
-        assert Overlay(store).revision == 9
+        assert WriteBatch(store).revision == 9

@@ -78,8 +78,8 @@ def counted(value, tag="a"):
 
 def test_a_node_adds_up_counters_and_keeps_the_last_value_of_a_gauge():
     metrics = of_node.Metrics()
-    metrics.took(ONE, [counted(1.0), counted(5.0, "b"), [GAUGE, "last", "", [], [], [1.0]]], 1.0)
-    metrics.took(OTHER, [counted(2.0), [GAUGE, "last", "", [], [], [7.0]]], 2.0)
+    metrics.update(ONE, [counted(1.0), counted(5.0, "b"), [GAUGE, "last", "", [], [], [1.0]]], 1.0)
+    metrics.update(OTHER, [counted(2.0), [GAUGE, "last", "", [], [], [7.0]]], 2.0)
     assert [row[5:] for row in metrics.rows()] == [[[3.0], 2.0], [[5.0], 1.0], [[7.0], 2.0]]
     metrics.process_died(ONE)
     assert len(metrics.rows()) == 3, "another one has set the gauge since"
@@ -89,9 +89,9 @@ def test_a_node_adds_up_counters_and_keeps_the_last_value_of_a_gauge():
 
 def test_series_beyond_the_bound_are_counted():
     metrics = of_node.Metrics()
-    metrics.took(ONE, [counted(1.0, str(tag)) for tag in range(METRIC_SERIES_MAX + 3)], 1.0)
-    metrics.took(ONE, [counted(1.0, "0")], 2.0)
-    assert (len(metrics.rows()), metrics.left_out) == (METRIC_SERIES_MAX, 3)
+    metrics.update(ONE, [counted(1.0, str(tag)) for tag in range(METRIC_SERIES_MAX + 3)], 1.0)
+    metrics.update(ONE, [counted(1.0, "0")], 2.0)
+    assert (len(metrics.rows()), metrics.dropped) == (METRIC_SERIES_MAX, 3)
 
 
 @pytest.mark.parametrize(

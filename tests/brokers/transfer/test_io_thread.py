@@ -35,14 +35,14 @@ from zray.brokers.transfer.commands import (
     Locate,
     Unpin,
 )
-from zray.brokers.transfer.io_thread import Bulk
+from zray.brokers.transfer.io_thread import TransferThread
 from zray.brokers.transfer.push_manager import SEND_BYTES
 from zray.errors import InternalError, SecurityError
 from zray.net import transfer_sockets
 from zray.net.curve import ClusterKeys, KeyPair, Role, make_pair, secure_client
 from zray.net.curve_router import announce
-from zray.net.transfer_sockets import BulkLink
-from zray.net.wakeup_fd import Wake
+from zray.net.transfer_sockets import TransferSockets
+from zray.net.wakeup_fd import WakeupFd
 from zray.protocol.purposes import Purpose
 from zray.protocol.transfer_messages import (
     CHUNK_BYTES,
@@ -67,8 +67,10 @@ class End:
     ) -> None:
         self.name = name
         self.segment = Segment.create(capacity_bytes)
-        self.wake = Wake()
-        self.bulk = Bulk(self.segment, name, keys, budget_bytes=capacity_bytes, wake=self.wake.set)
+        self.wake = WakeupFd()
+        self.bulk = TransferThread(
+            self.segment, name, keys, budget_bytes=capacity_bytes, wake=self.wake.set
+        )
         self.objects: dict[bytes, tuple[int, int]] = {}
         self.next_offset = 0
         self.pins = 0
@@ -163,7 +165,7 @@ def ends() -> Iterator[Ends]:
 def test_64_mib_arrive_identical_and_the_source_is_let_go_of(ends):
     source, puller = ends(2)
     source.store(OBJECT, 64 * MIB - 3)
-    puller.bulk.want(OBJECT, 64 * MIB - 3, [source.name], Purpose.GET)
+    puller.bulk.pull(OBJECT, 64 * MIB - 3, [source.name], Purpose.GET)
     settle([source, puller], lambda: OBJECT in puller.ended, "the object")
     assert isinstance(puller.ended[OBJECT], Arrived)
     assert puller.bytes_of(OBJECT) == source.bytes_of(OBJECT)
@@ -176,7 +178,7 @@ def test_small_objects_arrive_too(ends):
     for identity, nbytes in sizes.items():
         source.store(identity, nbytes)
     for identity, nbytes in sizes.items():
-        puller.bulk.want(identity, nbytes, [source.name], Purpose.ARGUMENT)
+        puller.bulk.pull(identity, nbytes, [source.name], Purpose.ARGUMENT)
     settle([source, puller], lambda: len(puller.ended) == len(sizes), "all objects")
     for identity in sizes:
         assert puller.bytes_of(identity) == source.bytes_of(identity)
@@ -187,7 +189,7 @@ def test_several_sources_each_send_a_share(ends):
     one, two, puller = ends(3)
     one.store(OBJECT, 64 * MIB)
     two.store(OBJECT, 64 * MIB)
-    puller.bulk.want(OBJECT, 64 * MIB, [one.name, two.name], Purpose.GET)
+    puller.bulk.pull(OBJECT, 64 * MIB, [one.name, two.name], Purpose.GET)
     settle([one, two, puller], lambda: OBJECT in puller.ended, "the object")
     assert puller.bytes_of(OBJECT) == one.bytes_of(OBJECT)
     shares = [end.bulk.statistics()["sent_bytes"] for end in (one, two)]
@@ -200,7 +202,7 @@ def test_a_broadcast_is_a_pipeline(ends):
     everyone = ends(4)
     everyone[0].store(OBJECT, 64 * MIB)
     for before, end in itertools.pairwise(everyone):
-        end.bulk.want(OBJECT, 64 * MIB, [before.name], Purpose.GET)
+        end.bulk.pull(OBJECT, 64 * MIB, [before.name], Purpose.GET)
     settle(everyone, lambda: OBJECT in everyone[1].ended, "the first node to have it")
     last = everyone[3].bulk.statistics()["received_bytes"]
     assert last > 0, "the last node got nothing before the first had everything"
@@ -236,7 +238,7 @@ def test_a_source_that_is_killed_in_the_middle_is_replaced_by_the_other(ends):
     try:
         assert program.stdout is not None
         puller.bulk.connect(b"mortal", program.stdout.readline().decode().strip())
-        puller.bulk.want(OBJECT, nbytes, [b"mortal", other.name], Purpose.GET)
+        puller.bulk.pull(OBJECT, nbytes, [b"mortal", other.name], Purpose.GET)
         received = puller.bulk.statistics
         settle([other, puller], lambda: received()["received_bytes"] > 8 * MIB, "some chunks")
         program.send_signal(signal.SIGKILL)
@@ -258,7 +260,7 @@ def test_the_last_source_that_dies_fails_the_pull_and_frees_its_extent(ends):
     source, puller = ends(2)
     source.keeps_locates = []
     source.store(OBJECT, 5 * MIB)
-    puller.bulk.want(OBJECT, 5 * MIB, [source.name], Purpose.GET)
+    puller.bulk.pull(OBJECT, 5 * MIB, [source.name], Purpose.GET)
     settle([source, puller], lambda: source.keeps_locates, "the question")
     puller.bulk.disconnect(source.name)
     settle([source, puller], lambda: OBJECT in puller.ended, "the end")
@@ -272,9 +274,9 @@ def test_a_cancel_and_a_new_want_end_in_one_event(ends):
     source, puller = ends(2)
     source.store(OBJECT, 20 * MIB)
     for _ in range(3):
-        puller.bulk.want(OBJECT, 20 * MIB, [source.name], Purpose.PREFETCH)
+        puller.bulk.pull(OBJECT, 20 * MIB, [source.name], Purpose.PREFETCH)
         puller.bulk.cancel(OBJECT)
-    puller.bulk.want(OBJECT, 20 * MIB, [source.name], Purpose.GET)
+    puller.bulk.pull(OBJECT, 20 * MIB, [source.name], Purpose.GET)
     settle([source, puller], lambda: OBJECT in puller.ended, "the object")
     assert isinstance(puller.ended[OBJECT], Arrived)
     assert puller.bytes_of(OBJECT) == source.bytes_of(OBJECT)
@@ -285,7 +287,7 @@ def test_memory_stays_until_zeromq_has_let_go_of_it(ends):
     """A reader that takes nothing: chunks wait in ZeroMQ, and the object stays pinned."""
     (source,) = ends(1)
     source.store(OBJECT, 30 * MIB)
-    link = BulkLink(b"reader")
+    link = TransferSockets(b"reader")
     try:
         link.connect(source.name, source.bulk.endpoint)
         # Nothing listens there: what is sent to it waits in ZeroMQ.
@@ -308,7 +310,7 @@ def test_memory_stays_until_zeromq_has_let_go_of_it(ends):
 
 def test_a_released_chunk_is_told_of_once_and_only_after_it_was_read():
     data = bytearray(b"x" * (4 * MIB))
-    one, two = BulkLink(b"one"), BulkLink(b"two")
+    one, two = TransferSockets(b"one"), TransferSockets(b"two")
     released: list[int] = []
     try:
         one.connect(b"two", two.endpoint)
@@ -362,7 +364,7 @@ def test_strangers_and_nonsense_are_counted_and_change_nothing(ends):
             known.send_multipart(frames)
         refused = source.bulk.statistics
         settle([source], lambda: refused()["refused_messages"] == 6, "all to be refused")
-        puller.bulk.want(OBJECT, 9 * MIB, [source.name], Purpose.GET)
+        puller.bulk.pull(OBJECT, 9 * MIB, [source.name], Purpose.GET)
         settle([source, puller], lambda: OBJECT in puller.ended, "the object")
         assert puller.bytes_of(OBJECT) == source.bytes_of(OBJECT)
     finally:
@@ -375,13 +377,13 @@ def test_no_chunk_is_taken_from_who_is_no_source(ends, is_source):
     source, puller = ends(2)
     source.store(OBJECT, 2 * MIB)
     source.keeps_locates = []
-    puller.bulk.want(OBJECT, 2 * MIB, [source.name], Purpose.GET)
+    puller.bulk.pull(OBJECT, 2 * MIB, [source.name], Purpose.GET)
     settle([source, puller], lambda: source.keeps_locates, "the question")
     with zmq.Context() as context, context.socket(zmq.DEALER) as socket:
         socket.setsockopt(zmq.LINGER, 0)
         announce(socket, b"gateway", b"1")
         puller.bulk.connect(b"gateway", "tcp://127.0.0.1:1", is_source=is_source)
-        wait_until(lambda: not puller.bulk._queues.orders)  # Before that it is a stranger.
+        wait_until(lambda: not puller.bulk._queues.jobs)  # Before that it is a stranger.
         socket.connect(puller.bulk.endpoint)
         socket.send_multipart([pack(Chunk(1, 0)), bytes(MIB)])
         counts = puller.bulk.statistics
@@ -398,12 +400,12 @@ def test_no_chunk_is_taken_from_who_is_no_source(ends, is_source):
 def test_a_source_that_sends_a_chunk_of_another_length_is_left(ends, payload):
     source, puller = ends(2)
     source.store(OBJECT, 3 * MIB)
-    liar = BulkLink(b"liar")
+    liar = TransferSockets(b"liar")
     context = zmq.Context()
     try:
         puller.bulk.connect(b"liar", liar.endpoint)
         liar.connect(puller.name, puller.bulk.endpoint)
-        puller.bulk.want(OBJECT, 3 * MIB, [b"liar"], Purpose.GET)
+        puller.bulk.pull(OBJECT, 3 * MIB, [b"liar"], Purpose.GET)
 
         def asked() -> Any:
             puller.serve()
@@ -412,8 +414,8 @@ def test_a_source_that_sends_a_chunk_of_another_length_is_left(ends, payload):
         _, header, _ = wait_until(asked)
         ask = unpack(header)
         assert isinstance(ask, Ask)
-        puller.bulk.want(OBJECT, 3 * MIB, [source.name], Purpose.GET)
-        wait_until(lambda: not puller.bulk._queues.orders)  # The lie must not come before it.
+        puller.bulk.pull(OBJECT, 3 * MIB, [source.name], Purpose.GET)
+        wait_until(lambda: not puller.bulk._queues.jobs)  # The lie must not come before it.
         socket = context.socket(zmq.DEALER)
         announce(socket, b"liar", b"1")
         socket.connect(puller.bulk.endpoint)
@@ -436,7 +438,7 @@ def test_no_memory_behind_the_extent_fails_the_pull(ends, monkeypatch):
         raise ObjectStoreFullError("the machine has no memory left")
 
     monkeypatch.setattr(puller.segment, "commit", full)
-    puller.bulk.want(OBJECT, 3 * MIB, [source.name], Purpose.GET)
+    puller.bulk.pull(OBJECT, 3 * MIB, [source.name], Purpose.GET)
     settle([source, puller], lambda: OBJECT in puller.ended, "the end")
     failed = puller.ended[OBJECT]
     assert isinstance(failed, Failed)
@@ -481,13 +483,13 @@ def test_only_members_are_let_in_and_only_under_their_own_name(members):
         ]
 
         def all_are_refused() -> bool:
-            one.bulk.sweep()
+            one.bulk.tick()
             found = one.bulk.refused_connections
             return found.get("unknown key", 0) > 0 and found.get("name of another", 0) > 1
 
         settle([one], all_are_refused, "all of them to be refused")
         two.bulk.connect(b"1", one.bulk.endpoint, shown)
-        two.bulk.want(OBJECT, 5 * MIB, [b"1"], Purpose.GET)
+        two.bulk.pull(OBJECT, 5 * MIB, [b"1"], Purpose.GET)
         settle([one, two], lambda: OBJECT in two.ended, "the object")
         assert two.bytes_of(OBJECT) == one.bytes_of(OBJECT)
         assert one.bulk.statistics()["sent_bytes"] == 5 * MIB
@@ -505,27 +507,27 @@ def test_a_member_whose_key_is_revoked_is_cut_in_the_middle(members):
         one.store(OBJECT, 5 * MIB)
         one.bulk.connect(b"2", two.bulk.endpoint, second.pair(Role.NODE).public)
         two.bulk.connect(b"1", one.bulk.endpoint, head.pair(Role.NODE).public)
-        two.bulk.want(OBJECT, 5 * MIB, [b"1"], Purpose.GET)
+        two.bulk.pull(OBJECT, 5 * MIB, [b"1"], Purpose.GET)
         settle([one, two], lambda: OBJECT in two.ended, "the object")
         head.revoke("two")
 
         def cut() -> bool:
-            one.bulk.sweep()
+            one.bulk.tick()
             return one.bulk.refused_connections.get("revoked key", 0) > 0
 
         settle([one, two], cut, "the connection to be cut")
         asked = b"p" * 16
         one.store(asked, 2 * MIB)
-        two.bulk.want(asked, 2 * MIB, [b"1"], Purpose.GET)
+        two.bulk.pull(asked, 2 * MIB, [b"1"], Purpose.GET)
 
         def refusals() -> bool:
             for end in (one, two):
-                end.bulk.sweep()
+                end.bulk.tick()
             return one.bulk.refused_connections.get("key that counts no more", 0) > 0
 
         # It dials again, is refused, and comes to no harm by what it can't send any more.
         settle([one, two], refusals, "a refusal")
-        settle([one, two], lambda: two.bulk._loop.link._given_up, "what is not sent")
+        settle([one, two], lambda: two.bulk._loop.link._rejected_by, "what is not sent")
         assert asked not in two.ended
     finally:
         one.close()
@@ -542,7 +544,7 @@ def test_objects_go_on_moving_while_keys_are_changed(members):
         identity = next(wanted).to_bytes(16, "big")
         one.next_offset = two.next_offset = 0
         one.store(identity, 6 * MIB)
-        two.bulk.want(identity, 6 * MIB, [b"1"], Purpose.GET)
+        two.bulk.pull(identity, 6 * MIB, [b"1"], Purpose.GET)
         settle([one, two], lambda: identity in two.ended, "the object")
         assert isinstance(two.ended[identity], Arrived)
         assert two.bytes_of(identity) == one.bytes_of(identity)
@@ -551,8 +553,8 @@ def test_objects_go_on_moving_while_keys_are_changed(members):
         """Do what links do for nodes: bring the list to the other member."""
         for end in (one, two):
             head.reload()
-            second.adopt(head.roster.plain(), head.pair(Role.NODE).public)
-            end.bulk.sweep()
+            second.apply_received(head.acl.to_plain(), head.pair(Role.NODE).public)
+            end.bulk.tick()
 
     try:
         one.bulk.connect(b"2", two.bulk.endpoint, second.pair(Role.NODE).public)
@@ -587,13 +589,13 @@ def test_the_bulk_port_has_the_limits_of_the_control_port(members, monkeypatch):
             hostile.append(made)
 
         def seen() -> bool:
-            end.bulk.sweep()
+            end.bulk.tick()
             return end.bulk.refused_connections.get("too many handshakes from one address", 0) > 50
 
         settle([end], seen, "the limit of handshakes to hold")
-        end.bulk.sweep()
+        end.bulk.tick()
         settle(
-            [end], lambda: end.bulk.sweep() or not len(end.bulk._loop.link._port), "all to be cut"
+            [end], lambda: end.bulk.tick() or not len(end.bulk._loop.link._port), "all to be cut"
         )
     finally:
         for each in hostile:
@@ -603,21 +605,21 @@ def test_the_bulk_port_has_the_limits_of_the_control_port(members, monkeypatch):
 
 def test_no_bulk_port_is_opened_to_others_without_keys(no_leaks):
     with pytest.raises(SecurityError, match="can be reached from other machines"):
-        BulkLink(b"open", host="0.0.0.0")
+        TransferSockets(b"open", host="0.0.0.0")
 
 
 def test_a_port_that_is_taken_is_an_error_that_names_it():
-    link = BulkLink(b"one")
+    link = TransferSockets(b"one")
     try:
         with pytest.raises(OSError, match=re.escape(link.endpoint)):
-            BulkLink(b"two", port=link.port)
+            TransferSockets(b"two", port=link.port)
     finally:
         link.close()
 
 
 def test_a_bug_in_the_bulk_thread_ends_the_node(ends):
     (end,) = ends(1)
-    end.bulk._order(lambda: 1 // 0)
+    end.bulk._submit(lambda: 1 // 0)
     with pytest.raises(InternalError, match="ZeroDivisionError"):
         wait_until(end.bulk.events)
 
@@ -627,7 +629,7 @@ def test_close_gives_everything_back(no_leaks):
     one.bulk.connect(b"two", two.bulk.endpoint)
     two.bulk.connect(b"one", one.bulk.endpoint)
     one.store(OBJECT, 60 * MIB)
-    two.bulk.want(OBJECT, 60 * MIB, [b"one"], Purpose.GET)
+    two.bulk.pull(OBJECT, 60 * MIB, [b"one"], Purpose.GET)
     settle([one, two], lambda: two.bulk.statistics()["received_bytes"], "the first chunk")
     for end in (two, one):
         end.close()

@@ -12,8 +12,8 @@ from tests.brokers.transfer_world import MIB, SPACE, World, name_of
 from zray.brokers.transfer.commands import Arrived, Failed, SendChunk
 from zray.brokers.transfer.pull_manager import (
     PULLS_MAX,
+    RETRIES_MAX,
     RETRY_S,
-    SILENCES_MAX,
     STALL_S,
     WINDOW_BYTES,
 )
@@ -335,7 +335,7 @@ def test_a_silent_source_is_asked_again_and_given_up_in_the_end():
     world[1].want(name_of(2), 5 * MIB, [world[0].name])
     world[1].settle()
     world[1].answer_allocate()
-    end = world.now + RETRY_S * (SILENCES_MAX + 2)
+    end = world.now + RETRY_S * (RETRIES_MAX + 2)
     while world.now < end:
         world.now += 0.5
         world[1].transfer.tick(world.now)
@@ -427,11 +427,13 @@ def test_readers_take_turns_and_none_has_more_than_its_share_in_zeromqs_hands():
         world[0].receive(world[number].name, Ask(7, OBJECT, 30 * MIB, 0, list(range(8))))
     world[0].settle()
     world[0].answer_locate()
-    commands = [each for each in world[0].transfer.take(world.now) if isinstance(each, SendChunk)]
+    commands = [
+        each for each in world[0].transfer.take_commands(world.now) if isinstance(each, SendChunk)
+    ]
     receivers = [each.peer for each in commands]
     assert receivers == [world[1].name, world[2].name] * (SEND_BYTES // MIB)
     world[0].transfer.sent(commands[0].serial)
-    (following,) = world[0].transfer.take(world.now)
+    (following,) = world[0].transfer.take_commands(world.now)
     assert isinstance(following, SendChunk)
     assert following.peer == commands[0].peer
     world[0].transfer.check()
@@ -446,7 +448,9 @@ def test_a_get_of_another_node_is_served_before_its_prefetches():
     world[0].settle()
     world[0].answer_locate()
     world[0].answer_locate()
-    commands = [each for each in world[0].transfer.take(world.now) if isinstance(each, SendChunk)]
+    commands = [
+        each for each in world[0].transfer.take_commands(world.now) if isinstance(each, SendChunk)
+    ]
     assert {each.pull for each in commands} == {2}
 
 

@@ -28,7 +28,7 @@ from tests.cluster.ranks import Rank, on_all, ones
 from zray.errors import CollectiveError
 from zray.testing import Cluster
 from zray.util.collective.inter_node import Bridge
-from zray.util.collective.intra_node import Circle
+from zray.util.collective.intra_node import LocalGroup
 
 NODES = 3
 TYPES = ("?", "i1", "u1", "i2", "i4", "i8", "u8", "f2", "f4", "f8", "g", "c8", "c16")
@@ -113,8 +113,8 @@ def called(name: str, victim: int, step: int, between_nodes: bool) -> None:
     rank, size = col.get_rank(), col.get_collective_group_size()
     array = np.ones(600_000)  # Several pieces.
     if rank == victim:
-        owner: Any = Bridge if between_nodes else Circle
-        method = "exchange" if between_nodes else "_meet"
+        owner: Any = Bridge if between_nodes else LocalGroup
+        method = "exchange" if between_nodes else "_barrier"
         plain, left = getattr(owner, method), itertools.count(step, -1)
 
         def dies(*arguments: Any, **named: Any) -> Any:

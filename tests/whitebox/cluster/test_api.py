@@ -45,7 +45,7 @@ def test_ten_thousand_dropped_refs_leave_nothing():
 
     def holds_nothing():
         zray.get(double.remote(0))
-        return len(current.session.results) <= 1 and not current.session.references.dropped
+        return len(current.session.results) <= 1 and not current.session.references.dropped_pending
 
     wait_until(holds_nothing)
 

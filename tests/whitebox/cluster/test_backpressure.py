@@ -35,7 +35,7 @@ class _Maker:
     def __init__(self):
         from zray.actors import execution_context
 
-        execution_context.EDGE_BACKLOG_BYTES_MAX = LIMIT
+        execution_context.DIRECT_BACKLOG_BYTES_MAX = LIMIT
 
     def make(self, index, path):
         count_one(path)
@@ -89,7 +89,7 @@ def test_a_worker_begins_no_more_of_a_map_for_a_caller_who_does_not_read(tmp_pat
     def make(index):
         from zray.actors import execution_context
 
-        execution_context.EDGE_BACKLOG_BYTES_MAX = LIMIT
+        execution_context.DIRECT_BACKLOG_BYTES_MAX = LIMIT
         count_one(path)
         return bytes([index % 256]) * SIZE
 

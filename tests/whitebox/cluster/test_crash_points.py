@@ -13,7 +13,7 @@ import pytest
 
 import zray
 
-REPLAY = "zray.actors.replay.replayer:Replay.run"
+REPLAY = "zray.actors.replay.replayer:Replayer.run"
 STEPS = [
     ("replay", "zray.actors.replay.call_log:CallLog._add_queued"),
     ("replay", REPLAY),
@@ -24,9 +24,9 @@ STEPS = [
             "zray.actors.replay.checkpointer:Checkpointer.write",
             "zray.store.journal:Journal.append",
             "zray.store.journal:Journal.start_at",
-            "zray.actors.result_batcher:Outbound._messages",
+            "zray.actors.result_batcher:ResultBatcher._messages",
             "zray.client.sender:Sender._send_outbox",
-            "zray.net.direct_transport:Edges.send",
+            "zray.net.direct_transport:DirectTransport.send",
         )
     ),
 ]

@@ -73,7 +73,7 @@ def a_round(echo: Any, *, waits_for_weights: bool) -> Any:
     tasks = _global_state.runtime().session.tasks
     wait_until(lambda: zray.get(same.remote(0)) == 0 and tasks.leases.held)
     for task_class in tasks.classes:
-        task_class.each_us, task_class.may_pipeline = 2000, True
+        task_class.estimate_us, task_class.may_pipeline = 2000, True
     weights = echo.same.remote(1) if waits_for_weights else 1
     return zray.get([same.remote(weights) for _ in range(6)])
 
@@ -85,7 +85,7 @@ def a_window() -> Any:
     refs = []
     for number in range(5):
         for task_class in runtime.session.tasks.classes:
-            task_class.each_us, task_class.may_pipeline = 1000, True
+            task_class.estimate_us, task_class.may_pipeline = 1000, True
         refs.append(same.remote(number))
         zray.wait(refs[-1:], timeout=0)  # It leaves alone.
     return zray.get(refs)
@@ -196,7 +196,7 @@ def test_a_finalizer_may_need_store_memory_while_its_thread_talks_to_the_node(ec
     def finalizer() -> None:
         if (
             zray._global_state.runtime().connection.rpc_stream.unsent
-            or zray._global_state.runtime().connection.rpc_lock.is_mine
+            or zray._global_state.runtime().connection.rpc_lock.is_owned
         ):
             sent.append(send(fresh(len(sent))))
 

@@ -27,16 +27,16 @@ import zray
 from tests.cluster.programs import double
 from tests.waiting import wait_until
 from zray import _global_state
-from zray.host.node_directory import new_process
+from zray.host.node_directory import new_process_id
 from zray.net import node_sockets, tokens, unix_stream
-from zray.net.direct_transport import Edges
-from zray.net.endpoints import EDGE_SUFFIX
+from zray.net.direct_transport import DirectTransport
+from zray.net.endpoints import LISTENER_SUFFIX
 from zray.protocol import frames, messages
 from zray.protocol.limits import (
-    ANSWERS_BYTES_MAX,
     CHANNEL_MESSAGE_BYTES_MAX,
     HELLO_BYTES_MAX,
     PROTOCOL_VERSION,
+    REPLY_BACKLOG_BYTES_MAX,
     UNNAMED_CONNECTIONS_MAX,
 )
 from zray.protocol.messages import MESSAGES
@@ -61,7 +61,7 @@ class Member:
     """A process that has said HELLO, and says whatever it likes from then on."""
 
     def __init__(self, directory: str, role: str = "driver") -> None:
-        self.identity = new_process(directory)
+        self.identity = new_process_id(directory)
         self.directory = directory
         path = os.path.join(directory, "node.sock")
         self.lifeline = unix_stream.connect(path)
@@ -76,7 +76,7 @@ class Member:
         self.calls.send(frames.pack(messages.HELLO, self.identity, "calls", os.getpid(), {}))
         self.context = node_sockets.new_context()
         routing_id = tokens.routing_id(self.welcome["secret"], self.identity)
-        self.peers = node_sockets.Peers(self.context, routing_id)
+        self.peers = node_sockets.ProcessDealers(self.context, routing_id)
         self.peers.connect(self.welcome["node"], self.welcome["endpoint"])
 
     def mail(self, *frames_: bytes) -> None:
@@ -202,7 +202,7 @@ STRANGE_HELLOS = [
 def test_a_connection_that_says_anything_but_a_right_hello_is_closed_and_counted(node, data):
     before = malformed()
     with connect(node) as sock, contextlib.suppress(BrokenPipeError, ConnectionResetError):
-        sock.sendall(data.replace(ID, new_process(node["directory"])))
+        sock.sendall(data.replace(ID, new_process_id(node["directory"])))
         sock.shutdown(socket.SHUT_WR)
         assert sock.recv(100) == b""
     wait_until(lambda: malformed() > before)
@@ -249,7 +249,7 @@ with socket.socket(socket.AF_UNIX) as sock:
 
 def test_nobody_writes_calls_in_the_name_of_a_process_that_has_just_come(node):
     path = os.path.join(node["directory"], "node.sock")
-    identity, before = new_process(node["directory"]), malformed()
+    identity, before = new_process_id(node["directory"]), malformed()
     with contextlib.closing(unix_stream.connect(path)) as lifeline:
         lifeline.send(frames.pack(messages.HELLO, identity, "driver", os.getpid(), {"log": False}))
         assert lifeline.receive() is not None
@@ -359,10 +359,10 @@ def test_a_member_that_asks_and_never_reads_is_disconnected(node):
     assert member.calls.receive() is not None
     before = malformed()
     with contextlib.suppress(BrokenPipeError, ConnectionResetError):
-        for _ in range(2 * ANSWERS_BYTES_MAX // len(value)):
+        for _ in range(2 * REPLY_BACKLOG_BYTES_MAX // len(value)):
             member.calls.send(frames.pack(messages.KV, "get", ["n", b"large"]))
     wait_until(lambda: malformed() == before + 1)
-    assert process.memory_info().rss < 2 * ANSWERS_BYTES_MAX
+    assert process.memory_info().rss < 2 * REPLY_BACKLOG_BYTES_MAX
     member.close()
     wait_for_one_driver()
 
@@ -372,7 +372,7 @@ def test_a_member_that_asks_and_never_reads_is_disconnected(node):
 
 def test_random_bytes_of_a_stranger_at_the_inbox_are_dropped(node, member):
     context = node_sockets.new_context()
-    stranger = node_sockets.Peers(context, os.urandom(8))
+    stranger = node_sockets.ProcessDealers(context, os.urandom(8))
     stranger.connect(b"node", ask("status") and member.welcome["endpoint"])
     for size in (0, 1, 10, 1000, 100_000):
         stranger.send(b"node", os.urandom(size), [os.urandom(size), b""])
@@ -512,7 +512,9 @@ def sender_of_absurd_things(node) -> Iterator[Member]:
     """Yield a member with one class; it must be answered after all that it has sent."""
     sender = Member(node["directory"])
     sender.calls.send(
-        frames.pack(messages.DECLARE_CLASS, 0, [b"f", "f", {"CPU": 10000}, 1, 0, None, 0, {}, 0])
+        frames.pack(
+            messages.REGISTER_TASK_SPEC, 0, [b"f", "f", {"CPU": 10000}, 1, 0, None, 0, {}, 0]
+        )
     )
     try:
         yield sender
@@ -564,7 +566,7 @@ def test_a_member_cannot_touch_extents_and_objects_of_others(node, member):
         member.calls.send(frames.pack(messages.FREE, [offset]))
     member.calls.send(frames.pack(messages.REGISTER, identity, 0, 4096, [], member.identity))
     member.calls.send(frames.pack(messages.UNPINNED, [identity]))
-    member.mail(frames.pack(messages.RELEASE, [[identity, 5]], [identity]))
+    member.mail(frames.pack(messages.REMOVE_REF, [[identity, 5]], [identity]))
     assert member.answered()
     assert (zray.get(ref) == 7).all()
     others = [zray.put(np.full(1 << 20, 9, "u1")) for _ in range(20)]
@@ -585,7 +587,7 @@ def inboxes() -> list[str]:
 def test_garbage_of_a_member_at_a_drivers_and_a_workers_edge_is_counted_not_obeyed(node, member):
     directory, identity = member.directory, member.identity
     endpoint = node_sockets.ipc_endpoint(directory, identity.hex())
-    ways = Edges(endpoint, identity, on_stuck=lambda: None)
+    ways = DirectTransport(endpoint, identity, on_backlog=lambda: None)
     ways.authorize(member.welcome["secret"], member.welcome["node"])
     kinds = [row.kind for row in MESSAGES if row.channel == "mailbox"]
     for name in inboxes():
@@ -660,8 +662,8 @@ def test_results_of_a_stranger_are_not_believed(node, tmp_path):
         os.urandom(8),
         os.urandom(72),
     ):
-        strangers.append(node_sockets.Peers(context, identity))
-        strangers[-1].connect(b"driver", runtime.connection.transport.endpoint + EDGE_SUFFIX)
+        strangers.append(node_sockets.ProcessDealers(context, identity))
+        strangers[-1].connect(b"driver", runtime.connection.transport.endpoint + LISTENER_SUFFIX)
         strangers[-1].send(b"driver", header, [payload])
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
         sock.connect(os.path.join(node["directory"], runtime.connection.process.hex() + ".e"))
@@ -691,7 +693,7 @@ def test_nobody_speaks_to_the_node_in_the_name_of_another(node, member):
     context = node_sockets.new_context()
     strangers = []
     for identity in (member.identity, _global_state.runtime().connection.process):
-        strangers.append(node_sockets.Peers(context, identity))
+        strangers.append(node_sockets.ProcessDealers(context, identity))
         strangers[-1].connect(b"node", member.welcome["endpoint"])
         for _ in range(3):
             strangers[-1].send(b"node", frames.pack(messages.PING))

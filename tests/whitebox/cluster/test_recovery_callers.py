@@ -15,9 +15,9 @@ def count_known(_log):
     """Return how many makers an actor knows, in its worker."""
     import gc
 
-    from zray.actors.replay.dedup_table import KnownCalls
+    from zray.actors.replay.dedup_table import DedupTable
 
-    return next(len(each.makers) for each in gc.get_objects() if type(each) is KnownCalls)
+    return next(len(each.parents) for each in gc.get_objects() if type(each) is DedupTable)
 
 
 def test_calls_of_tasks_that_are_over_are_forgotten(node):
@@ -53,9 +53,9 @@ POINTS = [
         ("replay", journal_reader.CHECKPOINT),
     ),
     *(
-        ("replay", journal_reader.KNOWN),
+        ("replay", journal_reader.DEDUP_UPDATE),
         ("state", journal_reader.CHECKPOINT),
-        ("state", journal_reader.KNOWN),
+        ("state", journal_reader.DEDUP_UPDATE),
     ),
 ]
 

@@ -46,9 +46,9 @@ def open_few(_log, count):
     """Have its worker keep so few journals open."""
     import gc
 
-    from zray.actors.replay.context_switch import Floor
+    from zray.actors.replay.context_switch import ContextSwitcher
 
-    floor = next(each for each in gc.get_objects() if type(each) is Floor)
+    floor = next(each for each in gc.get_objects() if type(each) is ContextSwitcher)
     floor._open_max, former = count, floor._open_max
     return former
 

@@ -14,8 +14,8 @@ import pytest
 import zray
 from zray import _global_state
 from zray.actor import ActorHandle
-from zray.actors.replay.pending_refs import Unfinished
-from zray.actors.values import Values
+from zray.actors.replay.pending_refs import PendingSubmissions
+from zray.actors.values import ValueIO
 from zray.cli import replay
 from zray.protocol import arguments, outcome
 from zray.protocol.arguments import UNKNOWN_ITEM, unpack_record
@@ -64,7 +64,7 @@ MAPS = {
 }
 
 
-class RecordedValues(Values):
+class RecordedValues(ValueIO):
     """Reads stored objects from the fixture, because their node is gone."""
 
     def fetch(self, identity, found, writable=False, part=None):
@@ -73,7 +73,7 @@ class RecordedValues(Values):
             assert not part or part.nbytes in (0, len(found))
         return blob.decode(found, writable=writable)
 
-    def bring(self, _identities):
+    def acquire(self, _identities):
         return {}
 
 
@@ -137,14 +137,16 @@ def test_a_negative_position_is_the_value_of_a_nested_reference():
 
 
 def test_the_unfinished_tasks_of_a_checkpoint_run_again(runtime):
-    kept = Unfinished(runtime).begin_again(FIXTURE["unfinished"])
+    kept = PendingSubmissions(runtime).resubmit(FIXTURE["unfinished"])
     assert len(kept) == 2
     assert zray.get(restore(FIXTURE["ids"]["unfinished"]), timeout=20) == 11
 
 
 def test_an_exported_journal_replays(runtime, capsys):
     """The replay runs in a session, because an export lacks the classes of the arguments."""
-    assert replay.replay(str(HERE / "format_1_release_0_1.journal"), None, replay.Asked()) == 0
+    assert (
+        replay.replay(str(HERE / "format_1_release_0_1.journal"), None, replay.ReplayRequest()) == 0
+    )
     printed = capsys.readouterr().out
     for call in (
         "0 __init__(array([0, 1])) -> None",

@@ -9,7 +9,7 @@ import pytest
 import zray
 from tests.cluster.test_task_names import TIMEOUT_S, told
 from zray import _global_state
-from zray.actors.methods.instance import METHODS_KEPT_MAX
+from zray.actors.methods.instance import METHOD_CACHE_MAX
 
 pytestmark = pytest.mark.usefixtures("node")
 
@@ -35,7 +35,7 @@ class Named:
 
 def test_an_actor_does_not_keep_all_names_that_its_calls_have_had() -> None:
     actor = Named.options(max_concurrency=2).remote()
-    names = [f"call {i}" for i in range(3 * METHODS_KEPT_MAX)]
+    names = [f"call {i}" for i in range(3 * METHOD_CACHE_MAX)]
     refs = [actor.name.options(name=name).remote() for name in names]
     assert zray.get(refs, timeout=TIMEOUT_S) == names
-    assert zray.get(actor.methods_kept.remote(), timeout=TIMEOUT_S) <= METHODS_KEPT_MAX + 2
+    assert zray.get(actor.methods_kept.remote(), timeout=TIMEOUT_S) <= METHOD_CACHE_MAX + 2

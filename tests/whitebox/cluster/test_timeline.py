@@ -13,8 +13,8 @@ def test_a_flood_is_bounded_and_what_is_left_out_is_counted():
     class Flooded(Calls):
         def shrink(self, rows_max):
             # So that a few calls are a flood on the slowest machine.
-            buffer = zray._global_state.runtime().hooks.on_work.__self__.workplace.events.buffer
-            buffer._rows_max = buffer._crowded = rows_max
+            buffer = zray._global_state.runtime().hooks.on_work.__self__.context.events.buffer
+            buffer._rows_max = buffer._short_rows_max = rows_max
 
     actor = zray.remote(Flooded).remote()
     zray.get(actor.shrink.remote(100))

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.cluster.test_util_executor import executor, wait_for
-from zray.util.executor import _Ahead
+from zray.util.executor import _Window
 
 __all__ = ["executor"]  # Fixtures.
 
@@ -12,7 +12,7 @@ pytestmark = pytest.mark.usefixtures("node")
 
 def test_a_result_that_is_told_of_twice_is_taken_once(executor, tmp_path):
     first = executor.submit(wait_for, tmp_path / "go")
-    (key,) = executor._under_way
+    (key,) = executor._in_flight
     executor._arrived.extend([key, key])
     (tmp_path / "go").touch()
     assert first.result(20) == tmp_path / "go"
@@ -20,10 +20,10 @@ def test_a_result_that_is_told_of_twice_is_taken_once(executor, tmp_path):
 
 
 def test_room_grows_while_calls_are_quick_and_shrinks_when_they_are_not():
-    ahead = _Ahead(2)
+    ahead = _Window(2)
     now, counts = 100.0, []
     for took_s in (1.0, 0.001, 0.001, 0.01, 0.05, 1.0, 1.0, 1.0, 1.0):
         now += took_s
-        ahead.ended(ahead.count, now)
+        ahead.on_finished(ahead.count, now)
         counts.append(ahead.count)
     assert counts == [4, 16, 64, 256, 256, 64, 16, 4, 4]

@@ -26,7 +26,7 @@ def test_a_worker_that_is_told_to_retire_before_its_task_is_cleaned_up_stays(tmp
     @ray.remote(max_calls=1)
     def outer():
         sys.stdout = SlowLog()
-        sys.stdout.worker = _global_state.runtime().hooks.on_work.__self__.workplace
+        sys.stdout.worker = _global_state.runtime().hooks.on_work.__self__.context
         return [inner.remote()]
 
     (ref,) = ray.get(outer.remote(), timeout=20)

@@ -17,8 +17,8 @@ import psutil
 from tests.waiting import wait_until
 from zray.net.curve import ClusterKeys
 from zray.net.node_sockets import new_context
-from zray.net.peer_dealers import Links, LinkState
-from zray.net.peer_router import LinkInbox
+from zray.net.peer_dealers import LinkState, PeerDealers
+from zray.net.peer_router import PeerRouter
 from zray.protocol import frames, peer_messages
 from zray.protocol.ids import node_id
 
@@ -38,8 +38,8 @@ class HostileNode:
         self.own = node_id(os.urandom(4))
         self.address = f"tcp://{address}"
         self.contexts = [new_context(), new_context()]
-        self.inbox = LinkInbox(self.contexts[0], keys)
-        self.links = Links(self.contexts[1], self.own, keys)
+        self.inbox = PeerRouter(self.contexts[0], keys)
+        self.links = PeerDealers(self.contexts[1], self.own, keys)
         self.heard: list[list[Any]] = []
         self.states: list[LinkState] = []
         self.links.connect(NODE, self.address)

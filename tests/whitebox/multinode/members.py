@@ -12,8 +12,8 @@ from typing import Any
 from tests.waiting import wait_until
 from zray.net.curve import ClusterKeys
 from zray.net.node_sockets import new_context
-from zray.net.peer_dealers import Links, LinkState
-from zray.net.peer_router import LinkInbox
+from zray.net.peer_dealers import LinkState, PeerDealers
+from zray.net.peer_router import PeerRouter
 from zray.protocol import frames, peer_messages
 from zray.protocol.ids import node_id
 from zray.protocol.relay import Reassembly, destination_of, seal
@@ -42,8 +42,8 @@ class Member:
         self.identity = identity or node_id(os.urandom(4))
         self.driver = self.identity[:4] + b"driv"
         self.context = new_context()
-        self.inbox = LinkInbox(self.context, keys, role=key_role)
-        self.links = Links(self.context, self.identity, keys, key_role)
+        self.inbox = PeerRouter(self.context, keys, role=key_role)
+        self.links = PeerDealers(self.context, self.identity, keys, key_role)
         self.address = address.encode()
         self.received: list[tuple[list[Any], list[bytes]]] = []
         self.states: list[LinkState] = []

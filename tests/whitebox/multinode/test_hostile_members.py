@@ -24,7 +24,7 @@ import zray
 from tests.brokers.peers.test_validation import HONEST, OTHER, OURS, THEIRS, payloads_of, replaced
 from tests.waiting import wait_until
 from tests.whitebox.multinode.hostile import HostileNode, Vitals
-from zray.launch.admin_client import Observer
+from zray.launch.admin_client import AdminClient
 from zray.net.curve import ClusterKeys, Role
 from zray.protocol import frames, messages, peer_messages
 from zray.protocol.ids import process_id
@@ -99,8 +99,8 @@ def member(besieged: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Clust
 
 
 def _security(node: TestNode) -> dict[str, Any]:
-    with Observer(node.directory) as observer:
-        found: dict[str, Any] = observer.ask("cluster")["security"]
+    with AdminClient(node.directory) as observer:
+        found: dict[str, Any] = observer.query("cluster")["security"]
     return found
 
 
@@ -117,8 +117,8 @@ def _assert_all_is_well(cluster: Cluster) -> None:
 
 
 def _ports(node: TestNode) -> list[int]:
-    with Observer(node.directory) as observer:
-        found = observer.ask("cluster")
+    with AdminClient(node.directory) as observer:
+        found = observer.query("cluster")
     return [int(found[name].rpartition(":")[2]) for name in ("address", "bulk_address")]
 
 
@@ -168,10 +168,10 @@ def _lies(third: bytes) -> dict[str, tuple[int, list[Any]]]:
             messages.ACTOR_STATE,
             [[[thing, "DEAD", None, None, 9, None]]],
         ),
-        "where another's object is": (peer_messages.FOUND, [[[thing, b"\x80", -1, []]]]),
-        "a loan of another's worker": (peer_messages.LENT, [1, worker, 1, [], None]),
+        "where another's object is": (peer_messages.LOCATE_REPLY, [[[thing, b"\x80", -1, []]]]),
+        "a loan of another's worker": (peer_messages.WORKER_GRANTED, [1, worker, 1, [], None]),
         "what another's worker did": (peer_messages.FROM_WORKER, [worker, b""]),
-        "keys that are not its to change": (peer_messages.ROSTER, [{}]),
+        "keys that are not its to change": (peer_messages.ACL_UPDATE, [{}]),
         "another's name": (peer_messages.LINK_HELLO, [{}]),
     }
 
@@ -195,8 +195,8 @@ def test_a_member_that_lies_is_dropped_and_shown(
         assert found["refused_messages"] > before
         (row,) = (row for row in found["shut_out"] if row["node"] == liar.own.hex())
         assert row["key"] == member.pair(Role.NODE).public.decode()
-        with Observer(target.directory) as observer:
-            problems = observer.ask("status")["problems"]
+        with AdminClient(target.directory) as observer:
+            problems = observer.query("status")["problems"]
         assert any(f"{liar.own.hex()} is shut out" in each for each in problems)
         # It comes no more under this name.
         liar.states.clear()
@@ -213,9 +213,9 @@ def test_a_node_that_takes_another_s_name_is_not_heard(
     with HostileNode(member, target.address) as liar:
         liar.links.close()
         liar.own = third
-        from zray.net.peer_dealers import Links
+        from zray.net.peer_dealers import PeerDealers
 
-        liar.links = Links(liar.contexts[1], third, member)
+        liar.links = PeerDealers(liar.contexts[1], third, member)
         liar.links.connect(b"the node", liar.address)
         liar.send(peer_messages.LINK_HELLO, liar.greeting())
         liar.await_cut()
@@ -257,7 +257,9 @@ _honest: st.SearchStrategy[Any] = st.sampled_from(
 """What is obeyed before the first mutated one ends the connection."""
 
 
-_TWICE: list[Said] = [(peer_messages.BORROW, HONEST[peer_messages.BORROW], 0, [])] * 6
+_TWICE: list[Said] = [
+    (peer_messages.REQUEST_WORKER, HONEST[peer_messages.REQUEST_WORKER], 0, [])
+] * 6
 """One request made again and again: the second worker for it ended the node."""
 
 

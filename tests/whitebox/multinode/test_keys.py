@@ -19,7 +19,7 @@ def _version(node: TestNode) -> int:
 def _await_version(cluster: Cluster, head: ClusterKeys) -> None:
     head.reload()
     wait_until(
-        lambda: all(_version(node) == head.roster.version for node in cluster.nodes),
+        lambda: all(_version(node) == head.acl.version for node in cluster.nodes),
         20,
         what="all nodes to know the keys",
     )
@@ -48,7 +48,7 @@ def test_all_keys_rotate_and_nobody_notices(cluster: Cluster) -> None:
             call()
         # The other node: its new key is made on the head, and copied over its file.
         made = change_keys("issue", "node-1", "--out", f"{folder}/again", "--dir", folder)
-        own = cluster._key_folders[0]
+        own = cluster._issued_keys[0]
         os.replace(f"{made['directory']}/keys.json", f"{own}/keys.json")
         assert change_keys("retire", "node-1", "--dir", folder)["retired"]
         _await_version(cluster, head)

@@ -1,7 +1,7 @@
 """The tests of tests/multinode/test_release_0_1_tables.py that need zray's internals."""
 
 from tests.multinode.test_release_0_1_tables import stored
-from zray.brokers.storage.lineage_log import Ledger
+from zray.brokers.storage.lineage_log import LineageLog
 from zray.protocol.packing import unpackb
 from zray.protocol.specs import TaskSpec
 
@@ -9,7 +9,7 @@ __all__ = ["stored"]  # Fixtures.
 
 
 def test_a_lineage_log_has_its_task_specs_and_batches(stored):
-    with Ledger(stored / "lineage", max_bytes=1 << 26) as log:
+    with LineageLog(stored / "lineage", max_bytes=1 << 26) as log:
         records = [unpackb(record) for _position, record in log.scan()]
     specs = [TaskSpec(*fields[-1]) for kind, *fields in records if kind == "class"]
     retries = {spec.name: spec.max_retries for spec in specs}

@@ -224,8 +224,8 @@ def test_pickled_arguments_of_a_gateway_are_never_unpickled(
     [
         lambda member: (messages.KILL_ACTOR, b"a" * 16, True),
         lambda member: (peer_messages.CODE, b"f" * 16, b"code", None),
-        lambda member: (peer_messages.BORROW, 1, {}, {}, [], False, False, False),
-        lambda member: (peer_messages.FOUND, [[b"o" * 16, pickle.dumps(1), 5, []]]),
+        lambda member: (peer_messages.REQUEST_WORKER, 1, {}, {}, [], False, False, False),
+        lambda member: (peer_messages.LOCATE_REPLY, [[b"o" * 16, pickle.dumps(1), 5, []]]),
         lambda member: (peer_messages.JOB_ENDED, (b"x" * 8).hex()),
     ],
 )
@@ -309,7 +309,7 @@ def test_a_client_is_no_node_for_others(
     found = set(zray.get([where.options(scheduling_strategy="SPREAD").remote() for _ in range(8)]))
     assert member.identity.hex() not in found
     kinds = {each[0][1] for each in member.received}
-    assert peer_messages.BORROW not in kinds, "it was asked to run something"
+    assert peer_messages.REQUEST_WORKER not in kinds, "it was asked to run something"
 
 
 def test_a_client_cannot_take_the_name_of_a_node_that_is_there(

@@ -11,7 +11,7 @@ from tests.cluster.serving import NAMESPACE, Prices
 from tests.multinode.test_served import SERVE, beside_a_node, got, nodes, program
 from tests.waiting import wait_until
 from zray import _global_state
-from zray.brokers.peers.backpressure import BEHIND_BYTES
+from zray.brokers.peers.backpressure import HIGH_WATER_BYTES
 from zray.testing import Cluster
 from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -35,8 +35,8 @@ def test_calls_from_other_nodes_wait_with_their_callers_while_an_actor_is_busy(
         prices = zray.remote(num_cpus=0, scheduling_strategy=there)(Prices).remote()
     assert got(prices.length.remote(b"")) == 0
     busy = prices.wait_for.remote(str(tmp_path / "gate"))
-    calls = [prices.length.remote(bytes(SIZE)) for _ in range(BEHIND_BYTES // SIZE + 100)]
-    held = _global_state.runtime().session.actors.behind
+    calls = [prices.length.remote(bytes(SIZE)) for _ in range(HIGH_WATER_BYTES // SIZE + 100)]
+    held = _global_state.runtime().session.actors.congested
     wait_until(lambda: bool(held), 20)
     calls += [prices.length.remote(bytes(SIZE)) for _ in range(100)]
     (tmp_path / "gate").touch()

@@ -8,8 +8,8 @@ import pytest
 import zray
 from tests.multinode.test_stored_code import deploy
 from tests.waiting import wait_until
-from zray.brokers.gcs.backup import rows_in
-from zray.launch.admin_client import Observer
+from zray.brokers.gcs.backup import rows_from_parts
+from zray.launch.admin_client import AdminClient
 from zray.util import state
 
 COLLECT_AT_ONCE = """
@@ -27,13 +27,13 @@ def test_code_stays_while_a_detached_actor_lives(cluster, tmp_path, monkeypatch,
     first = cluster.add_node(resources={"first": 1})
 
     def stored_rows():
-        with Observer(first.directory) as observer:
+        with AdminClient(first.directory) as observer:
             place, part = observer.backup(b"")
             parts = [part]
             while place:
                 place, part = observer.backup(place)
                 parts.append(part)
-        return sum(row.table == "functions" for row in rows_in(parts))
+        return sum(row.table == "functions" for row in rows_from_parts(parts))
 
     def living_pids():
         alive = state.list_actors(address=first.directory, filters=[("state", "=", "ALIVE")])

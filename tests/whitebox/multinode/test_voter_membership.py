@@ -42,10 +42,10 @@ def voters(at: TestNode) -> set[str]:
 
 def test_tables_and_keys_outlive_the_head(cluster: Cluster) -> None:
     head, one, two = (cluster.add_node(num_cpus=1) for _ in range(3))
-    folders = [str(cluster._keys), *cluster._key_folders]
+    folders = [str(cluster._keys), *cluster._issued_keys]
     assert gcs(head, "add", one.node_id)[1]["role"] == "learner", "two are worse than one"
     wait_until(
-        lambda: f"tcp://{one.address}" in seed_addresses.recall(folders[0]),
+        lambda: f"tcp://{one.address}" in seed_addresses.load(folders[0]),
         20,
         what="the head's folder to name who else has the tables, should they be lost there",
     )
@@ -75,15 +75,15 @@ def test_tables_and_keys_outlive_the_head(cluster: Cluster) -> None:
 
     change_keys("issue", "guest", "--dir", folders[1], "--out", f"{folders[0]}/guest")
     wait_until(
-        lambda: ClusterKeys.load(folders[2]).roster.valid_keys("guest"),
+        lambda: ClusterKeys.load(folders[2]).acl.valid_keys("guest"),
         20,
         what="the other voter to know a new key",
     )
     late = cluster.add_node(num_cpus=1)
-    assert ClusterKeys.load(folders[0]).roster.role_of_member("node-3") is None
+    assert ClusterKeys.load(folders[0]).acl.role_of_member("node-3") is None
     change_keys("revoke", "node-3", "--dir", folders[2])
     for node in (one, two):
         wait_until(partial(says, node, f"node {late.node_id} is gone"), 20, what="it to be cut off")
-    assert ClusterKeys.load(folders[1]).roster.valid_keys("node-3") == []
+    assert ClusterKeys.load(folders[1]).acl.valid_keys("node-3") == []
 
     assert head.address not in {row["address"] for row in gcs(one, "remove", head.address)}

@@ -41,7 +41,7 @@ def level_of(findings: list[Finding], check: str) -> str:
 
 
 def test_a_port_that_somebody_has_is_a_failure_unless_it_is_a_node_of_ones_own() -> None:
-    taken = PortFacts("port", "127.0.0.1", 6380, trouble="address already in use")
+    taken = PortFacts("port", "127.0.0.1", 6380, bind_error="address already in use")
     ours = PortFacts("bulk_port", "127.0.0.1", 6381, holder="/somewhere/node")
     first, second = judge_ports([taken, ours])
     assert (first.check, first.level) == ("port", FAILURE)
@@ -52,7 +52,7 @@ def test_a_port_that_somebody_has_is_a_failure_unless_it_is_a_node_of_ones_own()
 
 
 def test_an_advertised_address_that_leads_elsewhere_is_a_warning() -> None:
-    facts = PortFacts("port", "0.0.0.0", 6380, advertised="gate:7000", unreached="no answer")
+    facts = PortFacts("port", "0.0.0.0", 6380, advertised="gate:7000", echo_error="no answer")
     (finding,) = judge_ports([facts])
     assert finding.level == WARNING
     assert "gate:7000 does not arrive: no answer" in finding.found
@@ -96,9 +96,9 @@ def judged(own: OwnKey, *, is_authority: bool = False) -> Finding:
 def test_keys_that_are_missing_are_a_failure_only_where_nobody_makes_them() -> None:
     missing = KeyFacts("/keys", "no cluster keys in /keys", is_missing=True)
     assert [each.level for each in judge_keys(missing)] == [FAILURE]
-    made = KeyFacts("/keys", "no cluster keys in /keys", is_missing=True, makes_them=True)
+    made = KeyFacts("/keys", "no cluster keys in /keys", is_missing=True, will_create=True)
     assert [each.level for each in judge_keys(made)] == [OK]
-    unsafe = KeyFacts("/keys", "/keys is open to others (mode 0755)", makes_them=True)
+    unsafe = KeyFacts("/keys", "/keys is open to others (mode 0755)", will_create=True)
     assert [each.level for each in judge_keys(unsafe)] == [FAILURE]
 
 
@@ -115,8 +115,8 @@ def test_doing_without_keys_is_fine_on_loopback_and_a_failure_beyond() -> None:
         (OwnKey("node", "w1", ""), FAILURE, "keys issue w1 --role node"),
         (OwnKey("node", "w1", "revoked"), FAILURE, "keys issue w1 --role node"),
         (OwnKey("node", "w1", "retired"), FAILURE, "keys issue w1 --role node"),
-        (OwnKey("node", "w1", "retired", elsewhere=1), FAILURE, "copy the directory"),
-        (OwnKey("node", "w1", "valid", elsewhere=1), WARNING, "copy the directory"),
+        (OwnKey("node", "w1", "retired", missing_secrets=1), FAILURE, "copy the directory"),
+        (OwnKey("node", "w1", "valid", missing_secrets=1), WARNING, "copy the directory"),
         (OwnKey("node", "head", "valid", waiting=1), WARNING, "keys activate --role node"),
     ],
 )
@@ -138,13 +138,17 @@ def test_older_keys_that_count_still_are_for_the_authority_to_retire() -> None:
 
 
 def cluster(*others: NodeFacts) -> list[Finding]:
-    own = NodeFacts("a", "one", is_asked=True, versions=VERSIONS, unreached={})
+    own = NodeFacts("a", "one", is_local=True, versions=VERSIONS, unreachable={})
     return list(judge_nodes([own, *others]))
 
 
 def other(versions: dict[str, str] | None = None, clock_ahead_s: float = 0.0) -> NodeFacts:
     return NodeFacts(
-        "b", "two", clock_ahead_s=clock_ahead_s, versions=VERSIONS | (versions or {}), unreached={}
+        "b",
+        "two",
+        clock_ahead_s=clock_ahead_s,
+        versions=VERSIONS | (versions or {}),
+        unreachable={},
     )
 
 
@@ -186,29 +190,31 @@ def test_versions_differ_where_it_matters(name: str, version: str, level: str) -
 
 
 def test_a_node_that_does_not_say_its_versions_is_named() -> None:
-    findings = cluster(NodeFacts("b", "two", unreached={}))
+    findings = cluster(NodeFacts("b", "two", unreachable={}))
     assert level_of(findings, "versions") == WARNING
 
 
 def test_an_address_that_is_not_reached_fails_unless_it_is_ones_own() -> None:
-    away = NodeFacts("b", "two", versions=VERSIONS, unreached={"10.0.0.8:6381": "no answer"})
+    away = NodeFacts("b", "two", versions=VERSIONS, unreachable={"10.0.0.8:6381": "no answer"})
     findings = cluster(away)
     assert level_of(findings, "addresses") == FAILURE
     (told,) = [each for each in findings if each.check == "addresses"]
     assert "10.0.0.8:6381" in told.found
-    own = NodeFacts("a", "one", is_asked=True, versions=VERSIONS, unreached={"gate:1": "no answer"})
+    own = NodeFacts(
+        "a", "one", is_local=True, versions=VERSIONS, unreachable={"gate:1": "no answer"}
+    )
     assert level_of(list(judge_nodes([own])), "addresses") == WARNING
 
 
 def test_what_was_not_tried_is_not_said_to_be_reached() -> None:
-    untried = [NodeFacts("a", "one", is_asked=True, versions=VERSIONS)]
+    untried = [NodeFacts("a", "one", is_local=True, versions=VERSIONS)]
     assert "addresses" not in {each.check for each in judge_nodes(untried)}
 
 
 def test_a_hundred_nodes_in_trouble_are_a_few_lines() -> None:
     silent = [NodeFacts(str(i), "m", "SILENT", "it says nothing") for i in range(100)]
     off = [other(clock_ahead_s=9.0)] * 100
-    away = [NodeFacts("c", "m", versions=VERSIONS, unreached={"x:1": "no answer"})] * 100
+    away = [NodeFacts("c", "m", versions=VERSIONS, unreachable={"x:1": "no answer"})] * 100
     findings = cluster(*silent, *off, *away)
     assert len(findings) < 40
     assert any("92 more" in each.found for each in findings)

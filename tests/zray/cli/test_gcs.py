@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from zray.cli.gcs import verdict
+from zray.cli.gcs import fault_tolerance
 
 
 @pytest.mark.parametrize(
@@ -24,4 +24,4 @@ def test_what_a_loss_would_cost(roles: list[str], silent: int, said: str) -> Non
         {"role": role, "silent_s": 9.0 if number >= len(roles) - silent else 0.1}
         for number, role in enumerate(roles)
     ]
-    assert said in verdict(rows)
+    assert said in fault_tolerance(rows)

@@ -33,8 +33,10 @@ def test_page_is_the_only_hidden_command_and_has_the_flags_of_dashboard():
 @pytest.mark.parametrize("name", ["dashboard", "page"])
 def test_both_names_serve_the_dashboard(name, monkeypatch):
     served = []
-    monkeypatch.setattr(nodes, "running", lambda directory: directory)
-    monkeypatch.setattr(dashboard, "page", lambda *arguments: served.append(arguments) or 0)
+    monkeypatch.setattr(nodes, "running_directory", lambda directory: directory)
+    monkeypatch.setattr(
+        dashboard, "serve_dashboard", lambda *arguments: served.append(arguments) or 0
+    )
     result = CliRunner().invoke(app, [name, "--dir", "node", "--port", "7", "--open"])
     assert result.exit_code == 0, result.output
     ((directory, options),) = served

@@ -64,7 +64,7 @@ def test_one_key_of_a_member_is_revoked_by_its_text(keys, run, tmp_path):
     keys.issue("one", Role.CLIENT, str(tmp_path / "two"))
     assert json.loads(run("revoke", "--json", "--", first).out) == {"revoked": [first]}
     keys.reload()
-    assert len(keys.roster.valid_keys("one")) == 1
+    assert len(keys.acl.valid_keys("one")) == 1
 
 
 def test_the_head_changes_its_own_key_in_three_steps(keys, run):

@@ -9,31 +9,39 @@ from __future__ import annotations
 from typing import Any
 from xml.etree import ElementTree
 
-from zray.cli.lineage_graph import AFTER, BY, STEPS_MAX, TAKES, TAKES_MAX, Lineage, Notes
+from zray.cli.lineage_graph import (
+    AFTER,
+    BY,
+    REFS_MAX,
+    STEPS_MAX,
+    TAKES,
+    LineageGraph,
+    LineageRecords,
+)
 from zray.cli.lineage_svg import svg
 from zray.cli.lineage_text import tree
-from zray.protocol.ids import guest_id, node_id, node_of, object_id, worker_id
+from zray.protocol.ids import external_process_id, node_id, node_of, object_id, worker_id
 from zray.protocol.packing import packb
 
 NODE = node_id(b"node")
-DRIVER, WORKER = guest_id(NODE, b"dddd"), worker_id(NODE, 1)
+DRIVER, WORKER = external_process_id(NODE, b"dddd"), worker_id(NODE, 1)
 
 
 def of_driver(number: int) -> bytes:
     return object_id(DRIVER, number)
 
 
-def explained(root: bytes, rows: list[Any]) -> Lineage:
-    lineage = Lineage(root)
-    while (home := lineage.home_wanted()) is not None:
+def explained(root: bytes, rows: list[Any]) -> LineageGraph:
+    lineage = LineageGraph(root)
+    while (home := lineage.next_owner_node()) is not None:
         assert home == node_of(root)
-        notes = lineage.homes[home] = Notes()
+        notes = lineage.records_by_node[home] = LineageRecords()
         notes.read(rows)
-        notes.settle()
+        notes.sort()
     return lineage
 
 
-def links(lineage: Lineage, identity: bytes) -> list[tuple[str, bytes]]:
+def links(lineage: LineageGraph, identity: bytes) -> list[tuple[str, bytes]]:
     return lineage.steps[identity].links
 
 
@@ -61,20 +69,18 @@ def test_a_task_is_tied_to_its_arguments_and_to_the_run_that_has_submitted_it() 
 def test_the_second_return_of_a_task_is_made_by_the_same_task() -> None:
     rows = [["class", DRIVER, 0, "two"], ["tasks", DRIVER, 0, 10, 1, []]]
     lineage = explained(of_driver(1 << 40 | 10), rows)
-    assert [(step.identity, step.name) for step in lineage.steps.values()] == [
-        (of_driver(10), "two")
-    ]
+    assert [(step.id, step.name) for step in lineage.steps.values()] == [(of_driver(10), "two")]
 
 
 def test_a_call_comes_after_those_before_it_and_they_after_their_actor() -> None:
     actor = of_driver(5)
     rows = [["origins", DRIVER, packb([[5, "Sum", [1]], [8, [actor, "add"], [2]]]), 0]]
     lineage = explained(of_driver(8), rows)
-    lineage.lived([{"worker_id": WORKER.hex(), "class_name": "Sum", "actor_id": actor.hex()}])
+    lineage.add_actors([{"worker_id": WORKER.hex(), "class_name": "Sum", "actor_id": actor.hex()}])
     before = [[of_driver(7), "Sum.add"], [of_driver(6), "Sum.reset"]]
     call = run(of_driver(8), "Sum.add", kind="call", before=before, earlier=9)
-    lineage.ran([call])
-    assert lineage.home_wanted() is None
+    lineage.add_runs([call])
+    assert lineage.next_owner_node() is None
     assert links(lineage, of_driver(8)) == [(TAKES, of_driver(2)), (AFTER, of_driver(7))]
     assert links(lineage, of_driver(7)) == [(AFTER, of_driver(6))]
     assert links(lineage, of_driver(6)) == [(AFTER, actor)]
@@ -86,8 +92,10 @@ def test_of_two_actors_in_one_process_nobody_knows_whose_calls_came_before() -> 
     lineage = explained(of_driver(8), [])
     for number in (5, 6):
         row = {"worker_id": WORKER.hex(), "class_name": "Sum", "actor_id": of_driver(number).hex()}
-        lineage.lived([row])
-    lineage.ran([run(of_driver(8), "Sum.add", kind="call", before=[[of_driver(7), "Sum.add"]])])
+        lineage.add_actors([row])
+    lineage.add_runs(
+        [run(of_driver(8), "Sum.add", kind="call", before=[[of_driver(7), "Sum.add"]])]
+    )
     assert links(lineage, of_driver(8)) == []
 
 
@@ -95,8 +103,8 @@ def test_a_large_lineage_is_cut_and_says_so() -> None:
     wide = [[0, [of_driver(number) for number in range(1, 101)]]]
     rows = [["class", DRIVER, 0, "join"], ["tasks", DRIVER, 0, 1000, 1, wide]]
     lineage = explained(of_driver(1000), rows)
-    assert len(links(lineage, of_driver(1000))) == TAKES_MAX
-    assert f"takes {100 - TAKES_MAX} more refs" in tree(lineage)
+    assert len(links(lineage, of_driver(1000))) == REFS_MAX
+    assert f"takes {100 - REFS_MAX} more refs" in tree(lineage)
     chain = [[item, [of_driver(1999 + item)]] for item in range(1, 1000)]
     rows = [["class", DRIVER, 0, "next"], ["tasks", DRIVER, 0, 2000, 1000, chain]]
     lineage = explained(of_driver(2999), rows)
@@ -123,7 +131,7 @@ def test_a_picture_has_a_box_for_each_step_and_none_upon_another() -> None:
         ["tasks", DRIVER, 0, 10, 4, [[3, [of_driver(11), of_driver(12)]], [2, [of_driver(11)]]]],
     ]
     lineage = explained(of_driver(13), rows)
-    lineage.ran([run(of_driver(13), "<b> & co")])
+    lineage.add_runs([run(of_driver(13), "<b> & co")])
     root = ElementTree.fromstring(svg(lineage))
     space = "{http://www.w3.org/2000/svg}"
     boxes = root.findall(f"{space}g/{space}rect")

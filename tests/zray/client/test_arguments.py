@@ -104,7 +104,7 @@ def test_top_level_references_are_dependencies_and_nested_ones_are_named(runtime
     record = arguments.place(runtime, is_task=True)
     assert arguments.ref_args == {top.key: [0, "again"]}
     assert record.nested == {inner.id: None}
-    assert {ref.key for ref in arguments.keep} == {top.key, inner.key}
+    assert {ref.key for ref in arguments.keepalive} == {top.key, inner.key}
     assert kwargs["again"] is top
 
 

@@ -15,7 +15,7 @@ from typing import Any, cast
 import pytest
 
 from tests.offline import AllParts
-from zray.client.asyncio_futures import awaited
+from zray.client.asyncio_futures import asyncio_future_of
 
 
 class Client(AllParts):
@@ -47,12 +47,12 @@ class Client(AllParts):
     def get_one(self, ref: Ref, _timeout_s: None) -> int:
         return ref.key
 
-    def goes_on(self) -> None: ...
+    def notify_resumed(self) -> None: ...
 
     def flush_submissions(self) -> None:
         self.flushes += 1
 
-    def heard(self, key: int) -> None:
+    def mark_retrieved(self, key: int) -> None:
         self.heard_of.append(key)
 
 
@@ -65,7 +65,7 @@ class Ref:
 
 def futures(client: Client, keys: range) -> list[asyncio.Future[Any]]:
     """Await these in the running loop."""
-    return [awaited(cast("Any", Ref(client, key))) for key in keys]
+    return [asyncio_future_of(cast("Any", Ref(client, key))) for key in keys]
 
 
 def test_the_loop_is_called_once_for_all_that_has_come(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -95,7 +95,7 @@ def test_those_behind_an_interrupt_get_their_values_all_the_same() -> None:
         if interrupts:
             raise interrupts.pop()
 
-    client.goes_on = goes_on  # type: ignore[method-assign]
+    client.notify_resumed = goes_on  # type: ignore[method-assign]
     with contextlib.closing(asyncio.new_event_loop()) as loop:
 
         async def begin() -> list[asyncio.Future[Any]]:

@@ -16,11 +16,11 @@ import pytest
 from tests.offline import OfflineConnection
 from tests.waiting import wait_until
 from zray import errors
-from zray.client.buffer_pool import Extents
+from zray.client.buffer_pool import BufferPool
 from zray.client.requests import RequestQueue
 from zray.client.rpc import RpcClient
-from zray.interrupts.atomic import at_once
-from zray.net.rpc_stream import Calls
+from zray.interrupts.atomic import atomically
+from zray.net.rpc_stream import RpcStream
 from zray.protocol import frames, messages
 from zray.serialization.exceptions import encode_exception
 
@@ -35,9 +35,9 @@ class Node(OfflineConnection):
         ours, self.theirs = socket.socketpair()
         ours.settimeout(5)
         self.theirs.setblocking(False)
-        self.rpc_stream = Calls(ours)
+        self.rpc_stream = RpcStream(ours)
         self.rpc = RpcClient(self, self, RequestQueue())
-        self.extents = Extents(self, self, self.rpc)
+        self.extents = BufferPool(self, self, self.rpc)
 
     def node_lost(self, reason: str) -> None:
         raise AssertionError(reason)
@@ -46,18 +46,18 @@ class Node(OfflineConnection):
         """Send what was asked ahead, and what is said to the node."""
         with self.send_lock:
             packed, steps = self.rpc.queue.take_prefetches()
-            self.rpc_stream.send([*self.session.outbox.calls, *packed], lambda: at_once(*steps))
+            self.rpc_stream.send([*self.session.outbox.calls, *packed], lambda: atomically(*steps))
         self.session.outbox.calls.clear()
 
     def take(self, nbytes: int) -> tuple[int, int, bool]:
         """Take an extent, and name what is to lie in it."""
         taken = self.extents.take(nbytes)
-        self.extents.named(taken[0])()
+        self.extents.assign_step(taken[0])()
         return taken
 
     def answer(self, value: object, refusal: bytes | None = None) -> None:
         """Answer what is asked next, or was."""
-        packed = frames.pack(messages.ANSWER, refusal, value)
+        packed = frames.pack(messages.RPC_REPLY, refusal, value)
         self.theirs.sendall(struct.pack("<I", len(packed)) + packed)
 
     def heard(self) -> list[tuple[int, object]]:
@@ -124,8 +124,8 @@ def test_what_was_lent_ahead_and_is_unread_goes_back_where_memory_is_short(node:
     node.flush()
     node.heard()
     node.answer([[2 * SIZE], [3 * SIZE]])
-    node.extents.hear_ahead()
-    node.extents.give_back()
+    node.extents.collect_prefetches()
+    node.extents.free_idle()
     node.flush()
     assert node.heard() == [(messages.FREE, [3 * SIZE, 2 * SIZE])]
 
@@ -154,7 +154,7 @@ def test_who_looks_for_an_idle_extent_keeps_what_it_has_taken(node: Node) -> Non
     extents = node.extents
     with node.lock:
         for offset in (0, SIZE):
-            extents.keep(offset, SIZE, bool)
+            extents.recycle(offset, SIZE, bool)
     taken = extents.take(SIZE)
     found = extents.take_idle(SIZE)
     assert found is not None

@@ -71,7 +71,7 @@ def test_results_for_another_node_leave_before_the_node_hears_that_their_task_ha
 def test_a_finalizer_in_a_thread_that_reads_waits_for_no_sender() -> None:
     """Who sends may wait for what the reading thread has locked: both waited for ever."""
     client = OfflineClient()
-    client.connection.transport.is_mine = True
+    client.connection.transport.is_held = True
     sending, over = threading.Event(), threading.Event()
 
     def send() -> None:
@@ -93,7 +93,7 @@ def test_a_finalizer_in_a_thread_that_reads_waits_for_no_sender() -> None:
 def test_who_was_woken_to_read_has_a_moment_to_begin() -> None:
     """The background thread took the inbox again at once, and both ran in circles."""
     client = OfflineClient()
-    client.session.served = ([1],)
+    client.session.needs_reader = ([1],)
     served: list[bool] = []
 
     def once(_poller: Any, serve: bool, _left_s: float | None) -> None:

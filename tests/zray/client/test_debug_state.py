@@ -1,6 +1,6 @@
 """What a process says of itself: bounded, and never at the price of the thread that says it.
 
-What    install(), bounded(), stack_of() around a runtime that only keeps what it was told.
+What    install(), fit_to_message(), stack_of() around a runtime that only keeps what it was told.
 Never   opens a socket.
 """
 
@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from zray.client.debug_state import bounded, install, is_user_code, stack_of
+from zray.client.debug_state import fit_to_message, install, is_user_code, stack_of
 from zray.protocol import frames, messages
 from zray.protocol.limits import PROCESS_STATE_BYTES_MAX
 
@@ -25,7 +25,7 @@ def asked(session, about=None):
         lineage=SimpleNamespace(send=lambda: None),
     )
     install(runtime)
-    runtime.connection.control_handlers[messages.STATE_WANTED](7, about)
+    runtime.connection.control_handlers[messages.STATE_REQUEST](7, about)
     ((kind, question, state),) = said
     assert (kind, question) == (messages.STATE, 7)
     return state
@@ -40,12 +40,12 @@ def test_what_is_said_fits_into_one_message_the_stacks_going_first():
     line = "x" * 1000
     threads = [{"name": "t", "stack": [line] * 30, "waits_for": []}] * 50
     held = [{"task": bytes(16), "name": "f", "actor": b"", "waits_for": []}] * 10
-    state = bounded({"pid": 1, "threads": threads, "held": held})
+    state = fit_to_message({"pid": 1, "threads": threads, "held": held})
     assert len(frames.pack(messages.STATE, 0, state)) <= PROCESS_STATE_BYTES_MAX
     assert state["threads"] == []
     assert state["held"] == held
     small = {"pid": 1, "threads": threads[:1], "held": held}
-    assert bounded(small) == small
+    assert fit_to_message(small) == small
 
 
 @pytest.mark.parametrize("column", ["task", "actor", "name"])
@@ -54,7 +54,7 @@ def test_rows_that_do_not_fit_into_one_message_are_merged_and_stay_counted(colum
         other = f"f{index}" if column == "name" else index.to_bytes(16)
         return {"task": bytes(16), "name": "f", "actor": bytes(16), "count": 2, column: other}
 
-    state = bounded({"pid": 1, "queued": [row(index) for index in range(10_000)]})
+    state = fit_to_message({"pid": 1, "queued": [row(index) for index in range(10_000)]})
     assert len(frames.pack(messages.STATE, 0, state)) <= PROCESS_STATE_BYTES_MAX
     assert sum(row["count"] for row in state["queued"]) == 20_000
     assert column == "name" or {row["name"] for row in state["queued"]} == {"f"}

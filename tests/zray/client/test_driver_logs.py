@@ -5,13 +5,13 @@ from __future__ import annotations
 import io
 import sys
 
-from zray.client.driver_logs import driver_rules, write_lines
+from zray.client.driver_logs import control_handlers, write_lines
 from zray.protocol import messages
 
 
 def test_lines_go_to_the_stream_they_were_printed_to(capsys):
     lines = [("f 7", False, "one"), ("f 7", True, "two"), ("g 8", False, "three")]
-    driver_rules()[messages.LOG](lines)
+    control_handlers()[messages.LOG](lines)
     assert capsys.readouterr() == ("(f 7) one\n(g 8) three\n", "(f 7) two\n")
 
 

@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 
 from tests.waiting import wait_until
-from zray.client.leader_follower import Turns
+from zray.client.leader_follower import Followers
 
 
 class Waiter:
     """A thread behind a gate."""
 
-    def __init__(self, turns: Turns, key: Any, over: bool = False) -> None:
+    def __init__(self, turns: Followers, key: Any, over: bool = False) -> None:
         self.woken = False
         self._turns, self._key, self._over = turns, key, over
         self.thread = threading.Thread(target=self._wait, daemon=True)
@@ -32,13 +32,13 @@ class Waiter:
 
 
 @pytest.fixture
-def turns() -> Turns:
-    return Turns()
+def turns() -> Followers:
+    return Followers()
 
 
-def test_news_wake_whom_they_concern_and_who_waits_for_anything(turns: Turns) -> None:
+def test_news_wake_whom_they_concern_and_who_waits_for_anything(turns: Followers) -> None:
     one, two, any_ = Waiter(turns, 1), Waiter(turns, 2), Waiter(turns, None)
-    turns.news({1: b"here"})
+    turns.notify({1: b"here"})
     wait_until(lambda: one.woken and any_.woken)
     assert not two.woken
     assert len(turns.waiting) == 1
@@ -46,23 +46,23 @@ def test_news_wake_whom_they_concern_and_who_waits_for_anything(turns: Turns) ->
     wait_until(lambda: two.woken)
 
 
-def test_who_has_waited_longest_reads_next(turns: Turns) -> None:
+def test_who_has_waited_longest_reads_next(turns: Followers) -> None:
     first, second = Waiter(turns, 1), Waiter(turns, 2)
-    turns.pass_on()
+    turns.promote_next()
     wait_until(lambda: first.woken)
     assert not second.woken
-    turns.pass_on()
+    turns.promote_next()
     wait_until(lambda: second.woken)
-    turns.pass_on()  # Nobody is left: nothing to do.
+    turns.promote_next()  # Nobody is left: nothing to do.
     assert not len(turns.waiting)
 
 
-def test_nobody_waits_for_what_is_over(turns: Turns) -> None:
+def test_nobody_waits_for_what_is_over(turns: Followers) -> None:
     waiter = Waiter(turns, 1, over=True)
     wait_until(lambda: waiter.woken)
     assert not len(turns.waiting)
 
 
-def test_a_wait_ends_with_its_time(turns: Turns) -> None:
+def test_a_wait_ends_with_its_time(turns: Followers) -> None:
     turns.wait(1, 0.01, lambda: False)
     assert not len(turns.waiting)

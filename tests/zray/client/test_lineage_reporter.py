@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from zray.client.lineage_reporter import Origins
-from zray.client.task_context import Execution, Place
+from zray.client.lineage_reporter import LineageReporter
+from zray.client.task_context import Execution, ExecutionInfo
 from zray.protocol import messages, outcome
 from zray.protocol.ids import object_id
-from zray.protocol.limits import EVENTS_LINGER_S, ORIGINS_CALLS_MAX, ORIGINS_UNSENT_MAX
+from zray.protocol.limits import EVENTS_DELAY_S, LINEAGE_CALLS_MAX, LINEAGE_UNSENT_MAX
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.specs import TaskSpec
 from zray.session.batches import MODE_CALLS, TaskBatch, TaskClass
@@ -30,7 +30,7 @@ class Client:
         self.due.append(seconds)
 
     def notify(self, kind: int, *fields: Any) -> None:
-        assert kind == messages.ORIGINS
+        assert kind == messages.LINEAGE_RECORDS
         packed, dropped = fields
         self.sent += unpackb(packed)
         self.dropped += dropped
@@ -47,16 +47,16 @@ def client() -> Client:
 
 
 @pytest.fixture
-def origins(client: Client) -> Origins:
-    return Origins(client, client)
+def origins(client: Client) -> LineageReporter:
+    return LineageReporter(client, client)
 
 
 def test_they_leave_together_half_a_second_after_the_first(
-    client: Client, origins: Origins
+    client: Client, origins: LineageReporter
 ) -> None:
-    origins.called(7, (b"actor", "add"), (3, b"another's"))
-    origins.leased(batch_of(8, b"arguments"))
-    assert client.due == [EVENTS_LINGER_S]
+    origins.record_call(7, (b"actor", "add"), (3, b"another's"))
+    origins.record_leased_batch(batch_of(8, b"arguments"))
+    assert client.due == [EVENTS_DELAY_S]
     assert not client.sent
     origins.send()
     assert client.sent == [[7, [b"actor", "add"], [3, b"another's"]], [8, 2, packb([b"arguments"])]]
@@ -65,11 +65,11 @@ def test_they_leave_together_half_a_second_after_the_first(
 
 
 def test_a_run_that_goes_on_tells_of_what_it_has_submitted_since(
-    client: Client, origins: Origins
+    client: Client, origins: LineageReporter
 ) -> None:
-    run = Execution(CALLER, 5, "f", Place({}, []))
+    run = Execution(CALLER, 5, "f", ExecutionInfo({}, []))
     run.children = children = [11]
-    origins.submits(run, children)
+    origins.track_parent(run, children)
     children.append(12)
     origins.send()
     children.append(13)
@@ -80,23 +80,23 @@ def test_a_run_that_goes_on_tells_of_what_it_has_submitted_since(
     assert client.sent == [[parent, [11, 12]], [parent, [13]]]
 
 
-def test_what_is_too_much_is_left_out_and_counted(client: Client, origins: Origins) -> None:
-    for number in range(ORIGINS_CALLS_MAX):
-        assert not origins.is_crowded()
-        origins.called(number, "C", (1,))
-    assert origins.is_crowded()
-    for number in range(ORIGINS_UNSENT_MAX):
-        origins.leased(batch_of(number, b""))
+def test_what_is_too_much_is_left_out_and_counted(client: Client, origins: LineageReporter) -> None:
+    for number in range(LINEAGE_CALLS_MAX):
+        assert not origins.drop_if_full()
+        origins.record_call(number, "C", (1,))
+    assert origins.drop_if_full()
+    for number in range(LINEAGE_UNSENT_MAX):
+        origins.record_leased_batch(batch_of(number, b""))
     origins.send()
-    assert len(client.sent) == ORIGINS_UNSENT_MAX
-    assert client.dropped == 1 + ORIGINS_CALLS_MAX
+    assert len(client.sent) == LINEAGE_UNSENT_MAX
+    assert client.dropped == 1 + LINEAGE_CALLS_MAX
 
 
 def test_of_tasks_that_go_to_a_leased_worker_together_each_has_its_own_refs(
-    client: Client, origins: Origins
+    client: Client, origins: LineageReporter
 ) -> None:
     one, other = (object_id(CALLER, number) for number in (1, 2))
-    calls = [outcome.holding([one], b"\x80."), b"\x80.", outcome.holding([other], b"\x80.")]
-    origins.leased(batch_of(8, *calls))
+    calls = [outcome.with_refs([one], b"\x80."), b"\x80.", outcome.with_refs([other], b"\x80.")]
+    origins.record_leased_batch(batch_of(8, *calls))
     origins.send()
     assert client.sent == [[8, 2, [one]], [10, 2, [other]]]

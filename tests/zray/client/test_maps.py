@@ -89,7 +89,7 @@ def test_references_become_dependencies_of_their_own_items(runtime):
     ref, shared = runtime.ref(), bytearray(40_000)
     (chunk,) = encode(runtime, [(shared, 0)] * 5 + [(shared, ref)], spread=True)
     assert [ref_args for _record, ref_args in chunk.calls] == [{}] * 5 + [{ref.key: [1]}]
-    assert any(kept is ref for kept in chunk.keep)
+    assert any(kept is ref for kept in chunk.keepalive)
 
 
 def test_batches_are_bounded_in_tasks_and_bytes(runtime):
@@ -104,6 +104,9 @@ def test_an_empty_map_has_no_batch(runtime):
 
 
 def test_results_are_split_whichever_list_was_read_last():
-    results, lists = MapResults(), [blob.pickled(each).inband for each in ([1, "a"], [None, 2.5])]
+    results, lists = (
+        MapResults(),
+        [blob.encode_plain(each).inband for each in ([1, "a"], [None, 2.5])],
+    )
     found = [blob.decode(results.item(each, index)) for index in (0, 1) for each in lists]
     assert found == [1, None, "a", 2.5]

@@ -22,7 +22,7 @@ class Client(OfflineClient):
         self.sent: list[str] = []
         self.woken = self.connection.woken
         self.connection.transport.arrived = self.arrived
-        self.connection.transport.look = lambda: bool(self.arrived)
+        self.connection.transport.poll = lambda: bool(self.arrived)
         self.receiver._handle_next = lambda: self.arrived.pop(0)
         self.sender.unsent, self.sender.flush = (self.gathered,), self._flush
 

@@ -4,7 +4,7 @@ from typing import Any, cast
 
 import pytest
 
-from zray.client.runtime_env_upload import send
+from zray.client.runtime_env_upload import upload
 from zray.errors import RuntimeEnvSetupError
 
 NOBODY = cast(Any, None)
@@ -12,7 +12,7 @@ NOBODY = cast(Any, None)
 
 
 def listed(packages):
-    return send(NOBODY, {"uv": {"packages": packages}})["uv"]["packages"]
+    return upload(NOBODY, {"uv": {"packages": packages}})["uv"]["packages"]
 
 
 def test_requirements_come_from_a_file_as_editors_save_it(tmp_path):

@@ -6,7 +6,7 @@ import pytest
 
 from tests.memory_runtime import STORE_BYTES, MemoryRuntime
 from zray.errors import ObjectStoreFullError
-from zray.protocol.limits import RELEASE_LINGER_S, SLAB_PART_BYTES_MAX
+from zray.protocol.limits import RELEASE_DELAY_S, SLAB_PART_BYTES_MAX
 from zray.serialization import blob
 
 CAPACITY = STORE_BYTES // 64
@@ -18,7 +18,7 @@ def runtime():
 
 
 def write(runtime, value=bytes(40_001)):
-    return runtime.slab.write(blob.pickled(value))
+    return runtime.slab.write(blob.encode_plain(value))
 
 
 def pinned(runtime):
@@ -56,13 +56,13 @@ def test_an_idle_slab_is_freed_after_its_last_call(runtime):
     _part, holder = write(runtime)
     key = holder.key
     for period in (1, 2, 3):
-        runtime.slab.close_if_unused(period * RELEASE_LINGER_S)
+        runtime.slab.close_if_unused(period * RELEASE_DELAY_S)
     assert pinned(runtime) == {key}
     assert write(runtime)[1].key == key, "a pending call keeps the slab open"
     del holder
-    runtime.slab.close_if_unused(4 * RELEASE_LINGER_S)
+    runtime.slab.close_if_unused(4 * RELEASE_DELAY_S)
     assert pinned(runtime) == {key}, "the slab was used since the last check"
-    runtime.slab.close_if_unused(5 * RELEASE_LINGER_S)
+    runtime.slab.close_if_unused(5 * RELEASE_DELAY_S)
     assert not pinned(runtime)
     assert key not in runtime.results
     assert write(runtime)[1].key != key

@@ -40,7 +40,7 @@ class Client(AllParts):
         for callback in waiting:
             callback()
 
-    def goes_on(self) -> None: ...
+    def notify_resumed(self) -> None: ...
 
     def get_one(self, ref: Any, _timeout_s: None) -> int:
         return int(ref.key)

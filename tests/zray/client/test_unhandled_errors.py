@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from zray import errors
-from zray.client.unhandled_errors import UnheardErrors
+from zray.client.unhandled_errors import UnhandledErrorLog
 from zray.protocol import outcome
 from zray.serialization.exceptions import encode_exception
 
@@ -22,45 +22,45 @@ def left(*found: bytes, was_raised: bool = False) -> list[tuple[str, bytes, bool
 
 
 def test_alike_errors_are_told_once_and_counted(capsys):
-    told = UnheardErrors()
-    told.tell(left(*(raised(ValueError(f"number {n}")) for n in range(42))), 0.0)
+    told = UnhandledErrorLog()
+    told.log(left(*(raised(ValueError(f"number {n}")) for n in range(42))), 0.0)
     err = capsys.readouterr().err
     assert err.count("raised ValueError: number 0") == 1
     assert "Traceback" in err
     assert err.endswith("zray: … and 41 more like it\n")
-    told.end()
+    told.close()
     assert capsys.readouterr().err == ""
 
 
 def test_another_type_or_function_is_another_kind(capsys):
-    told = UnheardErrors()
-    told.tell(left(raised(ValueError()), raised(KeyError()), raised(ValueError(), "play")), 0.0)
+    told = UnhandledErrorLog()
+    told.log(left(raised(ValueError()), raised(KeyError()), raised(ValueError(), "play")), 0.0)
     assert capsys.readouterr().err.count("unhandled error") == 3
 
 
 def test_those_that_come_later_are_counted_at_times_and_at_the_end(capsys):
-    told = UnheardErrors()
+    told = UnhandledErrorLog()
     one = raised(ValueError("again"))
-    told.tell(left(one), 0.0)
-    told.tell(left(one), 1.0)
+    told.log(left(one), 0.0)
+    told.log(left(one), 1.0)
     capsys.readouterr()
-    told.tell(left(one), 2.0)
+    told.log(left(one), 2.0)
     assert capsys.readouterr().err == ""
-    told.tell(left(one), 11.0)
+    told.log(left(one), 11.0)
     headline = "work (pid 7, node abababab) raised ValueError: again"
     assert capsys.readouterr().err == f"zray: … and 3 more like it: {headline}\n"
-    told.tell(left(one), 12.0)
-    told.end()
+    told.log(left(one), 12.0)
+    told.close()
     assert capsys.readouterr().err == f"zray: … and 1 more like it: {headline}\n"
 
 
 def test_a_death_is_told_once_and_not_where_a_call_has_raised_it(capsys):
-    told = UnheardErrors()
+    told = UnhandledErrorLog()
     died = raised(errors.ActorDiedError("its worker died"))
-    told.tell(left(died, was_raised=True), 0.0)
+    told.log(left(died, was_raised=True), 0.0)
     assert capsys.readouterr().err == ""
-    told.tell(left(died, died), 0.0)
-    told.end()
+    told.log(left(died, died), 0.0)
+    told.close()
     assert capsys.readouterr().err == "zray: unhandled error: 1d: its worker died\n"
 
 
@@ -73,9 +73,9 @@ def test_a_death_is_told_once_and_not_where_a_call_has_raised_it(capsys):
     ],
 )
 def test_what_was_meant_is_not_told(capsys, error):
-    told = UnheardErrors()
-    told.tell(left(raised(error)), 0.0)
-    told.end()
+    told = UnhandledErrorLog()
+    told.log(left(raised(error)), 0.0)
+    told.close()
     assert capsys.readouterr().err == ""
 
 
@@ -86,12 +86,12 @@ def test_the_class_of_an_exception_is_not_asked(capsys):
 
     found = raised(Loud("here"))
     capsys.readouterr()
-    UnheardErrors().tell(left(found), 0.0)
+    UnhandledErrorLog().log(left(found), 0.0)
     out, err = capsys.readouterr()
     assert out == ""
     assert "raised Loud: here" in err
 
 
 def test_bytes_that_are_no_error_are_told_as_such(capsys):
-    UnheardErrors().tell(left(b"\2garbage"), 0.0)
+    UnhandledErrorLog().log(left(b"\2garbage"), 0.0)
     assert "arrived garbled" in capsys.readouterr().err

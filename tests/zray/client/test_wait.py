@@ -18,7 +18,7 @@ import pytest
 
 from tests.offline import AllParts
 from zray.api import _split_ready
-from zray.client.wait import Arrivals, split
+from zray.client.wait import CompletionQueue, split
 from zray.protocol import frames, messages, outcome
 from zray.protocol.specs import TaskSpec
 from zray.refs import ObjectRef
@@ -55,7 +55,9 @@ class Client(AllParts):
         self.lock = contextlib.nullcontext()
         self.garbage: deque[Key] = deque()
         self.inbox: deque[list[int]] = deque()
-        self.function = self.session.tasks.declare(TaskSpec(b"f", "f", {}, 1, 1, None, 0, {}, 0))
+        self.function = self.session.tasks.register_class(
+            TaskSpec(b"f", "f", {}, 1, 1, None, 0, {}, 0)
+        )
 
     def submit(self, count: int) -> list[ObjectRef[Any]]:
         tasks = self.session.tasks
@@ -69,13 +71,13 @@ class Client(AllParts):
 
     def is_ready(self, key: Key) -> bool:
         found = self.results.get(key)
-        return found is not None and found[0] != outcome.ELSEWHERE
+        return found is not None and found[0] != outcome.REMOTE
 
     def read(self) -> None:
         for number in self.inbox.popleft():
             packed = frames.pack(messages.RESULTS, number, 0, 1, False, 0, payloads=1)
             self.session.handle(WORKER, frames.unpack(packed), [msgpack.packb([VALUE])])
-        if self.session.references.news:
+        if self.session.references.arrivals:
             self.session.after_arrival()
 
     def wait_until(self, ready: Callable[[], bool], timeout_s: float | None = None) -> bool:
@@ -125,7 +127,7 @@ def test_the_same_ref_twice_is_refused(client: Any) -> None:
     refs = client.submit(2)
     with pytest.raises(ValueError, match="twice"):
         split(client, [refs[0], refs[0]], _keys([refs[0], refs[0]]), [], 1, None)
-    arrivals = Arrivals(client)
+    arrivals = CompletionQueue(client)
     arrivals.add(refs)
     with pytest.raises(ValueError, match="twice"):
         arrivals.add(refs[1:])
@@ -136,7 +138,7 @@ def test_arrivals_come_in_the_order_of_their_outcomes(client: Any) -> None:
     refs = client.submit(6)
     _arrive(client, [refs[4]])
     client.read()
-    arrivals = Arrivals(client)
+    arrivals = CompletionQueue(client)
     arrivals.add(refs[:])
     _arrive(client, [refs[2], refs[0], refs[5], refs[1], refs[3]])
     order = []
@@ -149,7 +151,7 @@ def test_arrivals_come_in_the_order_of_their_outcomes(client: Any) -> None:
 def test_arrivals_hold_no_ref_that_was_taken(client: Any) -> None:
     refs = client.submit(3)
     keys = _keys(refs)
-    arrivals = Arrivals(client)
+    arrivals = CompletionQueue(client)
     arrivals.add(refs[:])
     _arrive(client, refs)
     refs.clear()
@@ -165,7 +167,7 @@ def test_each_of_many_results_is_looked_at_a_bounded_number_of_times(
 ) -> None:
     """as_completed over n refs cost n looks for each message: 9 s for 10 000."""
     refs = client.submit(count)
-    arrivals = Arrivals(client)
+    arrivals = CompletionQueue(client)
     client.results.count = 0
     arrivals.add(refs[:])
     _arrive(client, refs[::-1])
@@ -191,7 +193,7 @@ def test_what_only_the_node_knows_is_asked_for_and_awaited(client: Any) -> None:
     ref: ObjectRef[Any] = ObjectRef(client, THEIRS)
     ready, _others = split(client, [ref], [THEIRS], [], 1, 0.1)
     assert ready == []
-    assert THEIRS in client.session.references.located
+    assert THEIRS in client.session.references.locating
     packed = frames.pack(messages.LOCATED, [(THEIRS, VALUE, 1)])
     client.session.handle(NODE, frames.unpack(packed), [])
     client.session.after_arrival()
@@ -201,13 +203,13 @@ def test_what_only_the_node_knows_is_asked_for_and_awaited(client: Any) -> None:
 def test_a_watch_that_is_closed_is_forgotten(client: Any) -> None:
     refs = client.submit(2)
     split(client, list(refs), _keys(refs), [], 1, 0.0)
-    arrivals = Arrivals(client)
+    arrivals = CompletionQueue(client)
     arrivals.add(refs[:])
     arrivals.close()
     _arrive(client, refs)
     client.read()
-    assert client.session.watches == []
-    assert client.session.references.news == []
+    assert client.session.wait_sets == []
+    assert client.session.references.arrivals == []
 
 
 @pytest.mark.parametrize("num_returns", [1, 2, 5])
@@ -237,6 +239,6 @@ def test_a_short_look_leaves_alone_what_takes_a_long_one(client: Any) -> None:
         before = list(given)
         assert _split_ready(client, given, num_returns) is None
         assert given == before
-    client.results[refs[0].key] = outcome.ELSEWHERE_OUTCOME
+    client.results[refs[0].key] = outcome.REMOTE_OUTCOME
     assert _split_ready(client, list(refs), 1) == ([refs[1]], [refs[0], *refs[2:]])
     client.results[refs[0].key] = VALUE

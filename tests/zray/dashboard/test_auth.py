@@ -6,16 +6,16 @@ Never   opens a socket.
 
 import pytest
 
-from zray.dashboard.auth import HEADERS, Guard
+from zray.dashboard.auth import HEADERS, Authorizer
 
 TOKEN = "right"
-GUARD = Guard(TOKEN, ("localhost", "127.0.0.1", "::1"), ("/", "/page.js"))
-EVERYWHERE = Guard(TOKEN, ("localhost", "box.example", "*"), ("/",))
+GUARD = Authorizer(TOKEN, ("localhost", "127.0.0.1", "::1"), ("/", "/page.js"))
+EVERYWHERE = Authorizer(TOKEN, ("localhost", "box.example", "*"), ("/",))
 SHOWN = ("authorization", f"Bearer {TOKEN}")
 
 
 def refused(path="/live", *headers, method="GET", host="127.0.0.1:6390", guard=GUARD):
-    found = guard.refusal(method, path, [("host", host), *headers])
+    found = guard.rejection(method, path, [("host", host), *headers])
     return 0 if found is None else found[0]
 
 

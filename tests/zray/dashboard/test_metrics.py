@@ -15,12 +15,12 @@ pytest.importorskip("prometheus_client", reason="prometheus-client is not instal
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.parser import text_string_to_metric_families
 
-from zray.dashboard.metrics import Growing, exposition, own
+from zray.dashboard.metrics import MonotonicCounters, exposition, user_metrics
 from zray.protocol.metrics import COUNTER, GAUGE, HISTOGRAM
 
 
 def lines(*nodes):
-    text = exposition(own(list(nodes))).decode()
+    text = exposition(user_metrics(list(nodes))).decode()
     return [line for line in text.splitlines() if not line.startswith("#")]
 
 
@@ -54,12 +54,12 @@ def test_a_histogram_that_has_got_other_boundaries_is_there_once():
 
 
 def test_no_sum_falls_when_a_node_leaves_or_says_nothing():
-    growing = Growing()
+    growing = MonotonicCounters()
 
     def told(*counts, is_whole=True):
         nodes = [[[COUNTER, "seen", "", [], [], [count], 1.0]] for count in counts]
         gauge = [[GAUGE, "last", "", [], [], [1.0], 1.0]]
-        found = growing.told(own([*nodes, gauge]), is_whole=is_whole)
+        found = growing.adjust(user_metrics([*nodes, gauge]), is_complete=is_whole)
         return [sample.value for family in found for sample in family.samples]
 
     assert told(100.0, 50.0) == [150.0, 1.0]
@@ -70,11 +70,11 @@ def test_no_sum_falls_when_a_node_leaves_or_says_nothing():
 
 
 def test_a_negative_observation_lowers_the_sum_and_a_node_that_leaves_does_not():
-    growing = Growing()
+    growing = MonotonicCounters()
 
     def total(*nodes):
         rows = [[[HISTOGRAM, "reward", "", [], [1.0], [n, 0.0, sum_], 1.0]] for n, sum_ in nodes]
-        (family,) = growing.told(own(rows), is_whole=True)
+        (family,) = growing.adjust(user_metrics(rows), is_complete=True)
         return family.samples[-1].value
 
     assert total((1.0, 5.0)) == 5
@@ -93,7 +93,7 @@ def row(kind, name, tags=(), text="", value=1.0):
 def checked(rows):
     """Return the samples of an exposition that Prometheus accepts."""
     built_in = [GaugeMetricFamily("zray_actors", "Actors", 7)]
-    text = exposition([*built_in, *own([rows], built_in)])
+    text = exposition([*built_in, *user_metrics([rows], built_in)])
     if shutil.which("promtool"):
         done = subprocess.run(["promtool", "check", "metrics"], input=text, capture_output=True)
         assert done.returncode == 0, done.stderr

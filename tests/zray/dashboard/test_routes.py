@@ -13,7 +13,7 @@ from zray import errors
 pytest.importorskip("starlette", reason="starlette is not installed")
 
 from zray.dashboard import routes
-from zray.dashboard.auth import HEADERS, Guard
+from zray.dashboard.auth import HEADERS, Authorizer
 from zray.dashboard.routes import FILES, application
 from zray.dashboard.subscribers import VIEWERS_MAX
 
@@ -36,7 +36,7 @@ def gone():
 
 def ask(path, *, viewers=0, metrics=gone, shows=TOKEN):
     """Return status, headers and body of a GET."""
-    app = application(Guard(TOKEN, ("localhost",), tuple(FILES)), Viewers(viewers), metrics)
+    app = application(Authorizer(TOKEN, ("localhost",), tuple(FILES)), Viewers(viewers), metrics)
     headers = {"host": "localhost:6390", "authorization": f"Bearer {shows}"}
     scope = {
         **{"type": "http", "method": "GET", "path": path, "query_string": b"", "root_path": ""},

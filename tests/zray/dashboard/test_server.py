@@ -11,17 +11,17 @@ pytest.importorskip("starlette", reason="starlette is not installed")
 pytest.importorskip("prometheus_client", reason="prometheus-client is not installed")
 
 from zray import errors
-from zray.dashboard.server import TOKEN_FILE, serve, token_of
+from zray.dashboard.server import TOKEN_FILE, load_token, serve
 
 
 def test_a_token_stays_and_an_empty_file_is_none(tmp_path):
-    made = token_of(str(tmp_path))
+    made = load_token(str(tmp_path))
     assert len(made) >= 32
-    assert token_of(str(tmp_path)) == made
+    assert load_token(str(tmp_path)) == made
     (tmp_path / TOKEN_FILE).write_text("\n")  # A full disk leaves it empty.
-    again = token_of(str(tmp_path))
+    again = load_token(str(tmp_path))
     assert again not in ("", made)
-    assert token_of(str(tmp_path)) == again
+    assert load_token(str(tmp_path)) == again
 
 
 @pytest.mark.parametrize(

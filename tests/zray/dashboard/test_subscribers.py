@@ -12,7 +12,7 @@ import pytest
 
 from zray import errors
 from zray.dashboard import subscribers
-from zray.dashboard.subscribers import Viewers
+from zray.dashboard.subscribers import Subscribers
 
 LIMIT_S = 10
 
@@ -26,7 +26,7 @@ class Source:
         self.goes_on.set()
         self.error = None
 
-    def look(self):
+    def poll(self):
         self.looks += 1
         self.goes_on.wait(LIMIT_S)
         if self.error is not None:
@@ -42,7 +42,7 @@ class Source:
             **dict.fromkeys(("actors", "objects"), empty),
         }
 
-    def why(self, _identity):
+    def explain(self, _identity):
         raise AssertionError("nothing waits")
 
     def close(self):
@@ -69,7 +69,7 @@ def test_nobody_looks_and_nothing_is_asked():
     source = Source()
 
     async def story():
-        seen = Viewers(source)
+        seen = Subscribers(source)
         assert source.looks == 0
         messages = seen.messages()
         first, second = read(await anext(messages)), read(await anext(messages))
@@ -93,7 +93,7 @@ def test_nobody_looks_and_nothing_is_asked():
 
 def test_who_looks_is_let_go_when_the_page_ends():
     async def story():
-        seen = Viewers(Source())
+        seen = Subscribers(Source())
         quick, slow = seen.messages(), seen.messages()
         await asyncio.gather(anext(quick), anext(slow))
         for _message in range(10):
@@ -109,7 +109,7 @@ def test_a_round_is_for_all_and_a_slow_reader_misses_some_and_then_gets_all_agai
     source = Source()
 
     async def story():
-        seen = Viewers(source)
+        seen = Subscribers(source)
         quick, slow = seen.messages(), seen.messages()
         await asyncio.gather(anext(quick), anext(slow))
         before = source.looks
@@ -128,7 +128,7 @@ def test_a_node_that_stands_still_or_is_gone_is_told_of_until_it_answers():
     source = Source()
 
     async def story():
-        messages = Viewers(source).messages()
+        messages = Subscribers(source).messages()
         await anext(messages)
         source.goes_on.clear()
         while "lost" not in (message := read(await anext(messages))):
@@ -150,11 +150,11 @@ def test_a_node_that_stands_still_or_is_gone_is_told_of_until_it_answers():
 
 
 def test_a_node_that_stood_still_for_long_is_asked_again_soon(monkeypatch):
-    monkeypatch.setattr(subscribers, "_SHARE", 1e-9)  # As if it had been days.
-    monkeypatch.setattr(subscribers, "REST_S_MAX", 0.001)
+    monkeypatch.setattr(subscribers, "_DUTY_CYCLE_MAX", 1e-9)  # As if it had been days.
+    monkeypatch.setattr(subscribers, "PAUSE_S_MAX", 0.001)
 
     async def story():
-        messages = Viewers(Source()).messages()
+        messages = Subscribers(Source()).messages()
         for _round in range(3):
             await anext(messages)
         await messages.aclose()

@@ -9,8 +9,8 @@ import json
 import pytest
 
 from zray.dashboard.poller import ERRORS_MAX, ROWS_MAX
-from zray.dashboard.spans import KEPT_S, Spans
-from zray.dashboard.view_model import FUNCTIONS_MAX, Picture
+from zray.dashboard.spans import RETENTION_S, Spans
+from zray.dashboard.view_model import FUNCTIONS_MAX, ViewModel
 
 NODE, WORKER = "aa00000000000000", "aa00000000000001"
 
@@ -66,7 +66,7 @@ def test_a_function_has_what_ended_what_runs_and_what_waits(found):
         ],
         "oldest": [[1000, "1"], [2000, "2"], [None, "3"]],
     }
-    sections, _spans = Picture().sections(found, 10.0)
+    sections, _spans = ViewModel().sections(found, 10.0)
     first, second = sections["functions"]["rows"]
     assert first == {
         **{"name": "f", "done": 10, "running": 1, "waiting": 6, "failed": 2, "busy_s": 5.0}
@@ -75,31 +75,31 @@ def test_a_function_has_what_ended_what_runs_and_what_waits(found):
 
 
 def test_rates_and_shares_come_from_two_rounds(found):
-    picture = Picture()
+    picture = ViewModel()
     found["functions"] = rows(function("f", 100))
     sections, _spans = picture.sections(found, 10.0)
-    assert picture.past[-1]["rate"] is None
+    assert picture.history[-1]["rate"] is None
     assert sections["nodes"]["rows"][0]["cpu"] is None
     found["functions"] = rows(function("f", 300))
     found["status"]["nodes"] = [node(cpu_busy_s=14.0)]
     sections, _spans = picture.sections(found, 12.0)
-    assert picture.past[-1]["rate"] == 100.0
+    assert picture.history[-1]["rate"] == 100.0
     assert sections["nodes"]["rows"][0]["cpu"] == 0.5, "4 s of 2 s on 4 CPUs"
-    assert (picture.past[-1]["cpus"], picture.past[-1]["memory"]) == (3.0, 5)
+    assert (picture.history[-1]["cpus"], picture.history[-1]["memory"]) == (3.0, 5)
 
 
 def test_who_waits_for_long_is_asked_about_and_has_a_reason(found):
-    picture = Picture()
+    picture = ViewModel()
     found["live"] = {
         "counts": [[["f", "NORMAL_TASK", "PENDING_NODE_ASSIGNMENT"], 3]],
         "oldest": [[5000, "id of f"]],
     }
-    assert picture.wonders(found, 6.0) == [], "a second is not long"
-    assert picture.wonders(found, 9.0) == [("f", "id of f")]
+    assert picture.tasks_to_explain(found, 6.0) == [], "a second is not long"
+    assert picture.tasks_to_explain(found, 9.0) == [("f", "id of f")]
     text = "queued at node aa: it needs 1 license"
     step = {"depth": 0, "id": "", "state": "PENDING", "kind": "task", "name": "f", "text": text}
-    picture.explained("f", [step], 9.0)
-    assert picture.wonders(found, 10.0) == [], "it is not asked about in every round"
+    picture.on_explained("f", [step], 9.0)
+    assert picture.tasks_to_explain(found, 10.0) == [], "it is not asked about in every round"
     (row,) = picture.sections(found, 10.0)[0]["waiting"]
     assert (row["name"], row["count"], row["since"]) == ("f", 3, 5.0)
     assert row["because"] == "it needs 1 license"
@@ -107,41 +107,43 @@ def test_who_waits_for_long_is_asked_about_and_has_a_reason(found):
 
 
 def test_errors_of_the_last_minute_are_counted_and_older_ones_are_not(found):
-    picture = Picture()
+    picture = ViewModel()
     error, group = {"count": 5, "last_time_ms": 1_000}, ["RAISED", "f", "ValueError"]
     found |= {"errors": rows(error), "error_counts": [[group, 5]]}
     picture.sections(found, 200.0)
-    assert picture.past[-1]["errors"] == 0
+    assert picture.history[-1]["errors"] == 0
     found |= {"errors": rows({"count": 9, "last_time_ms": 256_000}), "error_counts": [[group, 9]]}
     picture.sections(found, 256.0)
-    assert picture.past[-1]["errors"] == 4
+    assert picture.history[-1]["errors"] == 4
     # One of a kind that was not among the newest rows until now, and had been raised often.
     found["errors"] = rows({"count": 900, "last_time_ms": 257_000}, is_cut=True)
     found["error_counts"] = [[group, 10]]
     picture.sections(found, 257.0)
-    assert picture.past[-1]["errors"] == 5
+    assert picture.history[-1]["errors"] == 5
 
 
 def test_what_was_seen_before_a_pause_is_not_of_the_last_minute(found):
-    picture = Picture()
+    picture = ViewModel()
     waits = [["f", "NORMAL_TASK", "PENDING_ARGS_AVAIL"], 1]
     found["live"] = {"counts": [waits], "oldest": [[None, "1"]]}
     found["functions"] = rows(function("f", 10))
     picture.sections(found, 1000.0)
     found |= {"functions": rows(function("f", 9000)), "error_counts": [[["RAISED", "f", "E"], 7]]}
-    assert picture.wonders(found, 5000.0) == [], "another one waits by now"
+    assert picture.tasks_to_explain(found, 5000.0) == [], "another one waits by now"
     picture.sections(found, 5000.0)
-    (last,) = picture.past
+    (last,) = picture.history
     assert (last["rate"], last["errors"]) == (None, 0)
 
 
 def test_spans_are_by_one_clock_and_old_ones_go():
     spans = Spans()
-    new = spans.took({NODE: [ran(103.0)], "bb": [ran(100.0, failed=True)]}, {NODE: 4.0})
+    new = spans.add_events({NODE: [ran(103.0)], "bb": [ran(100.0, failed=True)]}, {NODE: 4.0})
     assert [(span[2], span[5]) for span in new] == [(99.0, 0), (100.0, 1)]
-    assert spans.took({NODE: [{"kind": "task_executed", "time": 1.0, "fields": {}}]}, {}) == []
-    spans.forget(99.6 + KEPT_S)
-    assert len(spans.kept) == 1
+    assert (
+        spans.add_events({NODE: [{"kind": "task_executed", "time": 1.0, "fields": {}}]}, {}) == []
+    )
+    spans.expire(99.6 + RETENTION_S)
+    assert len(spans.recent) == 1
 
 
 def test_a_message_of_a_huge_cluster_is_below_a_mebibyte_and_its_counts_are_whole(found):
@@ -158,7 +160,7 @@ def test_a_message_of_a_huge_cluster_is_below_a_mebibyte_and_its_counts_are_whol
     worker |= {"pid": 1, "cpu_s": 1.0, "memory_bytes": 1}
     found["workers"] = {**rows(*[worker] * ROWS_MAX, is_cut=True), "count": 4000}
     found["events"]["by_node"] = {NODE: [ran(9.0)] * 2000}
-    sections, spans = Picture().sections(found, 10.0)
+    sections, spans = ViewModel().sections(found, 10.0)
     assert sections["functions"]["count"] == 5000
     assert len(sections["functions"]["rows"]) == FUNCTIONS_MAX
     assert sections["actors"]["states"] == {"ALIVE": 100_000}

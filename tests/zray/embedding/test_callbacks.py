@@ -33,9 +33,9 @@ def test_calls_are_made_in_order_and_a_turn_that_is_over_leaves_the_rest(callbac
     for n in range(3):
         callbacks.call_soon(called.append, n)
     assert len(woken) == 3
-    callbacks.call(OVER)
+    callbacks.run_until(OVER)
     assert (called, len(callbacks)) == ([0], 2)
-    callbacks.call(math.inf)
+    callbacks.run_until(math.inf)
     assert (called, len(callbacks)) == ([0, 1, 2], 0)
 
 
@@ -46,10 +46,10 @@ def test_one_that_raises_is_logged_and_one_that_ends_the_program_is_not_held_up(
     callbacks.call_soon(exit)
     callbacks.call_soon(called.append, 2)
     with pytest.raises(SystemExit):
-        callbacks.call(math.inf)
+        callbacks.run_until(math.inf)
     assert called == [1]
     assert [record.levelno for record in caplog.records] == [logging.ERROR]
-    callbacks.call(math.inf)
+    callbacks.run_until(math.inf)
     assert called == [1, 2]
 
 
@@ -63,7 +63,7 @@ def test_a_callback_has_the_context_of_who_has_asked_for_it_and_a_name(callbacks
     token = name.set("asker")
     callbacks.call_soon(look)
     name.reset(token)
-    callbacks.call(math.inf)
+    callbacks.run_until(math.inf)
     assert seen[0][0] == "asker"
     assert seen[0][1] is not None
     assert seen[0][1].endswith("look")
@@ -75,11 +75,11 @@ def test_who_watches_is_called_once_when_it_is_so_or_at_the_end(callbacks):
     told: list[str] = []
     callbacks.call_when(lambda: bool(here), lambda: told.append("it is here"))
     callbacks.call_when(lambda: False, lambda: told.append("the end"))
-    callbacks.call(math.inf)
+    callbacks.run_until(math.inf)
     assert told == []
     here.append(1)
-    callbacks.call(math.inf)
-    callbacks.call(math.inf)
+    callbacks.run_until(math.inf)
+    callbacks.run_until(math.inf)
     assert told == ["it is here"]
     callbacks.clear()
     assert told == ["it is here", "the end"]
@@ -87,8 +87,8 @@ def test_who_watches_is_called_once_when_it_is_so_or_at_the_end(callbacks):
 
 def test_who_hands_on_what_has_come_is_called_first_in_each_turn(callbacks):
     called: list[str] = []
-    callbacks.first = lambda: called.append("first")
+    callbacks.after_read = lambda: called.append("first")
     callbacks.call_soon(called.append, "soon")
-    callbacks.call(math.inf)
-    callbacks.call(math.inf)
+    callbacks.run_until(math.inf)
+    callbacks.run_until(math.inf)
     assert called == ["first", "soon", "first"]

@@ -14,10 +14,10 @@ from tests.waiting import wait_until
 from zray.client.hooks import Hooks
 from zray.embedding.embedded import Embedded
 from zray.net.poller import is_readable
-from zray.net.wakeup_fd import Wake
+from zray.net.wakeup_fd import WakeupFd
 
 
-class _Lifeline(Wake):
+class _Lifeline(WakeupFd):
     """What the node says comes this way."""
 
     __slots__ = ("socket",)
@@ -31,7 +31,7 @@ class Client(AllParts):
     """A session in whose inbox there is always one more message."""
 
     def __init__(self) -> None:
-        self.wakeup, self.messages, self.control = Wake(), Wake(), _Lifeline()
+        self.wakeup, self.messages, self.control = WakeupFd(), WakeupFd(), _Lifeline()
         self.read = 0
         self.heard = 0
         self.hooks = Hooks()
@@ -72,7 +72,7 @@ def test_what_is_due_in_time_is_looked_at_soon_after_calls_that_came_one_by_one(
     embedded = Embedded(client)
     embedded.process()
     ended = client.turns_ended
-    embedded._look_at = float("inf")
+    embedded._next_poll_at = float("inf")
     embedded.process()
     assert client.turns_ended == ended, "the reply has left, and nothing else is urgent"
     client.messages.clear()

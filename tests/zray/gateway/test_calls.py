@@ -78,11 +78,11 @@ def kind(frames: list[bytes]) -> str:
 def test_the_calls_of_a_client_that_has_gone_run_for_the_timeout_and_are_cancelled(world: World):
     world.say(TEA, call("shop.wait"))
     world.work()
-    world.gateway.left(TEA, 100.0)
-    world.gateway.time_passed(159.9)
+    world.gateway.on_disconnected(TEA, 100.0)
+    world.gateway.tick(159.9)
     world.work()
     assert len(world.running) == 1
-    world.gateway.time_passed(160.0)
+    world.gateway.tick(160.0)
     world.work()
     assert not world.running
     assert not world.got
@@ -90,7 +90,7 @@ def test_the_calls_of_a_client_that_has_gone_run_for_the_timeout_and_are_cancell
 
 def test_a_call_is_made_although_its_client_has_gone_before_the_actor_was_found(world: World):
     world.say(TEA, call("shop.sell"))
-    world.gateway.left(TEA, 0.0)
+    world.gateway.on_disconnected(TEA, 0.0)
     world.work()
     assert world.actors["shop"].sold == 1
     assert not world.got
@@ -98,17 +98,17 @@ def test_a_call_is_made_although_its_client_has_gone_before_the_actor_was_found(
 
 def test_who_comes_after_with_the_same_routing_id_gets_none_of_the_old_answers(world: World):
     world.say(TEA, call("shop.sell"), call("shop.wait", identity=b"2"))
-    world.gateway.joined(TEA, 1.0)
+    world.gateway.on_connected(TEA, 1.0)
     world.say(TEA, call("shop.sell", identity=b"2"))
     assert statuses(world.hear(TEA)) == [(b"2", b"ok")]
-    world.gateway.time_passed(61.0)
+    world.gateway.tick(61.0)
     assert world.hear(TEA) == []
     assert not world.running
 
 
 def test_an_answer_that_was_on_its_way_is_not_for_who_takes_the_routing_id(world: World):
     world.say(TEA, [b"ZR2", b"1", b"", b""])
-    world.gateway.joined(TEA, 1.0)
+    world.gateway.on_connected(TEA, 1.0)
     assert world.hear(TEA) == []
 
 
@@ -122,14 +122,14 @@ def test_a_client_that_does_not_read_is_cut_and_the_others_are_answered(world: W
         world.say(TEA, call("shop.much", 1 << 20, identity=b"%d" % number))
         world.say(RICE, call("shop.sell"))
         assert statuses(world.hear(RICE)) == [(b"1", b"ok")]
-        unread = sum(client.unread_bytes for client in world.gateway.clients.values())
+        unread = sum(client.backlog_bytes for client in world.gateway.clients.values())
         assert unread <= GATEWAY_UNREAD_BYTES_MAX
     assert world.cuts == [TEA]
     assert any("disconnected" in note for note in world.notes)
     world.say(TEA, call("shop.sell"))
     world.takes = lambda routing_id: True
     assert world.hear(TEA) == [], "who is cut is not heard"
-    world.gateway.left(TEA, 0.0)
+    world.gateway.on_disconnected(TEA, 0.0)
     world.say(TEA, call("shop.sell"))
     assert statuses(world.hear(TEA)) == [(b"1", b"ok")]
 
@@ -146,18 +146,18 @@ def test_a_client_that_reads_again_gets_all_in_order(world: World):
     world.say(TEA, *[call("shop.sell", identity=b"%d" % number) for number in range(5)])
     got = world.hear(TEA)
     assert len(got) == 2
-    world.gateway.deliver_kept(world.send)
-    assert world.gateway.has_unread
+    world.gateway.flush_backlogs(world.send)
+    assert world.gateway.has_backlog
     room = 2
-    world.gateway.deliver_kept(world.send)
-    assert world.gateway.has_unread
+    world.gateway.flush_backlogs(world.send)
+    assert world.gateway.has_backlog
     room = 1
     world.say(TEA, call("shop.sell", identity=b"5"))
     got += world.hear(TEA)
     assert [frames[1] for frames in got] == [b"0", b"1", b"2", b"3"], "none overtakes"
     room = 9
-    world.gateway.deliver_kept(world.send)
-    assert not world.gateway.has_unread
+    world.gateway.flush_backlogs(world.send)
+    assert not world.gateway.has_backlog
     got += world.hear(TEA)
     assert [frames[1] for frames in got] == [b"%d" % number for number in range(6)]
 
@@ -166,23 +166,23 @@ def test_an_item_waits_while_its_client_has_not_read_all(world: World):
     world.say(TEA, call("shop.wait"))
     world.work()
     (running,) = world.running
-    assert not world.gateway.is_behind(running)
+    assert not world.gateway.must_pause(running)
     world.takes = lambda routing_id: False
     world.say(TEA, call("shop.sell", identity=b"2"))
     world.work()
-    assert world.gateway.is_behind(running)
+    assert world.gateway.must_pause(running)
 
 
 def test_items_wait_until_it_is_seen_whether_the_client_reads(world: World):
     world.say(TEA, call("shop.wait"))
     world.work()
     (running,) = world.running
-    world.gateway.yielded(running, b"small")
-    assert not world.gateway.is_behind(running)
-    world.gateway.yielded(running, bytes(1 << 20))
-    assert world.gateway.is_behind(running)
+    world.gateway.on_yielded(running, b"small")
+    assert not world.gateway.must_pause(running)
+    world.gateway.on_yielded(running, bytes(1 << 20))
+    assert world.gateway.must_pause(running)
     assert len(world.hear(TEA)) == 2
-    assert not world.gateway.is_behind(running)
+    assert not world.gateway.must_pause(running)
 
 
 # -- names -----------------------------------------------------------------------------------------
@@ -229,8 +229,8 @@ def test_a_member_calls_what_it_is_allowed_and_no_more():
     shop = Shop()
     exports = Exports(["shop", "bank"], {"till": ["shop.sell"]})
     world = World({"shop": shop}, exports)
-    world.gateway.joined(TEA, 0.0, member="till")
-    world.gateway.joined(RICE, 0.0, member="office")
+    world.gateway.on_connected(TEA, 0.0, member="till")
+    world.gateway.on_connected(RICE, 0.0, member="office")
     for client in (RICE, TEA):  # What one has called before is not open to the other for it.
         world.say(client, call("shop.much", 1), call("shop.sell", identity=b"2"))
     assert statuses(world.hear(RICE)) == [(b"1", b"ok"), (b"2", b"ok")]
@@ -262,7 +262,7 @@ def test_an_actor_that_has_died_is_looked_for_again(world: World):
     world.work()
     (running,) = world.running
     world.running.pop(running).close()
-    world.gateway.failed(running, errors.ActorDiedError("its worker has died"))
+    world.gateway.on_failed(running, errors.ActorDiedError("its worker has died"))
     (answer,) = world.hear(TEA)
     assert kind(answer) == "ActorDiedError"
     world.actors["shop"] = Shop()
@@ -274,40 +274,40 @@ def test_an_actor_that_has_died_is_looked_for_again(world: World):
 
 def test_an_old_death_does_not_make_the_new_actor_unknown():
     gateway = Gateway(Exports(["shop"]), timeout_s=60)
-    gateway.joined(TEA, 0.0)
-    gateway.received([[TEA, *call("shop.sell", identity=b"%d" % number)] for number in range(2)])
-    gateway.found("shop", {"sell": "the old one's"})
+    gateway.on_connected(TEA, 0.0)
+    gateway.on_messages([[TEA, *call("shop.sell", identity=b"%d" % number)] for number in range(2)])
+    gateway.on_actor_found("shop", {"sell": "the old one's"})
     (first, _data), (second, _data) = gateway.commands.calls
-    gateway.failed(first, errors.ActorDiedError("gone"))
-    gateway.received([[TEA, *call("shop.sell", identity=b"3")]])
-    assert gateway.commands.finds == ["shop", "shop"]
-    gateway.found("shop", {"sell": "the new one's"})
-    gateway.failed(second, errors.ActorDiedError("gone"))
-    gateway.received([[TEA, *call("shop.sell", identity=b"4")]])
-    assert gateway.commands.finds == ["shop", "shop"]
+    gateway.on_failed(first, errors.ActorDiedError("gone"))
+    gateway.on_messages([[TEA, *call("shop.sell", identity=b"3")]])
+    assert gateway.commands.lookups == ["shop", "shop"]
+    gateway.on_actor_found("shop", {"sell": "the new one's"})
+    gateway.on_failed(second, errors.ActorDiedError("gone"))
+    gateway.on_messages([[TEA, *call("shop.sell", identity=b"4")]])
+    assert gateway.commands.lookups == ["shop", "shop"]
     last = gateway.commands.calls[-1][0]
     assert last.method is not None
-    assert last.method.how == "the new one's"
+    assert last.method.handle == "the new one's"
     gateway.check()
 
 
 def test_calls_hear_why_the_node_could_not_be_asked():
     gateway = Gateway(Exports(["shop"]), timeout_s=60)
-    gateway.joined(TEA, 0.0)
-    gateway.received([[TEA, *call("shop.sell")]])
-    gateway.not_asked("shop", errors.GcsUnavailableError("no answer"))
+    gateway.on_connected(TEA, 0.0)
+    gateway.on_messages([[TEA, *call("shop.sell")]])
+    gateway.on_lookup_failed("shop", errors.GcsUnavailableError("no answer"))
     got: list[Any] = []
     gateway.deliver(lambda frames: got.append(frames) or True)
     assert kind(got[0][1:]) == "GcsUnavailableError"
-    gateway.received([[TEA, *call("shop.sell")]])
-    assert gateway.commands.finds == ["shop", "shop"], "the next call asks again"
+    gateway.on_messages([[TEA, *call("shop.sell")]])
+    assert gateway.commands.lookups == ["shop", "shop"], "the next call asks again"
 
 
 def test_a_call_is_cancelled_while_its_actor_is_looked_for():
     gateway = Gateway(Exports(["shop"]), timeout_s=60)
-    gateway.joined(TEA, 0.0)
-    gateway.received([[TEA, *call("shop.sell")], [TEA, b"ZR1", b"1", b""]])
-    gateway.found("shop", {"sell": 1})
+    gateway.on_connected(TEA, 0.0)
+    gateway.on_messages([[TEA, *call("shop.sell")], [TEA, b"ZR1", b"1", b""]])
+    gateway.on_actor_found("shop", {"sell": 1})
     assert not gateway.commands.calls
     got: list[Any] = []
     gateway.deliver(lambda frames: got.append(frames) or True)
@@ -324,20 +324,20 @@ def test_an_item_that_is_no_data_ends_its_generator_with_one_error(world: World)
 
 def test_a_generator_is_cancelled_when_nobody_can_read_its_items():
     gateway = Gateway(Exports(["shop"]), timeout_s=60)
-    gateway.joined(TEA, 0.0)
-    gateway.received([[TEA, *call("shop.odd")]])
-    gateway.found("shop", {"odd": 1})
+    gateway.on_connected(TEA, 0.0)
+    gateway.on_messages([[TEA, *call("shop.odd")]])
+    gateway.on_actor_found("shop", {"odd": 1})
     ((running, _data),) = gateway.commands.calls
-    gateway.yielded(running, object())
+    gateway.on_yielded(running, object())
     assert gateway.commands.cancels == [running]
 
 
 def test_a_call_is_cancelled_once():
     gateway = Gateway(Exports(["shop"]), timeout_s=60)
-    gateway.joined(TEA, 0.0)
-    gateway.received([[TEA, *call("shop.wait")]])
-    gateway.found("shop", {"wait": 1})
-    gateway.received([[TEA, b"ZR1", b"1", b""], [TEA, b"ZR1", b"1", b""]])
+    gateway.on_connected(TEA, 0.0)
+    gateway.on_messages([[TEA, *call("shop.wait")]])
+    gateway.on_actor_found("shop", {"wait": 1})
+    gateway.on_messages([[TEA, b"ZR1", b"1", b""], [TEA, b"ZR1", b"1", b""]])
     assert len(gateway.commands.cancels) == 1
 
 

@@ -66,7 +66,7 @@ def test_an_actor_that_is_exported_and_not_there_is_no_service(world: World):
 
 def test_what_the_node_can_not_say_is_no_404(world: World):
     world.say(b"a", [b"", b"MDPC01", b"mmi.service", b"echo"])
-    world.gateway.commands.finds.clear()
-    world.gateway.not_asked("echo", errors.ClusterError("the GCS does not answer"))
+    world.gateway.commands.lookups.clear()
+    world.gateway.on_lookup_failed("echo", errors.ClusterError("the GCS does not answer"))
     assert world.hear(b"a") == []
     assert "the GCS does not answer" in world.notes[-1]

@@ -37,8 +37,8 @@ class World:
     def say(self, routing_id: bytes, *messages: list[bytes]) -> None:
         """A client sends these messages at once."""
         if routing_id not in self.gateway.clients:
-            self.gateway.joined(routing_id, 0.0)
-        self.gateway.received([[routing_id, *frames] for frames in messages])
+            self.gateway.on_connected(routing_id, 0.0)
+        self.gateway.on_messages([[routing_id, *frames] for frames in messages])
 
     def hear(self, routing_id: bytes) -> list[list[bytes]]:
         """Return what a client has been sent since the last time, once all has been done."""
@@ -48,8 +48,8 @@ class World:
     def work(self) -> None:
         """Obey until there is nothing more to do."""
         gateway, commands = self.gateway, self.gateway.commands
-        while commands.finds or commands.calls or commands.cancels:
-            finds, commands.finds = commands.finds, []
+        while commands.lookups or commands.calls or commands.cancels:
+            finds, commands.lookups = commands.lookups, []
             for name in finds:
                 self.find(name)
             calls, commands.calls = commands.calls, []
@@ -61,39 +61,39 @@ class World:
                 self.cancel(call)
             gateway.check()
         gateway.deliver(self.send)
-        self.notes += commands.notes
-        self.cuts += commands.cuts
-        commands.notes, commands.cuts = [], []
+        self.notes += commands.log_lines
+        self.cuts += commands.disconnects
+        commands.log_lines, commands.disconnects = [], []
         gateway.check()
 
     def find(self, name: str) -> None:
         actor = self.actors.get(name)
         methods = None if actor is None else dict(inspect.getmembers(actor, callable))
-        self.gateway.found(name, methods)
+        self.gateway.on_actor_found(name, methods)
 
     def run(self, call: Call, data: bytes) -> None:
         """Run a method as a worker does, up to where it waits."""
         assert call.method is not None
         try:
             args, kwargs = blob.decode(data)
-            value = call.method.how(*args, **kwargs)
+            value = call.method.handle(*args, **kwargs)
             if inspect.iscoroutine(value):
                 value.send(None)
                 self.running[call] = value
                 return
             if isinstance(value, Iterator):
                 for item in value:
-                    self.gateway.yielded(call, item)
+                    self.gateway.on_yielded(call, item)
                 value = None
         except Exception as error:
-            self.gateway.failed(call, reported(error))
+            self.gateway.on_failed(call, reported(error))
         else:
-            self.gateway.returned(call, value)
+            self.gateway.on_returned(call, value)
 
     def cancel(self, call: Call) -> None:
         if call in self.running:  # Else it has ended.
             self.running.pop(call).close()
-            self.gateway.failed(call, errors.TaskCancelledError("cancelled while it ran"))
+            self.gateway.on_failed(call, errors.TaskCancelledError("cancelled while it ran"))
 
     def send(self, frames: Frames) -> bool:
         routing_id = bytes(frames[0])

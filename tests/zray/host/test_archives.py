@@ -35,11 +35,11 @@ def _packed(contents):
 
 
 def test_a_folder_goes_without_what_its_owner_ignores(project):
-    found = archives.contents_of(str(project), excludes=["/a.py"])
+    found = archives.list_entries(str(project), excludes=["/a.py"])
     assert _names(found) == ["empty/", "inside/b.txt", "inside/c.log", "run.sh"]
     (project / ".gitignore").write_text("empty\n")
     (project / "inside" / ".gitignore").write_text("*\n!b.txt\n")
-    found = archives.contents_of(str(project))
+    found = archives.list_entries(str(project))
     assert _names(found) == [".gitignore", "a.py", "inside/b.txt", "run.sh"]
 
 
@@ -47,14 +47,14 @@ def test_no_source_of_patterns_includes_what_another_excludes(project):
     (project / ".gitignore").write_text("!*\nrun.sh\n")
     (project / ".rayignore").write_text("!*\n*.log\n")
     (project / "inside" / ".gitignore").write_text("!*\n")
-    found = archives.contents_of(str(project), excludes=["*.txt", "./a.py", ".*ignore", "!run.sh"])
+    found = archives.list_entries(str(project), excludes=["*.txt", "./a.py", ".*ignore", "!run.sh"])
     assert _names(found) == ["empty/", "inside/"]
 
 
 def test_a_rayignore_counts_when_gitignore_is_switched_off(project, monkeypatch):
     monkeypatch.setenv("RAY_RUNTIME_ENV_IGNORE_GITIGNORE", "1")
     (project / ".rayignore").write_text("*\n!a.py\n")
-    assert _names(archives.contents_of(str(project))) == ["a.py"]
+    assert _names(archives.list_entries(str(project))) == ["a.py"]
 
 
 def test_file_names_arrive_byte_for_byte(tmp_path):
@@ -62,37 +62,37 @@ def test_file_names_arrive_byte_for_byte(tmp_path):
     (tmp_path / "sent").mkdir()
     for name in names:
         (tmp_path / "sent" / os.fsdecode(name)).touch()
-    data = _packed(archives.contents_of(str(tmp_path / "sent")))
+    data = _packed(archives.list_entries(str(tmp_path / "sent")))
     archives.unpack(io.BytesIO(data), str(tmp_path / "made"))
     assert sorted(os.listdir(bytes(tmp_path / "made"))) == names
 
 
 def test_a_gitignore_can_be_ignored(project, monkeypatch):
     (project / ".gitignore").write_text("*\n")
-    assert archives.contents_of(str(project)) == []
+    assert archives.list_entries(str(project)) == []
     monkeypatch.setenv("RAY_RUNTIME_ENV_IGNORE_GITIGNORE", "1")
-    assert "a.py" in _names(archives.contents_of(str(project)))
+    assert "a.py" in _names(archives.list_entries(str(project)))
 
 
 def test_a_link_is_followed_but_not_in_a_circle(project, tmp_path):
     (tmp_path / "elsewhere.txt").write_text("there")
     (project / "linked.txt").symlink_to(tmp_path / "elsewhere.txt")
     (project / "inside" / "back").symlink_to(project)
-    found = {content.name: content for content in archives.contents_of(str(project))}
+    found = {content.name: content for content in archives.list_entries(str(project))}
     assert found["linked.txt"].nbytes == 5
     assert not any("back" in name for name in found)
 
 
 def test_equal_folders_are_equal_bytes_whenever_they_were_written(project):
-    before = _packed(archives.contents_of(str(project)))
+    before = _packed(archives.list_entries(str(project)))
     os.utime(project / "a.py", (0, 0))
-    assert _packed(archives.contents_of(str(project))) == before
+    assert _packed(archives.list_entries(str(project))) == before
     (project / "a.py").write_text("else")
-    assert _packed(archives.contents_of(str(project))) != before
+    assert _packed(archives.list_entries(str(project))) != before
 
 
 def test_a_folder_comes_out_as_it_went_in(project, tmp_path):
-    data = _packed(archives.contents_of(str(project), inside="module"))
+    data = _packed(archives.list_entries(str(project), inside="module"))
     archives.unpack(io.BytesIO(data), str(tmp_path / "made"))
     made = tmp_path / "made" / "module"
     assert (made / "inside" / "b.txt").read_text() == "inside/b.txt"
@@ -125,14 +125,14 @@ def test_a_link_in_an_archive_is_a_file(tmp_path):
 def test_too_much_is_refused_with_the_largest_file(project, monkeypatch):
     monkeypatch.setattr(archives, "ENVIRONMENT_FILES_BYTES_MAX", 30)
     with pytest.raises(RuntimeEnvSetupError, match=r"Package size .*inside/b\.txt"):
-        archives.contents_of(str(project))
+        archives.list_entries(str(project))
     data = io.BytesIO()
     with zipfile.ZipFile(data, "w", zipfile.ZIP_DEFLATED) as archive:
         archive.writestr("zeros", bytes(1000))
     with pytest.raises(RuntimeEnvSetupError, match="Package size"):
-        archives.check(data, "small.zip")
+        archives.validate(data, "small.zip")
 
 
 def test_what_is_no_zip_file_is_refused():
     with pytest.raises(RuntimeEnvSetupError, match=r"mine\.zip can't be read as a zip file"):
-        archives.check(io.BytesIO(b"no zip file"), "mine.zip")
+        archives.validate(io.BytesIO(b"no zip file"), "mine.zip")

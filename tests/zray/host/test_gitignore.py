@@ -6,8 +6,8 @@ import subprocess
 
 import pytest
 
-from zray.host.archives import contents_of
-from zray.host.gitignore import Ignored
+from zray.host.archives import list_entries
+from zray.host.gitignore import IgnorePatterns
 
 
 @pytest.mark.parametrize(
@@ -42,13 +42,13 @@ from zray.host.gitignore import Ignored
     ],
 )
 def test_a_pattern_means_what_it_means_to_git(pattern, path, is_folder, verdict):
-    assert Ignored([pattern]).verdict(path, is_folder=is_folder) is verdict
+    assert IgnorePatterns([pattern]).match(path, is_directory=is_folder) is verdict
 
 
 def test_of_patterns_that_fit_the_last_one_counts():
-    ignored = Ignored(["*.txt", "!kept.txt"])
-    assert ignored.verdict("a.txt", is_folder=False) is True
-    assert ignored.verdict("kept.txt", is_folder=False) is False
+    ignored = IgnorePatterns(["*.txt", "!kept.txt"])
+    assert ignored.match("a.txt", is_directory=False) is True
+    assert ignored.match("kept.txt", is_directory=False) is False
 
 
 FILES = [
@@ -75,7 +75,7 @@ def kept_by_git(folder):
 
 
 def kept_by_zray(folder):
-    names = (os.fsencode(each.name) for each in contents_of(str(folder)))
+    names = (os.fsencode(each.name) for each in list_entries(str(folder)))
     return sorted(name for name in names if not name.endswith(b"/"))
 
 

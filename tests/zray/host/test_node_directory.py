@@ -16,15 +16,15 @@ import pytest
 from zray.cli.join import free_directory
 from zray.errors import NodeStartError
 from zray.host import node_directory
-from zray.host.node_directory import new_process, prepare
-from zray.launch.node_address import check_visible
+from zray.host.node_directory import new_process_id, prepare
+from zray.launch.node_address import check_accessible
 from zray.protocol.ids import node_id, node_of
 
 
 def test_a_process_gets_an_id_of_the_node_that_has_told_of_itself_there(tmp_path: Path) -> None:
     node = node_id(b"home")
     (tmp_path / "node.json").write_text(json.dumps({"node": node.hex()}))
-    made = {new_process(str(tmp_path)) for _ in range(20)}
+    made = {new_process_id(str(tmp_path)) for _ in range(20)}
     assert len(made) > 10
     assert {node_of(identity) for identity in made} == {node}
     assert node not in made
@@ -37,7 +37,7 @@ def test_where_no_node_has_told_of_itself_the_error_says_what_to_start(
     if said is not None:
         (tmp_path / "node.json").write_text(said)
     with pytest.raises(NodeStartError, match=r"no node answers at .*zray-node start --dir"):
-        new_process(str(tmp_path))
+        new_process_id(str(tmp_path))
 
 
 def volume(folder: Path, mode: int, *, had_a_node: bool = True) -> Path:
@@ -95,14 +95,14 @@ def test_the_folder_of_another_user_is_not_said_to_have_no_node(
 ) -> None:
     monkeypatch.setattr("os.access", lambda path, mode: path != str(tmp_path))
     with pytest.raises(NodeStartError, match="closed to this user"):
-        check_visible(str(tmp_path))
-    check_visible(str(tmp_path / "nothing"))
+        check_accessible(str(tmp_path))
+    check_accessible(str(tmp_path / "nothing"))
 
 
 def test_who_joins_leaves_the_directory_of_a_dead_node_to_that(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("zray.net.addresses._address_on_the_way", lambda *_target: "10.0.0.8")
+    monkeypatch.setattr("zray.net.addresses._source_address", lambda *_target: "10.0.0.8")
     wanted = tmp_path / "node"
     wanted.mkdir()
     (wanted / "node.port").write_text("6380\n")

@@ -14,14 +14,14 @@ ODD = os.fsdecode(b"/data/na\xffme")
 
 @pytest.mark.parametrize("name", ["/data/name", "/data/\u00e9t\u00e9", "", ODD])
 def test_any_name_comes_back_from_a_message(name: str) -> None:
-    carried = packing.unpackb(packing.packb(paths.portable(name)))
-    assert paths.native(carried) == name
+    carried = packing.unpackb(packing.packb(paths.to_portable(name)))
+    assert paths.from_portable(carried) == name
 
 
 def test_a_name_that_is_text_is_carried_as_it_is() -> None:
-    assert paths.portable("/data/name") == "/data/name"
+    assert paths.to_portable("/data/name") == "/data/name"
 
 
 def test_a_name_that_is_not_text_is_shown_escaped() -> None:
-    assert not paths.is_text(ODD)
-    assert paths.shown(ODD) == "/data/na\\udcffme"
+    assert not paths.is_utf8(ODD)
+    assert paths.printable(ODD) == "/data/na\\udcffme"

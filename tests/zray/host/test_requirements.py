@@ -38,7 +38,7 @@ def test_a_local_path_is_found_where_pip_finds_it(folder, monkeypatch, line, rew
     monkeypatch.setenv("HERE", str(folder))
     (folder / "reqs" / "all.txt").write_text(f"# A comment does not continue \\\n{line}")
     requirements = Requirements()
-    assert requirements.of_file("reqs/all.txt") == [rewritten]
+    assert requirements.rewrite_file("reqs/all.txt") == [rewritten]
     found = [each.path for each in requirements.local.values()]
     assert found == ([str(folder / path)] if path else [])
 
@@ -48,7 +48,7 @@ def test_constraints_stay_constraints(folder):
     (folder / "reqs" / "own" / "pins.txt").write_text("one==1\n-r more.txt")
     (folder / "reqs" / "own" / "more.txt").write_text("two")
     requirements = Requirements()
-    assert requirements.of_lines(["-r reqs/all.txt"]) == ["one", "-c included-1.txt"]
+    assert requirements.rewrite_lines(["-r reqs/all.txt"]) == ["one", "-c included-1.txt"]
     assert requirements.included == {
         "included-0.txt": ["two"],
         "included-1.txt": ["one==1", "-r included-0.txt"],
@@ -58,12 +58,12 @@ def test_constraints_stay_constraints(folder):
 def test_arguments_of_the_installer_are_rewritten_too(folder):
     given = ["--find-links=my project", "-C", "a=b c", "-f", "wheels", ""]
     expected = ["-f", "./local/0/my_project", "-C", "a=b c", "-f", "./local/1/wheels", ""]
-    assert Requirements().of_arguments(given) == expected
+    assert Requirements().rewrite_arguments(given) == expected
 
 
 def test_only_archives_of_a_find_links_directory_are_sent_whatever_git_ignores(folder):
     (folder / ".gitignore").write_text("*.whl")
     requirements = Requirements(["*.whl"])
-    requirements.of_lines(["-f ."])
+    requirements.rewrite_lines(["-f ."])
     (links,) = requirements.local.values()
     assert [each.name for each in links.contents()] == ["mine.whl"]

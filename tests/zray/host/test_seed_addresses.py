@@ -4,21 +4,21 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from zray.host.seed_addresses import recall, remember
+from zray.host.seed_addresses import load, save
 
 A, B, C, D = (f"tcp://10.0.0.{each}:6380" for each in range(1, 5))
 
 
 def test_who_was_a_voter_once_still_names_the_cluster(tmp_path: Path) -> None:
-    remember(str(tmp_path), [A, B])
-    remember(str(tmp_path), [C, B])
-    assert recall(str(tmp_path), [A]) == [C, B, A]
-    assert recall(str(tmp_path), [D]) == [], "that is another cluster"
+    save(str(tmp_path), [A, B])
+    save(str(tmp_path), [C, B])
+    assert load(str(tmp_path), [A]) == [C, B, A]
+    assert load(str(tmp_path), [D]) == [], "that is another cluster"
     assert len(list(tmp_path.iterdir())) == 1
 
 
 def test_a_list_that_is_none_is_no_list(tmp_path: Path) -> None:
-    assert recall(str(tmp_path)) == []
+    assert load(str(tmp_path)) == []
     for text in ("{", '{"a": 1}', "3"):
         (tmp_path / "voters.json").write_text(text)
-        assert recall(str(tmp_path)) == []
+        assert load(str(tmp_path)) == []

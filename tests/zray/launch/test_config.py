@@ -22,7 +22,7 @@ from zray.launch import config, node_address
 def _resolve(
     folder: Path, given: dict[str, Any] | None = None, *, environ: dict[str, str] | None = None
 ) -> config.Resolved:
-    return config.resolve(given or {}, environ=environ or {}, folder=str(folder))
+    return config.resolve(given or {}, environ=environ or {}, directory=str(folder))
 
 
 @pytest.fixture
@@ -173,7 +173,7 @@ def test_every_setting_of_a_cluster_is_taken_from_every_layer(
     (project / "zray.toml").write_text(f'{name} = "{text}"\n')
     if name != "head":  # In a file it is true or false.
         assert _resolve(project).values == {name: value}
-    assert _resolve(project, {name: text}).is_typed(name)
+    assert _resolve(project, {name: text}).is_explicit(name)
 
 
 def test_a_wrong_value_is_refused_even_where_a_stronger_one_hides_it(project: Path) -> None:
@@ -213,14 +213,14 @@ def test_init_refuses_what_it_does_not_honour(options: dict[str, Any], said: str
 def test_options_of_ray_that_only_tune_are_taken_with_one_warning() -> None:
     given = {"num_cpus": 1, "include_dashboard": True, "_system_config": {}, "dashboard_port": None}
     with pytest.warns(UserWarning, match="accepts include_dashboard, _system_config") as caught:
-        left = config.without_what_only_tunes(given, "zray.init()", callers=0)
+        left = config.drop_ignored_options(given, "zray.init()", callers=0)
     assert left == {"num_cpus": 1}
     (warning,) = caught
     assert warning.filename == __file__
 
 
 def test_options_that_ray_calls_otherwise_are_honoured() -> None:
-    assert config.as_named_here({"object_spilling_directory": "/d", "_memory": 1}) == {
+    assert config.translate_ray_names({"object_spilling_directory": "/d", "_memory": 1}) == {
         "spill_directory": "/d",
         "memory": 1,
     }
@@ -230,31 +230,31 @@ def test_options_that_ray_calls_otherwise_are_honoured() -> None:
 
 
 def test_a_held_directory_names_its_holder_until_it_is_given_back(tmp_path: Path) -> None:
-    assert node_directory.holder_pid(str(tmp_path)) is None
-    held = node_directory.hold(str(tmp_path))
-    assert node_directory.holder_pid(str(tmp_path)) == os.getpid()
+    assert node_directory.running_pid(str(tmp_path)) is None
+    held = node_directory.lock(str(tmp_path))
+    assert node_directory.running_pid(str(tmp_path)) == os.getpid()
     with pytest.raises(NodeStartError, match=f"pid {os.getpid()}"):
-        node_directory.hold(str(tmp_path))
+        node_directory.lock(str(tmp_path))
     os.close(held)
-    assert node_directory.holder_pid(str(tmp_path)) is None
-    assert node_directory.was_a_node(str(tmp_path))
+    assert node_directory.running_pid(str(tmp_path)) is None
+    assert node_directory.has_hosted_node(str(tmp_path))
 
 
 @pytest.fixture
 def context(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
-    return Path(node_address.context_path())
+    return Path(node_address.registry_path())
 
 
 def test_the_last_node_is_remembered_for_this_user_alone(context: Path) -> None:
-    assert node_address.remembered() is None
-    node_address.remember("/first")
-    node_address.remember("/second")
+    assert node_address.last_started() is None
+    node_address.register("/first")
+    node_address.register("/second")
     assert context.stat().st_mode & 0o777 == 0o600
-    assert node_address.remembered() == "/second"
-    node_address.forget("/first")
-    assert node_address.remembered() == "/second"
-    node_address.forget("/second")
+    assert node_address.last_started() == "/second"
+    node_address.unregister("/first")
+    assert node_address.last_started() == "/second"
+    node_address.unregister("/second")
     assert not context.exists()
 
 
@@ -264,15 +264,15 @@ def test_of_several_nodes_the_one_before_is_the_last_again_when_the_last_is_stop
     held = []
     for name in ("first", "second", "third"):
         (tmp_path / name).mkdir()
-        node_address.remember(str(tmp_path / name))
+        node_address.register(str(tmp_path / name))
         if name != "second":  # That one was killed.
-            held.append(node_directory.hold(str(tmp_path / name)))
+            held.append(node_directory.lock(str(tmp_path / name)))
     try:
-        assert node_address.remembered_all() == [
+        assert node_address.registered() == [
             str(tmp_path / name) for name in ("third", "second", "first")
         ]
-        node_address.forget(str(tmp_path / "third"))
-        assert node_address.remembered_all() == [str(tmp_path / "first")]
+        node_address.unregister(str(tmp_path / "third"))
+        assert node_address.registered() == [str(tmp_path / "first")]
     finally:
         for descriptor in held:
             os.close(descriptor)
@@ -345,7 +345,7 @@ def test_labels_are_pairs_or_json(project: Path, text: str) -> None:
 @pytest.mark.parametrize("content", ["", "{", "[]", '{"pid": 1}'])
 def test_a_damaged_context_file_remembers_nothing(context: Path, content: str) -> None:
     context.write_text(content)
-    assert node_address.remembered() is None
+    assert node_address.last_started() is None
     with pytest.raises(NodeStartError, match="zray-node start"):
         node_address.resolve_address("auto")
 
@@ -361,7 +361,7 @@ def test_addresses(tmp_path: Path) -> None:
     assert node_address.resolve_address("local") is None
     with pytest.raises(NodeStartError, match="there is no node"):
         node_address.resolve_address(str(tmp_path))
-    held = node_directory.hold(str(tmp_path))
+    held = node_directory.lock(str(tmp_path))
     tmp_path.chmod(0o777)
     with pytest.raises(NodeStartError, match="written to by others"):
         node_address.resolve_address(str(tmp_path))

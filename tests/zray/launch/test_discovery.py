@@ -38,8 +38,8 @@ def node(tmp_path: Path) -> Iterator[Callable[..., str]]:
         directory.mkdir(mode=0o700)
         report = {"node": "00" * 8, "address": address, "role": "node"}
         (directory / "node.json").write_text(json.dumps(report))
-        held.append(node_directory.hold(str(directory)))
-        node_address.remember(str(directory))
+        held.append(node_directory.lock(str(directory)))
+        node_address.register(str(directory))
         return str(directory)
 
     yield living
@@ -56,16 +56,16 @@ def port() -> Iterator[int]:
         yield listener.getsockname()[1]
 
 
-def find(given: dict[str, Any] | None = None, **driver: Any) -> discovery.Place:
-    resolved = config.resolve({**driver, **(given or {})}, environ={}, folder=os.sep)
-    return discovery.find(resolved, given or {})
+def find(given: dict[str, Any] | None = None, **driver: Any) -> discovery.NodeChoice:
+    resolved = config.resolve({**driver, **(given or {})}, environ={}, directory=os.sep)
+    return discovery.choose_node(resolved, given or {})
 
 
 def test_without_anything_it_is_a_node_of_its_own() -> None:
     place = find()
     assert place.directory is None
     assert place.settings == {}
-    assert "no node of this user runs" in place.why
+    assert "no node of this user runs" in place.reason
 
 
 def test_without_an_address_it_is_the_last_living_node(
@@ -73,11 +73,11 @@ def test_without_an_address_it_is_the_last_living_node(
 ) -> None:
     first = node("first")
     (tmp_path / "dead").mkdir()
-    node_address.remember(str(tmp_path / "dead"))
+    node_address.register(str(tmp_path / "dead"))
     assert find().directory == first
     second = node("second")
     assert find().directory == second
-    assert find({"num_cpus": 2}) == discovery.Place(
+    assert find({"num_cpus": 2}) == discovery.NodeChoice(
         None, {"num_cpus": 2}, "a node of its own: num_cpus was given"
     )
     assert find(address="local").directory is None
@@ -120,8 +120,8 @@ def test_keys_of_the_surroundings_count_where_they_allow_less_than_the_node_here
     member = node("member", f"tcp://127.0.0.1:{port}")
     keys = ClusterKeys.create(str(tmp_path / "all")).export(str(tmp_path / "one"), exported)
     given = {"address": f"zray://127.0.0.1:{port}"}
-    resolved = config.resolve(given, environ={"ZRAY_KEYS": keys.directory}, folder=os.sep)
-    place = discovery.find(resolved, {})
+    resolved = config.resolve(given, environ={"ZRAY_KEYS": keys.directory}, directory=os.sep)
+    place = discovery.choose_node(resolved, {})
     if exported is Role.NODE:
         assert place.directory == member
     else:
@@ -199,7 +199,7 @@ def test_of_several_addresses_one_is_enough(port: int) -> None:
     ],
 )
 def test_addresses_of_clusters(address: str, expected: list[str] | None) -> None:
-    assert node_address.cluster_of(address) == expected
+    assert node_address.cluster_endpoints(address) == expected
 
 
 @pytest.mark.parametrize(
@@ -207,4 +207,4 @@ def test_addresses_of_clusters(address: str, expected: list[str] | None) -> None
 )
 def test_addresses_of_no_known_form_are_refused(address: str) -> None:
     with pytest.raises(OptionError, match="zray://HOST:PORT of any node"):
-        node_address.cluster_of(address)
+        node_address.cluster_endpoints(address)

@@ -82,17 +82,17 @@ def test_a_node_says_in_full_where_it_is(monkeypatch: pytest.MonkeyPatch, run_fo
 
 def test_a_node_that_was_killed_just_now_does_not_live(run_folder: Path) -> None:
     folder = tempfile.mkdtemp(dir=run_folder)
-    assert not nodes.node_lives(folder)
+    assert not nodes.is_node_alive(folder)
     command = [sys.executable, "-c", HOLDER, folder]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as holder:
         assert holder.stdout is not None
         assert holder.stdout.readline() == b"holds\n"
-        assert nodes.node_lives(folder)
+        assert nodes.is_node_alive(folder)
         os.kill(holder.pid, signal.SIGSTOP)
-        assert nodes.node_lives(folder)
+        assert nodes.is_node_alive(folder)
         os.kill(holder.pid, signal.SIGKILL)
-        assert not nodes.node_lives(folder)
-    wait_until(lambda: not nodes.node_lives(folder))
+        assert not nodes.is_node_alive(folder)
+    wait_until(lambda: not nodes.is_node_alive(folder))
 
 
 def test_a_node_that_lacks_memory_from_the_start_says_so_in_a_line(run_folder: Path) -> None:

@@ -15,8 +15,8 @@ import zmq
 from tests.waiting import wait_until
 from zray.net.curve import KeyPair, Role, secure_client
 from zray.net.node_sockets import new_context
-from zray.net.peer_dealers import Links
-from zray.net.peer_router import LinkInbox
+from zray.net.peer_dealers import PeerDealers
+from zray.net.peer_router import PeerRouter
 
 HERE, THERE, OTHER = b"node-aaa", b"node-bbb", b"node-ccc"
 
@@ -34,7 +34,7 @@ class Ends:
     def __init__(self, keys, **options) -> None:
         self.keys = keys
         self.contexts: list = []
-        self.inbox = LinkInbox(self.context(), keys, **options)
+        self.inbox = PeerRouter(self.context(), keys, **options)
         self.messages: list = []
         self.events: list = []
         self.departed: list = []
@@ -49,8 +49,8 @@ class Ends:
         self.contexts.append(new_context())
         return self.contexts[-1]
 
-    def links(self, own=HERE, keys=None, role=Role.NODE, **options) -> Links:
-        made = Links(self.context(), own, keys or self.keys, role, **options)
+    def links(self, own=HERE, keys=None, role=Role.NODE, **options) -> PeerDealers:
+        made = PeerDealers(self.context(), own, keys or self.keys, role, **options)
         self._links.append(made)
         self._poll.register(made.descriptor, select.EPOLLIN)
         return made

@@ -13,24 +13,24 @@ import threading
 
 from tests.waiting import wait_until
 from zray.net import node_sockets
-from zray.net.direct_transport import Edges
-from zray.net.rpc_stream import Calls
+from zray.net.direct_transport import DirectTransport
+from zray.net.rpc_stream import RpcStream
 from zray.net.unix_stream import Channel
 from zray.protocol.ids import node_id, process_id
-from zray.protocol.limits import INBOX_MESSAGES_MAX
+from zray.protocol.limits import RECEIVE_QUEUE_MESSAGES_MAX
 
 NODE = node_id(b"home")
 PROCESS = process_id(NODE, b"-one")
 BODY = bytes(64 * 1024)
-COUNT = 4 * INBOX_MESSAGES_MAX
+COUNT = 4 * RECEIVE_QUEUE_MESSAGES_MAX
 
 
 def test_messages_that_a_mailbox_has_no_room_for_stay_with_their_sender() -> None:
     context = node_sockets.new_context()
     with tempfile.TemporaryDirectory() as directory:
-        inbox = node_sockets.Inbox(context, node_sockets.ipc_endpoint(directory, "node"))
-        process = Edges(
-            node_sockets.ipc_endpoint(directory, PROCESS.hex()), PROCESS, on_stuck=lambda: None
+        inbox = node_sockets.NodeRouter(context, node_sockets.ipc_endpoint(directory, "node"))
+        process = DirectTransport(
+            node_sockets.ipc_endpoint(directory, PROCESS.hex()), PROCESS, on_backlog=lambda: None
         )
         try:
             process.authorize(b"s" * 32, NODE)
@@ -39,7 +39,7 @@ def test_messages_that_a_mailbox_has_no_room_for_stay_with_their_sender() -> Non
             for number in range(COUNT):
                 process.send(NODE, b"%d" % number, [BODY])
             # The kernel has some besides: what it takes is no more than a few.
-            assert process.backlog_bytes > (COUNT - 2 * INBOX_MESSAGES_MAX) * len(BODY)
+            assert process.backlog_bytes > (COUNT - 2 * RECEIVE_QUEUE_MESSAGES_MAX) * len(BODY)
             heard: list[bytes] = []
 
             def all_heard() -> bool:
@@ -47,7 +47,7 @@ def test_messages_that_a_mailbox_has_no_room_for_stay_with_their_sender() -> Non
                 before = -1
                 while before < len(heard) < COUNT:
                     before = len(heard)
-                    process.look()
+                    process.poll()
                     while (message := inbox.receive()) is not None:
                         heard.append(message[1])
                 return len(heard) == COUNT
@@ -63,7 +63,7 @@ def test_messages_that_a_mailbox_has_no_room_for_stay_with_their_sender() -> Non
 
 def test_who_calls_a_node_that_does_not_read_waits_and_loses_nothing() -> None:
     ours, theirs = socket.socketpair()
-    calls, node = Calls(ours), Channel(theirs)
+    calls, node = RpcStream(ours), Channel(theirs)
     said = [b"%d" % number + BODY for number in range(64)]
     caller = threading.Thread(target=calls.send, args=(said,), daemon=True)
     caller.start()

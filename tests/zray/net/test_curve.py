@@ -14,7 +14,7 @@ import zmq
 
 from zray.errors import SecurityError
 from zray.net import acl, key_files
-from zray.net.curve import LINKED, ClusterKeys, Role, default_directory, make_pair
+from zray.net.curve import PEER_ROLES, ClusterKeys, Role, default_directory, make_pair
 
 
 def _mode(path) -> int:
@@ -43,7 +43,7 @@ def test_new_keys_are_readable_by_their_owner_only_whatever_the_umask(tmp_path):
 
 
 def test_every_role_has_a_pair_of_its_own_and_is_a_member(keys):
-    pairs = {role: keys.pair(role) for role in LINKED}
+    pairs = {role: keys.pair(role) for role in PEER_ROLES}
     assert len({pair.public for pair in pairs.values()}) == 3
     assert all(keys.role_of(pair.public) is role for role, pair in pairs.items())
     assert keys.server_keys() == [pairs[Role.NODE].public]
@@ -160,7 +160,7 @@ def test_what_is_admitted_must_be_a_key(keys):
         keys.admit(b"x" * 39, Role.CLIENT)
 
 
-@pytest.mark.parametrize("role", LINKED)
+@pytest.mark.parametrize("role", PEER_ROLES)
 def test_a_rotation_has_three_steps_and_the_old_key_opens_nothing_after_the_last(keys, role):
     old = keys.pair(role)
     new = keys.add(role)
@@ -209,7 +209,7 @@ def test_keys_lie_below_the_home_of_the_user(monkeypatch, tmp_path):
 
 def _told(keys, member):
     """Bring the list of the authority to another member, as links do."""
-    return member.adopt(keys.roster.plain(), keys.pair(Role.NODE).public)
+    return member.apply_received(keys.acl.to_plain(), keys.pair(Role.NODE).public)
 
 
 def test_each_member_has_a_key_of_its_own_and_can_be_shut_out_alone(keys, tmp_path):
@@ -236,44 +236,44 @@ def test_a_change_reaches_others_by_the_word_of_an_authority_alone(keys, tmp_pat
     two = keys.issue("two", Role.NODE, str(tmp_path / "two"))
     key = two.pair(Role.NODE).public
     assert one.role_of(key) is None
-    assert not two.adopt(keys.roster.plain(), keys.pair(Role.NODE).public), "it is no news"
+    assert not two.apply_received(keys.acl.to_plain(), keys.pair(Role.NODE).public), "it is no news"
     for sender in (key, one.pair(Role.NODE).public, make_pair().public, b""):
         with pytest.raises(SecurityError, match="that may not change it"):
-            one.adopt(keys.roster.plain(), sender)
+            one.apply_received(keys.acl.to_plain(), sender)
     assert _told(keys, one)
     assert one.role_of(key) is Role.NODE
     assert ClusterKeys.load(one.directory).role_of(key) is Role.NODE, "it is kept"
-    older = keys.roster.plain()
+    older = keys.acl.to_plain()
     keys.revoke("two")
     assert _told(keys, one)
-    assert not one.adopt(older, keys.pair(Role.NODE).public)
+    assert not one.apply_received(older, keys.pair(Role.NODE).public)
     assert one.is_revoked(key), "an older list brings nobody back"
 
 
 def test_who_was_revoked_elsewhere_counts_no_more_though_more_was_changed_here(keys, tmp_path):
-    (key,) = keys.issue("one", Role.NODE, str(tmp_path / "one")).roster.valid_keys("one")
-    keys.agree(keys.roster)
-    elsewhere = keys.roster.with_state([key], acl.KeyState.REVOKED)
+    (key,) = keys.issue("one", Role.NODE, str(tmp_path / "one")).acl.valid_keys("one")
+    keys.apply_agreed(keys.acl)
+    elsewhere = keys.acl.with_state([key], acl.KeyState.REVOKED)
     for name in ("two", "three"):
         keys.issue(name, Role.NODE, str(tmp_path / name))
-    assert keys.agree(elsewhere)
+    assert keys.apply_agreed(elsewhere)
     for each in (keys, ClusterKeys.load(keys.directory)):
         assert each.is_revoked(key)
-        assert [change.member for change in each.changes] == ["two", "three"]
-        assert each.roster.valid_keys("two")
+        assert [change.member for change in each.pending_changes] == ["two", "three"]
+        assert each.acl.valid_keys("two")
 
 
 def test_a_list_of_another_cluster_is_none_of_ours(keys, tmp_path):
     one = keys.issue("one", Role.NODE, str(tmp_path / "one"))
     other = ClusterKeys.create(str(tmp_path / "other"))
     with pytest.raises(SecurityError, match="another cluster"):
-        one.adopt(other.roster.plain(), keys.pair(Role.NODE).public)
+        one.apply_received(other.acl.to_plain(), keys.pair(Role.NODE).public)
 
 
 @pytest.mark.parametrize("plain", [None, [], {}, 7, {"cluster": "c"}, {"keys": [[]]}])
 def test_what_is_no_list_is_refused(keys, plain):
     with pytest.raises(SecurityError, match="invalid key list"):
-        keys.adopt(plain, keys.pair(Role.NODE).public)
+        keys.apply_received(plain, keys.pair(Role.NODE).public)
 
 
 def test_a_list_from_memory_outlives_an_older_file(keys, tmp_path):
@@ -286,7 +286,7 @@ def test_a_list_from_memory_outlives_an_older_file(keys, tmp_path):
     with open(_file(one), "w") as file:
         file.write(before)
     assert one.reload()
-    assert one.roster.version == keys.roster.version
+    assert one.acl.version == keys.acl.version
 
 
 def test_keys_are_changed_where_the_tables_are(keys, tmp_path):
@@ -341,12 +341,12 @@ def test_a_caller_gets_three_keys_as_text_that_a_shell_reads(keys, tmp_path):
     assert (_mode(tmp_path / "shop"), _mode(path)) == (0o700, 0o600)
     with pytest.raises(SecurityError, match="already exists"):
         keys.issue_caller("shop", str(tmp_path / "shop"))
-    assert len(keys.roster.valid_keys("shop")) == 1
+    assert len(keys.acl.valid_keys("shop")) == 1
 
 
 def test_gateways_know_who_may_call_and_clients_do_not(keys, tmp_path):
     keys.issue_caller("shop", str(tmp_path / "shop"))
-    (shop,) = keys.roster.valid_keys("shop")
+    (shop,) = keys.acl.valid_keys("shop")
     assert keys.issue("web", Role.GATEWAY, str(tmp_path / "web")).role_of(shop) is Role.CALLER
     assert keys.issue("laptop", Role.CLIENT, str(tmp_path / "laptop")).role_of(shop) is None
 
@@ -381,5 +381,5 @@ def test_who_copies_a_new_file_meanwhile_wins(keys, tmp_path):
     _plain, seen = key_files.read(keys.directory)
     keys.admit(make_pair().public, Role.CLIENT, "laptop")
     assert not key_files.write(keys.directory, {}, replaces=seen)
-    assert ClusterKeys.load(keys.directory).roster.role_of_member("laptop") is Role.CLIENT
+    assert ClusterKeys.load(keys.directory).acl.role_of_member("laptop") is Role.CLIENT
     assert os.listdir(keys.directory) == ["keys.json"]

@@ -22,15 +22,15 @@ import pytest
 
 from tests.waiting import wait_until
 from zray.net import direct_channel, direct_transport, node_sockets, tokens
-from zray.net.direct_channel import Deliver, Edge
-from zray.net.direct_transport import Edges
-from zray.net.endpoints import EDGE_SUFFIX
+from zray.net.direct_channel import DirectChannel, MessageBuilder
+from zray.net.direct_transport import DirectTransport
+from zray.net.endpoints import LISTENER_SUFFIX
 from zray.net.node_sockets import Message
-from zray.net.relay_sender import Deliveries
-from zray.net.send_buffer import Outflow
+from zray.net.relay_sender import RelaySender
+from zray.net.send_buffer import SendBuffer
 from zray.protocol import frames, messages
 from zray.protocol.ids import node_id, process_id
-from zray.protocol.limits import EDGE_MESSAGE_BYTES_MAX, UNNAMED_CONNECTIONS_MAX
+from zray.protocol.limits import DIRECT_MESSAGE_BYTES_MAX, UNNAMED_CONNECTIONS_MAX
 from zray.protocol.relay import seal
 
 SECRET, NODE = b"s" * 32, node_id(b"home")
@@ -46,12 +46,12 @@ class Ends:
     def __init__(self, directory: str) -> None:
         self.directory = directory
         self.context = node_sockets.new_context()
-        self.made: list[Edges] = []
-        self.peers: list[node_sockets.Peers] = []
+        self.made: list[DirectTransport] = []
+        self.peers: list[node_sockets.ProcessDealers] = []
 
-    def __call__(self, process: bytes, secret: bytes = SECRET) -> Edges:
+    def __call__(self, process: bytes, secret: bytes = SECRET) -> DirectTransport:
         endpoint = node_sockets.ipc_endpoint(self.directory, process.hex())
-        made = Edges(endpoint, process, on_stuck=lambda: None)
+        made = DirectTransport(endpoint, process, on_backlog=lambda: None)
         made.authorize(secret, NODE)
         made.timeout_s = 0.005
         self.made.append(made)
@@ -80,7 +80,7 @@ def ends() -> Iterator[Ends]:
         made.close()
 
 
-def arrives(receiver: Edges, *others: Edges) -> Message:
+def arrives(receiver: DirectTransport, *others: DirectTransport) -> Message:
     """Return the next message; the others write meanwhile what they have kept."""
 
     def look() -> Message | None:
@@ -148,7 +148,7 @@ def test_what_the_node_brings_of_others_comes_as_theirs_and_one_bad_message_spoi
     ends: Ends,
 ) -> None:
     one = ends(ONE)
-    deliveries = Deliveries(NODE, SECRET, FORWARDED)
+    deliveries = RelaySender(NODE, SECRET, FORWARDED)
     try:
         long = seal(ONE, ELSEWHERE, [b"long", bytes(3 << 20)])
         assert len(long) > 1
@@ -189,13 +189,13 @@ def test_a_long_frame_is_read_into_place_and_not_copied_with_each_piece(
     one, two = ends(ONE), ends(TWO)
     one.connect(TWO, two.endpoint)
     parsed: list[int] = []
-    take_apart = Edge.take_apart
+    take_apart = DirectChannel.parse
 
-    def counted(self: Edge, arrived: deque[Message], deliver: Deliver) -> None:
+    def counted(self: DirectChannel, arrived: deque[Message], deliver: MessageBuilder) -> None:
         parsed.append(sum(map(len, self.inbound.received)))
         take_apart(self, arrived, deliver)
 
-    monkeypatch.setattr(Edge, "take_apart", counted)
+    monkeypatch.setattr(DirectChannel, "parse", counted)
     payload = os.urandom(1 << 20) * 16
     one.send(TWO, b"header", [payload])
     one.send(TWO, b"next")
@@ -214,7 +214,7 @@ def test_a_stream_says_the_same_wherever_it_is_cut(pieces: int) -> None:
     with contextlib.ExitStack() as stack:
         mine, other = (stack.enter_context(each) for each in socket.socketpair())
         for at in range(len(data) + 1):
-            one, arrived = Edge(mine, ONE), deque[Message]()
+            one, arrived = DirectChannel(mine, ONE), deque[Message]()
             for begin, end in itertools.pairwise((0, at, *range(at + 9, at + 9 * pieces - 9, 9))):
                 _take(one, data[begin:end], arrived)
             _take(one, data[end:], arrived)
@@ -222,10 +222,10 @@ def test_a_stream_says_the_same_wherever_it_is_cut(pieces: int) -> None:
         del other
 
 
-def _take(one: Edge, data: bytes, arrived: deque[Message]) -> None:
+def _take(one: DirectChannel, data: bytes, arrived: deque[Message]) -> None:
     """Have an edge take a piece of a stream, as if the kernel had given it."""
     one.inbound.received.append(data)
-    one.take_apart(arrived, lambda _edge, first, last: _message(first, last))
+    one.parse(arrived, lambda _edge, first, last: _message(first, last))
 
 
 def _message(first: list[bytes], last: bytes) -> Message:
@@ -235,7 +235,7 @@ def _message(first: list[bytes], last: bytes) -> Message:
 
 def test_a_frame_that_two_pieces_share_does_not_have_the_others_copied() -> None:
     results = b"".join(frame(0, bytes(300)) for _ in range(100))
-    pieces = direct_channel._joined([results[:100], results[100:]])
+    pieces = direct_channel._join_reads([results[:100], results[100:]])
     assert [len(data) for data, _at in pieces] == [309, len(results) - 100]
     assert b"".join(data[at:] for data, at in pieces) == results
 
@@ -245,7 +245,7 @@ def test_a_frame_beyond_the_limit_ends_the_edge(ends: Ends) -> None:
     with ends.connect(ONE) as sock:
         sock.sendall(HELLO + frame(0, b"fine"))
         assert arrives(two) == (TWO, b"fine", [])
-        sock.sendall(b"\x02" + struct.pack(">Q", EDGE_MESSAGE_BYTES_MAX + 1))
+        sock.sendall(b"\x02" + struct.pack(">Q", DIRECT_MESSAGE_BYTES_MAX + 1))
         wait_until(lambda: two.receive() is None and two.malformed == 1)
     assert not two.knows(TWO)
 
@@ -357,7 +357,7 @@ def test_who_has_shown_its_token_while_nobody_looked_is_heard(
     two.connect(ONE, one.endpoint)
     two.send(ONE, b"hello")
     assert one.receive() is None, "it is let in with the first look, and read with the next"
-    (until,) = one._unnamed.values()
+    (until,) = one._unauthenticated.values()
     wait_until(lambda: time.monotonic() > until)
     assert one.receive() == (TWO, b"hello", [])
     assert not one.malformed
@@ -378,11 +378,11 @@ def test_what_was_read_when_a_look_was_cut_off_comes_though_another_thread_was_s
 
     with monkeypatch.context() as cut:
         cut.setattr(direct_channel, "run_all", cut_off)
-        cut.setattr(one, "_go_on_sending", lambda: None)
+        cut.setattr(one, "_requeue_partial_send", lambda: None)
         cut.setattr(one, "_sending", [()])
         with pytest.raises(KeyboardInterrupt):
-            one.look()
-    assert one.look()
+            one.poll()
+    assert one.poll()
     assert one.receive() == (TWO, b"second", [])
 
 
@@ -394,10 +394,10 @@ def test_only_the_node_is_believed_at_the_mailbox(ends: Ends) -> None:
     numbers = itertools.count()
 
     def sender(routing_id: bytes) -> Callable[[bytes], bool]:
-        peers = node_sockets.Peers(ends.context, routing_id)
+        peers = node_sockets.ProcessDealers(ends.context, routing_id)
         ends.peers.append(peers)
         name = b"%d" % next(numbers)
-        peers.connect(name, one.endpoint + EDGE_SUFFIX)
+        peers.connect(name, one.endpoint + LISTENER_SUFFIX)
         return lambda header: peers.send(name, header, [b"payload"])
 
     node = sender(tokens.routing_id(SECRET, NODE))
@@ -418,11 +418,11 @@ def test_what_the_node_says_while_it_is_heard_needs_no_event_of_its_own(
     ends: Ends, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one = ends(ONE)
-    node = node_sockets.Peers(ends.context, tokens.routing_id(SECRET, NODE))
+    node = node_sockets.ProcessDealers(ends.context, tokens.routing_id(SECRET, NODE))
     ends.peers.append(node)
-    node.connect(b"one", one.endpoint + EDGE_SUFFIX)
+    node.connect(b"one", one.endpoint + LISTENER_SUFFIX)
     node.send(b"one", b"first", [])
-    hear_node = one._hear_node
+    hear_node = one._deliver_node_messages
 
     def hear_node_say_more() -> None:
         monkeypatch.undo()
@@ -430,9 +430,9 @@ def test_what_the_node_says_while_it_is_heard_needs_no_event_of_its_own(
         wait_until(lambda: one._epoll.poll(0))
         hear_node()
 
-    monkeypatch.setattr(one, "_hear_node", hear_node_say_more)
+    monkeypatch.setattr(one, "_deliver_node_messages", hear_node_say_more)
     assert arrives(one) == (NODE, b"first", [])
-    assert one.look(), "it has been read, and would stay here until somebody else says something"
+    assert one.poll(), "it has been read, and would stay here until somebody else says something"
     assert one.receive() == (NODE, b"second", [])
 
 
@@ -440,9 +440,9 @@ def test_the_node_is_heard_behind_all_that_a_peer_had_written_however_much_that_
     ends: Ends,
 ) -> None:
     one, two = ends(ONE), ends(TWO)
-    node = node_sockets.Peers(ends.context, tokens.routing_id(SECRET, NODE))
+    node = node_sockets.ProcessDealers(ends.context, tokens.routing_id(SECRET, NODE))
     ends.peers.append(node)
-    node.connect(b"one", one.endpoint + EDGE_SUFFIX)
+    node.connect(b"one", one.endpoint + LISTENER_SUFFIX)
     node.send(b"one", b"there", [])
     assert arrives(one) == (NODE, b"there", [])
     result = bytes(30_000)
@@ -473,15 +473,15 @@ def test_what_is_sent_while_no_way_can_be_opened_leaves_in_order_once_one_can(
         if refused == "socket":
             patched.setattr(direct_transport.socket, "socket", refuses)
         else:
-            patched.setattr(one, "_adopt", refuses)
+            patched.setattr(one, "_register", refuses)
         one.connect(TWO, two.endpoint)
         assert one.knows(TWO)
         assert one.send(TWO, b"first")
         one.retry()
-        assert one.is_short
+        assert one.needs_retry
         assert one.send(TWO, b"second", [b"payload"])
     one.retry()
-    assert not one.is_short
+    assert not one.needs_retry
     one.send(TWO, b"third")
     assert [arrives(two, one)[1] for _ in range(3)] == [b"first", b"second", b"third"]
 
@@ -495,7 +495,7 @@ def test_what_waits_for_a_way_leaves_by_the_one_that_the_peer_opens(
         raise OSError(errno.EMFILE, "too many")
 
     with monkeypatch.context() as patched:
-        patched.setattr(direct_transport, "_connected", refuses)
+        patched.setattr(direct_transport, "_connect_unix", refuses)
         one.connect(TWO, two.endpoint)
         one.send(TWO, b"first")
     two.connect(ONE, one.endpoint)
@@ -503,7 +503,7 @@ def test_what_waits_for_a_way_leaves_by_the_one_that_the_peer_opens(
     assert arrives(one, two) == (TWO, b"hello", [])
     one.send(TWO, b"second")
     assert [arrives(two, one)[1] for _ in range(2)] == [b"first", b"second"]
-    assert not one.is_short
+    assert not one.needs_retry
 
 
 @pytest.mark.parametrize("refused", ["accept", "poll"])
@@ -516,15 +516,15 @@ def test_who_cannot_be_let_in_loses_no_message(
         raise OSError(errno.ENOMEM, "no memory")
 
     with monkeypatch.context() as patched:
-        place = (two._server, "take") if refused == "accept" else (two, "_adopt")
+        place = (two._server, "take") if refused == "accept" else (two, "_register")
         patched.setattr(*place, refuses)
         one.connect(TWO, two.endpoint)
         one.send(TWO, b"header")
-        wait_until(lambda: two.receive() is None and two.is_short)
-        assert not two.look(blocking=True), "an event for what can't be served would be endless"
+        wait_until(lambda: two.receive() is None and two.needs_retry)
+        assert not two.poll(blocking=True), "an event for what can't be served would be endless"
     two.retry()
     assert arrives(two, one) == (ONE, b"header", [])
-    assert not two.is_short
+    assert not two.needs_retry
 
 
 # -- what is kept ----------------------------------------------------------------------------------
@@ -537,10 +537,10 @@ def test_what_a_peer_does_not_read_is_counted_until_it_does(ends: Ends) -> None:
     for _ in range(8):
         one.send(TWO, b"header", [payload])
     assert 7 << 20 < one.backlog_bytes <= 8 << 20 | 1 << 10
-    assert one.stuck == 1
+    assert one.backlogged_channels == 1
     for _ in range(8):
         assert arrives(two, one) == (ONE, b"header", [payload])
-    assert (one.backlog_bytes, one.stuck) == (0, 0)
+    assert (one.backlog_bytes, one.backlogged_channels) == (0, 0)
 
 
 def test_a_message_that_is_cut_off_leaves_while_another_peer_does_not_read(
@@ -551,11 +551,11 @@ def test_a_message_that_is_cut_off_leaves_while_another_peer_does_not_read(
     one.connect(THREE, three.endpoint)
     one.send(TWO, b"header", [bytes(8 << 20)])
 
-    def cut_off(_outflow: Outflow) -> None:
+    def cut_off(_outflow: SendBuffer) -> None:
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch, contextlib.suppress(KeyboardInterrupt):
-        patch.setattr(Outflow, "push", cut_off)
+        patch.setattr(SendBuffer, "flush", cut_off)
         one.send(THREE, b"first")
     assert arrives(three, one) == (ONE, b"first", [])
 
@@ -574,4 +574,4 @@ def test_what_a_dead_peer_has_not_read_is_let_go(ends: Ends) -> None:
     assert one.backlog_bytes > 1 << 20
     two.close()
     wait_until(lambda: one.receive() is None and one.backlog_bytes == 0)
-    assert one.stuck == 0
+    assert one.backlogged_channels == 0

@@ -11,7 +11,7 @@ import resource
 
 import pytest
 
-from zray.net.fds import leave_to_parent
+from zray.net.fds import release_in_child
 from zray.net.poller import is_readable
 from zray.store.segment import memory_file
 
@@ -34,7 +34,7 @@ def test_a_forked_child_gives_up_a_file_by_all_its_numbers() -> None:
     read, write = os.pipe()
     child = os.fork()
     if child == 0:
-        leave_to_parent([file])
+        release_in_child([file])
         targets = [os.readlink(f"/proc/self/fd/{each}") for each in numbers]
         os.write(write, b" ".join([mapping[:1], *map(os.fsencode, targets)]))
         os._exit(0)

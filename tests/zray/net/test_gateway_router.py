@@ -1,6 +1,6 @@
 """The port of a gateway: whose keys open it.
 
-What    A ClientPort on loopback, and DEALERs with keys as programs without zray have them.
+What    A GatewayRouter on loopback, and DEALERs with keys as programs without zray have them.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ import zmq
 from tests.waiting import wait_until
 from tests.zray.net.link_ends import key_of_caller
 from zray.net.curve import ClusterKeys, KeyPair, Role, make_pair, secure_client
-from zray.net.gateway_router import ClientPort
+from zray.net.gateway_router import GatewayRouter
 
 
 class Door:
-    """A ClientPort, read whenever it has something."""
+    """A GatewayRouter, read whenever it has something."""
 
     def __init__(self, keys: ClusterKeys) -> None:
-        self.port = ClientPort(keys, "tcp://127.0.0.1:0")
+        self.port = GatewayRouter(keys, "tcp://127.0.0.1:0")
         self.messages: list[list[bytes]] = []
         self._context: zmq.Context[Any] = zmq.Context()
         self._clients: list[zmq.Socket[bytes]] = []
@@ -42,7 +42,7 @@ class Door:
             select.select(self.port.descriptors, (), (), 0.01)
             self.port.serve()
             self.messages += self.port.receive(16)
-            self.port.sweep()
+            self.port.tick()
             return condition()
 
         wait_until(turned)

@@ -18,7 +18,7 @@ import zmq
 from tests.waiting import wait_until
 from zray.net import tcp_connections
 from zray.net.curve import ClusterKeys, Role
-from zray.net.gateway_router import ClientPort
+from zray.net.gateway_router import GatewayRouter
 
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01%b" + bytes(32)
 
@@ -29,8 +29,8 @@ def keys(tmp_path: Path) -> ClusterKeys:
 
 
 @pytest.fixture
-def port(keys: ClusterKeys) -> Iterator[ClientPort]:
-    made = ClientPort(keys, "tcp://127.0.0.1:0")
+def port(keys: ClusterKeys) -> Iterator[GatewayRouter]:
+    made = GatewayRouter(keys, "tcp://127.0.0.1:0")
     yield made
     made.close()
 
@@ -39,7 +39,7 @@ Connect = Callable[..., zmq.Socket[bytes]]
 
 
 @pytest.fixture
-def connect(port: ClientPort, keys: ClusterKeys) -> Iterator[Connect]:
+def connect(port: GatewayRouter, keys: ClusterKeys) -> Iterator[Connect]:
     """Make sockets as programs do that know the page of the protocol."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     made: list[zmq.Socket[bytes]] = []
@@ -61,7 +61,7 @@ def connect(port: ClientPort, keys: ClusterKeys) -> Iterator[Connect]:
     context.term()
 
 
-def receive(port: ClientPort) -> list[list[bytes]]:
+def receive(port: GatewayRouter) -> list[list[bytes]]:
     """Return the next messages, once there are any."""
     received: list[list[bytes]] = []
 
@@ -74,7 +74,7 @@ def receive(port: ClientPort) -> list[list[bytes]]:
     return received
 
 
-def test_who_has_shown_no_key_is_cut_after_a_few_bytes(port: ClientPort, connect: Connect):
+def test_who_has_shown_no_key_is_cut_after_a_few_bytes(port: GatewayRouter, connect: Connect):
     number = int(port.address.rpartition(":")[2])
     with socket.create_connection(("127.0.0.1", number)) as stranger:
         stranger.sendall(GREETING % b"CURVE".ljust(20, b"\0"))
@@ -82,7 +82,7 @@ def test_who_has_shown_no_key_is_cut_after_a_few_bytes(port: ClientPort, connect
 
         def is_cut() -> bool:
             port.serve()
-            port.sweep()
+            port.tick()
             return port.refused["too many bytes without a key"] == 1
 
         wait_until(is_cut, what="the cut")
@@ -90,30 +90,30 @@ def test_who_has_shown_no_key_is_cut_after_a_few_bytes(port: ClientPort, connect
     assert receive(port)[0][1:] == [b"hello"]
 
 
-def test_who_has_shown_its_key_may_begin_with_much(port: ClientPort, connect: Connect):
-    nbytes = 50 * tcp_connections.STRANGER_BYTES_MAX
+def test_who_has_shown_its_key_may_begin_with_much(port: GatewayRouter, connect: Connect):
+    nbytes = 50 * tcp_connections.UNAUTHENTICATED_BYTES_MAX
     connect().send(bytes(nbytes))
-    strangers = port._port._connections._strangers
+    strangers = port._port._connections._unauthenticated
 
     def has_come() -> bool:
         port.serve()
         return any(tcp_connections._traffic(each)[1] > nbytes for each in strangers)
 
     wait_until(has_come, what="all bytes")
-    port.sweep()
+    port.tick()
     assert len(receive(port)[0][1]) == nbytes
     assert not port.refused
 
 
 def test_who_comes_with_the_routing_id_of_another_gets_none_of_its_answers(
-    port: ClientPort, connect: Connect
+    port: GatewayRouter, connect: Connect
 ):
     first = connect(ROUTING_ID=b"same")
     first.send(b"call")
     assert receive(port) == [[b"same", b"call"]]
     second = connect(ROUTING_ID=b"same")
     second.send(b"mine")
-    strangers = port._port._connections._strangers
+    strangers = port._port._connections._unauthenticated
 
     def has_come() -> bool:
         """Whether it has shown its key: libzmq has sent it a READY."""

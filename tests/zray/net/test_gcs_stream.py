@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 
 from tests.waiting import wait_until
 from zray.errors import NodeStartError, RemoteProtocolError
-from zray.net.gcs_stream import FRAME_BYTES_MAX, GcsEndpoint, GcsPeer, Unpacker, packed
+from zray.net.gcs_stream import FRAME_BYTES_MAX, GcsEndpoint, GcsPeer, Unpacker, pack_message
 
 MB = 1 << 20
 
@@ -49,13 +49,13 @@ def peer(endpoint: GcsEndpoint) -> Iterator[GcsPeer]:
 def heard(endpoint: GcsEndpoint) -> tuple[bytes, list[bytes]] | None:
     """Return the next message, when the descriptors say that there is one."""
     assert endpoint.has_message() or select.select(endpoint.descriptors, [], [], 0.05)
-    assert endpoint.broken() == []
+    assert endpoint.poll_disconnects() == []
     return endpoint.receive()
 
 
 def broken(endpoint: GcsEndpoint) -> list[bytes]:
     select.select(endpoint.descriptors, [], [], 0.05)
-    return endpoint.broken()
+    return endpoint.poll_disconnects()
 
 
 def answered(peer: GcsPeer) -> list[bytes] | None:
@@ -68,7 +68,7 @@ def passed(endpoint: GcsEndpoint, peer: GcsPeer) -> list[bytes]:
     deadline = time.monotonic() + 10
     while time.monotonic() < deadline:
         select.select([*endpoint.descriptors, peer.descriptor], [], [], 0.05)
-        assert endpoint.broken() == []
+        assert endpoint.poll_disconnects() == []
         received = endpoint.receive()
         found = peer.receive() if received is None else received[1]
         if found is not None:
@@ -161,7 +161,10 @@ def test_what_waits_has_a_moment_to_leave(address: str) -> None:
     peer.receive()
     wait_until(lambda: peer.send(b"hello"))
     peer.close(linger_ms=100)
-    assert wait_until(lambda: (endpoint.broken(), endpoint.receive())[1]) == (b"peer", [b"hello"])
+    assert wait_until(lambda: (endpoint.poll_disconnects(), endpoint.receive())[1]) == (
+        b"peer",
+        [b"hello"],
+    )
     endpoint.close()
 
 
@@ -171,10 +174,10 @@ def test_what_waits_has_a_moment_to_leave(address: str) -> None:
         b"GET / HTTP/1.1\r\n\r\n",
         struct.pack("<I", 0),
         struct.pack("<I", 5),
-        packed((b"no hello", b"name")),
-        packed((b"zray gcs 1", b"")),
-        packed((b"zray gcs 1",)),
-        packed((b"zray gcs 1", b"name")) + struct.pack("<II", 1, FRAME_BYTES_MAX + 1),
+        pack_message((b"no hello", b"name")),
+        pack_message((b"zray gcs 1", b"")),
+        pack_message((b"zray gcs 1",)),
+        pack_message((b"zray gcs 1", b"name")) + struct.pack("<II", 1, FRAME_BYTES_MAX + 1),
     ],
     ids=repr,
 )
@@ -187,7 +190,7 @@ def test_who_says_something_else_is_hung_up_on(
         stranger.setblocking(False)
 
         def is_over() -> bool:
-            endpoint.broken()
+            endpoint.poll_disconnects()
             assert endpoint.receive() is None
             try:
                 return stranger.recv(1) == b""
@@ -217,7 +220,7 @@ frames = st.lists(st.binary(max_size=300), min_size=1, max_size=4)
 def test_messages_are_the_same_however_they_are_cut(
     messages: list[list[bytes]], cuts: list[int]
 ) -> None:
-    data = b"".join(map(packed, messages))
+    data = b"".join(map(pack_message, messages))
     unpacker = Unpacker()
     found: list[list[bytes]] = []
     for cut in [*cuts, len(data)]:

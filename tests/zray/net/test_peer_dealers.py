@@ -18,7 +18,7 @@ from zray.net import peer_router
 from zray.net.curve import ClusterKeys, Role, make_pair, secure_client
 from zray.net.node_sockets import new_context
 from zray.net.peer_dealers import LinkState
-from zray.net.peer_router import LinkInbox
+from zray.net.peer_router import PeerRouter
 
 # -- what arrives ----------------------------------------------------------------------------------
 
@@ -74,8 +74,8 @@ def test_handshakes_are_answered_while_nobody_sends_a_message(ends, link):
 def _cut_from_outside(ends) -> None:
     """Reset every TCP connection of the inbox, as a middlebox does."""
     connections = ends.inbox._port._connections
-    for descriptor in list(connections._named):
-        connections.cut(descriptor, "test")
+    for descriptor in list(connections._authenticated):
+        connections.disconnect(descriptor, "test")
 
 
 def test_the_end_of_a_connection_is_told_at_once_on_both_sides(ends, link):
@@ -251,7 +251,7 @@ def test_keys_rotate_while_messages_flow(ends, keys, link):
     def say(made, text):
         assert made.send(THERE, text)
         ends.until(lambda: ends.headers()[-1:] == [text])
-        ends.inbox.sweep()
+        ends.inbox.tick()
 
     say(link, b"old key")
     theirs.add(Role.NODE)
@@ -284,7 +284,7 @@ def test_a_port_shows_its_new_key_to_all_who_come_and_keeps_who_is_there(ends, k
         old = keys.pair(Role.NODE)
         keys.add(Role.NODE)
         new = keys.activate(Role.NODE)
-        ends.inbox.sweep()
+        ends.inbox.tick()
         for number in range(10):
             newcomer = ends.raw(new)  # It expects what the inbox shows now.
             newcomer.send(b"%d" % number)
@@ -304,9 +304,9 @@ def test_a_port_shows_its_new_key_to_all_who_come_and_keeps_who_is_there(ends, k
 def test_a_port_with_several_keys_behind_it_is_given_up_at_once(ends, keys):
     keys.add(Role.NODE)
     keys.activate(Role.NODE)
-    ends.inbox.sweep()
+    ends.inbox.tick()
     with pytest.raises(OSError, match="in use"):
-        LinkInbox(ends.context(), keys, port=ends.inbox.port)
+        PeerRouter(ends.context(), keys, port=ends.inbox.port)
     port = ends.inbox.port
     ends.close()
 
@@ -326,8 +326,8 @@ def test_who_shows_a_key_that_was_revoked_is_hung_up_on(ends, keys, tmp_path):
         link.connect(OTHER, there.inbox.address, [there.inbox.server_key])
         wait_until(lambda: there.turn() or ends.turn() or link.is_connected(OTHER))
         keys.revoke("elsewhere")
-        ends.inbox.sweep()
-        link.sweep()
+        ends.inbox.tick()
+        link.tick()
         ends.until(lambda: LinkState.REFUSED in ends.states(OTHER))
         assert ends.states(OTHER) == [
             LinkState.CONNECTED,
@@ -349,7 +349,7 @@ def test_a_revoked_key_is_cut_at_the_next_sweep(ends, keys, tmp_path):
     link.send(THERE, b"hello")
     ends.until(lambda: ends.messages)
     ClusterKeys.load(keys.directory).revoke(client.pair(Role.CLIENT).public)
-    ends.inbox.sweep()
+    ends.inbox.tick()
     link.send(THERE, b"one more")
     ends.until(lambda: ends.states()[-1] is LinkState.REFUSED)
     assert [sender.role for sender in ends.departed] == [Role.CLIENT]
@@ -364,7 +364,7 @@ def test_nobody_new_gets_in_while_the_keys_cannot_be_read(ends, keys, link):
     raw.send(b"hello")
     ends.until(lambda: ends.inbox.refused["unreadable keys"])
     with pytest.raises(SecurityError, match="open to others"):
-        ends.inbox.sweep()
+        ends.inbox.tick()
     assert link.send(THERE, b"still here")
     ends.until(lambda: ends.messages)
     os.chmod(path, 0o600)
@@ -379,7 +379,7 @@ def test_no_port_is_opened_to_others_without_keys(no_leaks, host):
     context = new_context()
     try:
         with pytest.raises(SecurityError, match=r"no cluster keys.*zray-node keygen"):
-            LinkInbox(context, None, host=host)
+            PeerRouter(context, None, host=host)
     finally:
         context.destroy(0)
 
@@ -394,6 +394,6 @@ def test_a_port_that_is_taken_is_an_error_that_leaves_nothing_behind(ends, keys,
     context = new_context()
     try:
         with pytest.raises(OSError, match=rf"cannot bind tcp://127.0.0.1:{ends.inbox.port}"):
-            LinkInbox(context, keys, port=ends.inbox.port)
+            PeerRouter(context, keys, port=ends.inbox.port)
     finally:
         context.destroy(0)

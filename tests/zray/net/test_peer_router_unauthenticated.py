@@ -15,7 +15,7 @@ from tests.zray.net.link_ends import HERE, OTHER, THERE, key_of_caller
 from zray.errors import LocalProtocolError
 from zray.net import curve_router, peer_dealers, peer_router, tcp_connections
 from zray.net.curve import ClusterKeys, Role, make_pair
-from zray.net.peer_dealers import Links, LinkState
+from zray.net.peer_dealers import LinkState, PeerDealers
 
 # -- who does not get in ---------------------------------------------------------------------------
 
@@ -85,7 +85,7 @@ def test_the_key_of_a_caller_opens_no_port_of_a_node(ends, keys, tmp_path):
 
 
 def test_a_link_without_keys_is_told_that_keys_are_needed(ends):
-    link = Links(ends.context(), HERE, None)
+    link = PeerDealers(ends.context(), HERE, None)
     ends._links.append(link)
     link.connect(THERE, ends.inbox.address)
     ends.until(lambda: LinkState.REFUSED in ends.states())
@@ -154,7 +154,7 @@ def test_members_count_too(make_ends):
 
 
 def test_one_address_has_its_share_only(make_ends, monkeypatch):
-    monkeypatch.setattr(tcp_connections.Connections.__init__, "__kwdefaults__", _SMALL)
+    monkeypatch.setattr(tcp_connections.ConnectionTracker.__init__, "__kwdefaults__", _SMALL)
     ends = make_ends()
     made = [ends.links(bytes([n])) for n in range(6)]
     for each in made:
@@ -166,7 +166,7 @@ def test_one_address_has_its_share_only(make_ends, monkeypatch):
 
 
 _SMALL = {
-    **(tcp_connections.Connections.__init__.__kwdefaults__ or {}),
+    **(tcp_connections.ConnectionTracker.__init__.__kwdefaults__ or {}),
     "address_connections_max": 4,
 }
 
@@ -177,7 +177,7 @@ def test_a_stranger_who_sends_on_and_on_is_cut(ends):
     hostile.sendall(greeting + b"\x06" + struct.pack(">Q", 20_000_000) + bytes(100_000))
 
     def is_cut():
-        ends.inbox.sweep()
+        ends.inbox.tick()
         return ends.inbox.refused["too many bytes without a key"]
 
     ends.until(is_cut)
@@ -209,7 +209,7 @@ def test_a_message_without_end_is_cut(make_ends, monkeypatch):
             del left[: hostile.send(left)]
         except BlockingIOError:
             pass
-        ends.inbox.sweep()
+        ends.inbox.tick()
         return ends.inbox.refused["message without end"]
 
     ends.until(is_cut)

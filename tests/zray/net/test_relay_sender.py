@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from zray.net.fds import is_scarce
-from zray.net.relay_sender import Deliveries
+from zray.net.relay_sender import RelaySender
 
 NODE, PROCESS = b"nodenode", b"process1"
 
@@ -31,7 +31,7 @@ def test_messages_wait_for_a_descriptor_in_their_order(
     def none_left(*_arguments: object) -> socket.socket:
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
 
-    ways = Deliveries(NODE, b"secret", b"header")
+    ways = RelaySender(NODE, b"secret", b"header")
     endpoint = f"ipc://{tmp_path / 'p'}"
     with monkeypatch.context() as patched:
         patched.setattr("zray.net.relay_sender.socket.socket", none_left)
@@ -55,11 +55,11 @@ def test_messages_wait_for_a_descriptor_in_their_order(
 def test_what_is_to_come_behind_the_messages_of_others_waits_until_the_kernel_has_them(
     listener: socket.socket, tmp_path: Path
 ) -> None:
-    ways = Deliveries(NODE, b"secret", b"header")
+    ways = RelaySender(NODE, b"secret", b"header")
     happened: list[str] = []
-    ways.call_behind(PROCESS, lambda: happened.append("nothing waits"))
+    ways.call_when_flushed(PROCESS, lambda: happened.append("nothing waits"))
     assert ways.send(PROCESS, f"ipc://{tmp_path / 'p'}", [bytes(1 << 22)])
-    ways.call_behind(PROCESS, lambda: happened.append("all is taken"))
+    ways.call_when_flushed(PROCESS, lambda: happened.append("all is taken"))
     ways.serve()
     assert happened == ["nothing waits"]
     stream, _address = listener.accept()
@@ -74,7 +74,7 @@ def test_what_is_to_come_behind_the_messages_of_others_waits_until_the_kernel_ha
 
 
 def test_a_process_that_is_gone_is_not_waited_for(tmp_path: Path) -> None:
-    ways = Deliveries(NODE, b"secret", b"header")
+    ways = RelaySender(NODE, b"secret", b"header")
     assert not ways.send(PROCESS, f"ipc://{tmp_path / 'nobody'}", [b"first"])
     ways.close()
 

@@ -98,7 +98,7 @@ def test_the_kernel_s_word_decides(monkeypatch: pytest.MonkeyPatch) -> None:
 @as_root
 def test_a_mailbox_takes_nothing_of_another_user(folder: Path) -> None:
     context = node_sockets.new_context()
-    inbox = node_sockets.Inbox(context, f"ipc://{folder}/m")
+    inbox = node_sockets.NodeRouter(context, f"ipc://{folder}/m")
     try:
         (folder / "m").chmod(0o777)
         for uid in (NOBODY, 0):

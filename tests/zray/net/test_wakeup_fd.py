@@ -9,11 +9,11 @@ import os
 import threading
 
 from zray.net.poller import is_readable
-from zray.net.wakeup_fd import Wake
+from zray.net.wakeup_fd import WakeupFd
 
 
 def test_it_is_readable_from_set_to_clear() -> None:
-    wake = Wake()
+    wake = WakeupFd()
     assert not is_readable(wake.fileno(), 0.0)
     wake.set()
     wake.set()
@@ -27,7 +27,7 @@ def test_it_is_readable_from_set_to_clear() -> None:
 
 
 def test_who_sets_it_as_it_is_closed_writes_to_nobodys_file(tmp_path) -> None:
-    wakes = [Wake() for _ in range(300)]
+    wakes = [WakeupFd() for _ in range(300)]
     failed: list[BaseException] = []
     at = 0
 

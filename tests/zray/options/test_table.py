@@ -41,7 +41,7 @@ def _refusal(record: Record, **given: Any) -> str:
 
 @pytest.mark.parametrize("target", RECORDS)
 def test_a_record_has_exactly_the_options_that_the_table_keeps_for_it(target: str) -> None:
-    rows = [row for row in OPTIONS.values() if target in row.defaults and row.kept]
+    rows = [row for row in OPTIONS.values() if target in row.defaults and row.is_stored]
     assert {each.name for each in fields(RECORDS[target])} == {row.field for row in rows}
 
 
@@ -223,13 +223,23 @@ def test_a_placement_that_is_none_is_refused(given: dict[str, Any]) -> None:
 def test_a_placement_is_told_to_the_node_as_one_row() -> None:
     affinity = NodeAffinitySchedulingStrategy("00112233" + "00" * 4, soft=True)
     labels = NodeLabelSchedulingStrategy({"zone": In("a", "b"), "gpu": DoesNotExist()})
-    assert TaskOptions.parse({}).where is None
-    assert TaskOptions.parse({"scheduling_strategy": "SPREAD"}).where == ["SPREAD", b"", False, {}]
+    assert TaskOptions.parse({}).constraints is None
+    assert TaskOptions.parse({"scheduling_strategy": "SPREAD"}).constraints == [
+        "SPREAD",
+        b"",
+        False,
+        {},
+    ]
     node = bytes.fromhex("0011223300000000")
-    assert TaskOptions.parse({"scheduling_strategy": affinity}).where == ["DEFAULT", node, True, {}]
+    assert TaskOptions.parse({"scheduling_strategy": affinity}).constraints == [
+        "DEFAULT",
+        node,
+        True,
+        {},
+    ]
     found = ActorOptions.parse({"scheduling_strategy": labels, "label_selector": {"disk": "ssd"}})
     rules = {"disk": "ssd", "gpu": "!exists()", "zone": "in(a, b)"}
-    assert found.where == ["DEFAULT", b"", False, rules]
+    assert found.constraints == ["DEFAULT", b"", False, rules]
 
 
 def test_a_strategy_with_a_wrong_part_is_refused_where_it_is_made() -> None:
@@ -320,7 +330,7 @@ def test_the_keywords_that_checkers_know_are_the_options_of_the_table() -> None:
         return own.union(*(keywords(base) for base in above if base in classes))
 
     for target, name in [("task", "Task"), ("actor", "Actor"), ("method", "Method")]:
-        kept = {row.name for row in OPTIONS.values() if target in row.defaults and row.kept}
+        kept = {row.name for row in OPTIONS.values() if target in row.defaults and row.is_stored}
         assert keywords(f"{name}Keywords") == kept - {"num_returns"}
     assert keywords("RemoteKeywords") == keywords("TaskKeywords") | keywords("ActorKeywords")
 

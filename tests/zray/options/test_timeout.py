@@ -49,6 +49,6 @@ def test_a_timedelta_is_refused_with_what_to_write():
 
 
 def test_where_a_time_may_be_over_it_is():
-    assert seconds(-5, may_be_over=True) == 0.0
+    assert seconds(-5, allow_negative=True) == 0.0
     with pytest.raises(ValueError, match="nan"):
-        seconds(math.nan, may_be_over=True)
+        seconds(math.nan, allow_negative=True)

@@ -17,7 +17,7 @@ VALUES, SMALL = pickle.dumps((None, 2), 5), pickle.dumps(1, 5)
 PLACE = outcome.stored(4096, 100_000)
 
 object_ids = st.binary(min_size=16, max_size=16)
-outcomes = st.sampled_from([SMALL, PLACE, outcome.ELSEWHERE_OUTCOME])
+outcomes = st.sampled_from([SMALL, PLACE, outcome.REMOTE_OUTCOME])
 sizes = st.integers(0, 1 << 40)
 records = st.builds(
     ArgumentRecord,
@@ -54,9 +54,9 @@ def test_the_layout_is_stable():
 
 
 def test_dependencies_are_the_stored_and_the_nested_objects():
-    entries = {0: (FIRST, SMALL), 1: (None, SMALL), "key": (SECOND, outcome.ELSEWHERE_OUTCOME)}
+    entries = {0: (FIRST, SMALL), 1: (None, SMALL), "key": (SECOND, outcome.REMOTE_OUTCOME)}
     packed = ArgumentRecord(StoredValues(SLAB, PLACE, 64, 9), entries, {THIRD: None}, "x").pack()
-    assert arguments.stored_inputs(packed) == {SECOND: outcome.ELSEWHERE_OUTCOME, SLAB: PLACE}
+    assert arguments.stored_inputs(packed) == {SECOND: outcome.REMOTE_OUTCOME, SLAB: PLACE}
     assert arguments.dependencies(packed) == (SECOND, SLAB, THIRD)
 
 

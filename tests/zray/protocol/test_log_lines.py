@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import pytest
 
-from zray.protocol.log_lines import named, split
+from zray.protocol.log_lines import name_prefix, split
 
 
 @pytest.mark.parametrize("text", ["", "words", "\x1f", "\x1ea\x1fb"])
 def test_a_line_is_split_into_its_name_and_its_text(text: str) -> None:
-    assert split(named("f") + text) == ("f", text)
+    assert split(name_prefix("f") + text) == ("f", text)
 
 
 @pytest.mark.parametrize("line", ["", "words", "\x1ewithout an end", "\x1f"])
@@ -22,4 +22,4 @@ def test_a_line_without_a_name_stays_as_it_is(line: str) -> None:
 
 
 def test_a_name_cannot_end_the_line_or_itself() -> None:
-    assert split(named("a\nb\x1fc\x1e") + "text") == ("a b c", "text")
+    assert split(name_prefix("a\nb\x1fc\x1e") + "text") == ("a b c", "text")

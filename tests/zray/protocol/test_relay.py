@@ -93,7 +93,7 @@ def test_what_a_dead_process_had_begun_is_not_ended_by_another_one():
 
 
 def test_a_message_without_end_is_given_up(monkeypatch):
-    monkeypatch.setattr(relay, "EDGE_MESSAGE_BYTES_MAX", 100)
+    monkeypatch.setattr(relay, "DIRECT_MESSAGE_BYTES_MAX", 100)
     reassembly = Reassembly()
     for number in range(6):
         assert reassembly.add(TO + ONE + struct.pack("<I", number << 1 | 1) + bytes(16)) is None

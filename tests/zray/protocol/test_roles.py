@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from zray.protocol import messages, peer_messages
-from zray.protocol.peer_messages import LINK_ROWS
+from zray.protocol.peer_messages import PEER_ROWS
 from zray.protocol.roles import Role, may_claim
 
 
@@ -22,23 +22,28 @@ def test_a_key_allows_its_own_role_and_lesser_ones() -> None:
 
 
 def test_every_message_of_links_says_who_may_send_it() -> None:
-    for row in LINK_ROWS.values():
+    for row in PEER_ROWS.values():
         assert Role.NODE in row.senders
         if Role.GATEWAY in row.senders:
             assert Role.CLIENT in row.senders, "a gateway may not do more than a client"
 
 
 @pytest.mark.parametrize(
-    "kind", [peer_messages.LENT, peer_messages.GCS_ANSWER, peer_messages.FROM_WORKER]
+    "kind", [peer_messages.WORKER_GRANTED, peer_messages.GCS_REPLY, peer_messages.FROM_WORKER]
 )
 def test_who_has_no_workers_speaks_of_none(kind: int) -> None:
-    assert Role.CLIENT not in LINK_ROWS[kind].senders
+    assert Role.CLIENT not in PEER_ROWS[kind].senders
 
 
 @pytest.mark.parametrize(
     "kind",
-    [peer_messages.CODE, peer_messages.BORROW, peer_messages.FOUND, messages.KILL_ACTOR],
+    [
+        peer_messages.CODE,
+        peer_messages.REQUEST_WORKER,
+        peer_messages.LOCATE_REPLY,
+        messages.KILL_ACTOR,
+    ],
 )
 def test_a_gateway_ships_no_code_no_task_and_no_value(kind: int) -> None:
-    assert Role.CLIENT in LINK_ROWS[kind].senders
-    assert Role.GATEWAY not in LINK_ROWS[kind].senders
+    assert Role.CLIENT in PEER_ROWS[kind].senders
+    assert Role.GATEWAY not in PEER_ROWS[kind].senders

@@ -4,20 +4,25 @@ import math
 
 import pytest
 
-from zray.protocol.runtime_env import ENVIRONMENT_VARIABLE, merged, parts_of, setup_s
+from zray.protocol.runtime_env import (
+    ENVIRONMENT_VARIABLE,
+    merge_runtime_env,
+    parts_of,
+    setup_timeout_s,
+)
 
 
 def test_variables_add_up_and_other_parts_replace_each_other():
-    first = merged({"A": "1"}, {"env_vars": {"B": "2"}, "pip": {"packages": ["x"]}})
-    second = merged(first, {"env_vars": {"A": "3"}, "working_dir": "files:ab:cd"})
+    first = merge_runtime_env({"A": "1"}, {"env_vars": {"B": "2"}, "pip": {"packages": ["x"]}})
+    second = merge_runtime_env(first, {"env_vars": {"A": "3"}, "working_dir": "files:ab:cd"})
     assert {name: second[name] for name in "AB"} == {"A": "3", "B": "2"}
     assert parts_of(second) == {"pip": {"packages": ["x"]}, "working_dir": "files:ab:cd"}
-    third = merged(second, {"uv": {"packages": ["y"]}})
+    third = merge_runtime_env(second, {"uv": {"packages": ["y"]}})
     assert parts_of(third) == {"uv": {"packages": ["y"]}, "working_dir": "files:ab:cd"}
 
 
 def test_variables_alone_need_no_more_than_themselves():
-    assert merged({"A": "1"}, {"env_vars": {"B": "2"}}) == {"A": "1", "B": "2"}
+    assert merge_runtime_env({"A": "1"}, {"env_vars": {"B": "2"}}) == {"A": "1", "B": "2"}
     assert parts_of({"A": "1"}) == {}
 
 
@@ -31,9 +36,9 @@ def test_variables_alone_need_no_more_than_themselves():
     ],
 )
 def test_packages_may_take_their_time(parts, seconds):
-    assert setup_s(merged({}, parts)) == seconds
+    assert setup_timeout_s(merge_runtime_env({}, parts)) == seconds
 
 
 @pytest.mark.parametrize("text", ["", "{", "7", "null", '["pip"]', '{"pip": 1, "config": 2}'])
 def test_text_that_makes_no_sense_stops_no_node(text):
-    assert setup_s({ENVIRONMENT_VARIABLE: text}) == 0
+    assert setup_timeout_s({ENVIRONMENT_VARIABLE: text}) == 0

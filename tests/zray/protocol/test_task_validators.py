@@ -12,7 +12,7 @@ import pytest
 
 from zray.protocol import messages
 from zray.protocol.messages import MESSAGES
-from zray.protocol.task_validators import is_actor_details, is_where
+from zray.protocol.task_validators import is_actor_spec, is_placement
 from zray.protocol.validators import anything
 
 READ_ELSEWHERE = {messages.HELLO, messages.FORWARD}
@@ -42,7 +42,7 @@ def test_every_field_of_every_message_to_a_node_has_a_check() -> None:
     ],
 )
 def test_where_something_is_to_run(where: Any) -> None:
-    assert is_where(where)
+    assert is_placement(where)
 
 
 @pytest.mark.parametrize(
@@ -64,7 +64,7 @@ def test_where_something_is_to_run(where: Any) -> None:
     ],
 )
 def test_what_is_no_place_for_a_task_or_actor(where: Any) -> None:
-    assert not is_where(where)
+    assert not is_placement(where)
 
 
 SERVED: dict[str, Any] = {
@@ -83,7 +83,7 @@ SERVED: dict[str, Any] = {
 
 
 def test_what_a_program_serves_is_placed_kept_and_restarted_by_nobody() -> None:
-    assert is_actor_details(SERVED)
+    assert is_actor_spec(SERVED)
     for wrong in (
         {"restarts": 1},
         {"detached": True},
@@ -94,6 +94,6 @@ def test_what_a_program_serves_is_placed_kept_and_restarted_by_nobody() -> None:
         {"isolation": "thread"},
         {"isolation": ["service"]},
     ):
-        assert not is_actor_details({**SERVED, **wrong}), wrong
+        assert not is_actor_spec({**SERVED, **wrong}), wrong
     as_worker = {"isolation": "process", "restarts": 1, "resources": {"CPU": 1}}
-    assert is_actor_details({**SERVED, **as_worker})
+    assert is_actor_spec({**SERVED, **as_worker})

@@ -35,7 +35,7 @@ class Ref:
         self.number = number
 
     def __reduce__(self) -> tuple[Any, ...]:
-        contained_refs.note(self)
+        contained_refs.record(self)
         return Ref, (self.number,)
 
 

@@ -1,6 +1,6 @@
 """Classes that come back by value: those made here stay as they are, others are brought up to date.
 
-What    leaves() through the pickler by value.
+What    must_leave() through the pickler by value.
 Never   starts a node.
 """
 

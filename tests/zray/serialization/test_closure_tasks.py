@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from zray.serialization import sources
-from zray.serialization.closure_tasks import Families
+from zray.serialization.closure_tasks import ClosureFamilies
 from zray.serialization.functions import export, load
 
 PROGRAM = """
@@ -73,7 +73,7 @@ def program() -> dict[str, Any]:
     return namespace
 
 
-def result(families: Families, function: Any, *args: Any) -> tuple[bytes, Any]:
+def result(families: ClosureFamilies, function: Any, *args: Any) -> tuple[bytes, Any]:
     """Return the id of the code that is sent, and what a worker makes of a call."""
     found = families.find(function)
     code, values = (function, ()) if found is None else (found[0].function, found[1])
@@ -83,19 +83,19 @@ def result(families: Families, function: Any, *args: Any) -> tuple[bytes, Any]:
 
 @pytest.mark.parametrize("make", ["adding", "by_default"])
 def test_functions_of_one_line_share_their_code(program, make):
-    families = Families()
+    families = ClosureFamilies()
     results = [result(families, program[make](item), 10) for item in range(5)]
     assert [value for _code, value in results] == [10, 11, 12, 13, 14]
     assert len({code for code, _value in results[1:]}) == 1
 
 
 def test_defaults_may_be_given_by_position(program):
-    families = Families()
+    families = ClosureFamilies()
     assert [result(families, program["adding"](1), 10, 5)[1] for _ in range(3)] == [16] * 3
 
 
 def test_global_variables_are_what_they_were_when_the_function_was_sent(program):
-    families = Families()
+    families = ClosureFamilies()
     for scale in range(6):
         program["SCALE"] = scale
         assert result(families, program["of_a_global"](), 10)[1] == 10 + scale
@@ -103,7 +103,7 @@ def test_global_variables_are_what_they_were_when_the_function_was_sent(program)
 
 
 def test_each_function_has_its_own_name_and_data(program):
-    families = Families()
+    families = ClosureFamilies()
     assert [result(families, program["named"](name), 0)[1] for name in "abc"] == list("abc")
     for item in range(3):
         program["TABLE"][0] = item
@@ -112,7 +112,7 @@ def test_each_function_has_its_own_name_and_data(program):
 
 
 def test_the_state_of_one_function_persists_between_its_calls(program):
-    families = Families()
+    families = ClosureFamilies()
     families.find(program["counting"]())
     family, values = families.find(program["counting"]())
     first = family.function(*values, 0)
@@ -120,7 +120,7 @@ def test_the_state_of_one_function_persists_between_its_calls(program):
 
 
 def test_a_function_that_captures_much_is_exported(program):
-    families = Families()
+    families = ClosureFamilies()
     assert [families.find(program["of_a_table"](bytes(5000))) for _ in range(3)] == [None] * 3
 
 
@@ -131,7 +131,7 @@ def test_one_that_readers_import_stands_for_no_other(monkeypatch):
     for _ in range(2):  # As importlib.reload() does.
         exec(compile("def scaled(x, by=2): return x * by", "some_module.py", "exec"), vars(module))
         made.append(vars(module)["scaled"])
-    families = Families()
+    families = ClosureFamilies()
     found = [families.find(each) for each in (made[1], made[1], made[0])]
     assert found[1] is not None
     assert found[1][0].function is made[1]
@@ -141,7 +141,7 @@ def test_one_that_readers_import_stands_for_no_other(monkeypatch):
 def test_equal_code_of_another_program_is_not_taken_for_it(program):
     other: dict[str, Any] = {"__name__": "__main__"}
     exec(compile(PROGRAM, "<string>", "exec"), other)
-    program["TABLE"], families = 1, Families()
+    program["TABLE"], families = 1, ClosureFamilies()
     other["SCALE"] = 5
     for _ in range(3):
         assert result(families, program["of_a_called_one"](), 10)[1] == 20

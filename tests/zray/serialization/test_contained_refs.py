@@ -17,16 +17,16 @@ from zray.serialization import contained_refs
 
 def test_a_ref_pickled_outside_of_zray_is_an_error_that_says_what_to_do() -> None:
     with pytest.raises(SerializationError, match=r"'ref' was pickled outside .* zray\.put"):
-        contained_refs.note("ref")
+        contained_refs.record("ref")
 
 
 def test_an_inner_collector_hides_the_outer_one_until_it_stops() -> None:
     outer = contained_refs.start()
-    contained_refs.note(1)
+    contained_refs.record(1)
     inner = contained_refs.start()
-    contained_refs.note(2)
+    contained_refs.record(2)
     assert contained_refs.stop(inner) == [2]
-    contained_refs.note(3)
+    contained_refs.record(3)
     assert contained_refs.stop(outer) == [1, 3]
     assert not contained_refs.open_collectors
 
@@ -34,13 +34,13 @@ def test_an_inner_collector_hides_the_outer_one_until_it_stops() -> None:
 def test_a_collector_ends_with_its_function_though_nobody_stopped_it() -> None:
     def interrupted() -> None:
         contained_refs.start()
-        contained_refs.note(1)
+        contained_refs.record(1)
         raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
         interrupted()
     with pytest.raises(SerializationError):
-        contained_refs.note(2)
+        contained_refs.record(2)
     contained_refs.stop(contained_refs.start())
     assert not contained_refs.open_collectors
 
@@ -50,7 +50,7 @@ def test_a_collector_is_of_one_thread() -> None:
 
     def note_elsewhere() -> None:
         try:
-            contained_refs.note(1)
+            contained_refs.record(1)
         except SerializationError as error:
             refused.append(error)
 

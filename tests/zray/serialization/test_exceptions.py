@@ -289,7 +289,7 @@ def test_an_exception_that_cannot_be_printed_still_arrives() -> None:
 def test_refs_in_an_exception_are_left_out() -> None:
     class Ref:
         def __reduce__(self) -> tuple[Any, ...]:
-            contained_refs.note(self)
+            contained_refs.record(self)
             return int, (1,)
 
     error = through(raised_by(lambda: _raise(ValueError("x", Ref()))))

@@ -23,7 +23,7 @@ class Ref:
     """Stands for ObjectRef."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        contained_refs.note(self)
+        contained_refs.record(self)
         return Ref, ()
 
 

@@ -25,7 +25,7 @@ def kept(monkeypatch: pytest.MonkeyPatch) -> dict[bytes, bytes]:
     """Stand for the cluster's memory; the process knows no text yet."""
     texts: dict[bytes, bytes] = {}
     monkeypatch.setattr(sources, "_texts", {})
-    monkeypatch.setattr(sources, "_asked", {})
+    monkeypatch.setattr(sources, "_requested", {})
     monkeypatch.setattr(
         sources,
         "_current",
@@ -68,7 +68,7 @@ def test_a_file_that_was_edited_and_run_again_is_published_anew(
 ) -> None:
     path = tmp_path / "program.py"
     functions.export(run_file(path, "def one():\n    return 1\n")["one"])
-    monkeypatch.setattr(sources, "_FRESH_S", 0.0)
+    monkeypatch.setattr(sources, "_RECHECK_S", 0.0)
     again = run_file(path, "def one():\n    return 'one, again'\n")["one"]
     os.utime(path, (0, 0))
     functions.export(again)

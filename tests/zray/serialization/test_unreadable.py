@@ -13,7 +13,7 @@ import pytest
 
 from zray.errors import NotInitializedError, SerializationError
 from zray.serialization import blob
-from zray.serialization.unreadable import unreadable
+from zray.serialization.unreadable import unpickling_error
 
 
 def fail() -> None:
@@ -45,7 +45,7 @@ def refusal(data: bytes, what: str = "value") -> str:
     """Unpickle what can't be, and return what is said of it."""
     with pytest.raises(Exception) as caught:
         pickle.loads(data)
-    told = unreadable(data, caught.value, what)
+    told = unpickling_error(data, caught.value, what)
     assert isinstance(told, SerializationError)
     return str(told)
 
@@ -83,4 +83,4 @@ def test_a_blob_says_the_same_and_lets_errors_of_zray_pass() -> None:
     with pytest.raises(SerializationError, match=r"value\[0\] \("):
         blob.decode(pickle.dumps([Unmakeable()], 5))
     ended = NotInitializedError("ended")
-    assert unreadable(b"\x80", ended) is ended
+    assert unpickling_error(b"\x80", ended) is ended

@@ -26,12 +26,12 @@ from tests.argument_records import stored_call
 from tests.outbox import sent
 from zray.actors.methods.instance import LateCalls
 from zray.protocol import frames, messages, outcome
-from zray.protocol.ids import guest_id, node_of, worker_id
+from zray.protocol.ids import external_process_id, node_of, worker_id
 from zray.protocol.limits import CALLS_BYTES_MAX, CALLS_MAX
 from zray.protocol.packing import unpackb
-from zray.session.actor_submitter import ActorCalls
+from zray.session.actor_submitter import ActorSubmitter
 from zray.session.outbox import Outbox
-from zray.session.reference_counter import Key, References
+from zray.session.reference_counter import Key, ReferenceCounter
 from zray.session.routes import DEAD, ActorCall, ActorRoute
 
 ME, NODE, W1, W2 = b"a-client", b"the-node", b"worker-1", b"worker-2"
@@ -46,8 +46,8 @@ class Client:
     def __init__(self) -> None:
         self.outbox = Outbox()
         self.results: dict[Key, bytes] = {}
-        self.references = References(ME, NODE, self.results, self.outbox)
-        self.calls = ActorCalls(self.references, self.outbox)
+        self.references = ReferenceCounter(ME, NODE, self.results, self.outbox)
+        self.calls = ActorSubmitter(self.references, self.outbox)
         self.route: ActorRoute = self.calls.route(ACTOR)
         self.next_number = 10
 
@@ -132,9 +132,9 @@ def test_of_many_small_calls_a_message_brings_no_more_than_a_loop_has_time_for(
 
 def test_to_another_node_more_calls_go_together(client: Client) -> None:
     client.lives(NODE[:4] + b"near")
-    near = client.route.together
+    near = client.route.batch_size
     client.lives(b"far-away")
-    assert near < client.route.together <= CALLS_MAX
+    assert near < client.route.batch_size <= CALLS_MAX
 
 
 def test_a_later_handle_of_a_dead_actor_hears_of_its_end_after_an_interrupt(client: Client) -> None:
@@ -142,7 +142,7 @@ def test_a_later_handle_of_a_dead_actor_hears_of_its_end_after_an_interrupt(clie
     old = client.call(ready=False)
     client.route = client.calls.route(ACTOR)
     new = client.call()
-    client.calls.mend()
+    client.calls.repair_after_interrupt()
     client.calls.check()
     assert client.results == {old: DIED}
     client.calls.state_changed(ACTOR, DEAD, None, None, 0, DIED)
@@ -194,13 +194,13 @@ def test_where_only_the_way_to_an_actor_was_lost_its_calls_go_there_once_more(
     client.lives()
     numbers = [client.call(), client.call(retries=-1), client.call()]
     client.sent()
-    client.calls.replied(numbers[:1], [ONE], False)
+    client.calls.on_replies(numbers[:1], [ONE], False)
     client.calls.process_died(W1)
     later = client.call()
     assert client.sent() == []
     client.lives()
     assert client.sent() == [(W1, number) for number in (*numbers[1:], later)]
-    client.calls.replied([*numbers[1:], later], [ONE] * 3, False)
+    client.calls.on_replies([*numbers[1:], later], [ONE] * 3, False)
     client.lives()
     assert client.sent() == []
 
@@ -209,11 +209,11 @@ def test_calls_wait_here_while_their_worker_does_not_keep_up(client: Client) -> 
     client.lives()
     first = client.call()
     assert client.sent() == [(W1, first)]
-    client.calls.is_behind(W1, True)
+    client.calls.set_congested(W1, True)
     held = [client.call(), client.call()]
     assert client.sent() == []
-    assert client.calls.behind, "nobody would read that it has caught up"
-    client.calls.is_behind(W1, False)
+    assert client.calls.congested, "nobody would read that it has caught up"
+    client.calls.set_congested(W1, False)
     assert client.sent() == [(W1, number) for number in held]
 
 
@@ -224,10 +224,10 @@ def test_what_waits_for_one_actor_of_a_lost_node_does_not_keep_back_the_others(
     client.lives()
     other = client.calls.route(bytes(15) + b"\x08")
     client.calls.state_changed(other.actor, "ALIVE", W1, "endpoint", 0, DIED)
-    client.calls.is_behind(W1, True)
+    client.calls.set_congested(W1, True)
     held = client.call()
     assert client.sent() == []
-    client.calls.life_ended(other.actor, 0)
+    client.calls.incarnation_ended(other.actor, 0)
     assert client.sent() == [(W1, held)]
 
 
@@ -237,7 +237,7 @@ def test_a_reply_that_comes_before_a_call_leaves_again_keeps_it_here(client: Cli
     client.sent()
     client.calls.process_died(W1)
     client.lives()
-    client.calls.replied([number], [ONE], False)
+    client.calls.on_replies([number], [ONE], False)
     assert client.sent() == []
 
 
@@ -265,15 +265,15 @@ def test_a_call_to_an_idle_actor_that_had_died_unheard_is_not_lost(client: Clien
 
 def test_no_call_goes_to_a_life_that_is_over_whose_news_come_late(client: Client) -> None:
     """zray.kill() has returned before it was read that the killed life had begun."""
-    client.calls.life_ended(ACTOR, 0)
+    client.calls.incarnation_ended(ACTOR, 0)
     number = client.call()
     client.lives(incarnation=0)
     assert client.sent() == []
     client.restarts(1)
     client.lives(incarnation=1)
     assert client.sent() == [(W1, number)]
-    client.calls.replied([number], [ONE], special=False)
-    client.calls.life_ended(ACTOR, 1)
+    client.calls.on_replies([number], [ONE], special=False)
+    client.calls.incarnation_ended(ACTOR, 1)
     another = client.call()
     client.lives(incarnation=1)  # Once more: it is told of each change.
     assert client.sent() == []
@@ -328,7 +328,7 @@ def test_a_cancelled_call_does_not_run_though_whoever_ends_it_is_cut_off(
         patched.setattr(client.references, "arrived", Mock(side_effect=KeyboardInterrupt))
         with pytest.raises(KeyboardInterrupt):
             client.restarts(1)
-    client.calls.mend()
+    client.calls.repair_after_interrupt()
     client.restarts(1)
     client.lives(W2, 1)
     assert client.results == {number: b"cancelled"}
@@ -390,7 +390,7 @@ def test_a_late_reply_ends_a_call_that_was_to_be_sent_again(client: Client) -> N
     number = client.call(retries=3)
     client.sent()
     client.restarts(1)
-    client.calls.replied([number], [ONE], special=False)
+    client.calls.on_replies([number], [ONE], special=False)
     client.lives(W2, 1)
     assert client.sent() == []
     assert client.results == {number: ONE}
@@ -402,17 +402,17 @@ def test_a_reply_after_the_failure_is_given_up(client: Client) -> None:
     client.calls.process_died(W1)
     client.sent()
     client.calls.state_changed(ACTOR, DEAD, None, None, 1 << 30, DIED)
-    client.references.voided.clear()
-    client.calls.replied([number], [outcome.stored(4096, 100)], special=True)
+    client.references.unwanted.clear()
+    client.calls.on_replies([number], [outcome.stored(4096, 100)], special=True)
     assert client.results == {number: DIED}
-    assert client.references.voided == [client.references.id_of(number)]
+    assert client.references.unwanted == [client.references.id_of(number)]
 
 
 def test_what_has_arrived_of_several_returns_stays(client: Client) -> None:
     client.lives()
     number = client.call(returns=2)
     client.sent()
-    client.calls.replied([number], [ONE], special=True)
+    client.calls.on_replies([number], [ONE], special=True)
     client.restarts(1)
     assert client.results == {number: ONE, SECOND + number: DIED}
 
@@ -521,14 +521,14 @@ class CallsMachine(RuleBasedStateMachine):
     @rule(is_behind=st.booleans())
     def keeps_up_or_not(self, is_behind: bool) -> None:
         assert self.worker is not None
-        self.client.calls.is_behind(self.worker, is_behind)
+        self.client.calls.set_congested(self.worker, is_behind)
 
     @precondition(lambda self: self.inbox)
     @rule(late=st.booleans())
     def runs_one(self, late: bool) -> None:
         _actor, number, _method, _returns, _arguments, *oldest = self.inbox.pop(0)
         if oldest:
-            if not self.late.take(number, oldest[0]):
+            if not self.late.accept(number, oldest[0]):
                 return  # A duplicate, which the worker drops.
         elif number <= self.last:
             return
@@ -542,7 +542,7 @@ class CallsMachine(RuleBasedStateMachine):
         self.runs[number] = self.runs.get(number, 0) + 1
         if late:
             self.dies(tell=False)
-        self.client.calls.replied([number], [ONE], special=False)
+        self.client.calls.on_replies([number], [ONE], special=False)
 
     @precondition(lambda self: self.worker is not None)
     @rule(tell=st.booleans(), known=st.booleans())
@@ -583,7 +583,7 @@ class CallsMachine(RuleBasedStateMachine):
         if self.worker is None:
             self.starts(True)
         assert self.worker is not None
-        self.client.calls.is_behind(self.worker, False)
+        self.client.calls.set_congested(self.worker, False)
         self.take()
         while self.inbox:
             self.runs_one(False)
@@ -603,7 +603,7 @@ TestCallsMachine.settings = settings(max_examples=150, stateful_step_count=40, d
         (worker_id(NODE, 1), [[1], [2], [2], [1]], [[1], [2], [], [1]]),
         (worker_id(NODE, 1), [[1, 2]], [[]]),
         (worker_id(b"another-", 1), [[1]], [[]]),
-        (guest_id(NODE, b"gues"), [[1]], [[]]),
+        (external_process_id(NODE, b"gues"), [[1]], [[]]),
     ],
     ids=["alone", "together", "another node", "a program"],
 )
@@ -628,26 +628,26 @@ def test_a_call_that_leaves_alone_brings_the_holds_of_its_large_arguments(
         assert [row for each in payloads for row in unpackb(each)] == [
             [identity, place] for identity in identities
         ]
-        assert sent(client.outbox, messages.TRANSFER) == [[worker, identities]] * len(wanted)
+        assert sent(client.outbox, messages.TRANSFER_REFS) == [[worker, identities]] * len(wanted)
 
 
 def test_more_calls_go_together_the_more_have_no_outcome(client: Client) -> None:
     client.lives(NODE[:4] + b"near")
     sizes = []
     for _ in range(8):
-        client.route.streams_on()
-        sizes.append(client.route.together)
+        client.route.grow_batch()
+        sizes.append(client.route.batch_size)
         for _ in range(400):
             client.call()
     assert sizes == [64, 100, 200, 300, 400, 500, 512, 512]
 
 
 def test_a_program_that_serves_objects_gets_no_more_calls_together(client: Client) -> None:
-    client.lives(guest_id(NODE, b"near"))
+    client.lives(external_process_id(NODE, b"near"))
     for _ in range(4000):
         client.call()
-    client.route.streams_on()
-    assert client.route.together == 64
+    client.route.grow_batch()
+    assert client.route.batch_size == 64
 
 
 @pytest.mark.parametrize("among", ["none", "over", "twice", "two returns", "another actor's"])
@@ -657,7 +657,7 @@ def test_many_replies_end_their_calls_and_no_others(client, among):
     numbers = [client.call() for _ in range(40)]
     left = {client.call()}
     if among == "over":
-        client.calls.replied([numbers[20]], [ONE], False)
+        client.calls.on_replies([numbers[20]], [ONE], False)
     elif among == "twice":
         numbers.append(numbers[20])
     elif among == "two returns":
@@ -669,9 +669,9 @@ def test_many_replies_end_their_calls_and_no_others(client, among):
         client.calls.call(other, ActorCall(1000, "m", 1, b"arguments", None, 0))
         numbers.append(1000)
     client.sent()
-    client.calls.replied(numbers, [ONE] * len(numbers), False)
+    client.calls.on_replies(numbers, [ONE] * len(numbers), False)
     assert client.results == dict.fromkeys(numbers, ONE)
-    assert set(client.references.news) == set(numbers)
+    assert set(client.references.arrivals) == set(numbers)
     assert client.calls.by_number.keys() == client.route.pending.keys() == left
 
 
@@ -680,6 +680,6 @@ def test_many_late_replies_keep_their_calls_from_being_sent_again(client):
     numbers = [client.call(retries=1) for _ in range(40)]
     client.sent()
     client.restarts(1)
-    client.calls.replied(numbers[:-1], [ONE] * 39, False)
+    client.calls.on_replies(numbers[:-1], [ONE] * 39, False)
     client.lives(W2, 1)
     assert client.sent() == [(W2, numbers[-1])]

@@ -19,12 +19,12 @@ SPEC = [b"hash", "work", {}, 1, 3, None, 0, {}, 0]
 
 def new_session():
     session = Session(PROCESS, NODE, lambda _what, _reason: b"")
-    task_class = session.tasks.declare(TaskSpec(*SPEC))
+    task_class = session.tasks.register_class(TaskSpec(*SPEC))
     return session, task_class
 
 
 def about(session, number):
-    return debug_state.about(session, object_id(PROCESS, number))
+    return debug_state.describe_object(session, object_id(PROCESS, number))
 
 
 def test_a_task_is_gathered_then_the_nodes_then_ready():
@@ -49,12 +49,12 @@ def test_a_task_without_its_arguments_names_them():
     waits_for = [object_id(PROCESS, awaited)]
     said = {"name": "work", "actor": b"", "since_s": 2.5, "waits_for": waits_for}
     assert about(session, number) == {"state": "HELD", **said}
-    assert debug_state.held(session, 10) == [
+    assert debug_state.waiting_rows(session, 10) == [
         {"task": object_id(PROCESS, number), "count": 1, **said}
     ]
     session.tasks.results_arrived(awaited, 0, 1, [b"\x80value"], False)
     session.after_arrival()
-    assert debug_state.held(session, 10) == []
+    assert debug_state.waiting_rows(session, 10) == []
     assert about(session, number)["state"] == "SUBMITTED"
 
 
@@ -64,7 +64,7 @@ def test_of_many_that_wait_a_bounded_number_is_named_and_all_are_counted():
     session.flush()
     for _ in range(5):
         session.resolver.submit_task(task_class, record(), {awaited: [0]}, None)
-    assert [row["count"] for row in debug_state.held(session, 3)] == [1, 1, 1, 2]
+    assert [row["count"] for row in debug_state.waiting_rows(session, 3)] == [1, 1, 1, 2]
 
 
 def call(session, route, arguments=b""):
@@ -95,4 +95,4 @@ def test_a_call_behind_one_without_arguments_names_that_one():
 def test_what_nobody_here_has_heard_of_is_unknown():
     session, _task_class = new_session()
     assert about(session, 77) == {"state": "UNKNOWN"}
-    assert debug_state.about(session, b"somebody-elses--") == {"state": "UNKNOWN"}
+    assert debug_state.describe_object(session, b"somebody-elses--") == {"state": "UNKNOWN"}

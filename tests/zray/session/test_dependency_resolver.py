@@ -54,7 +54,7 @@ def test_each_position_gets_the_value_of_its_reference(client):
 def test_a_large_value_is_named_by_its_location(client):
     here, remote = client.submit(), client.submit()
     client.arrive(here, PLACE)
-    client.arrive(remote, outcome.ELSEWHERE_OUTCOME)
+    client.arrive(remote, outcome.REMOTE_OUTCOME)
     local, mixed = client.hold(here), client.hold(here, remote)
     assert sent_record(client, local).entries == {0: entry(here, PLACE)}
     inputs = [client.session.tasks.batch_of(number).inputs for number in (local, mixed)]
@@ -255,7 +255,7 @@ def test_an_interrupted_arrival_submits_or_fails_each_dependent_once(found, by_p
         for occurrence in range(1, count + 1):
             client, hard, others, event = prepare()
             interrupted_at(place, occurrence, event, by_profiler=by_profiler)
-            client.session.mend()
+            client.session.repair_after_interrupt()
             event()
             rows = [row for (rows,) in client.sent(messages.SUBMIT) for row in rows]
             submitted = [row[1] + item for row in rows for item in range(row[3], row[4])]

@@ -19,11 +19,11 @@ import pytest
 
 from tests.outbox import taken
 from zray import refs
-from zray.interrupts.locks import StateLock
+from zray.interrupts.locks import RepairingLock
 from zray.protocol import messages, outcome
 from zray.protocol.ids import object_id
 from zray.session.outbox import Outbox
-from zray.session.reference_counter import Key, References
+from zray.session.reference_counter import Key, ReferenceCounter
 
 ME, OTHER, NODE = b"a-client", b"somebody", b"the-node"
 PLAIN, ERROR = b"\x80plain", b"\x02boom"
@@ -37,7 +37,7 @@ class Client:
     def __init__(self) -> None:
         self.outbox = Outbox()
         self.results: dict[Key, bytes] = {}
-        self.references = References(ME, NODE, self.results, self.outbox)
+        self.references = ReferenceCounter(ME, NODE, self.results, self.outbox)
         self.freed: list[int] = []
         self.registered: list[int] = []
         self.references.free_private = self.freed.append
@@ -92,8 +92,8 @@ def test_many_that_are_dropped_together_are_settled_like_each_alone(
     told = client.drop(*numbers)
     assert client.results.keys() == left
     assert client.freed == ([300] if other == "stored" else [])
-    assert references.dropped == ({300} if other == "pending" else set())
-    assert told == ([[messages.RELEASE, [[mine(300), 1]], []]] if other == "shared" else [])
+    assert references.dropped_pending == ({300} if other == "pending" else set())
+    assert told == ([[messages.REMOVE_REF, [[mine(300), 1]], []]] if other == "shared" else [])
 
 
 def test_a_private_extent_is_freed_with_its_last_reference(client: Client) -> None:
@@ -153,7 +153,7 @@ def test_a_reference_escapes_once(client: Client) -> None:
     client.references.share(1)
     client.references.share(1)
     assert client.told() == [[messages.SHARE, mine(1), PLAIN, [], True]]
-    assert client.drop(1) == [[messages.RELEASE, [[mine(1), 1]], []]]
+    assert client.drop(1) == [[messages.REMOVE_REF, [[mine(1), 1]], []]]
 
 
 def test_a_pending_reference_is_published_when_its_outcome_arrives(client: Client) -> None:
@@ -169,7 +169,7 @@ def test_a_pending_reference_is_published_for_others_when_nobody_here_wants_it(
     client: Client,
 ) -> None:
     client.references.share(1)
-    assert client.drop(1)[1] == [messages.RELEASE, [[mine(1), 1]], []]
+    assert client.drop(1)[1] == [messages.REMOVE_REF, [[mine(1), 1]], []]
     client.references.arrived(1, PLAIN)
     client.references.collect()
     assert client.told() == [[messages.SHARE, mine(1), PLAIN, [], False]]
@@ -185,21 +185,21 @@ def test_an_outcome_nobody_waits_for_is_not_kept(client: Client) -> None:
 
 def test_a_stored_result_is_given_up_once(client: Client) -> None:
     client.references.arrived(1, STORED)
-    client.references.arrived_again(1, STORED)
-    assert client.drop(1) == [[messages.RELEASE, [], [mine(1)]]]
-    client.references.arrived_again(1, STORED)
-    assert client.drop() == [[messages.RELEASE, [], [mine(1)]]]
+    client.references.duplicate_arrived(1, STORED)
+    assert client.drop(1) == [[messages.REMOVE_REF, [], [mine(1)]]]
+    client.references.duplicate_arrived(1, STORED)
+    assert client.drop() == [[messages.REMOVE_REF, [], [mine(1)]]]
 
 
 def test_a_result_with_references_inside_is_given_up_like_a_stored_one(client: Client) -> None:
-    client.references.arrived(1, outcome.holding([THEIRS], PLAIN))
+    client.references.arrived(1, outcome.with_refs([THEIRS], PLAIN))
     assert client.results[1] == PLAIN
-    assert client.drop(1) == [[messages.RELEASE, [], [mine(1)]]]
+    assert client.drop(1) == [[messages.REMOVE_REF, [], [mine(1)]]]
 
 
 def test_an_error_gives_up_what_an_execution_before_it_may_have_made(client: Client) -> None:
     client.references.arrived(1, ERROR)
-    assert client.drop() == [[messages.RELEASE, [], [mine(1)]]]
+    assert client.drop() == [[messages.REMOVE_REF, [], [mine(1)]]]
 
 
 def test_a_stored_result_needs_no_word_to_be_shared(client: Client) -> None:
@@ -213,16 +213,16 @@ def test_a_private_object_is_registered_when_it_escapes(client: Client) -> None:
     client.results[1] = STORED
     client.references.share(1)
     assert client.registered == [1]
-    assert client.drop(1) == [[messages.RELEASE, [], [mine(1)]]]
+    assert client.drop(1) == [[messages.REMOVE_REF, [], [mine(1)]]]
     assert client.freed == []
 
 
 def test_the_first_reference_to_anothers_object_takes_a_hold(client: Client) -> None:
     client.references.restore(THEIRS)
     client.references.restore(THEIRS)
-    assert client.told() == [[messages.HOLD, [THEIRS], False]]
+    assert client.told() == [[messages.ADD_REF, [THEIRS], False]]
     assert client.drop(THEIRS) == []
-    assert client.drop(THEIRS) == [[messages.RELEASE, [[THEIRS, 1]], []]]
+    assert client.drop(THEIRS) == [[messages.REMOVE_REF, [[THEIRS, 1]], []]]
 
 
 def test_an_own_reference_that_comes_home_late_waits_for_its_own_outcome(client: Client) -> None:
@@ -237,10 +237,10 @@ def test_an_own_reference_that_comes_home_late_waits_for_its_own_outcome(client:
 def test_an_argument_that_was_fetched_does_not_cost_a_reference(client: Client) -> None:
     """A worker that has the ref already fetches the value for one more task, and drops that."""
     client.references.restore(THEIRS)
-    client.references.fetched(THEIRS, STORED)
+    client.references.ref_granted(THEIRS, STORED)
     client.told()
     assert client.drop(THEIRS) == []
-    assert client.drop(THEIRS) == [[messages.RELEASE, [[THEIRS, 2]], []]]
+    assert client.drop(THEIRS) == [[messages.REMOVE_REF, [[THEIRS, 2]], []]]
 
 
 def test_a_place_is_forgotten_unless_it_is_in_use(client: Client) -> None:
@@ -248,9 +248,9 @@ def test_a_place_is_forgotten_unless_it_is_in_use(client: Client) -> None:
     client.references.arrived(2, STORED)
     client.references.view_opened(2)
     assert client.references.unpin([mine(1), mine(2)]) == [mine(1)]
-    assert client.results[1] == outcome.ELSEWHERE_OUTCOME
+    assert client.results[1] == outcome.REMOTE_OUTCOME
     assert client.references.locate(1)
-    client.references.found(mine(1), STORED, 1)
+    client.references.on_located(mine(1), STORED, 1)
     assert client.results[1] == STORED
 
 
@@ -264,25 +264,25 @@ def test_a_location_from_before_a_release_is_ignored(client: Client, asks_again:
     references.restore(THEIRS)
     if asks_again:
         references.locate(THEIRS)
-    references.found(THEIRS, STORED, 1)
+    references.on_located(THEIRS, STORED, 1)
     assert THEIRS not in client.results
     references.locate(THEIRS)
-    references.found(THEIRS, outcome.stored(8192, 100), 2)
+    references.on_located(THEIRS, outcome.stored(8192, 100), 2)
     assert client.results[THEIRS] == outcome.stored(8192, 100)
 
 
 def test_an_actors_handle_is_counted_and_never_awaited(client: Client) -> None:
-    client.references.created(1)
-    assert client.drop(1) == [[messages.RELEASE, [[mine(1), 1]], []]]
-    assert not client.references.dropped
+    client.references.actor_created(1)
+    assert client.drop(1) == [[messages.REMOVE_REF, [[mine(1), 1]], []]]
+    assert not client.references.dropped_pending
 
 
 def test_who_is_interrupted_as_a_ref_arrives_keeps_no_lock(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Ctrl-C comes while it waits for the lock, and is served once it has that."""
-    lock, begun, waits = StateLock(), threading.Event(), threading.Lock()
-    lock.mend = lambda: None
+    lock, begun, waits = RepairingLock(), threading.Event(), threading.Lock()
+    lock.repair = lambda: None
     session = SimpleNamespace(references=client.references)
     process = SimpleNamespace(session=session, lock=lock, garbage=[])
     monkeypatch.setattr(refs, "_current", lambda: process)
@@ -304,9 +304,9 @@ def test_who_is_interrupted_as_a_ref_arrives_keeps_no_lock(
         waits.release()
         with pytest.raises(KeyboardInterrupt):
             refs.restore(THEIRS)
-        assert not lock.is_mine
+        assert not lock.is_owned
     finally:
-        lock.let_go()
+        lock.release_all()
         sys.setswitchinterval(interval)
         signal.signal(signal.SIGINT, handler)
         thread.join()
@@ -316,8 +316,8 @@ def test_who_is_interrupted_as_a_ref_arrives_keeps_no_lock(
     "before",
     [
         lambda references: references.share(7),
-        lambda references: references.left_behind(7, is_awaited=False),
-        lambda references: references.arrived_again(7, STORED),
+        lambda references: references.result_orphaned(7, is_awaited=False),
+        lambda references: references.duplicate_arrived(7, STORED),
     ],
 )
 def test_a_value_does_not_move_to_shared_memory_where_the_node_may_know_another(
@@ -327,5 +327,5 @@ def test_a_value_does_not_move_to_shared_memory_where_the_node_may_know_another(
     client.references.store_private = moved.append
     client.results.update({7: PLAIN, 8: PLAIN, 9: ERROR})
     before(client.references)
-    assert [client.references.stored(key) for key in (7, 8, 9)] == [PLAIN, PLAIN, ERROR]
+    assert [client.references.move_to_store(key) for key in (7, 8, 9)] == [PLAIN, PLAIN, ERROR]
     assert moved == [8]

@@ -31,7 +31,7 @@ class Client:
 
     def __init__(self) -> None:
         self.session = Session(ME, NODE, lambda what, reason: b"\x02" + what.encode())
-        self.function: TaskClass = self.session.tasks.declare(
+        self.function: TaskClass = self.session.tasks.register_class(
             TaskSpec(b"f", "f", {}, 1, 1, None, 0, {}, 0)
         )
 
@@ -167,7 +167,7 @@ def test_after_a_death_the_node_is_asked_what_it_does_not_have(client: Client) -
     number = client.submit()
     client.sent(messages.SUBMIT)
     client.handle(NODE, messages.PROCESS_DIED, WORKER, "killed")
-    assert client.session.lost
+    assert client.session.dead_workers
     client.session.reconcile()
     assert client.sent(messages.RECONCILE) == [[[[number, 0, 1]]]]
     client.handle(NODE, messages.RECONCILED, [[number, 0, 1]])
@@ -195,7 +195,7 @@ def test_a_death_while_the_node_is_asked_does_not_send_a_task_twice(client: Clie
     assert len(client.sent(messages.RECONCILE)) == 1
     client.handle(NODE, messages.RECONCILED, [[number, 0, 1]])
     assert len(client.sent(messages.SUBMIT)) == 1
-    assert client.session.lost, "the shell would not ask about the other one"
+    assert client.session.dead_workers, "the shell would not ask about the other one"
     client.session.reconcile()
     assert client.sent(messages.RECONCILE) == [[[[number, 0, 1]]]]
 
@@ -206,9 +206,9 @@ def test_what_a_dead_worker_has_made_goes_unless_we_have_word_of_it(client: Clie
     client.arrive(read, outcome.stored(4096, 100))
     client.arrive(dropped, outcome.stored(8192, 100))
     client.session.references.garbage.append(dropped)
-    assert client.sent(messages.RELEASE) == [[[], [object_id(ME, dropped)]]]
-    client.handle(NODE, messages.LEFT_BEHIND, [object_id(ME, read), object_id(ME, dropped)])
-    assert client.sent(messages.RELEASE) == [[[], [object_id(ME, dropped)]]]
+    assert client.sent(messages.REMOVE_REF) == [[[], [object_id(ME, dropped)]]]
+    client.handle(NODE, messages.ORPHANED_RESULTS, [object_id(ME, read), object_id(ME, dropped)])
+    assert client.sent(messages.REMOVE_REF) == [[[], [object_id(ME, dropped)]]]
 
 
 @pytest.mark.parametrize("again", [ONE, BOOM, outcome.stored(4096, 100)])
@@ -216,35 +216,37 @@ def test_what_a_dead_worker_has_made_for_a_task_that_runs_again_waits_for_its_ou
     client: Client, again: bytes
 ) -> None:
     number = client.submit()
-    client.handle(NODE, messages.LEFT_BEHIND, [object_id(ME, number)])
-    assert not client.sent(messages.RELEASE), "the next execution has registered it again, perhaps"
+    client.handle(NODE, messages.ORPHANED_RESULTS, [object_id(ME, number)])
+    assert not client.sent(messages.REMOVE_REF), (
+        "the next execution has registered it again, perhaps"
+    )
     client.handle(
         WORKER, messages.RESULTS, number, 0, 1, False, 0, payloads=(msgpack.packb([again]),)
     )
     is_kept = again[0] == outcome.STORED
-    given_up = {each for _deltas, voided in client.sent(messages.RELEASE) for each in voided}
+    given_up = {each for _deltas, voided in client.sent(messages.REMOVE_REF) for each in voided}
     assert given_up == (set() if is_kept else {object_id(ME, number)})
-    assert not client.session.references.doubtful
+    assert not client.session.references.orphaned
 
 
 def test_items_that_a_dead_worker_has_made_for_nobody_go_at_once(client: Client) -> None:
     """Found by simulation (seed 1874): the consumer has gone, and the generator runs again."""
-    generates = client.session.tasks.declare(TaskSpec(b"g", "g", {}, -1, 1, None, 64, {}, 0))
+    generates = client.session.tasks.register_class(TaskSpec(b"g", "g", {}, -1, 1, None, 64, {}, 0))
     number = client.session.tasks.submit(generates, b"", None)
     stream = client.session.streams.start(number)
     client.session.flush()
     client.session.streams.close(stream)
     item = object_id(ME, return_number(number, 2))
-    client.handle(NODE, messages.LEFT_BEHIND, [item])
-    assert client.sent(messages.RELEASE) == [[[], [item]]]
+    client.handle(NODE, messages.ORPHANED_RESULTS, [item])
+    assert client.sent(messages.REMOVE_REF) == [[[], [item]]]
 
 
 def test_items_of_a_map_that_a_dead_worker_had_stored_go_when_others_come(client: Client) -> None:
     batch = submit_map(client.session, client.function, 3)
     stored = [object_id(ME, batch.first + item) for item in range(3)]
-    client.handle(NODE, messages.LEFT_BEHIND, stored)
+    client.handle(NODE, messages.ORPHANED_RESULTS, stored)
     client.handle(WORKER, messages.MAP_RESULTS, batch.first, 1, 2, payloads=(b"\x80values",))
-    ((_deltas, given_up),) = client.sent(messages.RELEASE)
+    ((_deltas, given_up),) = client.sent(messages.REMOVE_REF)
     assert set(given_up) == set(stored[1:])
 
 
@@ -258,10 +260,10 @@ def test_the_reply_of_an_actors_next_life_may_be_another(client: Client) -> None
     session.actors.call(route, call)
     first, second = (object_id(ME, return_number(call.number, index)) for index in (0, 1))
     client.handle(WORKER, messages.REPLIES, [call.number], [ONE], False)
-    client.handle(NODE, messages.LEFT_BEHIND, [first, second])
-    assert client.sent(messages.RELEASE) == [[[], [first]]]
+    client.handle(NODE, messages.ORPHANED_RESULTS, [first, second])
+    assert client.sent(messages.REMOVE_REF) == [[[], [first]]]
     client.handle(WORKER, messages.REPLIES, [return_number(call.number, 1)], [TWO], False)
-    assert client.sent(messages.RELEASE) == [[[], [second]]]
+    assert client.sent(messages.REMOVE_REF) == [[[], [second]]]
 
 
 def test_only_the_node_is_believed_about_deaths_and_failures(client: Client) -> None:
@@ -269,7 +271,7 @@ def test_only_the_node_is_believed_about_deaths_and_failures(client: Client) -> 
     client.handle(WORKER, messages.TASK_FAILED, number, [0], BOOM)
     client.handle(WORKER, messages.PROCESS_DIED, WORKER, "a lie")
     assert not client.session.results
-    assert not client.session.lost
+    assert not client.session.dead_workers
 
 
 # -- actors whose arguments come late ------------------------------------------------------------
@@ -280,7 +282,7 @@ def test_an_actors_arguments_follow_when_they_are_here(client: Client) -> None:
     argument = client.submit()
     route = session.actors.route(object_id(ME, session.tasks.take_numbers()))
     assert not session.resolver.resolve_now(record(), {argument: [0]})
-    session.arguments_later(route, record(), {argument: [0]})
+    session.defer_actor_arguments(route, record(), {argument: [0]})
     assert not client.sent(messages.ACTOR_ARGUMENTS)
     client.arrive(argument, ONE)
     actor, arguments, error = client.sent(messages.ACTOR_ARGUMENTS)[0]
@@ -292,7 +294,7 @@ def test_an_actor_whose_argument_failed_is_dead_for_all(client: Client) -> None:
     session = client.session
     argument = client.submit()
     route = session.actors.route(object_id(ME, session.tasks.take_numbers()))
-    session.arguments_later(route, record(), {argument: [0]})
+    session.defer_actor_arguments(route, record(), {argument: [0]})
     client.arrive(argument, BOOM)
     assert route.state == "DEAD"
     assert not session.resolver.resolve_now(record(), {argument: [0]})
@@ -336,7 +338,7 @@ def test_an_abandoned_generator_is_stopped_and_its_items_go(client: Client) -> N
     client.session.streams.close(stream)
     assert client.sent(messages.CONSUMED) == [[5, -1]]
     client.handle(WORKER, messages.YIELDED, 5, 1, outcome.stored(8192, 100))
-    assert client.sent(messages.RELEASE) == [[[], [object_id(ME, return_number(5, 2))]]]
+    assert client.sent(messages.REMOVE_REF) == [[[], [object_id(ME, return_number(5, 2))]]]
     assert not client.session.results
 
 
@@ -344,11 +346,11 @@ def test_items_that_a_dying_worker_made_and_did_not_send_are_given_up(client: Cl
     stream = client.session.streams.start(5)
     client.handle(WORKER, messages.YIELDED, 5, 0, ONE)
     first, second, third = (object_id(ME, return_number(5, index)) for index in (1, 2, 3))
-    client.handle(NODE, messages.LEFT_BEHIND, [first, second, third])
-    assert client.sent(messages.RELEASE) == [[[], [first]]], "the others may come once more"
+    client.handle(NODE, messages.ORPHANED_RESULTS, [first, second, third])
+    assert client.sent(messages.REMOVE_REF) == [[[], [first]]], "the others may come once more"
     client.handle(OTHER, messages.YIELDED, 5, 1, outcome.stored(4096, 100))
     client.session.streams.close(stream)
-    given_up = [each for _deltas, voided in client.sent(messages.RELEASE) for each in voided]
+    given_up = [each for _deltas, voided in client.sent(messages.REMOVE_REF) for each in voided]
     assert sorted(given_up) == [second, third]
 
 

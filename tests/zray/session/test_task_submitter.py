@@ -51,7 +51,7 @@ def test_a_full_batch_leaves_by_itself(client: Client) -> None:
 
 def test_batches_are_larger_as_long_as_their_tasks_are_quick(client: Client) -> None:
     def sizes_after(each_us: float) -> list[int]:
-        client.plain.took(each_us, 1000)
+        client.plain.record_duration(each_us, 1000)
         client.outbox.messages.clear()
         for _ in range(BATCH_TASKS_MAX):
             client.tasks.submit(client.plain, b"", None)
@@ -85,7 +85,7 @@ def test_tasks_that_become_ready_together_leave_as_one_batch(client: Client) -> 
 def test_what_was_cut_off_while_it_was_made_ready_is_submitted_once(client: Client) -> None:
     number = client.tasks.take_numbers()
     client.tasks.ready[number] = client.plain, b"arguments", None, ()
-    client.tasks.mend()  # An exception from outside came before close_ready().
+    client.tasks.repair_after_interrupt()  # An exception from outside came before close_ready().
     # Another one comes before the first is known to have left.
     client.tasks.ready[client.tasks.take_numbers()] = client.plain, b"arguments", None, ()
     client.tasks.ready[number] = client.tasks.ready[number + 1]
@@ -121,7 +121,7 @@ def test_a_result_that_comes_after_the_end_is_given_up(client: Client) -> None:
     client.arrive(batch, 0, ONE)
     client.arrive(batch, 0, outcome.stored(4096, 100), special=True)
     client.references.collect()
-    assert client.sent(messages.RELEASE) == [[[], [ME + bytes(7) + b"\1"]]]
+    assert client.sent(messages.REMOVE_REF) == [[[], [ME + bytes(7) + b"\1"]]]
 
 
 def test_more_outcomes_than_tasks_are_refused(client: Client) -> None:
@@ -142,9 +142,9 @@ def test_two_executions_of_a_map_may_be_cut_differently(client: Client) -> None:
 
 def test_an_item_that_is_looked_at_becomes_an_object(client: Client) -> None:
     batch = client.submit_map(3)
-    early = client.tasks.watch_item(batch, 0)
+    early = client.tasks.materialize_item(batch, 0)
     client.tasks.map_arrived(batch.first, 0, 3, b"abc")
-    late = client.tasks.watch_item(batch, 2)
+    late = client.tasks.materialize_item(batch, 2)
     assert client.results == {early: b"a", late: b"c"}
     assert batch.mode == MODE_MAP
 
@@ -170,24 +170,24 @@ def test_each_task_has_retries_of_its_own(client: Client) -> None:
     """One crash that loses two parts of a batch is one retry for each task, not two for all."""
     batch = client.submit(10)
     client.sent(messages.SUBMIT)
-    assert client.tasks.again(batch, 0, 3) == []
-    assert client.tasks.again(batch, 5, 8) == []
+    assert client.tasks.retry(batch, 0, 3) == []
+    assert client.tasks.retry(batch, 5, 8) == []
     assert [rows[0][3:] for (rows,) in client.sent(messages.SUBMIT)] == [[0, 3, 0, 0], [5, 8, 0, 0]]
-    assert client.tasks.again(batch, 0, 10) == [(0, 3), (5, 8)]
+    assert client.tasks.retry(batch, 0, 10) == [(0, 3), (5, 8)]
     assert [rows[0][3:5] for (rows,) in client.sent(messages.SUBMIT)] == [[3, 5], [8, 10]]
 
 
 def test_a_task_that_may_not_run_again_is_said_to_be_spent(client: Client) -> None:
     batch = client.submit(1, client.double)
-    assert client.tasks.again(batch, 0, 1) == [(0, 1)]
-    client.tasks.failed(batch, 0, ERROR)
+    assert client.tasks.retry(batch, 0, 1) == [(0, 1)]
+    client.tasks.fail_item(batch, 0, ERROR)
     assert client.results == {1: ERROR, (1 << 40) + 1: ERROR}
 
 
 def test_a_failed_task_keeps_the_outcome_it_had(client: Client) -> None:
     batch = client.submit(2)
     client.arrive(batch, 0, ONE)
-    client.tasks.failed(batch, 0, ERROR)
+    client.tasks.fail_item(batch, 0, ERROR)
     assert client.results == {1: ONE}
 
 

@@ -27,13 +27,13 @@ class Submitter(Client):
 
     def function(self, each_us, *, retries=1, **options):
         spec = TaskSpec(b"f", "f", {"CPU": 10_000}, 1, retries)._replace(**options)
-        task_class = self.tasks.declare(spec)
-        task_class.each_us = each_us
-        task_class.took(each_us, 1)
+        task_class = self.tasks.register_class(spec)
+        task_class.estimate_us = each_us
+        task_class.record_duration(each_us, 1)
         return task_class
 
     def grant(self, worker, *, is_revoked=False):
-        self.leases.granted(self.plain.shape, worker, is_revoked=is_revoked)
+        self.leases.on_leased(self.plain.scheduling_key, worker, is_revoked=is_revoked)
 
     def request(self):
         """Run tasks one at a time until one waits for a lease, and return that one."""
@@ -104,7 +104,7 @@ def test_much_work_goes_to_the_node_and_returns_the_leases(client, count, each_u
     client.lease(WORKER, OTHER)
     batch = client.submit(count, client.function(each_us))
     assert (batch.count, batch.target, batch.sent) == (count, None, True)
-    assert client.sent(messages.UNLEASE) == [[WORKER], [OTHER]]
+    assert client.sent(messages.RETURN_LEASE) == [[WORKER], [OTHER]]
 
 
 def test_long_tasks_use_idle_leases_but_are_not_pipelined(client):
@@ -143,10 +143,10 @@ def test_a_submitter_without_capacity_does_not_pipeline(client):
 
 
 def test_one_outlier_does_not_make_a_function_seem_long(client):
-    client.plain.took(15_000, 1)
-    assert client.plain.each_us < 2000
-    client.plain.took(50_000, 1)
-    assert client.plain.each_us > 10_000
+    client.plain.record_duration(15_000, 1)
+    assert client.plain.estimate_us < 2000
+    client.plain.record_duration(50_000, 1)
+    assert client.plain.estimate_us > 10_000
 
 
 # -- least queued time and the bound -------------------------------------------------------------
@@ -211,7 +211,7 @@ def test_refusals_back_off_exponentially_until_a_grant(client):
 
     assert [tasks_until_a_request() for _ in range(10)] == [2, 2, 4, 8, 16, 32, 64, 128, 256, 256]
     client.lease(WORKER)
-    client.leases.revoked(WORKER, busy=False)
+    client.leases.on_revoked(WORKER, busy=False)
     assert [tasks_until_a_request() for _ in range(3)] == [0, 2, 4]
 
 
@@ -226,21 +226,21 @@ def test_no_more_leases_are_requested_than_the_node_has_workers(client):
 
 def test_an_idle_lease_is_returned_when_it_is_revoked(client):
     client.lease(WORKER)
-    client.leases.revoked(WORKER, busy=False)
-    assert client.sent(messages.UNLEASE) == [[WORKER]]
+    client.leases.on_revoked(WORKER, busy=False)
+    assert client.sent(messages.RETURN_LEASE) == [[WORKER]]
 
 
 def test_a_busy_submitter_keeps_a_revoked_lease_for_a_turn(client):
     client.lease(WORKER)
-    client.leases.revoked(WORKER, busy=True)
-    assert client.leases.turn_runs
+    client.leases.on_revoked(WORKER, busy=True)
+    assert client.leases.is_turn_running
     for _ in range(10):
         batch = client.submit()
         assert batch.target == WORKER
         client.arrive(batch, 0, ONE)
-    assert client.sent(messages.UNLEASE) == []
+    assert client.sent(messages.RETURN_LEASE) == []
     client.leases.end_turn()
-    assert client.sent(messages.UNLEASE) == [[WORKER]]
+    assert client.sent(messages.RETURN_LEASE) == [[WORKER]]
     client.submit()
     assert client.sent(messages.LEASE) == [[client.plain.number]]
 
@@ -248,25 +248,25 @@ def test_a_busy_submitter_keeps_a_revoked_lease_for_a_turn(client):
 def test_a_submitter_with_tasks_at_the_node_gets_no_turn(client):
     client.lease(WORKER)
     client.submit(1, client.function(TASK_US, max_calls=1))
-    client.leases.revoked(WORKER, busy=True)
-    assert client.sent(messages.UNLEASE) == [[WORKER]]
+    client.leases.on_revoked(WORKER, busy=True)
+    assert client.sent(messages.RETURN_LEASE) == [[WORKER]]
 
 
 def test_a_lease_drains_after_its_turn(client):
     client.lease(WORKER, OTHER)
     first, _other, second = client.singles(3)
-    client.leases.revoked(WORKER, busy=True)
+    client.leases.on_revoked(WORKER, busy=True)
     client.leases.end_turn()
     client.arrive(first, 0, ONE)
-    assert client.sent(messages.UNLEASE) == []
+    assert client.sent(messages.RETURN_LEASE) == []
     assert targets(client.singles(1)) == [OTHER]
     client.arrive(second, 0, ONE)
-    assert client.sent(messages.UNLEASE) == [[WORKER]]
+    assert client.sent(messages.RETURN_LEASE) == [[WORKER]]
 
 
 def test_a_revoked_lease_takes_a_short_queue_only(client):
     client.lease(WORKER)
-    client.leases.revoked(WORKER, busy=True)
+    client.leases.on_revoked(WORKER, busy=True)
     assert targets(client.singles(10)).count(WORKER) == LEASED_TASK_US // TASK_US + 1
 
 
@@ -274,39 +274,39 @@ def test_a_revoked_lease_takes_a_short_queue_only(client):
 def test_a_lease_that_is_revoked_from_the_start_runs_the_waiting_task(client, overtakes):
     batch = client.request()
     if overtakes:
-        client.leases.revoked(WORKER, busy=False)
+        client.leases.on_revoked(WORKER, busy=False)
     client.grant(WORKER, is_revoked=not overtakes)
     assert batch.target == WORKER
-    assert client.leases.turn_runs
+    assert client.leases.is_turn_running
     client.leases.end_turn()
-    assert client.sent(messages.UNLEASE) == []
+    assert client.sent(messages.RETURN_LEASE) == []
     client.arrive(batch, 0, ONE)
-    assert client.sent(messages.UNLEASE) == [[WORKER]]
+    assert client.sent(messages.RETURN_LEASE) == [[WORKER]]
 
 
 def test_an_early_revocation_applies_to_one_lease_of_that_worker(client):
-    client.leases.revoked(OTHER, busy=False)
+    client.leases.on_revoked(OTHER, busy=False)
     client.lease(WORKER)
-    assert not client.leases.turn_runs
+    assert not client.leases.is_turn_running
     for is_returned in (True, False):
-        client.leases.requested[client.plain.shape] = None
+        client.leases.requested[client.plain.scheduling_key] = None
         client.grant(OTHER)
-        assert client.sent(messages.UNLEASE) == [[OTHER]] * is_returned
+        assert client.sent(messages.RETURN_LEASE) == [[OTHER]] * is_returned
 
 
 def test_a_repeated_grant_does_not_revive_a_returned_lease(client):
     client.tasks.cancel(client.request().first, ERROR)
     for _ in range(2):  # The client handles an interrupted message again.
         client.grant(WORKER, is_revoked=True)
-    assert client.sent(messages.UNLEASE) == [[WORKER]]
+    assert client.sent(messages.RETURN_LEASE) == [[WORKER]]
 
 
 def test_the_second_sweep_returns_an_unused_lease(client):
     client.lease(WORKER)
-    client.leases.sweep()
-    assert client.sent(messages.UNLEASE) == []
-    client.leases.sweep()
-    assert client.sent(messages.UNLEASE) == [[WORKER]]
+    client.leases.release_idle()
+    assert client.sent(messages.RETURN_LEASE) == []
+    client.leases.release_idle()
+    assert client.sent(messages.RETURN_LEASE) == [[WORKER]]
 
 
 # -- stalls --------------------------------------------------------------------------------------
@@ -316,7 +316,7 @@ def test_a_stalled_worker_gets_no_tasks_until_its_long_task_finishes(client):
     client.lease(WORKER, OTHER)
     long, _other, behind = client.singles(3)
     for _ in range(2):  # The client handles an interrupted message again.
-        client.tasks.given_back(WORKER, behind.first, 0, 1)
+        client.tasks.on_tasks_returned(WORKER, behind.first, 0, 1)
     assert client.queued_at_node() == [behind.first]
     assert targets(client.singles(2)) == [OTHER, OTHER]
     client.arrive(long, 0, ONE)
@@ -327,20 +327,20 @@ def test_a_stall_returns_the_idle_leases(client):
     client.lease(WORKER, OTHER)
     _long, other, behind = client.singles(3)
     client.arrive(other, 0, ONE)
-    client.tasks.given_back(WORKER, behind.first, 0, 1)
-    assert client.sent(messages.UNLEASE) == [[OTHER]]
+    client.tasks.on_tasks_returned(WORKER, behind.first, 0, 1)
+    assert client.sent(messages.RETURN_LEASE) == [[OTHER]]
 
 
 def test_a_requeued_tail_becomes_a_batch_that_keeps_its_references(client):
     client.lease(WORKER)
     batch, weights = client.submit(4, client.function(10)), object()
-    batch.keep = [[weights]]
+    batch.keepalive = [[weights]]
     for _ in range(2):
-        client.tasks.given_back(WORKER, batch.first, 2, 4)
+        client.tasks.on_tasks_returned(WORKER, batch.first, 2, 4)
     assert client.queued_at_node() == [batch.first + 2, batch.first + 3]
     client.arrive(batch, 0, ONE, TWO)
     (tail,) = client.tasks.batches.values()
-    assert tail.keep == [[weights]]
+    assert tail.keepalive == [[weights]]
     assert not client.leases.held[WORKER].batches
 
 
@@ -371,7 +371,7 @@ def test_a_cancelled_task_is_not_requeued(client, low, worker_has_replied):
     assert not client.tasks.cancel(first + 1, ERROR)
     if worker_has_replied:
         client.arrive(batch, 1, ERROR, special=True)
-    client.tasks.given_back(WORKER, first, low, 3)
+    client.tasks.on_tasks_returned(WORKER, first, low, 3)
     assert client.results[first + 1] == ERROR
     assert client.queued_at_node() == [first, first + 2][low:]
     assert client.tasks.cancelled == {}
@@ -386,13 +386,13 @@ def test_an_interrupted_requeue_sends_each_uncancelled_task_once(low, by_profile
         client.lease(WORKER)
         first = client.submit(4, client.function(10)).first
         client.tasks.cancel(first + 2, ERROR)
-        return client, first, partial(client.tasks.given_back, WORKER, first, low, 4)
+        return client, first, partial(client.tasks.on_tasks_returned, WORKER, first, low, 4)
 
     for place, count in places_of(prepare()[-1], by_profiler=by_profiler).items():
         for occurrence in range(1, count + 1):
             client, first, event = prepare()
             interrupted_at(place, occurrence, event, by_profiler=by_profiler)
-            client.tasks.mend()
+            client.tasks.repair_after_interrupt()
             event()
             assert client.queued_at_node() == [first, first + 1, first + 3][low:], place
             assert client.results[first + 2] == ERROR

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from zray.store.started_calls import BegunCalls
+from zray.store.started_calls import StartedCallsFile
 
 
 @pytest.fixture
-def table() -> Iterator[BegunCalls]:
-    made = BegunCalls()
+def table() -> Iterator[StartedCallsFile]:
+    made = StartedCallsFile()
     yield made
     made.close()

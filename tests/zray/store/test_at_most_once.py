@@ -1,6 +1,7 @@
 """What a dead worker had noted of tasks that must not run twice.
 
-What    TaskNotes into a region, and what BegunCalls reads of it; a child that is killed.
+What    AtMostOnceWriter into a region, and what StartedCallsFile reads of it; a child that is
+        killed.
 Never   runs a task.
 """
 
@@ -9,83 +10,83 @@ from __future__ import annotations
 import os
 import signal
 
-from zray.protocol.at_most_once import NotedTasks
-from zray.store.at_most_once import AREA_BYTES, TaskNotes
-from zray.store.started_calls import BegunCalls, Notes
+from zray.protocol.at_most_once import AtMostOnceRecord
+from zray.store.at_most_once import AREA_BYTES, AtMostOnceWriter
+from zray.store.started_calls import StartedCallsFile, StartedCallsWriter
 
 CALLER, SECOND = b"caller-1", b"caller-2"
 
 
-def notes_in(table: BegunCalls, region: int) -> TaskNotes:
-    return Notes(table.descriptor, region).tasks
+def notes_in(table: StartedCallsFile, region: int) -> AtMostOnceWriter:
+    return StartedCallsWriter(table.descriptor, region).tasks
 
 
-def test_the_running_item_and_unsent_outcomes_are_known(table: BegunCalls) -> None:
-    region = table.take()
+def test_the_running_item_and_unsent_outcomes_are_known(table: StartedCallsFile) -> None:
+    region = table.allocate()
     notes = notes_in(table, region)
-    notes.open(CALLER, 1 << 61, 3)
+    notes.start_range(CALLER, 1 << 61, 3)
     for item in (3, 4):
-        notes.begun(item)
-        assert notes.ended(CALLER, 1 << 61, item, b"outcome %d" % item)
-    notes.begun(5)
+        notes.record_start(item)
+        assert notes.record_outcomes(CALLER, 1 << 61, item, b"outcome %d" % item)
+    notes.record_start(5)
     ended = [(CALLER, 1 << 61, 3, b"outcome 3"), (CALLER, 1 << 61, 4, b"outcome 4")]
-    assert table.noted_tasks(region) == NotedTasks(CALLER, 1 << 61, 6, True, ended)
+    assert table.read_at_most_once(region) == AtMostOnceRecord(CALLER, 1 << 61, 6, True, ended)
 
 
-def test_what_has_been_sent_needs_no_note(table: BegunCalls) -> None:
-    region = table.take()
+def test_what_has_been_sent_needs_no_note(table: StartedCallsFile) -> None:
+    region = table.allocate()
     notes = notes_in(table, region)
-    notes.open(CALLER, 1, 0)
-    notes.begun(0)
-    notes.ended(CALLER, 1, 0, b"outcome")
+    notes.start_range(CALLER, 1, 0)
+    notes.record_start(0)
+    notes.record_outcomes(CALLER, 1, 0, b"outcome")
     assert notes.has_outcomes
     notes.clear()
     assert not notes.has_outcomes
-    assert table.noted_tasks(region) == NotedTasks(CALLER, 1, 1, False, [])
+    assert table.read_at_most_once(region) == AtMostOnceRecord(CALLER, 1, 1, False, [])
 
 
-def test_the_latest_range_replaces_the_one_before(table: BegunCalls) -> None:
-    region = table.take()
+def test_the_latest_range_replaces_the_one_before(table: StartedCallsFile) -> None:
+    region = table.allocate()
     notes = notes_in(table, region)
     for caller, first, low in ((CALLER, 1, 0), (SECOND, 9, 4), (CALLER, 20, 2)):
-        notes.open(caller, first, low)
-        assert table.noted_tasks(region) == NotedTasks(caller, first, low, False, [])
-        notes.begun(low)
+        notes.start_range(caller, first, low)
+        assert table.read_at_most_once(region) == AtMostOnceRecord(caller, first, low, False, [])
+        notes.record_start(low)
 
 
-def test_an_outcome_without_room_is_refused_and_the_others_stay(table: BegunCalls) -> None:
-    region = table.take()
+def test_an_outcome_without_room_is_refused_and_the_others_stay(table: StartedCallsFile) -> None:
+    region = table.allocate()
     notes = notes_in(table, region)
-    notes.open(CALLER, 1, 0)
-    assert notes.ended(CALLER, 1, 0, b"small")
-    assert not notes.ended(CALLER, 1, 1, bytes(AREA_BYTES))
-    notes.has_left(1)
-    noted = table.noted_tasks(region)
+    notes.start_range(CALLER, 1, 0)
+    assert notes.record_outcomes(CALLER, 1, 0, b"small")
+    assert not notes.record_outcomes(CALLER, 1, 1, bytes(AREA_BYTES))
+    notes.record_sent(1)
+    noted = table.read_at_most_once(region)
     assert noted is not None
     assert noted.outcomes == [(CALLER, 1, 0, b"small")]
     notes.clear()
-    assert notes.ended(CALLER, 1, 2, bytes(AREA_BYTES // 2))
+    assert notes.record_outcomes(CALLER, 1, 2, bytes(AREA_BYTES // 2))
 
 
 def test_what_a_killed_process_has_noted_stays_until_its_region_is_given_back(
-    table: BegunCalls,
+    table: StartedCallsFile,
 ) -> None:
-    region = table.take()
+    region = table.allocate()
     child = os.fork()
     if child == 0:
         notes = notes_in(table, region)
-        notes.open(CALLER, 1, 0)
-        notes.begun(0)
+        notes.start_range(CALLER, 1, 0)
+        notes.record_start(0)
         os.kill(os.getpid(), signal.SIGKILL)
     os.waitpid(child, 0)
-    assert table.noted_tasks(region) == NotedTasks(CALLER, 1, 1, True, [])
-    table.give_back(region)
-    assert table.take() == region
-    assert table.noted_tasks(region) == NotedTasks(bytes(8), 0, 0, False, [])
+    assert table.read_at_most_once(region) == AtMostOnceRecord(CALLER, 1, 1, True, [])
+    table.free(region)
+    assert table.allocate() == region
+    assert table.read_at_most_once(region) == AtMostOnceRecord(bytes(8), 0, 0, False, [])
 
 
-def test_who_has_no_region_takes_notes_that_nobody_reads(table: BegunCalls) -> None:
+def test_who_has_no_region_takes_notes_that_nobody_reads(table: StartedCallsFile) -> None:
     notes = notes_in(table, -1)
-    notes.open(CALLER, 1, 0)
-    assert notes.ended(CALLER, 1, 0, b"outcome")
-    assert table.noted_tasks(-1) is None
+    notes.start_range(CALLER, 1, 0)
+    assert notes.record_outcomes(CALLER, 1, 0, b"outcome")
+    assert table.read_at_most_once(-1) is None

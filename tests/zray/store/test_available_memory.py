@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from zray.store.available_memory import MemoryRoom
+from zray.store.available_memory import AvailableMemory
 
 MIB = 1 << 20
 
@@ -42,7 +42,7 @@ class Machine:
         )
 
     def left_mib(self) -> int:
-        return min(MemoryRoom(self.root).rooms()).left_bytes // MIB
+        return min(AvailableMemory(self.root).headrooms()).left_bytes // MIB
 
 
 @pytest.fixture
@@ -92,7 +92,7 @@ def test_groups_of_the_first_version_are_understood(machine: Machine) -> None:
 def test_a_reserve_stays_and_the_shortage_names_the_limit(machine: Machine) -> None:
     machine.write("proc/self/cgroup", "0::/mine")
     machine.group_v2("mine", 800 * MIB, 500)
-    room = MemoryRoom(machine.root)
+    room = AvailableMemory(machine.root)
     assert room.shortage(200 * MIB) == ""
     assert "mine has 314572800 bytes of memory left of 838860800" in room.shortage(201 * MIB)
     assert room.shortage(101 * MIB, reserves=2) != ""
@@ -102,7 +102,7 @@ def test_a_reserve_stays_and_the_shortage_names_the_limit(machine: Machine) -> N
 def test_a_small_part_of_what_is_left_is_not_looked_at_again(machine: Machine) -> None:
     machine.write("proc/self/cgroup", "0::/mine")
     machine.group_v2("mine", 8000 * MIB, 0)
-    room = MemoryRoom(machine.root)
+    room = AvailableMemory(machine.root)
     assert room.shortage(MIB) == ""
     machine.group_v2("mine", 8000 * MIB, 7999)
     assert room.shortage(MIB) == ""  # A moment later nobody looks.
@@ -111,12 +111,12 @@ def test_a_small_part_of_what_is_left_is_not_looked_at_again(machine: Machine) -
 
 
 def test_odd_and_missing_files_set_no_limit(tmp_path: Path) -> None:
-    assert MemoryRoom(tmp_path).shortage(1 << 60) == ""
+    assert AvailableMemory(tmp_path).shortage(1 << 60) == ""
     machine = Machine(tmp_path)
     machine.write("proc/meminfo", "MemTotal:\nrubbish")
     machine.write("proc/self/cgroup", "0::/mine\nrubbish")
     machine.write("sys/fs/cgroup/mine/memory.max", "many")
-    assert MemoryRoom(tmp_path).shortage(1 << 60) == ""
+    assert AvailableMemory(tmp_path).shortage(1 << 60) == ""
 
 
 def test_reclaimable_kernel_memory_is_available(machine: Machine) -> None:

@@ -37,7 +37,7 @@ def test_parts_follow_each_other_however_little_is_written_at_a_time(disk, monke
     monkeypatch.setattr(os, "pwritev", some)
     disk.write(ON_DISK + 8192, list(PARTS))
     whole = b"".join(PARTS)
-    assert bytes(disk.mapped(ON_DISK + 8192, len(whole))) == whole
+    assert bytes(disk.map_extent(ON_DISK + 8192, len(whole))) == whole
 
 
 def test_a_full_disk_is_an_error_that_says_so(disk, monkeypatch):

@@ -18,12 +18,12 @@ from zray.store.journal import (
     DONE,
     DamagedJournalError,
     Journal,
-    has_begun,
+    journal_exists,
     read_journal,
     read_part,
     write_part,
 )
-from zray.store.journal_reader import CHECKPOINT, Past, large_checkpoint
+from zray.store.journal_reader import CHECKPOINT, JournalContents, large_checkpoint
 
 WRITER = """
 import sys
@@ -90,7 +90,7 @@ def test_a_record_may_be_larger_than_32_bits_say(
     (_kind, data), behind = written.records()
     assert len(data) > 5 << 30
     assert behind == (3, b"behind it")
-    found = Past([(CHECKPOINT, data)]).checkpoint
+    found = JournalContents([(CHECKPOINT, data)]).checkpoint
     assert found is not None
     assert len(found[4]) == 5 << 30
 
@@ -99,7 +99,7 @@ def test_what_follows_goes_into_a_new_file_that_takes_the_place_of_the_old_one(p
     written = Journal(path, create=True)
     written.append(1, b"before")
     written.cells[DONE] = 5
-    assert written.begin_anew(1 << 21)
+    assert written.begin_new_file(1 << 21)
     state = written.append_parts(2, [bytes(1 << 21)])
     assert list(read_journal(path)) == [(1, b"before")]
     written.start_at(state)
@@ -124,7 +124,7 @@ def test_there_is_no_new_file_where_there_is_no_room(
 
     with monkeypatch.context() as patch:
         patch.setattr(os, "posix_fallocate", has_no_room)
-        assert not written.begin_anew(1 << 21)
+        assert not written.begin_new_file(1 << 21)
     written.append(2, b"behind it")
     assert list(read_journal(path)) == [(1, b"before"), (2, b"behind it")]
     assert os.listdir(os.path.dirname(path)) == [os.path.basename(path)]
@@ -134,7 +134,7 @@ def test_a_large_checkpoint_reads_as_a_small_one(path: str) -> None:
     written = Journal(path, create=True)
     fields = (3, {b"caller": 2}, [], b"streams")
     written.append_parts(CHECKPOINT, large_checkpoint(fields, [b"st", b"ate"], is_final=True))
-    assert Past(written.records()).checkpoint == [*fields, b"state", True]
+    assert JournalContents(written.records()).checkpoint == [*fields, b"state", True]
 
 
 def test_who_is_killed_has_written_all_that_it_said(path: str) -> None:
@@ -152,7 +152,7 @@ def test_who_is_killed_has_written_all_that_it_said(path: str) -> None:
 
 
 def test_what_no_reader_needs_is_cut_off(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(journal, "_CUT_BYTES", 1 << 20)
+    monkeypatch.setattr(journal, "_COMPACT_BYTES", 1 << 20)
     written = Journal(path, create=True)
     for _ in range(40):
         written.append(1, b"x" * 100_000)
@@ -169,7 +169,7 @@ def test_what_no_reader_needs_is_cut_off(path: str, monkeypatch: pytest.MonkeyPa
 def test_a_journal_stays_long_where_there_is_no_room_to_cut_it(
     path: str, monkeypatch: pytest.MonkeyPatch, fails: int
 ) -> None:
-    monkeypatch.setattr(journal, "_CUT_BYTES", 1 << 20)
+    monkeypatch.setattr(journal, "_COMPACT_BYTES", 1 << 20)
     written = Journal(path, create=True)
     written.append(1, bytes(1 << 21))
     state, count = written.append(2, b"state"), 0
@@ -245,7 +245,7 @@ def test_another_file_is_no_journal(path: str) -> None:
 
 def test_a_copy_follows_part_by_part(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """And is whole after each last part, also where the journal was cut meanwhile."""
-    monkeypatch.setattr(journal, "_CUT_BYTES", 1 << 20)
+    monkeypatch.setattr(journal, "_COMPACT_BYTES", 1 << 20)
     written, copy = Journal(path, create=True), f"{path}.there"
     file = end = 0
     for turn in range(1, 60):
@@ -269,7 +269,7 @@ def test_a_copy_of_a_file_that_was_cut_twice_begins_anew(
     path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The second file may have the inode of the first one."""
-    monkeypatch.setattr(journal, "_CUT_BYTES", 1 << 20)
+    monkeypatch.setattr(journal, "_COMPACT_BYTES", 1 << 20)
     written, copy = Journal(path, create=True), f"{path}.there"
     written.append(1, bytes(900_000))
     part = read_part(path, 0, 0, 1 << 20)
@@ -288,7 +288,7 @@ def test_a_copy_of_a_file_that_was_cut_twice_begins_anew(
 def test_who_was_killed_while_it_made_a_journal_has_left_none(
     path: str, monkeypatch: pytest.MonkeyPatch, steps: int
 ) -> None:
-    assert not has_begun(path)
+    assert not journal_exists(path)
     write, left = os.pwrite, [None] * steps
 
     def dies(*arguments: Any) -> int:
@@ -299,6 +299,6 @@ def test_who_was_killed_while_it_made_a_journal_has_left_none(
         patch.setattr(os, "pwrite", dies)
         with pytest.raises(IndexError):
             Journal(path, create=True)
-    assert not has_begun(path)
+    assert not journal_exists(path)
     Journal(path, create=True)
-    assert has_begun(path)
+    assert journal_exists(path)

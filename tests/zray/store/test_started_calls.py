@@ -1,6 +1,6 @@
 """What a dead worker had begun: its notes, as its node reads them.
 
-What    Notes into a region, and what BegunCalls reads of it; a child that is killed.
+What    Notes into a region, and what StartedCallsFile reads of it; a child that is killed.
 Never   runs an actor.
 """
 
@@ -12,20 +12,22 @@ import signal
 
 import pytest
 
-from zray.protocol.at_most_once import NotedTasks
+from zray.protocol.at_most_once import AtMostOnceRecord
 from zray.store import started_calls
-from zray.store.started_calls import BegunCalls, Notes
+from zray.store.started_calls import StartedCallsFile, StartedCallsWriter
 
 ACTOR, OTHER = b"a" * 16, b"b" * 16
 CALLER, SECOND = b"caller-1", b"caller-2"
 
 
-def notes_in(table: BegunCalls, region: int) -> Notes:
-    return Notes(table.descriptor, region)
+def notes_in(table: StartedCallsFile, region: int) -> StartedCallsWriter:
+    return StartedCallsWriter(table.descriptor, region)
 
 
-def test_the_last_call_that_has_begun_is_known_of_each_caller_and_actor(table: BegunCalls) -> None:
-    region = table.take()
+def test_the_last_call_that_has_begun_is_known_of_each_caller_and_actor(
+    table: StartedCallsFile,
+) -> None:
+    region = table.allocate()
     notes = notes_in(table, region)
     for actor, caller, number in ((ACTOR, CALLER, 7), (ACTOR, SECOND, 1 << 61), (OTHER, CALLER, 9)):
         notes.numbers[notes.open(actor, caller)] = number
@@ -36,8 +38,8 @@ def test_the_last_call_that_has_begun_is_known_of_each_caller_and_actor(table: B
     }
 
 
-def test_what_a_killed_process_has_noted_stays(table: BegunCalls) -> None:
-    region = table.take()
+def test_what_a_killed_process_has_noted_stays(table: StartedCallsFile) -> None:
+    region = table.allocate()
     child = os.fork()
     if child == 0:
         notes = notes_in(table, region)
@@ -47,17 +49,17 @@ def test_what_a_killed_process_has_noted_stays(table: BegunCalls) -> None:
     assert table.read(region) == {ACTOR: {CALLER: 7}}
 
 
-def test_a_region_is_empty_for_the_next_worker(table: BegunCalls) -> None:
-    region = table.take()
+def test_a_region_is_empty_for_the_next_worker(table: StartedCallsFile) -> None:
+    region = table.allocate()
     notes = notes_in(table, region)
     notes.numbers[notes.open(ACTOR, CALLER)] = 7
-    table.give_back(region)
-    assert table.take() == region
+    table.free(region)
+    assert table.allocate() == region
     assert table.read(region) == {}
 
 
-def test_the_place_of_an_actor_that_has_ended_is_used_again(table: BegunCalls) -> None:
-    region = table.take()
+def test_the_place_of_an_actor_that_has_ended_is_used_again(table: StartedCallsFile) -> None:
+    region = table.allocate()
     notes = notes_in(table, region)
     place = notes.open(ACTOR, CALLER)
     notes.numbers[place] = 7
@@ -67,10 +69,10 @@ def test_the_place_of_an_actor_that_has_ended_is_used_again(table: BegunCalls) -
 
 
 def test_where_some_had_no_room_nobody_knows_what_had_begun(
-    table: BegunCalls, monkeypatch: pytest.MonkeyPatch
+    table: StartedCallsFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(started_calls, "_ENTRIES_MAX", 3)
-    region = table.take()
+    region = table.allocate()
     notes = notes_in(table, region)
     notes.open(ACTOR, CALLER)
     notes.open(ACTOR, SECOND)
@@ -79,18 +81,20 @@ def test_where_some_had_no_room_nobody_knows_what_had_begun(
     assert table.read(region) is None
 
 
-def test_a_worker_without_a_region_takes_notes_that_nobody_reads(table: BegunCalls) -> None:
-    assert {table.take() for _ in range(started_calls.REGIONS)} == set(range(started_calls.REGIONS))
-    region = table.take()
+def test_a_worker_without_a_region_takes_notes_that_nobody_reads(table: StartedCallsFile) -> None:
+    assert {table.allocate() for _ in range(started_calls.REGIONS)} == set(
+        range(started_calls.REGIONS)
+    )
+    region = table.allocate()
     notes = notes_in(table, region)
     notes.numbers[notes.open(ACTOR, CALLER)] = 7
     assert table.read(region) is None
-    table.give_back(region)
-    assert table.take() == -1
+    table.free(region)
+    assert table.allocate() == -1
 
 
-def test_notes_are_read_where_no_descriptor_is_left(table: BegunCalls) -> None:
-    region = table.take()
+def test_notes_are_read_where_no_descriptor_is_left(table: StartedCallsFile) -> None:
+    region = table.allocate()
     notes = notes_in(table, region)
     notes.numbers[notes.open(ACTOR, CALLER)] = 3
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -99,8 +103,8 @@ def test_notes_are_read_where_no_descriptor_is_left(table: BegunCalls) -> None:
         with pytest.raises(OSError, match="Too many open files"):
             os.dup(table.descriptor)
         assert table.read(region) == {ACTOR: {CALLER: 3}}
-        assert table.noted_tasks(region) == NotedTasks(bytes(8), 0, 0, False, [])
-        table.give_back(region)
+        assert table.read_at_most_once(region) == AtMostOnceRecord(bytes(8), 0, 0, False, [])
+        table.free(region)
         assert table.read(region) == {}
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)

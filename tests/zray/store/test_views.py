@@ -125,9 +125,9 @@ def test_an_extent_that_was_cut_anew_shows_its_new_bytes(segment: Segment) -> No
 def test_without_a_page_map_every_view_counts_as_written_to(
     segment: Segment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cow_mapping.PageWatch, "wrote", lambda *_: False)  # It lies.
+    monkeypatch.setattr(cow_mapping.WriteDetector, "has_written", lambda *_: False)  # It lies.
     array = array_of(segment)
-    assert segment.readers._pages.count_faults() == -1  # And was found out.
+    assert segment.readers._detector.count_faults() == -1  # And was found out.
     monkeypatch.undo()
     array[:] = 1
     del array
@@ -163,7 +163,7 @@ def test_where_there_is_no_overlay_each_view_is_a_copy(
     if why == "too many":
         monkeypatch.setattr(views, "OVERLAYS_MAX", 0)
     else:
-        monkeypatch.setattr(views, "Overlay", refuse)
+        monkeypatch.setattr(views, "CowMapping", refuse)
     released: list[int] = []
     encoded = blob.encode([np.arange(9000), np.ones((20, 1000))])
     blob.write_into(encoded, segment.writable(0, encoded.nbytes))
@@ -187,10 +187,10 @@ def test_no_memory_for_a_copy_is_a_typed_error(
 
 @on_linux
 def test_a_kept_view_shows_the_next_reader_what_it_showed_at_first(segment: Segment) -> None:
-    kept = segment.readers.kept(segment.readers.view(0, MIB))
+    kept = segment.readers.cache(segment.readers.view(0, MIB))
     assert kept is not None
     for _ in range(3):
-        array = np.frombuffer(cast(memoryview, kept.again()), "u1")
+        array = np.frombuffer(cast(memoryview, kept.reuse()), "u1")
         assert array[::4096].tolist() == [7] * (MIB // 4096)
         array += 1
         del array
@@ -200,11 +200,11 @@ def test_a_kept_view_shows_the_next_reader_what_it_showed_at_first(segment: Segm
 @on_linux
 def test_a_kept_view_is_nobody_elses_while_its_last_reader_has_an_array(segment: Segment) -> None:
     released: list[int] = []
-    kept = segment.readers.kept(segment.readers.view(0, MIB, lambda: released.append(1)))
+    kept = segment.readers.cache(segment.readers.view(0, MIB, lambda: released.append(1)))
     assert kept is not None
-    first = np.frombuffer(cast(memoryview, kept.again()), "u1")[5:]
+    first = np.frombuffer(cast(memoryview, kept.reuse()), "u1")[5:]
     first[0] = 9
-    assert kept.again() is None
+    assert kept.reuse() is None
     del kept
     assert not released
     assert first[0] == 9
@@ -216,16 +216,16 @@ def test_a_kept_view_is_nobody_elses_while_its_last_reader_has_an_array(segment:
 def test_a_kept_view_that_cannot_be_put_right_is_given_up(
     segment: Segment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    kept = segment.readers.kept(segment.readers.view(0, MIB))
+    kept = segment.readers.cache(segment.readers.view(0, MIB))
     assert kept is not None
-    np.frombuffer(cast(memoryview, kept.again()), "u1")[:] = 1
+    np.frombuffer(cast(memoryview, kept.reuse()), "u1")[:] = 1
     monkeypatch.setattr(cow_mapping, "libc", lambda: SimpleNamespace(madvise=lambda *_: -1))
-    assert kept.again() is None
+    assert kept.reuse() is None
 
 
 def test_a_copy_is_not_kept(segment: Segment, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(views, "OVERLAYS_MAX", 0)
-    assert segment.readers.kept(segment.readers.view(0, MIB)) is None
+    assert segment.readers.cache(segment.readers.view(0, MIB)) is None
 
 
 def test_views_beyond_the_bound_are_right_too(
@@ -380,7 +380,7 @@ def test_what_a_forked_child_reads_stays_until_it_has_ended(
         wait_until(lambda: released == [1], what="the view to go with the child")
     else:
         assert released == []
-        views._kept.clear()
+        views._kept_forever.clear()
 
 
 def test_arrays_alive_at_the_end_of_the_interpreter_make_no_noise() -> None:

@@ -72,11 +72,11 @@ __all__ = [
     "send",
 ]
 
-_GPUS = "zray reduces in CPU memory, with one array per rank"
+_NO_GPUS = "zray reduces in CPU memory, with one array per rank"
 _NOT_HERE = {
-    **dict.fromkeys(("allreduce_multigpu", "reduce_multigpu", "broadcast_multigpu"), _GPUS),
-    **dict.fromkeys(("allgather_multigpu", "reducescatter_multigpu"), _GPUS),
-    **dict.fromkeys(("send_multigpu", "recv_multigpu", "synchronize"), _GPUS),
+    **dict.fromkeys(("allreduce_multigpu", "reduce_multigpu", "broadcast_multigpu"), _NO_GPUS),
+    **dict.fromkeys(("allgather_multigpu", "reducescatter_multigpu"), _NO_GPUS),
+    **dict.fromkeys(("send_multigpu", "recv_multigpu", "synchronize"), _NO_GPUS),
 }
 
 

@@ -12,12 +12,12 @@ import numpy as np
 
 from zray.util.collective.buffers import BYTES, Array
 
-_NUMBERS = "biufc"
+_NUMERIC_KINDS = "biufc"
 """The kinds of numpy dtypes that can be reduced."""
 _BFLOAT16 = "torch.bfloat16"
 
 
-class Flat:
+class FlatArray:
     """A one-dimensional view of a user's array, or a copy if the array is not contiguous.
 
     Args:
@@ -34,14 +34,14 @@ class Flat:
         self._tensor: Any = None
         array: Array = tensor
         if type(tensor) is not np.ndarray:
-            array, self._tensor = _seen(tensor)
+            array, self._tensor = _as_numpy(tensor)
         dtype = array.dtype
-        if dtype.hasobject or (is_reduced and dtype.kind not in _NUMBERS):
+        if dtype.hasobject or (is_reduced and dtype.kind not in _NUMERIC_KINDS):
             raise TypeError(f"an array of {dtype} can't be {'reduced' if is_reduced else 'sent'}")
         if is_written and not array.flags.writeable:
             raise ValueError("the array is read-only, and the result goes there: pass a copy")
         strides = array.strides if self._tensor is None else self._tensor.stride()
-        if is_written and _lies_over_itself(array.shape, strides):
+        if is_written and _has_overlap(array.shape, strides):
             raise ValueError(
                 "the array has overlapping elements, and the result goes there: pass a copy"
             )
@@ -59,7 +59,7 @@ class Flat:
     def bytes(self) -> Array:
         return self.values.view(BYTES)
 
-    def bring_back(self) -> None:
+    def write_back(self) -> None:
         """Copy the result to the user's array, if `values` is a copy."""
         if self._is_copy:
             self._array[...] = self.values.reshape(self.shape)
@@ -67,14 +67,14 @@ class Flat:
             self._tensor.copy_(sys.modules["torch"].from_numpy(self._array))
 
 
-def _lies_over_itself(shape: tuple[int, ...], strides: tuple[int, ...]) -> bool:
+def _has_overlap(shape: tuple[int, ...], strides: tuple[int, ...]) -> bool:
     """Return whether several elements share memory, as after torch's expand()."""
     if 0 not in strides or 0 in shape:  # Empty numpy arrays can have zero strides too.
         return False
     return any(length > 1 and not stride for length, stride in zip(shape, strides, strict=True))
 
 
-def _seen(value: Any) -> tuple[Array, Any]:
+def _as_numpy(value: Any) -> tuple[Array, Any]:
     """Return the value as a numpy array, and also the tensor if the array is a copy of it."""
     if isinstance(value, np.ndarray):
         return value.view(np.ndarray), None

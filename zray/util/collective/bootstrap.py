@@ -18,24 +18,26 @@ from typing import Any
 
 from zray import _global_state, api
 from zray.context import get_runtime_context
-from zray.util.collective.communicator import Member
-from zray.util.collective.group import Group
+from zray.util.collective.communicator import Communicator
+from zray.util.collective.group import GroupState
 from zray.util.collective.inter_node import Bridge
-from zray.util.collective.rendezvous import Ended, Life, Person, Refused, meeting
+from zray.util.collective.rendezvous import Membership, RankExit, RankInfo, Refused, get_rendezvous
 from zray.util.collective.segment import Segment, new_segment
-from zray.util.collective.wakeups import Bells
+from zray.util.collective.wakeups import Wakeups
 
-_GREETING = struct.Struct("<16sI")
+_HANDSHAKE = struct.Struct("<16sI")
 """The group's key and the connecting rank."""
-_STRANGER_S = 1.0
+_HANDSHAKE_TIMEOUT_S = 1.0
 """The longest time for which a silent, unauthenticated peer can delay the others."""
-_OWN_S = 5.0
+_REPLY_GRACE_S = 5.0
 """Extra time, so that the rendezvous reports the missing ranks before the caller times out."""
 _CONNECT_S = 5.0
 """The minimum time that the ranks of a node get to connect, however late the last one joined."""
 
 
-def join(group: Group, *, limit_s: float) -> tuple[Member, Bridge | None, list[list[int]]]:
+def join(
+    group: GroupState, *, limit_s: float
+) -> tuple[Communicator, Bridge | None, list[list[int]]]:
     """Wait for all ranks. Return the communicator, the bridge if any, and each node's ranks.
 
     Raises:
@@ -51,20 +53,20 @@ def join(group: Group, *, limit_s: float) -> tuple[Member, Bridge | None, list[l
         address = f"\0zray-collective-{secrets.token_hex(8)}"
         listener.bind(address)
         listener.listen(group.size)
-        own_info = Person(
+        own_info = RankInfo(
             group.rank,
             context.get_worker_id() if runtime.connection.role == "worker" else "",
             context.get_actor_id() or "",
             context.get_node_id(),
             address,
         )
-        actor = meeting()
-        membership: Life | Refused | None = None
+        actor = get_rendezvous()
+        membership: Membership | Refused | None = None
         try:
             while membership is None:
                 left_s = max(0.0, deadline - time.monotonic())
                 reply = actor.join.remote(group.name, own_info, size=group.size, limit_s=left_s)
-                membership = api.get(reply, timeout=left_s + _OWN_S)
+                membership = api.get(reply, timeout=left_s + _REPLY_GRACE_S)
         except BaseException:
             # Otherwise the rank would stay taken for as long as this process lives.
             actor.withdraw.remote(group.name, own_info)
@@ -72,46 +74,46 @@ def join(group: Group, *, limit_s: float) -> tuple[Member, Bridge | None, list[l
         if isinstance(membership, Refused):
             if membership.text:
                 raise ValueError(membership.text)
-            group.was_late(membership.missing, "init_collective_group()", limit_s=limit_s)
+            group.on_timeout(membership.missing, "init_collective_group()", limit_s=limit_s)
             raise group.error()
-        local_members = [info for info in membership.people if info.node == own_info.node]
+        local_members = [info for info in membership.members if info.node == own_info.node]
         deadline = max(deadline, time.monotonic() + _CONNECT_S)
         try:
             streams, fd = _connect(
                 local_members, own_info, listener, key=membership.key, deadline=deadline
             )
         except OSError as error:
-            group.was_interrupted("init_collective_group()", error)
+            group.on_interrupted("init_collective_group()", error)
             raise group.error() from error
     ranks = [info.rank for info in local_members]
-    communicator = Member(
-        group, ranks, segment=Segment(fd, len(ranks)), bells=Bells(streams), limit_s=limit_s
+    communicator = Communicator(
+        group, ranks, segment=Segment(fd, len(ranks)), wakeups=Wakeups(streams), limit_s=limit_s
     )
-    communicator.on_end = _Farewell(group, actor, membership.key)
+    communicator.on_end = _ExitNotifier(group, actor, membership.key)
     nodes: dict[str, list[int]] = {}
-    for info in membership.people:
+    for info in membership.members:
         nodes.setdefault(info.node, []).append(info.rank)
     leaders = [ranks_of_node[0] for ranks_of_node in nodes.values()]
     bridge = Bridge(group, actor, membership, leaders) if len(nodes) > 1 else None
     return communicator, bridge, list(nodes.values())
 
 
-class _Farewell:
+class _ExitNotifier:
     """Notifies the rendezvous that a rank has aborted or left the group."""
 
-    def __init__(self, group: Group, actor: Any, key: bytes) -> None:
+    def __init__(self, group: GroupState, actor: Any, key: bytes) -> None:
         self._group = group
-        self._place = actor
+        self._actor = actor
         self._key = key
 
     def __call__(self) -> None:
-        ended = Ended(self._group.rank, self._group.last_words)
-        self._place.end.remote(self._group.name, self._key, ended)
+        ended = RankExit(self._group.rank, self._group.exit_reason)
+        self._actor.end.remote(self._group.name, self._key, ended)
 
 
 def _connect(
-    members: Sequence[Person],
-    own_info: Person,
+    members: Sequence[RankInfo],
+    own_info: RankInfo,
     listener: socket.socket,
     *,
     key: bytes,
@@ -127,12 +129,12 @@ def _connect(
             if info.rank < own_info.rank:
                 stream = streams[info.rank] = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
                 stream.connect(info.address)
-                stream.sendall(_GREETING.pack(key, own_info.rank))
+                stream.sendall(_HANDSHAKE.pack(key, own_info.rank))
         later = {info.rank for info in members if info.rank > own_info.rank}
         while later:
             listener.settimeout(_left_s(deadline))
             stream, _address = listener.accept()
-            rank = _greeted(stream, key)
+            rank = _authenticate(stream, key)
             if rank in later:
                 later.discard(rank)
                 streams[rank] = stream
@@ -158,16 +160,16 @@ def _connect(
     return streams, fd
 
 
-def _greeted(stream: socket.socket, key: bytes) -> int:
+def _authenticate(stream: socket.socket, key: bytes) -> int:
     """Read the handshake, and return the peer's rank, or -1 if it lacks the key."""
-    stream.settimeout(_STRANGER_S)
+    stream.settimeout(_HANDSHAKE_TIMEOUT_S)
     try:
-        handshake = stream.recv(_GREETING.size, socket.MSG_WAITALL)
+        handshake = stream.recv(_HANDSHAKE.size, socket.MSG_WAITALL)
     except OSError:
         return -1
-    if len(handshake) != _GREETING.size:
+    if len(handshake) != _HANDSHAKE.size:
         return -1
-    peer_key, rank = _GREETING.unpack(handshake)
+    peer_key, rank = _HANDSHAKE.unpack(handshake)
     return rank if hmac.compare_digest(peer_key, key) else -1
 
 

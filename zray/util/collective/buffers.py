@@ -15,10 +15,10 @@ Array = np.ndarray[Any, np.dtype[Any]]
 BYTES = np.dtype(np.uint8)
 
 
-class Reads(Protocol):
+class PeerReader(Protocol):
     """A reader of other ranks' memory (process_vm.py)."""
 
-    is_open: bool | None
+    is_allowed: bool | None
 
     def read(self, local_rank: int, address: int, into: Array) -> bool:
         """Fill an array from an address in another rank, and return whether that succeeded."""
@@ -34,10 +34,10 @@ class Lanes:
     """
 
     def __init__(
-        self, memory: Array, local_rank: int, size: int, peer_reader: Reads | None = None
+        self, memory: Array, local_rank: int, size: int, peer_reader: PeerReader | None = None
     ) -> None:
-        self.place = local_rank
-        self.reach = peer_reader
+        self.local_rank = local_rank
+        self.peer_reader = peer_reader
         self.size = size
         self.round = 0
         """The number of rounds that this rank has started."""
@@ -45,17 +45,17 @@ class Lanes:
         self._bytes = memory.reshape(2, size, self.lane_bytes)
         self._views: dict[np.dtype[Any], tuple[list[Array], list[Array]]] = {}
 
-    def _of(self, dtype: np.dtype[Any]) -> tuple[list[Array], list[Array]]:
+    def _typed(self, dtype: np.dtype[Any]) -> tuple[list[Array], list[Array]]:
         views = self._views.get(dtype)
         if views is None:
             even, odd = ([lane.view(dtype) for lane in lanes] for lanes in self._bytes)
             views = self._views[dtype] = (even, odd)
         return views
 
-    def own(self, dtype: np.dtype[Any]) -> Array:
+    def write_lane(self, dtype: np.dtype[Any]) -> Array:
         """Return the lane that this rank may write before the next barrier."""
-        return self._of(dtype)[(self.round + 1) & 1][self.place]
+        return self._typed(dtype)[(self.round + 1) & 1][self.local_rank]
 
-    def met(self, dtype: np.dtype[Any]) -> list[Array]:
+    def read_lanes(self, dtype: np.dtype[Any]) -> list[Array]:
         """Return the lanes written before the last barrier. They are valid until the next one."""
-        return self._of(dtype)[self.round & 1]
+        return self._typed(dtype)[self.round & 1]

@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from threading import Lock
 
-from zray.util.collective.group import Disagreement, Group
-from zray.util.collective.intra_node import Circle
-from zray.util.collective.process_vm import Reach
-from zray.util.collective.segment import Board, Segment
-from zray.util.collective.wakeups import Bells
+from zray.util.collective.group import CallMismatchError, GroupState
+from zray.util.collective.intra_node import LocalGroup
+from zray.util.collective.process_vm import ProcessVmReader
+from zray.util.collective.segment import ControlBlock, Segment
+from zray.util.collective.wakeups import Wakeups
 
 
-class Member:
+class Communicator:
     """One rank of a group.
 
     Args:
@@ -25,27 +25,35 @@ class Member:
     """
 
     def __init__(
-        self, group: Group, ranks: Sequence[int], *, segment: Segment, bells: Bells, limit_s: float
+        self,
+        group: GroupState,
+        ranks: Sequence[int],
+        *,
+        segment: Segment,
+        wakeups: Wakeups,
+        limit_s: float,
     ) -> None:
         self.group = group
         self.ranks = ranks
         self.limit_s = limit_s
-        self.on_end: Callable[[], None] = _nobody
+        self.on_end: Callable[[], None] = _noop
         """Called when this rank has aborted or left the group."""
-        self._places = {rank: index for index, rank in enumerate(ranks)}
+        self._local_ranks = {rank: index for index, rank in enumerate(ranks)}
         self._segment = segment
-        self._bells = bells
+        self._wakeups = wakeups
         self._lock = Lock()
         """Serializes the operations of this rank's threads."""
         self._is_closed = False
-        peer_reader = Reach([bells.process_of(rank) for rank in ranks])
-        self._all = self._circle(ranks, segment.board_of_all(self._places[group.rank], peer_reader))
+        peer_reader = ProcessVmReader([wakeups.pid_of(rank) for rank in ranks])
+        self._all = self._subgroup(
+            ranks, segment.group_block(self._local_ranks[group.rank], peer_reader)
+        )
         self.lanes = self._all.lanes
         """The lanes for operations among all ranks of this node."""
-        self._pairs: dict[int, Circle] = {}
+        self._pairs: dict[int, LocalGroup] = {}
 
-    def place_of(self, rank: int) -> int:
-        return self._places[rank]
+    def local_rank_of(self, rank: int) -> int:
+        return self._local_ranks[rank]
 
     def perform(self, work: Callable[[], None], call: str) -> None:
         """Run an operation.
@@ -55,64 +63,68 @@ class Member:
             CallMismatchError: another rank made a different call. The group remains usable.
         """
         with self._lock:
-            if self._segment.ended[0]:
-                self._hear_last_words()
+            if self._segment.aborted[0]:
+                self._read_exit_reasons()
             if self.group.has_ended:
                 raise self.group.error()
             try:
                 work()
-            except Disagreement:
+            except CallMismatchError:
                 raise
             except BaseException as error:
-                self.group.was_interrupted(call, error)
-                self._segment.write_last_words(self._places[self.group.rank], self.group.last_words)
-                self._segment.ended[0] = 1
+                self.group.on_interrupted(call, error)
+                self._segment.write_exit_reason(
+                    self._local_ranks[self.group.rank], self.group.exit_reason
+                )
+                self._segment.aborted[0] = 1
                 self._close()
                 raise
 
-    def _hear_last_words(self) -> None:
-        for rank, reason in zip(self.ranks, self._segment.all_last_words(), strict=True):
+    def _read_exit_reasons(self) -> None:
+        for rank, reason in zip(self.ranks, self._segment.exit_reasons(), strict=True):
             if reason:
-                self.group.went(rank, reason)
+                self.group.on_rank_lost(rank, reason)
 
-    def together(self, steps: Iterator[None], call: str, *, limit_s: float = 0.0) -> None:
+    def run_steps(self, steps: Iterator[None], call: str, *, limit_s: float = 0.0) -> None:
         """Run steps with all ranks of this node."""
         self._all.run(steps, call, limit_s=limit_s or self.limit_s)
 
-    def pair(self, other: int) -> Circle:
+    def pair(self, other: int) -> LocalGroup:
         """Return the subgroup of this rank and one other rank on its node."""
         subgroup = self._pairs.get(other)
         if subgroup is None:
             own_rank = self.group.rank
-            block = self._segment.board_of_two(self._places[own_rank], self._places[other])
-            subgroup = self._pairs[other] = self._circle(sorted((own_rank, other)), block)
+            block = self._segment.pair_block(self._local_ranks[own_rank], self._local_ranks[other])
+            subgroup = self._pairs[other] = self._subgroup(sorted((own_rank, other)), block)
         return subgroup
 
-    def _circle(self, ranks: Sequence[int], block: Board) -> Circle:
-        return Circle(
+    def _subgroup(self, ranks: Sequence[int], block: ControlBlock) -> LocalGroup:
+        return LocalGroup(
             self.group,
             ranks,
-            board=block,
+            block=block,
             segment=self._segment,
-            bells=self._bells,
-            places=self._places,
+            wakeups=self._wakeups,
+            local_ranks=self._local_ranks,
         )
 
     def leave(self) -> None:
         """Leave the group. The other ranks continue until an operation needs this one."""
         with self._lock:
             if not self.group.has_ended:
-                self.group.left()
-                self._segment.write_last_words(self._places[self.group.rank], self.group.last_words)
+                self.group.on_left()
+                self._segment.write_exit_reason(
+                    self._local_ranks[self.group.rank], self.group.exit_reason
+                )
             self._close()
 
     def _close(self) -> None:
         if not self._is_closed:
             self._is_closed = True
-            self._bells.close()
+            self._wakeups.close()
             self._segment.close()
             self.on_end()
 
 
-def _nobody() -> None:
+def _noop() -> None:
     pass

@@ -12,15 +12,15 @@ from zray.errors import CollectiveError
 
 LEFT = "has left the group"
 """The exit reason of a rank that leaves voluntarily."""
-REFUSAL = "refused: "
+MISMATCH_PREFIX = "refused: "
 """The prefix of a call text through which a leader relays a mismatch from other nodes."""
 
 
-class Disagreement(ValueError):
+class CallMismatchError(ValueError):
     """The ranks made different calls. No array was changed, and the group remains usable."""
 
 
-class Group:
+class GroupState:
     """The state of a group, as one of its ranks sees it."""
 
     def __init__(self, name: str, rank: int, size: int) -> None:
@@ -33,29 +33,29 @@ class Group:
 
     # -- events ----------------------------------------------------------------------------------
 
-    def was_late(self, ranks: Iterable[int], call: str, *, limit_s: float) -> None:
+    def on_timeout(self, ranks: Iterable[int], call: str, *, limit_s: float) -> None:
         """Record that some ranks did not reach an operation in time."""
         first, *others = sorted(ranks)
-        also_late = f", nor did {_named(others)}" if others else ""
-        self._ended(first, f"did not come to {call} within {limit_s:g} s{also_late}")
+        also_late = f", nor did {_format_ranks(others)}" if others else ""
+        self._fail(first, f"did not come to {call} within {limit_s:g} s{also_late}")
 
-    def was_interrupted(self, call: str, error: BaseException) -> None:
+    def on_interrupted(self, call: str, error: BaseException) -> None:
         """Record that this rank has abandoned an operation."""
-        self._ended(self.rank, f"left {call} with {type(error).__name__}: {error}")
+        self._fail(self.rank, f"left {call} with {type(error).__name__}: {error}")
 
-    def went(self, rank: int, exit_reason: str) -> None:
+    def on_rank_lost(self, rank: int, exit_reason: str) -> None:
         """Record that another rank is gone. An empty reason means that it died."""
         blamed, _, reason = exit_reason.partition(" ")
         if reason:
-            self._ended(int(blamed), reason)
+            self._fail(int(blamed), reason)
         else:
-            self._ended(rank, "has died")
+            self._fail(rank, "has died")
 
-    def left(self) -> None:
+    def on_left(self) -> None:
         """Record that this rank has left."""
-        self._ended(self.rank, LEFT)
+        self._fail(self.rank, LEFT)
 
-    def _ended(self, rank: int, reason: str) -> None:
+    def _fail(self, rank: int, reason: str) -> None:
         if self.lost_rank < 0:
             self.lost_rank, self.reason = rank, reason
 
@@ -66,7 +66,7 @@ class Group:
         return self.lost_rank >= 0
 
     @property
-    def last_words(self) -> str:
+    def exit_reason(self) -> str:
         """The text that this rank leaves for the others: the failed rank and the reason."""
         return f"{self.lost_rank} {self.reason}"
 
@@ -81,19 +81,19 @@ class Group:
     def check_agreement(self, ranks: Sequence[int], calls: Sequence[str]) -> None:
         """Raise CallMismatchError, naming a rank whose call differs from the most common one."""
         for call in calls:
-            if call.startswith(REFUSAL):
-                raise Disagreement(call.removeprefix(REFUSAL))
+            if call.startswith(MISMATCH_PREFIX):
+                raise CallMismatchError(call.removeprefix(MISMATCH_PREFIX))
         ((usual, _count), *others) = Counter(calls).most_common()
         if not others:
             return
         odd = next(rank for rank, call in zip(ranks, calls, strict=True) if call != usual)
         typical = next(rank for rank, call in zip(ranks, calls, strict=True) if call == usual)
-        raise Disagreement(
+        raise CallMismatchError(
             f"in the group {self.name!r} rank {odd} calls {calls[ranks.index(odd)]}, and rank"
             f" {typical} {usual}: all ranks call the same operations in the same order, with arrays"
             " of one shape and type"
         )
 
 
-def _named(ranks: Sequence[int]) -> str:
+def _format_ranks(ranks: Sequence[int]) -> str:
     return f"rank {ranks[0]}" if len(ranks) == 1 else f"ranks {', '.join(map(str, ranks))}"

@@ -7,29 +7,31 @@ from typing import Any
 
 from zray import api
 from zray.context import get_runtime_context
-from zray.util.collective.algorithms import ManyNodes, OneNode
+from zray.util.collective.algorithms import MultiNode, SingleNode
 from zray.util.collective.bootstrap import join
-from zray.util.collective.group import Group
-from zray.util.collective.rendezvous import Declared, meeting
+from zray.util.collective.group import GroupState
+from zray.util.collective.rendezvous import Assignment, get_rendezvous
 from zray.util.collective.types import Backend
 
 _RANKS_MAX = 1024
 _LIMIT_MS = 30_000
 
 
-class Joined:
+class JoinedGroup:
     """A group that this process has joined."""
 
     def __init__(self, name: str, rank: int, *, size: int, limit_ms: int) -> None:
-        self.group = Group(name, rank, size)
-        self.member, bridge, nodes = join(self.group, limit_s=limit_ms / 1000)
-        self.ways: OneNode = (
-            OneNode(self.member) if bridge is None else ManyNodes(self.member, bridge, nodes)
+        self.group = GroupState(name, rank, size)
+        self.communicator, bridge, nodes = join(self.group, limit_s=limit_ms / 1000)
+        self.algorithms: SingleNode = (
+            SingleNode(self.communicator)
+            if bridge is None
+            else MultiNode(self.communicator, bridge, nodes)
         )
 
 
-_joined: dict[str, Joined] = {}
-_kept: dict[str, Any] = {}
+_joined: dict[str, JoinedGroup] = {}
+_rendezvous_handles: dict[str, Any] = {}
 """A handle to the rendezvous actor for each declared group, which keeps the actor alive."""
 
 
@@ -56,13 +58,13 @@ def init_collective_group(
         RuntimeError: this process is already in a usable group with this name.
     """
     Backend(backend)
-    _check(group_name, world_size, [rank], gloo_timeout)
+    _validate(group_name, world_size, [rank], gloo_timeout)
     previous = _joined.get(group_name)
     if previous is not None:
         if not previous.group.has_ended:
             raise RuntimeError(f"this process is in the group {group_name!r} already")
         destroy_collective_group(group_name)
-    _joined[group_name] = Joined(group_name, rank, size=world_size, limit_ms=gloo_timeout)
+    _joined[group_name] = JoinedGroup(group_name, rank, size=world_size, limit_ms=gloo_timeout)
 
 
 def create_collective_group(
@@ -87,18 +89,18 @@ def create_collective_group(
         ValueError: the ranks are not exactly 0 to ``world_size`` - 1.
     """
     Backend(backend)
-    _check(group_name, world_size, ranks, gloo_timeout)
+    _validate(group_name, world_size, ranks, gloo_timeout)
     if len(actors) != len(ranks) or sorted(ranks) != list(range(world_size)):
         raise ValueError(
             f"ranks={list(ranks)!r} for {len(actors)} actors and world_size={world_size}: each"
             f" actor has one rank from 0 to {world_size - 1}"
         )
     assignments = {
-        actor._actor_id.hex(): Declared(world_size, rank, gloo_timeout)
+        actor._actor_id.hex(): Assignment(world_size, rank, gloo_timeout)
         for actor, rank in zip(actors, ranks, strict=True)
     }
-    is_replacement = group_name in _kept
-    rendezvous = _kept[group_name] = meeting()
+    is_replacement = group_name in _rendezvous_handles
+    rendezvous = _rendezvous_handles[group_name] = get_rendezvous()
     api.get(rendezvous.declare.remote(group_name, assignments))
     if is_replacement:
         for actor in actors:  # Otherwise they would stay in the earlier group.
@@ -113,7 +115,7 @@ def destroy_collective_group(group_name: str = "default") -> None:
     """Leave a collective group. Do nothing if this process is not in it."""
     entry = _joined.pop(group_name, None)
     if entry is not None:
-        entry.member.leave()
+        entry.communicator.leave()
 
 
 def is_group_initialized(group_name: str) -> bool:
@@ -133,25 +135,25 @@ def get_collective_group_size(group_name: str = "default") -> int:
     return -1 if entry is None else entry.group.size
 
 
-def joined(group_name: str) -> Joined:
+def get_group(group_name: str) -> JoinedGroup:
     """Return a group, first joining it if it was declared. Raise RuntimeError if there is none."""
     entry = _joined.get(group_name)
     if entry is not None:
         return entry
     actor = get_runtime_context().get_actor_id()
-    declared: Declared | None = None
+    declared: Assignment | None = None
     if actor is not None:
-        declared = api.get(meeting().declared.remote(group_name, actor))
+        declared = api.get(get_rendezvous().declared.remote(group_name, actor))
     if declared is None:
         raise RuntimeError(
             f"this process is in no group {group_name!r}: call init_collective_group() in each rank"
         )
     size, rank, limit_ms = declared
-    entry = _joined[group_name] = Joined(group_name, rank, size=size, limit_ms=limit_ms)
+    entry = _joined[group_name] = JoinedGroup(group_name, rank, size=size, limit_ms=limit_ms)
     return entry
 
 
-def _check(name: Any, size: Any, ranks: Sequence[Any], limit_ms: Any) -> None:
+def _validate(name: Any, size: Any, ranks: Sequence[Any], limit_ms: Any) -> None:
     if not isinstance(name, str) or not name:
         raise ValueError(f"group_name={name!r}: it must be a non-empty string")
     if type(size) is not int or not 1 <= size <= _RANKS_MAX:

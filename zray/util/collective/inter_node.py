@@ -17,8 +17,8 @@ import numpy as np
 
 from zray import api, errors
 from zray.util.collective.buffers import Array
-from zray.util.collective.group import Group
-from zray.util.collective.rendezvous import Ended, Life, Refused, lives
+from zray.util.collective.group import GroupState
+from zray.util.collective.rendezvous import Membership, RankExit, Refused, is_alive
 from zray.util.collective.shm_algorithms import fold
 
 _INLINE_BYTES = 64 << 10
@@ -27,9 +27,9 @@ _ONE_ROUND_BYTES = 4 << 20
 """The most that a node fetches for a one-round allreduce. A second round costs milliseconds."""
 _PIECE_BYTES = 32 << 20
 """Arrays are reduced in pieces of this size. Each store needs space for two of them."""
-_LATE_S = 5.0
+_REPLY_GRACE_S = 5.0
 """Extra time, so that the rendezvous reports the missing ranks before the caller times out."""
-_SAID_S = 1.0
+_LOCAL_REPORT_GRACE_S = 1.0
 """Extra time, so that a node can report its own late rank before the other nodes time out."""
 
 
@@ -41,13 +41,13 @@ class Bridge:
     """
 
     def __init__(
-        self, group: Group, rendezvous: Any, membership: Life, ranks: Sequence[int]
+        self, group: GroupState, rendezvous: Any, membership: Membership, ranks: Sequence[int]
     ) -> None:
         self._group = group
-        self._meeting = rendezvous
-        self._life = membership
+        self._rendezvous = rendezvous
+        self._membership = membership
         self._ranks = ranks
-        self._turns: dict[tuple[int, ...], int] = {}
+        self._sequences: dict[tuple[int, ...], int] = {}
 
     def exchange(
         self, payload: Any, call: str, *, limit_s: float, ranks: Sequence[int] = ()
@@ -59,22 +59,22 @@ class Bridge:
             CallMismatchError: a rank made a different call.
         """
         participants = tuple(ranks or self._ranks)
-        sequence = self._turns[participants] = self._turns.get(participants, 0) + 1
+        sequence = self._sequences[participants] = self._sequences.get(participants, 0) + 1
         own_rank = self._group.rank
-        ref = self._meeting.exchange.remote(
-            self._life.key,
+        ref = self._rendezvous.exchange.remote(
+            self._membership.key,
             (participants, sequence),
             own_rank,
             ranks=participants,
             payload=(call, payload),
-            limit_s=limit_s + _SAID_S,
+            limit_s=limit_s + _LOCAL_REPORT_GRACE_S,
         )
-        reply = self._get(ref, call, limit_s=limit_s + _LATE_S)
-        if isinstance(reply, Ended):
-            self._group.went(reply.rank, reply.words)
+        reply = self._get(ref, call, limit_s=limit_s + _REPLY_GRACE_S)
+        if isinstance(reply, RankExit):
+            self._group.on_rank_lost(reply.rank, reply.reason)
             raise self._group.error()
         if isinstance(reply, Refused):
-            self._group.was_late(reply.missing, call, limit_s=limit_s)
+            self._group.on_timeout(reply.missing, call, limit_s=limit_s)
             raise self._group.error()
         self._group.check_agreement(participants, [peer_call for peer_call, _item in reply])
         return [item for _call, item in reply]
@@ -127,9 +127,9 @@ class Bridge:
         try:
             return api.get(refs, timeout=limit_s)
         except errors.ClusterError as error:
-            dead = [info.rank for info in self._life.people if not lives(info)]
+            dead = [info.rank for info in self._membership.members if not is_alive(info)]
             if dead:
-                self._group.went(dead[0], "")
+                self._group.on_rank_lost(dead[0], "")
             else:
-                self._group.was_interrupted(call, error)
+                self._group.on_interrupted(call, error)
             raise self._group.error() from error

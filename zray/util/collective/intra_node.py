@@ -10,15 +10,15 @@ import os
 import time
 from collections.abc import Iterator, Sequence
 
-from zray.util.collective.group import Group
-from zray.util.collective.segment import Board, Segment, fence, packed
-from zray.util.collective.wakeups import Bells
+from zray.util.collective.group import GroupState
+from zray.util.collective.segment import ControlBlock, Segment, encode_text, fence
+from zray.util.collective.wakeups import Wakeups
 
-_AWAKE_S = 60e-6
+_SPIN_S = 60e-6
 """The time to spin. A wakeup takes 10 to 40 us, and most ranks arrive within this time."""
 
 
-class Circle:
+class LocalGroup:
     """The ranks of one node that run an operation together: all of them, or a pair.
 
     Args:
@@ -29,22 +29,22 @@ class Circle:
 
     def __init__(
         self,
-        group: Group,
+        group: GroupState,
         ranks: Sequence[int],
         *,
-        board: Board,
+        block: ControlBlock,
         segment: Segment,
-        bells: Bells,
-        places: dict[int, int],
+        wakeups: Wakeups,
+        local_ranks: dict[int, int],
     ) -> None:
-        self.lanes = board.lanes
+        self.lanes = block.lanes
         self._group = group
         self._ranks = ranks
-        self._board = board
+        self._block = block
         self._segment = segment
-        self._bells = bells
-        self._places = places
-        self._others = [(rank, places[rank]) for rank in ranks if rank != group.rank]
+        self._wakeups = wakeups
+        self._local_ranks = local_ranks
+        self._others = [(rank, local_ranks[rank]) for rank in ranks if rank != group.rank]
 
     def run(self, steps: Iterator[None], call: str, *, limit_s: float) -> None:
         """Run the steps of an operation. At the first barrier, all ranks compare their `call`.
@@ -53,31 +53,31 @@ class Circle:
             CollectiveError: a rank is lost, or did not arrive within `limit_s`.
             CallMismatchError: a rank made a different call.
         """
-        block = self._board
-        encoded = packed(call)
+        block = self._block
+        encoded = encode_text(call)
         block.write_call(encoded)
         next(steps)
-        self._meet(call, limit_s)
-        if not block.is_called_by_all(encoded):
+        self._barrier(call, limit_s)
+        if not block.all_calls_match(encoded):
             self._group.check_agreement(self._ranks, block.calls())
         for _ in steps:
-            self._meet(call, limit_s)
+            self._barrier(call, limit_s)
 
-    def _meet(self, call: str, limit_s: float) -> None:
-        block, asleep = self._board, self._segment.asleep
+    def _barrier(self, call: str, limit_s: float) -> None:
+        block, asleep = self._block, self._segment.asleep
         rounds = block.rounds
         block.lanes.round = target_round = block.lanes.round + 1
         fence()
-        rounds[block.lanes.place] = target_round
+        rounds[block.lanes.local_rank] = target_round
         fence()
         if min(rounds) >= target_round:
             fence()  # On aarch64 a read of the lanes could otherwise pass the read of the rounds.
             for rank, index in self._others:
                 if asleep[index]:
-                    self._bells.ring(rank)
+                    self._wakeups.wake(rank)
             return
         began = time.perf_counter()
-        while time.perf_counter() - began < _AWAKE_S:
+        while time.perf_counter() - began < _SPIN_S:
             if min(rounds) >= target_round:
                 fence()
                 return
@@ -86,8 +86,8 @@ class Circle:
 
     def _sleep(self, target_round: int, call: str, deadline: float, limit_s: float) -> None:
         """Sleep until all ranks have arrived. Raise if one is lost or the deadline passes."""
-        rounds, asleep, wakeups = self._board.rounds, self._segment.asleep, self._bells
-        own_index = self._places[self._group.rank]
+        rounds, asleep, wakeups = self._block.rounds, self._segment.asleep, self._wakeups
+        own_index = self._local_ranks[self._group.rank]
         asleep[own_index] = 1
         try:
             while True:
@@ -102,12 +102,14 @@ class Circle:
                     if round_ < target_round
                 ]
                 for rank in missing:
-                    if rank in wakeups.gone:
-                        self._group.went(rank, self._segment.last_words(self._places[rank]))
+                    if rank in wakeups.disconnected:
+                        self._group.on_rank_lost(
+                            rank, self._segment.exit_reason(self._local_ranks[rank])
+                        )
                         raise self._group.error()
                 left_s = deadline - time.perf_counter()
                 if left_s <= 0:
-                    self._group.was_late(missing, call, limit_s=limit_s)
+                    self._group.on_timeout(missing, call, limit_s=limit_s)
                     raise self._group.error()
                 wakeups.sleep(left_s)
         finally:

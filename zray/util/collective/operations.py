@@ -12,15 +12,15 @@ from typing import Any
 
 import numpy as np
 
-from zray.util.collective.arrays import Flat
-from zray.util.collective.group_manager import Joined, joined
+from zray.util.collective.arrays import FlatArray
+from zray.util.collective.group_manager import JoinedGroup, get_group
 from zray.util.collective.types import UFUNCS, ReduceOp
 
 
 def barrier(group_name: str = "default") -> None:
     """Wait until all ranks have called barrier()."""
-    entry = joined(group_name)
-    entry.member.perform(lambda: entry.ways.barrier("barrier()"), "barrier()")
+    entry = get_group(group_name)
+    entry.communicator.perform(lambda: entry.algorithms.barrier("barrier()"), "barrier()")
 
 
 def allreduce(tensor: Any, group_name: str = "default", op: ReduceOp = ReduceOp.SUM) -> None:
@@ -32,51 +32,55 @@ def allreduce(tensor: Any, group_name: str = "default", op: ReduceOp = ReduceOp.
         CollectiveError: a rank has died or timed out, now or earlier.
         ValueError: the ranks made different calls. The group remains usable.
     """
-    entry, ufunc = joined(group_name), UFUNCS[op]
-    flat = Flat(tensor, is_written=True, is_reduced=True)
-    call = _call("allreduce", flat.dtype, flat.shape, op)
-    entry.member.perform(lambda: entry.ways.allreduce(flat.values, ufunc, call), call)
-    flat.bring_back()
+    entry, ufunc = get_group(group_name), UFUNCS[op]
+    flat = FlatArray(tensor, is_written=True, is_reduced=True)
+    call = _describe_call("allreduce", flat.dtype, flat.shape, op)
+    entry.communicator.perform(lambda: entry.algorithms.allreduce(flat.values, ufunc, call), call)
+    flat.write_back()
 
 
 def reduce(
     tensor: Any, dst_rank: int = 0, group_name: str = "default", op: ReduceOp = ReduceOp.SUM
 ) -> None:
     """Reduce the arrays of all ranks into the array of ``dst_rank``. The others are unchanged."""
-    entry, ufunc = joined(group_name), UFUNCS[op]
+    entry, ufunc = get_group(group_name), UFUNCS[op]
     _check_rank("dst_rank", dst_rank, entry)
     is_target = entry.group.rank == dst_rank
-    flat = Flat(tensor, is_written=is_target, is_reduced=True)
-    call = _call(f"reduce to rank {dst_rank}", flat.dtype, flat.shape, op)
-    entry.member.perform(lambda: entry.ways.reduce(flat.values, ufunc, call, root=dst_rank), call)
+    flat = FlatArray(tensor, is_written=is_target, is_reduced=True)
+    call = _describe_call(f"reduce to rank {dst_rank}", flat.dtype, flat.shape, op)
+    entry.communicator.perform(
+        lambda: entry.algorithms.reduce(flat.values, ufunc, call, root=dst_rank), call
+    )
     if is_target:
-        flat.bring_back()
+        flat.write_back()
 
 
 def broadcast(tensor: Any, src_rank: int = 0, group_name: str = "default") -> None:
     """Copy the array of ``src_rank`` into the arrays of all other ranks."""
-    entry = joined(group_name)
+    entry = get_group(group_name)
     _check_rank("src_rank", src_rank, entry)
     is_source = entry.group.rank == src_rank
-    flat = Flat(tensor, is_written=not is_source)
-    call = _call(f"broadcast from rank {src_rank}", flat.dtype, flat.shape)
-    entry.member.perform(lambda: entry.ways.broadcast(flat.bytes, call, root=src_rank), call)
+    flat = FlatArray(tensor, is_written=not is_source)
+    call = _describe_call(f"broadcast from rank {src_rank}", flat.dtype, flat.shape)
+    entry.communicator.perform(
+        lambda: entry.algorithms.broadcast(flat.bytes, call, root=src_rank), call
+    )
     if not is_source:
-        flat.bring_back()
+        flat.write_back()
 
 
 def allgather(tensor_list: Sequence[Any], tensor: Any, group_name: str = "default") -> None:
     """Gather the arrays of all ranks: ``tensor_list[i]`` receives the ``tensor`` of rank i."""
-    entry = joined(group_name)
-    flat = Flat(tensor, is_written=False)
-    results = [Flat(item, is_written=True) for item in tensor_list]
+    entry = get_group(group_name)
+    flat = FlatArray(tensor, is_written=False)
+    results = [FlatArray(item, is_written=True) for item in tensor_list]
     _check_list(results, flat, entry)
-    call = _call("allgather", flat.dtype, flat.shape)
-    entry.member.perform(
-        lambda: entry.ways.allgather([item.bytes for item in results], flat.bytes, call), call
+    call = _describe_call("allgather", flat.dtype, flat.shape)
+    entry.communicator.perform(
+        lambda: entry.algorithms.allgather([item.bytes for item in results], flat.bytes, call), call
     )
     for item in results:
-        item.bring_back()
+        item.write_back()
 
 
 def reducescatter(
@@ -86,45 +90,47 @@ def reducescatter(
     op: ReduceOp = ReduceOp.SUM,
 ) -> None:
     """Reduce ``tensor_list[i]`` over all ranks, and write the result to ``tensor`` on rank i."""
-    entry, ufunc = joined(group_name), UFUNCS[op]
-    flat = Flat(tensor, is_written=True, is_reduced=True)
-    inputs = [Flat(item, is_written=False, is_reduced=True) for item in tensor_list]
+    entry, ufunc = get_group(group_name), UFUNCS[op]
+    flat = FlatArray(tensor, is_written=True, is_reduced=True)
+    inputs = [FlatArray(item, is_written=False, is_reduced=True) for item in tensor_list]
     _check_list(inputs, flat, entry)
-    call = _call("reducescatter", flat.dtype, flat.shape, op)
+    call = _describe_call("reducescatter", flat.dtype, flat.shape, op)
     arrays = [item.values for item in inputs]
-    entry.member.perform(lambda: entry.ways.reducescatter(flat.values, arrays, ufunc, call), call)
-    flat.bring_back()
+    entry.communicator.perform(
+        lambda: entry.algorithms.reducescatter(flat.values, arrays, ufunc, call), call
+    )
+    flat.write_back()
 
 
 def send(tensor: Any, dst_rank: int, group_name: str = "default") -> None:
     """Send an array to ``dst_rank``. This blocks until that rank calls recv()."""
-    entry = joined(group_name)
+    entry = get_group(group_name)
     _check_rank("dst_rank", dst_rank, entry)
     _transfer(tensor, entry, source=entry.group.rank, target=dst_rank)
 
 
 def recv(tensor: Any, src_rank: int, group_name: str = "default") -> None:
     """Receive an array from ``src_rank`` into ``tensor``, which must have its shape and dtype."""
-    entry = joined(group_name)
+    entry = get_group(group_name)
     _check_rank("src_rank", src_rank, entry)
     _transfer(tensor, entry, source=src_rank, target=entry.group.rank)
 
 
-def _transfer(tensor: Any, entry: Joined, *, source: int, target: int) -> None:
+def _transfer(tensor: Any, entry: JoinedGroup, *, source: int, target: int) -> None:
     if source == target:
         raise ValueError(f"rank {source} can't send to itself")
     is_target = entry.group.rank == target
-    flat = Flat(tensor, is_written=is_target)
-    call = _call(f"a transfer from rank {source} to rank {target}", flat.dtype, flat.shape)
-    entry.member.perform(
-        lambda: entry.ways.transfer(flat.bytes, call, source=source, target=target), call
+    flat = FlatArray(tensor, is_written=is_target)
+    call = _describe_call(f"a transfer from rank {source} to rank {target}", flat.dtype, flat.shape)
+    entry.communicator.perform(
+        lambda: entry.algorithms.transfer(flat.bytes, call, source=source, target=target), call
     )
     if is_target:
-        flat.bring_back()
+        flat.write_back()
 
 
 @lru_cache(maxsize=1000)
-def _call(
+def _describe_call(
     operation: str, dtype: np.dtype[Any] | str, shape: tuple[int, ...], op: ReduceOp | None = None
 ) -> str:
     """Return the description of a call, which the ranks compare to detect a mismatch."""
@@ -132,7 +138,7 @@ def _call(
     return f"{operation} ({dtype} of shape {shape}{op_name})"
 
 
-def _check_rank(name: str, rank: int, entry: Joined) -> None:
+def _check_rank(name: str, rank: int, entry: JoinedGroup) -> None:
     if type(rank) is not int or not 0 <= rank < entry.group.size:
         raise ValueError(
             f"{name}={rank!r}: the group {entry.group.name!r} has the ranks from 0 to"
@@ -140,7 +146,7 @@ def _check_rank(name: str, rank: int, entry: Joined) -> None:
         )
 
 
-def _check_list(arrays: Sequence[Flat], expected: Flat, entry: Joined) -> None:
+def _check_list(arrays: Sequence[FlatArray], expected: FlatArray, entry: JoinedGroup) -> None:
     if len(arrays) != entry.group.size:
         raise ValueError(f"tensor_list has {len(arrays)} arrays, not one for each rank")
     for index, array in enumerate(arrays):

@@ -16,23 +16,23 @@ from zray._syscalls import libc, peer_credentials
 from zray.util.collective.buffers import Array
 
 
-class _Piece(ctypes.Structure):
+class _IoVec(ctypes.Structure):
     """The C library's struct iovec."""
 
     _fields_ = (("address", ctypes.c_void_p), ("nbytes", ctypes.c_size_t))
 
 
-class Reach:
+class ProcessVmReader:
     """Reads from the processes of a node's ranks, given their pids in order."""
 
     def __init__(self, processes: Sequence[int]) -> None:
         self._processes = processes
         self._read: Any = getattr(libc(), "process_vm_readv", None)
         if self._read is not None:
-            pointer, count = ctypes.POINTER(_Piece), ctypes.c_ulong
+            pointer, count = ctypes.POINTER(_IoVec), ctypes.c_ulong
             self._read.restype = ctypes.c_ssize_t
             self._read.argtypes = (ctypes.c_int, pointer, count, pointer, count, count)
-        self.is_open: bool | None = None
+        self.is_allowed: bool | None = None
         """Whether all ranks can read from each other, or None before the probe."""
 
     def read(self, local_rank: int, address: int, into: Array) -> bool:
@@ -41,7 +41,7 @@ class Reach:
             return False
         target, remaining = into.ctypes.data, into.nbytes
         while remaining:
-            local, remote = _Piece(target, remaining), _Piece(address, remaining)
+            local, remote = _IoVec(target, remaining), _IoVec(address, remaining)
             count = self._read(self._processes[local_rank], local, 1, remote, 1, 0)
             if count <= 0:
                 return False
@@ -49,6 +49,6 @@ class Reach:
         return True
 
 
-def process_of(stream: socket.socket | None) -> int:
+def peer_pid(stream: socket.socket | None) -> int:
     """Return the pid of a socket's peer (0 if unknown), or this process's pid for None."""
     return os.getpid() if stream is None else peer_credentials(stream).pid

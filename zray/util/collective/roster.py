@@ -6,35 +6,35 @@ from collections.abc import Sequence
 from typing import Any
 
 
-class Roll:
+class Arrivals:
     """The expected ranks, and the payloads of those that have arrived."""
 
     def __init__(self, ranks: Sequence[int]) -> None:
         self.ranks = tuple(ranks)
-        self._brought: dict[int, Any] = {}
+        self._payloads: dict[int, Any] = {}
 
-    def came(self, rank: int, payload: Any) -> None:
+    def add(self, rank: int, payload: Any) -> None:
         """Record a rank's payload, replacing an earlier one."""
-        self._brought[rank] = payload
+        self._payloads[rank] = payload
 
-    def went(self, rank: int, payload: Any) -> None:
+    def remove(self, rank: int, payload: Any) -> None:
         """Remove a rank, unless another process has taken its place."""
-        if self._brought.get(rank) == payload:
-            del self._brought[rank]
+        if self._payloads.get(rank) == payload:
+            del self._payloads[rank]
 
-    def brought_by(self, rank: int) -> Any:
-        return self._brought.get(rank)
+    def payload_of(self, rank: int) -> Any:
+        return self._payloads.get(rank)
 
     @property
-    def here(self) -> list[Any]:
+    def received(self) -> list[Any]:
         """The payloads received so far."""
-        return list(self._brought.values())
+        return list(self._payloads.values())
 
     @property
     def missing(self) -> list[int]:
-        return [rank for rank in self.ranks if rank not in self._brought]
+        return [rank for rank in self.ranks if rank not in self._payloads]
 
     @property
-    def everything(self) -> list[Any]:
+    def all_payloads(self) -> list[Any]:
         """The payloads of all ranks, in rank order."""
-        return [self._brought[rank] for rank in self.ranks]
+        return [self._payloads[rank] for rank in self.ranks]

@@ -12,17 +12,17 @@ from itertools import pairwise
 
 import numpy as np
 
-from zray.util.collective.buffers import BYTES, Array, Lanes, Reads
+from zray.util.collective.buffers import BYTES, Array, Lanes, PeerReader
 
-DIRECT_BYTES = 32 << 10
+FULL_REDUCE_BYTES_MAX = 32 << 10
 """Up to this size each rank reduces the whole array, because a second barrier would cost more."""
-REACHED_BYTES = 64 << 20
+PEER_READ_BYTES_MIN = 64 << 20
 """From this size on, ranks read each other's memory directly if they can. On two cores that took
 0.7 times as long as lanes with 2 ranks, and 0.3 times with 4. From 1 to 32 MiB it took 1.2 to 2.2
 times as long."""
 _READ_BYTES = 256 << 10
 """The size of one direct read, which stays in the cache until it is reduced."""
-_NUMBER = np.dtype(np.int64)
+_INT64 = np.dtype(np.int64)
 
 
 def barrier() -> Iterator[None]:
@@ -31,30 +31,34 @@ def barrier() -> Iterator[None]:
 
 def allreduce(lanes: Lanes, array: Array, ufunc: np.ufunc) -> Iterator[None]:
     """Reduce the arrays of all ranks in place."""
-    peer_reader = lanes.reach
-    if lanes.size > 1 and peer_reader is not None and array.nbytes >= REACHED_BYTES:
-        if peer_reader.is_open is None:
-            yield from _trial(lanes, peer_reader)
-        if peer_reader.is_open:
-            yield from _each_reduces_where_they_lie(lanes, array, ufunc, peer_reader)
+    peer_reader = lanes.peer_reader
+    if lanes.size > 1 and peer_reader is not None and array.nbytes >= PEER_READ_BYTES_MIN:
+        if peer_reader.is_allowed is None:
+            yield from _probe_peer_reads(lanes, peer_reader)
+        if peer_reader.is_allowed:
+            yield from _reduce_by_peer_reads(lanes, array, ufunc, peer_reader)
             return
-    yield from _reduction(lanes, array, ufunc, takes=True)
+    yield from _reduction(lanes, array, ufunc, needs_result=True)
 
 
 def reduce(lanes: Lanes, array: Array, ufunc: np.ufunc, *, root: int) -> Iterator[None]:
     """Reduce the arrays of all ranks into that of `root`. The others are unchanged."""
-    return _reduction(lanes, array, ufunc, takes=lanes.place == root)
+    return _reduction(lanes, array, ufunc, needs_result=lanes.local_rank == root)
 
 
-def _reduction(lanes: Lanes, array: Array, ufunc: np.ufunc, *, takes: bool) -> Iterator[None]:
+def _reduction(
+    lanes: Lanes, array: Array, ufunc: np.ufunc, *, needs_result: bool
+) -> Iterator[None]:
     if lanes.size == 1:
         return barrier()
-    if lanes.size == 2 or array.nbytes <= DIRECT_BYTES:
-        return _each_reduces(lanes, array, ufunc, takes=takes)
-    return _each_reduces_its_share(lanes, array, ufunc, takes=takes)
+    if lanes.size == 2 or array.nbytes <= FULL_REDUCE_BYTES_MAX:
+        return _reduce_whole(lanes, array, ufunc, needs_result=needs_result)
+    return _reduce_shares(lanes, array, ufunc, needs_result=needs_result)
 
 
-def _each_reduces(lanes: Lanes, array: Array, ufunc: np.ufunc, *, takes: bool) -> Iterator[None]:
+def _reduce_whole(
+    lanes: Lanes, array: Array, ufunc: np.ufunc, *, needs_result: bool
+) -> Iterator[None]:
     """Let each rank that needs the result reduce all arrays.
 
     With two ranks this is as much work as reducing half each, and needs half as many barriers.
@@ -63,17 +67,17 @@ def _each_reduces(lanes: Lanes, array: Array, ufunc: np.ufunc, *, takes: bool) -
     step = lanes.lane_bytes // dtype.itemsize
     for start in range(0, array.size or 1, step):
         part = array[start : start + step]
-        lanes.own(dtype)[: part.size] = part
+        lanes.write_lane(dtype)[: part.size] = part
         yield
-        if takes:
-            parts = [lane[: part.size] for lane in lanes.met(dtype)]
+        if needs_result:
+            parts = [lane[: part.size] for lane in lanes.read_lanes(dtype)]
             if lanes.size == 2:
-                parts[lanes.place] = part  # It is more likely in the cache than its copy.
+                parts[lanes.local_rank] = part  # It is more likely in the cache than its copy.
             fold(ufunc, parts, out=part)
 
 
-def _each_reduces_its_share(
-    lanes: Lanes, array: Array, ufunc: np.ufunc, *, takes: bool
+def _reduce_shares(
+    lanes: Lanes, array: Array, ufunc: np.ufunc, *, needs_result: bool
 ) -> Iterator[None]:
     """Run a pipelined reduce-scatter and allgather, one piece of the array at a time.
 
@@ -81,45 +85,45 @@ def _each_reduces_its_share(
     that slot carries its reduced share of the previous piece. This takes one barrier per piece, and
     one more at the end.
     """
-    dtype, size, local_rank = array.dtype, lanes.size, lanes.place
+    dtype, size, local_rank = array.dtype, lanes.size, lanes.local_rank
     slot = lanes.lane_bytes // dtype.itemsize // size
     previous_shares: list[Array] = []
     for start in range(0, array.size + slot * size, slot * size):
         shares = _shares(array[start : start + slot * size], size)
-        write_lane = lanes.own(dtype)
+        write_lane = lanes.write_lane(dtype)
         for other, share in enumerate(shares):
             if other != local_rank:
                 write_lane[other * slot : other * slot + share.size] = share
         yield
-        read_lanes = lanes.met(dtype)
-        if takes:
+        read_lanes = lanes.read_lanes(dtype)
+        if needs_result:
             for other, share in enumerate(previous_shares):
                 share[:] = read_lanes[other][other * slot : other * slot + share.size]
         first, last = local_rank * slot, local_rank * slot + shares[local_rank].size
         if first < last:
             parts = [lane[first:last] for lane in read_lanes]
             parts[local_rank] = shares[local_rank]
-            fold(ufunc, parts, out=lanes.own(dtype)[first:last])
+            fold(ufunc, parts, out=lanes.write_lane(dtype)[first:last])
         previous_shares = shares
 
 
-def _trial(lanes: Lanes, peer_reader: Reads) -> Iterator[None]:
+def _probe_peer_reads(lanes: Lanes, peer_reader: PeerReader) -> Iterator[None]:
     """Probe whether all ranks can read each other's memory."""
-    marker, copied = np.array([lanes.place + 1]), np.zeros(1, _NUMBER)
-    lanes.own(_NUMBER)[0] = marker.ctypes.data
+    marker, copied = np.array([lanes.local_rank + 1]), np.zeros(1, _INT64)
+    lanes.write_lane(_INT64)[0] = marker.ctypes.data
     yield
     can_read = all(
-        local_rank == lanes.place
+        local_rank == lanes.local_rank
         or (peer_reader.read(local_rank, int(lane[0]), copied) and copied[0] == local_rank + 1)
-        for local_rank, lane in enumerate(lanes.met(_NUMBER))
+        for local_rank, lane in enumerate(lanes.read_lanes(_INT64))
     )
-    lanes.own(_NUMBER)[0] = can_read
+    lanes.write_lane(_INT64)[0] = can_read
     yield
-    peer_reader.is_open = all(lane[0] for lane in lanes.met(_NUMBER))
+    peer_reader.is_allowed = all(lane[0] for lane in lanes.read_lanes(_INT64))
 
 
-def _each_reduces_where_they_lie(
-    lanes: Lanes, array: Array, ufunc: np.ufunc, peer_reader: Reads
+def _reduce_by_peer_reads(
+    lanes: Lanes, array: Array, ufunc: np.ufunc, peer_reader: PeerReader
 ) -> Iterator[None]:
     """Run a reduce-scatter and an allgather that read the other ranks' arrays directly.
 
@@ -127,10 +131,10 @@ def _each_reduces_where_they_lie(
     writes: until the second barrier a rank writes only its own share and reads that share from the
     others, and afterwards it does the opposite.
     """
-    size, local_rank, nbytes = lanes.size, lanes.place, array.itemsize
-    lanes.own(_NUMBER)[0] = array.ctypes.data
+    size, local_rank, nbytes = lanes.size, lanes.local_rank, array.itemsize
+    lanes.write_lane(_INT64)[0] = array.ctypes.data
     yield
-    addresses = [int(lane[0]) for lane in lanes.met(_NUMBER)]
+    addresses = [int(lane[0]) for lane in lanes.read_lanes(_INT64)]
     cuts = [array.size * rank // size for rank in range(size + 1)]
     total, other = (np.empty(_READ_BYTES // nbytes, array.dtype) for _ in range(2))
     was_read = True
@@ -162,20 +166,20 @@ def broadcast(lanes: Lanes, data: Array, *, root: int) -> Iterator[None]:
     step = lanes.lane_bytes
     for start in range(0, data.size or 1, step):
         part = data[start : start + step]
-        if lanes.place == root:
-            lanes.own(BYTES)[: part.size] = part
+        if lanes.local_rank == root:
+            lanes.write_lane(BYTES)[: part.size] = part
         yield
-        if lanes.place != root:
-            part[:] = lanes.met(BYTES)[root][: part.size]
+        if lanes.local_rank != root:
+            part[:] = lanes.read_lanes(BYTES)[root][: part.size]
 
 
 def allgather(lanes: Lanes, results: Sequence[Array], data: Array) -> Iterator[None]:
     step = lanes.lane_bytes
     for start in range(0, data.size or 1, step):
         part = data[start : start + step]
-        lanes.own(BYTES)[: part.size] = part
+        lanes.write_lane(BYTES)[: part.size] = part
         yield
-        for result, lane in zip(results, lanes.met(BYTES), strict=True):
+        for result, lane in zip(results, lanes.read_lanes(BYTES), strict=True):
             result[start : start + part.size] = lane[: part.size]
 
 
@@ -185,15 +189,15 @@ def reducescatter(
     """Reduce `arrays[i]` over all ranks into the result of rank i."""
     dtype = result.dtype
     step = lanes.lane_bytes // dtype.itemsize // lanes.size
-    begin = lanes.place * step
+    begin = lanes.local_rank * step
     for start in range(0, result.size or 1, step):
-        write_lane = lanes.own(dtype)
+        write_lane = lanes.write_lane(dtype)
         for other, array in enumerate(arrays):
             part = array[start : start + step]
             write_lane[other * step : other * step + part.size] = part
         yield
         out = result[start : start + step]
-        fold(ufunc, [lane[begin : begin + out.size] for lane in lanes.met(dtype)], out=out)
+        fold(ufunc, [lane[begin : begin + out.size] for lane in lanes.read_lanes(dtype)], out=out)
 
 
 def _shares(piece: Array, size: int) -> list[Array]:

@@ -9,32 +9,32 @@ from __future__ import annotations
 import select
 import socket
 
-from zray.util.collective.process_vm import process_of
+from zray.util.collective.process_vm import peer_pid
 
-_BYTES = 256
+_READ_BYTES = 256
 """The size of a read, which also drains the wakeups that arrived while the rank was awake."""
 _SLEEP_S_MAX = 3600.0
 """epoll counts milliseconds in 32 bits."""
 
 
-class Bells:
+class Wakeups:
     """One rank's sockets to the other ranks of its node, by rank."""
 
     def __init__(self, streams: dict[int, socket.socket]) -> None:
         self._streams = streams
         self._poller = select.epoll()
         self._ranks = {stream.fileno(): rank for rank, stream in streams.items()}
-        self.gone: set[int] = set()
+        self.disconnected: set[int] = set()
         """The ranks whose socket has closed."""
         for stream in streams.values():
             stream.setblocking(False)
             self._poller.register(stream, select.EPOLLIN)
 
-    def process_of(self, rank: int) -> int:
+    def pid_of(self, rank: int) -> int:
         """Return the pid of a rank on this node."""
-        return process_of(self._streams.get(rank))
+        return peer_pid(self._streams.get(rank))
 
-    def ring(self, rank: int) -> None:
+    def wake(self, rank: int) -> None:
         try:
             self._streams[rank].send(b"\0")
         except BlockingIOError:
@@ -47,13 +47,13 @@ class Bells:
         for fd, _events in self._poller.poll(min(timeout_s, _SLEEP_S_MAX)):
             rank = self._ranks[fd]
             try:
-                if self._streams[rank].recv(_BYTES):
+                if self._streams[rank].recv(_READ_BYTES):
                     continue
             except BlockingIOError:
                 continue
             except OSError:
                 pass  # The peer closed with unread wakeups.
-            self.gone.add(rank)
+            self.disconnected.add(rank)
             self._poller.unregister(fd)
 
     def close(self) -> None:

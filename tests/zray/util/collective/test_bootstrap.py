@@ -9,7 +9,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 from zray.util.collective.bootstrap import _connect
-from zray.util.collective.rendezvous import Person
+from zray.util.collective.rendezvous import RankInfo
 
 
 def test_no_program_that_a_rank_starts_inherits_the_memory_of_its_group():
@@ -18,7 +18,7 @@ def test_no_program_that_a_rank_starts_inherits_the_memory_of_its_group():
     for rank, listener in enumerate(listeners):
         listener.bind(f"\0zray-test-{secrets.token_hex(8)}")
         listener.listen(2)
-        people.append(Person(rank, "", "", "", listener.getsockname().decode()))
+        people.append(RankInfo(rank, "", "", "", listener.getsockname().decode()))
     key, deadline = secrets.token_bytes(16), time.monotonic() + 20
 
     def connect(rank: int) -> tuple[dict[int, socket.socket], int]:

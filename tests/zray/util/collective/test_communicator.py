@@ -18,29 +18,29 @@ import numpy as np
 import pytest
 
 from zray.errors import CollectiveError
-from zray.util.collective.algorithms import OneNode
-from zray.util.collective.communicator import Member
-from zray.util.collective.group import Disagreement, Group
+from zray.util.collective.algorithms import SingleNode
+from zray.util.collective.communicator import Communicator
+from zray.util.collective.group import CallMismatchError, GroupState
 from zray.util.collective.segment import Segment, fence, new_segment
-from zray.util.collective.wakeups import Bells
+from zray.util.collective.wakeups import Wakeups
 
 SIZE = 3
 LIMIT_S = 20.0
 SHORT_S = 0.1
 
 
-def members(limit_s: float = LIMIT_S) -> list[Member]:
+def members(limit_s: float = LIMIT_S) -> list[Communicator]:
     """Return the ranks of a group on one node."""
     streams: list[dict[int, socket.socket]] = [{} for _ in range(SIZE)]
     for low, high in combinations(range(SIZE), 2):
         streams[low][high], streams[high][low] = socket.socketpair()
     fd = new_segment(SIZE)
     made = [
-        Member(
-            Group("g", rank, SIZE),
+        Communicator(
+            GroupState("g", rank, SIZE),
             range(SIZE),
             segment=Segment(os.dup(fd), SIZE),
-            bells=Bells(streams[rank]),
+            wakeups=Wakeups(streams[rank]),
             limit_s=limit_s,
         )
         for rank in range(SIZE)
@@ -50,17 +50,17 @@ def members(limit_s: float = LIMIT_S) -> list[Member]:
 
 
 @pytest.fixture
-def ranks() -> Iterator[list[Member]]:
+def ranks() -> Iterator[list[Communicator]]:
     made = members()
     yield made
     for member in made:
         member.leave()
 
 
-def together(ranks: list[Member], act: Callable[[Member], Any]) -> list[Any]:
+def together(ranks: list[Communicator], act: Callable[[Communicator], Any]) -> list[Any]:
     """Have all ranks act at once; returns their results, or what they raised."""
 
-    def acted(member: Member) -> Any:
+    def acted(member: Communicator) -> Any:
         try:
             return act(member)
         except Exception as error:
@@ -70,35 +70,35 @@ def together(ranks: list[Member], act: Callable[[Member], Any]) -> list[Any]:
         return list(pool.map(acted, ranks))
 
 
-def summed(member: Member, count: int = 100_000) -> float:
+def summed(member: Communicator, count: int = 100_000) -> float:
     """Return the sum of 1 from every rank, after it has slept and woken for it."""
     values = np.ones(count, "f4")
-    ways = OneNode(member)
+    ways = SingleNode(member)
     member.perform(lambda: ways.allreduce(values, np.add, f"sum of {count}"), "sum")
     assert (values == values[0]).all()
     return float(values[0])
 
 
-def test_they_reduce_again_and_again(ranks: list[Member]):
+def test_they_reduce_again_and_again(ranks: list[Communicator]):
     assert together(ranks, lambda member: [summed(member) for _ in range(50)]) == [[3.0] * 50] * 3
 
 
-def test_a_disagreement_is_refused_for_all_and_the_group_goes_on(ranks: list[Member]):
+def test_a_disagreement_is_refused_for_all_and_the_group_goes_on(ranks: list[Communicator]):
     found = together(ranks, lambda member: summed(member, 10 + (member.group.rank == 1)))
-    assert all(isinstance(each, Disagreement) for each in found)
+    assert all(isinstance(each, CallMismatchError) for each in found)
     assert "rank 1 calls sum of 11, and rank 0 sum of 10" in str(found[0])
     assert together(ranks, summed) == [3.0] * 3
 
 
-def test_a_pair_sends_while_the_third_does_something_else(ranks: list[Member]):
+def test_a_pair_sends_while_the_third_does_something_else(ranks: list[Communicator]):
     data = np.arange(1_000_000, dtype=np.uint8)
 
-    def act(member: Member) -> Any:
+    def act(member: Communicator) -> Any:
         rank = member.group.rank
         if rank == 1:
             return None
         own = data.copy() if rank == 2 else np.zeros_like(data)
-        ways = OneNode(member)
+        ways = SingleNode(member)
         member.perform(lambda: ways.transfer(own, "it", source=2, target=0), "it")
         return own
 
@@ -118,8 +118,8 @@ def test_who_does_not_come_ends_the_group_for_all_and_hears_so_later():
         member.leave()
 
 
-def test_an_exception_in_the_midst_is_told_to_the_others(ranks: list[Member]):
-    def act(member: Member) -> Any:
+def test_an_exception_in_the_midst_is_told_to_the_others(ranks: list[Communicator]):
+    def act(member: Communicator) -> Any:
         if member.group.rank != 1:
             return summed(member)
         return member.perform(lambda: [].pop(), "sum")
@@ -132,7 +132,7 @@ def test_an_exception_in_the_midst_is_told_to_the_others(ranks: list[Member]):
         assert "left sum with IndexError: pop from empty list" in str(each)
 
 
-def test_who_has_left_is_missed_only_when_needed(ranks: list[Member]):
+def test_who_has_left_is_missed_only_when_needed(ranks: list[Communicator]):
     assert together(ranks, summed) == [3.0] * 3
     ranks[1].leave()
     found = together([ranks[0], ranks[2]], summed)

@@ -5,62 +5,62 @@ from __future__ import annotations
 import pytest
 
 from zray.errors import CollectiveError
-from zray.util.collective.group import REFUSAL, Disagreement, Group
-from zray.util.collective.roster import Roll
+from zray.util.collective.group import MISMATCH_PREFIX, CallMismatchError, GroupState
+from zray.util.collective.roster import Arrivals
 
 
 @pytest.fixture
-def group() -> Group:
-    return Group("policy", rank=0, size=3)
+def group() -> GroupState:
+    return GroupState("policy", rank=0, size=3)
 
 
-def test_ranks_that_call_the_same_agree(group: Group):
+def test_ranks_that_call_the_same_agree(group: GroupState):
     group.check_agreement([0, 1, 2], ["barrier()"] * 3)
 
 
-def test_the_rank_that_differs_from_most_is_named(group: Group):
-    with pytest.raises(Disagreement, match=r"rank 2 calls send, and rank 0 barrier"):
+def test_the_rank_that_differs_from_most_is_named(group: GroupState):
+    with pytest.raises(CallMismatchError, match=r"rank 2 calls send, and rank 0 barrier"):
         group.check_agreement([0, 1, 2], ["barrier", "barrier", "send"])
     assert not group.has_ended
 
 
-def test_what_other_nodes_refused_is_said_as_it_came(group: Group):
-    with pytest.raises(Disagreement, match=r"^rank 9 is odd$"):
-        group.check_agreement([0, 1], [f"{REFUSAL}rank 9 is odd", "barrier"])
+def test_what_other_nodes_refused_is_said_as_it_came(group: GroupState):
+    with pytest.raises(CallMismatchError, match=r"^rank 9 is odd$"):
+        group.check_agreement([0, 1], [f"{MISMATCH_PREFIX}rank 9 is odd", "barrier"])
 
 
-def test_a_late_rank_is_named_with_the_others(group: Group):
-    group.was_late([2, 1], "allreduce", limit_s=0.5)
+def test_a_late_rank_is_named_with_the_others(group: GroupState):
+    group.on_timeout([2, 1], "allreduce", limit_s=0.5)
     error = group.error()
     assert isinstance(error, CollectiveError)
     assert (error.rank, error.group_name) == (1, "policy")
     assert "rank 1 did not come to allreduce within 0.5 s, nor did rank 2" in str(error)
 
 
-def test_the_last_words_of_a_rank_tell_the_others_whose_fault_it_was(group: Group):
-    group.was_late([2], "allreduce", limit_s=0.5)
-    other = Group("policy", rank=1, size=3)
-    other.went(0, group.last_words)
+def test_the_last_words_of_a_rank_tell_the_others_whose_fault_it_was(group: GroupState):
+    group.on_timeout([2], "allreduce", limit_s=0.5)
+    other = GroupState("policy", rank=1, size=3)
+    other.on_rank_lost(0, group.exit_reason)
     assert other.error().rank == 2
     assert str(other.error()) == str(group.error())
 
 
-def test_who_goes_without_a_word_has_died_and_the_first_reason_stays(group: Group):
-    group.went(1, "")
-    group.was_late([2], "allreduce", limit_s=0.5)
+def test_who_goes_without_a_word_has_died_and_the_first_reason_stays(group: GroupState):
+    group.on_rank_lost(1, "")
+    group.on_timeout([2], "allreduce", limit_s=0.5)
     assert group.error().rank == 1
     assert "rank 1 has died" in str(group.error())
 
 
 def test_a_roll_is_whole_when_all_have_come():
-    roll = Roll([0, 2, 5])
-    roll.came(5, "c")
-    roll.came(0, "a")
+    roll = Arrivals([0, 2, 5])
+    roll.add(5, "c")
+    roll.add(0, "a")
     assert roll.missing == [2]
     given = ["b"]
-    roll.came(2, given)
-    assert roll.everything == ["a", given, "c"]
-    roll.went(2, ["other"])  # Not what stands there: somebody else came in its place.
+    roll.add(2, given)
+    assert roll.all_payloads == ["a", given, "c"]
+    roll.remove(2, ["other"])  # Not what stands there: somebody else came in its place.
     assert roll.missing == []
-    roll.went(2, given)
+    roll.remove(2, given)
     assert roll.missing == [2]

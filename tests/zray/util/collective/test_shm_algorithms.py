@@ -18,7 +18,7 @@ import pytest
 
 from zray.util.collective import shm_algorithms
 from zray.util.collective.buffers import BYTES, Lanes
-from zray.util.collective.process_vm import Reach
+from zray.util.collective.process_vm import ProcessVmReader
 from zray.util.collective.types import UFUNCS, ReduceOp
 
 LANE_BYTES = 1 << 10
@@ -29,7 +29,9 @@ Steps = Iterator[None]
 class Ranks:
     """Some ranks with small lanes, so that few elements take many rounds."""
 
-    def __init__(self, size: int, seed: int, reaches: Sequence[Reach | None] = ()) -> None:
+    def __init__(
+        self, size: int, seed: int, reaches: Sequence[ProcessVmReader | None] = ()
+    ) -> None:
         self.random = random.Random(seed)
         memory = np.zeros(2 * size * LANE_BYTES, np.uint8)
         reaches = reaches or [None] * size
@@ -66,7 +68,7 @@ def reduced(given: Sequence[Any], op: ReduceOp) -> Any:
 @pytest.mark.parametrize("size", [1, 2, 3, 8])
 @pytest.mark.parametrize("op", ReduceOp)
 def test_reductions_are_numpys_for_all_types_and_sizes(size: int, op: ReduceOp, monkeypatch: Any):
-    monkeypatch.setattr(shm_algorithms, "DIRECT_BYTES", 64)
+    monkeypatch.setattr(shm_algorithms, "FULL_REDUCE_BYTES_MAX", 64)
     ranks = Ranks(size, seed=size)
     for dtype in TYPES:
         for count in (0, 1, 7, 64, 1031):
@@ -89,14 +91,14 @@ def test_reductions_are_numpys_for_all_types_and_sizes(size: int, op: ReduceOp, 
             assert all(np.array_equal(own[at], given[at]) for at in others), (dtype, count)
 
 
-def reaching(size: int) -> list[Reach]:
+def reaching(size: int) -> list[ProcessVmReader]:
     """Return what reads the memory of ranks that are all in this process."""
-    return [Reach([os.getpid()] * size) for _ in range(size)]
+    return [ProcessVmReader([os.getpid()] * size) for _ in range(size)]
 
 
 @pytest.mark.parametrize("size", [2, 3, 8])
 def test_arrays_that_are_reduced_where_they_lie_are_as_numpy_has_them(size: int, monkeypatch: Any):
-    monkeypatch.setattr(shm_algorithms, "REACHED_BYTES", 1)
+    monkeypatch.setattr(shm_algorithms, "PEER_READ_BYTES_MIN", 1)
     monkeypatch.setattr(shm_algorithms, "_READ_BYTES", 96)
     ranks = Ranks(size, seed=size, reaches=reaching(size))
     for dtype in TYPES:
@@ -106,28 +108,28 @@ def test_arrays_that_are_reduced_where_they_lie_are_as_numpy_has_them(size: int,
             ranks.run(lambda at, lanes, own=own: shm_algorithms.allreduce(lanes, own[at], np.add))
             expected = reduced(given, ReduceOp.SUM)
             assert all(np.array_equal(array, expected) for array in own), (dtype, count)
-    assert all(lanes.reach.is_open for lanes in ranks.lanes)
+    assert all(lanes.peer_reader.is_allowed for lanes in ranks.lanes)
 
 
 def test_where_one_rank_can_t_read_from_another_all_use_the_lanes(monkeypatch: Any):
-    monkeypatch.setattr(shm_algorithms, "REACHED_BYTES", 1)
+    monkeypatch.setattr(shm_algorithms, "PEER_READ_BYTES_MIN", 1)
     reaches = reaching(3)
-    reaches[1] = Reach([os.getpid(), os.getpid(), 0])
+    reaches[1] = ProcessVmReader([os.getpid(), os.getpid(), 0])
     ranks = Ranks(3, seed=1, reaches=reaches)
     for _ in range(2):
         given = arrays("f4", 900, 3)
         own = [array.copy() for array in given]
         ranks.run(lambda at, lanes, own=own: shm_algorithms.allreduce(lanes, own[at], np.add))
         assert all(np.array_equal(array, reduced(given, ReduceOp.SUM)) for array in own)
-    assert [lanes.reach.is_open for lanes in ranks.lanes] == [False] * 3
+    assert [lanes.peer_reader.is_allowed for lanes in ranks.lanes] == [False] * 3
 
 
 def test_memory_that_can_be_read_no_more_is_an_error_and_no_wrong_sum(monkeypatch: Any):
-    monkeypatch.setattr(shm_algorithms, "REACHED_BYTES", 1)
+    monkeypatch.setattr(shm_algorithms, "PEER_READ_BYTES_MIN", 1)
     ranks = Ranks(2, seed=1, reaches=reaching(2))
     own = arrays("f4", 900, 2)
     ranks.run(lambda at, lanes: shm_algorithms.allreduce(lanes, own[at], np.add))
-    monkeypatch.setattr(ranks.lanes[0].reach, "read", lambda *_: False)
+    monkeypatch.setattr(ranks.lanes[0].peer_reader, "read", lambda *_: False)
     with pytest.raises(OSError, match="can't be read now"):
         ranks.run(lambda at, lanes: shm_algorithms.allreduce(lanes, own[at], np.add))
 
