@@ -1,9 +1,7 @@
-"""What the worker's parts are given in place of sockets and processes.
+"""Fakes that replace a worker's sockets and processes in unit tests.
 
-What    FakeRuntime: a real Session whose outbox nobody sends, and arrivals that a test has lined
-        up: a wait takes them one by one. workplace_of(): what runners get. task_range(): work as
-        the node sends it.
-Never   decides anything that production code decides.
+FakeRuntime has a real Session whose outbox is never sent. Each wait consumes the arrivals that the
+test has queued.
 """
 
 from __future__ import annotations
@@ -55,7 +53,7 @@ class FakeRuntime(AllParts):
     def send(
         self, peer: bytes, header: bytes, payloads: Sequence[bytes], then: Callable[[int], object]
     ) -> None:
-        """Keep in ``sent`` what goes to a peer without a flush."""
+        """Record in ``sent`` a message that bypasses the outbox."""
         then(0)
         _version, kind, _count, *fields = frames.unpack(header)
         self.sent.append((peer, kind, fields, payloads))
@@ -67,10 +65,10 @@ class FakeRuntime(AllParts):
         self.flushed += 1
 
     def report_in(self, _seconds: float) -> None:
-        """Call nothing back: no clock runs here."""
+        """Do nothing, because the fake has no timers."""
 
     def wait_until(self, ready: Callable[[], bool]) -> bool:
-        """Let what the test has lined up arrive until the condition holds."""
+        """Run queued arrivals until the condition holds."""
         while not ready():
             assert self.arrivals, "it waits for ever: nothing else will arrive"
             self.arrivals.popleft()()
@@ -92,14 +90,14 @@ class FakeRuntime(AllParts):
 
 
 def workplace_of(runtime: FakeRuntime) -> WorkerProcess:
-    """Return a worker's workplace, with memory for its notes that nobody reads."""
+    """Return a worker context with a progress record that no node reads."""
     return WorkerProcess(
         cast(CoreWorker, runtime), StartedCallsWriter(-1, -1), ActiveRuntimeEnv("", {})
     )
 
 
 def task_class(returns: int = 1) -> LoadedTaskClass:
-    """Return the class of a function as REGISTER_TASK_SPEC gives it."""
+    """Return a task class as the node registers it."""
     return LoadedTaskClass([b"function", "f", {"CPU": 10_000}, returns, 0, None, 0])
 
 
@@ -113,7 +111,7 @@ def task_range(
     direct: bool = False,
     returns: int = 1,
 ) -> TaskRange:
-    """Return items [low, high) of a batch of ``count`` that begins with task ``first``."""
+    """Return items [low, high) of a batch of ``count`` tasks that starts at task ``first``."""
     return TaskRange(
         client, task_class(returns), first, count, low, high, 0, b"payload", [], direct=direct
     )

@@ -1,7 +1,4 @@
-"""What runs now, what it has submitted, and what a recursive cancel reaches.
-
-What    Execution, current(), record_child() and cancel_children() on a real session.
-"""
+"""Tests the tracking of the current task and its children, and recursive cancellation."""
 
 from __future__ import annotations
 
@@ -39,16 +36,16 @@ def function(runtime) -> TaskClass:
 
 @pytest.fixture
 def running() -> Iterator[Execution]:
-    """Return what the main thread runs."""
+    """Return the main thread's execution."""
     current_task.main = execution()
     yield current_task.main
     current_task.main = None
 
 
-# -- what runs -------------------------------------------------------------------------------------
+# -- current task --------------------------------------------------------------------------------
 
 
-def test_a_range_counts_on_by_the_values_it_has():
+def test_the_current_task_number_advances_with_each_result_of_a_range():
     run = execution(100)
     assert run.task_id == object_id(CALLER, 100)
     run.values = ["a", "b"]
@@ -56,7 +53,7 @@ def test_a_range_counts_on_by_the_values_it_has():
     assert run.task_id == object_id(CALLER, 102)
 
 
-def test_only_the_number_that_was_cancelled_is_cancelled():
+def test_a_cancel_affects_only_its_task_number():
     run = execution(100)
     run.values = []
     run.cancelled = 101
@@ -67,14 +64,14 @@ def test_only_the_number_that_was_cancelled_is_cancelled():
     assert not run.is_cancelled
 
 
-def test_what_a_cancelled_run_submits_afterwards_is_wanted(runtime, running):
+def test_children_submitted_after_a_cancel_are_not_cancelled(runtime, running):
     current_task.record_child(runtime, 3)
     running.cancel(running.number)
     current_task.record_child(runtime, 4)
     assert running.children_to_cancel == [3]
 
 
-def test_nothing_runs_outside_of_tasks():
+def test_there_is_no_current_task_outside_of_tasks():
     assert current_task.current() is None
 
 
@@ -100,20 +97,18 @@ def test_another_thread_or_coroutine_has_its_own_execution(running):
 # -- children --------------------------------------------------------------------------------------
 
 
-def test_children_are_noted_at_who_submitted_them(runtime, running):
+def test_children_are_recorded_on_their_parent(runtime, running):
     for number in (1, 2, -3):
         current_task.record_child(runtime, number)
     assert running.children == [1, 2, -3]
 
 
-def test_what_no_task_has_submitted_is_noted_nowhere(runtime):
+def test_a_submission_outside_of_a_task_is_not_recorded(runtime):
     current_task.record_child(runtime, 1)
     assert current_task.current() is None
 
 
-def test_children_that_have_ended_are_forgotten_now_and_then(
-    runtime, function, running, monkeypatch
-):
+def test_finished_children_are_pruned_periodically(runtime, function, running, monkeypatch):
     monkeypatch.setattr(current_task, "_PRUNE_INTERVAL", 4)
     session = runtime.session
     task = session.tasks.submit(function, b"", None)
@@ -133,7 +128,7 @@ def test_children_that_have_ended_are_forgotten_now_and_then(
     assert running.children == [task, call, -batch.first], "a fifth, and one has ended"
 
 
-def test_a_map_that_has_ended_is_forgotten(runtime, function, running, monkeypatch):
+def test_a_finished_map_is_pruned(runtime, function, running, monkeypatch):
     monkeypatch.setattr(current_task, "_PRUNE_INTERVAL", 1)
     batch = submit_map(runtime.session, function, 3)
     current_task.record_child(runtime, -batch.first)
@@ -154,6 +149,6 @@ def test_every_child_and_each_unfinished_item_of_a_map_is_cancelled(runtime, fun
     ]
 
 
-def test_who_has_submitted_nothing_has_nothing_cancelled(runtime):
+def test_a_task_without_children_cancels_nothing(runtime):
     current_task.cancel_children(runtime, None)
     assert runtime.cancelled == []

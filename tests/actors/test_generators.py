@@ -1,7 +1,4 @@
-"""Generators: each value as it is yielded, no further than the consumer allows, closed at the end.
-
-What    Streams with a real Outbound on a runtime without sockets; outcomes are plain tuples' bytes.
-"""
+"""Tests streaming generators: delivery order, backpressure and closing."""
 
 from __future__ import annotations
 
@@ -21,14 +18,14 @@ TASK, PLENTY = 5, 100
 
 
 class PlainValues:
-    """Outcomes that say of which object they are."""
+    """A fake serializer whose results include their object's caller and number."""
 
     def make_outcome(self, value: Any, client: bytes, number: int) -> bytes:
         return pickle.dumps((value, client, number))
 
 
 class Consumer:
-    """One generator's consumer: what it got, and how it moves."""
+    """A fake consumer of one generator."""
 
     def __init__(self) -> None:
         self.runtime = cast(Any, FakeRuntime())
@@ -39,11 +36,11 @@ class Consumer:
         self.outbound.consumed(CALLER, TASK, index)
 
     def will_move(self, *indexes: int) -> None:
-        """Have these arrive when the generator waits."""
+        """Queue acknowledgements that arrive when the generator waits."""
         self.runtime.arrivals.extend(lambda index=each: self.move(index) for each in indexes)
 
     def got(self) -> list[Any]:
-        """Return the values that have left; each must be the right object of the right caller."""
+        """Return the sent values, and check each one's caller and object number."""
         values = []
         for at, (peer, kind, fields, _payloads) in enumerate(self.runtime.left()):
             assert (peer, kind, fields[:2]) == (CALLER, messages.YIELDED, [TASK, at])
@@ -67,7 +64,7 @@ def consumer() -> Consumer:
 
 
 class Source:
-    """A user's generator that tells how far it came and whether it was closed."""
+    """A user generator that records its progress and whether it was closed."""
 
     def __init__(self, count: int = 10, fails_at: int = -1) -> None:
         self.made, self.closed = 0, False
@@ -96,7 +93,7 @@ class Source:
 
 
 def run(consumer: Consumer, kind: str, source: Source, backlog: int = PLENTY) -> int:
-    """Run a source to its end in the way of tasks and methods ("plain"), or of async actors."""
+    """Run a source to its end in a thread, or in an event loop as async actors do."""
     how, _, what = kind.partition(" ")
     produced = getattr(source, what)()
     if how == "thread":
@@ -108,7 +105,7 @@ KINDS = ["thread plain", "thread asynchronous", "loop plain", "loop asynchronous
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_every_value_leaves_in_order_and_the_generator_is_closed(consumer, kind):
+def test_all_values_are_sent_in_order_and_the_generator_is_closed(consumer, kind):
     source = Source(3)
     assert run(consumer, kind, source) == 3
     assert consumer.got() == [0, 1, 2]
@@ -117,7 +114,7 @@ def test_every_value_leaves_in_order_and_the_generator_is_closed(consumer, kind)
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_an_exception_comes_after_the_values_before_it(consumer, kind):
+def test_an_exception_follows_the_values_yielded_before_it(consumer, kind):
     source = Source(fails_at=2)
     with pytest.raises(KeyError):
         run(consumer, kind, source)
@@ -139,7 +136,7 @@ def test_a_generator_waits_in_its_thread_for_its_consumer(consumer, what):
 
 
 @pytest.mark.parametrize("what", ["plain", "asynchronous"])
-def test_a_generator_ends_where_its_consumer_has_gone(consumer, what):
+def test_a_generator_stops_when_its_consumer_is_gone(consumer, what):
     source = Source()
     consumer.will_move(-1)
     assert run(consumer, f"thread {what}", source, backlog=2) == 2
@@ -147,7 +144,7 @@ def test_a_generator_ends_where_its_consumer_has_gone(consumer, what):
 
 
 @pytest.mark.parametrize("what", ["plain", "asynchronous"])
-def test_in_a_loop_others_run_while_a_generator_waits(consumer, what):
+def test_a_waiting_generator_does_not_block_the_event_loop(consumer, what):
     source = Source(3)
 
     async def main() -> list[int]:
@@ -156,9 +153,9 @@ def test_in_a_loop_others_run_while_a_generator_waits(consumer, what):
         for index in (1, 2, 3):
             while source.made < index:
                 await asyncio.sleep(0)
-            for _ in range(20):  # Turns in which it could run on, if it did not wait.
+            for _ in range(20):  # Give the generator a chance to run ahead.
                 await asyncio.sleep(0)
-            consumer.move(index - 1)  # News, but none that makes room.
+            consumer.move(index - 1)  # This acknowledgement grants no new credit.
             for _ in range(20):
                 await asyncio.sleep(0)
             made.append(source.made)
@@ -171,11 +168,11 @@ def test_in_a_loop_others_run_while_a_generator_waits(consumer, what):
 
 
 @pytest.mark.parametrize("what", ["plain", "asynchronous"])
-def test_in_a_loop_a_generator_ends_where_its_consumer_has_gone(consumer, what):
+def test_a_generator_in_an_event_loop_stops_when_its_consumer_is_gone(consumer, what):
     source = Source()
 
     async def main() -> None:
-        kept = getattr(source, what)()  # Who drops it closes it too, some time.
+        kept = getattr(source, what)()  # Keep it, or garbage collection would close it.
         run = asyncio.create_task(consumer.run_async(kept, backlog=2))
         while source.made < 2:
             await asyncio.sleep(0)
@@ -186,7 +183,7 @@ def test_in_a_loop_a_generator_ends_where_its_consumer_has_gone(consumer, what):
     asyncio.run(main())
 
 
-def test_a_plain_generator_in_a_loop_gives_others_a_turn_between_two_values(consumer):
+def test_a_sync_generator_yields_to_the_event_loop_between_values(consumer):
     turns: list[int] = []
     source = Source(5)
 
@@ -202,14 +199,14 @@ def test_a_plain_generator_in_a_loop_gives_others_a_turn_between_two_values(cons
     assert len(set(turns)) > 2, turns
 
 
-def test_an_iterable_without_close_is_a_stream_as_well(consumer):
+def test_an_iterable_without_close_can_be_streamed(consumer):
     assert consumer.run([1, 2]) == 2
     assert asyncio.run(consumer.run_async(["x"])) == 1
     assert [pickle.loads(fields[2])[0] for *_, fields, _p in consumer.runtime.left()] == [1, 2, "x"]
 
 
-def test_progress_that_comes_when_the_loop_is_closed_is_no_error(consumer):
-    """The lifeline's thread calls back; it must survive the end of an actor's loop."""
+def test_an_acknowledgement_after_the_loop_has_closed_is_harmless(consumer):
+    """The control channel's thread runs the callback and must outlive an actor's event loop."""
 
     async def main() -> None:
         run = asyncio.create_task(consumer.run_async(Source().plain(), backlog=1))

@@ -1,8 +1,4 @@
-"""Results on their way out: what gathers, which messages become of it, and who is told.
-
-What    Outbound on a runtime without sockets: what lies in the outbox after gather(); and the
-        credit of generators.
-"""
+"""Tests the batching of a worker's results and replies, and the credit of generators."""
 
 from __future__ import annotations
 
@@ -34,9 +30,7 @@ def outbound(runtime) -> ResultBatcher:
 # -- results ---------------------------------------------------------------------------------------
 
 
-def test_a_stream_of_results_to_another_node_gathers_for_longer_the_longer_it_lasts(
-    runtime, outbound
-):
+def test_the_flush_delay_grows_during_a_stream_of_remote_results(runtime, outbound):
     far, lingered = task_range(client=b"far-caller", count=100), []
     for low in range(0, 50, 10):
         outbound.results(far, low, 10, [ONE] * 10, False, 50)
@@ -48,8 +42,8 @@ def test_a_stream_of_results_to_another_node_gathers_for_longer_the_longer_it_la
     assert outbound.delay_s * 1e6 == RESULT_DELAY_US, "a slow one has no company"
 
 
-def test_results_for_processes_of_this_node_wait_for_longer_where_they_are_many(runtime, outbound):
-    """That have ended together, or were submitted together."""
+def test_the_flush_delay_grows_for_local_results_if_there_are_many(runtime, outbound):
+    """The results either finished together or were submitted together."""
     outbound._node = node_of(NODE)
     lingered = []
     for batches in ((10,), (10,), (20, 20), (200,), (10,)):
@@ -91,21 +85,21 @@ def test_many_replies_to_one_caller_are_messages_of_a_bounded_size(runtime, outb
     assert numbers == [list(range(CALLS_MAX)), list(range(CALLS_MAX, CALLS_MAX + 3))]
 
 
-def test_one_reply_leaves_at_once(runtime, outbound):
+def test_a_single_reply_is_sent_immediately(runtime, outbound):
     outbound.reply(CALLER, 7, ONE, False)
     outbound.flush()
     assert runtime.sent == [(CALLER, messages.REPLIES, [[7], [ONE], False], ())]
     assert (outbound.unsent, runtime.flushed) == ([], 0)
 
 
-def test_a_reply_leaves_behind_what_it_may_refer_to(runtime, outbound):
+def test_a_reply_is_sent_after_the_references_that_it_may_contain(runtime, outbound):
     outbound.reply(CALLER, 7, ONE, False)
     runtime.session.outbox.call(messages.ADD_NESTED_REFS, b"an object", [])
     outbound.flush()
     assert (runtime.sent, runtime.flushed) == ([], 1)
 
 
-def test_replies_to_callers_elsewhere_are_noted_as_they_leave(runtime, outbound):
+def test_replies_to_remote_callers_are_cached_when_sent(runtime, outbound):
     outbound.reply_cache.add_caller(CALLER)
     outbound.reply_cache.running[CALLER][7] = None
     outbound.reply(CALLER, 7, ONE, False)
@@ -115,14 +109,14 @@ def test_replies_to_callers_elsewhere_are_noted_as_they_leave(runtime, outbound)
 
 
 @pytest.mark.parametrize("count", [0, 2])
-def test_what_is_not_one_reply_leaves_by_a_flush(runtime, outbound, count):
+def test_zero_or_several_replies_go_through_a_flush(runtime, outbound, count):
     for number in range(count):
         outbound.reply(CALLER, number, ONE, False)
     outbound.flush()
     assert (runtime.sent, runtime.flushed) == ([], 1)
 
 
-def test_steps_of_one_range_that_follow_each_other_are_one_message(runtime, outbound):
+def test_consecutive_steps_of_one_range_share_a_message(runtime, outbound):
     work = task_range()
     outbound.results(work, 0, 1, [ONE], False, 1)
     outbound.results(work, 1, 2, [TWO, BOOM], True, 2)
@@ -135,7 +129,7 @@ def test_steps_of_one_range_that_follow_each_other_are_one_message(runtime, outb
     ]
 
 
-def test_long_outcomes_are_payloads_of_their_own_but_for_another_node(runtime, outbound):
+def test_large_results_are_separate_payloads_only_for_local_callers(runtime, outbound):
     outbound._node = node_of(NODE)
     near, far = NODE[:4] + b"call", b"far-caller"
     array = b"\x01" * 40_000
@@ -150,7 +144,7 @@ def test_long_outcomes_are_payloads_of_their_own_but_for_another_node(runtime, o
     ]
 
 
-def test_long_replies_are_payloads_but_for_another_node(runtime, outbound):
+def test_large_replies_are_separate_payloads_only_for_local_callers(runtime, outbound):
     outbound._node = node_of(NODE)
     near, far = NODE[:4] + b"call", b"far-caller"
     array = b"\x01" * 40_000
@@ -167,7 +161,7 @@ def test_long_replies_are_payloads_but_for_another_node(runtime, outbound):
     ]
 
 
-def test_a_reply_between_two_steps_keeps_its_place(runtime, outbound):
+def test_a_reply_between_two_steps_keeps_the_steps_separate(runtime, outbound):
     work = task_range()
     outbound.results(work, 0, 1, [ONE], False, 1)
     outbound.reply(OTHER, 7, TWO, False)
@@ -182,13 +176,13 @@ def test_a_reply_between_two_steps_keeps_its_place(runtime, outbound):
     ]
 
 
-def test_the_node_is_not_told_of_what_a_lease_holder_sent(runtime, outbound):
+def test_results_of_a_leased_worker_are_not_reported_to_the_node(runtime, outbound):
     outbound.results(task_range(direct=True), 0, 1, [ONE], False, 1)
     outbound.move_to_outbox()
     assert [message[:2] for message in runtime.left()] == [(CALLER, messages.RESULTS)]
 
 
-def test_values_of_a_map_go_as_the_one_list_they_are(runtime, outbound):
+def test_map_results_are_sent_as_one_list(runtime, outbound):
     outbound.map_results(task_range(), 2, 3, b"pickled list", 9)
     outbound.move_to_outbox()
     assert runtime.left() == [
@@ -217,7 +211,7 @@ def test_one_special_reply_makes_the_message_special(runtime, outbound, at):
     assert fields == [[0, 1, 2], [BOOM] * 3, True]
 
 
-def test_what_has_left_does_not_leave_again(runtime, outbound):
+def test_results_are_sent_only_once(runtime, outbound):
     outbound.reply(CALLER, 1, ONE, False)
     outbound.results(task_range(), 0, 1, [ONE], False, 1)
     outbound.move_to_outbox()
@@ -230,7 +224,7 @@ def test_what_has_left_does_not_leave_again(runtime, outbound):
     assert runtime.left() == [(CALLER, messages.REPLIES, [[2], [TWO], False], ())]
 
 
-def test_the_clock_of_what_gathers_starts_with_the_first(runtime, outbound, monkeypatch):
+def test_the_flush_timer_starts_with_the_first_buffered_result(runtime, outbound, monkeypatch):
     times = iter((1.0, 2.0, 3.0))
     monkeypatch.setattr("zray.actors.result_batcher.time.monotonic", lambda: next(times))
     outbound.actor_started()
@@ -244,7 +238,7 @@ def test_the_clock_of_what_gathers_starts_with_the_first(runtime, outbound, monk
 
 
 @pytest.mark.parametrize(("returns", "copies"), [(0, 1), (1, 1), (3, 3)])
-def test_a_cancelled_item_is_told_at_once_and_to_its_caller_alone(
+def test_a_cancelled_item_is_reported_immediately_and_only_to_its_caller(
     runtime, outbound, returns, copies
 ):
     outbound.cancelled(task_range(returns=returns), 4, BOOM)
@@ -257,14 +251,14 @@ def test_a_cancelled_item_is_told_at_once_and_to_its_caller_alone(
 # -- generators ------------------------------------------------------------------------------------
 
 
-def test_an_item_leaves_at_once(runtime, outbound):
+def test_a_yielded_item_is_sent_immediately(runtime, outbound):
     outbound.begin_stream(CALLER, 5)
     assert outbound.yield_item(CALLER, 5, 0, ONE, backlog=2)
     assert runtime.left() == [(CALLER, messages.YIELDED, [5, 0, ONE], ())]
     assert runtime.flushed == 1
 
 
-def test_a_generator_waits_while_its_consumer_is_a_backlog_behind(runtime, outbound):
+def test_a_generator_waits_while_its_backlog_is_full(runtime, outbound):
     outbound.begin_stream(CALLER, 5)
     arrivals = [lambda: outbound.consumed(CALLER, 5, 1), lambda: outbound.consumed(CALLER, 5, 2)]
     runtime.arrivals.extend(arrivals)
@@ -276,14 +270,14 @@ def test_a_generator_waits_while_its_consumer_is_a_backlog_behind(runtime, outbo
     assert not runtime.arrivals
 
 
-def test_a_generator_whose_consumer_has_gone_is_told_so(runtime, outbound):
+def test_yield_item_returns_false_when_the_consumer_is_gone(runtime, outbound):
     outbound.begin_stream(CALLER, 5)
     runtime.arrivals.append(lambda: outbound.consumed(CALLER, 5, -1))
     assert not outbound.yield_item(CALLER, 5, 0, ONE, backlog=1)
     assert outbound.is_abandoned(CALLER, 5)
 
 
-def test_how_far_a_consumer_is_does_not_go_back(outbound):
+def test_the_consumer_position_never_decreases(outbound):
     outbound.begin_stream(CALLER, 5)
     outbound.consumed(CALLER, 5, 4)
     outbound.consumed(CALLER, 5, 3)
@@ -291,7 +285,7 @@ def test_how_far_a_consumer_is_does_not_go_back(outbound):
     assert not outbound.has_credit(CALLER, 5, sent=5, backlog=1)
 
 
-def test_streams_of_one_number_belong_to_their_callers(outbound):
+def test_streams_with_the_same_number_are_separate_per_caller(outbound):
     outbound.begin_stream(CALLER, 5)
     outbound.begin_stream(OTHER, 5)
     outbound.consumed(OTHER, 5, -1)
@@ -299,7 +293,7 @@ def test_streams_of_one_number_belong_to_their_callers(outbound):
     assert not outbound.is_abandoned(CALLER, 5)
 
 
-def test_whoever_asked_is_called_back_when_the_consumer_moves_until_the_end(outbound):
+def test_the_progress_callback_runs_until_the_stream_ends(outbound):
     moves: list[int] = []
     outbound.begin_stream(CALLER, 5)
     outbound.consumed(CALLER, 5, 1)
@@ -308,12 +302,12 @@ def test_whoever_asked_is_called_back_when_the_consumer_moves_until_the_end(outb
     outbound.consumed(CALLER, 5, -1)
     assert len(moves) == 2
     outbound.end_stream(CALLER, 5)
-    outbound.begin_stream(CALLER, 5)  # Tried again: the callback was of the first try.
+    outbound.begin_stream(CALLER, 5)  # A retry; the callback belonged to the first attempt.
     outbound.consumed(CALLER, 5, 1)
     assert len(moves) == 2
 
 
-def test_an_ended_generator_keeps_nothing_and_hears_nothing(outbound):
+def test_a_finished_stream_keeps_no_state_and_ignores_acknowledgements(outbound):
     outbound.begin_stream(CALLER, 5)
     outbound.end_stream(CALLER, 5)
     outbound.consumed(CALLER, 5, 3)
@@ -322,7 +316,7 @@ def test_an_ended_generator_keeps_nothing_and_hears_nothing(outbound):
     assert outbound._credit == {}
 
 
-def test_a_generator_that_is_tried_again_begins_with_no_credit(outbound):
+def test_a_retried_generator_starts_without_credit(outbound):
     outbound.begin_stream(CALLER, 5)
     outbound.consumed(CALLER, 5, 9)
     outbound.begin_stream(CALLER, 5)

@@ -1,8 +1,4 @@
-"""Arguments in shared memory: how often the node is asked for them, and when they are let go.
-
-What    fetch() against a node that grants each ADD_REF; what evict_pins() gives back.
-Never   maps memory: a value is a tuple with its object's id, as arguments are.
-"""
+"""Tests when a worker pins, prefetches and releases arguments in shared memory."""
 
 from __future__ import annotations
 
@@ -31,7 +27,7 @@ SLAB = memoryview(b"".join(CALLS))
 
 
 class NodeThatGrants(FakeRuntime):
-    """Its HOLDs are granted, and counted."""
+    """A fake runtime whose node grants and records every reference request."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -56,7 +52,7 @@ class NodeThatGrants(FakeRuntime):
         return [(each, PLACE) for each in identities]
 
     def held(self) -> set[Any]:
-        """Return the objects that the node counts for this process, after what was dropped."""
+        """Collect dropped references and return the objects that this process still references."""
         self.session.references.collect()
         return set(self.session.references.units)
 
@@ -77,7 +73,7 @@ def ids(count: int) -> list[bytes]:
     return [object_id(OWNER, number) for number in range(1, count + 1)]
 
 
-def test_what_comes_again_is_asked_for_twice_at_most(
+def test_a_repeated_argument_is_requested_at_most_twice(
     runtime: NodeThatGrants, values: ValueIO
 ) -> None:
     (weights,) = ids(1)
@@ -87,7 +83,7 @@ def test_what_comes_again_is_asked_for_twice_at_most(
     assert runtime.held() == {weights}
 
 
-def test_it_is_let_go_when_the_calls_use_others_or_end(
+def test_a_pinned_argument_is_released_when_calls_stop_using_it(
     runtime: NodeThatGrants, values: ValueIO
 ) -> None:
     old, new = ids(2)
@@ -101,10 +97,12 @@ def test_it_is_let_go_when_the_calls_use_others_or_end(
     assert not runtime.held()
 
 
-def test_what_has_left_memory_is_brought_back_for_the_next_call(
+def test_an_evicted_argument_is_restored_for_the_next_call(
     runtime: NodeThatGrants, values: ValueIO
 ) -> None:
-    """Results are sent first: whoever has to make room for it may wait for them."""
+    """The worker sends its results first, because a process that must free memory may wait for
+    them.
+    """
     (weights,) = ids(1)
     for _ in range(3):
         values.fetch(weights, PLACE)
@@ -117,13 +115,15 @@ def test_what_has_left_memory_is_brought_back_for_the_next_call(
     assert steps == ["asked", "sent"]
 
 
-def test_what_a_call_alone_uses_is_let_go_with_it(runtime: NodeThatGrants, values: ValueIO) -> None:
+def test_an_argument_used_once_is_released_after_the_call(
+    runtime: NodeThatGrants, values: Values
+) -> None:
     for identity in ids(5):
         values.fetch(identity, PLACE)
     assert not runtime.held()
 
 
-def test_another_thread_keeps_nothing_for_later(runtime: NodeThatGrants, values: ValueIO) -> None:
+def test_other_threads_pin_nothing(runtime: NodeThatGrants, values: ValueIO) -> None:
     (weights,) = ids(1)
 
     def use() -> None:
@@ -136,7 +136,7 @@ def test_another_thread_keeps_nothing_for_later(runtime: NodeThatGrants, values:
     assert not runtime.held()
 
 
-def test_objects_of_the_next_calls_are_asked_for_at_once(
+def test_arguments_of_upcoming_calls_are_requested_together(
     runtime: NodeThatGrants, values: ValueIO
 ) -> None:
     identities = ids(10)
@@ -149,10 +149,10 @@ def test_objects_of_the_next_calls_are_asked_for_at_once(
     assert not runtime.held()
 
 
-def test_of_large_objects_of_the_next_calls_none_is_held(
+def test_prefetched_arguments_are_limited_in_bytes(
     runtime: NodeThatGrants, values: ValueIO, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What is held can't be written to disk, and memory may be short."""
+    """A pinned object cannot be spilled, and memory may be short."""
     monkeypatch.setattr(values_module, "_AHEAD_BYTES_MAX", 2500)
     identities = ids(10)
     values.next_calls = lambda: [stored_call(each, PLACE) for each in identities]
@@ -163,7 +163,7 @@ def test_of_large_objects_of_the_next_calls_none_is_held(
     assert not runtime.held()
 
 
-def test_what_an_actor_has_asked_for_ahead_is_brought_and_goes_where_its_call_never_runs(
+def test_a_prefetched_actor_argument_is_released_if_its_call_never_runs(
     runtime: NodeThatGrants, values: ValueIO
 ) -> None:
     first, cancelled, later, last = ids(4)
@@ -178,7 +178,7 @@ def test_what_an_actor_has_asked_for_ahead_is_brought_and_goes_where_its_call_ne
     assert not runtime.held()
 
 
-def test_the_node_is_not_asked_for_what_a_caller_has_taken_holds_of(
+def test_references_transferred_by_the_caller_need_no_request_to_the_node(
     runtime: NodeThatGrants, values: ValueIO
 ) -> None:
     taken, cancelled = ids(2)
@@ -190,10 +190,10 @@ def test_the_node_is_not_asked_for_what_a_caller_has_taken_holds_of(
     assert not runtime.held()
 
 
-def test_the_node_is_told_the_one_task_that_has_made_a_large_result_of_those_that_came_together(
+def test_the_lineage_of_a_large_result_names_its_own_task_in_a_batch(
     runtime: NodeThatGrants, values: ValueIO
 ) -> None:
-    """It ran the first of them again for the result of any."""
+    """Regression: the node retried the batch's first task for any lost result."""
     runtime.welcome = {"in_cluster": True}
     runtime.objects.write_result = lambda *_result: PLACE
     task_class = LoadedTaskClass([b"f", "f", {}, 1, 3, None, 0], 4)
@@ -204,7 +204,7 @@ def test_the_node_is_told_the_one_task_that_has_made_a_large_result_of_those_tha
 
 
 def parts(identity: bytes) -> list[bytes]:
-    """Return the arguments of calls that have them in one object."""
+    """Return the arguments of calls that share one slab."""
     size = len(CALLS[0])
     return [stored_call(identity, PLACE, number * size, size) for number in range(len(CALLS))]
 
@@ -223,7 +223,7 @@ def test_a_slab_is_pinned_after_its_second_call(runtime: NodeThatGrants, values:
     assert not runtime.held()
 
 
-def test_another_thread_reads_its_arguments_for_itself(
+def test_another_thread_reads_slab_arguments_without_pinning(
     runtime: NodeThatGrants, values: ValueIO
 ) -> None:
     (slab,) = ids(1)
@@ -236,14 +236,14 @@ def test_another_thread_reads_its_arguments_for_itself(
     assert not runtime.held()
 
 
-def test_what_a_ref_inside_of_arguments_is_of_stays_held_while_calls_have_it(
+def test_a_nested_reference_stays_pinned_while_calls_use_it(
     runtime: NodeThatGrants, values: ValueIO
 ) -> None:
     references, (identity,) = runtime.session.references, ids(1)
     call = record(CALLS[0], nested=[identity]).pack()
     held = []
     for _ in range(4):
-        references.restore(identity)  # As unpickling the ref does.
+        references.restore(identity)  # Unpickling the reference does this.
         assert values.load_arguments(call) == ((0,), {})
         runtime.garbage.append(identity)
         held.append(runtime.held())
@@ -283,7 +283,7 @@ def test_calls_read_a_pinned_object_without_the_lock_or_the_node(
     assert runtime.asked[-1] == [new]
 
 
-def test_such_an_object_is_brought_back_when_it_has_left_memory(
+def test_a_pinned_argument_is_fetched_again_after_it_is_unpinned(
     runtime: NodeThatGrants, values: ValueIO
 ) -> None:
     (weights,) = ids(1)

@@ -1,7 +1,4 @@
-"""The worker's queue: what is begun, taken back and cancelled, each item by one of them only.
-
-What    WorkQueue, with ranges that wait and one that runs.
-"""
+"""Tests the worker's queue: each item is started, stolen or cancelled exactly once."""
 
 from __future__ import annotations
 
@@ -27,7 +24,7 @@ def call(number: int, client: bytes = CALLER) -> ActorCall:
 
 
 def claimed(queue: WorkQueue, work: TaskRange) -> list[int]:
-    """Return the items that are left to be claimed, one by one."""
+    """Claim and return the remaining items one by one."""
     found: list[int] = []
     low, high = queue.claim(work, 1)
     while low < high:
@@ -61,9 +58,9 @@ def test_an_item_that_was_not_claimed_is_not_skipped_by_unclaim(queue):
 # -- two threads -----------------------------------------------------------------------------------
 
 
-def test_work_may_be_taken_from_the_queue_while_another_thread_looks_through_it(queue):
+def test_the_queue_tolerates_removal_during_iteration_by_another_thread(queue):
     class Taken:
-        """What is looked at when another thread takes the first item away."""
+        """An item that removes the queue's head when inspected, as another thread might."""
 
         @property
         def __class__(self):
@@ -77,7 +74,7 @@ def test_work_may_be_taken_from_the_queue_while_another_thread_looks_through_it(
     assert len(queue.items) == 2
 
 
-def test_what_a_message_brings_is_queued_in_the_step_that_ends_the_message(queue):
+def test_work_is_queued_in_the_same_step_that_consumes_its_message(queue):
     arrived = deque([b"this one", b"the next"])
     host = SimpleNamespace(queue=queue, runtime=SimpleNamespace(connection=SimpleNamespace()))
     host.runtime.connection.transport = SimpleNamespace(arrived=arrived)
@@ -90,7 +87,7 @@ def test_what_a_message_brings_is_queued_in_the_step_that_ends_the_message(queue
 # -- take_back -------------------------------------------------------------------------------------
 
 
-def test_the_last_items_of_the_last_range_are_taken_back_first(queue):
+def test_work_stealing_starts_at_the_end_of_the_last_range(queue):
     first, second = task_range(0, 4), task_range(4, 10)
     queue.items.extend((first, second))
     assert queue.steal(4) == [[CALLER, 100, 6, 10]]
@@ -98,7 +95,7 @@ def test_the_last_items_of_the_last_range_are_taken_back_first(queue):
     assert (claimed(queue, first), claimed(queue, second)) == ([0, 1, 2], [])
 
 
-def test_of_the_running_range_only_what_has_not_been_claimed_is_taken_back(queue):
+def test_only_unclaimed_items_of_the_running_range_are_stolen(queue):
     running, waiting = task_range(0, 10), task_range(0, 2, first=200)
     queue.items.append(waiting)
     queue.running = running
@@ -108,27 +105,27 @@ def test_of_the_running_range_only_what_has_not_been_claimed_is_taken_back(queue
     assert queue.steal(None) == [], "nothing is taken back twice"
 
 
-def test_the_running_range_is_the_last_to_give_items_back(queue):
+def test_the_running_range_is_stolen_from_last(queue):
     queue.running = task_range(0, 5)
     queue.items.append(task_range(0, 5, first=200))
     assert queue.steal(6) == [[CALLER, 100, 4, 5], [CALLER, 200, 0, 5]]
 
 
-def test_what_a_lease_holder_sent_is_not_the_nodes_to_take_back(queue):
+def test_the_node_cannot_steal_tasks_sent_by_a_lessee(queue):
     leased, queued = task_range(direct=True), task_range(0, 3, first=200)
     queue.items.extend((queued, leased))
     assert queue.steal(1) == [[CALLER, 200, 2, 3]]
     assert claimed(queue, leased) == list(range(10))
 
 
-def test_nothing_is_taken_back_where_nothing_is_asked_for(queue):
+def test_stealing_zero_items_changes_nothing(queue):
     work = task_range()
     queue.items.append(work)
     assert queue.steal(0) == []
     assert claimed(queue, work) == list(range(10))
 
 
-def test_actor_calls_are_not_taken_back(queue):
+def test_actor_calls_are_not_stolen(queue):
     items = [call(1), ActorEnd(b"actor", 0, killed=False)]
     queue.items.extend(items)
     assert queue.steal(None) == []
@@ -151,21 +148,21 @@ def test_a_waiting_task_is_marked_and_the_others_are_not(queue):
     [(OTHER, 100, 5), (CALLER, 200, 5), (CALLER, 100, 10), (CALLER, 100, 1)],
     ids=["of another caller", "of another batch", "behind the range", "before the range"],
 )
-def test_a_task_that_does_not_wait_here_is_not_marked(queue, client, first, item):
+def test_a_cancel_of_a_task_that_is_not_queued_marks_nothing(queue, client, first, item):
     work = task_range(2, 10)
     queue.items.append(work)
     assert queue.cancel(client, first, item, last_started=-1) is None
     assert work.cancelled is None
 
 
-def test_a_batch_in_two_ranges_has_its_task_marked_in_the_right_one(queue):
+def test_a_cancel_marks_the_correct_range_of_a_split_batch(queue):
     first, second = task_range(0, 5), task_range(5, 10)
     queue.items.extend((first, second))
     assert queue.cancel(CALLER, 100, 6, last_started=-1) is second
     assert (first.cancelled, second.cancelled) == (None, {6})
 
 
-def test_an_item_that_is_claimed_and_has_not_begun_can_still_be_cancelled(queue):
+def test_a_claimed_but_unstarted_item_can_be_cancelled(queue):
     work = queue.running = task_range()
     queue.claim(work, 8)
     assert queue.cancel(CALLER, 100, 3, last_started=3) is None, "it runs"
@@ -173,15 +170,16 @@ def test_an_item_that_is_claimed_and_has_not_begun_can_still_be_cancelled(queue)
     assert work.cancelled == {4}
 
 
-def test_how_far_the_running_range_is_says_nothing_of_another_range(queue):
+def test_the_progress_of_the_running_range_does_not_apply_to_other_ranges(queue):
     queue.running = task_range()
     waiting = task_range(first=200)
-    queue.claim(waiting, 5)  # Claimed by whoever runs it: not what runs in the main thread.
+    # Another thread has claimed it; the main thread runs a different range.
+    queue.claim(waiting, 5)
     queue.items.append(waiting)
     assert queue.cancel(CALLER, 200, 4, last_started=0) is None
 
 
-def test_a_task_that_was_taken_back_is_not_cancelled_here(queue):
+def test_a_stolen_task_is_not_cancelled_here(queue):
     work = task_range()
     queue.items.append(work)
     queue.steal(5)
@@ -200,7 +198,7 @@ def test_a_waiting_call_is_found_by_its_caller_and_number(queue):
     assert queue.find_call(OTHER, 6) is None
 
 
-def test_the_first_task_of_a_lease_holder_stays_although_it_has_not_begun(queue: WorkQueue) -> None:
+def test_the_first_task_of_a_lessee_is_not_returned_even_if_unstarted(queue: WorkQueue) -> None:
     work = TaskRange(CALLER, task_class(), 1, 3, 0, 3, 0, b"", [], direct=True)
     assert queue.requeue_unstarted(work) == (1, 3)
     assert queue.claim(work, 3) == (0, 1)

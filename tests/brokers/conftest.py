@@ -1,7 +1,4 @@
-"""What tests of the GCS share.
-
-What    world: a replica with its clients, on the disk and without sockets.
-"""
+"""Shared fixtures for the GCS tests."""
 
 from __future__ import annotations
 
@@ -15,7 +12,7 @@ from tests.brokers.gcs.gcs_world import World
 
 @pytest.fixture
 def world(tmp_path: Path) -> Iterator[World]:
-    """Return a GCS that is alone, and close it when the test is over."""
+    """Return a single-voter GCS with on-disk tables and no sockets."""
     opened = World(tmp_path / "gcs")
     yield opened
     opened.close()

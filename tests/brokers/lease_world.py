@@ -1,10 +1,8 @@
-"""A GCS, a home and a host with clocks of their own, for tests of leases.
+"""Simulates a GCS, an owner node and an executing node to test actor leases.
 
-What    World runs the real machines of a home H and a host M of one actor against a GCS that
-        declares dead who does not renew, with messages that are late, cut links, processes that
-        stand still and a GCS that starts again. It fails as soon as an actor runs although its
-        successor may have begun, or its name may be another's.
-Never   waits: time is a number, and each node sees it through a clock of another rate.
+World runs the real state machines of one actor in virtual time, with clock drift, message delays,
+partitions, stalls and GCS restarts. It fails as soon as the actor runs after its replacement may
+have started or its name may have been reused.
 """
 
 from __future__ import annotations
@@ -29,7 +27,7 @@ TICK_S = 0.1
 
 @dataclass
 class Clock:
-    """What one machine takes for the time."""
+    """One machine's drifting clock."""
 
     rate: float
     offset: float
@@ -40,7 +38,7 @@ class Clock:
 
 @dataclass
 class Span:
-    """From when to when something does not work: a link between two, or (one name) a process."""
+    """A fault interval: a partition between two names, or a stall of one."""
 
     who: frozenset[str]
     begin: float
@@ -48,7 +46,7 @@ class Span:
 
 
 class Node:
-    """What a node has of leases."""
+    """One node's lease state."""
 
     def __init__(self, name: str, identity: bytes, clock: Clock) -> None:
         self.name, self.clock = name, clock
@@ -68,12 +66,12 @@ class _Event:
 
 
 class World:
-    """See the module's docstring.
+    """The simulated cluster.
 
     Args:
-        rates: of the clocks of GCS, home and host.
-        delay_s: returns how long the next message takes.
-        spans: what does not work when.
+        rates: The clock rates of the GCS, the owner node and the executing node.
+        delay_s: Returns the delay of the next message.
+        spans: The fault intervals.
     """
 
     def __init__(
@@ -114,7 +112,7 @@ class World:
         self.later(0.0, again)
 
     def works_at(self, at: float, *who: str) -> float:
-        """Return when all of these are there, from a time on."""
+        """Return the first time from ``at`` on when no fault affects the given names."""
         moved = True
         while moved:
             moved = False
@@ -127,7 +125,7 @@ class World:
         return at
 
     def send(self, source: str, target: str, do: Callable[[], None]) -> None:
-        """TCP: what is sent into a cut arrives after it."""
+        """Send a message. As with TCP, a partition delays it until the partition heals."""
         at = self.works_at(self.now, source, target) + self.delay_s()
         self.later(self.works_at(at, target), do)
 
@@ -151,7 +149,7 @@ class World:
                 self.is_name_free = True
 
     def declare_dead(self, name: str) -> None:
-        """Its lease is over, or its connection broke."""
+        """Declare a node dead because its lease expired or its connection broke."""
         if name in self.dead:
             return
         self.dead.add(name)
@@ -170,7 +168,7 @@ class World:
 
         def heard() -> None:
             if self.boot != boot or node.name in self.dead:
-                return  # What was on its way to the former process is lost.
+                return  # A GCS restart loses the messages in flight.
             self.deadlines[node.name] = self.gcs_clock.at(self.now) + NODE_LEASE_S
             self.send("gcs", node.name, acknowledged)
 
@@ -202,7 +200,7 @@ class World:
                 self.send("home", "host", partial(self.granted, *line.fields))
         over, node.fences.commands = node.fences.commands, []
         for each in over:
-            # Nothing begins at a home whose own lease is over.
+            # An owner node with an expired lease starts no actor.
             if isinstance(each, Stopped) and node.clock.at(self.now) < node.leases.own_until:
                 self.is_replaced = True
             if isinstance(each, FreeName):
@@ -218,17 +216,17 @@ class World:
         self.host.leases.on_renewed(HOME, stamp, lease_s, now)
 
     def home_loses_host(self) -> None:
-        """Its link ended, or the GCS has declared it dead."""
+        """Notify the owner node that the link ended or the executing node was declared dead."""
         if self.has_link:
             self.has_link = False
             until = self.home.leases.stopped_by(HOST)
             self.home.fences.worker_lost(WORKER, until, self.home.clock.at(self.now))
             self.perform(self.home)
 
-    # -- what must hold --------------------------------------------------------------------------
+    # -- invariants ------------------------------------------------------------------------------
 
     def runs(self) -> bool:
-        """Whether the zygote lets the old copy run, were its node standing still or not."""
+        """Return whether the zygote lets the old incarnation run, even if its node is stalled."""
         return self.host.clock.at(self.now) < self.host.leases.expires_at(HOME)
 
     def check(self) -> None:

@@ -1,11 +1,9 @@
-"""Three nodes' object books without sockets: links, mailboxes and memory are lists.
+"""Simulates the object metadata of three nodes without sockets.
 
-What    NodesWorld holds for each node the real ObjectDirectory, RemoteObjects and its fence,
-        the rules of links, and what stands in for all else: a bulk thread that copies when told
-        to, a store that counts extents, processes that hold, pass and drop references as sessions
-        do.
-        Links are in order for each pair of nodes; nothing else is promised.
-Never   counts holders: it only knows who has which reference, and where values lie.
+Each node has a real object directory, remote object manager, barrier and peer message handlers. The
+transfer thread, the store and the processes are fakes. Links guarantee FIFO order per pair of nodes
+and nothing else. The model tracks which process has which reference and where values are stored; it
+does no reference counting.
 """
 
 from __future__ import annotations
@@ -44,7 +42,7 @@ NAMES = ("a", "b", "c")
 
 
 class Bulk:
-    """A bulk thread that moves nothing by itself."""
+    """A fake transfer thread that moves data only on request."""
 
     def __init__(self) -> None:
         self.queue: list[Any] = []
@@ -90,7 +88,7 @@ class Bulk:
 
 
 class Extents:
-    """A store of numbered extents, each of one object."""
+    """A fake store with one numbered extent per object."""
 
     def __init__(self) -> None:
         self.objects: dict[int, bytes] = {}
@@ -140,7 +138,7 @@ class Links:
         return True
 
     def queued(self, _link: bytes) -> tuple[int, int]:
-        return 0, 1 << 30  # Too much for values to go along: they are pulled.
+        return 0, 1 << 30  # A full queue prevents inlining, so values are pulled.
 
     def connect(self, _peer: bytes, _address: str) -> None:
         return
@@ -150,7 +148,7 @@ class Links:
 
 
 class Books(Cluster):
-    """A Cluster of which only the objects part is there."""
+    """A Cluster with only its object components."""
 
     def __init__(self, world: NodesWorld, node: Node) -> None:
         self.node = node  # type: ignore[assignment]
@@ -178,19 +176,19 @@ class Books(Cluster):
         self.relays = Mail(node, self.members)
         self.journals = cast("Any", self)
         self.answered: list[tuple[bytes, int]] = []
-        """Actors, and up to which question all that they have named is at two nodes."""
+        """Each actor, and the latest request whose objects are all replicated."""
         node.objects.replication.successor = lambda: min(self.members, default=None)
         self.deferred_messages = DeferredMessages(lambda _done: False)
         self.open_handlers = {}
         self.member_handlers = object_handlers(self)
 
     def objects_replicated(self, actor: bytes, question: int) -> None:
-        """Hear what an actor's worker would."""
+        """Record the notification that the actor's worker would receive."""
         self.answered.append((actor, question))
 
 
 class Mail(Relays):
-    """What processes of two nodes say to each other, without their streams."""
+    """A relay between the processes of two nodes, without their streams."""
 
     def __init__(self, books: Node, members: Members) -> None:
         unused: Any = None
@@ -206,7 +204,7 @@ class Mail(Relays):
         self._books = books
 
     def deliver(self, peer: bytes, sealed: Sequence[Any]) -> None:
-        """A process is handed what another one said."""
+        """Deliver relayed messages to their destination processes."""
         books = self._books
         for envelope in sealed:
             check_envelope(envelope, peer[:NODE_PREFIX_BYTES])
@@ -217,16 +215,16 @@ class Mail(Relays):
 
 
 class Process:
-    """A process as its session behaves: what it has, and what it may not drop yet."""
+    """A fake process that tracks references as a client session does."""
 
     def __init__(self, identity: bytes) -> None:
         self.process_id = identity
         self.mailbox: deque[list[Any]] = deque()
         self.held: set[bytes] = set()
         self.results: dict[bytes, list[bytes]] = {}
-        """Objects made for it that it has not given up, and the references in them."""
+        """Results that the process has not released, and the references that they contain."""
         self.lent: Counter[tuple[bytes, bytes]] = Counter()
-        """References that it has passed on and keeps until the receiver has answered."""
+        """References that the process has sent and keeps until the receiver acknowledges them."""
         self.awaited: set[bytes] = set()
         self.told: dict[bytes, bytes] = {}
         self.numbers = 0
@@ -239,7 +237,7 @@ class Process:
 
 
 class Node:
-    """What the rules and RemoteObjects see of a node."""
+    """The parts of a node that the handlers and the remote object manager use."""
 
     def __init__(self, world: NodesWorld, name: str) -> None:
         self.world = world
@@ -248,7 +246,7 @@ class Node:
         self.loop = SimpleNamespace(now=0.0, wake=SimpleNamespace(set=lambda: None))
         self.objects = ObjectDirectory(self.node_id)
         self.store = Extents()
-        # No task runs here: what is lost was made by nobody knows whom.
+        # No task runs here, so a lost object has no known producer.
         self.scheduler = SimpleNamespace(spillback=SimpleNamespace(remote_workers={}))
         self.cluster = Books(world, self)
         directory = self.objects
@@ -265,10 +263,10 @@ class Node:
             directory.process_joined(each)
 
     def process_of(self, _identity: bytes) -> None:
-        """These processes ask without tickets, because their messages are never delayed."""
+        """Return None: these processes need no tickets, as their messages are never delayed."""
 
     def send(self, process: bytes, kind: int, rows: list[Any]) -> None:
-        """Take LOCATED for a process, or ORPHANED_RESULTS."""
+        """Deliver object locations or orphaned results to a process."""
         receiver = self.processes[process]
         if kind == messages.ORPHANED_RESULTS:
             unknown = [each for each in rows if each not in {*receiver.results, *self.world.coming}]
@@ -280,7 +278,7 @@ class Node:
             receiver.told[identity] = found
 
     def perform(self) -> None:
-        """Do what a wake of the node does at its end."""
+        """Run the end of one event loop iteration."""
         self.cluster.remote_objects.handle_transfer_events()
         self.cluster.remote_objects.flush_acks()
         while self.objects.commands:
@@ -290,7 +288,7 @@ class Node:
 
 
 class NodesWorld:
-    """All of it."""
+    """The three nodes and their links."""
 
     def __init__(self) -> None:
         self.links: dict[tuple[bytes, bytes], deque[tuple[bytes, list[Any]]]] = {}
@@ -298,20 +296,20 @@ class NodesWorld:
         self.dead: set[bytes] = set()
         self.unburied: list[tuple[bytes, bytes]] = []
         self.primary: dict[bytes, bytes] = {}
-        """Where each object's value was made, of those that are in shared memory."""
+        """The node that created each object in shared memory."""
         self.coming: dict[bytes, tuple[bytes, bytes]] = {}
-        """Results that their callers have not read yet: worker and caller."""
+        """The worker and the caller of each result that the caller has not read yet."""
         self.parted = False
-        """Two nodes have lost each other: what one held of the other may be gone."""
+        """Whether a link has broken, which may have dropped references between its nodes."""
         self.doubtful: set[bytes] = set()
-        """Objects that a node's death may have taken."""
+        """Objects that may have been lost with a node."""
         for one in self.nodes.values():
             for other in self.nodes.values():
                 if one is not other:
                     self.join(one, other.node_id)
 
     def join(self, node: Node, other: bytes) -> None:
-        """Make a link, as LINK_HELLO does."""
+        """Create a link, as the handshake does."""
         node.cluster.members[other] = Member(other, "", {}, other)
         node.cluster.remote_objects.node_joined(other, ["", other + b"12345678"], b"")
 
@@ -322,10 +320,10 @@ class NodesWorld:
     def living(self) -> list[Node]:
         return [node for node in self.nodes.values() if node.node_id not in self.dead]
 
-    # -- what moves ------------------------------------------------------------------------------
+    # -- message delivery ------------------------------------------------------------------------
 
     def deliver(self, source: bytes, receiver: bytes) -> bool:
-        """Hand over the oldest message of one link."""
+        """Deliver the oldest message of one link."""
         waiting = self.links.get((source, receiver))
         if not waiting:
             return False
@@ -353,7 +351,7 @@ class NodesWorld:
         return True
 
     def say(self, source: bytes, to: bytes, kind: str, subject: bytes, held: Any = ()) -> None:
-        """A process writes to another one: through both nodes, where there are two."""
+        """Send a message between processes, through both nodes if they differ."""
         body = [kind, source, subject, list(held)]
         if node_of(source) == node_of(to):
             self.process(to).mailbox.append(body)
@@ -364,7 +362,7 @@ class NodesWorld:
         cluster.relays.forward(process, [pack(messages.FORWARD, each) for each in sealed])
 
     def pull(self, node: Node, identity: bytes) -> None:
-        """Let the bulk threads end a pull: with the bytes of a source, or without."""
+        """Complete a pull from the first source that has the object, or fail it."""
         wanted: Any = node.cluster.remote_objects.bulk
         _nbytes, sources = wanted.wanted.pop(identity)
         for peer in sources:
@@ -394,7 +392,7 @@ class NodesWorld:
         bulk.queue.append(commands.Arrived(identity, bulk.given.pop(), NBYTES, pinned=False))
 
     def settle(self, slow: tuple[bytes, bytes] | None = None) -> None:
-        """Let everything that is under way arrive, but for what one slow link carries."""
+        """Deliver all messages in flight, except those on the slow link."""
         moved = True
         while moved:
             moved = False
@@ -413,7 +411,7 @@ class NodesWorld:
                 node.perform()
             moved = moved or any(each for link, each in self.links.items() if link != slow)
 
-    # -- what processes do -----------------------------------------------------------------------
+    # -- process actions -------------------------------------------------------------------------
 
     def new_id(self, owner: bytes) -> bytes:
         process = self.process(owner)
@@ -421,7 +419,7 @@ class NodesWorld:
         return object_id(owner, process.numbers)
 
     def put(self, owner: bytes, contained: list[bytes], *, large: bool) -> bytes:
-        """Make an object, and share its reference."""
+        """Create an object and share its reference."""
         identity = self.new_id(owner)
         node = self.nodes[node_of(owner)]
         if large:
@@ -437,7 +435,7 @@ class NodesWorld:
     def compute(
         self, worker: bytes, caller: bytes, contained: list[bytes], *, large: bool
     ) -> bytes:
-        """A worker makes a result of the caller, with references of its own in it."""
+        """Make a worker produce a result for the caller that contains the given references."""
         identity = self.new_id(caller)
         node = self.nodes[node_of(worker)]
         if large:
@@ -451,19 +449,19 @@ class NodesWorld:
         return identity
 
     def hold(self, identity: bytes, subject: bytes) -> None:
-        """A process has unpickled a reference."""
+        """Register a reference that a process has unpickled."""
         process = self.process(identity)
         if subject not in process.held:
             process.held.add(subject)
             self.nodes[node_of(identity)].objects.add_refs(identity, [subject])
 
     def give(self, giver: bytes, receiver: bytes, subject: bytes) -> None:
-        """Pass a reference on; it is kept until the receiver has answered."""
+        """Send a reference. The sender keeps it until the receiver acknowledges it."""
         self.process(giver).lent[subject, receiver] += 1
         self.say(giver, receiver, "give", subject)
 
     def drop(self, identity: bytes, subject: bytes) -> None:
-        """Give up all that a process has of an object."""
+        """Release all of a process's references to an object."""
         process = self.process(identity)
         node = self.nodes[node_of(identity)]
         units = [(subject, 1)] if subject in process.held else []
@@ -473,14 +471,14 @@ class NodesWorld:
         node.objects.release(identity, units, results)
 
     def locate(self, identity: bytes, subject: bytes) -> None:
-        """Ask for the value."""
+        """Request the object's value."""
         self.process(identity).awaited.add(subject)
         self.nodes[node_of(identity)].objects.locate(identity, [subject])
 
     # -- deaths ----------------------------------------------------------------------------------
 
     def kill(self, victim: bytes) -> None:
-        """End a node; what it had sent may still arrive."""
+        """Kill a node. Messages that it has sent may still arrive."""
         self.dead.add(victim)
         for node in self.living:
             for process in node.processes.values():
@@ -494,20 +492,21 @@ class NodesWorld:
         }
 
     def notice(self, node: Node, victim: bytes) -> None:
-        """A node learns that another is dead: nothing comes from it any more."""
+        """Notify a node of the victim's death. No more messages arrive from the victim."""
         self._lose(node, victim)
-        node.cluster.remote_objects._dying.clear()  # It is buried when the world says so.
+        # The test decides when to release the victim's references.
+        node.cluster.objects_elsewhere._dying.clear()
         self.unburied.append((node.node_id, victim))
 
     def introduce(self) -> None:
-        """There is a GCS: each node knows from its table who lives."""
+        """Give each node the GCS's node table."""
         rows = [NodeRow(each, 1, "", alive=True) for each in self.nodes]
         for node in self.nodes.values():
             node.cluster.membership.table_read(rows, 0.0)
             node.cluster.membership.commands.clear()
 
     def declare(self, node: Node, victim: bytes, heir: bytes) -> None:
-        """A node hears of the GCS that another one is dead, and who has its books now."""
+        """Make the GCS notify a node of the victim's death and its successor."""
         membership, takeovers = (
             node.cluster.membership,
             node.cluster.remote_objects.ownership_transfer,
@@ -521,7 +520,7 @@ class NodesWorld:
         takeovers.tick()
 
     def part(self, one: Node, other: Node) -> None:
-        """The connection of two nodes ends, and they find each other again."""
+        """Break the connection between two nodes and reconnect them."""
         self.parted = True
         for node, peer in ((one, other), (other, one)):
             self._lose(node, peer.node_id)
@@ -536,7 +535,8 @@ class NodesWorld:
         for subject, (worker, caller) in list(self.coming.items()):
             arrived = any(mail[2] == subject for mail in self.process(caller).mailbox)
             if node_of(caller) == node.node_id and node_of(worker) == victim and not arrived:
-                # Its session hears that the worker is gone, and gives up what it may have made.
+                # The caller's session learns of the worker's death and releases its possible
+                # result.
                 del self.coming[subject]
                 node.objects.release(caller, [], [subject])
         for process in node.processes.values():
@@ -545,18 +545,17 @@ class NodesWorld:
                     del process.lent[lent, to]
 
     def bury(self) -> None:
-        """Enough time has passed that all that was under way has arrived: see
-        _DEAD_REFS_GRACE_S."""
+        """Deliver all messages in flight, then release the references of dead nodes."""
         self.settle()
         for node, victim in self.unburied:
             if node not in self.dead:
                 self.nodes[node].objects.process_died(victim)
         self.unburied.clear()
 
-    # -- what must be true -----------------------------------------------------------------------
+    # -- invariants ------------------------------------------------------------------------------
 
     def check(self) -> None:
-        """Assert that whatever a process refers to is there."""
+        """Assert that every referenced object still exists."""
         if self.parted:
             return
         for node in self.living:
@@ -574,13 +573,13 @@ class NodesWorld:
         assert entry.known, f"{who}, was freed and is held again"
         where = self.primary.get(identity)
         if where is not None:
-            # What a node that means to leave had kept may be at its home by now.
+            # A draining node may have moved the object to the owner node.
             places = {where, node_of(identity)} - self.dead
             found = [self.nodes[place].store.objects.values() for place in places]
             assert any(identity in values for values in found), f"{who}: its value is gone"
 
     def finish(self) -> None:
-        """Everybody drops everything: then nothing is left anywhere."""
+        """Release all references and assert that nothing leaks."""
         for victim in self.dead:
             for node in self.living:
                 if victim in node.cluster.members:
@@ -606,5 +605,5 @@ class NodesWorld:
 
 
 def is_there(found: bytes) -> bool:
-    """Return whether LOCATED brought a value, not an error."""
+    """Return whether a location reply contains a value rather than an error."""
     return found == PLAIN or found[0] == outcome.STORED

@@ -1,8 +1,7 @@
-"""A node that is to leave: when it ends, when it stays, and what the others are told.
+"""Tests node draining: completion, timeout and notification of other nodes.
 
-What    The real Draining, scheduler and dispatcher; the loop, the links and the objects of others
-        are what a test says. Whole nodes that leave are tests/sim's and tests/multinode's.
-Never   waits: time is a number.
+The drain state machine, scheduler and actor manager are real; the event loop, links and remote
+objects are fakes. tests/sim and tests/multinode drain whole nodes.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ WAITS = ["drivers connected to it: 1"]
 
 
 class World(dict[bytes, Any]):
-    """What Draining sees: one other node, and a loop that can be stopped."""
+    """A fake environment with one other node and an event loop that can be stopped."""
 
     def __init__(self) -> None:
         super().__init__({OTHER: None})
@@ -75,12 +74,12 @@ def world() -> World:
     return World()
 
 
-def test_a_node_with_nothing_to_lose_ends_at_once(world: World) -> None:
+def test_an_idle_node_drains_immediately(world: World) -> None:
     world.draining.begin(10.0, force=False)
     assert world.why_stopped == "drained"
 
 
-def test_it_waits_for_its_drivers_and_says_so(world: World) -> None:
+def test_a_draining_node_waits_for_its_drivers_and_reports_them(world: World) -> None:
     world.connect()
     world.draining.begin(10.0, force=False)
     world.passes(ANNOUNCE_S / 2)
@@ -94,7 +93,7 @@ def test_it_waits_for_its_drivers_and_says_so(world: World) -> None:
     assert world.why_stopped == "drained"
 
 
-def test_objects_of_others_go_home_before_it_ends(world: World) -> None:
+def test_a_draining_node_moves_remote_objects_to_their_owners_before_it_stops(world: World) -> None:
     world.stored_for_others = 3
     world.draining.begin(10.0, force=False)
     assert world.moves == 1
@@ -104,7 +103,7 @@ def test_objects_of_others_go_home_before_it_ends(world: World) -> None:
     assert world.why_stopped == "drained"
 
 
-def test_where_that_takes_too_long_it_stays_and_takes_work_again(world: World) -> None:
+def test_a_node_accepts_work_again_after_the_drain_times_out(world: World) -> None:
     world.connect()
     world.draining.begin(10.0, force=False)
     assert world.scheduler.state.is_draining
@@ -115,14 +114,16 @@ def test_where_that_takes_too_long_it_stays_and_takes_work_again(world: World) -
     assert world.draining.waits_for is None
 
 
-def test_by_force_it_ends_all_the_same_and_names_what_is_lost(world: World) -> None:
+def test_a_forced_drain_stops_the_node_and_reports_what_is_lost(world: World) -> None:
     world.connect()
     world.draining.begin(10.0, force=True)
     world.passes(10.0)
     assert world.why_stopped == f"drained by force, with {WAITS[0]}"
 
 
-def test_what_others_wait_for_is_known_until_they_stay_or_are_gone(world: World) -> None:
+def test_a_node_tracks_the_drain_blockers_of_a_peer_until_the_peer_stays_or_dies(
+    world: World,
+) -> None:
     for over in (
         lambda: world.draining.on_leaving(OTHER, None),
         lambda: world.draining.node_lost(OTHER),

@@ -1,4 +1,4 @@
-"""A program whose request meets the fencing of its node gets NodeDiedError."""
+"""Tests that a request to a fenced node fails with NodeDiedError."""
 
 from __future__ import annotations
 

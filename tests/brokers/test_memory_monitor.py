@@ -1,7 +1,4 @@
-"""When a node looks at its memory again.
-
-What    MemoryMonitor with a scheduler that runs nothing, and limits that the test says.
-"""
+"""Tests when a node next polls its memory usage."""
 
 from __future__ import annotations
 
@@ -15,8 +12,8 @@ from zray.brokers.scheduling.scheduler import Scheduler
 from zray.store.available_memory import Headroom
 
 
-def test_where_nobody_can_say_what_is_left_the_next_look_is_that_of_the_sweep() -> None:
-    """No file can be opened, say: the node would else look without a pause."""
+def test_the_monitor_waits_for_the_next_sweep_if_memory_limits_are_unreadable() -> None:
+    """The node would otherwise busy-loop, for example when it cannot open any file."""
     limits = [Headroom(1 << 20, 1 << 30, "the machine")]
     room = cast(Any, SimpleNamespace(headrooms=lambda: limits))
     scheduler = Scheduler(ResourceSet({"CPU": 10_000}), pool_size=1)

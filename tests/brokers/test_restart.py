@@ -1,8 +1,4 @@
-"""What the next life of a node is told of the one that is over.
-
-What    The end that others have decreed, and the settings of who comes back.
-Never   begins one: tests/multinode does.
-"""
+"""Tests how a fenced node stops and which settings its next incarnation gets."""
 
 from __future__ import annotations
 
@@ -16,7 +12,7 @@ from zray.net.wakeup_fd import WakeupFd
 OWN = "tcp://10.0.0.1:1"
 
 
-def test_it_asks_whom_it_knew_each_once_and_never_itself() -> None:
+def test_a_restarted_node_dials_each_known_address_once_and_never_itself() -> None:
     settings: dict[str, Any] = {"num_cpus": 2, "cluster": {"join": ["tcp://head:1"], "keys": "k"}}
     again = settings_for_restart(settings, OWN, ["tcp://gcs:1", "tcp://head:1", OWN, "tcp://gcs:1"])
     assert again["num_cpus"] == 2
@@ -24,13 +20,13 @@ def test_it_asks_whom_it_knew_each_once_and_never_itself() -> None:
     assert settings["cluster"] == {"join": ["tcp://head:1"], "keys": "k"}
 
 
-def test_of_a_large_cluster_it_dials_a_few_and_lives_are_counted() -> None:
+def test_a_restarted_node_dials_a_bounded_number_of_peers_and_counts_its_incarnations() -> None:
     known = [f"tcp://10.0.1.{number}:1" for number in range(100)]
     again = settings_for_restart({"cluster": {"life": 4}}, OWN, known)
     assert again["cluster"] == {"join": known[:16], "life": 5}
 
 
-def test_a_node_that_was_given_up_stops_and_says_what_comes_then(capsys: Any) -> None:
+def test_a_fenced_node_stops_and_announces_its_restart(capsys: Any) -> None:
     loop = Loop(new_poller(), WakeupFd(), 0.0)
     end_incarnation(loop, "its lease is over", will_restart=True)
     assert loop.stopping == "fenced: its lease is over"

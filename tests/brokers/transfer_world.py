@@ -1,9 +1,7 @@
-"""Several transfer machines on a network of queues.
+"""Simulates object transfers between nodes over in-memory queues.
 
-What    World: nodes, their memory and one queue from each to each, which a test carries, cuts or
-        ends. A chunk is the pair (object, number), read from the source's memory when it is
-        delivered, as ZeroMQ does: memory that was given back too early is noticed.
-Never   opens a socket.
+A chunk is the pair (object, number). Like ZeroMQ, the model reads a chunk from the source's memory
+on delivery, so it detects memory that was freed too early.
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ from zray.protocol.transfer_messages import CHUNK_BYTES, Ask, pack, unpack
 
 MIB = CHUNK_BYTES
 SPACE = 1 << 40
-"""Extents of the model lie this far apart."""
+"""The distance between extents in the model."""
 
 
 def name_of(number: int) -> bytes:
@@ -35,14 +33,14 @@ def name_of(number: int) -> bytes:
 
 
 class Node:
-    """One node of the model: its machine, its memory and what it owes its machine."""
+    """One simulated node: its transfer state machine, memory and pending requests."""
 
     def __init__(self, world: World, name: bytes, budget_bytes: int) -> None:
         self.world = world
         self.name = name
         self.transfer = TransferManager(name, budget_bytes)
         self.memory: dict[int, dict[int, Any]] = {}
-        """Extents that are handed out: offset -> chunk -> value."""
+        """Allocated extents: offset -> chunk -> value."""
         self.stored: dict[bytes, tuple[int, int]] = {}
         """Complete objects: (offset, bytes)."""
         self.pins: dict[int, int] = {}
@@ -67,7 +65,7 @@ class Node:
     def want(
         self, identity: bytes, nbytes: int, sources: list[bytes], priority: Purpose = Purpose.GET
     ) -> None:
-        self.settle()  # The end of an earlier want comes before this one, as in bulk.py.
+        self.settle()  # An earlier pull ends first, as in the transfer thread.
         self.wanted.add(identity)
         self.transfer.pull(identity, nbytes, sources, priority, self.world.now)
 
@@ -82,7 +80,8 @@ class Node:
                     self.arrived(command)
                     if identity in self.stored:
                         assert not pinned
-                        del self.memory[offset]  # Never in a node; harmless in the model.
+                        # A real node never gets here; the model tolerates it.
+                        del self.memory[offset]
                         continue
                     self.stored[identity] = offset, nbytes
                     if pinned:
@@ -141,7 +140,7 @@ class Node:
 
 
 class World:
-    """Nodes, and one queue from each to each."""
+    """The nodes, with one queue per ordered pair."""
 
     def __init__(self, count: int = 2, budget_bytes: int = 100 * MIB) -> None:
         self.now = 100.0
@@ -177,7 +176,7 @@ class World:
             self.nodes[receiver].receive(sender, message)
 
     def cut(self, sender: bytes, receiver: bytes) -> None:
-        """A connection breaks: what is on its way in one direction is lost."""
+        """Break a connection, losing the messages in flight in one direction."""
         for message in self.links.pop((sender, receiver), ()):
             if isinstance(message, SendChunk) and sender in self.nodes:
                 self.nodes[sender].transfer.sent(message.serial)
@@ -194,7 +193,7 @@ class World:
         return [link for link, queue in sorted(self.links.items()) if queue]
 
     def step(self) -> bool:
-        """Let every node answer, and every queue carry one message; returns whether any did."""
+        """Answer all requests and deliver one message per queue; return whether any moved."""
         moved = False
         for node in list(self.nodes.values()):
             node.settle()
@@ -211,7 +210,7 @@ class World:
         return moved
 
     def step_by_uplink(self, turn: int) -> None:
-        """As step(), but each node sends one chunk at the most, as one wire does."""
+        """Like step(), but limit each node to one chunk, as a single uplink does."""
         for node in list(self.nodes.values()):
             node.settle()
             while node.allocating:
@@ -244,7 +243,7 @@ class World:
             self.run()
 
     def asks(self, reader: Node) -> list[tuple[bytes, Ask]]:
-        """Return the ASKs that were carried from this node."""
+        """Return the delivered chunk requests of this node."""
         return [
             (receiver, message)
             for sender, receiver, message in self.carried

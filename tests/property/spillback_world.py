@@ -1,9 +1,7 @@
-"""Three schedulers that lend each other workers, and a network that delivers when it likes.
+"""Simulates spillback among three schedulers over a network with arbitrary delays.
 
-What    SimulatedNode does what brokers/scheduling/spillback_handlers.py does with the commands of a
-        Scheduler; LendingWorld has the nodes, their workers and the messages under way, in order
-        for each pair of nodes.
-Never   decides anything: those who do are under test.
+SimulatedNode runs a real scheduler's commands as brokers/scheduling/spillback_handlers.py does.
+Messages are in FIFO order per pair of nodes.
 """
 
 from __future__ import annotations
@@ -30,7 +28,7 @@ Task = tuple[bytes, int, int]
 
 
 class Worker:
-    """What a worker would do: run ranges in order, one item at a time."""
+    """A fake worker that runs ranges in order, one item at a time."""
 
     def __init__(self) -> None:
         self.ranges: list[list[Any]] = []
@@ -39,7 +37,7 @@ class Worker:
 
 
 class SimulatedNode:
-    """A node with one client, which is always there."""
+    """A node with one client that never dies."""
 
     def __init__(self, world: LendingWorld, number: int, total: dict[str, int]) -> None:
         self.world = world
@@ -53,7 +51,7 @@ class SimulatedNode:
         self.reclaims: list[tuple[bytes, int | None]] = []
         self.open: set[Task] = set()
         self.actors: dict[bytes, bytes] = {}
-        """Actors of this node that have a worker."""
+        """This node's actors that have a worker."""
         self.next_worker = 0
         for kind, (resources, retries, max_calls) in enumerate(KINDS):
             spec = [b"f", f"f{kind}", resources, 1, retries, None, 0, {}, max_calls]
@@ -61,13 +59,13 @@ class SimulatedNode:
         self.scheduler.start_pool()
 
     def send(self, node: bytes, *message: Any) -> bool:
-        """Send to a node that is a member."""
+        """Send a message if the receiver is a member."""
         if node in self.members:
             self.world.under_way[self.id, node].append(message)
         return node in self.members
 
     def perform(self) -> None:
-        """Do what the scheduler commands."""
+        """Run the scheduler's commands."""
         while self.scheduler.commands:
             for command in self.scheduler.commands.take():
                 self._perform(command)
@@ -127,7 +125,7 @@ class SimulatedNode:
             case scheduling.GrantedWorkerDied():
                 self.send(command.node, "died", command.worker, command.reason)
             case scheduling.ProbeWorker():
-                pass  # Nobody is stopped here.
+                pass  # The model pauses no worker.
             case _:
                 raise AssertionError(f"nobody expected {command}")
 
@@ -143,7 +141,7 @@ class SimulatedNode:
         else:
             self.doomed.append(worker)
 
-    # -- what comes from other nodes ---------------------------------------------------------------
+    # -- peer messages ---------------------------------------------------------------------------
 
     def receive(self, peer: bytes, message: tuple[Any, ...]) -> None:
         """Handle a message as brokers/scheduling/spillback_handlers.py does."""
@@ -191,7 +189,7 @@ class SimulatedNode:
         self.perform()
 
     def lose(self, peer: bytes) -> None:
-        """The link to another node has ended."""
+        """Handle the loss of a peer link."""
         self.members.discard(peer)
         for worker in self.scheduler.spillback.node_lost(peer):
             self.worker_died(worker, "its node is gone")
@@ -199,7 +197,7 @@ class SimulatedNode:
         self.perform()
 
     def tell(self, worker: bytes, what: str, *details: Any) -> None:
-        """A worker of this node says something of its work."""
+        """Route a local worker's report to its scheduler."""
         loan = self.scheduler.remote_grants.leases.get(worker)
         if loan is not None:
             self.send(loan.requester, "from", worker, what, *details)
@@ -208,14 +206,15 @@ class SimulatedNode:
         self.perform()
 
     def worker_says(self, worker: bytes, what: str, *details: Any) -> None:
-        """What a worker that works for this node has said has arrived."""
+        """Handle a report from a worker that works for this node."""
         if what == "finished":
             (row,) = details
             client, first, low, high, _busy_us = row
             state = self.scheduler.workers.get(worker)
             for work in state.outstanding if state is not None else ():
                 if (work.task_class.client, work.first, work.low) == (client, first, low):
-                    # What was cut off since by a cancel with force runs once more elsewhere.
+                    # Items that a forced cancel has since removed from the range run again on
+                    # another worker.
                     done = range(low, min(high, work.high))
                     self.open.difference_update((client, first, item) for item in done)
                     break
@@ -228,14 +227,14 @@ class SimulatedNode:
             self.scheduler.unblocked(worker)
 
     def worker_died(self, worker: bytes, reason: str) -> None:
-        """A worker of this node, or one that was lent to it, is dead."""
+        """Handle the death of a local or leased worker."""
         self.workers.pop(worker, None)
         self.scheduler.worker_died(worker, reason)
         self.actors = {actor: home for actor, home in self.actors.items() if home != worker}
         self.perform()
 
     def passes(self) -> None:
-        """Time has passed."""
+        """Run the periodic checks."""
         now, scheduler = self.world.now, self.scheduler
         scheduler.tick(now)
         scheduler.sweep(now, 5.0)
@@ -249,7 +248,7 @@ class SimulatedNode:
 
 
 class LendingWorld:
-    """The nodes that live, and what is under way between them."""
+    """The live nodes and the messages in flight between them."""
 
     def __init__(self) -> None:
         self.now = 1.0
@@ -258,7 +257,7 @@ class LendingWorld:
         nodes = [SimulatedNode(self, number, total) for number, total in enumerate(totals, 1)]
         self.nodes = {node.id: node for node in nodes}
         self.ended: list[tuple[bytes, bytes]] = []
-        """(who has still to notice, whose link has ended)."""
+        """Broken links that are not yet noticed, as (node, peer)."""
         for node in nodes:
             for other in nodes:
                 if other is not node:
@@ -267,18 +266,18 @@ class LendingWorld:
             node.perform()
 
     def join(self, node: SimulatedNode, other: SimulatedNode) -> None:
-        """``node`` may send to ``other`` from now on."""
+        """Allow ``node`` to send to ``other``."""
         node.members.add(other.id)
         self.under_way[node.id, other.id] = deque()
         node.send(other.id, "load", node.scheduler.spillback.load_report(self.now))
 
     def deliver(self, way: tuple[bytes, bytes]) -> None:
-        """Hand the next message of a link to its receiver."""
+        """Deliver a link's next message."""
         message = self.under_way[way].popleft()
         self.nodes[way[1]].receive(way[0], message)
 
     def break_link(self, one: bytes, other: bytes, arrive: int) -> None:
-        """A link ends both ways: some of what was under way arrives, then both notice."""
+        """Break a link both ways: deliver some messages in flight, then notify both nodes."""
         for way in ((one, other), (other, one)):
             for _ in range(min(arrive, len(self.under_way[way]))):
                 if way[1] in self.nodes:
@@ -290,7 +289,7 @@ class LendingWorld:
             self.under_way[way].clear()
 
     def kill_node(self, victim: bytes, arrive: int) -> None:
-        """A node is gone: some of what it had sent arrives, then the others notice."""
+        """Kill a node: deliver some of its messages, then notify the others."""
         for other in [each for each in self.nodes if each != victim]:
             if other in self.nodes[victim].members:
                 way = (victim, other)
@@ -302,7 +301,7 @@ class LendingWorld:
         del self.nodes[victim]
 
     def settle(self) -> bool:
-        """Let everything take its course; returns whether all tasks have ended."""
+        """Run until quiescence and return whether all tasks have finished."""
         for _round in range(400):
             self.now += 0.02
             for node in list(self.nodes.values()):
@@ -319,7 +318,7 @@ class LendingWorld:
 
     @property
     def is_quiet(self) -> bool:
-        """Whether nothing is to be done any more."""
+        """Whether no work remains."""
         return not any(
             node.open
             or node.doomed
@@ -348,7 +347,7 @@ class LendingWorld:
                 self.finish(node, process, 1000, 5000)
 
     def finish(self, node: SimulatedNode, process: bytes, count: int, busy_us: int) -> None:
-        """A worker does some of its first range."""
+        """Make a worker finish part of its first range."""
         ranges = node.workers[process].ranges
         client, first, low, high = ranges[0]
         done = min(high, low + count)
@@ -358,7 +357,7 @@ class LendingWorld:
         node.tell(process, "finished", [client, first, low, done, busy_us])
 
     def give_back(self, node: SimulatedNode, *, hurry: bool) -> None:
-        """A worker answers the oldest STEAL_REQUEST."""
+        """Make a worker answer the oldest work stealing request."""
         process, count = node.reclaims.pop(0)
         worker = node.workers.get(process)
         if worker is None:

@@ -1,11 +1,8 @@
-"""The dispatcher against a model of what its workers and claims are.
+"""Tests the actor manager against a Hypothesis model of its workers and requests.
 
-What    A Hypothesis state machine creates, starts, kills, drops and loses actors: one in a worker,
-        many in one, or served by a program that no node ends. None is placed twice or forgotten,
-        none restarts more often than it may, and every resource that was granted is given back
-        once. Who finds one by its name holds it from then on, and it does not end for want of
-        handles.
-Never   starts a worker: claims are served when a rule says so.
+The model creates, starts, kills, drops and loses dedicated, shared and served actors. No actor may
+be placed twice, be forgotten or exceed its restarts, and every grant must be released once. A
+lookup by name must keep an actor alive.
 """
 
 from __future__ import annotations
@@ -26,7 +23,7 @@ from zray.protocol.messages import END_ACTOR
 
 OWNER, FRIEND = b"an-owner", b"a-friend"
 _PROGRAM = b"prog"
-"""How the ids of programs begin that serve objects."""
+"""The id prefix of programs that serve actors."""
 ONE = 10_000
 
 
@@ -54,31 +51,31 @@ def details(
 
 
 class DispatcherMachine(RuleBasedStateMachine):
-    """``workers`` maps each living worker to what it was told to start: (actor, incarnation)."""
+    """``workers`` maps each live worker to the (actor, incarnation) pairs started there."""
 
     def __init__(self) -> None:
         super().__init__()
         self.held: set[bytes] = set()
-        """Actors of which somebody has a handle, as the directory knows."""
+        """Actors that have a handle, according to the object directory."""
         self.dispatcher = ActorManager(shared_workers_max=2, is_referenced=self.held.__contains__)
         self.claims: list[WorkerRequest] = []
         self.workers: dict[bytes, set[tuple[bytes, int]]] = {}
         self.doomed: set[bytes] = set()
         self.ending: list[tuple[bytes, bytes, int, bool]] = []
-        """What workers were told by END_ACTOR: (worker, actor, incarnation, killed)."""
+        """Pending END_ACTOR messages: (worker, actor, incarnation, killed)."""
         self.shares: dict[int, Grant] = {}
-        """Grants of shared actors: the dispatcher's to give back."""
+        """Grants of shared actors, which the actor manager must release."""
         self.restarts: dict[bytes, int] = {}
         self.budgets: dict[bytes, int] = {}
         self.told: dict[tuple[bytes, bytes], int] = {}
         self.next_number = 1
         self.program = _PROGRAM + bytes(4)
-        """That which serves the next object."""
+        """The program that serves the next actor."""
         self.excused: set[bytes] = set()
-        """Killed actors whose program was busy: nobody has waited for its word."""
+        """Killed actors whose busy program did not confirm the kill in time."""
 
     def perform(self) -> None:
-        """Do what the dispatcher commands."""
+        """Run the actor manager's commands."""
         while self.dispatcher.commands:
             for command in self.dispatcher.commands.take():
                 self._perform(command)
@@ -111,7 +108,7 @@ class DispatcherMachine(RuleBasedStateMachine):
         found = sorted(self.dispatcher.actors)
         return data.draw(st.sampled_from(found)) if found else None
 
-    # -- birth ------------------------------------------------------------------------------------
+    # -- creation --------------------------------------------------------------------------------
 
     @rule(
         shared=st.booleans(),
@@ -181,7 +178,7 @@ class DispatcherMachine(RuleBasedStateMachine):
     @precondition(lambda self: any(claim.where.node for claim in self.claims))
     @rule()
     def claim_is_refused(self) -> None:
-        """The node that has the actor's journal is gone."""
+        """Reject a request because the node with the actor's journal is gone."""
         claim = next(each for each in self.claims if each.where.node)
         self.claims.remove(claim)
         if claim.shared_worker is not None:
@@ -193,7 +190,7 @@ class DispatcherMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.claims)
     @rule()
     def claim_is_lost(self) -> None:
-        """The worker that was to serve it died in the same wake."""
+        """Lose a request because its worker died in the same loop iteration."""
         claim = self.claims.pop(0)
         if claim.shared_worker is None:
             self.dispatcher.assignment_lost(claim.actor)
@@ -236,7 +233,7 @@ class DispatcherMachine(RuleBasedStateMachine):
 
     @rule(data=st.data(), found=st.booleans())
     def last_handle_goes(self, data: st.DataObject, found: bool) -> None:
-        """Somebody may find it by its name before the dispatcher hears of it."""
+        """A lookup by name may win the race against the release of the last handle."""
         identity = self.some_actor(data)
         if identity is not None:
             self.held.discard(identity)
@@ -302,7 +299,7 @@ class DispatcherMachine(RuleBasedStateMachine):
                 assert actor.actor in self.dispatcher.dead
 
     def host_claim_fails(self, claim: WorkerRequest) -> bool:
-        """A share of a host that dies is granted or not before: here it is, and comes back."""
+        """Grant a share of a dying worker, which the actor manager must release."""
         grant = Grant(self.next_number, claim.resources)
         self.next_number += 1
         self.shares[grant.number] = grant
@@ -312,7 +309,7 @@ class DispatcherMachine(RuleBasedStateMachine):
         self.dispatcher.worker_assigned(claim.actor, host, grant, in_shared_worker=True)
         return False
 
-    # -- watching ---------------------------------------------------------------------------------
+    # -- subscriptions ---------------------------------------------------------------------------
 
     @rule(data=st.data())
     def watch(self, data: st.DataObject) -> None:
@@ -337,7 +334,7 @@ class DispatcherMachine(RuleBasedStateMachine):
             self.perform()
             assert (identity in self.dispatcher.dead) == fails
 
-    # -- what must hold ---------------------------------------------------------------------------
+    # -- invariants ------------------------------------------------------------------------------
 
     @invariant()
     def the_machine_is_sound(self) -> None:
@@ -375,7 +372,7 @@ class DispatcherMachine(RuleBasedStateMachine):
                 assert self.dispatcher.actors[each].journal_node in (b"", node_of(worker))
 
     def teardown(self) -> None:
-        """End all: whatever was granted has come back."""
+        """Kill all actors and check that every grant is released."""
         for identity in sorted(self.dispatcher.actors):
             self.dispatcher.kill(identity, b"end", no_restart=True)
         self.perform()

@@ -1,8 +1,4 @@
-"""The allocator against a model that knows only which pages are taken.
-
-What    A Hypothesis state machine: no overlap, nothing lost, fresh exactly when untouched.
-Never   touches memory.
-"""
+"""Tests the allocator against a Hypothesis model of allocated and touched pages."""
 
 from __future__ import annotations
 
@@ -25,7 +21,7 @@ CAPACITY_PAGES = 64
 
 
 class AllocatorMachine(RuleBasedStateMachine):
-    """`owner` maps each taken page to its extent; `warm` are the pages that have memory."""
+    """`owner` maps each allocated page to its extent; `warm` holds the committed pages."""
 
     extents = Bundle("extents")
 

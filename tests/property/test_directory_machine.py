@@ -1,9 +1,7 @@
-"""The object directory against a model that counts who holds what.
+"""Tests the object directory against a Hypothesis model of reference counts.
 
-What    A Hypothesis state machine shares, registers (once or more often), holds, locates, spills,
-        restores and releases objects, nests them, and lets processes die: an object lives exactly
-        as long as somebody holds it, its extents with it, and what is mapped does not move.
-Never   knows how the directory counts.
+An object and its extents must live exactly as long as it is referenced, and a mapped object must
+not move.
 """
 
 from __future__ import annotations
@@ -23,7 +21,7 @@ PLAIN = b"\x80plain"
 
 
 class Model:
-    """One object as the model sees it."""
+    """The model of one object."""
 
     def __init__(self) -> None:
         self.holders: dict[bytes, int] = {}
@@ -38,7 +36,7 @@ class Model:
 
 
 class DirectoryMachine(RuleBasedStateMachine):
-    """``objects`` are those that must be in the directory, ``extents`` those in use."""
+    """``objects`` holds the expected entries of the object directory."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -57,10 +55,10 @@ class DirectoryMachine(RuleBasedStateMachine):
             self.directory.process_joined(process)
             self.alive.append(process)
 
-    # -- what the directory commands --------------------------------------------------------------
+    # -- commands --------------------------------------------------------------------------------
 
     def settle(self) -> None:
-        """Drop what nobody holds from the model, then compare the commands with it."""
+        """Drop unreferenced objects from the model, then check the commands against it."""
         dropped: dict[bytes, Model] = {}
         while dead := [
             identity
@@ -156,7 +154,7 @@ class DirectoryMachine(RuleBasedStateMachine):
             self.next_number += 1
         inner = self.draw_held(data, worker) if nested else None
         if inner is not None and inner >= identity:
-            inner = None  # No circles: a value holds only what was there before it.
+            inner = None  # No cycles: a value contains only older objects.
         model = self.objects.setdefault(identity, Model())
         model.registered = True
         if model.pending:
@@ -171,7 +169,7 @@ class DirectoryMachine(RuleBasedStateMachine):
         )
         self.settle()
 
-    # -- holders ----------------------------------------------------------------------------------
+    # -- references ------------------------------------------------------------------------------
 
     @precondition(lambda self: self.alive and self.objects)
     @rule(data=st.data(), certain=st.booleans())
@@ -295,7 +293,7 @@ class DirectoryMachine(RuleBasedStateMachine):
             self.directory.restore_failed(identity, LOST)
         self.settle()
 
-    # -- what must hold ---------------------------------------------------------------------------
+    # -- invariants ------------------------------------------------------------------------------
 
     @invariant()
     def the_machine_is_sound(self) -> None:

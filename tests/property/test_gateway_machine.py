@@ -1,9 +1,7 @@
-"""The gateway's machine in any order of events: every call is answered once, and bounds hold.
+"""Tests with Hypothesis that the gateway answers every call once and respects its limits.
 
-What    A Hypothesis state machine plays clients that call, cancel, stop reading, leave and come
-        back under the same routing id, a node that finds actors late or never, and calls that
-        return, raise, yield or die with their actor. Limits are small, so that they are met.
-Never   sends a byte.
+Clients call, cancel, stop reading and reconnect under the same routing id. Lookups complete late or
+fail, and calls return, raise, yield or die. The limits are small so that the test reaches them.
 """
 
 from __future__ import annotations
@@ -29,7 +27,7 @@ CALLS_MAX, UNREAD_BYTES_MAX, TIMEOUT_S = 4, 400, 10
 
 
 class Connection:
-    """One life of a client: what it has asked, and what it was told."""
+    """One client connection, with its requests and replies."""
 
     def __init__(self) -> None:
         self.asked: Counter[bytes] = Counter()
@@ -55,7 +53,7 @@ class Clients(RuleBasedStateMachine):
         self.now = 0.0
 
     def send(self, frames: Frames) -> bool:
-        """The shell's: to whoever has this routing id now."""
+        """Send to the client that currently has this routing id, as the I/O layer does."""
         there = self.connections.get(bytes(frames[0]))
         assert there is not None, "an answer for nobody"
         if there.reads and frames[3] != b"item":
@@ -64,7 +62,7 @@ class Clients(RuleBasedStateMachine):
         return there.reads
 
     def obey(self) -> None:
-        """Take the machine's commands, as a shell does in each wake."""
+        """Take the state machine's commands, as the I/O layer does in each iteration."""
         commands = self.gateway.commands
         self.running += [call for call, _data in commands.calls]
         self.finds += commands.lookups
@@ -134,7 +132,7 @@ class Clients(RuleBasedStateMachine):
         else:
             self.gateway.on_returned(call, object() if way == "no data" else "much " * 10)
 
-    # -- the shell ---------------------------------------------------------------------------------
+    # -- the I/O layer ---------------------------------------------------------------------------
 
     @rule()
     def shell_delivers(self) -> None:
@@ -163,7 +161,7 @@ class Clients(RuleBasedStateMachine):
                 limit.stop()
 
     def settle(self) -> None:
-        """All that runs returns, all clients read: nobody waits for an answer any more."""
+        """Complete all calls, let all clients read, and check that every call is answered."""
         for connection in self.connections.values():
             connection.reads = True
         self.obey()

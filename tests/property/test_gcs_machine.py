@@ -1,8 +1,7 @@
-"""The store of the GCS against a model of a few dictionaries: the same answers, whatever is asked.
+"""Tests the GCS store, with and without a log, against a Hypothesis model.
 
-Transactions, batches, watches, compaction and restarts in any order; the model is what the
-docstrings of zray.brokers.storage.store promise, written as plainly as can be. The tables alone
-keep them, and those behind a log, from which checkpoints take what is new at any moment.
+Transactions, watches, compaction, checkpoints and restarts run in any order. The model implements
+the contract in zray.brokers.storage.store with dictionaries.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ PREFIXES = st.sampled_from((b"", b"a", b"ab", b"\xff", b"c"))
 
 @dataclass
 class Model:
-    """What the store should hold; `changes` are those that can still be watched."""
+    """The store's expected contents; `changes` is the watchable history."""
 
     entries: dict[tuple[str, bytes], Entry] = field(default_factory=dict)
     changes: list[Change] = field(default_factory=list)
@@ -108,7 +107,7 @@ def transactions(draw):
 
 
 IN_MEMORY = "/dev/shm" if os.path.isdir("/dev/shm") else None
-"""Nobody cuts the power here, and thousands of commits would wait for the disk."""
+"""These tests need no durability, and thousands of commits would wait for the disk."""
 
 
 class StoreMachine(RuleBasedStateMachine):

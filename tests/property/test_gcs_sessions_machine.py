@@ -1,4 +1,4 @@
-"""Exactly once: two sessions and a GCS, over a network and crashes that do anything."""
+"""Tests exactly-once GCS commands under arbitrary network faults and crashes."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from zray.brokers.gcs.commands import Command
 
 
 class BadNetwork(RuleBasedStateMachine):
-    """Two clients, a network that loses, repeats and reorders, and a GCS that crashes.
+    """Two clients, a crashing GCS, and a network that drops, duplicates and reorders.
 
-    Each client counts keys up by comparing: a command that was lost, done twice or done out of
-    order breaks its chain. Both contend for names, and one follows everything by a watch.
+    Each client increments keys by compare-and-swap, so a lost, repeated or reordered command breaks
+    its chain. Both compete for names, and one watches all keys.
     """
 
     @initialize()
@@ -158,7 +158,7 @@ class BadNetwork(RuleBasedStateMachine):
 
     @rule(after_commit=st.booleans(), on_its_way=st.booleans())
     def crashes(self, after_commit, on_its_way):
-        """Before the commit, or between it and the answers; what was sent may still arrive."""
+        """Crash before the commit or before its replies; sent messages may still arrive."""
         before = list(self.world.coming)
         if after_commit:
             self.world.run()

@@ -1,9 +1,6 @@
-"""The judge of histories: what could have happened passes, and what could not is found.
+"""Tests the linearizability checker on hand-written and generated histories.
 
-What    Histories by hand, right and wrong; histories that a table has really had, with calls that
-        overlap and answers that are lost; and the same with one answer changed, as far as a search
-        through all orders finds none that explains it.
-Never   takes its word for what is right.
+A brute-force search over all orders serves as the reference.
 """
 
 from __future__ import annotations
@@ -80,23 +77,23 @@ WRONG = {
 
 
 @pytest.mark.parametrize("name", RIGHT)
-def test_what_could_have_happened_is_right(name: str) -> None:
+def test_a_linearizable_history_is_accepted(name: str) -> None:
     assert fault_in(RIGHT[name]) == ""
 
 
 @pytest.mark.parametrize("name", WRONG)
-def test_what_could_not_have_happened_is_found(name: str) -> None:
+def test_a_non_linearizable_history_is_rejected(name: str) -> None:
     assert fault_in(WRONG[name])
 
 
-def test_each_key_is_looked_at_by_itself() -> None:
+def test_each_key_is_checked_independently() -> None:
     other = [replace(one, key="other") for one in WRONG["a read goes back"]]
     assert fault_in([*RIGHT["one after the other"], *(replace(FIRST, key="b"),)]) == ""
     assert "other" in fault_in([*RIGHT["one after the other"], *other])
 
 
 def made(luck: random.Random, length: int, *, clients: int, values: int, lost: float) -> Any:
-    """Return what clients of a real table see, each of whose calls takes a while."""
+    """Generate a linearizable history with overlapping calls and lost replies."""
     state: Any = None
     free_at = [0.0] * clients
     moments = []
@@ -123,7 +120,7 @@ def made(luck: random.Random, length: int, *, clients: int, values: int, lost: f
 
 
 def explained(history: list[Operation]) -> bool:
-    """Try all orders, with and without each call that has no answer."""
+    """Search all orders, with and without each unanswered call."""
     answered = [one for one in history if one.end != inf]
     open_ones = [one for one in history if one.end == inf]
     for chosen in range(1 << len(open_ones)):
@@ -146,7 +143,7 @@ def _is_right(order: tuple[Operation, ...]) -> bool:
     return True
 
 
-def test_it_says_what_a_search_through_all_orders_says() -> None:
+def test_the_checker_agrees_with_a_brute_force_search() -> None:
     luck = random.Random(1)
     found = {True: 0, False: 0}
     for _ in range(300):
@@ -161,7 +158,7 @@ def test_it_says_what_a_search_through_all_orders_says() -> None:
     assert min(found.values()) > 50, found
 
 
-def test_thousands_of_calls_are_judged_in_a_moment() -> None:
+def test_thousands_of_calls_are_checked_quickly() -> None:
     history = made(random.Random(2), 3000, clients=8, values=10**9, lost=0.005)
     began = time.process_time()
     assert fault_in(history) == ""

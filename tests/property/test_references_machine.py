@@ -1,9 +1,7 @@
-"""The references of two processes and their node's directory: units balance, nothing leaks.
+"""Tests the reference counting of two processes and their node with Hypothesis.
 
-What    A Hypothesis state machine plays two owners that put, submit, share, pass on, view and drop,
-        with outcomes that come late, twice or never, and releases that are heeded late.
-        When both have dropped everything the directory is empty, and so is every table.
-Never   sends a byte: calls go straight into the directory, releases when a rule says so.
+Results arrive late, twice or never, and releases are delayed. After both processes drop everything,
+the object directory and all their tables must be empty.
 """
 
 from __future__ import annotations
@@ -30,7 +28,7 @@ PLAIN, ERROR, LOST = b"\x80plain", b"\x02boom", b"\x02lost"
 
 @dataclass
 class Client:
-    """One process: its references, and how many of each its program has."""
+    """One process's reference table and the references that its program holds."""
 
     def __init__(self, process: bytes) -> None:
         self.process = process
@@ -43,7 +41,7 @@ class Client:
         self.extents: set[int] = set()
         self.held: dict[Key, int] = {}
         self.pending: dict[int, int] = {}
-        """Numbers of tasks, and how many executions have not delivered yet."""
+        """The number of undelivered executions of each task."""
         self.kinds: dict[int, str] = {}
         self.views: list[Any] = []
         self.releases: deque[list[Any]] = deque()
@@ -59,7 +57,7 @@ class Client:
         )
 
     def take(self, key: Key) -> None:
-        """The program has one more reference, which the references have counted."""
+        """Give the program one more reference, which the table has already counted."""
         self.held[key] = self.held.get(key, 0) + 1
 
     def drop(self, key: Key) -> None:
@@ -70,7 +68,7 @@ class Client:
 
 
 class ReferencesMachine(RuleBasedStateMachine):
-    """Both clients share one directory; ``extents`` are those that the directory has."""
+    """Two clients share one object directory; ``extents`` holds its extents."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -88,7 +86,7 @@ class ReferencesMachine(RuleBasedStateMachine):
     # -- the node ---------------------------------------------------------------------------------
 
     def flush(self, client: Client) -> None:
-        """Calls at once; releases wait until heed()."""
+        """Deliver RPCs immediately, except releases, which wait for heed()."""
         if client.references.garbage or client.references.unwanted:
             client.references.collect()
         calls, client.outbox.calls = client.outbox.calls, []
@@ -129,7 +127,7 @@ class ReferencesMachine(RuleBasedStateMachine):
                 assert command.outcome != LOST, "what is held was said to be gone"
                 client.references.on_located(command.object, command.outcome, 1 << 40)
 
-    # -- making -----------------------------------------------------------------------------------
+    # -- creating objects ------------------------------------------------------------------------
 
     @rule(which=st.booleans(), data=st.data(), stored=st.booleans())
     def put(self, which: bool, data: st.DataObject, stored: bool) -> None:
@@ -164,12 +162,12 @@ class ReferencesMachine(RuleBasedStateMachine):
         lost=st.booleans(),
     )
     def outcome_arrives(self, which: bool, data: st.DataObject, kind: str, lost: bool) -> None:
-        """An execution ends; word of it is lost where its worker died, and another was begun."""
+        """Finish an execution. Its result is lost if the worker died and the task was retried."""
         client = self.client(which)
         if not client.pending:
             return
         number = data.draw(st.sampled_from(sorted(client.pending)))
-        # A second execution returns what the first did, or fails.
+        # A second execution returns the same kind of result as the first, or fails.
         kind = kind if kind == "error" else client.kinds.setdefault(number, kind)
         found = self.make(client, number, kind)
         left = client.pending[number] = client.pending[number] - 1
@@ -191,7 +189,7 @@ class ReferencesMachine(RuleBasedStateMachine):
         return found
 
     def make(self, client: Client, number: int, kind: str) -> bytes:
-        """What the worker tells the node before it sends the outcome."""
+        """Register a result with the node, as a worker does before sending it."""
         identity = object_id(client.process, number)
         inner = object_id(WORKER, 1)
         if kind == "stored":
@@ -208,11 +206,11 @@ class ReferencesMachine(RuleBasedStateMachine):
             return outcome.with_refs([inner], PLAIN)
         return ERROR if kind == "error" else PLAIN
 
-    # -- passing on and dropping ------------------------------------------------------------------
+    # -- passing and dropping references ---------------------------------------------------------
 
     @rule(which=st.booleans(), data=st.data(), back=st.booleans())
     def pass_on(self, which: bool, data: st.DataObject, back: bool) -> None:
-        """A task of the other process gets the reference, while its caller still holds it."""
+        """Pass a reference to a task in the other process while the caller still holds it."""
         client, other = self.client(which), self.client(not which)
         if not client.held:
             return
@@ -232,7 +230,7 @@ class ReferencesMachine(RuleBasedStateMachine):
 
     @rule(which=st.booleans(), data=st.data())
     def transfer(self, which: bool, data: st.DataObject) -> None:
-        """A leased worker is sent a task: what lies in shared memory is held for it already."""
+        """Send a task to a leased worker, transferring its references to stored arguments."""
         client, other = self.client(which), self.client(not which)
         if not client.held:
             return
@@ -251,7 +249,7 @@ class ReferencesMachine(RuleBasedStateMachine):
 
     @rule(which=st.booleans(), data=st.data())
     def look(self, which: bool, data: st.DataObject) -> None:
-        """Ask for a value; an array over the segment counts as a reference while it is alive."""
+        """Get a value. An array over the segment counts as a reference while it lives."""
         client = self.client(which)
         if not client.held:
             return
@@ -283,7 +281,7 @@ class ReferencesMachine(RuleBasedStateMachine):
             self.directory.release(client.process, message[3], message[4])
             self.settle()
 
-    # -- what must hold ---------------------------------------------------------------------------
+    # -- invariants ------------------------------------------------------------------------------
 
     @invariant()
     def the_machines_are_sound(self) -> None:
@@ -292,7 +290,7 @@ class ReferencesMachine(RuleBasedStateMachine):
             client.references.check()
 
     def teardown(self) -> None:
-        """Let everything end, drop everything: nothing may be left."""
+        """Finish all tasks, drop all references and check that nothing leaks."""
         for client in self.clients:
             for number in list(client.pending):
                 if number not in self.delivered(client):

@@ -1,9 +1,7 @@
-"""The scheduler against a model that knows only where each task is.
+"""Tests the scheduler against a Hypothesis model of where each task is.
 
-What    A Hypothesis state machine plays clients and workers: whatever happens in whatever order, a
-        task is queued once, or at one worker, or over; resources are never held twice; and what
-        fits is handed out, or a worker for it is on its way.
-Never   sleeps: time is a number that rules move.
+Each task must be queued once, on one worker, or finished. No resource may be granted twice, and a
+task that fits must be dispatched or have a worker starting.
 """
 
 from __future__ import annotations
@@ -33,7 +31,7 @@ Task = tuple[bytes, int, int]
 
 
 class Worker:
-    """What a worker would do: run ranges in order, one item at a time."""
+    """A fake worker that runs ranges in order, one item at a time."""
 
     def __init__(self) -> None:
         self.ranges: list[list[Any]] = []
@@ -51,7 +49,7 @@ class Worker:
 
 
 class SchedulerMachine(RuleBasedStateMachine):
-    """``open`` holds every task that has neither ended nor failed."""
+    """``open`` holds every task that has neither finished nor failed."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -76,7 +74,7 @@ class SchedulerMachine(RuleBasedStateMachine):
         self.perform()
 
     def perform(self) -> None:
-        """Do what the scheduler commands."""
+        """Run the scheduler's commands."""
         while self.scheduler.commands:
             for command in self.scheduler.commands.take():
                 self._perform(command)
@@ -285,7 +283,7 @@ class SchedulerMachine(RuleBasedStateMachine):
     def withdraw(self, number: int) -> None:
         self.scheduler.cancel_request(b"actor%011d" % number)
 
-    # -- what must hold ---------------------------------------------------------------------------
+    # -- invariants ------------------------------------------------------------------------------
 
     @invariant()
     def the_machine_is_sound(self) -> None:
@@ -319,7 +317,7 @@ class SchedulerMachine(RuleBasedStateMachine):
         for shape, queue in self.scheduler.queues.by_key.items():
             if queue and self.resources.fits(shape.amounts):
                 assert not self.scheduler.idle.get(()), "an idle worker and a task that fits"
-                # After workers that died before they were ready the next ones come later.
+                # Forks back off after workers die during startup.
                 assert self.scheduler.forking.get((), 0) > 0 or self.scheduler.failed_starts, (
                     "nobody comes for a task that fits"
                 )

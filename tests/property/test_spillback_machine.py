@@ -1,9 +1,7 @@
-"""Schedulers that lend each other workers, while messages cross, links end and nodes die.
+"""Tests spillback with Hypothesis under message races, broken links and node deaths.
 
-What    A Hypothesis state machine: at every moment each open task of a node is queued there once
-        or at one worker, resources balance at each node, and who has lent and borrowed what is
-        consistent; at the end, when everything is let run, all tasks end and all workers are back.
-Never   sleeps: time is a number that rules move.
+Each open task must be in exactly one place, and resources and leases must stay consistent. At the
+end, all tasks must finish and all leases must be returned.
 """
 
 from __future__ import annotations
@@ -17,8 +15,6 @@ from zray.brokers.scheduling.types import Withdrawn, WorkerRequest
 
 
 class LendingMachine(RuleBasedStateMachine):
-    """See the module's docstring."""
-
     def __init__(self) -> None:
         super().__init__()
         self.world = LendingWorld()
@@ -153,7 +149,7 @@ class LendingMachine(RuleBasedStateMachine):
             if process in node.workers:
                 node.worker_died(process, "killed")
 
-    # -- the network, and time --------------------------------------------------------------------
+    # -- network and time ------------------------------------------------------------------------
 
     @precondition(lambda self: any(self.world.under_way.values()))
     @rule(data=st.data(), count=st.integers(1, 10))
@@ -193,10 +189,10 @@ class LendingMachine(RuleBasedStateMachine):
     @precondition(lambda self: len(self.world.nodes) > 2)
     @rule(data=st.data(), arrive=st.integers(0, 5))
     def a_node_dies(self, data: st.DataObject, arrive: int) -> None:
-        # One that has what the others may wait for stays.
+        # Two nodes always survive, so one still has the resources that tasks wait for.
         self.world.kill_node(data.draw(st.sampled_from(sorted(self.world.nodes))), arrive)
 
-    # -- what must hold ---------------------------------------------------------------------------
+    # -- invariants ------------------------------------------------------------------------------
 
     @invariant()
     def every_machine_is_sound(self) -> None:
@@ -222,7 +218,7 @@ class LendingMachine(RuleBasedStateMachine):
             assert set(everywhere) == node.open, "a task was lost, or runs after its end"
 
     def teardown(self) -> None:
-        """When everything is let run, all tasks end, and all that was lent is back."""
+        """Run to quiescence and check that all tasks finish and all leases are returned."""
         world = self.world
         self.join_all()
         for node in world.nodes.values():

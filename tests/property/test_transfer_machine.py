@@ -1,9 +1,7 @@
-"""The transfer machine of four nodes on a network that loses, repeats and dies.
+"""Tests object transfers among four nodes under message loss, duplication and node deaths.
 
-What    A Hypothesis state machine wants, cancels, evicts, kills, cuts connections and repeats
-        late chunks in any order. Then comes quiet: every want has ended, every byte that arrived
-        was right, no extent was lost or given back under a reader, nothing is pinned.
-Never   knows how the machine chooses.
+After quiescence, every pull must have ended with correct bytes or an error, and no extent or pin
+may leak.
 """
 
 from __future__ import annotations
@@ -35,7 +33,7 @@ OBJECTS = st.sampled_from(sorted(SIZES))
 
 
 class TransferMachine(RuleBasedStateMachine):
-    """Everything that can happen, in any order; then quiet, in which all must end."""
+    """Random transfer events, followed by a run to quiescence."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -166,7 +164,7 @@ ACTIONS = {
 
 
 class Storm:
-    """One long random walk: it gets to states that Hypothesis, which likes it short, does not."""
+    """A long random walk, which reaches states that Hypothesis's short runs miss."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
@@ -253,7 +251,7 @@ class Storm:
 
 
 @pytest.mark.parametrize("first", range(0, 100, 10))
-def test_every_want_ends_and_nothing_leaks_in_a_storm(first, seed):
+def test_every_pull_ends_and_nothing_leaks_in_a_long_random_walk(first, seed):
     for each in range(first, first + 10) if seed is None else [seed]:
         try:
             Storm(each).run(500)

@@ -1,8 +1,4 @@
-"""Calls whose arguments are elsewhere: they run in order, when all is here.
-
-What    ArgumentWaiter on a session without sockets; the test says what has come.
-Never   reads a value.
-"""
+"""Tests that actor calls with remote arguments run in order once the arguments are local."""
 
 from __future__ import annotations
 
@@ -21,11 +17,11 @@ from zray.protocol.ids import object_id
 
 ONE, OTHER = b"actor-1", b"actor-2"
 NEIGHBOUR = ME[:4] + b"abcd"
-"""A process of the same node."""
+"""A process on the same node."""
 
 
 class Arriving(FakeRuntime):
-    """A runtime that is told what has come."""
+    """A fake runtime in which the test decides when objects arrive."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -55,16 +51,14 @@ def absent(runtime: Arriving, woken: list[None]) -> ArgumentWaiter:
 def call(
     number: int, *objects: int, actor: bytes = ONE, client: bytes = NEIGHBOUR, place: bytes = b""
 ) -> ActorCall:
-    """Return a call that takes these objects, which lie elsewhere unless it is said where."""
+    """Return a call that takes these objects, which are remote unless ``place`` is given."""
     found = place or outcome.REMOTE_OUTCOME
     filled = {at: (object_id(CALLER, each), found) for at, each in enumerate(objects)}
     arguments = record(entries=filled).pack()
     return ActorCall(client, [actor, number, "m", 1, arguments], 0)
 
 
-def test_a_call_waits_for_all_its_arguments_and_the_calls_behind_it_wait_too(
-    runtime, absent, woken
-):
+def test_a_call_waits_for_all_its_arguments_and_blocks_later_calls(runtime, absent, woken):
     first, second, third = call(1, 7, 8), call(2), call(3, 9)
     assert [absent.defer(each) for each in (first, second, third)] == [True, True, True]
     assert not absent.defer(call(1, actor=OTHER)), "others are not held up"
@@ -82,13 +76,13 @@ def test_a_call_waits_for_all_its_arguments_and_the_calls_behind_it_wait_too(
     assert not absent.defer(call(4)), "nobody waits any more"
 
 
-def test_what_is_stored_is_here_only_for_callers_of_this_node(runtime, absent):
+def test_a_stored_argument_counts_as_local_only_for_a_local_caller(runtime, absent):
     stored = bytes([outcome.STORED]) + bytes(16)
     assert not absent.defer(call(1, 7, place=stored))
     assert absent.defer(call(2, 7, place=stored, client=CALLER))
 
 
-def test_the_arguments_are_held_as_long_as_the_call_needs_them(runtime, absent):
+def test_arguments_stay_referenced_while_the_call_needs_them(runtime, absent):
     assert absent.defer(call(1, 7))
     said = [frames.unpack(each)[1] for each in runtime.session.outbox.calls]
     assert said == [messages.ADD_REF], "the node is asked to keep them"

@@ -1,8 +1,4 @@
-"""Calls that run straight behind another one of their caller: what holds for each holds for them.
-
-What    An actor in a worker without sockets, whose clock stands still unless a call moves it.
-Never   starts a process.
-"""
+"""Tests that the fast path for consecutive calls of one caller keeps per-call guarantees."""
 
 from __future__ import annotations
 
@@ -25,7 +21,7 @@ DETAILS = {
 
 
 class Log:
-    """An actor that notes its calls, with the worker around it."""
+    """An actor that records its calls, together with its worker."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         runtime: Any = FakeRuntime()
@@ -55,7 +51,7 @@ class Log:
         self.workplace.exiting = "it was told to"
 
     def run(self, first: ActorCall, *others: Any) -> list[Any]:
-        """Run a call and what may follow it at once; returns the rest."""
+        """Run a call and those that follow on the fast path; return the remaining calls."""
         items = self.workplace.queue.items
         items.extend(others)
         self.runner.call(first)
@@ -75,7 +71,7 @@ def log(monkeypatch: pytest.MonkeyPatch) -> Log:
     return Log(monkeypatch)
 
 
-def test_each_is_noted_as_begun_before_it_runs_and_answered(log: Log) -> None:
+def test_each_call_is_recorded_as_started_before_it_runs_and_is_answered(log: Log) -> None:
     assert log.run(call(1), call(2), call(5)) == []
     assert log.ran == log.begun == [1, 2, 5]
     assert [row[1] for row in log.workplace.outbound.unsent] == [1, 2, 5]
@@ -93,24 +89,26 @@ def test_each_is_noted_as_begun_before_it_runs_and_answered(log: Log) -> None:
     ],
     ids=["again", "caller", "life", "actor", "late", "no call"],
 )
-def test_what_is_not_like_them_is_looked_at_by_itself(log: Log, other: Any) -> None:
+def test_a_call_that_differs_leaves_the_fast_path(log: Log, other: Any) -> None:
     last = call(4)
     assert log.run(call(1), call(2), other, last) == [other, last]
     assert log.ran == [1, 2]
 
 
-def test_one_that_was_cancelled_does_not_run(log: Log) -> None:
+def test_a_cancelled_call_does_not_run(log: Log) -> None:
     log.runner.calls.cancelled[NEAR, 2] = True
     assert log.run(call(1), call(2), call(3)) == []
     assert log.ran == [1, 3]
 
 
 @pytest.mark.parametrize("method", ["take_long", "leave"])
-def test_none_follows_when_results_are_due_or_the_worker_ends(log: Log, method: str) -> None:
+def test_the_fast_path_stops_when_results_are_due_or_the_worker_exits(
+    log: Log, method: str
+) -> None:
     last = call(3)
     assert log.run(call(1), call(2, method), last) == [last]
 
 
-def test_those_of_another_node_are_known_to_run_should_they_come_again(log: Log) -> None:
+def test_remote_calls_are_recorded_as_running_for_deduplication(log: Log) -> None:
     log.run(*(call(number, client=CALLER) for number in (1, 2, 3)))
     assert list(log.workplace.outbound.reply_cache.running[CALLER]) == [1, 2, 3]

@@ -1,8 +1,4 @@
-"""Which life of an actor a call is meant for: unit and property tests.
-
-What    Calls, starts and ends in every order that three channels can bring them in.
-Never   starts a process.
-"""
+"""Tests that calls reach the right incarnation of an actor in any message order."""
 
 from __future__ import annotations
 
@@ -22,7 +18,7 @@ CALLER = b"c" * 8
 
 @dataclass
 class Actor:
-    """One life."""
+    """One incarnation."""
 
     incarnation: int
     actor: bytes = ACTOR
@@ -51,7 +47,7 @@ def numbers(calls: list[ActorCall] | None) -> list[int]:
     return [each.number for each in calls]
 
 
-def test_calls_that_come_before_their_actor_are_its_first(lives: Incarnations[Actor]) -> None:
+def test_calls_that_arrive_before_their_actor_run_first(lives: Incarnations[Actor]) -> None:
     assert lives.lookup(call(1, 0)) is None
     assert lives.lookup(call(2, 0)) is None
     assert numbers(lives.waiting()) == [1, 2]
@@ -62,10 +58,12 @@ def test_calls_that_come_before_their_actor_are_its_first(lives: Incarnations[Ac
     assert lives.waiting() == []
 
 
-def test_a_call_sent_again_for_the_next_life_waits_though_it_came_before_the_kill(
+def test_a_call_resent_for_the_next_incarnation_waits_for_it(
     lives: Incarnations[Actor],
 ) -> None:
-    """Found by simulation (several nodes, seed 40107): it was dropped with those of the old."""
+    """Regression (multi-node simulation seed 40107): it was dropped with the old incarnation's
+    calls.
+    """
     first = Actor(0)
     lives.register(first)
     assert lives.resolve_end(end(0)) is first
@@ -77,7 +75,7 @@ def test_a_call_sent_again_for_the_next_life_waits_though_it_came_before_the_kil
     assert lives.cause(ACTOR) == b""
 
 
-def test_a_call_for_the_next_life_never_runs_in_this_one(lives: Incarnations[Actor]) -> None:
+def test_a_call_for_the_next_incarnation_never_runs_in_the_current_one(lives: Incarnations[Actor]) -> None:
     first = Actor(0)
     lives.register(first)
     assert lives.lookup(call(2, 1)) is None
@@ -90,7 +88,7 @@ def test_a_call_for_the_next_life_never_runs_in_this_one(lives: Incarnations[Act
     assert lives.lookup(call(3, 1)) is second
 
 
-def test_a_life_killed_before_it_begins_does_not_begin(lives: Incarnations[Actor]) -> None:
+def test_an_incarnation_killed_before_its_start_does_not_start(lives: Incarnations[Actor]) -> None:
     lives.lookup(call(1, 0))
     lives.lookup(call(2, 1))
     assert lives.resolve_end(end(0)) is None
@@ -100,7 +98,7 @@ def test_a_life_killed_before_it_begins_does_not_begin(lives: Incarnations[Actor
     assert numbers(lives.register(Actor(1))) == [2]
 
 
-def test_a_life_killed_while_it_begins_ends_at_once(lives: Incarnations[Actor]) -> None:
+def test_an_incarnation_killed_during_its_start_ends_immediately(lives: Incarnations[Actor]) -> None:
     assert lives.may_start(start(0))
     assert lives.resolve_end(end(0)) is None
     assert lives.register(Actor(0)) is None
@@ -116,8 +114,8 @@ def test_an_actor_that_ends_with_its_worker_is_still_found(lives: Incarnations[A
 
 
 @given(st.data())
-def test_each_life_runs_what_was_meant_for_it_in_order_whatever_overtakes_what(data: Any) -> None:
-    """Three streams, each in order: calls of a caller, starts of the node, kills."""
+def test_each_incarnation_runs_its_own_calls_in_order_for_any_interleaving(data: Any) -> None:
+    """Interleaves three FIFO streams: calls, starts and kills."""
     count = data.draw(st.integers(1, 4))
     sent = [sorted(data.draw(st.lists(st.integers(0, 9), max_size=4))) for _ in range(count)]
     calls = [call(each, life) for life, each_of in enumerate(sent) for each in each_of]
@@ -126,7 +124,7 @@ def test_each_life_runs_what_was_meant_for_it_in_order_whatever_overtakes_what(d
     lives: Incarnations[Actor] = Incarnations()
     began: dict[int, Actor] = {}
     while calls or starts or ends:
-        # A life is started when the one before it has been told to end, never earlier.
+        # An incarnation starts only after the previous one was told to end.
         ready = [each for each in (calls, starts, ends) if each]
         item: Any = data.draw(st.sampled_from(ready)).pop(0)
         if isinstance(item, ActorCall):

@@ -1,7 +1,6 @@
-"""What a worker answers to a call that comes once more: nothing runs twice, nobody waits for ever.
+"""Tests the reply cache, which answers resent calls without running them again.
 
-What    Answers by itself; with callers, nodes and links it is tests/sim/test_lost_links.py's.
-Never   opens a socket.
+tests/sim/test_lost_links.py covers callers, nodes and links.
 """
 
 from __future__ import annotations
@@ -35,14 +34,14 @@ def again(answers: ReplyCache, number: int, returns: int = 1, client: bytes = FA
     return answers.replies_for_duplicate(client, number, returns, lost=lambda: LOST)
 
 
-def test_a_call_that_runs_is_answered_when_it_has_ended(answers: ReplyCache) -> None:
+def test_a_resent_call_is_answered_after_the_original_finishes(answers: ReplyCache) -> None:
     take(answers, 1)
     assert again(answers, 1) == []
     answers.record_sent(FAR, [1], [ONE])
     assert again(answers, 1) == [(1, ONE)]
 
 
-def test_of_several_outcomes_each_is_told(answers: ReplyCache) -> None:
+def test_all_returns_of_a_call_are_resent(answers: ReplyCache) -> None:
     take(answers, 1)
     second = return_number(1, 1)
     answers.record_sent(FAR, [1], [ONE])
@@ -51,18 +50,18 @@ def test_of_several_outcomes_each_is_told(answers: ReplyCache) -> None:
 
 
 @pytest.mark.parametrize("found", [outcome.REMOTE_OUTCOME, outcome.with_refs([b"id"], ONE)])
-def test_what_refers_to_others_is_lost_with_the_link(answers: ReplyCache, found: bytes) -> None:
+def test_a_reply_that_contains_references_is_reported_lost(answers: ReplyCache, found: bytes) -> None:
     take(answers, 1)
     answers.record_sent(FAR, [1], [found])
     assert again(answers, 1) == [(1, LOST)]
 
 
-def test_a_generator_is_not_taken_up_again(answers: ReplyCache) -> None:
+def test_a_resent_generator_call_is_reported_lost(answers: ReplyCache) -> None:
     take(answers, 1)
     assert again(answers, 1, -1) == [(1, LOST)]
 
 
-def test_what_is_kept_is_bounded(answers: ReplyCache) -> None:
+def test_the_cache_is_bounded(answers: ReplyCache) -> None:
     large = ONE + bytes(CACHE_BYTES_MAX // 4)
     for number in range(1, 6):
         take(answers, number)
@@ -76,7 +75,7 @@ def test_what_is_kept_is_bounded(answers: ReplyCache) -> None:
     assert again(answers, 11) == []
 
 
-def test_nothing_is_noted_of_callers_on_this_node(answers: ReplyCache) -> None:
+def test_replies_to_local_callers_are_not_cached(answers: ReplyCache) -> None:
     answers.record_sent(NEAR, [1], [ONE])
     assert NEAR not in answers.running
     assert again(answers, 1, client=NEAR) == []

@@ -1,8 +1,4 @@
-"""Threaded actors: how many calls run at once, in which order, and what a kill leaves.
-
-What    Threads with real threads and a runner that executes by holding a call until the test lets
-        it go on.
-"""
+"""Tests threaded actors: concurrency limits, call order, cancellation and kills."""
 
 from __future__ import annotations
 
@@ -35,13 +31,13 @@ DETAILS = {
 
 
 class Methods:
-    """The actor: its methods are looked up, and run by the runner of the test."""
+    """The actor class. The fake executor runs its methods."""
 
     def work(self) -> None: ...
 
 
 class Runner:
-    """Executes a call by holding it until it is let go on, and notes all it is told."""
+    """A fake executor that blocks each call until the test releases it."""
 
     def __init__(self) -> None:
         self.noted: list[int] = []
@@ -140,7 +136,7 @@ def submit(pool, instance) -> Callable[..., ActorCall]:
     return submit
 
 
-def test_as_many_calls_run_as_the_group_allows_and_the_others_in_order(runner, pool, submit):
+def test_calls_run_up_to_the_concurrency_limit_and_the_rest_wait_in_order(runner, pool, submit):
     for number in range(1, 6):
         submit(number)
     runner.await_begun(1, 2)
@@ -154,7 +150,7 @@ def test_as_many_calls_run_as_the_group_allows_and_the_others_in_order(runner, p
     assert pool.busy == 0
 
 
-def test_a_group_that_is_full_does_not_hold_up_another(runner, submit):
+def test_a_full_group_does_not_block_another(runner, submit):
     submit(1, "work@narrow")
     submit(2, "work@narrow")
     submit(3)
@@ -164,7 +160,7 @@ def test_a_group_that_is_full_does_not_hold_up_another(runner, submit):
     runner.await_begun(1, 2, 3, 4)
 
 
-def test_a_call_is_noted_as_begun_when_it_has_room_and_not_before(runner, submit):
+def test_a_call_is_recorded_as_started_only_when_it_gets_a_slot(runner, submit):
     for number in (1, 2, 3):
         submit(number, "work@narrow")
     runner.await_begun(1)
@@ -174,7 +170,7 @@ def test_a_call_is_noted_as_begun_when_it_has_room_and_not_before(runner, submit
     assert runner.noted == [1, 2]
 
 
-def test_a_group_has_room_again_when_its_calls_have_ended(runner, submit):
+def test_a_group_frees_its_slot_when_a_call_ends(runner, submit):
     for round_ in range(3):
         submit(round_, "work@narrow")
         runner.let_go(round_)
@@ -182,7 +178,7 @@ def test_a_group_has_room_again_when_its_calls_have_ended(runner, submit):
     assert runner.began == [0, 1, 2]
 
 
-def test_calls_take_all_threads_of_their_group_in_turn(runner, submit):
+def test_calls_rotate_over_the_threads_of_their_group(runner, submit):
     for number in range(1, 7):
         submit(number, "work@wide")
         runner.let_go(number)
@@ -192,7 +188,7 @@ def test_calls_take_all_threads_of_their_group_in_turn(runner, submit):
     assert threads_of[:2] * 3 == threads_of
 
 
-def test_an_idle_thread_takes_a_call_where_the_system_gives_no_more(
+def test_an_idle_thread_is_reused_if_no_new_thread_can_start(
     runner, pool, instance, submit, monkeypatch
 ):
     submit(1, "work@wide")
@@ -208,7 +204,7 @@ def test_an_idle_thread_takes_a_call_where_the_system_gives_no_more(
     assert runner.executed_in[1] == runner.executed_in[2]
 
 
-def test_a_group_of_one_call_has_a_thread_that_stays_as_long_as_the_actor(runner, pool, submit):
+def test_a_group_with_concurrency_one_keeps_a_dedicated_thread(runner, pool, submit):
     for number in (1, 2):
         submit(number, "work@narrow")
         runner.let_go(number)
@@ -219,7 +215,7 @@ def test_a_group_of_one_call_has_a_thread_that_stays_as_long_as_the_actor(runner
     assert runner.executed_in[3] != runner.executed_in[1]
 
 
-def test_idle_threads_end_among_many_actors_and_later_calls_get_new_ones(runner, submit):
+def test_idle_threads_exit_in_a_shared_worker_and_later_calls_get_new_ones(runner, submit):
     runner.context.shared = True
     submit(1)
     runner.let_go(1)
@@ -229,13 +225,15 @@ def test_idle_threads_end_among_many_actors_and_later_calls_get_new_ones(runner,
     runner.await_begun(1, 2)
 
 
-def test_a_call_handed_to_a_thread_that_is_about_to_end_runs(runner, pool, submit, monkeypatch):
-    """Its time is over, and it has been taken from the idle ones in the same moment."""
+def test_a_call_handed_to_a_thread_that_is_about_to_exit_still_runs(
+    runner, pool, submit, monkeypatch
+):
+    """The thread's idle timeout expires just as the pool picks it."""
 
     class Late(thread_pool.queue.SimpleQueue):
         def get(self, block=True, timeout=None):
             if timeout is not None and not runner.gates.get(2):
-                submit(2)  # Before the thread looks whether it is still among the idle.
+                submit(2)  # Before the thread checks whether it is still idle.
                 raise thread_pool.queue.Empty
             return super().get(block, timeout)
 
@@ -249,7 +247,7 @@ def test_a_call_handed_to_a_thread_that_is_about_to_end_runs(runner, pool, submi
     runner.await_ended(2)
 
 
-def test_what_runs_is_the_context_of_its_thread(runner, submit):
+def test_each_thread_sees_its_own_call_as_the_current_task(runner, submit):
     submit(1)
     submit(2, client=OTHER)
     runner.await_begun(1, 2)
@@ -261,7 +259,7 @@ def test_what_runs_is_the_context_of_its_thread(runner, submit):
     assert runner.after == [None, None], "an idle thread keeps nothing of what it ran"
 
 
-def test_a_method_that_does_not_exist_fails_its_call_and_takes_no_room(runner, pool, submit):
+def test_a_missing_method_fails_its_call_and_uses_no_slot(runner, pool, submit):
     for number in range(3):
         submit(number, "no_such_method")
     assert [type(error) for error in runner.errors] == [AttributeError] * 3
@@ -271,7 +269,7 @@ def test_a_method_that_does_not_exist_fails_its_call_and_takes_no_room(runner, p
     runner.await_begun(4, 5)
 
 
-def test_results_leave_at_once_where_nothing_of_the_group_waits(runner, submit):
+def test_results_are_flushed_immediately_if_the_group_has_no_waiting_calls(runner, submit):
     runner.context.outbound.unsent = True
     for number in (1, 2):
         submit(number, "work@narrow")
@@ -287,7 +285,7 @@ def test_results_leave_at_once_where_nothing_of_the_group_waits(runner, submit):
 # -- cancel, kill ----------------------------------------------------------------------------------
 
 
-def test_a_cancel_marks_the_call_that_runs(runner, pool, submit):
+def test_a_cancel_marks_the_running_call(runner, pool, submit):
     submit(1)
     submit(1, client=OTHER)
     runner.await_begun(1, 1)
@@ -311,7 +309,7 @@ def test_a_call_is_found_as_long_as_it_waits(runner, pool, submit):
     assert pool.find_waiting(CALLER, 2) is None
 
 
-def test_a_cancelled_call_does_not_begin_and_makes_room(runner, submit):
+def test_a_cancelled_call_does_not_start_and_frees_its_slot(runner, submit):
     submit(1, "work@narrow")
     submit(2, "work@narrow")
     submit(3, "work@narrow")
@@ -321,7 +319,7 @@ def test_a_cancelled_call_does_not_begin_and_makes_room(runner, submit):
     assert runner.ended == 2
 
 
-def test_calls_of_an_actor_that_has_ended_do_not_begin(runner, instance, submit):
+def test_calls_of_a_finished_actor_do_not_start(runner, instance, submit):
     submit(1, "work@narrow")
     submit(2, "work@narrow")
     runner.await_begun(1)

@@ -1,8 +1,4 @@
-"""Workers under a lease: stopped when it is over, continued when it stands again.
-
-What    Real children that count in shared memory, a real table of leases.
-Never   leaves a child behind.
-"""
+"""Tests that the zygote pauses real workers when their lease expires and resumes them later."""
 
 from __future__ import annotations
 
@@ -23,7 +19,7 @@ STEP_S = 0.001
 
 
 class Child:
-    """A process that counts."""
+    """A child process that increments a counter in shared memory."""
 
     def __init__(self) -> None:
         self.shared = mmap.mmap(-1, 8)
@@ -54,7 +50,7 @@ def child() -> Iterator[Child]:
 
 @pytest.fixture
 def tables() -> Iterator[tuple[LeaseTable, LeaseTable]]:
-    """Return a node's table, and the zygote's view of it."""
+    """Return a node's lease table and the zygote's read-only view of it."""
     ours = LeaseTable.create()
     theirs = LeaseTable(os.dup(ours.read_only_fd), writable=False)
     yield ours, theirs
@@ -62,7 +58,7 @@ def tables() -> Iterator[tuple[LeaseTable, LeaseTable]]:
     theirs.close()
 
 
-def test_a_child_stands_still_while_its_lease_is_over(
+def test_a_child_is_paused_while_its_lease_is_expired(
     child: Child, tables: tuple[LeaseTable, LeaseTable]
 ) -> None:
     ours, theirs = tables
@@ -81,7 +77,7 @@ def test_a_child_stands_still_while_its_lease_is_over(
     wait_until(lambda: child.count[0] > seen)
 
 
-def test_a_lease_that_never_stood_lets_nothing_run(
+def test_a_child_without_a_granted_lease_is_paused(
     child: Child, tables: tuple[LeaseTable, LeaseTable]
 ) -> None:
     guards = LeaseFencing(tables[1])
@@ -90,10 +86,10 @@ def test_a_lease_that_never_stood_lets_nothing_run(
     wait_until(lambda: child.state() == "T")
 
 
-def test_an_end_that_is_moved_nearer_is_seen_in_time(
+def test_an_unbounded_lease_is_still_polled_in_case_it_is_shortened(
     child: Child, tables: tuple[LeaseTable, LeaseTable]
 ) -> None:
-    """A node that has just joined runs actors before it knows of any lease of its own."""
+    """A node that has just joined runs actors before it knows its own lease."""
     ours, theirs = tables
     guards = LeaseFencing(theirs)
     ours.set_expiry(0, FOREVER)
@@ -106,7 +102,7 @@ def test_an_end_that_is_moved_nearer_is_seen_in_time(
     assert guards.enforce(0.0) is None, "nothing of it can end"
 
 
-def test_who_was_stopped_by_somebody_else_is_left_alone(
+def test_a_child_stopped_by_another_process_is_not_resumed(
     child: Child, tables: tuple[LeaseTable, LeaseTable]
 ) -> None:
     ours, theirs = tables
@@ -132,7 +128,7 @@ def test_a_child_that_was_reaped_is_not_signalled_again(
     assert child.state() in "SR"
 
 
-def test_who_reads_the_table_cannot_write_to_it(tables: tuple[LeaseTable, LeaseTable]) -> None:
+def test_the_reader_of_the_table_cannot_write_to_it(tables: tuple[LeaseTable, LeaseTable]) -> None:
     ours, theirs = tables
     ours.set_expiry(0, 1.5)
     assert theirs.expiry(0) == 1.5

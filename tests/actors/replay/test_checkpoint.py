@@ -1,4 +1,4 @@
-"""The state of an actor: what was written is what its next life has."""
+"""Tests that a checkpoint restores an actor's state in its next incarnation."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from zray.actors.replay import checkpoint
 
 
 class Refers:
-    """Its state refers to the instance itself."""
+    """A class whose state refers to the instance itself."""
 
     def __init__(self):
         self.count = 0
@@ -23,7 +23,7 @@ class Slots:
 
 
 class Takes:
-    """Has nothing in it, and would take something."""
+    """A class with __setstate__ but no state."""
 
     def __setstate__(self, state):
         self.__dict__.update(state)
@@ -41,7 +41,7 @@ def next_life(value):
     )
 
 
-def test_what_refers_to_the_instance_refers_to_that_of_the_next_life():
+def test_self_references_point_to_the_restored_instance():
     refers = next_life(Refers())
     refers.handlers["count"]()
     assert refers.count == 1
@@ -49,24 +49,24 @@ def test_what_refers_to_the_instance_refers_to_that_of_the_next_life():
     assert refers.later() is refers
 
 
-def test_instances_with_slots_alone_come_back():
+def test_an_instance_with_only_slots_is_restored():
     slots = Slots()
     slots.count = 3
     assert next_life(slots).count == 3
 
 
-def test_an_instance_without_a_state_is_not_given_one():
+def test_setstate_is_not_called_for_an_instance_without_state():
     assert vars(next_life(Takes())) == {}
 
 
-def test_a_list_has_its_items_once():
+def test_the_items_of_a_list_subclass_are_restored_once():
     numbers = next_life(Numbers(1, 2))
     assert numbers == [1, 2]
     numbers.append_twice[0](3)
     assert numbers == [1, 2, 3]
 
 
-def test_others_pickle_instances_as_before():
+def test_other_instances_of_the_class_are_pickled_normally():
     one, other = Refers(), Refers()
     one.other = other
     found = next_life(one)
@@ -75,7 +75,7 @@ def test_others_pickle_instances_as_before():
     assert not checkpoint.custom_reducers.keys() & {Refers, Slots}
 
 
-def test_what_cannot_be_pickled_is_named():
+def test_the_error_names_the_unpicklable_value():
     slots = Slots()
     slots.count = (each for each in ())
     with pytest.raises(checkpoint.blob.SerializationError, match="generator"):
@@ -83,7 +83,7 @@ def test_what_cannot_be_pickled_is_named():
     assert not checkpoint.custom_reducers.keys() & {Refers, Slots}
 
 
-def test_a_getstate_that_raises_is_a_state_that_cannot_be_pickled():
+def test_a_getstate_that_raises_causes_a_serialization_error():
     class Refuses:
         def __getstate__(self):
             raise RuntimeError("not me")

@@ -1,8 +1,4 @@
-"""Calls that may come again: unit and property tests of what an actor knows of them.
-
-What    What is found, what is forgotten, and that the journal's records make the same again.
-Never   starts a process.
-"""
+"""Tests a journaled actor's deduplication table: lookup, eviction and recovery."""
 
 from __future__ import annotations
 
@@ -23,7 +19,7 @@ LARGE_BYTES = 1 << 20
 
 
 class Book:
-    """Known calls, and the records that they have written."""
+    """A deduplication table and the journal records that it has written."""
 
     def __init__(self) -> None:
         self.records: list[tuple[int, Any]] = []
@@ -57,7 +53,7 @@ def found(book: Book, maker: bytes, position: int, method: str = "add") -> list[
     return None if known is None else known.outcomes
 
 
-def test_a_call_that_comes_again_is_known_until_its_maker_is_over() -> None:
+def test_a_repeated_call_is_recognized_until_its_parent_task_finishes() -> None:
     book = Book()
     book.ran(TASK, 1)
     assert found(book, TASK, 1) == [b"\x80\1"]
@@ -69,7 +65,7 @@ def test_a_call_that_comes_again_is_known_until_its_maker_is_over() -> None:
     assert book.known.nbytes == 0
 
 
-def test_who_takes_another_way_calls_anew_from_there_on() -> None:
+def test_a_diverging_retry_invalidates_the_later_entries() -> None:
     book = Book()
     for position in (1, 2, 3):
         book.ran(TASK, position)
@@ -78,18 +74,18 @@ def test_who_takes_another_way_calls_anew_from_there_on() -> None:
     assert found(book, TASK, 1) == [b"\x80\1"]
 
 
-def test_what_had_not_ended_is_not_known_to_the_next_life_nor_to_the_one_behind_it() -> None:
+def test_an_unfinished_call_is_unknown_to_all_later_incarnations() -> None:
     book = Book()
     book.ran(TASK, 1)
     book.ran(TASK, 2)
     next_life = book.read_again(ended=1)
     assert found(next_life, TASK, 1) == [b"\x80\1"]
     assert found(next_life, TASK, 2) is None
-    book.records += next_life.records  # They go on with one journal.
+    book.records += next_life.records  # The incarnations share one journal.
     assert found(book.read_again(), TASK, 2) is None
 
 
-def test_the_oldest_makers_go_where_too_many_are_never_over(monkeypatch: Any) -> None:
+def test_the_oldest_parent_tasks_are_evicted_at_the_limit(monkeypatch: Any) -> None:
     monkeypatch.setattr(dedup_table, "PARENTS_MAX", 3)
     book = Book()
     for each in range(5):
@@ -101,7 +97,7 @@ def test_the_oldest_makers_go_where_too_many_are_never_over(monkeypatch: Any) ->
     assert [maker[0] for maker in book.known.parents] == [6, 7, 8]
 
 
-def test_the_oldest_outcomes_go_where_they_take_too_much(monkeypatch: Any) -> None:
+def test_the_oldest_results_are_evicted_at_the_byte_limit(monkeypatch: Any) -> None:
     book = Book()
     monkeypatch.setattr(dedup_table, "BYTES_MAX", 4 * LARGE_BYTES)
     for position in range(1, 8):
@@ -113,7 +109,7 @@ def test_the_oldest_outcomes_go_where_they_take_too_much(monkeypatch: Any) -> No
     assert not book.read_again(ended=0).known.parents
 
 
-def test_the_journal_begins_behind_what_is_known_only_where_much_lies_there() -> None:
+def test_the_table_is_rewritten_at_a_checkpoint_only_if_that_frees_much_of_the_journal() -> None:
     book = Book()
     assert book.known.start_offset(5000, 10) == 5000
     book.ran(TASK, 1)
@@ -145,7 +141,7 @@ def is_same_again(book: Book) -> bool:
 
 
 @given(st.lists(steps, max_size=30))
-def test_the_records_make_the_same_again(taken: list[tuple[str, bytes, int]]) -> None:
+def test_replaying_the_journal_rebuilds_the_same_table(taken: list[tuple[str, bytes, int]]) -> None:
     book = Book()
     for step, maker, number in taken:
         if step == "ran":
@@ -158,5 +154,6 @@ def test_the_records_make_the_same_again(taken: list[tuple[str, bytes, int]]) ->
             book.known.find(IdempotencyKey(maker, number, []), "remove")
         else:
             book.known.start_offset(number, 0)
-        assert number != 1 or is_same_again(book)  # Else the journal says it with what follows.
+        # Otherwise the record is written with a later step.
+        assert number != 1 or is_same_again(book)
     assert is_same_again(book)

@@ -1,8 +1,4 @@
-"""Who makes a call that may be made again: unit tests.
-
-What    The wire name with a mark and without, names of makers, positions, and who is over.
-Never   starts a process.
-"""
+"""Tests idempotency keys: encoding, parent task ids, sequence numbers and expiry."""
 
 from __future__ import annotations
 
@@ -32,14 +28,14 @@ def nobody_waits(_number: int) -> bool:
 
 
 @pytest.mark.parametrize("method", ["add", "add@io", packb(("add", "io", {"name": "x"}))])
-def test_a_wire_name_comes_back_from_one_with_an_mark(method: str | bytes) -> None:
+def test_a_method_name_round_trips_with_and_without_a_key(method: str | bytes) -> None:
     mark = IdempotencyKey(TASK, 3, [OTHER_TASK])
     assert split_key(with_key(method, mark)) == (method, mark)
     assert split_key(method) == (method, None)
     assert name_of(method) == name_of(with_key(method, mark)) == "add"
 
 
-def test_a_call_is_the_same_maker_whoever_makes_it_again() -> None:
+def test_a_repeated_call_has_the_same_parent_id_regardless_of_its_caller() -> None:
     mark = IdempotencyKey(TASK, 3, [])
     known = parent_id_of(LOG, b"w" * 8, 17, mark)
     assert known == parent_id_of(LOG, b"v" * 8, 4, mark)
@@ -48,23 +44,23 @@ def test_a_call_is_the_same_maker_whoever_makes_it_again() -> None:
     assert parent_id_of(LOG, b"w" * 8, 17, None) == b"w" * 8 + (17).to_bytes(8, "big")
 
 
-def test_positions_are_counted_for_each_maker_and_actor() -> None:
+def test_sequence_numbers_are_counted_per_parent_task_and_actor() -> None:
     marks = KeyGenerator()
     made = [(TASK, LOG), (TASK, LOG), (TASK, QUEUE), (TASK, LOG), (OTHER_TASK, LOG)]
     assert [call(marks, *each).position for each in made] == [1, 2, 1, 3, 1]
 
 
-def test_a_refused_call_leaves_its_position_to_the_next() -> None:
+def test_a_rejected_call_does_not_consume_its_sequence_number() -> None:
     marks = KeyGenerator()
     call(marks, TASK, LOG)
     marks.roll_back(LOG, call(marks, TASK, LOG))
     assert call(marks, TASK, LOG).position == 2
 
 
-def test_an_actor_is_told_who_is_over_with_the_next_call() -> None:
+def test_the_next_call_notifies_the_actor_of_finished_parent_tasks() -> None:
     marks = KeyGenerator()
     call(marks, TASK, LOG)
-    assert call(marks, OTHER_TASK, LOG).finished == []  # What came of the first may not have left.
+    assert call(marks, OTHER_TASK, LOG).finished == []  # The first task's result may be unsent.
     marks.settle(nobody_waits)
     refused = call(marks, OTHER_TASK, LOG)
     assert refused.finished == [TASK]
@@ -73,7 +69,7 @@ def test_an_actor_is_told_who_is_over_with_the_next_call() -> None:
     assert call(marks, OTHER_TASK, LOG).finished == []
 
 
-def test_who_awaits_an_answer_is_not_over() -> None:
+def test_a_parent_task_with_a_pending_call_is_not_finished() -> None:
     marks = KeyGenerator()
     call(marks, TASK, LOG)
     marks.record_number(LOG, 5)
@@ -86,8 +82,8 @@ def test_who_awaits_an_answer_is_not_over() -> None:
     assert not marks.has_unreported
 
 
-def test_a_task_that_runs_again_in_this_worker_repeats_its_calls() -> None:
-    """Its result was lost, and what ran before is over no more."""
+def test_a_task_retried_in_the_same_worker_produces_the_same_keys() -> None:
+    """Its result was lost, so the task no longer counts as finished."""
     marks = KeyGenerator()
     first, again = object(), object()
     marks.begin(TASK, first)

@@ -1,4 +1,4 @@
-"""Random numbers of actors that share a process."""
+"""Tests the separate RNG state of actors that share a process."""
 
 import random
 
@@ -8,11 +8,11 @@ from zray.actors.replay.rng_state import RngState
 
 
 def draws():
-    """Return one number of each kind, the second of a pair among them."""
+    """Draw one number of each kind, including a Gaussian, which caches a second value."""
     return random.random(), random.gauss(0, 1), random.choice(range(1000)), np.random.rand()
 
 
-def test_each_goes_on_where_its_own_streams_were():
+def test_each_actor_continues_its_own_random_streams():
     random.seed(5)
     np.random.seed(5)
     expected = [draws() for _ in range(1000)]
@@ -31,7 +31,7 @@ def test_each_goes_on_where_its_own_streams_were():
     assert found == {one: expected, other: expected}
 
 
-def test_numpy_forgets_the_second_of_a_pair_with_each_call():
+def test_the_cached_gaussian_of_numpy_is_discarded_with_each_call():
     chance = RngState()
     chance.install()
     first = []

@@ -1,9 +1,9 @@
-"""What user code sees of the devices that it holds."""
+"""Tests which accelerators are visible to user code."""
 
 from zray.actors.runtime_env.accelerators import Devices
 
 
-def test_gpus_that_are_not_held_are_hidden_where_there_are_any():
+def test_unassigned_gpus_are_hidden_if_the_node_has_gpus():
     environ = {"CUDA_VISIBLE_DEVICES": "0,1"}
     devices = Devices(environ, {"GPU": 20_000})
     devices.expose(["1"])
@@ -14,7 +14,7 @@ def test_gpus_that_are_not_held_are_hidden_where_there_are_any():
     assert kept == {"CUDA_VISIBLE_DEVICES": "0"}
 
 
-def test_devices_of_other_kinds_are_shown_as_long_as_they_are_held():
+def test_other_accelerators_are_restricted_only_while_they_are_assigned():
     environ = {"TPU_VISIBLE_CHIPS": "4,5"}
     devices = Devices(environ, {"TPU": 20_000, "HPU": 10_000})
     devices.expose(["TPU:5", "HPU:0"])

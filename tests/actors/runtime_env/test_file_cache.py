@@ -1,4 +1,4 @@
-"""Folders of a node: made once, and removed when nobody holds them."""
+"""Tests a node's cache of unpacked directories, which are shared and removed when unused."""
 
 import fcntl
 import io
@@ -13,7 +13,7 @@ from zray.protocol.runtime_env import ENVIRONMENT_VARIABLE
 
 
 class Archive:
-    """Files, and how often they were asked for."""
+    """A zip archive that counts how often it is read."""
 
     def __init__(self):
         self.asked = 0
@@ -30,7 +30,7 @@ def _folder(tmp_path, name="one"):
     return file_cache.cache_path(str(tmp_path), f"files:{name}:anywhere")
 
 
-def test_a_folder_is_made_once_for_all_who_hold_it(tmp_path):
+def test_a_directory_is_created_once_for_all_its_users(tmp_path):
     folder, read = _folder(tmp_path), Archive()
     held = [file_cache.acquire(folder, read) for _ in range(3)]
     assert (Path(folder) / "a.txt").read_text() == "text"
@@ -39,7 +39,7 @@ def test_a_folder_is_made_once_for_all_who_hold_it(tmp_path):
         os.close(descriptor)
 
 
-def test_a_folder_goes_with_the_last_who_holds_it(tmp_path):
+def test_a_directory_is_removed_after_its_last_user(tmp_path):
     kept, left = _folder(tmp_path, "kept"), _folder(tmp_path, "left")
     held = file_cache.acquire(kept, Archive())
     os.close(file_cache.acquire(left, Archive()))
@@ -49,11 +49,11 @@ def test_a_folder_goes_with_the_last_who_holds_it(tmp_path):
     os.close(held)
     file_cache.remove_unused(place)
     assert os.listdir(place) == []
-    os.close(file_cache.acquire(kept, Archive()))  # And may come again.
+    os.close(file_cache.acquire(kept, Archive()))  # It can be recreated.
     assert os.path.isdir(kept)
 
 
-def test_a_folder_that_could_not_be_made_is_not_there(tmp_path):
+def test_a_failed_creation_leaves_no_directory(tmp_path):
     folder = _folder(tmp_path)
 
     def fails():
@@ -65,7 +65,7 @@ def test_a_folder_that_could_not_be_made_is_not_there(tmp_path):
     os.close(file_cache.acquire(folder, Archive()))
 
 
-def test_who_waits_for_a_lock_that_was_removed_takes_the_new_one(tmp_path, monkeypatch):
+def test_a_waiter_on_a_removed_lock_file_locks_the_new_one(tmp_path, monkeypatch):
     path = str(tmp_path / "lock")
     flock, removed = fcntl.flock, []
 
@@ -80,13 +80,13 @@ def test_who_waits_for_a_lock_that_was_removed_takes_the_new_one(tmp_path, monke
     os.close(held)
 
 
-def test_the_zygote_has_unused_folders_removed_a_while_after_a_worker(tmp_path, monkeypatch):
+def test_the_zygote_removes_unused_directories_after_a_worker_exits(tmp_path, monkeypatch):
     monkeypatch.setattr(file_cache, "ENVIRONMENT_KEEP_S", 0.0)
     unused = file_cache.CacheEvictor(str(tmp_path))
     os.close(file_cache.acquire(_folder(tmp_path), Archive()))
     unused.worker_started(7, {"A": "1"})
     unused.worker_died(7)
-    assert unused.tick() is None  # That one had none.
+    assert unused.tick() is None  # That worker had no runtime_env.
     unused.worker_started(8, {ENVIRONMENT_VARIABLE: "{}"})
     unused.worker_died(8)
     assert unused.tick() is None
@@ -94,7 +94,7 @@ def test_the_zygote_has_unused_folders_removed_a_while_after_a_worker(tmp_path, 
     assert os.listdir(tmp_path / "files") == []
 
 
-def test_a_zygote_removes_what_a_killed_node_has_left(tmp_path):
+def test_the_zygote_removes_the_directories_left_by_a_killed_node(tmp_path):
     os.close(file_cache.acquire(_folder(tmp_path), Archive()))
     assert file_cache.CacheEvictor(str(tmp_path)).tick() is None
     os.wait()

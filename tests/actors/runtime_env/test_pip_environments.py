@@ -1,4 +1,4 @@
-"""Environments of packages: when one is needed, and what becomes of a failed install."""
+"""Tests when a pip environment is needed and how a failed install is handled."""
 
 import os
 
@@ -15,11 +15,11 @@ from zray.errors import RuntimeEnvSetupError
         ("numpy", True),
         (f"numpy=={numpy.__version__}", True),
         ("numpy==0.1", False),
-        ("numpy>=1", False),  # The installer judges that, and finds it satisfied.
+        ("numpy>=1", False),  # The installer evaluates version ranges.
         ("no-such-package-of-test", False),
     ],
 )
-def test_what_the_node_has_needs_no_environment(requirement, is_there):
+def test_installed_packages_need_no_environment(requirement, is_there):
     assert pip_environments.are_installed({"pip": {"packages": [requirement]}}) is is_there
 
 
@@ -29,7 +29,7 @@ def test_without_packages_there_is_nothing_to_install():
 
 
 class Failing(pip_environments.VirtualEnvironment):
-    """One whose install fails, and is counted."""
+    """An environment that counts its installs, which all fail."""
 
     installs = 0
 
@@ -38,7 +38,7 @@ class Failing(pip_environments.VirtualEnvironment):
         raise RuntimeEnvSetupError("the index is away")
 
 
-def test_who_has_waited_for_an_install_that_failed_does_not_try_it_again(tmp_path, monkeypatch):
+def test_a_waiter_does_not_repeat_an_install_that_just_failed(tmp_path, monkeypatch):
     environment = Failing({"pip": {"packages": ["x"]}}, str(tmp_path))
     flock = pip_environments.fcntl.flock
     monkeypatch.setattr(Failing, "installs", 0)
@@ -54,11 +54,11 @@ def test_who_has_waited_for_an_install_that_failed_does_not_try_it_again(tmp_pat
         environment.acquire(1.0)
     assert Failing.installs == 1
     with pytest.raises(RuntimeEnvSetupError):
-        environment.acquire(1.0)  # Who asks later has it tried anew.
+        environment.acquire(1.0)  # A later request retries the install.
     assert Failing.installs == 2
 
 
-def test_environments_lie_in_the_cache_or_with_the_node(tmp_path, monkeypatch):
+def test_environments_are_stored_in_the_user_cache_or_the_node_directory(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     home = pip_environments.cache_directory("node")
     assert home == str(tmp_path / "cache" / "zray" / "environments")

@@ -1,4 +1,4 @@
-"""Whether a process waits, judged by the CPU time it uses; and who is told, and when."""
+"""Tests the detection of blocked processes from their CPU time."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from zray.actors.tasks.blocked_detection import (
 )
 
 
-def test_who_uses_no_cpu_waits():
+def test_a_process_that_uses_no_cpu_counts_as_blocked():
     idleness = IdleDetector(10.0, 1.0)
     assert idleness.sample(10.001, 1.0001)
     assert idleness.sample(10.004, 1.0002)
 
 
-def test_who_computes_does_not():
+def test_a_process_that_computes_does_not_count_as_blocked():
     idleness = IdleDetector(10.0, 1.0)
     assert not idleness.sample(10.001, 1.001)
     assert idleness.sample(10.003, 1.001), "it has begun to wait"
     assert not idleness.sample(10.008, 1.005), "it goes on"
 
 
-def test_looks_become_rare_and_are_soon_after_a_change():
+def test_polling_backs_off_and_resets_after_a_change():
     idleness = IdleDetector(0.0, 0.0)
     now = 0.0
     pauses = []
@@ -40,7 +40,7 @@ def test_looks_become_rare_and_are_soon_after_a_change():
     assert idleness.pause_s == 2 * FIRST_SAMPLE_S
 
 
-def test_a_wait_is_told_once_and_its_end_at_once():
+def test_a_block_is_reported_once_and_its_end_immediately():
     awaited, told = [True], []
     lender = BlockedNotifier(lambda: bool(awaited), lambda: told.append(lender.is_idle))
     lender.on_awaited()
@@ -53,7 +53,7 @@ def test_a_wait_is_told_once_and_its_end_at_once():
     assert not lender.is_idle, "nothing is awaited"
 
 
-def test_a_wait_that_follows_another_one_at_once_is_told_too():
+def test_back_to_back_waits_are_both_reported():
     awaited, told = [True], []
     lender = BlockedNotifier(lambda: bool(awaited), lambda: told.append(lender.is_idle))
     lender.on_awaited()
@@ -63,7 +63,7 @@ def test_a_wait_that_follows_another_one_at_once_is_told_too():
     awaited.clear()
 
 
-def test_computing_shows_in_the_demand():
+def test_computation_increases_the_cpu_demand():
     began, end = demand_s(), time.process_time() + 0.05
     while time.process_time() < end:
         pass

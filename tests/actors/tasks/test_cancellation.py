@@ -1,6 +1,7 @@
-"""Interrupts: raised in the user's code of the task that is meant, and nowhere else.
+"""Tests that a cancel raises KeyboardInterrupt only in the user code of the targeted task.
 
-What    Real signals in this thread, and the handler called with the frames of prepared stacks.
+Some tests use real signals; others call the handler with prepared frames. An entry point is a
+function through which zray calls user code.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ def runtime() -> Any:
 
 @pytest.fixture
 def woken() -> list[int]:
-    """Return what is appended to whenever the main thread's wait is ended."""
+    """Return a list that records each wakeup of the main thread."""
     return []
 
 
@@ -56,7 +57,7 @@ def installed(runtime, woken) -> Iterator[TaskInterrupter]:
 
 @pytest.fixture
 def quiet(runtime, monkeypatch) -> TaskInterrupter:
-    """Return interrupts whose insisting thread does nothing: the test calls the handler."""
+    """Return interrupts that send no signal, so that the test can call the handler."""
     monkeypatch.setattr(TaskInterrupter, "_repeat_signal", lambda *_: None)
     return TaskInterrupter(runtime, lambda: None)
 
@@ -66,7 +67,7 @@ def execution(number: int = TASK) -> Execution:
 
 
 def loop_until(flag: list[Any]) -> str:
-    """Be a user's task: bytecode without an end, until there is something in the list."""
+    """Spin in user bytecode until the list is not empty."""
     deadline = time.monotonic() + DEADLINE_S
     while not flag and time.monotonic() < deadline:
         pass
@@ -74,14 +75,14 @@ def loop_until(flag: list[Any]) -> str:
 
 
 def in_zray(source: str) -> CodeType:
-    """Compile a function body as if it stood in zray's own package."""
+    """Compile source as if it were in the zray package."""
     return compile(source, cancellation._PACKAGE + "client.py", "exec")
 
 
 # -- real signals ----------------------------------------------------------------------------------
 
 
-def test_a_task_in_its_own_code_is_interrupted(installed, runtime, woken):
+def test_a_task_is_interrupted_in_user_code(installed, runtime, woken):
     installed.running = running = execution()
 
     def task() -> str:
@@ -94,7 +95,7 @@ def test_a_task_in_its_own_code_is_interrupted(installed, runtime, woken):
     assert woken, "it may have been waiting for a message"
 
 
-def test_zrays_own_code_goes_on_and_the_user_is_interrupted_behind_it(installed):
+def test_an_interrupt_is_deferred_until_zray_code_returns_to_user_code(installed):
     installed.running = execution()
     state: dict[str, Any] = {"time": time, "woken": installed._wake_main, "steps": 0}
     exec(
@@ -121,9 +122,9 @@ def test_zrays_own_code_goes_on_and_the_user_is_interrupted_behind_it(installed)
     assert state["steps"] > 0
 
 
-def test_a_task_that_ends_first_takes_the_interrupt_with_it(installed, runtime):
+def test_an_interrupt_is_dropped_if_its_task_ends_first(installed, runtime):
     installed.running = execution()
-    # Outside of a door no signal raises: it is as if the task ended before the first one came.
+    # No signal raises outside of an entry point, so the task appears to end before the first one.
     installed.request(CALLER, TASK)
     installed.running = execution(TASK + 1)
     wait_until(
@@ -146,7 +147,7 @@ def test_two_tasks_are_interrupted_one_after_the_other(installed):
             invoke(task, (), {})
 
 
-# -- who is meant ----------------------------------------------------------------------------------
+# -- targeting -----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -159,12 +160,12 @@ def test_a_request_for_another_task_does_nothing(quiet, runtime, client, number)
     assert not quiet.running.is_cancelled
 
 
-def test_a_request_where_nothing_runs_does_nothing(quiet, runtime):
+def test_a_request_without_a_running_task_does_nothing(quiet, runtime):
     assert quiet.request(CALLER, TASK) is None
     assert runtime.hooks.check_interrupt is None
 
 
-def test_in_a_map_the_item_that_runs_is_meant(quiet):
+def test_a_request_in_a_map_targets_the_running_item(quiet):
     quiet.running = execution(100)
     quiet.running.values = ["a", "b"]
     assert quiet.request(CALLER, 100) is None
@@ -173,11 +174,11 @@ def test_in_a_map_the_item_that_runs_is_meant(quiet):
     assert raised_in(quiet, invoke) is False, "the next item is not the one that was meant"
 
 
-# -- where it raises -------------------------------------------------------------------------------
+# -- where the handler raises --------------------------------------------------------------------
 
 
 def raised_by(interrupts_: TaskInterrupter, frame: FrameType | None) -> bool:
-    """Return whether the handler raises when the signal comes in this frame."""
+    """Return whether the handler raises for a signal in this frame."""
     try:
         interrupts_._on_signal(signal.SIGUSR2, frame)
     except KeyboardInterrupt:
@@ -186,7 +187,7 @@ def raised_by(interrupts_: TaskInterrupter, frame: FrameType | None) -> bool:
 
 
 def raised_in(interrupts_: TaskInterrupter, door: Any) -> bool:
-    """Return whether the handler raises in a user's frame below a door."""
+    """Return whether the handler raises in user code called through an entry point."""
     frames: list[FrameType] = []
 
     def users(*_: object) -> int:
@@ -205,7 +206,7 @@ def raised_in(interrupts_: TaskInterrupter, door: Any) -> bool:
 
 
 @pytest.mark.parametrize("door", [invoke, invoke_each, advance, gather])
-def test_user_code_is_interrupted_behind_each_door(quiet, door):
+def test_user_code_is_interrupted_under_each_entry_point(quiet, door):
     quiet.running = execution()
     quiet.request(CALLER, TASK)
     assert raised_in(quiet, door)
@@ -217,15 +218,15 @@ def test_without_a_request_a_signal_does_nothing(quiet):
     assert not raised_in(quiet, invoke)
 
 
-def test_frames_that_no_door_is_above_of_are_not_the_users(quiet):
+def test_frames_outside_of_an_entry_point_are_not_interrupted(quiet):
     quiet.running = execution()
     quiet.request(CALLER, TASK)
     assert not raised_by(quiet, sys._getframe())
     assert not raised_by(quiet, None)
 
 
-def test_a_callback_of_zrays_code_is_not_interrupted(quiet):
-    """A user's __reduce__ called while zray pickles: an exception there leaves zray half done."""
+def test_user_code_called_back_by_zray_is_not_interrupted(quiet):
+    """An exception in a user's __reduce__ during pickling would leave zray's state inconsistent."""
     quiet.running = execution()
     quiet.request(CALLER, TASK)
     frames: list[FrameType] = []
@@ -265,10 +266,10 @@ def test_a_wait_of_another_thread_does_not_raise(quiet, runtime):
         runtime.hooks.check_interrupt()
 
 
-# -- the doors themselves --------------------------------------------------------------------------
+# -- entry points --------------------------------------------------------------------------------
 
 
-def test_doors_do_what_they_are_named_for():
+def test_entry_points_return_the_results_of_user_code():
     assert invoke(lambda x, y: x - y, (5,), {"y": 3}) == 2
     found: list[int] = []
     invoke_each(lambda x: x + 1, [1, 2], found, repr)

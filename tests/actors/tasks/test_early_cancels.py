@@ -1,8 +1,4 @@
-"""A cancel that overtakes its task: the lifeline is read at once, the mailbox perhaps not.
-
-What    INTERRUPT before RUN at a worker whose main thread is busy for long.
-Never   runs a task.
-"""
+"""Tests a cancel that overtakes its task because the control channel is read first."""
 
 from __future__ import annotations
 
@@ -20,7 +16,7 @@ SPEC = [b"function", "f", {}, 1, 3, None, 0]
 
 
 def busy_host(told: list[tuple[int, int]]) -> Any:
-    """Return a Host without processes or sockets, whose main thread runs something else."""
+    """Return a worker without processes or sockets, whose main thread is busy."""
     host: Any = WorkerLoop.__new__(WorkerLoop)
     host.queue, host.classes = WorkQueue(), {}
     host._early_cancels, host._expected_tasks = OrderedDict(), []
@@ -37,8 +33,8 @@ def busy_host(told: list[tuple[int, int]]) -> Any:
     return host
 
 
-def test_a_task_that_comes_after_its_cancel_is_answered_at_once() -> None:
-    """Its caller waited until the task that runs here had ended."""
+def test_a_task_that_arrives_after_its_cancel_is_answered_immediately() -> None:
+    """Regression: its caller waited until the running task had finished."""
     told: list[tuple[int, int]] = []
     host = busy_host(told)
     host._on_interrupt(CALLER, 100, 2, False)

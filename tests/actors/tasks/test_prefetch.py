@@ -1,8 +1,4 @@
-"""Arguments of tasks that wait, asked for ahead.
-
-What    Whom Prefetch asks for what, once; what it lets go when a task has run or was taken back.
-Never   starts a node.
-"""
+"""Tests the prefetching and release of the arguments of queued tasks."""
 
 from __future__ import annotations
 
@@ -31,7 +27,7 @@ class References:
 
 
 class Runtime(AllParts):
-    """What Prefetch sees of a runtime."""
+    """The parts of a runtime that prefetching uses."""
 
     def __init__(self) -> None:
         self.session = self
@@ -58,7 +54,7 @@ def _made() -> tuple[Any, Any]:
     return Prefetcher(runtime), runtime
 
 
-def test_what_is_elsewhere_is_asked_for_once_and_least_urgently() -> None:
+def test_remote_arguments_are_requested_once_at_the_lowest_priority() -> None:
     prefetch, runtime = _made()
     ahead = [((CALLER, 1), _call(b"a" * 16, b"b" * 16)), ((CALLER, 2), b"\x80plain")]
     prefetch.request(ahead)
@@ -68,7 +64,7 @@ def test_what_is_elsewhere_is_asked_for_once_and_least_urgently() -> None:
     assert runtime.flushes == 1
 
 
-def test_what_has_run_or_was_taken_back_is_let_go() -> None:
+def test_arguments_of_finished_or_stolen_tasks_are_released() -> None:
     prefetch, runtime = _made()
     prefetch.request([((CALLER, 1), _call(b"a" * 16)), ((CALLER, 2), _call(b"b" * 16))])
     prefetch.drop((CALLER, 1))

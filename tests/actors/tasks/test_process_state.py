@@ -1,8 +1,4 @@
-"""What a task changes of its process is undone, and what it changes is known before it does.
-
-What    Real changes of this very process, by the functions that user code calls.
-Never   leaves those functions watched.
-"""
+"""Tests that a worker detects and undoes a task's changes to process state."""
 
 from __future__ import annotations
 
@@ -28,7 +24,7 @@ WATCHED = (
 
 @pytest.fixture
 def told() -> list[str]:
-    """Return the list that grows with each change that is about to be made."""
+    """Return a list that records each notification of an imminent change."""
     return []
 
 
@@ -74,12 +70,12 @@ CHANGES: dict[str, tuple[Callable[[], object], Callable[[], object]]] = {
 
 
 @pytest.mark.parametrize("what", CHANGES)
-def test_a_change_is_told_of_once_and_undone(
+def test_a_change_is_reported_once_and_undone(
     what: str, surroundings: ProcessState, told: list[str]
 ) -> None:
     change, look = CHANGES[what]
     before = look()
-    surroundings.commit()  # To look is a change, too, and so is what watches over the test.
+    surroundings.commit()  # Reading the state counts as a change, and so does the test harness.
     told.clear()
     change()
     changed = look()
@@ -91,9 +87,7 @@ def test_a_change_is_told_of_once_and_undone(
     assert look() == before
 
 
-def test_what_a_module_changes_when_it_is_imported_stays(
-    surroundings: ProcessState, tmp_path: Path
-) -> None:
+def test_changes_made_during_an_import_are_kept(surroundings: ProcessState, tmp_path: Path) -> None:
     before = os.getcwd()
     os.chdir(tmp_path)
     surroundings.commit()
@@ -103,7 +97,7 @@ def test_what_a_module_changes_when_it_is_imported_stays(
     os.chdir(before)
 
 
-def test_a_closed_standard_stream_is_opened_again(surroundings: ProcessState) -> None:
+def test_a_closed_standard_stream_is_reopened(surroundings: ProcessState) -> None:
     before = os.fstat(0)
     os.close(0)
     assert os.open(os.devnull, os.O_WRONLY) == 0, "the next file has its number"
@@ -132,7 +126,7 @@ def test_a_limit_that_was_raised_stays(surroundings: ProcessState) -> None:
     resource.setrlimit(resource.RLIMIT_CORE, before)
 
 
-def test_wrong_arguments_are_told_of_by_the_function_itself(surroundings: ProcessState) -> None:
+def test_a_wrapped_function_raises_its_usual_errors(surroundings: ProcessState) -> None:
     with pytest.raises(FileNotFoundError):
         os.chdir("/no/such/folder")
     with pytest.raises(TypeError):
@@ -140,7 +134,7 @@ def test_wrong_arguments_are_told_of_by_the_function_itself(surroundings: Proces
     surroundings.restore()
 
 
-def test_what_is_watched_is_found_by_a_pickle_of_either_name(surroundings: ProcessState) -> None:
+def test_a_wrapped_function_unpickles_under_either_module_name(surroundings: ProcessState) -> None:
     assert pickle.loads(pickle.dumps(os.chdir)) is os.chdir
     assert pickle.loads(b"cposix\nchdir\n.") is os.chdir
     assert pickle.loads(b"c_socket\nsetdefaulttimeout\n.") is socket.setdefaulttimeout

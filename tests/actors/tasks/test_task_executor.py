@@ -1,9 +1,4 @@
-"""The runner of tasks, with work that a node takes back while it runs.
-
-What    A range whose rest goes to another worker: nothing is kept for it here. What ended before a
-        long task is sent while that runs, and what was claimed with it can be taken back.
-Never   starts a worker.
-"""
+"""Tests the task executor when results are flushed or tasks are stolen during a batch."""
 
 from __future__ import annotations
 
@@ -30,7 +25,7 @@ from zray.session.batches import MODE_CALLS, MODE_MAP
 
 
 def runner_of(runtime: Any) -> TaskExecutor:
-    """Return the runner of a worker without sockets."""
+    """Return the task executor of a worker without sockets."""
     workplace = workplace_of(runtime)
     workplace.values.pin_thread = workplace.main_thread
     interrupts = TaskInterrupter(cast(CoreWorker, runtime), lambda: None)
@@ -38,14 +33,14 @@ def runner_of(runtime: Any) -> TaskExecutor:
 
 
 def elsewhere(call: Callable[[], object]) -> None:
-    """Call in another thread, as the background thread does, and wait for its end."""
+    """Call a function in another thread, as the I/O thread would, and wait for it."""
     thread = threading.Thread(target=call)
     thread.start()
     thread.join()
 
 
 def run_twenty(runner: TaskExecutor, mode: int, function: Callable[[int], object]) -> None:
-    """Run a function with 0 to 19."""
+    """Run a function on the items 0 to 19."""
     work_class = task_class()
     work_class.runs_once = False
     work_class.function = function
@@ -57,20 +52,20 @@ def run_twenty(runner: TaskExecutor, mode: int, function: Callable[[int], object
 
 
 def sent(runtime: NodeThatGrants, runner: TaskExecutor) -> int:
-    """Return of how many tasks the outcomes have left since the last look."""
+    """Return the number of task results sent since the last call."""
     runner.context.outbound.move_to_outbox()
     kinds = (messages.RESULTS, messages.MAP_RESULTS)
     return sum(fields[2] for _peer, kind, fields, _payloads in runtime.left() if kind in kinds)
 
 
 @pytest.mark.parametrize("mode", [MODE_CALLS, MODE_MAP])
-def test_what_ended_before_a_long_task_is_sent_while_it_runs(mode: int) -> None:
+def test_earlier_results_are_sent_while_a_long_task_runs(mode: int) -> None:
     runtime = NodeThatGrants()
     runner = runner_of(runtime)
     heard: list[int] = []
 
     def run(item: int) -> int:
-        if item == 15:  # Claimed with some before it.
+        if item == 15:  # It is claimed together with some earlier items.
             for _ in range(2):
                 elsewhere(runner.on_long_task)
                 heard.append(sent(runtime, runner))
@@ -82,7 +77,7 @@ def test_what_ended_before_a_long_task_is_sent_while_it_runs(mode: int) -> None:
 
 
 @pytest.mark.parametrize("mode", [MODE_CALLS, MODE_MAP])
-def test_what_was_claimed_with_a_long_task_is_taken_back_while_it_runs(mode: int) -> None:
+def test_tasks_claimed_with_a_long_task_can_be_stolen_while_it_runs(mode: int) -> None:
     runtime = NodeThatGrants()
     runner = runner_of(runtime)
     queue, ran, taken = runner.context.queue, list[int](), list[list[Any]]()
@@ -101,8 +96,8 @@ def test_what_was_claimed_with_a_long_task_is_taken_back_while_it_runs(mode: int
 
 
 @pytest.mark.parametrize("mode", [MODE_CALLS, MODE_MAP])
-def test_tasks_that_go_on_while_they_are_let_go_of_all_run_once(mode: int) -> None:
-    """Another thread lets go of them and takes some back at any moment of their loop."""
+def test_each_task_runs_once_or_is_stolen_under_concurrent_stealing(mode: int) -> None:
+    """Another thread unclaims and steals tasks at arbitrary points of the loop."""
     runtime = NodeThatGrants()
     runner = runner_of(runtime)
     queue, ran, taken, over = runner.context.queue, list[int](), list[int](), threading.Event()
@@ -111,7 +106,7 @@ def test_tasks_that_go_on_while_they_are_let_go_of_all_run_once(mode: int) -> No
         while not over.is_set():
             runner.on_long_task()
             runner.unclaim_rest()
-            with queue.lock:  # Or the main thread might count between these two.
+            with queue.lock:  # Keeps the main thread from counting between these steps.
                 for _client, first, low, high in queue.steal(1):
                     taken.extend(range(first - 1 + low, first - 1 + high))
 
@@ -133,8 +128,8 @@ def test_tasks_that_go_on_while_they_are_let_go_of_all_run_once(mode: int) -> No
         sys.setswitchinterval(interval)
 
 
-def test_arguments_of_tasks_that_were_taken_back_are_let_go() -> None:
-    """A worker that was never idle kept them in memory for good."""
+def test_arguments_of_stolen_tasks_are_released() -> None:
+    """Regression: a worker that was never idle kept them in memory forever."""
     runtime = NodeThatGrants()
     runner = runner_of(runtime)
     runner.values.next_calls = lambda: runner.next_calls(64)

@@ -1,8 +1,4 @@
-"""What a worker notes of what it ran: rows, stretches, the bound, the message.
-
-What    EventBuffer, Stretch, Events over a runtime that only keeps what it was told.
-Never   starts a worker.
-"""
+"""Tests a worker's event buffer: rows, coalesced spans, limits and messages."""
 
 import threading
 from types import SimpleNamespace
@@ -39,13 +35,13 @@ def ran(buffer, number=1, began=1.0, duration_s=1e-5, **more):
     buffer.record(TASK, "work", CLIENT, number, began, began + duration_s, **more)
 
 
-def test_a_run_is_a_row_that_is_taken_once(buffer):
+def test_take_returns_each_run_once(buffer):
     buffer.record(TASK, "work", CLIENT, 7, 1.0, 3.0, 4, True)
     assert buffer.take() == ([(TASK, "work", CLIENT, 7, 1.0, 3.0, 4, True)], 0)
     assert buffer.take() == ([], 0)
 
 
-def test_only_the_first_run_after_a_take_reminds(buffer, reminders):
+def test_only_the_first_run_after_a_take_schedules_a_flush(buffer, reminders):
     ran(buffer)
     ran(buffer)
     assert len(reminders) == 1
@@ -55,7 +51,7 @@ def test_only_the_first_run_after_a_take_reminds(buffer, reminders):
     assert len(reminders) == 2
 
 
-def test_what_does_not_fit_is_counted(buffer, reminders):
+def test_runs_beyond_the_capacity_are_counted_as_dropped(buffer, reminders):
     for number in range(20):
         ran(buffer, number, count=3)
     rows, dropped = buffer.take()
@@ -64,7 +60,7 @@ def test_what_does_not_fit_is_counted(buffer, reminders):
     assert buffer.take() == ([], 0)
 
 
-def test_short_runs_leave_a_quarter_of_the_room_to_long_ones(buffer):
+def test_a_quarter_of_the_buffer_is_reserved_for_long_runs(buffer):
     for number in range(100):
         ran(buffer, number)
     for number in range(100, 120):
@@ -74,14 +70,14 @@ def test_short_runs_leave_a_quarter_of_the_room_to_long_ones(buffer):
     assert dropped == 93 + 17
 
 
-def test_runs_dropped_after_a_take_has_begun_remind_too(reminders):
+def test_a_dropped_run_also_schedules_a_flush(reminders):
     buffer = EventBuffer(0, lambda: reminders.append(None))
     ran(buffer)
     assert len(reminders) == 1
     assert buffer.take() == ([], 1)
 
 
-def test_threads_that_run_while_another_takes_lose_no_row():
+def test_concurrent_writers_lose_no_row_during_a_take():
     buffer = EventBuffer(1_000_000, lambda: None)
     each, taken = 5000, []
 
@@ -98,7 +94,7 @@ def test_threads_that_run_while_another_takes_lose_no_row():
     assert sorted(row[3] for row in taken) == list(range(4 * each))
 
 
-def test_calls_of_one_method_are_one_row_with_their_count(buffer):
+def test_calls_of_one_method_coalesce_into_one_row(buffer):
     stretch = CoalescedSpan(buffer.record)
     stretch.begin("A.add", CLIENT, 5, 1.0)
     stretch.count += 3
@@ -108,7 +104,7 @@ def test_calls_of_one_method_are_one_row_with_their_count(buffer):
     assert stretch.name == "", "the next call begins one of its own"
 
 
-def test_another_method_ends_a_stretch(buffer):
+def test_a_different_method_ends_a_span(buffer):
     stretch = CoalescedSpan(buffer.record)
     stretch.begin("A.add", CLIENT, 5, 1.0)
     stretch.count += 2
@@ -121,7 +117,7 @@ def test_another_method_ends_a_stretch(buffer):
     ]
 
 
-def test_a_stretch_without_a_call_is_no_row(buffer):
+def test_a_span_without_calls_produces_no_row(buffer):
     stretch = CoalescedSpan(buffer.record)
     stretch.begin("A.add", CLIENT, 5, 1.0)
     stretch.close(1.5)
@@ -129,7 +125,7 @@ def test_a_stretch_without_a_call_is_no_row(buffer):
 
 
 class Runtime(AllParts):
-    """Keeps what it is told."""
+    """A fake runtime that records its messages."""
 
     process = b"worker--"
 
@@ -182,7 +178,7 @@ def test_a_row_becomes_an_event_of_the_ring(runtime):
     assert fields.started_at > 1e9, "seconds of the day, not since the machine began"
 
 
-def test_a_question_is_answered_last_and_also_by_who_has_nothing(runtime):
+def test_a_query_is_answered_after_pending_events_even_if_there_are_none(runtime):
     events = EventReporter(runtime)
     events.send(3)
     ran(events)
@@ -194,7 +190,7 @@ def test_a_question_is_answered_last_and_also_by_who_has_nothing(runtime):
     ]
 
 
-def test_no_message_is_larger_than_a_node_takes(runtime):
+def test_no_message_exceeds_the_limit_of_the_node(runtime):
     events = EventReporter(runtime)
     name = "\N{GREEK SMALL LETTER ALPHA}" * 5000
     for number in range(EVENTS_UNSENT_MAX + 100):

@@ -1,8 +1,4 @@
-"""Every line of a worker's Python code begins with the name of what runs.
-
-What    PrefixedStream, over memory.
-Never   starts a worker, or touches the streams of the test's own process.
-"""
+"""Tests that each line of a worker's output is prefixed with the running task's name."""
 
 from __future__ import annotations
 
@@ -19,7 +15,7 @@ from zray.protocol.log_lines import split
 
 @pytest.fixture(autouse=True)
 def running() -> Iterator[Execution]:
-    """Run a task in the main thread, as far as anybody can tell."""
+    """Pretend that a task runs in the main thread."""
     current_task.main = Execution(b"", 1, "task", ExecutionInfo({}, []))
     yield current_task.main
     current_task.main = None
@@ -27,19 +23,19 @@ def running() -> Iterator[Execution]:
 
 @pytest.fixture
 def stream() -> PrefixedStream:
-    """Return a stream over memory."""
+    """Return an in-memory stream."""
     return PrefixedStream(io.TextIOWrapper(io.BytesIO(), encoding="utf-8"))
 
 
 def printed(stream: PrefixedStream) -> list[tuple[str, str]]:
-    """Return what a node would make of it."""
+    """Return the lines as a node would parse them."""
     stream.flush()
     memory = stream.buffer
     assert isinstance(memory, io.BytesIO)
     return [split(line) for line in memory.getvalue().decode().split("\n")]
 
 
-def test_each_line_has_the_name_however_it_is_written(stream: PrefixedStream) -> None:
+def test_every_line_is_prefixed_however_it_is_written(stream: PrefixedStream) -> None:
     print("a", "b", file=stream)
     print(file=stream)
     assert stream.write("one\ntwo") == len("one\ntwo")
@@ -55,13 +51,13 @@ def test_an_actor_is_named_by_its_class(stream: PrefixedStream, running: Executi
     assert printed(stream)[0] == ("Counter", "x")
 
 
-def test_where_nothing_runs_there_is_no_name(stream: PrefixedStream) -> None:
+def test_output_outside_of_a_task_has_no_prefix(stream: PrefixedStream) -> None:
     current_task.main = None
     print("x", file=stream)
     assert printed(stream)[0] == ("", "x")
 
 
-def test_a_line_without_an_end_stays_one_of_its_task(
+def test_a_partial_line_is_not_joined_with_the_output_of_the_next_task(
     stream: PrefixedStream, running: Execution
 ) -> None:
     stream.write("50 %")
@@ -71,7 +67,7 @@ def test_a_line_without_an_end_stays_one_of_its_task(
     assert [text for _name, text in printed(stream)][:2] == ["50 %, 100 %", "next"]
 
 
-def test_a_line_without_an_end_goes_out_when_its_task_is_over(stream: PrefixedStream) -> None:
+def test_a_partial_line_is_flushed_when_its_task_ends(stream: PrefixedStream) -> None:
     stream.write("50 %")
     finish_lines()
     stream.write("next")
@@ -86,7 +82,7 @@ def test_a_line_without_an_end_goes_out_when_its_task_is_over(stream: PrefixedSt
 
 
 @pytest.mark.parametrize("end", ["close", "detach"])
-def test_a_stream_that_a_task_has_closed_has_no_line_to_end(
+def test_finishing_lines_tolerates_a_closed_stream(
     stream: PrefixedStream, end: str
 ) -> None:
     stream.write("50 %")

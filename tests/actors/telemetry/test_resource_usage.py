@@ -1,8 +1,4 @@
-"""What a worker measures of its tasks and actors.
-
-What    Usage over a process that the test makes up; once over this one.
-Never   starts a worker.
-"""
+"""Tests how a worker measures the CPU and memory usage of its tasks and actors."""
 
 from __future__ import annotations
 
@@ -17,7 +13,7 @@ MIB = 1 << 20
 
 
 class Process:
-    """What the next looks find."""
+    """A fake process whose readings the test sets."""
 
     def __init__(self) -> None:
         self.now = Reading(1.0, 50 * MIB, 50 * MIB)
@@ -36,12 +32,12 @@ class Process:
         return used
 
 
-def test_a_long_task_has_what_it_used_in_its_report():
+def test_the_report_of_a_long_task_includes_its_usage():
     process, work = Process(), task_range()
     assert process.run(work, 2.0, cpu_s=7.8, peak=2150) == [2_000_000, 7_800_000, 2100 * MIB]
 
 
-def test_quick_tasks_are_not_looked_at_and_their_time_is_taken_off():
+def test_short_tasks_are_not_measured_and_their_cpu_time_is_subtracted():
     process, work = Process(), task_range()
     for _ in range(1000):
         assert process.run(work, 0.0001, cpu_s=0.0001) is None
@@ -52,7 +48,7 @@ def test_quick_tasks_are_not_looked_at_and_their_time_is_taken_off():
     assert process.run(work, MEASURED_S, cpu_s=0.1)[1] == -1, "nobody knows whose time it was"
 
 
-def test_what_others_have_left_in_the_worker_is_not_counted():
+def test_memory_retained_by_other_functions_is_not_counted():
     process = Process()
     load, other = task_range(), task_range()
     other.task_class.name = "other"
@@ -61,14 +57,14 @@ def test_what_others_have_left_in_the_worker_is_not_counted():
     assert process.run(other, 1.0, has=1050, peak=1060)[2] == 10 * MIB
 
 
-def test_of_what_is_to_be_learnt_the_first_runs_are_measured_however_quick():
+def test_the_first_runs_of_an_auto_sized_function_are_always_measured():
     process, work = Process(), task_range()
     work.task_class.measurements_left = 2
-    # What a worker takes to read and answer it is not the task's.
+    # CPU time spent on reading and replying does not belong to the task.
     assert [process.run(work, 0.001, cpu_s=0.01) for _ in range(3)] == [[1000, -1, 0]] * 2 + [None]
 
 
-def test_to_load_a_function_is_no_run_of_it():
+def test_loading_a_function_does_not_count_toward_its_cpu_time():
     process, work = Process(), task_range()
     process.now = Reading(process.now.cpu_s + 3.0, 150 * MIB, 150 * MIB)
     process.usage.code_loaded()
@@ -76,7 +72,7 @@ def test_to_load_a_function_is_no_run_of_it():
     assert used == [1_000_000, 500_000, 100 * MIB], "what it imports is in memory"
 
 
-def test_calls_of_an_actor_add_up_until_they_are_worth_a_look():
+def test_actor_calls_accumulate_until_they_reach_the_measurement_threshold():
     process = Process()
     for _ in range(4):
         process.now = Reading(process.now.cpu_s + 0.02, 50 * MIB, 50 * MIB)
@@ -85,7 +81,7 @@ def test_calls_of_an_actor_add_up_until_they_are_worth_a_look():
     assert used == [60_000, 60_000, 0]
 
 
-def test_the_node_is_told_of_leased_tasks_and_of_actors_by_their_class():
+def test_usage_is_reported_for_leased_tasks_and_per_actor_class():
     process, work = Process(), task_range()
     work.direct = True
     process.run(work, 1.0, cpu_s=1.0)
@@ -100,7 +96,7 @@ def test_the_node_is_told_of_leased_tasks_and_of_actors_by_their_class():
     ]
 
 
-def test_a_process_sees_its_own_peak_and_begins_a_new_one():
+def test_reading_the_process_returns_and_resets_its_peak_memory():
     read_process()
     before = read_process()
     taken = bytearray(64 * MIB)

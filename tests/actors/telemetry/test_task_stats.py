@@ -1,8 +1,4 @@
-"""What a worker sums up of what it ran and of what was raised.
-
-What    Tally and summed(), and the message that has them, over a runtime that keeps what it hears.
-Never   starts a worker.
-"""
+"""Tests a worker's per-function run counts and error summaries."""
 
 from types import SimpleNamespace
 
@@ -31,7 +27,7 @@ def caught(error, depth=0):
         return raised
 
 
-def test_errors_of_one_place_are_one_row_whatever_they_say():
+def test_errors_from_one_location_share_a_row_regardless_of_message():
     tally = ErrorStats()
     firsts = [tally.record(caught(ValueError(f"seed {at}\nmore")), "work") for at in range(3)]
     assert firsts == [True, False, False], "the first is to be sent soon"
@@ -42,7 +38,7 @@ def test_errors_of_one_place_are_one_row_whatever_they_say():
     assert tally.take() == ([], 0)
 
 
-def test_what_can_not_be_printed_and_what_came_from_another_task_have_a_row():
+def test_unprintable_and_propagated_errors_get_a_row():
     tally = ErrorStats()
     tally.record(caught(BrokenError()), "work")
     inner = errors.TaskError.from_exception(
@@ -54,7 +50,7 @@ def test_what_can_not_be_printed_and_what_came_from_another_task_have_a_row():
     assert [row[:2] for row in rows] == [["work", "BrokenError"], ["outer", "KeyError"]]
 
 
-def test_kinds_beyond_the_bound_are_counted_and_tracebacks_are_cut_at_their_beginning():
+def test_excess_error_kinds_are_counted_and_long_tracebacks_are_truncated():
     tally = ErrorStats()
     for number in range(ERROR_KINDS_MAX + 5):
         tally.record(caught(ValueError("x" * 9000)), f"f{number}")
@@ -64,7 +60,7 @@ def test_kinds_beyond_the_bound_are_counted_and_tracebacks_are_cut_at_their_begi
     assert all(len(row[4].encode()) <= ERROR_TRACEBACK_BYTES_MAX for row in rows)
 
 
-def test_an_error_whose_text_is_no_utf8_can_be_sent():
+def test_an_error_message_with_invalid_utf8_can_be_sent():
     tally = ErrorStats()
     tally.record(caught(ValueError("no such file: \udcff")), "work")
     rows, _left_out = tally.take()
@@ -72,13 +68,13 @@ def test_an_error_whose_text_is_no_utf8_can_be_sent():
     assert rows[0][3] == "no such file: ?"
 
 
-def test_no_row_leaves_before_it_has_its_traceback():
+def test_no_row_is_taken_before_its_traceback_is_recorded():
     tally = ErrorStats()
     taken = []
 
     class SlowError(Exception):
         def __str__(self):
-            taken.extend(tally.take()[0])  # As another thread may, while this one writes it down.
+            taken.extend(tally.take()[0])  # Another thread may do this during formatting.
             return "late"
 
     tally.record(caught(SlowError()), "work")
@@ -88,7 +84,7 @@ def test_no_row_leaves_before_it_has_its_traceback():
     assert "SlowError: late" in row[4]
 
 
-def test_sums_by_function():
+def test_runs_are_summed_by_function():
     runs = [("f", False, 2, 1, 0.5), ("f", False, 1, 0, 0.5), ("f", True, 1, 0, 0.1)]
     assert totals_by_function(runs) == [["f", False, 3, 1, 1.0], ["f", True, 1, 0, 0.1]]
 

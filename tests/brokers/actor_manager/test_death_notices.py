@@ -1,7 +1,4 @@
-"""News of actors: who is idle hears of a life's end before the next call is sent to it.
-
-What    States in; what is told by the lifeline and what is sent to the mailbox.
-"""
+"""Tests that an idle caller learns of an incarnation's end before it sends the next call."""
 
 from __future__ import annotations
 
@@ -18,7 +15,7 @@ ACTOR, CALLER, WORKER = b"a" * 16, b"c" * 8, b"w" * 8
 
 
 class Heard:
-    """In the place of a node."""
+    """A fake node that records control channel messages."""
 
     def __init__(self) -> None:
         self.told: list[Any] = []
@@ -42,7 +39,7 @@ class Heard:
     ],
     ids=["it waits for a place", "it has one at once", "first life", "it is known", "old news"],
 )
-def test_the_end_of_a_life_is_told_where_nobody_knows_what_had_begun(
+def test_the_end_of_an_incarnation_is_announced_if_the_started_calls_are_unknown(
     state: str, incarnation: int, begun: int | None, told: list[Any]
 ) -> None:
     node = Heard()

@@ -1,8 +1,4 @@
-"""What waits for a host out of reach: successors and names, until it has certainly stopped.
-
-What    A lost host, one that is dead by its node's word, names of dead actors, random orders.
-Never   waits: time is a number.
-"""
+"""Tests that restarts and name reuse wait until an unreachable worker has certainly stopped."""
 
 from __future__ import annotations
 
@@ -21,7 +17,7 @@ def taken(fences: ActorFences) -> list[Command]:
     return commands
 
 
-def test_what_a_lost_host_ran_may_start_elsewhere_when_its_lease_is_over() -> None:
+def test_actors_of_a_lost_worker_may_restart_when_its_lease_expires() -> None:
     fences = ActorFences()
     fences.actor_started(A, W1, is_shared=False)
     fences.worker_lost(W1, 12.0, 10.0)
@@ -33,7 +29,7 @@ def test_what_a_lost_host_ran_may_start_elsewhere_when_its_lease_is_over() -> No
     assert fences.next_due == float("inf")
 
 
-def test_a_host_whose_lease_has_been_over_is_not_waited_for() -> None:
+def test_a_lost_worker_with_an_expired_lease_counts_as_stopped_immediately() -> None:
     fences = ActorFences()
     fences.actor_started(A, W1, is_shared=False)
     fences.worker_lost(W1, 9.0, 10.0)
@@ -41,7 +37,7 @@ def test_a_host_whose_lease_has_been_over_is_not_waited_for() -> None:
     assert taken(fences) == [Stopped(W1), Stopped(W2)], "W2 hosted nothing"
 
 
-def test_a_name_is_free_when_its_actors_worker_is_dead() -> None:
+def test_a_name_is_freed_when_the_worker_of_its_actor_is_dead() -> None:
     fences = ActorFences()
     fences.actor_started(A, W1, is_shared=False)
     assert not fences.actor_died(A)
@@ -51,7 +47,7 @@ def test_a_name_is_free_when_its_actors_worker_is_dead() -> None:
     assert fences.actor_died(B)
 
 
-def test_a_dead_actor_of_a_lost_host_keeps_its_name_until_that_has_stopped() -> None:
+def test_a_dead_actor_on_a_lost_worker_keeps_its_name_until_the_worker_has_stopped() -> None:
     fences = ActorFences()
     fences.actor_started(A, W1, is_shared=False)
     fences.worker_lost(W1, 12.0, 10.0)
@@ -60,7 +56,7 @@ def test_a_dead_actor_of_a_lost_host_keeps_its_name_until_that_has_stopped() -> 
     assert taken(fences) == [FreeName(A), Stopped(W1)]
 
 
-def test_an_actor_among_others_frees_its_name_at_once_unless_their_host_is_lost() -> None:
+def test_a_shared_actor_frees_its_name_immediately_unless_its_worker_is_lost() -> None:
     fences = ActorFences()
     fences.actor_started(A, W1, is_shared=True)
     fences.actor_started(B, W1, is_shared=True)
@@ -70,7 +66,7 @@ def test_an_actor_among_others_frees_its_name_at_once_unless_their_host_is_lost(
     assert taken(fences) == []
 
 
-def test_an_actor_that_ended_after_its_worker_frees_its_name_at_once() -> None:
+def test_an_actor_that_ends_after_its_worker_frees_its_name_immediately() -> None:
     fences = ActorFences()
     fences.actor_started(A, W1, is_shared=False)
     fences.worker_stopped(W1)
@@ -90,7 +86,7 @@ STEPS = st.lists(
 
 
 @given(STEPS)
-def test_nothing_is_let_go_early_and_nothing_is_kept_for_ever(
+def test_every_reserved_name_is_eventually_freed(
     steps: list[tuple[str, bytes, bytes, bool]],
 ) -> None:
     fences, now = ActorFences(), 0.0

@@ -1,4 +1,4 @@
-"""A journal is collected when its actor is certainly dead, and never on a suspicion."""
+"""Tests that a journal is collected only when its actor is certainly dead."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ ACTOR = HOME[:4] + bytes(11) + b"a"
 
 
 class World:
-    """A node with one journal of an actor of HOME, which is also the only voter."""
+    """A node with the journal of one actor, whose owner node is also the only voter."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -42,7 +42,7 @@ class World:
         self.membership.table_changed(NodeRow(HOME, 1, "", False, successor=successor), self.now)
 
 
-def test_the_home_is_asked_until_it_says_that_the_actor_is_dead() -> None:
+def test_the_collector_polls_the_owner_node_until_it_reports_the_actor_dead() -> None:
     world = World()
     for answer in ((1, None), (0, TimeoutError()), (0, None)):
         assert world.sweep() == world.sweep() == [ACTOR]
@@ -52,7 +52,7 @@ def test_the_home_is_asked_until_it_says_that_the_actor_is_dead() -> None:
     assert world.journals == []
 
 
-def test_a_lost_link_to_the_home_removes_nothing_and_its_death_does() -> None:
+def test_a_journal_survives_a_lost_link_but_not_the_death_of_the_owner_node() -> None:
     world = World()
     world.sweep()
     world.linked.discard(HOME)
@@ -62,7 +62,7 @@ def test_a_lost_link_to_the_home_removes_nothing_and_its_death_does() -> None:
     assert world.sweep() == []
 
 
-def test_a_successor_decides_only_when_it_has_taken_over() -> None:
+def test_a_successor_collects_journals_only_after_the_failover() -> None:
     world = World()
     world.home_dies(OWN)
     assert world.sweep() == [ACTOR]

@@ -1,4 +1,4 @@
-"""Journals of actors that live on one node, and their copies on another: who says what to whom."""
+"""Tests the replication of actor journals from the executing node to the owner node."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ WORKER = worker_id(HOST, 3)
 
 
 class World:
-    """Two nodes, and what is on its way between them."""
+    """Two nodes and the messages in flight between them."""
 
     def __init__(self, folder: Path) -> None:
         self.sent: deque[tuple[bytes, int, tuple[Any, ...]]] = deque()
@@ -55,7 +55,7 @@ class World:
         self.told.append((process, kind, *fields))
 
     def deliver(self) -> None:
-        """Bring what is on its way, and what follows from that."""
+        """Deliver messages until none is in flight."""
         while self.sent:
             self.deliver_one()
 
@@ -102,7 +102,9 @@ def copy_in(folder: Path) -> list[tuple[int, bytes]]:
     return list(read_journal(journal_path(str(folder / HOME.hex()), ACTOR)))
 
 
-def test_replies_may_go_when_the_copy_has_their_calls(world: World, tmp_path: Path) -> None:
+def test_replies_are_released_when_the_replica_has_their_calls(
+    world: World, tmp_path: Path
+) -> None:
     journal = written(tmp_path, 9)
     world.nodes[HOST].on_journaled(WORKER, ACTOR)
     assert not world.told
@@ -111,7 +113,9 @@ def test_replies_may_go_when_the_copy_has_their_calls(world: World, tmp_path: Pa
     assert copy_in(tmp_path) == list(journal.records())
 
 
-def test_what_grows_meanwhile_goes_with_the_next_part(world: World, tmp_path: Path) -> None:
+def test_records_appended_during_a_transfer_go_in_the_next_part(
+    world: World, tmp_path: Path
+) -> None:
     journal = written(tmp_path, 1)
     for number in range(2, 5):
         world.nodes[HOST].on_journaled(WORKER, ACTOR)
@@ -123,7 +127,7 @@ def test_what_grows_meanwhile_goes_with_the_next_part(world: World, tmp_path: Pa
     assert [calls for *_who, calls, _begun, _question in world.told] == [1, 4]
 
 
-def test_a_link_that_comes_back_is_told_all_again(world: World, tmp_path: Path) -> None:
+def test_the_journal_is_resent_after_a_reconnect(world: World, tmp_path: Path) -> None:
     journal = written(tmp_path, 3)
     world.is_cut_off = True
     world.nodes[HOST].on_journaled(WORKER, ACTOR)
@@ -135,23 +139,25 @@ def test_a_link_that_comes_back_is_told_all_again(world: World, tmp_path: Path) 
     assert copy_in(tmp_path) == list(journal.records())
 
 
-def test_a_host_that_was_cut_off_has_no_say_in_the_next_life(world: World, tmp_path: Path) -> None:
+def test_a_partitioned_executing_node_cannot_change_the_journal_of_the_next_incarnation(
+    world: World, tmp_path: Path
+) -> None:
     written(tmp_path, 3)
     world.nodes[HOST].on_journaled(WORKER, ACTOR)
     world.deliver()
     before = copy_in(tmp_path)
     written(tmp_path, 5)
     world.nodes[HOST].on_journaled(WORKER, ACTOR)
-    world.host_of = HOME  # It has begun there meanwhile.
+    world.host_of = HOME  # The actor has restarted on the owner node.
     world.deliver()
     assert copy_in(tmp_path) == before
     assert len(world.told) == 1
 
 
-def test_a_part_that_comes_before_word_of_its_actor_is_sent_again(
+def test_a_part_that_arrives_before_its_actor_is_known_is_resent(
     world: World, tmp_path: Path
 ) -> None:
-    """As when the actor's home is dead, and this node hears later than others who succeeds it."""
+    """This happens if the owner node is dead and this node is late to learn of the failover."""
     written(tmp_path, 3)
     host = world.nodes[HOST]
     world.host_of = b""
@@ -164,12 +170,12 @@ def test_a_part_that_comes_before_word_of_its_actor_is_sent_again(
     assert [calls for *_who, calls, _begun, _question in world.told] == [3]
 
 
-# -- disks without room ----------------------------------------------------------------------------
+# -- full disks ----------------------------------------------------------------------------------
 
 
 @pytest.fixture
 def full_disk(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[bool]]:
-    """Return a list: while it is not empty no part can be written."""
+    """Return a list; every write of a part fails while the list is not empty."""
     full = [True]
 
     def write(path: str, part: JournalPart) -> None:
@@ -183,7 +189,7 @@ def full_disk(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[bool]]:
     assert not full
 
 
-def test_a_part_without_room_is_sent_again(
+def test_a_part_is_resent_after_a_full_disk(
     world: World, tmp_path: Path, full_disk: list[bool]
 ) -> None:
     journal = written(tmp_path, 3)
@@ -202,10 +208,10 @@ def test_a_part_without_room_is_sent_again(
     assert not host.why_held(WORKER)
 
 
-def test_a_journal_for_the_next_life_is_whole_or_asked_for_again(
+def test_an_incomplete_journal_for_a_restart_is_requested_again(
     world: World, tmp_path: Path, full_disk: list[bool]
 ) -> None:
-    """Parts that come behind a missing one are no journal."""
+    """Parts that follow a missing part do not form a journal."""
     journal = written(tmp_path, 9)
     path = Path(journal_path(str(tmp_path / HOST.hex()), ACTOR))
     path.rename(journal_path(str(tmp_path / HOME.hex()), ACTOR))
@@ -224,8 +230,10 @@ def test_a_journal_for_the_next_life_is_whole_or_asked_for_again(
     assert not world.sent
 
 
-def test_an_actor_hears_that_its_objects_are_at_two_nodes(world: World, tmp_path: Path) -> None:
-    """Its journal may have got there before them; what a former life had asked counts no more."""
+def test_an_actor_is_notified_when_its_objects_are_replicated(world: World, tmp_path: Path) -> None:
+    """The journal may arrive before the objects. Requests of an earlier incarnation no longer
+    count.
+    """
     written(tmp_path, 3)
     host = world.nodes[HOST]
     host.on_journaled(WORKER, ACTOR)

@@ -1,8 +1,7 @@
-"""Leases of hosts: no copy of an actor beside an older one, whatever is lost, late or slow.
+"""Tests that actor leases prevent two incarnations from running at the same time.
 
-What    Grants within grants, what a node may believe and how long a home waits; and the world of
-        lease_world.py under delays, cuts, standstills, restarts of the GCS and clocks that differ.
-Never   waits: time is a number.
+Unit tests cover granting and renewal. The simulation in lease_world.py adds delays, partitions,
+stalls, GCS restarts and clock drift.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ def taken(leases: ActorLeases) -> list[Notify | Send]:
     return leases.outbox.take()
 
 
-def test_what_another_node_hosts_for_us_stands_still_until_we_have_answered() -> None:
+def test_a_remote_actor_does_not_run_until_its_owner_node_grants_a_lease() -> None:
     leases = ActorLeases(OWN)
     leases.add_worker(WORKER, A, 10.0)
     assert leases.expires_at(A) < 10.0
@@ -39,7 +38,7 @@ def test_what_another_node_hosts_for_us_stands_still_until_we_have_answered() ->
     assert leases.expires_at(A) == pytest.approx(11.9)
 
 
-def test_a_host_asks_again_for_as_long_as_it_hosts_and_no_longer() -> None:
+def test_an_executing_node_renews_the_lease_only_while_it_runs_actors() -> None:
     leases = ActorLeases(OWN)
     leases.add_worker(WORKER, A, 10.0)
     leases.add_worker(OTHER, A, 10.0)
@@ -56,7 +55,7 @@ def test_a_host_asks_again_for_as_long_as_it_hosts_and_no_longer() -> None:
     assert taken(leases) == []
 
 
-def test_a_late_answer_counts_from_when_it_was_asked_for_and_an_older_one_takes_nothing() -> None:
+def test_a_lease_counts_from_the_request_and_a_stale_grant_does_not_shorten_it() -> None:
     leases = ActorLeases(OWN)
     leases.on_renewed(A, 10.0, 1.9, 11.8)
     leases.on_renewed(A, 9.0, 1.9, 11.8)
@@ -64,14 +63,14 @@ def test_a_late_answer_counts_from_when_it_was_asked_for_and_an_older_one_takes_
 
 
 @pytest.mark.parametrize(("stamp", "lease_s"), [(11.0, 1.0), (9.0, LEASE_S * 2), (9.0, -1.0)])
-def test_a_home_that_lies_is_not_believed(stamp: float, lease_s: float) -> None:
+def test_an_invalid_grant_is_rejected(stamp: float, lease_s: float) -> None:
     leases = ActorLeases(OWN)
     with pytest.raises(RemoteProtocolError):
         leases.on_renewed(A, stamp, lease_s, 10.0)
     assert leases.expires_at(A) < 0
 
 
-def test_a_home_waits_longer_than_its_host_may_run() -> None:
+def test_the_owner_node_waits_longer_than_the_lease_that_it_grants() -> None:
     leases = ActorLeases(OWN)
     leases.on_renew(A, 500.0, 10.0)
     assert taken(leases) == [Send(A, ACTOR_LEASE_RENEWED, (500.0, LEASE_S - LEASE_MARGIN_S))]
@@ -79,7 +78,7 @@ def test_a_home_waits_longer_than_its_host_may_run() -> None:
     assert leases.stopped_by(B) < 0
 
 
-def test_a_home_lends_no_more_than_it_has_itself() -> None:
+def test_an_actor_lease_does_not_outlast_the_node_lease_of_the_owner_node() -> None:
     leases = ActorLeases(OWN)
     leases.own_until = 10.5
     leases.on_renew(A, 500.0, 10.0)
@@ -106,7 +105,7 @@ TIMES = st.lists(st.floats(0.5, 9.0), max_size=2)
 @settings(max_examples=400, deadline=None)
 @given(RATES, st.lists(SPANS, max_size=4), TIMES, TIMES, TIMES, st.integers())
 @pytest.mark.slow
-def test_no_two_copies_whatever_is_cut_late_still_or_started_again(
+def test_two_incarnations_never_overlap_under_partitions_delays_stalls_and_restarts(
     rates: tuple[float, float, float],
     spans: list[Span],
     restarts: list[float],
@@ -128,7 +127,7 @@ def test_no_two_copies_whatever_is_cut_late_still_or_started_again(
 
 
 @pytest.mark.parametrize("lost", ["link", "cut", "host stands still"])
-def test_a_copy_does_begin_soon_after_its_host_is_out_of_reach(lost: str) -> None:
+def test_an_actor_restarts_soon_after_its_executing_node_becomes_unreachable(lost: str) -> None:
     spans = {
         "link": [],
         "cut": [Span(frozenset(("host", each)), 3.0, 99.0) for each in ("home", "gcs")],
@@ -143,7 +142,7 @@ def test_a_copy_does_begin_soon_after_its_host_is_out_of_reach(lost: str) -> Non
     assert world.is_replaced
 
 
-def test_while_nothing_is_lost_a_host_runs_on_through_a_short_restart_of_the_gcs() -> None:
+def test_an_actor_keeps_running_through_a_short_gcs_restart() -> None:
     world = World((1.0, 1.0, 1.0), lambda: 0.001, [Span(frozenset(("gcs",)), 3.0, 4.2)])
     world.later(4.2, world.gcs_restarts)
     while world.now < 10.0:
@@ -151,7 +150,7 @@ def test_while_nothing_is_lost_a_host_runs_on_through_a_short_restart_of_the_gcs
         assert world.runs() or world.now < 0.3
 
 
-def test_a_host_whose_home_is_cut_off_goes_on_when_that_was_short() -> None:
+def test_an_actor_resumes_after_a_short_partition_from_its_owner_node() -> None:
     world = World((1.0, 1.0, 1.0), lambda: 0.001, [Span(frozenset(("home", "host")), 3.0, 5.5)])
     world.run(5.4)
     assert not world.runs()

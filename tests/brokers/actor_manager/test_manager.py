@@ -1,8 +1,6 @@
-"""The dispatcher, event by event: births, places, deaths of actors, and who is told.
+"""Tests the actor manager: creation, placement, restarts, kills and notifications.
 
-What    Process actors, shared ones and their hosts, restarts, kills, early watchers. Random orders
-        are tests/property/test_actor_manager_machine.py's.
-Never   starts a worker.
+tests/property/test_actor_manager_machine.py covers random event orders.
 """
 
 from __future__ import annotations
@@ -40,7 +38,7 @@ SEAT = Grant(2, {"seat": 1})
 
 
 class Actors:
-    """A dispatcher, and what it has commanded since the last look."""
+    """An actor manager with helpers to read its commands."""
 
     def __init__(self) -> None:
         self.dispatcher = ActorManager(shared_workers_max=2)
@@ -90,7 +88,7 @@ def actors() -> Iterator[Actors]:
     made.dispatcher.check()
 
 
-def test_an_actor_claims_a_worker_and_is_started_there(actors: Actors) -> None:
+def test_an_actor_requests_a_worker_and_starts_there(actors: Actors) -> None:
     actors.create(A)
     assert actors.commands(WorkerRequest) == [WorkerRequest(A, {}, {}, ())]
     actors.dispatcher.worker_assigned(A, W1, EMPTY, in_shared_worker=False)
@@ -108,7 +106,7 @@ def test_an_actor_whose_init_fails_is_dead_with_its_error(actors: Actors) -> Non
     assert actors.commands(Kill)
 
 
-def test_it_restarts_as_often_as_it_may(actors: Actors) -> None:
+def test_an_actor_restarts_up_to_max_restarts(actors: Actors) -> None:
     actors.create(A, restarts=1)
     actors.place(A)
     actors.commands()
@@ -124,7 +122,7 @@ def test_it_restarts_as_often_as_it_may(actors: Actors) -> None:
     assert actors.dispatcher.dead[A] == Death(b"crash again", "C", "", 1, crashed=True)
 
 
-def test_word_of_an_old_incarnation_is_ignored(actors: Actors) -> None:
+def test_a_message_from_an_old_incarnation_is_ignored(actors: Actors) -> None:
     actors.create(A, restarts=1)
     actors.place(A, alive=False)
     actors.dispatcher.worker_died(W1, b"crash")
@@ -133,15 +131,17 @@ def test_word_of_an_old_incarnation_is_ignored(actors: Actors) -> None:
     assert actors.state(A) == STARTING
 
 
-def test_a_worker_that_dies_in_the_wake_that_gives_it_away_is_claimed_anew(actors: Actors) -> None:
-    """Found by simulation (seed 2733): the actor was STARTING for ever."""
+def test_an_actor_requests_a_new_worker_if_its_worker_dies_as_it_is_granted(actors: Actors) -> None:
+    """Regression (simulation seed 2733): the actor stayed in STARTING forever."""
     actors.create(A)
     actors.commands()
     actors.dispatcher.assignment_lost(A)
     assert actors.commands(WorkerRequest) == [WorkerRequest(A, {}, {}, ())]
 
 
-def test_what_a_worker_out_of_reach_hosted_restarts_when_that_has_stopped(actors: Actors) -> None:
+def test_an_actor_on_an_unreachable_worker_restarts_only_after_the_worker_has_stopped(
+    actors: Actors,
+) -> None:
     actors.create(A, restarts=1)
     actors.place(A)
     actors.commands()
@@ -157,7 +157,7 @@ def test_what_a_worker_out_of_reach_hosted_restarts_when_that_has_stopped(actors
     assert actors.state(A) == ALIVE
 
 
-def test_an_actor_that_was_killed_while_it_waited_for_that_does_not_restart(
+def test_an_actor_killed_while_it_waits_for_fencing_does_not_restart(
     actors: Actors,
 ) -> None:
     actors.create(A, restarts=1)
@@ -181,7 +181,7 @@ def test_killing_ends_an_actor_and_its_worker(actors: Actors) -> None:
     assert actors.dispatcher.dead[A] == Death(b"killed", "C", "", -1, crashed=False)
 
 
-def test_killing_with_restart_leaves_that_to_the_workers_death(actors: Actors) -> None:
+def test_kill_with_restart_waits_for_the_death_of_the_worker(actors: Actors) -> None:
     actors.create(A, restarts=1)
     actors.place(A)
     actors.commands()
@@ -191,7 +191,7 @@ def test_killing_with_restart_leaves_that_to_the_workers_death(actors: Actors) -
 
 
 @pytest.mark.parametrize("state", [PENDING, RESTARTING])
-def test_a_kill_takes_a_life_also_of_an_actor_that_waits_for_its_place(
+def test_a_kill_consumes_a_restart_even_if_the_actor_is_not_placed(
     actors: Actors, state: str
 ) -> None:
     actors.create(A, restarts=1 if state == PENDING else 2)
@@ -209,14 +209,14 @@ def test_a_kill_takes_a_life_also_of_an_actor_that_waits_for_its_place(
     assert actors.dispatcher.dead[A].cause == b"killed"
 
 
-def test_a_claim_is_withdrawn_with_its_actor(actors: Actors) -> None:
+def test_a_worker_request_is_withdrawn_when_its_actor_ends(actors: Actors) -> None:
     actors.create(A)
     actors.commands()
     actors.dispatcher.unreferenced(A)
     assert actors.commands(CancelWorkerRequest) == [CancelWorkerRequest(A)]
 
 
-def test_an_actor_without_handles_runs_what_was_sent_then_ends(actors: Actors) -> None:
+def test_an_actor_without_handles_finishes_its_calls_and_exits(actors: Actors) -> None:
     actors.create(A)
     actors.place(A, alive=False)
     actors.dispatcher.unreferenced(A)
@@ -230,7 +230,7 @@ def test_an_actor_without_handles_runs_what_was_sent_then_ends(actors: Actors) -
 # -- shared actors -------------------------------------------------------------------------------
 
 
-def test_shared_actors_take_turns_over_the_hosts(actors: Actors) -> None:
+def test_shared_actors_are_distributed_over_the_shared_workers(actors: Actors) -> None:
     for actor in (A, B):
         actors.create(actor, shared=True)
     assert len(actors.commands(WorkerRequest)) == 2, "one for each host"
@@ -241,8 +241,8 @@ def test_shared_actors_take_turns_over_the_hosts(actors: Actors) -> None:
     assert all(actor.worker is not None for actor in actors.dispatcher.actors.values())
 
 
-def test_a_share_is_not_taken_for_a_host(actors: Actors) -> None:
-    """Found by simulation (seed 2603): the share was lost, and a worker with it."""
+def test_a_resource_share_is_not_mistaken_for_a_new_shared_worker(actors: Actors) -> None:
+    """Regression (simulation seed 2603): the share and a worker leaked."""
     for actor in (A, B):
         actors.create(actor, shared=True, resources={"seat": 1})
     actors.dispatcher.worker_assigned(A, W1, EMPTY, in_shared_worker=False)
@@ -254,7 +254,7 @@ def test_a_share_is_not_taken_for_a_host(actors: Actors) -> None:
     assert list(actors.dispatcher.shared_workers.kinds) == [W1, W2]
 
 
-def test_a_share_comes_back_when_its_actor_or_its_host_is_gone(actors: Actors) -> None:
+def test_a_resource_share_is_released_if_its_actor_or_worker_is_gone(actors: Actors) -> None:
     actors.create(A, shared=True, resources={"seat": 1})
     actors.dispatcher.worker_assigned(A, W1, EMPTY, in_shared_worker=False)
     actors.dispatcher.worker_died(W1, b"crash")
@@ -282,7 +282,7 @@ def test_killing_a_shared_actor_leaves_its_neighbours_alone(actors: Actors) -> N
 
 @pytest.mark.parametrize("no_restart", [True, False])
 @pytest.mark.parametrize("dies", [True, False])
-def test_a_kill_is_over_when_the_host_begins_no_more_calls(
+def test_a_kill_completes_when_the_worker_starts_no_more_calls(
     actors: Actors, dies: bool, no_restart: bool
 ) -> None:
     for actor in (A, B):
@@ -302,7 +302,7 @@ def test_a_kill_is_over_when_the_host_begins_no_more_calls(
     assert not actors.dispatcher.is_ending(A)
 
 
-def test_a_hosts_death_restarts_all_its_actors(actors: Actors) -> None:
+def test_the_death_of_a_shared_worker_restarts_all_its_actors(actors: Actors) -> None:
     for actor in (A, B, C):
         actors.create(actor, shared=True, restarts=1)
     actors.dispatcher.worker_assigned(A, W1, EMPTY, in_shared_worker=False)
@@ -310,7 +310,7 @@ def test_a_hosts_death_restarts_all_its_actors(actors: Actors) -> None:
     assert {actor.incarnation for actor in actors.dispatcher.actors.values()} == {1}
 
 
-def test_actors_with_journals_have_workers_of_their_own(actors: Actors) -> None:
+def test_journaled_actors_do_not_share_workers_with_other_actors(actors: Actors) -> None:
     for actor, recovery in ((A, "none"), (B, "replay"), (C, "state")):
         actors.create(actor, shared=True, recovery=recovery, restarts=-1)
     actors.dispatcher.worker_assigned(A, W1, EMPTY, in_shared_worker=False)
@@ -319,7 +319,7 @@ def test_actors_with_journals_have_workers_of_their_own(actors: Actors) -> None:
     assert places == {A: W1, B: W2, C: W2}
 
 
-def test_a_killed_life_with_a_journal_ends_before_the_next_one_begins(actors: Actors) -> None:
+def test_a_killed_journaled_actor_exits_before_its_next_incarnation_starts(actors: Actors) -> None:
     for actor in (A, B):
         actors.create(actor, shared=True, recovery="replay", restarts=-1)
     actors.place(A)
@@ -333,7 +333,9 @@ def test_a_killed_life_with_a_journal_ends_before_the_next_one_begins(actors: Ac
     assert actors.commands(Start) == [Start(A)]
 
 
-def test_who_waits_for_a_worker_where_its_journal_is_waits_for_no_other(actors: Actors) -> None:
+def test_a_journaled_actor_accepts_only_a_worker_on_the_node_with_its_journal(
+    actors: Actors,
+) -> None:
     for actor in (A, B):
         actors.create(actor, shared=True, recovery="replay", restarts=-1)
     actors.place(A)
@@ -345,10 +347,10 @@ def test_who_waits_for_a_worker_where_its_journal_is_waits_for_no_other(actors: 
     assert actors.commands(Start) == [Start(A), Start(B)]
 
 
-# -- watching ------------------------------------------------------------------------------------
+# -- subscriptions -------------------------------------------------------------------------------
 
 
-def test_who_watches_is_told_now_and_at_every_change(actors: Actors) -> None:
+def test_a_subscriber_gets_the_current_state_and_every_change(actors: Actors) -> None:
     actors.create(A)
     actors.dispatcher.watch(FRIEND, A)
     assert actors.commands(PublishActorState) == [PublishActorState(FRIEND, A)]
@@ -362,10 +364,10 @@ def test_who_watches_is_told_now_and_at_every_change(actors: Actors) -> None:
     assert actors.commands(PublishActorState) == [PublishActorState(OWNER, A)]
 
 
-# -- arguments that come later -------------------------------------------------------------------
+# -- late arguments ------------------------------------------------------------------------------
 
 
-def test_an_actor_seeks_a_place_when_its_arguments_are_there(actors: Actors) -> None:
+def test_an_actor_requests_a_worker_when_its_arguments_arrive(actors: Actors) -> None:
     actors.create(A, arguments=None)
     actors.dispatcher.watch(FRIEND, A)
     assert actors.commands(WorkerRequest, PublishActorState) == [PublishActorState(FRIEND, A)]
@@ -378,7 +380,7 @@ def test_an_actor_seeks_a_place_when_its_arguments_are_there(actors: Actors) -> 
 
 
 @pytest.mark.parametrize("no_restart", [True, False])
-def test_an_actor_killed_before_it_could_start_is_dead_for_all(
+def test_an_actor_killed_before_it_starts_is_reported_dead_to_all_subscribers(
     actors: Actors, no_restart: bool
 ) -> None:
     actors.create(A, arguments=None)
@@ -396,7 +398,7 @@ def test_an_actor_killed_before_it_could_start_is_dead_for_all(
     assert [actors.dispatcher.dead[each].cause for each in (A, B)] == [b"killed"] * 2
 
 
-def test_an_actor_whose_arguments_never_come_is_dead(actors: Actors) -> None:
+def test_an_actor_dies_if_its_arguments_never_arrive(actors: Actors) -> None:
     for actor in (A, B):
         actors.create(actor, arguments=None)
         actors.dispatcher.watch(FRIEND, actor)
@@ -412,10 +414,10 @@ def test_an_actor_whose_arguments_never_come_is_dead(actors: Actors) -> None:
     assert causes == [b"its argument failed", b"its owner died"]
 
 
-# -- what is let go ------------------------------------------------------------------------------
+# -- memory --------------------------------------------------------------------------------------
 
 
-def test_arguments_are_let_go_when_no_start_needs_them_any_more(actors: Actors) -> None:
+def test_constructor_arguments_are_released_when_no_restart_needs_them(actors: Actors) -> None:
     actors.create(A, restarts=1)
     actors.place(A)
     assert actors.dispatcher.actors[A].arguments == b"arguments"
@@ -426,7 +428,7 @@ def test_arguments_are_let_go_when_no_start_needs_them_any_more(actors: Actors) 
     assert actors.dispatcher.actors[A].arguments == b""
 
 
-def test_actors_of_one_class_have_one_record_of_their_options_where_these_are_equal() -> None:
+def test_actors_of_one_class_share_equal_options() -> None:
     actors = Actors()
     for actor, restarts in ((A, 0), (B, 0), (C, 3)):
         actors.create(actor, restarts=restarts)
@@ -435,7 +437,7 @@ def test_actors_of_one_class_have_one_record_of_their_options_where_these_are_eq
     assert other["restarts"] == 3
 
 
-def test_what_a_program_serves_is_started_there_and_never_ended(actors: Actors) -> None:
+def test_a_served_actor_starts_in_its_program_and_a_kill_spares_the_process(actors: Actors) -> None:
     for actor in (A, B):
         actors.create(actor, isolation="service", name=f"{actor!r}")
         assert actors.dispatcher.actors[actor].worker == OWNER
@@ -451,7 +453,7 @@ def test_what_a_program_serves_is_started_there_and_never_ended(actors: Actors) 
     assert actors.dispatcher.dead[B] == Death(b"closed", "C", f"{B!r}", 0, False, is_served=True)
 
 
-def test_the_end_of_a_program_is_no_crash_that_restarts_could_mend(actors: Actors) -> None:
+def test_the_exit_of_a_serving_program_does_not_count_as_a_crash(actors: Actors) -> None:
     actors.create(A, isolation="service")
     actors.dispatcher.worker_died(OWNER, "it has ended")
     died = actors.dispatcher.dead[A]
@@ -459,10 +461,12 @@ def test_the_end_of_a_program_is_no_crash_that_restarts_could_mend(actors: Actor
 
 
 @pytest.mark.parametrize("survives", ["node", "process"])
-def test_only_who_survives_its_node_begins_elsewhere_when_that_is_lost(
+def test_only_an_actor_that_survives_its_node_restarts_remotely_after_node_loss(
     actors: Actors, survives: str
 ) -> None:
-    """Nobody has heard of what its home has no copy of, be it all."""
+    """No caller has seen a result that the owner node's replica lacks, even if the replica is
+    empty.
+    """
     actors.create(A, restarts=-1, recovery="replay", survives=survives)
     actors.place(A)
     actors.commands()
@@ -473,10 +477,10 @@ def test_only_who_survives_its_node_begins_elsewhere_when_that_is_lost(
     assert claim.where.node == (b"" if survives == "node" else node_of(W1))
 
 
-def test_who_survives_its_node_goes_elsewhere_when_that_dies_before_it_begins(
+def test_an_actor_that_survives_its_node_restarts_with_soft_affinity(
     actors: Actors,
 ) -> None:
-    """Its worker has died first: a next life that may begin there alone would be none."""
+    """The worker may die before its node does, and hard affinity would then prevent the restart."""
     for survives in ("node", "process"):
         actors.create(A, restarts=-1, recovery="replay", survives=survives)
         actors.place(A)
@@ -490,7 +494,7 @@ def test_who_survives_its_node_goes_elsewhere_when_that_dies_before_it_begins(
         actors.commands()
 
 
-def test_the_specs_of_ever_new_classes_do_not_gather() -> None:
+def test_the_cache_of_class_specs_is_bounded() -> None:
     dispatcher = ActorManager(shared_workers_max=1)
     for number in range(3000):
         dispatcher._intern_spec(b"class %d" % number, {"class": "C"})

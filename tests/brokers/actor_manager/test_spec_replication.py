@@ -1,8 +1,4 @@
-"""Actors that outlive their home: what it tells its successor, and what that one makes of it.
-
-What    Two dispatchers, and the machine between them.
-Never   starts a worker.
-"""
+"""Tests how an owner node replicates actor specs to its successor for failover."""
 
 from __future__ import annotations
 
@@ -26,7 +22,7 @@ PID = 77
 
 
 class World:
-    """A home with actors, and its successor."""
+    """An owner node's actor manager and its successor."""
 
     def __init__(self) -> None:
         self.home = ActorManager(shared_workers_max=1)
@@ -56,7 +52,7 @@ class World:
             self.leaves.actor_ended(ACTOR)
 
     def tell(self) -> list[int]:
-        """Bring what the home says to its successor."""
+        """Deliver the owner node's messages to its successor."""
         lines = self.leaves.outbox.take()
         for line in lines:
             assert line.peer == HEIR
@@ -77,7 +73,7 @@ def world() -> World:
     "options",
     [{}, {"detached": True, "restarts": 0}, {"survives": "node", "arguments": None}],
 )
-def test_an_actor_that_has_no_other_life_ends_with_its_home(
+def test_an_actor_that_cannot_fail_over_is_not_replicated(
     world: World, options: dict[str, Any]
 ) -> None:
     world.create(**options)
@@ -85,7 +81,7 @@ def test_an_actor_that_has_no_other_life_ends_with_its_home(
 
 
 @pytest.mark.parametrize("options", [{"detached": True}, {"survives": "node"}])
-def test_the_successor_begins_the_next_life_when_the_last_has_stopped(
+def test_the_successor_restarts_an_actor_after_the_old_incarnation_has_stopped(
     world: World, options: dict[str, Any]
 ) -> None:
     world.create(**options)
@@ -111,7 +107,9 @@ def test_the_successor_begins_the_next_life_when_the_last_has_stopped(
 
 
 @pytest.mark.parametrize("options", [{"detached": True}, {"survives": "node"}])
-def test_a_living_actor_lives_on_under_the_successor(world: World, options: dict[str, Any]) -> None:
+def test_a_running_actor_keeps_running_under_the_successor(
+    world: World, options: dict[str, Any]
+) -> None:
     world.create(**options)
     world.home.worker_assigned(ACTOR, WORKER, Grant(1, {}), in_shared_worker=False)
     world.home.started(WORKER, ACTOR, 0, None)
@@ -128,8 +126,8 @@ def test_a_living_actor_lives_on_under_the_successor(world: World, options: dict
     assert (actor.state, actor.incarnation) == (RESTARTING, 1)
 
 
-def test_an_actor_that_shares_its_worker_begins_anew(world: World) -> None:
-    """It may live elsewhere by now, and its worker goes on."""
+def test_a_shared_actor_restarts_on_failover(world: World) -> None:
+    """The actor may have moved by then, while its worker keeps running."""
     world.create(detached=True, isolation="shared")
     world.home.worker_assigned(ACTOR, WORKER, None, in_shared_worker=False)
     world.home.started(WORKER, ACTOR, 0, None)
@@ -139,7 +137,7 @@ def test_an_actor_that_shares_its_worker_begins_anew(world: World) -> None:
     assert actor.worker is None
 
 
-def test_what_is_over_is_not_taken_on(world: World) -> None:
+def test_a_dead_actor_is_not_adopted(world: World) -> None:
     world.create(detached=True)
     world.tell()
     world.home.kill(ACTOR, "killed", no_restart=True)
@@ -148,7 +146,7 @@ def test_what_is_over_is_not_taken_on(world: World) -> None:
     assert world.keeps.pop_replicas(HOME) == []
 
 
-def test_another_successor_is_told_all(world: World) -> None:
+def test_a_new_successor_receives_all_specs(world: World) -> None:
     world.create(detached=True)
     world.tell()
     world.leaves.set_successor(b"", world.home.actors.values())
@@ -157,8 +155,8 @@ def test_another_successor_is_told_all(world: World) -> None:
     assert world.tell() == [REPLICATE_ACTOR]
 
 
-def test_a_home_that_is_there_again_tells_all_anew(world: World) -> None:
-    """It may have said that an actor is over while nobody heard it."""
+def test_the_successor_drops_its_replicas_when_the_owner_node_reconnects(world: World) -> None:
+    """The successor may have missed the end of an actor while it was disconnected."""
     world.create(detached=True)
     world.tell()
     world.keeps.node_joined(HOME)

@@ -1,7 +1,4 @@
-"""Who watches actors of other nodes, and what each is told of them.
-
-What    What a home says in; what processes of this node are sent, and what homes are asked.
-"""
+"""Tests subscriptions of local processes to the state of remote actors."""
 
 from __future__ import annotations
 
@@ -24,7 +21,7 @@ ONE, TWO = b"here one", b"here two"
 
 
 class World(dict[bytes, Any]):
-    """What ActorSubscriptions sees of a node: its members, its post and its processes."""
+    """A fake node with members, a sender and processes."""
 
     def __init__(self) -> None:
         super().__init__({HOME: None, HOST: None})
@@ -32,7 +29,7 @@ class World(dict[bytes, Any]):
         self.told: list[Any] = []
         post: Any = SimpleNamespace(send=self._tell, tell=self._tell)
         self.lost: dict[bytes, bytes | None] = {}
-        """Homes that can't be reached, and who has their books; b"": nobody; None: who knows."""
+        """The successor of each unreachable owner node: b"" if there is none, None if unknown."""
         self.here: list[Any] = []
         self.watchers = ActorSubscriptions(
             cast(Members, self),
@@ -65,7 +62,9 @@ def world() -> World:
     return World()
 
 
-def test_a_home_is_asked_and_its_word_goes_to_who_has_asked(world: World) -> None:
+def test_the_node_subscribes_at_the_owner_node_and_forwards_states_to_subscribers(
+    world: World,
+) -> None:
     world.watchers.watch(ONE, ACTOR)
     assert world.asked == [(HOME, messages.WATCH_ACTOR, ACTOR)]
     world.lives()
@@ -74,7 +73,7 @@ def test_a_home_is_asked_and_its_word_goes_to_who_has_asked(world: World) -> Non
     assert world.heard() == [(ONE, messages.ACTOR_STATE, [row])]
 
 
-def test_each_caller_hears_of_its_own_last_call_that_had_begun(world: World) -> None:
+def test_each_caller_is_notified_of_its_own_last_started_call(world: World) -> None:
     for process in (ONE, TWO):
         world.watchers.watch(process, ACTOR)
     world.lives(begun={ONE: 7})
@@ -84,7 +83,7 @@ def test_each_caller_hears_of_its_own_last_call_that_had_begun(world: World) -> 
     ]
 
 
-def test_an_actor_of_a_node_that_is_not_there_is_dead(world: World) -> None:
+def test_an_actor_of_an_unknown_node_is_reported_dead(world: World) -> None:
     del world[HOME]
     world.watchers.watch(ONE, ACTOR)
     ((process, kind, ((actor, state, *_where, cause, _begun),)),) = world.heard()
@@ -94,7 +93,7 @@ def test_an_actor_of_a_node_that_is_not_there_is_dead(world: World) -> None:
     assert not world.watchers.by_actor
 
 
-def test_the_death_of_a_worker_is_told_once_to_who_knew_of_an_actor_there(world: World) -> None:
+def test_a_worker_death_is_reported_once_to_the_subscribers_of_its_actors(world: World) -> None:
     world.watchers.watch(ONE, ACTOR)
     world.lives()
     world.heard()
@@ -103,7 +102,7 @@ def test_the_death_of_a_worker_is_told_once_to_who_knew_of_an_actor_there(world:
     assert world.heard() == [(ONE, messages.PROCESS_DIED, WORKER, "killed")]
 
 
-def test_a_borrower_speaks_only_for_actors_whose_home_it_is(world: World) -> None:
+def test_a_node_can_report_a_worker_death_only_for_actors_that_it_owns(world: World) -> None:
     world.watchers.watch(ONE, ACTOR)
     world.lives()
     world.heard()
@@ -111,7 +110,9 @@ def test_a_borrower_speaks_only_for_actors_whose_home_it_is(world: World) -> Non
     assert not world.heard()
 
 
-def test_with_a_home_its_actors_die_and_with_a_host_the_workers_there(world: World) -> None:
+def test_losing_the_owner_node_kills_actors_and_losing_the_executing_node_kills_workers(
+    world: World,
+) -> None:
     world.watchers.watch(ONE, ACTOR)
     world.lives()
     world.heard()
@@ -127,8 +128,8 @@ def test_with_a_home_its_actors_die_and_with_a_host_the_workers_there(world: Wor
     assert not world.watchers.by_place
 
 
-def test_callers_have_no_place_to_call_before_its_node_can_be_reached(world: World) -> None:
-    """Its home can reach the host, and this node can't: what was said to it would be lost."""
+def test_callers_get_no_endpoint_until_the_executing_node_is_reachable(world: World) -> None:
+    """The owner node can reach the executing node but this node cannot, so calls would be lost."""
     world.watchers.watch(ONE, ACTOR)
     del world[HOST]
     world.watchers.node_lost(HOST, "its connection ended")
@@ -146,7 +147,7 @@ def test_callers_have_no_place_to_call_before_its_node_can_be_reached(world: Wor
     ]
 
 
-def test_who_has_left_is_told_nothing(world: World) -> None:
+def test_a_process_that_has_left_is_not_notified(world: World) -> None:
     world.watchers.watch(ONE, ACTOR)
     world.lives()
     world.heard()
@@ -156,7 +157,7 @@ def test_who_has_left_is_told_nothing(world: World) -> None:
     assert not world.heard()
 
 
-def test_who_watches_hears_of_an_actor_from_the_successor_of_its_home(world: World) -> None:
+def test_subscriptions_move_to_the_successor_of_the_owner_node(world: World) -> None:
     world.watchers.watch(ONE, ACTOR)
     world.asked.clear()
     del world[HOME]
@@ -175,7 +176,7 @@ def test_who_watches_hears_of_an_actor_from_the_successor_of_its_home(world: Wor
     assert len(world.asked) == 1
 
 
-def test_what_this_node_takes_on_is_watched_here(world: World) -> None:
+def test_subscriptions_become_local_if_this_node_is_the_successor(world: World) -> None:
     world.watchers.watch(ONE, ACTOR)
     del world[HOME]
     world.lost[HOME] = node_id(b"here")
@@ -184,7 +185,7 @@ def test_what_this_node_takes_on_is_watched_here(world: World) -> None:
     assert not world.watchers.by_actor
 
 
-def test_an_actor_without_a_home_is_dead_when_nobody_takes_it_on(world: World) -> None:
+def test_an_actor_is_reported_dead_if_its_owner_node_has_no_successor(world: World) -> None:
     world.watchers.watch(ONE, ACTOR)
     del world[HOME]
     world.lost[HOME] = None

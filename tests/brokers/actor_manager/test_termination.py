@@ -1,7 +1,4 @@
-"""Who has killed an actor is answered after those who call it were told.
-
-What    Ends in; when the answers come, and how many lives they say.
-"""
+"""Tests that a kill request is answered only after the actor's callers are notified."""
 
 from __future__ import annotations
 
@@ -23,7 +20,7 @@ DETAILS: dict[str, Any] = {
 }
 
 
-def test_a_kill_is_answered_when_the_news_of_it_have_left() -> None:
+def test_a_kill_is_answered_after_its_notifications_are_sent() -> None:
     actors = ActorManager(shared_workers_max=1)
     ends = ActorTerminations(actors)
     actors.create(OWNER, ACTOR, b"class", DETAILS, b"arguments")
@@ -31,7 +28,7 @@ def test_a_kill_is_answered_when_the_news_of_it_have_left() -> None:
     ends.when_published(ACTOR, 0.0, lambda lives, error: answers.append((lives, error)))
     ends.check()
     assert answers == []
-    assert ends.serve()  # The node does so when it has performed all commands.
+    assert ends.serve()  # The node calls this after it has run all commands.
     assert answers == [(1, None)]
     actors.kill(ACTOR, "killed", no_restart=True)
     ends.when_published(ACTOR, 0.0, lambda lives, error: answers.append((lives, error)))
@@ -39,7 +36,7 @@ def test_a_kill_is_answered_when_the_news_of_it_have_left() -> None:
     assert answers[1:] == [(0, None)]
 
 
-def test_a_program_that_is_busy_is_waited_for_no_longer_than_a_second() -> None:
+def test_a_kill_waits_at_most_one_second_for_a_busy_serving_program() -> None:
     actors = ActorManager(shared_workers_max=1)
     ends = ActorTerminations(actors)
     served = {**DETAILS, "isolation": "service", "restarts": 0}
@@ -51,6 +48,6 @@ def test_a_program_that_is_busy_is_waited_for_no_longer_than_a_second() -> None:
     ends.tick(10.9)
     assert not ends.serve()
     ends.tick(10.0 + CONFIRM_TIMEOUT_S)
-    ends.actor_changed(ACTOR)  # As Silenced has the node do.
+    ends.actor_changed(ACTOR)  # The node calls this when the worker confirms the kill.
     assert ends.serve()
     assert answers == [(0, None)]

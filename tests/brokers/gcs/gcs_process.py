@@ -1,4 +1,4 @@
-"""A GCS process for tests, and a way to drive sessions with it from the test's own thread."""
+"""Runs a GCS process for tests and drives sessions from the test's thread."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from zray.protocol.packing import unpackb
 
 START_S = 20.0
 ADDRESS = "tcp://127.0.0.1:1"
-"""Where the node beside it would be reached."""
+"""The address of the GCS process's node."""
 
 
 class GcsProcess:
-    """A GCS that can be killed and started again at the same address."""
+    """A GCS process that can be killed and restarted at the same address."""
 
     def __init__(self, folder: Path, *, address: str = ADDRESS, begins: bool = True) -> None:
         self.address = address
@@ -56,17 +56,17 @@ class GcsProcess:
             self.report = json.loads(pipe.readline())
 
     def kill(self) -> None:
-        """End the process as a crash would."""
+        """Kill the process to simulate a crash."""
         self.process.kill()
         self.process.wait(10)
 
     def stop(self) -> int:
-        """End the process in order; returns its status."""
+        """Stop the process gracefully and return its exit status."""
         self.process.send_signal(signal.SIGTERM)
         return self.process.wait(10)
 
     def close(self) -> None:
-        """End the process in any way."""
+        """Kill the process if it is still running."""
         if self.process.poll() is None:
             self.kill()
 
@@ -76,7 +76,7 @@ class GcsProcess:
 
 
 class Driven:
-    """A session with its link, driven whenever somebody waits."""
+    """A session and its connection, polled while the test waits."""
 
     def __init__(self, endpoint: str, name: bytes = b"") -> None:
         self.identity = name or b"t" + os.urandom(7)
@@ -91,10 +91,10 @@ class Driven:
         )
         self.is_silent = False
         self.news: list[Any] = []
-        """What it was told of who leads."""
+        """The leader notifications received so far."""
 
     def step(self, wait_s: float = 0.02) -> None:
-        """One turn of a poll loop."""
+        """Run one iteration of the poll loop."""
         self.session.tick(time.monotonic())
         if not self.link.has_message():
             select.select([self.link.descriptor], [], [], wait_s)
@@ -106,7 +106,7 @@ class Driven:
         self.session.flush()
 
     def until(self, condition: Any, timeout_s: float = 20.0, *others: Driven) -> None:
-        """Drive until the condition holds."""
+        """Poll until the condition holds."""
         deadline = time.monotonic() + timeout_s
         while not condition():
             assert time.monotonic() < deadline, f"still waiting; lost: {self.lost}"
@@ -114,7 +114,7 @@ class Driven:
                 one.step()
 
     def start(self, name: str, *fields: Any, timeout_s: float = 30.0) -> list[Any]:
-        """Ask; the list that is returned gets (result, error)."""
+        """Send a request and return a list that receives (result, error)."""
         got: list[Any] = []
         self.session.request(
             Command(name, fields),
@@ -124,11 +124,11 @@ class Driven:
         return got
 
     def ask(self, name: str, *fields: Any, timeout_s: float = 20.0) -> Any:
-        """Ask and drive until the answer is there; raises its error."""
+        """Send a request and return its result, or raise its error."""
         return self.wait(self.start(name, *fields, timeout_s=timeout_s), timeout_s + 5)
 
     def wait(self, got: list[Any], timeout_s: float = 20.0) -> Any:
-        """Drive until a started ask is answered; raises its error."""
+        """Wait for a started request and return its result, or raise its error."""
         self.until(lambda: got, timeout_s)
         result, error = got[0]
         if error is not None:
@@ -136,7 +136,7 @@ class Driven:
         return result
 
     def join(self, node: bytes) -> int:
-        """Join as a node; returns the incarnation."""
+        """Join as a node and return the incarnation."""
         got: list[Any] = []
         self.session.join(
             node,

@@ -1,4 +1,4 @@
-"""A replica and its clients without sockets, on a network that only does what it is told."""
+"""Simulates a GCS replica and its clients on a network that the test controls."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from zray.errors import GcsUnavailableError
 
 
 class Client:
-    """A session, what it has sent that has not arrived, and what it was told."""
+    """A session with its undelivered frames and its errors."""
 
     def __init__(self, world, name):
         self.world = world
@@ -60,7 +60,7 @@ class Client:
 
 
 class World:
-    """One replica and its clients, with a network that only does what it is told."""
+    """One replica and its clients."""
 
     def __init__(self, folder, **options):
         self.folder = folder
@@ -110,7 +110,7 @@ class World:
         self.replica.on_message(peer, frame, self.now)
 
     def settle(self):
-        """A good network: everything arrives, in order, until nothing is on its way."""
+        """Deliver all messages in order until none is in flight."""
         for _ in range(1000):
             for client in self.clients.values():
                 if client.is_connected:
@@ -130,7 +130,7 @@ class World:
         raise AssertionError("the GCS and its clients never come to rest")
 
     def passes(self, seconds, step=0.05):
-        """Time goes on, with everybody at work."""
+        """Advance time while the GCS and all clients run."""
         until = self.now + seconds
         while self.now < until:
             self.now += step
@@ -144,7 +144,7 @@ class World:
 
 
 class Follower:
-    """What a watch has told, put together."""
+    """The state accumulated from a watch's updates."""
 
     def __init__(self):
         self.state = {}

@@ -1,4 +1,4 @@
-"""The end of a node that takes more than one entry of the log."""
+"""Tests node deaths that the GCS applies over several log entries."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ROWS = 5
 
 @pytest.fixture
 def commits(world, monkeypatch):
-    """The changes of each commit of the first life, with parts of a few rows."""
+    """Record each commit's changes until the first restart, with a small slice size."""
     monkeypatch.setattr(apply_deaths, "SLICE_ROWS", ROWS)
     made = []
     commit = world.store.commit
@@ -31,7 +31,7 @@ def actor(number: int) -> bytes:
 
 
 def populated(world, node, **details):
-    """Have a node with named actors, and a job."""
+    """Add a node with named actors and a job."""
     session = world.client(node[:4])
     session.join(node)
     for number in range(MANY):
@@ -53,7 +53,7 @@ def dies(world, session):
     world.replica.on_peer_died(session.name)
 
 
-def test_the_death_comes_first_and_its_actors_in_parts(world, commits):
+def test_a_node_death_is_committed_first_and_its_actors_follow_in_slices(world, commits):
     node = populated(world, NODE)
     del commits[:]
     dies(world, node)
@@ -72,7 +72,7 @@ def test_the_death_comes_first_and_its_actors_in_parts(world, commits):
 
 
 @pytest.mark.parametrize("commits_before", range(1, 7))
-def test_who_leads_next_goes_on_where_the_last_one_ended(world, commits, commits_before):
+def test_a_new_leader_resumes_a_partly_applied_node_death(world, commits, commits_before):
     node = populated(world, NODE)
     del commits[:]
     dies(world, node)
@@ -88,7 +88,7 @@ def test_who_leads_next_goes_on_where_the_last_one_ended(world, commits, commits
     assert not world.store.scan("names").entries, "a name is forgotten"
 
 
-def test_what_a_successor_has_taken_on_meanwhile_stays_as_it_is(world, commits):
+def test_later_slices_do_not_overwrite_actors_that_the_successor_has_adopted(world, commits):
     heir = world.client(b"heir")
     heir.join(HEIR)
     node = populated(world, NODE, outlives_home=True, restarts_left=1)
@@ -110,7 +110,7 @@ def test_what_a_successor_has_taken_on_meanwhile_stays_as_it_is(world, commits):
 
 
 def heir_frame(heir, last, place):
-    """What the successor says at once."""
+    """Return a frame with the successor's first updates."""
     heir.start("ACTOR_UPDATE", last, {"node_id": HEIR, "state": "alive"})
     heir.start("TRANSACT", [], [["put", "cluster", place, b"new"]], [])
     heir.session.flush()
@@ -119,8 +119,8 @@ def heir_frame(heir, last, place):
     return frame
 
 
-def test_the_end_of_the_successor_waits_for_what_is_left_of_the_first(world, commits):
-    """Nobody has told it yet of the actors that it was to take on."""
+def test_the_death_of_a_successor_waits_for_the_remaining_slices_of_the_first_death(world, commits):
+    """The successor has not yet received the actors that it should adopt."""
     heir = world.client(b"heir")
     heir.join(HEIR)
     node = populated(world, NODE, outlives_home=True, restarts_left=1)
@@ -133,11 +133,11 @@ def test_the_end_of_the_successor_waits_for_what_is_left_of_the_first(world, com
     assert set(states(world)) == {"dead"}
 
 
-def test_names_wait_until_all_actors_have_ended(world, commits):
-    """Who does not look again would leave them taken for ever."""
+def test_names_are_freed_only_after_all_actors_are_marked_dead(world, commits):
+    """The GCS must retry, or the names would stay reserved forever."""
     node = populated(world, NODE)
     node.is_connected = False
-    world.now += NODE_LEASE_S + 0.5  # Its lease is over long before the last part is done.
+    world.now += NODE_LEASE_S + 0.5  # The lease expires long before the last slice.
     while world.replica.has_requests or world.replica.state_machine.alive:
         world.now += 0.001
         world.run()
@@ -147,10 +147,10 @@ def test_names_wait_until_all_actors_have_ended(world, commits):
 
 
 @pytest.mark.parametrize("leads_on", [True, False])
-def test_names_are_freed_of_a_node_that_is_back_before_that(world, leads_on):
+def test_old_names_are_freed_if_the_node_rejoins_before_its_lease_expires(world, leads_on):
     node = populated(world, NODE)
     dies(world, node)
-    assert world.client(b"back").join(NODE) == 2  # With the death in one batch.
+    assert world.client(b"back").join(NODE) == 2  # The join and the death share one batch.
     kept = NODE[:4] + b"next" + bytes(8)
     back = world.clients[b"back"]
     back.ask("ACTOR_REGISTER", {"actor_id": kept, "class_id": b"c", "name": "k", "node_id": NODE})
@@ -163,7 +163,7 @@ def test_names_are_freed_of_a_node_that_is_back_before_that(world, leads_on):
     assert left == [kept], "its new life frees the names of its own actors"
 
 
-def test_names_are_freed_of_what_a_node_had_inherited_that_is_back(world):
+def test_names_of_adopted_actors_are_freed_if_the_successor_dies_and_rejoins(world):
     heir = world.client(b"heir")
     heir.join(HEIR)
     node = populated(world, NODE, outlives_home=True, restarts_left=1)
@@ -184,7 +184,7 @@ def records(world) -> dict[bytes, tuple[str, bytes]]:
 
 
 @pytest.mark.parametrize("rows", [ROWS, 10 * MANY])
-def test_a_home_that_is_back_and_its_successor_end_each_with_its_own_actors(
+def test_the_deaths_of_a_rejoined_owner_node_and_its_successor_end_only_their_own_actors(
     world, monkeypatch, rows
 ):
     monkeypatch.setattr(apply_deaths, "SLICE_ROWS", rows)

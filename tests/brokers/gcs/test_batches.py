@@ -1,4 +1,4 @@
-"""Where a batch of the GCS ends, and what a disk that can't be read does to one."""
+"""Tests the size limits of GCS batches and the handling of read errors."""
 
 import pytest
 
@@ -12,7 +12,7 @@ NODE = b"node" + bytes(4)
 
 @pytest.fixture
 def commits(world, monkeypatch):
-    """The changes of each commit."""
+    """Record each commit's changes."""
     made = []
     commit = world.store.commit
     monkeypatch.setattr(
@@ -22,7 +22,7 @@ def commits(world, monkeypatch):
 
 
 def put_all(client, values):
-    """Put them under one key; returns the answers, which say whether the key was new."""
+    """Write all values to one key and return the replies, which report whether the key was new."""
     answers = []
     for value in values:
         fields = ("n", b"k", value, True)
@@ -32,7 +32,7 @@ def put_all(client, values):
     return answers
 
 
-def test_many_commands_are_several_commits_and_each_happens_once_in_its_order(world, commits):
+def test_many_commands_span_several_commits_and_run_once_in_order(world, commits):
     client = world.client()
     assert client.ask("KV_PUT", "n", b"other", b"", True) is True
     del commits[:]
@@ -45,7 +45,7 @@ def test_many_commands_are_several_commits_and_each_happens_once_in_its_order(wo
     assert client.ask("KV_GET", "n", b"k") == b"%d" % (count - 1)
 
 
-def test_large_values_are_several_commits(world, commits):
+def test_large_values_span_several_commits(world, commits):
     quarter = COMMIT_BYTES_MAX // 4
     answers = put_all(world.client(), [bytes([number]) * quarter for number in range(12)])
     assert [result for result, error in answers if error is None] == [True] + [False] * 11
@@ -54,8 +54,8 @@ def test_large_values_are_several_commits(world, commits):
     assert len(sizes) >= 3
 
 
-def test_reads_that_are_left_for_the_next_batch_are_answered_once_and_in_order(world, monkeypatch):
-    """Both bounds cut one request: that of what is read, and that of what is done."""
+def test_reads_deferred_to_the_next_batch_are_answered_once_and_in_order(world, monkeypatch):
+    """Both the read limit and the command limit split one request."""
     monkeypatch.setattr("zray.brokers.gcs.state_machine.READ_BYTES_MAX", 1000)
     client = world.client()
     client.ask("KV_PUT", "n", b"k", bytes(100), True)
@@ -67,7 +67,7 @@ def test_reads_that_are_left_for_the_next_batch_are_answered_once_and_in_order(w
     assert answers == [(bytes(100), None)] * (2 * COMMIT_COMMANDS_MAX)
 
 
-def test_the_deaths_of_many_nodes_are_several_commits(world, commits):
+def test_the_deaths_of_many_nodes_span_several_commits(world, commits):
     client = world.client()
     nodes = [b"%04d" % number + bytes(4) for number in range(COMMIT_COMMANDS_MAX + 50)]
     for node in nodes:
@@ -83,7 +83,7 @@ def test_the_deaths_of_many_nodes_are_several_commits(world, commits):
     assert max(map(len, commits)) <= COMMIT_COMMANDS_MAX
 
 
-def test_who_asks_does_not_wait_until_all_that_ended_long_ago_is_forgotten(world, monkeypatch):
+def test_pruning_does_not_delay_client_requests(world, monkeypatch):
     monkeypatch.setattr(state_machine, "COMMIT_COMMANDS_MAX", 20)
     monkeypatch.setattr(gc, "SLICE_ROWS", 10)
     monkeypatch.setitem(gc.RETENTION, "actors", (*gc.RETENTION["actors"][:2], 0))
@@ -107,7 +107,7 @@ def test_who_asks_does_not_wait_until_all_that_ended_long_ago_is_forgotten(world
     assert rounds > 10
 
 
-def test_a_write_whose_store_can_not_be_read_happens_when_it_can(world, monkeypatch):
+def test_a_write_is_retried_after_a_read_error_in_the_store(world, monkeypatch):
     client = world.client()
     client.ask("KV_PUT", "n", b"other", b"", True)
     reader = world.store.reader

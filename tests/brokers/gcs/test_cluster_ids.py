@@ -1,4 +1,4 @@
-"""Voters of two clusters that meet: whose tables count, and who is told to begin elsewhere."""
+"""Tests what happens when voters of two different clusters meet."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ HEAD = b"voter000"
 
 
 def put(world: World, at: One, key: bytes) -> None:
-    """The session writes something."""
+    """Write one key through the session."""
     at.hear(("KV_PUT", ("n", key, b"v", True)))
     world.passes(0.5)
 
@@ -28,7 +28,7 @@ def keys(one: One) -> list[bytes]:
 
 
 def begin_anew(one: One) -> None:
-    """What `zray-node gcs recover` makes of a voter's directory."""
+    """Change a voter's directory as `zray-node gcs recover` does."""
     rows = [
         Row(name, key, entry)
         for name in sorted(one.store.names())
@@ -39,7 +39,7 @@ def begin_anew(one: One) -> None:
     one.open()
 
 
-def test_two_voters_of_the_old_cluster_come_back_together_and_get_the_new_tables() -> None:
+def test_two_voters_of_the_old_cluster_rejoin_together_and_receive_the_new_tables() -> None:
     world = World(3)
     world.add(*world.voters[1:])
     first, *others = world.voters
@@ -51,7 +51,7 @@ def test_two_voters_of_the_old_cluster_come_back_together_and_get_the_new_tables
     begin_anew(first)
     world.cut.clear()
     world.passes(1.0)
-    world.numbers = count(next(world.numbers) - 1)  # It has not heard the last one.
+    world.numbers = count(next(world.numbers) - 1)  # This voter missed the last command.
     put(world, first, b"new")
     world.add(*others)
     world.passes(2.0)
@@ -60,10 +60,10 @@ def test_two_voters_of_the_old_cluster_come_back_together_and_get_the_new_tables
     assert len(world.leader.voter.raft.config.voters) == 3
 
 
-def test_tables_of_another_cluster_are_neither_mixed_nor_replaced(
+def test_tables_of_another_cluster_are_neither_merged_nor_replaced(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """An emptied head has begun a cluster, and who has followed the old one comes back."""
+    """A wiped head has started a new cluster, and a follower of the old cluster returns."""
     world = World(2)
     head, follower = world.voters
     world.add(follower)
@@ -76,7 +76,7 @@ def test_tables_of_another_cluster_are_neither_mixed_nor_replaced(
     world.passes(1.0)
     world.numbers = count(1)
     emptied.hear(("SESSION_OPEN", ("test",)))
-    # Else nothing new seems to follow.
+    # Otherwise no entry would look new to the follower.
     while emptied.store.applied_index <= follower.store.applied_index:
         put(world, emptied, b"new")
     world.add(follower)
@@ -88,7 +88,7 @@ def test_tables_of_another_cluster_are_neither_mixed_nor_replaced(
     assert "begin in a new directory" in said
 
 
-def test_a_node_with_tables_of_another_cluster_is_not_taken_in() -> None:
+def test_a_node_with_tables_of_another_cluster_cannot_join() -> None:
     world = World(1)
     (one,) = world.voters
 
@@ -102,7 +102,7 @@ def test_a_node_with_tables_of_another_cluster_is_not_taken_in() -> None:
         join(b"stranger")
 
 
-def test_tables_of_a_release_without_ids_get_one_when_they_are_opened() -> None:
+def test_tables_from_a_release_without_cluster_ids_get_an_id_when_opened() -> None:
     world = World(3)
     world.add(*world.voters[1:])
     for one in world.voters:

@@ -1,4 +1,4 @@
-"""The commands of the GCS: fields that are refused, and what each rule does."""
+"""Tests the validation and the effects of each GCS command."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ GOOD = {
     "WATCH": ["load", b"", 0],
     "UNWATCH": ["nodes", b""],
 }
-# Nothing of these is any field of any command, but for the few that are left out below.
+# These values are invalid for every field, apart from the exceptions below.
 NEVER: tuple[object, ...] = (
     object(),
     -1,
@@ -110,7 +110,7 @@ def store(tmp_path):
 
 @pytest.fixture
 def run(store):
-    """Run one command as the machine does; returns its result."""
+    """Return a function that runs one command as the state machine does."""
 
     def do(name, *fields, now=1.0):
         given = Command(name, tuple(unpackb(packb(fields), strict_map_key=False)))
@@ -137,7 +137,7 @@ def test_well_formed_fields_pass(name):
 
 
 @pytest.mark.parametrize("name", [name for name, fields in GOOD.items() if fields])
-def test_every_malformed_field_is_refused_by_its_name(name):
+def test_a_malformed_field_is_rejected_by_name(name):
     for place, field in enumerate(COMMANDS[name].fields):
         for wrong in NEVER:
             if isinstance(wrong, str) and field in TAKES_ANY_TEXT:
@@ -157,7 +157,7 @@ def test_every_malformed_field_is_refused_by_its_name(name):
 
 
 @pytest.mark.parametrize("name", GOOD)
-def test_a_field_more_or_less_is_refused(name):
+def test_an_extra_or_missing_field_is_rejected(name):
     fields = tuple(GOOD[name])
     for wrong in ((*fields, None), fields[:-1] if fields else (None,)):
         with pytest.raises(RemoteProtocolError, match="takes the fields"):
@@ -188,7 +188,7 @@ def test_each_join_gives_a_higher_incarnation(run, store):
     assert (record.incarnation, record.state, record.resources) == (3, "alive", {"CPU": 2.0})
 
 
-def test_only_the_living_incarnation_of_a_node_can_end(run, store):
+def test_only_the_current_incarnation_of_a_node_can_leave_or_die(run, store):
     run("JOIN", *GOOD["JOIN"])
     run("JOIN", *GOOD["JOIN"])
     assert run("NODE_DIED", NODE, 1, "late news") is False
@@ -208,7 +208,7 @@ def join(run, *nodes):
 
 
 @pytest.mark.parametrize("end", [("LEAVE", NODE, 1), ("NODE_DIED", NODE, 1, "silence")])
-def test_a_death_names_the_successor_that_the_node_had_chosen(run, store, end):
+def test_a_dead_node_keeps_the_successor_that_it_chose(run, store, end):
     join(run, NODE, HEIR)
     assert run("SUCCESSOR", NODE, 1, HEIR) is True
     assert run(*end) is True
@@ -218,7 +218,7 @@ def test_a_death_names_the_successor_that_the_node_had_chosen(run, store, end):
     assert successor_of(store, NODE) == HEIR, "its books went on with those of its successor"
 
 
-def test_only_who_lives_becomes_a_successor(run, store):
+def test_a_dead_node_cannot_become_a_successor(run, store):
     join(run, NODE, HEIR)
     run("SUCCESSOR", NODE, 1, HEIR)
     run("LEAVE", HEIR, 1)
@@ -226,7 +226,7 @@ def test_only_who_lives_becomes_a_successor(run, store):
     assert successor_of(store, NODE) == b""
 
 
-def test_each_life_of_a_node_names_its_successor_anew(run, store):
+def test_a_new_incarnation_does_not_inherit_the_choice_of_successor(run, store):
     join(run, NODE, HEIR)
     run("SUCCESSOR", NODE, 1, HEIR)
     join(run, NODE)
@@ -239,7 +239,7 @@ def state_of(store, actor):
     return ActorRecord.unpack(store.get("actors", actor).value).state
 
 
-def test_actors_that_outlive_their_home_are_left_to_its_successor_and_to_that_one_s(run, store):
+def test_actors_that_outlive_their_owner_node_follow_the_chain_of_successors(run, store):
     third = b"thrd" + bytes(4)
     join(run, NODE, HEIR, third)
     run("SUCCESSOR", NODE, 1, HEIR)
@@ -266,8 +266,8 @@ def test_actors_that_outlive_their_home_are_left_to_its_successor_and_to_that_on
     assert run("NAME_CLAIM", "", "a", FOREIGN) is None
 
 
-def test_a_home_that_was_inherited_twice_ends_once_with_its_successor(run, store):
-    """Else the end of that one would name each actor twice, be refused, and end each GCS."""
+def test_an_owner_node_that_failed_over_twice_is_processed_once_when_its_successor_dies(run, store):
+    """Otherwise the transaction would name each actor twice, fail, and crash every GCS process."""
     join(run, NODE, HEIR)
     lasting = {"outlives_home": True, "class_id": b"c", "restarts_left": 1}
     run("ACTOR_REGISTER", {**lasting, "actor_id": ACTOR, "name": "a"})
@@ -281,7 +281,7 @@ def test_a_home_that_was_inherited_twice_ends_once_with_its_successor(run, store
 
 
 def prune(run, store, monkeypatch, table, keep):
-    """Do all that one look at a table has to forget."""
+    """Run one complete pruning pass over a table."""
     monkeypatch.setitem(gc.RETENTION, table, (*gc.RETENTION[table][:2], keep))
     look = gc.PruneScan(store)
     while not look.is_done:
@@ -289,8 +289,8 @@ def prune(run, store, monkeypatch, table, keep):
             run(name, *fields)
 
 
-def test_a_node_that_is_forgotten_comes_back_with_a_higher_incarnation(run, store, monkeypatch):
-    """What it said in its former life is still refused."""
+def test_a_pruned_node_rejoins_with_a_higher_incarnation(run, store, monkeypatch):
+    """The GCS must still reject messages from the earlier incarnation."""
     run("JOIN", *GOOD["JOIN"])
     run("LEAVE", NODE, 1)
     record = NodeRecord.unpack(store.get("nodes", NODE).value)
@@ -300,7 +300,7 @@ def test_a_node_that_is_forgotten_comes_back_with_a_higher_incarnation(run, stor
     assert run("JOIN", *GOOD["JOIN"]) == 2
 
 
-def test_a_dead_node_takes_its_actors_names_and_jobs_with_it_and_no_others(run, store):
+def test_a_node_death_ends_only_the_actors_names_and_jobs_of_that_node(run, store):
     run("JOIN", *GOOD["JOIN"])
     run("ACTOR_REGISTER", {"actor_id": ACTOR, "class_id": b"c", "name": "here"})
     run("ACTOR_REGISTER", {"actor_id": FOREIGN, "class_id": b"c", "name": "there"})
@@ -313,7 +313,7 @@ def test_a_dead_node_takes_its_actors_names_and_jobs_with_it_and_no_others(run, 
     assert run("NAME_LOOKUP", "", "here") is None
     assert run("NAME_LOOKUP", "", "there") == FOREIGN
     rival = {"actor_id": b"elseelse" + bytes(8), "class_id": b"c", "name": "here"}
-    # It may live on for the rest of its lease.
+    # The actor may run until its lease expires.
     assert run("ACTOR_REGISTER", rival) == b""
     run("NAMES_FREE", [b"else"], b"")
     assert run("ACTOR_REGISTER", rival) == b""
@@ -324,7 +324,7 @@ def test_a_dead_node_takes_its_actors_names_and_jobs_with_it_and_no_others(run, 
     assert JobRecord.unpack(store.get("jobs", b"elsedriv").value).state == "running"
 
 
-def test_pruning_keeps_the_living_and_the_newest_dead(run, store, monkeypatch):
+def test_pruning_keeps_live_records_and_the_newest_dead_ones(run, store, monkeypatch):
     monkeypatch.setattr(gc, "STEP_ROWS", 2)
     ids = [DRIVER + number.to_bytes(8, "big") for number in range(5)]
     for actor_id in ids:
@@ -335,7 +335,7 @@ def test_pruning_keeps_the_living_and_the_newest_dead(run, store, monkeypatch):
     assert [key for key, _ in store.scan("actors").entries] == [ids[0], ids[2], ids[4]]
 
 
-def test_what_was_changed_since_it_was_chosen_is_not_forgotten(run, store):
+def test_pruning_skips_a_record_that_changed_after_it_was_selected(run, store):
     run("JOIN", *GOOD["JOIN"])
     run("LEAVE", NODE, 1)
     chosen = [[NODE, store.get("nodes", NODE).modify_revision]]
@@ -374,7 +374,7 @@ def test_a_registered_actor_is_found_by_id_and_by_name(run):
     assert run("ACTOR_REGISTER", {**fields, "actor_id": FOREIGN, "namespace": "other"}) is None
 
 
-def test_a_registration_that_is_repeated_changes_nothing(run):
+def test_a_repeated_registration_changes_nothing(run):
     record = {"actor_id": ACTOR, "class_id": b"c", "name": "a"}
     run("ACTOR_REGISTER", record)
     run("ACTOR_UPDATE", ACTOR, {"state": "alive"})
@@ -382,7 +382,7 @@ def test_a_registration_that_is_repeated_changes_nothing(run):
     assert ActorRecord.unpack(run("ACTOR_LOOKUP", ACTOR)).state == "alive"
 
 
-def test_death_releases_the_name_in_the_same_step(run, store):
+def test_an_actor_death_releases_the_name_in_the_same_revision(run, store):
     run("ACTOR_REGISTER", {"actor_id": ACTOR, "class_id": b"c", "name": "a"})
     before = store.revision
     run("ACTOR_UPDATE", ACTOR, {"state": "dead", "death_cause": "killed"})
@@ -390,7 +390,7 @@ def test_death_releases_the_name_in_the_same_step(run, store):
     assert run("NAME_CLAIM", "", "a", FOREIGN) is None
 
 
-def test_the_second_death_of_an_actor_does_not_take_the_name_from_its_successor(run):
+def test_a_repeated_actor_death_does_not_release_a_reused_name(run):
     run("ACTOR_REGISTER", {"actor_id": ACTOR, "class_id": b"c", "name": "a"})
     assert run("ACTOR_END", ACTOR, False) is True
     run("ACTOR_REGISTER", {"actor_id": FOREIGN, "class_id": b"c", "name": "a"})
@@ -399,7 +399,7 @@ def test_the_second_death_of_an_actor_does_not_take_the_name_from_its_successor(
     assert run("NAME_LOOKUP", "", "a") == FOREIGN
 
 
-def test_an_update_that_makes_no_sense_is_refused(run):
+def test_an_invalid_actor_update_is_rejected(run):
     with pytest.raises(GcsError, match="register it first"):
         run("ACTOR_UPDATE", ACTOR, {"state": "alive"})
     for change in ({"name": "other"}, {"actor_id": FOREIGN}, {"state": "asleep"}):
@@ -430,7 +430,7 @@ def test_names_are_listed_by_namespace(run):
     assert run("NAME_LIST", "a", 10, b"")[0] == [["a", "x", ACTOR]]
 
 
-def test_a_dead_actor_releases_no_name_that_another_holds_by_now(run):
+def test_a_dead_actor_does_not_release_a_name_that_another_actor_has_claimed(run):
     run("ACTOR_REGISTER", {"actor_id": ACTOR, "class_id": b"c", "name": "a", "namespace": "n"})
     assert run("NAME_RELEASE", "n", "a", FOREIGN) is False
     assert run("NAME_RELEASE", "n", "a", ACTOR) is True
@@ -443,7 +443,7 @@ def test_a_dead_actor_releases_no_name_that_another_holds_by_now(run):
     assert run("NAME_LIST", "m", 10, b"") == [[], None]
 
 
-def test_lists_go_on_where_a_page_ended(run):
+def test_a_listing_continues_after_the_previous_page(run):
     ids = [DRIVER + number.to_bytes(8, "big") for number in range(7)]
     for number, actor_id in enumerate(ids):
         state = "alive" if number % 2 else "pending"
@@ -458,7 +458,9 @@ def test_lists_go_on_where_a_page_ended(run):
 # ------------------------------------------------------------------------ functions, jobs, tables
 
 
-def test_a_function_is_there_once_all_chunks_are_and_never_changes(run, store, monkeypatch):
+def test_a_function_exists_once_all_chunks_are_stored_and_is_then_immutable(
+    run, store, monkeypatch
+):
     monkeypatch.setattr(rules, "CHUNK_BYTES_MAX", 4)
     code = b"abcdefghij"
     name = code_hash(code)
@@ -493,7 +495,7 @@ def test_nodes_and_jobs_are_listed_page_by_page(run):
         assert (len(first), len(rest)) == (2, 1)
 
 
-def test_a_job_keeps_its_first_end(run):
+def test_a_job_keeps_its_first_final_state(run):
     assert run("JOB_START", {"job_id": DRIVER}) is True
     assert run("JOB_START", {"job_id": DRIVER}) is False
     assert run("JOB_FINISH", DRIVER, "failed", 2.0, "x") == "failed"
@@ -524,14 +526,14 @@ def test_keys_and_values(run):
         run("KV_PUT", "a\0b", b"k", b"", True)
 
 
-def test_the_empty_key_does_not_begin_the_list_anew(run):
+def test_the_empty_key_does_not_restart_pagination(run):
     run("KV_PUT", "n", b"", bytes(rules.REPLY_BYTES_MAX), True)
     run("KV_PUT", "n", b"a", b"", True)
     run("KV_PUT", "n", b"b", b"", True)
     assert run("KV_KEYS", "n", b"", 10, b"") == [[b"", b"a", b"b"], None]
 
 
-def test_a_page_ends_at_its_bytes_and_has_at_least_one_row(run, monkeypatch):
+def test_a_page_respects_the_byte_limit_but_has_at_least_one_row(run, monkeypatch):
     monkeypatch.setattr(rules, "REPLY_BYTES_MAX", 100)
     for number in range(4):
         run("KV_PUT", "", b"%d" % number, b"v" * 60 * (1 + number), True)
@@ -557,7 +559,7 @@ def test_a_page_ends_at_its_bytes_and_has_at_least_one_row(run, monkeypatch):
         ("revision", 2, False, False),
     ],
 )
-def test_each_comparison_holds_exactly_when_it_should(
+def test_each_comparison_evaluates_correctly_for_missing_and_present_keys(
     run, how, operand, holds_when_missing, holds_for_entry
 ):
     run("TRANSACT", [], [["put", "kv", b"a", b"1"]], [])
@@ -565,7 +567,7 @@ def test_each_comparison_holds_exactly_when_it_should(
         assert run("TRANSACT", [["kv", key, how, operand]], [], [])[0] is expected
 
 
-def test_one_failed_comparison_runs_the_second_branch_alone(run):
+def test_one_failed_comparison_runs_only_the_failure_branch(run):
     run("TRANSACT", [], [["put", "kv", b"a", b"1"]], [])
     compare = [["kv", b"a", "exists", None], ["kv", b"b", "exists", None]]
     second = [["put", "kv", b"c", b"second"], ["get", "kv", b"a"]]
@@ -576,18 +578,18 @@ def test_one_failed_comparison_runs_the_second_branch_alone(run):
 
 
 @pytest.mark.parametrize(("how", "operand"), [("exists", b""), ("value", None), ("revision", b"1")])
-def test_a_comparison_refuses_an_operand_that_it_cannot_use(run, how, operand):
-    rival = ["kv", b"a", "exists", None]  # Which fails already.
+def test_a_comparison_rejects_an_invalid_operand(run, how, operand):
+    rival = ["kv", b"a", "exists", None]  # This comparison fails first.
     with pytest.raises(GcsError, match="comparison"):
         run("TRANSACT", [rival, ["kv", b"k", how, operand]], [], [])
 
 
-def test_a_comparison_that_does_not_exist_is_refused():
+def test_an_unknown_comparison_is_rejected():
     with pytest.raises(RemoteProtocolError, match="compare"):
         check_command(Command("TRANSACT", ([["kv", b"k", "larger", 1]], [], [])))
 
 
-def test_a_transaction_may_name_a_key_once_only(run):
+def test_a_transaction_cannot_write_a_key_twice(run):
     twice = [["put", "kv", b"k", b"1"], ["delete", "kv", b"k"]]
     for branches in ((twice, []), ([], twice)):
         with pytest.raises(GcsError, match="one key twice"):
@@ -595,14 +597,14 @@ def test_a_transaction_may_name_a_key_once_only(run):
     run("TRANSACT", [], [["put", "kv", b"k", b"1"], ["delete", "groups", b"k"]], [])
 
 
-def test_a_transaction_is_bounded():
+def test_the_size_of_a_transaction_is_bounded():
     puts = [["put", "kv", b"%d" % index, b""] for index in range(4097)]
     check_command(Command("TRANSACT", ([], puts[:4096], [])))
     with pytest.raises(RemoteProtocolError, match="success"):
         check_command(Command("TRANSACT", ([], puts, [])))
 
 
-def test_a_transaction_does_one_branch_whole(run):
+def test_a_transaction_runs_one_branch_atomically(run):
     missing = [["kv", b"k", "missing", None]]
     put = [["put", "kv", b"k", b"1"], ["put", "groups", b"g", b"2"]]
     seen = [["get", "kv", b"k"], ["get", "kv", b"none"]]
@@ -618,7 +620,7 @@ def test_a_transaction_does_one_branch_whole(run):
         run("TRANSACT", [["kv", b"k", "value", 7]], [], [])
 
 
-def test_a_transaction_whose_answer_could_not_be_kept_is_refused(run, monkeypatch):
+def test_a_transaction_with_an_oversized_reply_is_rejected(run, monkeypatch):
     run("KV_PUT", "", b"k", b"v" * 200, True)
     monkeypatch.setattr(rules, "REPLY_BYTES_MAX", 100)
     with pytest.raises(GcsError, match="read large values with GET"):

@@ -1,4 +1,4 @@
-"""The tables and the memory of the GCS and of a node stay bounded over many short jobs."""
+"""Tests that GCS and node tables stay bounded over many short jobs."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def named_actor(job, name):
     return {"actor_id": job + bytes(8), "class_id": b"c", "job_id": job, "name": name}
 
 
-def test_ended_jobs_and_actors_are_pruned_although_no_node_dies(world, small_limits):
+def test_finished_jobs_and_actors_are_pruned_even_if_no_node_dies(world, small_limits):
     node = world.client()
     node.join(HEAD)
     world.passes(70.0, step=0.5)
@@ -59,7 +59,7 @@ def test_a_dead_actor_is_not_pruned_while_it_keeps_its_name(world, small_limits)
     assert node.ask("NAME_LOOKUP", "", "actor 0") is None, "the name is known to be a dead actor's"
 
 
-def test_remote_drivers_leave_nothing_and_push_out_no_successor(world, small_limits):
+def test_remote_drivers_are_pruned_without_evicting_successor_records(world, small_limits):
     world.client(HEIR).join(HEIR)
     head = world.client(HEAD)
     head.join(HEAD)
@@ -147,7 +147,7 @@ def test_code_is_collected_only_when_nothing_can_use_it(world, monkeypatch, root
         assert rows(world, "functions") <= KEPT
 
 
-def test_a_node_deletes_its_code_once_enough_has_gathered(tmp_path, monkeypatch):
+def test_a_node_deletes_stored_code_when_it_reaches_the_threshold(tmp_path, monkeypatch):
     monkeypatch.setattr(code_gc, "COLLECT_AFTER", KEPT)
     catalog = LocalTables(str(tmp_path), node=HEAD, durable=False, resources={})
     codes = [b"class %d" % number for number in range(KEPT - 1)] + [bytes(3 << 20)]

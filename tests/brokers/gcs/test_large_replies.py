@@ -1,4 +1,4 @@
-"""What is large holds nobody up: many values in one question, and beats during a commit."""
+"""Tests that large replies and slow commits do not block other clients or heartbeats."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ MIB = 1 << 20
 
 
 @pytest.mark.parametrize("question", [("KV_GET", "", b"large"), ("GET", "kv", b"\0large")])
-def test_many_large_values_that_are_asked_for_at_once_come_in_several_answers(world, question):
+def test_many_large_reads_in_one_request_are_split_over_several_replies(world, question):
     assert READ_BYTES_MAX + Entry.VALUE_BYTES_MAX + MIB < FRAME_BYTES_MAX
     client = world.client()
     client.ask("KV_PUT", "", b"large", bytes(3 * MIB), True)
@@ -48,8 +48,8 @@ def test_many_large_values_that_are_asked_for_at_once_come_in_several_answers(wo
     assert longest < READ_BYTES_MAX + 4 * MIB
 
 
-def test_a_part_of_all_tables_has_one_large_value_at_the_most(world):
-    """A frame that is too long ends the connection, and with it the node that has asked."""
+def test_a_backup_part_contains_at_most_one_large_value(world):
+    """An oversized frame closes the connection, which kills the requesting node."""
     assert CHUNK_BYTES + Entry.VALUE_BYTES_MAX + MIB < FRAME_BYTES_MAX
     client = world.client()
     for number in range(10):
@@ -63,9 +63,7 @@ def test_a_part_of_all_tables_has_one_large_value_at_the_most(world):
     assert len([row for row in rows_from_parts(parts) if row.table == "kv"]) == 10
 
 
-def test_who_takes_no_answers_has_nothing_read_and_each_answer_once_there_is_room(
-    world, monkeypatch
-):
+def test_reads_are_deferred_while_a_client_is_at_its_high_water_mark(world, monkeypatch):
     client, other = world.client(), world.client(b"other")
     client.ask("KV_PUT", "", b"large", bytes(3 * MIB), True)
     reads = []
@@ -88,7 +86,7 @@ def test_who_takes_no_answers_has_nothing_read_and_each_answer_once_there_is_roo
     assert len(reads) == 10, "a repetition is read too"
 
 
-def test_what_waits_for_a_peer_goes_with_it_and_is_bounded():
+def test_the_requests_deferred_for_a_peer_are_bounded_and_dropped_with_the_peer():
     requests = RequestQueue()
     large = Request(b"one", b"s", 1, 1, [bytes(BATCH_BYTES_MAX)])
     behind = Request(b"one", b"s", 1, 2, [b"more"])
@@ -103,7 +101,7 @@ def test_what_waits_for_a_peer_goes_with_it_and_is_bounded():
     assert requests.take(lambda _peer: True) == ([], 0)
 
 
-def test_a_beat_is_answered_during_a_commit_and_keeps_the_lease(world):
+def test_a_heartbeat_is_answered_during_a_commit_and_renews_the_lease(world):
     client = world.client()
     client.join(NODE)
     world.now += NODE_LEASE_S - 0.1
@@ -121,7 +119,7 @@ def test_a_beat_is_answered_during_a_commit_and_keeps_the_lease(world):
     assert NODE in world.replica.state_machine.alive
 
 
-def test_relief_works_only_while_a_commit_lasts():
+def test_the_heartbeat_helper_thread_runs_only_during_a_commit():
     rounds = []
     relieved = threading.Event()
 
@@ -144,7 +142,7 @@ def test_relief_works_only_while_a_commit_lasts():
         relief.close()
 
 
-def test_what_may_go_first_overtakes_what_is_large(tmp_path):
+def test_a_priority_frame_overtakes_a_large_queued_frame(tmp_path):
     endpoint = GcsEndpoint(f"ipc://{tmp_path}/gcs.sock", is_priority=lambda frame: frame == b"beat")
     peer = GcsPeer(endpoint.endpoint, b"me")
     deadline = time.monotonic() + 20

@@ -1,4 +1,4 @@
-"""The GCS without sockets: exactly once over loss, repetition and crashes; sessions, functions."""
+"""Tests GCS sessions and exactly-once commands under loss, duplication and crashes."""
 
 from __future__ import annotations
 
@@ -47,10 +47,10 @@ def put(key, value=b"v", overwrite=True):
     return ("KV_PUT", ("n", key, value, overwrite))
 
 
-# ---------------------------------------------------------------------------------- exactly once
+# -- exactly once --------------------------------------------------------------------------------
 
 
-def test_a_command_that_comes_twice_happens_once_and_has_one_answer(world):
+def test_a_duplicated_command_runs_once_and_gets_the_same_reply(world):
     once = frame_of(OPEN, put(b"k", b"v", False))
     for _ in range(3):
         world.arrive(b"p", once)
@@ -63,7 +63,7 @@ def test_a_command_that_comes_twice_happens_once_and_has_one_answer(world):
     assert world.replica.repeated == 6
 
 
-def test_an_answer_is_remembered_over_a_crash_between_commit_and_answer(world):
+def test_a_cached_reply_survives_a_crash_between_commit_and_reply(world):
     frame = frame_of(OPEN, put(b"k", b"v", False))
     world.arrive(b"p", frame)
     world.takes = lambda peer: False
@@ -72,11 +72,11 @@ def test_an_answer_is_remembered_over_a_crash_between_commit_and_answer(world):
     world.takes = lambda peer: True
     world.arrive(b"p", frame)
     world.run()
-    # True: the key was new, which it would not be the second time.
+    # True means that the key was new; a second execution would return False.
     assert told(world, REPLIES)[0][3] == [[True, None], [True, True]]
 
 
-def test_an_answer_is_forgotten_when_it_is_acknowledged_and_its_number_never_used_again(world):
+def test_an_acknowledged_reply_is_dropped_and_its_sequence_number_is_never_reused(world):
     for number in range(2, 50):
         first = OPEN if number == 2 else put(b"%d" % (number - 1))
         sent = frame_of(first, put(b"%d" % number), acknowledged=number - 1, first=number - 1)
@@ -93,7 +93,7 @@ def test_an_answer_is_forgotten_when_it_is_acknowledged_and_its_number_never_use
     assert world.store.revision == revision
 
 
-def test_a_command_that_comes_too_early_waits_for_those_before_it(world):
+def test_an_out_of_order_command_waits_for_earlier_commands(world):
     world.arrive(b"p", frame_of(OPEN))
     world.arrive(b"p", frame_of(put(b"c"), first=3))
     world.run()
@@ -101,7 +101,7 @@ def test_a_command_that_comes_too_early_waits_for_those_before_it(world):
     assert world.store.get("kv", b"n\0c") is None
 
 
-def test_reads_see_the_writes_before_them_and_are_read_again_when_asked_again(world):
+def test_a_read_sees_earlier_writes_and_is_evaluated_again_when_repeated(world):
     world.arrive(b"p", frame_of(OPEN, put(b"k", b"1"), ("KV_GET", ("n", b"k"))))
     world.run()
     assert told(world, REPLIES)[0][3][2] == [True, b"1"]
@@ -126,7 +126,7 @@ def test_a_batch_is_one_commit(world, monkeypatch):
     assert len(commits) == 1
 
 
-def test_a_commit_that_fails_has_no_answer_and_leaves_nothing(world, monkeypatch):
+def test_a_failed_commit_sends_no_result_and_has_no_effect(world, monkeypatch):
     client = world.client()
     assert client.ask("KV_PUT", "n", b"a", b"1", True) is True
 
@@ -157,7 +157,9 @@ def test_a_commit_that_fails_has_no_answer_and_leaves_nothing(world, monkeypatch
     assert client.ask("KV_GET", "n", b"a") == b"1", "what was given up has happened later"
 
 
-def test_a_command_that_meets_a_bug_is_answered_and_the_next_one_done(world, monkeypatch, capsys):
+def test_a_command_that_raises_gets_an_error_reply_and_the_next_command_runs(
+    world, monkeypatch, capsys
+):
     def broken(state, fields, now):
         raise ZeroDivisionError("a bug")
 
@@ -177,7 +179,7 @@ def test_a_command_that_meets_a_bug_is_answered_and_the_next_one_done(world, mon
     assert "a bug" in capsys.readouterr().err
 
 
-def test_no_more_answers_are_kept_than_the_bound_and_the_rest_comes_later(world, monkeypatch):
+def test_the_reply_cache_is_bounded_and_excess_commands_run_later(world, monkeypatch):
     monkeypatch.setattr(state_machine, "REPLIES_LEN_MAX", 10)
     client = world.client()
     answers = [client.start("KV_PUT", "n", b"%d" % n, b"", True) for n in range(35)]
@@ -186,10 +188,10 @@ def test_no_more_answers_are_kept_than_the_bound_and_the_rest_comes_later(world,
     assert answers == [[(True, None)]] * 35
 
 
-# ------------------------------------------------------------------------------ sessions and asks
+# -- sessions and requests -----------------------------------------------------------------------
 
 
-def test_a_session_that_is_not_known_fails_what_it_asked_and_begins_anew(world, tmp_path):
+def test_a_lost_session_fails_its_pending_requests_and_reopens(world, tmp_path):
     client = world.client()
     seen = []
     client.session.watch("kv", b"", seen.append)
@@ -208,7 +210,7 @@ def test_a_session_that_is_not_known_fails_what_it_asked_and_begins_anew(world, 
     assert seen[-1].changes == ()
 
 
-def test_an_idle_session_learns_by_its_beat_that_it_is_lost(world, tmp_path):
+def test_an_idle_session_detects_its_loss_through_the_heartbeat(world, tmp_path):
     client = world.client()
     client.ask("NOOP")
     world.store.close(sync=False)
@@ -219,7 +221,7 @@ def test_an_idle_session_learns_by_its_beat_that_it_is_lost(world, tmp_path):
     assert isinstance(client.lost[0], GcsSessionLostError)
 
 
-def test_sessions_that_are_silent_for_long_end_but_not_those_of_living_nodes(world):
+def test_idle_sessions_expire_except_those_of_live_nodes(world):
     node, idle = world.client(b"node"), world.client(b"idle")
     node.join(NODE)
     idle.ask("NOOP")
@@ -229,7 +231,7 @@ def test_sessions_that_are_silent_for_long_end_but_not_those_of_living_nodes(wor
     assert {key[:4] for key, _ in world.store.scan("answers").entries} == {b"node"}
 
 
-def test_malformed_asks_are_refused_before_they_are_sent(world):
+def test_malformed_requests_are_rejected_before_they_are_sent(world):
     client = world.client()
     for wrong in (
         Command("KV_GET", ("n", 7)),
@@ -242,7 +244,7 @@ def test_malformed_asks_are_refused_before_they_are_sent(world):
         client.session.watch("answers", b"", lambda _: None)
 
 
-def test_the_queue_of_asks_is_bounded(world):
+def test_the_request_queue_is_bounded(world):
     client = world.client()
     client.is_connected = False
     for number in range(QUEUE_LEN_MAX - 1):
@@ -289,7 +291,7 @@ def test_a_malformed_message_is_refused_and_counted(world, frame):
         7,
     ],
 )
-def test_a_malformed_command_is_answered_and_uses_its_number(world, command):
+def test_a_malformed_command_gets_an_error_and_consumes_its_sequence_number(world, command):
     world.arrive(b"p", frame_of(OPEN, command, put(b"k")))
     world.run()
     ((_, _, first, answers),) = told(world, REPLIES)
@@ -299,7 +301,7 @@ def test_a_malformed_command_is_answered_and_uses_its_number(world, command):
     assert answers[2] == [True, True]
 
 
-def test_chunks_whose_sender_died_are_swept_also_by_the_next_gcs(world):
+def test_abandoned_function_chunks_are_collected_even_after_a_gcs_restart(world):
     one = world.client()
     dead, whole = b"d" * 16, code_hash(b"ab")
     for index in (1, 2):
@@ -320,7 +322,7 @@ def test_chunks_whose_sender_died_are_swept_also_by_the_next_gcs(world):
     assert not world.store.scan("unfinished").entries
 
 
-def test_functions_are_put_and_got_through_a_session(world):
+def test_a_session_stores_and_fetches_functions(world):
     client = world.client()
     code = bytes(range(256)) * 10_000
     got = []
@@ -331,7 +333,7 @@ def test_functions_are_put_and_got_through_a_session(world):
     assert got == [(True, None), (code, None)]
 
 
-def test_answers_of_several_batches_survive_a_crash_until_they_are_acknowledged(world):
+def test_replies_of_several_batches_survive_a_crash_until_they_are_acknowledged(world):
     frames = [frame_of(OPEN)]
     frames += [frame_of(put(b"k%d" % n, b"v", False), first=n) for n in range(2, 6)]
     world.takes = lambda peer: False
@@ -346,14 +348,14 @@ def test_answers_of_several_batches_survive_a_crash_until_they_are_acknowledged(
     assert [fields[3] for fields in told(world, REPLIES)] == [[[True, None]], *[[[True, True]]] * 4]
 
 
-def test_a_session_whose_first_message_was_lost_is_asked_for_it(world):
+def test_the_gcs_requests_the_lost_first_message_of_a_session(world):
     world.arrive(b"p", frame_of(put(b"k"), first=2))
     world.run()
     assert told(world, EXPECTED) == [[b"boot0001", b"s" * 16, 1]]
 
 
-def test_late_words_of_an_earlier_life_change_nothing(world):
-    """They would have the session send all again, to who leads now and to who did."""
+def test_a_session_ignores_late_messages_from_an_earlier_gcs_incarnation(world):
+    """Otherwise the session would resend everything, to both the current and the former leader."""
     client = world.client()
     assert client.ask("KV_PUT", "n", b"a", b"1", True) is True
     world.open()

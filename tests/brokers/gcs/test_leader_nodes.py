@@ -1,4 +1,4 @@
-"""Leases, loads and watches of the GCS, without sockets."""
+"""Tests the GCS's node leases, load table and watches without sockets."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ NODE = b"node" + bytes(4)
 OTHER = b"othr" + bytes(4)
 
 
-# -------------------------------------------------------------------------------- leases of nodes
+# -- node leases ---------------------------------------------------------------------------------
 
 
-def test_a_node_that_renews_lives_and_one_that_does_not_is_dead_after_its_lease(world):
+def test_a_node_that_stops_renewing_dies_when_its_lease_expires(world):
     quiet, other = world.client(b"quiet"), world.client(b"other")
     assert quiet.join(NODE) == 1
     other.join(OTHER)
@@ -39,12 +39,12 @@ def test_a_node_that_renews_lives_and_one_that_does_not_is_dead_after_its_lease(
     assert NODE in world.replica.state_machine.alive
     world.passes(0.6)
     assert world.replica.state_machine.alive == {OTHER: 1}
-    # The node knew first, by the clock it started when it sent its last answered beat.
+    # The node's own lease expires first: it counts from sending the last answered heartbeat.
     assert world.now > renewed_at + NODE_LEASE_S
     assert quiet.session.lease_expires_at <= world.now
 
 
-def test_a_node_that_was_silent_while_the_disk_was_full_lives_on_if_it_is_heard_again(
+def test_a_node_that_was_silent_while_the_disk_was_full_survives_if_it_renews_in_time(
     world, monkeypatch
 ):
     client = world.client()
@@ -66,7 +66,7 @@ def test_a_node_that_was_silent_while_the_disk_was_full_lives_on_if_it_is_heard_
     assert client.lost == []
 
 
-def test_a_dead_incarnation_is_refused_whatever_it_asks_and_may_join_anew(world):
+def test_a_dead_incarnation_is_fenced_and_the_node_can_rejoin(world):
     node, other = world.client(b"node"), world.client(b"other")
     node.join(NODE)
     node.is_connected = False
@@ -84,7 +84,7 @@ def test_a_dead_incarnation_is_refused_whatever_it_asks_and_may_join_anew(world)
     assert node.ask("KV_PUT", "n", b"k", b"new life", True) is True
 
 
-def test_a_second_process_of_the_same_node_ends_the_first_one(world):
+def test_a_second_process_of_the_same_node_fences_the_first(world):
     first, second = world.client(b"first"), world.client(b"second")
     assert first.join(NODE) == 1
     assert second.join(NODE) == 2
@@ -93,7 +93,7 @@ def test_a_second_process_of_the_same_node_ends_the_first_one(world):
     assert second.ask("NOOP") is None
 
 
-def test_a_broken_connection_is_death_at_once_also_after_a_restart(world):
+def test_a_broken_connection_kills_a_node_immediately_even_after_a_gcs_restart(world):
     node = world.client(b"node")
     node.join(NODE)
     world.open()
@@ -107,7 +107,7 @@ def test_a_broken_connection_is_death_at_once_also_after_a_restart(world):
     assert world.replica.deaths == 1
 
 
-def test_a_restart_gives_every_node_its_full_lease(world):
+def test_a_gcs_restart_gives_every_node_a_full_lease(world):
     node = world.client(b"node")
     node.join(NODE)
     node.is_connected = False
@@ -119,7 +119,7 @@ def test_a_restart_gives_every_node_its_full_lease(world):
     assert world.replica.state_machine.alive == {}
 
 
-def test_nobody_dies_because_the_gcs_stood_still(world):
+def test_a_gcs_stall_expires_no_lease(world):
     node = world.client(b"node")
     node.join(NODE)
     world.now += 60.0
@@ -130,7 +130,7 @@ def test_nobody_dies_because_the_gcs_stood_still(world):
     assert world.replica.state_machine.alive == {}
 
 
-def test_a_link_that_is_cut_is_no_death_and_watches_are_set_again(world):
+def test_a_broken_link_does_not_kill_a_node_and_its_watches_resume(world):
     node, other = world.client(b"node"), world.client(b"other")
     node.join(NODE)
     follower = Follower()
@@ -150,7 +150,7 @@ def test_a_link_that_is_cut_is_no_death_and_watches_are_set_again(world):
     assert follower.resets == 1, "its place in the history was kept"
 
 
-def test_nobody_dies_while_who_brings_their_frames_is_silent(world):
+def test_no_lease_expires_while_the_relay_is_silent(world):
     node, other = world.client(b"node"), world.client(b"other")
     node.join(NODE)
     other.join(OTHER)
@@ -159,7 +159,7 @@ def test_nobody_dies_while_who_brings_their_frames_is_silent(world):
     world.passes(20.0)
     assert world.replica.state_machine.alive == {NODE: 1, OTHER: 1}
     other.is_connected = True
-    # It speaks again: whoever is silent from now on is silent by himself.
+    # The relay is back, so further silence is the node's own fault.
     for _ in range(8):
         world.replica.on_proxy_activity(world.now)
         world.passes(0.2)
@@ -170,7 +170,7 @@ def test_nobody_dies_while_who_brings_their_frames_is_silent(world):
     assert world.replica.state_machine.alive == {OTHER: 1}
 
 
-def test_a_gcs_that_stood_still_with_the_head_waits_once_and_not_twice(world):
+def test_a_joint_stall_of_the_gcs_and_the_head_extends_leases_only_once(world):
     node = world.client(b"node")
     node.join(NODE)
     world.replica.on_proxy_activity(world.now)
@@ -185,7 +185,7 @@ def test_a_gcs_that_stood_still_with_the_head_waits_once_and_not_twice(world):
     assert world.replica.state_machine.alive == {}
 
 
-def test_nobody_speaks_in_another_s_session(world):
+def test_a_peer_cannot_use_the_session_of_another_peer(world):
     node, thief = world.client(b"node"), world.client(b"thief")
     node.join(NODE)
     thief.ask("NOOP")
@@ -194,12 +194,12 @@ def test_nobody_speaks_in_another_s_session(world):
         world.arrive(b"thief", pack(COMMANDS, node.session.session, 1, 3, [leave]))
 
 
-def test_a_node_that_is_heard_and_does_not_hear_is_dead_within_three_seconds(world):
+def test_a_node_that_can_send_but_not_receive_dies_within_three_seconds(world):
     node, other = world.client(b"node"), world.client(b"other")
     node.join(NODE)
     other.join(OTHER)
     world.passes(1.0)
-    # A cut in one direction: what it says arrives, and what it is told does not.
+    # A one-way partition: the node's messages arrive, but the replies do not.
     world.takes = lambda peer: peer != b"node"
     began = world.now
     while NODE in world.replica.state_machine.alive:
@@ -209,7 +209,7 @@ def test_a_node_that_is_heard_and_does_not_hear_is_dead_within_three_seconds(wor
     assert world.replica.state_machine.alive == {OTHER: 1}
 
 
-def test_a_node_that_is_heard_again_before_that_lives_on(world):
+def test_a_node_survives_short_one_way_partitions(world):
     node = world.client(b"node")
     node.join(NODE)
     for _ in range(5):
@@ -221,7 +221,7 @@ def test_a_node_that_is_heard_again_before_that_lives_on(world):
     assert world.replica.state_machine.alive == {NODE: 1}
 
 
-def test_a_node_that_leaves_is_gone_at_once(world):
+def test_a_node_that_leaves_is_removed_immediately(world):
     node = world.client(b"node")
     node.join(NODE)
     assert node.ask("LEAVE", NODE, 1) is True
@@ -232,7 +232,7 @@ def named(name: str) -> dict[str, object]:
     return {"actor_id": NODE[:4] + bytes(12), "class_id": b"c", "name": name}
 
 
-def test_the_names_of_a_node_that_is_declared_dead_early_are_free_when_its_lease_is_over(world):
+def test_the_names_of_a_node_declared_dead_early_are_freed_when_its_lease_expires(world):
     node, other = world.client(b"node"), world.client(b"other")
     node.join(NODE)
     assert node.ask("ACTOR_REGISTER", named("n")) is None
@@ -242,7 +242,7 @@ def test_the_names_of_a_node_that_is_declared_dead_early_are_free_when_its_lease
     world.replica.on_peer_died(b"node")
     world.run()
     assert world.replica.state_machine.alive == {}
-    # Its process may live on behind a broken connection, and its actors with it.
+    # The node and its actors may still run behind the broken connection.
     assert other.ask("ACTOR_REGISTER", rival) == b""
     assert other.ask("NAME_LIST", None, 10, b"") == [[], None]
     while other.ask("ACTOR_REGISTER", rival) is not None:
@@ -251,7 +251,7 @@ def test_the_names_of_a_node_that_is_declared_dead_early_are_free_when_its_lease
     assert world.now >= lease_ends
 
 
-def test_names_that_were_to_be_freed_are_freed_though_the_gcs_started_again(world):
+def test_names_pending_release_are_freed_after_a_gcs_restart(world):
     node, other = world.client(b"node"), world.client(b"other")
     node.join(NODE)
     assert node.ask("ACTOR_REGISTER", named("n")) is None
@@ -265,11 +265,11 @@ def test_names_that_were_to_be_freed_are_freed_though_the_gcs_started_again(worl
     assert other.ask("ACTOR_REGISTER", rival) is None
 
 
-# ------------------------------------------------------------------------------------------ loads
+# -- load table ----------------------------------------------------------------------------------
 
 
 class Table:
-    """The rows that a session was told, put together."""
+    """The load rows that a session has received."""
 
     def __init__(self, session):
         self.rows = {}
@@ -281,7 +281,7 @@ class Table:
         self.rows.update(rows)
 
 
-def test_rows_are_told_whole_once_and_then_as_they_change(world):
+def test_load_rows_are_sent_in_full_once_and_then_as_deltas(world):
     one, two = world.client(b"one"), world.client(b"two")
     one.join(NODE)
     two.join(OTHER)
@@ -298,14 +298,14 @@ def test_rows_are_told_whole_once_and_then_as_they_change(world):
     assert len(table.messages) == 2, "what has not changed was told again"
     world.open()
     world.passes(1.0)
-    # A new GCS knows no rows until the beats repeat them.
+    # A restarted GCS has no rows until the heartbeats repeat them.
     assert table.rows == {NODE: b"3", OTHER: b"2"}
     one.session.set_load(b"4")
     world.passes(0.3)
     assert table.rows == {NODE: b"4", OTHER: b"2"}
 
 
-def test_however_often_a_row_changes_it_is_told_a_hundred_times_a_second(world):
+def test_load_updates_are_limited_to_a_hundred_per_second(world):
     one, two = world.client(b"one"), world.client(b"two")
     one.join(NODE)
     table = Table(two.session)
@@ -318,7 +318,7 @@ def test_however_often_a_row_changes_it_is_told_a_hundred_times_a_second(world):
     assert 50 <= len(table.messages) <= 110
 
 
-def test_what_was_told_over_a_link_that_broke_is_told_again(world):
+def test_load_rows_lost_on_a_broken_link_are_resent(world):
     one, two = world.client(b"one"), world.client(b"two")
     one.join(NODE)
     table = Table(two.session)
@@ -333,7 +333,7 @@ def test_what_was_told_over_a_link_that_broke_is_told_again(world):
     assert table.rows == {NODE: b"2"}
 
 
-def test_a_watcher_that_takes_no_more_gets_the_newest_when_it_does(world):
+def test_a_blocked_watcher_gets_only_the_newest_load_row_when_it_recovers(world):
     one, two = world.client(b"one"), world.client(b"two")
     one.join(NODE)
     table = Table(two.session)
@@ -348,7 +348,7 @@ def test_a_watcher_that_takes_no_more_gets_the_newest_when_it_does(world):
     assert table.messages == [{NODE: b"4"}]
 
 
-def test_the_row_of_a_dead_node_is_told_to_nobody_who_comes_after(world):
+def test_a_new_watcher_does_not_receive_the_load_row_of_a_dead_node(world):
     one, two, late = world.client(b"one"), world.client(b"two"), world.client(b"late")
     one.join(NODE)
     two.join(OTHER)
@@ -357,7 +357,7 @@ def test_the_row_of_a_dead_node_is_told_to_nobody_who_comes_after(world):
     world.passes(0.2)
     one.is_connected = False
     world.passes(NODE_LEASE_S + 1)
-    # What it says after its death is nobody's row, either.
+    # The GCS also ignores rows that the node sends after its death.
     one.is_connected = True
     one.session.set_load(b"3")
     table = Table(late.session)
@@ -365,10 +365,10 @@ def test_the_row_of_a_dead_node_is_told_to_nobody_who_comes_after(world):
     assert table.rows == {OTHER: b"2"}
 
 
-def test_publications_get_rarer_with_what_they_carry():
+def test_the_publication_interval_grows_with_the_payload():
     assert load_reports.spacing_s(3, 500) == load_reports.SPACING_S
     assert load_reports.spacing_s(100, 15_000) == pytest.approx(0.1)
-    # A thousand nodes whose rows all change: no more than the head's link has to spare.
+    # Even a thousand nodes with changing rows stay within the head's bandwidth budget.
     nbytes = 150_000
     assert 1000 * nbytes / load_reports.spacing_s(1000, nbytes) <= load_reports.BYTES_PER_S
 
@@ -376,7 +376,7 @@ def test_publications_get_rarer_with_what_they_carry():
 # ---------------------------------------------------------------------------------------- watches
 
 
-def test_a_watch_begins_with_what_is_there_and_tells_each_change_once(world):
+def test_a_watch_starts_with_a_snapshot_and_reports_each_change_once(world):
     writer, reader = world.client(b"w"), world.client(b"r")
     writer.ask("KV_PUT", "n", b"a", b"1", True)
     follower = Follower()
@@ -394,7 +394,7 @@ def test_a_watch_begins_with_what_is_there_and_tells_each_change_once(world):
     assert b"n\0d" not in follower.state
 
 
-def test_who_has_an_answer_has_the_change_it_watches_too(world):
+def test_a_watch_event_arrives_before_the_reply_to_the_write(world):
     client = world.client()
     follower = Follower()
     client.session.watch("kv", b"", follower)
@@ -407,7 +407,7 @@ def test_who_has_an_answer_has_the_change_it_watches_too(world):
     assert seen == [{b"n\0k": b"v"}]
 
 
-def test_a_lost_message_of_changes_shows_as_a_gap_and_is_told_again(world):
+def test_a_watcher_detects_a_lost_event_as_a_gap_and_recovers_it(world):
     writer, reader = world.client(b"w"), world.client(b"r")
     follower = Follower()
     reader.session.watch("kv", b"", follower)
@@ -430,7 +430,7 @@ def test_a_lost_message_of_changes_shows_as_a_gap_and_is_told_again(world):
 
 
 @pytest.mark.parametrize("kind", [EVENTS, LOADS])
-def test_a_watcher_misses_nothing_though_the_last_message_to_it_was_lost(world, kind):
+def test_a_watcher_recovers_a_lost_final_message(world, kind):
     writer, reader = world.client(b"w"), world.client(b"r")
     writer.join(NODE)
     follower, table = Follower(), Table(reader.session)
@@ -452,7 +452,7 @@ def test_a_watcher_misses_nothing_though_the_last_message_to_it_was_lost(world, 
     assert follower.resets == 1, "its place in the history was kept"
 
 
-def test_a_beat_s_answer_that_overtakes_a_change_has_nothing_told_again(world):
+def test_a_heartbeat_reply_that_overtakes_an_event_causes_no_resend(world):
     writer, reader = world.client(b"w"), world.client(b"r")
     follower = Follower()
     reader.session.watch("kv", b"", follower)
@@ -481,7 +481,7 @@ def test_a_beat_s_answer_that_overtakes_a_change_has_nothing_told_again(world):
     assert not reader.sent
 
 
-def test_a_slow_watcher_is_held_back_and_told_the_rest_from_the_history(world):
+def test_a_slow_watcher_is_throttled_and_catches_up_from_the_history(world):
     writer, slow = world.client(b"w"), world.client(b"slow")
     follower = Follower()
     slow.session.watch("kv", b"", follower)
@@ -497,7 +497,7 @@ def test_a_slow_watcher_is_held_back_and_told_the_rest_from_the_history(world):
     assert world.replica.statistics().held_back
 
 
-def test_a_watcher_behind_what_is_kept_is_told_to_read_again(tmp_path):
+def test_a_watcher_behind_the_retained_history_is_reset(tmp_path):
     world = World(tmp_path / "gcs", history_len_max=20)
     writer, slow = world.client(b"w"), world.client(b"slow")
     follower = Follower()
@@ -513,7 +513,7 @@ def test_a_watcher_behind_what_is_kept_is_told_to_read_again(tmp_path):
     world.close()
 
 
-def test_a_watch_goes_on_after_a_restart(world):
+def test_a_watch_resumes_after_a_gcs_restart(world):
     writer, reader = world.client(b"w"), world.client(b"r")
     follower = Follower()
     reader.session.watch("kv", b"", follower)
@@ -525,8 +525,8 @@ def test_a_watch_goes_on_after_a_restart(world):
     assert follower.state == {b"n\0a": b"1", b"n\0b": b"2"}
 
 
-def test_who_catches_up_has_a_range_as_it_is_though_the_gcs_has_begun_anew(world):
-    """The answer to a command comes ahead of what a watch has missed."""
+def test_catch_up_sees_the_current_range_after_a_gcs_restart(world):
+    """The reply to a command arrives before the events that the watch has missed."""
     writer, watcher, follower = world.client(b"writer"), world.client(b"watcher"), Follower()
     watcher.session.watch("kv", b"", follower)
     world.settle()
@@ -540,7 +540,7 @@ def test_who_catches_up_has_a_range_as_it_is_though_the_gcs_has_begun_anew(world
     assert seen == [1]
 
 
-def test_a_peer_that_was_silent_for_long_watches_again_when_it_returns(world):
+def test_a_peer_resumes_its_watches_after_a_long_silence(world):
     writer, reader = world.client(b"w"), world.client(b"r")
     follower = Follower()
     reader.session.watch("kv", b"", follower)
@@ -554,7 +554,7 @@ def test_a_peer_that_was_silent_for_long_watches_again_when_it_returns(world):
     assert follower.state == {b"n\0a": b"1"}
 
 
-def test_a_range_of_many_pages_is_read_whole_while_it_changes(world, monkeypatch):
+def test_a_watch_reads_a_consistent_multi_page_range_during_concurrent_writes(world, monkeypatch):
     writer, reader = world.client(b"w"), world.client(b"r")
     for number in range(30):
         writer.start("KV_PUT", "n", b"%02d" % number, b"old", True)

@@ -1,4 +1,4 @@
-"""The lease settings of a cluster, and leases while the GCS's own node is stalled."""
+"""Tests cluster lease settings, and leases while the GCS's own node is stalled."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_the_gcs_never_expires_the_lease_of_its_own_node(world):
     assert world.replica.state_machine.alive == {HEAD: 1}
 
 
-def test_no_lease_expires_while_the_local_node_has_never_been_heard(world):
+def test_no_lease_expires_before_the_first_message_from_the_local_node(world):
     head, other = head_and_other(world)
     head.is_connected = other.is_connected = False
     world.open()

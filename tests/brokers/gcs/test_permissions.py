@@ -1,8 +1,4 @@
-"""What the GCS lets clients and gateways ask, message by message.
-
-What    Commands by role, by field, wherever they stand in a message; whose session it is.
-Never   opens a socket.
-"""
+"""Tests which GCS commands clients and gateways may send, by role, field and session."""
 
 from __future__ import annotations
 
@@ -29,7 +25,7 @@ def frame(*commands: Any) -> bytes:
 
 
 def names(screened: bytes) -> list[str]:
-    """Return the commands that are left of a message."""
+    """Return the names of the commands that remain in a screened message."""
     _kind, fields = unpack(screened, to_gcs=True)
     return [unpack_plain(packed)[0] for packed in fields[-1]]
 
@@ -78,20 +74,22 @@ OF_OTHERS: list[tuple[Any, ...]] = [
 
 
 @pytest.mark.parametrize("command", ITS_OWN, ids=lambda each: each[0])
-def test_a_client_speaks_of_itself_and_what_it_has_made(command: Any) -> None:
+def test_a_client_may_act_on_itself_and_its_own_jobs_and_actors(command: Any) -> None:
     sent = frame(READ, command)
     assert joined().authorize(Role.CLIENT, sent) == sent
 
 
 @pytest.mark.parametrize("command", OF_OTHERS, ids=repr)
-def test_what_a_client_says_of_others_is_refused_wherever_it_stands(command: Any) -> None:
+def test_a_client_command_about_others_is_rejected_at_any_position_in_a_message(
+    command: Any,
+) -> None:
     found = names(joined().authorize(Role.CLIENT, frame(READ, command, READ)))
     assert found == ["KV_GET", "REFUSED", "KV_GET"]
     assert joined().authorize(Role.NODE, frame(command)) == frame(command)
 
 
 @pytest.mark.parametrize("command", [each for each in ITS_OWN[1:] if "JOB" not in each[0]])
-def test_a_gateway_only_reads_and_comes_and_goes(command: Any) -> None:
+def test_a_gateway_may_only_read_join_and_leave(command: Any) -> None:
     allowed = [command[0]] if command[0] == "LEAVE" else ["REFUSED"]
     assert names(joined("gateway").authorize(Role.GATEWAY, frame(command))) == allowed
 
@@ -103,36 +101,36 @@ def test_a_gateway_cannot_join_as_a_client() -> None:
     assert names(fresh().authorize(Role.CLIENT, frame(as_gateway))) == ["JOIN"]
 
 
-def test_before_it_has_joined_a_client_has_nothing_of_its_own() -> None:
+def test_a_client_owns_nothing_before_it_has_joined() -> None:
     job = ("JOB_START", ({"job_id": DRIVER},))
     permissions = fresh()
     assert names(permissions.authorize(Role.CLIENT, frame(job))) == ["REFUSED"]
-    # Not even behind its JOIN: that may name a node that is there, and be refused by the tables.
+    # A preceding JOIN is not enough: it may name an existing node, and the GCS may reject it.
     assert names(permissions.authorize(Role.CLIENT, frame(JOIN, job))) == ["JOIN", "REFUSED"]
     assert names(permissions.authorize(Role.CLIENT, frame(job))) == ["REFUSED"]
     assert names(joined().authorize(Role.CLIENT, frame(JOIN, job))) == ["JOIN", "JOB_START"]
 
 
 @pytest.mark.parametrize("role", ["node", "", "king"])
-def test_the_session_of_a_node_is_for_nodes(role: str) -> None:
+def test_a_client_cannot_use_the_session_of_a_node(role: str) -> None:
     with pytest.raises(RemoteProtocolError, match="session of a node"):
         joined(role).authorize(Role.CLIENT, frame(READ))
 
 
 @pytest.mark.parametrize("malicious", [[], "KV_GET", {}, ["KV_GET"], [1, []], ["KV_GET", 1]])
-def test_what_is_no_command_spoils_its_message(malicious: Any) -> None:
+def test_an_entry_that_is_not_a_command_invalidates_the_message(malicious: Any) -> None:
     with pytest.raises(RemoteProtocolError):
         joined().authorize(Role.CLIENT, frame(READ, malicious))
 
 
 @pytest.mark.parametrize("command", ITS_OWN[3:], ids=lambda each: each[0])
-def test_fields_of_no_shape_end_nothing_here(command: Any) -> None:
+def test_malformed_fields_do_not_crash_the_permission_check(command: Any) -> None:
     shapes: list[tuple[Any, ...]] = [(), (None,), (1, 2, 3, 4), ([],), ({},)]
     for fields in shapes:
         joined().authorize(Role.CLIENT, frame((command[0], fields)))
 
 
-def test_beats_and_watches_are_for_all_and_nothing_else_goes_unnumbered() -> None:
+def test_only_heartbeats_and_watches_are_allowed_as_unsequenced_commands() -> None:
     beat = pack(SOFT, SESSION, 1, [packb(("RENEW", (1.0, None)))])
     assert fresh().authorize(Role.GATEWAY, beat) == beat
     for other in (("NODE_DIED", ()), ("LOAD", (b"row",))):
@@ -140,7 +138,7 @@ def test_beats_and_watches_are_for_all_and_nothing_else_goes_unnumbered() -> Non
             fresh().authorize(Role.CLIENT, pack(SOFT, SESSION, 1, [packb(other)]))
 
 
-def test_the_list_of_keys_is_read_by_nodes_and_written_by_authorities() -> None:
+def test_only_nodes_read_the_acl_and_only_authorities_write_it() -> None:
     write = (
         "TRANSACT",
         ([["keys", b"list", "missing", None]], [["put", "keys", b"list", b""]], []),
@@ -157,7 +155,7 @@ def test_the_list_of_keys_is_read_by_nodes_and_written_by_authorities() -> None:
         joined("gateway").authorize(Role.GATEWAY, watch)
 
 
-def test_another_way_to_pack_its_name_does_not_open_the_list_of_keys() -> None:
+def test_an_alternative_encoding_of_the_table_name_does_not_bypass_the_acl_check() -> None:
     put = packb(("TRANSACT", ([], [["put", "keys", b"list", b""]], [])))
     longer = put.replace(b"\xa4keys", b"\xd9\x04keys")
     assert unpack_plain(longer) == unpack_plain(put)

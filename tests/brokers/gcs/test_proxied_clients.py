@@ -1,4 +1,4 @@
-"""Who speaks to the GCS through the head's node: names, windows, links that end."""
+"""Tests GCS clients that the head relays: routing, flow control and broken links."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ OTHER = b"othr" + bytes(4)
 
 
 class Link:
-    """A link that only does what it is told."""
+    """A fake connection that the test controls."""
 
     def __init__(self) -> None:
         self.coming: deque[tuple[bytes, list[bytes]]] = deque()
@@ -71,7 +71,7 @@ def world() -> World:
     return made
 
 
-def test_each_is_answered_where_it_spoke(world: World) -> None:
+def test_each_reply_takes_the_route_of_its_request(world: World) -> None:
     assert world.says(b"own") == ClientMessage(HEAD, Role.NODE, b"", b"own")
     assert world.says(OTHER, b"client", b"x") == ClientMessage(OTHER, Role.CLIENT, OTHER, b"x")
     said = ClientMessage(OTHER, Role.NODE, OTHER, b"x", is_authority=True)
@@ -85,7 +85,7 @@ def test_each_is_answered_where_it_spoke(world: World) -> None:
     ]
 
 
-def test_a_window_that_is_full_refuses_that_peer_alone_until_its_link_has_taken(
+def test_a_full_window_blocks_only_that_peer_until_it_gets_credit(
     world: World,
 ) -> None:
     world.says(OTHER, b"node", b"x")
@@ -101,14 +101,14 @@ def test_a_window_that_is_full_refuses_that_peer_alone_until_its_link_has_taken(
     world.peers.check()
 
 
-def test_one_frame_larger_than_a_window_goes_and_the_next_waits(world: World) -> None:
+def test_a_frame_larger_than_the_window_is_sent_and_the_next_frame_waits(world: World) -> None:
     assert world.peers.send(NODE, bytes(WINDOW_BYTES + 1))
     assert not world.peers.send(NODE, b"x")
     world.says(b"", pack_notification(FLOW_ACK, NODE, 1, WINDOW_BYTES + 1))
     assert world.peers.send(NODE, b"x")
 
 
-def test_an_answer_to_a_beat_goes_though_the_window_is_full(world: World) -> None:
+def test_a_heartbeat_reply_bypasses_a_full_window(world: World) -> None:
     world.says(NODE, b"node", b"frame")
     renewed = pack(RENEWED, bytes(8), bytes(16), 1.5, 1, [])
     assert world.peers.send(NODE, bytes(WINDOW_BYTES))
@@ -122,7 +122,7 @@ def test_an_answer_to_a_beat_goes_though_the_window_is_full(world: World) -> Non
     assert not world.peers.send(NODE, renewed), "of these too there is a bound"
 
 
-def test_all_peers_of_one_connection_together_are_bounded(
+def test_the_total_buffer_of_all_peers_on_one_connection_is_bounded(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(proxied_clients, "PROXY_BYTES_MAX", 100)
@@ -134,7 +134,7 @@ def test_all_peers_of_one_connection_together_are_bounded(
     world.peers.check()
 
 
-def test_a_link_that_ends_empties_its_window_and_is_told_in_order(world: World) -> None:
+def test_a_broken_link_resets_its_window_and_is_reported_in_order(world: World) -> None:
     assert world.peers.send(NODE, bytes(WINDOW_BYTES))
     world.link.coming.extend(
         [
@@ -156,14 +156,14 @@ def test_a_link_that_ends_empties_its_window_and_is_told_in_order(world: World) 
     assert world.peers.send(NODE, b"x")
 
 
-def test_more_taken_than_was_sent_is_what_an_earlier_gcs_had_sent(world: World) -> None:
+def test_excess_credit_for_frames_of_an_earlier_gcs_is_tolerated(world: World) -> None:
     assert world.peers.send(NODE, b"123")
     world.says(b"", pack_notification(FLOW_ACK, NODE, 50, 5000))
     world.says(b"", pack_notification(FLOW_ACK, OTHER, 50, 5000))
     assert world.peers.send(NODE, b"123")
 
 
-def test_with_the_head_s_connection_all_it_brought_are_cut_off_and_only_it_is_dead(
+def test_losing_the_head_disconnects_all_relayed_peers_but_kills_only_the_head(
     world: World,
 ) -> None:
     world.link.cut = [HEAD]
@@ -174,7 +174,7 @@ def test_with_the_head_s_connection_all_it_brought_are_cut_off_and_only_it_is_de
     world.peers.check()
 
 
-def test_who_brings_others_is_heard_with_whatever_it_says(world: World) -> None:
+def test_any_message_from_the_relay_counts_as_a_sign_of_life(world: World) -> None:
     assert world.peers.take_proxy_activity()
     assert not world.peers.take_proxy_activity()
     world.says(b"own")
@@ -197,7 +197,7 @@ def test_who_brings_others_is_heard_with_whatever_it_says(world: World) -> None:
         (NODE, b"node", b"x", b"y"),
     ],
 )
-def test_what_is_malformed_is_refused_and_changes_nothing(
+def test_a_malformed_frame_is_rejected_and_changes_nothing(
     world: World, frames: tuple[bytes, ...]
 ) -> None:
     with pytest.raises(RemoteProtocolError):
@@ -206,6 +206,6 @@ def test_what_is_malformed_is_refused_and_changes_nothing(
     assert world.says(NODE, b"node", b"x") == ClientMessage(NODE, Role.NODE, NODE, b"x")
 
 
-def test_another_connection_has_no_news_of_peers_that_it_does_not_bring(world: World) -> None:
+def test_a_connection_cannot_report_on_peers_that_it_does_not_relay(world: World) -> None:
     with pytest.raises(RemoteProtocolError):
         world.says(b"", pack_notification(DEAD, NODE), by=OTHER)

@@ -1,8 +1,4 @@
-"""What the role of a key may ask of the GCS, as the head's node names it beside each frame.
-
-What    A GCS process and one connection that brings the frames of several peers.
-Never   opens a port.
-"""
+"""Tests that a GCS process enforces the role that the head attaches to each relayed frame."""
 
 from __future__ import annotations
 
@@ -32,14 +28,14 @@ JOIN: tuple[Any, ...] = (NODE, {}, {}, {}, "", 1, "node")
 
 
 class Head:
-    """A connection as the head's node has it, with the sessions of others behind it."""
+    """The head's connection, which relays the sessions of other peers."""
 
     def __init__(self, endpoint: str) -> None:
         self.link = GcsPeer(endpoint, b"head" + bytes(4))
         self.sessions: dict[bytes, GcsSession] = {}
 
     def brings(self, peer: bytes, role: Role) -> GcsSession:
-        """Begin a session of somebody else."""
+        """Open a session for a relayed peer."""
         session = self.sessions[peer] = GcsSession(
             send=lambda frame: self.link.send(peer, role.value.encode(), frame),
             new_id=lambda: os.urandom(16),
@@ -48,14 +44,15 @@ class Head:
         return session
 
     def step(self) -> None:
-        """One turn of a poll loop."""
+        """Run one iteration of the poll loop."""
         for session in self.sessions.values():
             session.tick(time.monotonic())
         if not self.link.has_message():
             select.select([self.link.descriptor], [], [], 0.02)
         while (frames := self.link.receive()) is not None:
             peer, frame = frames
-            if peer in self.sessions:  # Else it was said before the GCS heard of its end.
+            # The GCS may have sent it before learning of the peer's death.
+            if peer in self.sessions:
                 self.sessions[peer].on_frame(frame, time.monotonic())
 
     def until(self, condition: Callable[[], Any], timeout_s: float = 20.0) -> None:
@@ -65,7 +62,7 @@ class Head:
             self.step()
 
     def ask(self, session: GcsSession, name: str, *fields: Any) -> Any:
-        """Ask and wait; raises the error."""
+        """Send a request and return its result, or raise its error."""
         got: list[Any] = []
         session.request(Command(name, fields), lambda *done: got.append(done))
         self.until(lambda: got)
@@ -85,7 +82,7 @@ def head() -> Iterator[Head]:
         process.close()
 
 
-def test_a_client_reads_and_writes_key_values_and_nothing_else(head: Head) -> None:
+def test_a_client_can_use_the_kv_store_but_cannot_join_as_a_node(head: Head) -> None:
     client, node = head.brings(b"client", Role.CLIENT), head.brings(NODE, Role.NODE)
     assert head.ask(client, "KV_PUT", "", b"k", b"v", True) is True
     assert head.ask(client, "NAME_LIST", None, 10, b"") == [[], None]
@@ -95,7 +92,7 @@ def test_a_client_reads_and_writes_key_values_and_nothing_else(head: Head) -> No
     assert head.ask(node, "NODE_LIST", 10, b"") == [[], None]
 
 
-def test_a_client_cannot_speak_in_the_session_of_a_node(head: Head) -> None:
+def test_a_client_cannot_use_the_session_of_a_node(head: Head) -> None:
     node = head.brings(NODE, Role.NODE)
     assert head.ask(node, "JOIN", *JOIN) == 1
     client = head.brings(b"client", Role.CLIENT)
@@ -108,7 +105,7 @@ def test_a_client_cannot_speak_in_the_session_of_a_node(head: Head) -> None:
     assert NodeRecord.unpack(packed).state == "alive"
 
 
-def test_a_node_that_is_not_there_any_more_is_dead_at_once(head: Head) -> None:
+def test_a_node_that_the_head_reports_dead_is_marked_dead_immediately(head: Head) -> None:
     head.brings(NODE, Role.NODE)
     other = head.brings(b"othr" + bytes(4), Role.NODE)
     assert head.ask(head.sessions[NODE], "JOIN", *JOIN) == 1

@@ -1,4 +1,4 @@
-"""Voters together: who is taken in, what a leader that was cut off may say, copies of tables."""
+"""Tests Raft voters: membership changes, partitioned leaders, full disks and snapshots."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from zray.brokers.storage.wal_store import changes_of
 from zray.errors import GcsError, GcsUnavailableError
 
 LARGE = ("KV_PUT", ("n", b"large", bytes(30_000), False))
-"""The log needs another file for it."""
+"""A command that needs a new log file."""
 
 JOIN = ("JOIN", (PEER, {}, {}, {}, "host", 1, "node"))
 
@@ -33,7 +33,7 @@ def put(key: bytes) -> tuple[str, tuple[object, ...]]:
     return "KV_PUT", ("n", key, b"v", False)
 
 
-def test_a_second_voter_waits_for_a_third() -> None:
+def test_a_second_voter_stays_a_learner_until_a_third_joins() -> None:
     world = World(3)
     first, second, third = world.voters
     world.add(second)
@@ -41,13 +41,13 @@ def test_a_second_voter_waits_for_a_third() -> None:
     assert second.store.scan("answers").entries == first.store.scan("answers").entries != ()
     world.add(third)
     assert len(first.voter.raft.config.voters) == 3
-    # And one of two that are left gives its vote back.
+    # With two members left, one becomes a learner again.
     world.leader.hear(("VOTER_REMOVE", (third.voter_id,)))
     world.passes(1.0)
     assert first.voter.raft.config.voters == {first.voter_id}
 
 
-def test_a_voter_whose_connection_has_just_ended_counts_as_dead_for_a_removal() -> None:
+def test_a_voter_that_just_disconnected_counts_as_dead_in_the_removal_check() -> None:
     world = World(3)
     first, second, third = world.voters
     world.add(second, third)
@@ -61,7 +61,7 @@ def test_a_voter_whose_connection_has_just_ended_counts_as_dead_for_a_removal() 
     assert len(first.voter.raft.config.voters) == 3
 
 
-def test_one_vote_is_given_or_taken_in_an_entry() -> None:
+def test_each_entry_adds_or_removes_at_most_one_voter() -> None:
     world = World(5)
     first = world.voters[0]
     world.add(*world.voters[1:])
@@ -78,7 +78,7 @@ def test_one_vote_is_given_or_taken_in_an_entry() -> None:
     assert len(votes[-1]) == 3
 
 
-def test_one_that_waits_gets_the_vote_of_one_that_is_gone() -> None:
+def test_a_learner_replaces_a_voter_that_is_gone() -> None:
     world = World(4)
     first, second, third, spare = world.voters
     world.add(second, third, spare)
@@ -94,8 +94,8 @@ def test_one_that_waits_gets_the_vote_of_one_that_is_gone() -> None:
     assert first.voter.raft.config.voters == {first.voter_id, third.voter_id, spare.voter_id}
 
 
-def test_two_go_on_voting_while_a_third_is_only_late() -> None:
-    """Else a spare that falls behind in the midst of the change would leave one vote alone."""
+def test_two_voters_keep_their_votes_while_a_spare_is_only_lagging() -> None:
+    """Otherwise a spare that lags during the change would leave a single voter."""
     votes = {b"leader": True, b"second": True, b"lost": False, b"spare": False}
     group = Configuration(
         tuple(RaftMember(one, one.decode(), is_voter=votes[one]) for one in votes)
@@ -106,7 +106,7 @@ def test_two_go_on_voting_while_a_third_is_only_late() -> None:
     assert alone.voters == {b"leader"}
 
 
-def test_a_leader_that_was_cut_off_renews_no_lease() -> None:
+def test_a_partitioned_leader_renews_no_lease() -> None:
     world = World(3)
     old = world.voters[0]
     world.add(*world.voters[1:])
@@ -126,7 +126,7 @@ def test_a_leader_that_was_cut_off_renews_no_lease() -> None:
     world.passes(3.0)
     assert world.leader is not old
     assert old.voter.leader is None
-    # The node is dead for the others by now, and what nobody has acknowledged is gone.
+    # The majority has declared the node dead, and the uncommitted write is lost.
     assert world.leader.voter.leader.state_machine.alive == {}  # type: ignore[union-attr]
     world.cut.clear()
     world.passes(1.0)
@@ -134,7 +134,7 @@ def test_a_leader_that_was_cut_off_renews_no_lease() -> None:
     assert [one.store.revision for one in world.voters] == [old.store.revision] * 3
 
 
-def test_a_leader_that_can_not_read_its_disk_renews_no_lease_by_itself(
+def test_a_leader_with_an_unreadable_disk_renews_no_lease_without_a_quorum(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     world = World(3)
@@ -159,8 +159,8 @@ def test_a_leader_that_can_not_read_its_disk_renews_no_lease_by_itself(
     assert len(old.said(RENEWED)) == 1
 
 
-def test_a_voter_alone_answers_beats_while_its_disk_is_full() -> None:
-    """Also where another one follows it: that one could not lead."""
+def test_a_sole_voter_answers_heartbeats_while_its_disk_is_full() -> None:
+    """This also holds if it has a learner, because a learner cannot take over."""
     world = World(2)
     one, other = world.voters
     world.add(other)
@@ -174,14 +174,14 @@ def test_a_voter_alone_answers_beats_while_its_disk_is_full() -> None:
     assert len(one.said(UNAVAILABLE)) == len(one.said(RENEWED)) == 1
     assert one.voter.leader is replica
     one.folder.fuse.is_full = False
-    world.numbers = count(next(world.numbers) - 1)  # As a session does, it asks again.
+    world.numbers = count(next(world.numbers) - 1)  # Retry the command, as a session does.
     one.hear(put(b"one"))
     world.passes(0.5)
     assert len(one.store.scan("kv").entries) == 1
     assert other.store.scan("kv").entries == one.store.scan("kv").entries
 
 
-def test_a_term_that_began_on_a_full_disk_does_not_come_twice() -> None:
+def test_a_term_that_began_on_a_full_disk_is_not_reused() -> None:
     world = World(1)
     (one,) = world.voters
     one.folder.fuse.is_full = True
@@ -195,8 +195,8 @@ def test_a_term_that_began_on_a_full_disk_does_not_come_twice() -> None:
     assert one.voter.raft.term > term
 
 
-def test_a_term_that_is_not_on_disk_is_told_to_nobody() -> None:
-    """The next life of who leads alone begins it anew, with other entries."""
+def test_a_term_is_not_announced_before_it_is_on_disk() -> None:
+    """After a restart, a sole voter would reuse the term with different entries."""
     world = World(2)
     one, other = world.voters
     world.add(other)
@@ -210,7 +210,7 @@ def test_a_term_that_is_not_on_disk_is_told_to_nobody() -> None:
     assert other.voter.raft.term == one.voter.raft.term
 
 
-def test_who_leads_alone_leads_on_where_it_has_no_room_for_another_vote(
+def test_a_sole_voter_stays_leader_if_its_disk_is_too_full_to_add_a_voter(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     world = World(3)
@@ -232,7 +232,7 @@ def test_who_leads_alone_leads_on_where_it_has_no_room_for_another_vote(
     assert len(one.voter.raft.config.voters) == 3
 
 
-def test_what_a_follower_had_no_room_for_is_kept_until_it_has(
+def test_a_follower_with_a_full_disk_keeps_entries_until_it_can_write_them(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     world = World(3)
@@ -256,8 +256,8 @@ def test_what_a_follower_had_no_room_for_is_kept_until_it_has(
     assert len(second.store.scan("kv").entries) == 2
 
 
-def test_each_term_has_a_replica_of_its_own() -> None:
-    """One that votes alone leads again at once, before anything has seen that it did not."""
+def test_each_term_gets_a_new_replica() -> None:
+    """A sole voter is re-elected before anything notices that it stepped down."""
     world = World(1)
     voter = world.voters[0].voter
     before, term = voter.leader, voter.raft.term
@@ -270,7 +270,7 @@ def test_each_term_has_a_replica_of_its_own() -> None:
     assert voter.leader.term == (term + 1).to_bytes(8, "big")
 
 
-def test_a_copy_that_comes_late_takes_nothing_back() -> None:
+def test_a_late_snapshot_rolls_nothing_back() -> None:
     world = World(3)
     first, second, _third = world.voters
     world.add(*world.voters[1:])
@@ -286,7 +286,7 @@ def test_a_copy_that_comes_late_takes_nothing_back() -> None:
     assert second.store.scan("kv").entries == rows
 
 
-def test_who_is_removed_while_it_gets_a_copy_may_still_thank_for_it() -> None:
+def test_a_snapshot_acknowledgement_from_a_removed_member_is_harmless() -> None:
     world = World(2)
     first, second = world.voters
     world.add(second)
@@ -302,8 +302,8 @@ def test_who_is_removed_while_it_gets_a_copy_may_still_thank_for_it() -> None:
     assert first.voter.raft.config.voters == {first.voter_id}
 
 
-def test_a_copy_takes_nothing_from_a_voter_that_has_just_come_back() -> None:
-    """It does not know yet what is committed of what it has acknowledged."""
+def test_a_snapshot_does_not_truncate_the_log_of_a_restarted_voter() -> None:
+    """The voter does not yet know which of its acknowledged entries are committed."""
     world = World(3)
     first, second, _third = world.voters
     world.add(*world.voters[1:])
@@ -324,7 +324,7 @@ def test_a_copy_takes_nothing_from_a_voter_that_has_just_come_back() -> None:
     assert second.store.scan("kv").entries == first.store.scan("kv").entries != ()
 
 
-def test_a_voter_comes_back_with_its_disk_and_leads_again() -> None:
+def test_voters_restart_from_their_disks_and_elect_a_leader() -> None:
     world = World(3)
     world.add(*world.voters[1:])
     world.voters[0].hear(put(b"one"))
@@ -337,7 +337,7 @@ def test_a_voter_comes_back_with_its_disk_and_leads_again() -> None:
     assert [one.voter.raft.config for one in world.voters] == [stored_config(one.store)] * 3
 
 
-def test_a_voter_that_has_moved_is_heard_and_answered_though_nobody_leads() -> None:
+def test_a_voter_with_a_new_address_can_take_part_in_an_election() -> None:
     world = World(3)
     first, second, third = world.voters
     world.add(second, third)
@@ -348,8 +348,8 @@ def test_a_voter_that_has_moved_is_heard_and_answered_though_nobody_leads() -> N
     assert world.leader in (second, third)
 
 
-def test_who_has_lost_its_disk_is_another_voter_and_gets_all_again() -> None:
-    """What was read of a damaged directory has holes: it is not taken for a log that matches."""
+def test_a_voter_with_a_damaged_disk_rejoins_under_a_new_id_and_gets_a_snapshot() -> None:
+    """Data salvaged from a damaged directory has holes, so it must not pass for a matching log."""
     world = World(3)
     first, second, _third = world.voters
     world.add(*world.voters[1:])
@@ -370,7 +370,7 @@ def test_who_has_lost_its_disk_is_another_voter_and_gets_all_again() -> None:
     assert second.voter_id in votes
 
 
-def test_the_only_vote_is_not_given_to_damaged_tables_beside_whole_ones() -> None:
+def test_a_sole_voter_with_damaged_tables_does_not_start_if_an_intact_copy_exists() -> None:
     world = World(2)
     first, second = world.voters
     world.add(second)
@@ -383,7 +383,7 @@ def test_the_only_vote_is_not_given_to_damaged_tables_beside_whole_ones() -> Non
         first.open()
 
 
-def test_what_was_read_of_the_only_voter_goes_on_alone() -> None:
+def test_a_sole_voter_continues_with_its_salvaged_tables_if_no_other_copy_exists() -> None:
     world = World(1)
     (one,) = world.voters
     one.hear(put(b"one"))

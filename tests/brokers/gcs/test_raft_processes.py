@@ -1,4 +1,4 @@
-"""Three GCS processes whose nodes this test plays: it brings what they say to each other."""
+"""Tests three real GCS processes, with the test relaying messages in place of their nodes."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ pytestmark = pytest.mark.cluster
 ROUNDS = 3
 WAIT_S = 20.0
 LATE_S = 5.0
-"""Much more than an election takes, on a machine with much else to do."""
+"""Much longer than an election takes, even on a busy machine."""
 
 
 class Place:
-    """A node as its GCS process sees it."""
+    """A fake node for one GCS process."""
 
     def __init__(self, folder: Path, number: int) -> None:
         folder.mkdir()
@@ -39,7 +39,7 @@ class Place:
         self.connect()
 
     def connect(self) -> None:
-        """Greet a process that was started."""
+        """Connect to a started process."""
         self.link = GcsPeer(self.process.endpoint, b"the node")
         assert self.link.send(b"", pack_notification(SUBSCRIBE_LEADER, b""))
         self.is_there = True
@@ -50,7 +50,7 @@ class Place:
 
 
 class Places:
-    """All of them, and a session with whoever leads."""
+    """The three fake nodes and a session with the current leader."""
 
     def __init__(self, folder: Path) -> None:
         self.all = [Place(folder / str(number), number) for number in range(3)]
@@ -63,7 +63,7 @@ class Places:
         return self.leader is not None and self.leader.is_there and self.leader.link.send(frame)
 
     def step(self) -> None:
-        """Bring on what has come."""
+        """Relay the messages that have arrived."""
         there = [one for one in self.all if one.is_there]
         if not any(one.link.has_message() for one in there):
             select.select([one.link.descriptor for one in there], [], [], 0.01)
@@ -90,13 +90,13 @@ class Places:
                 to.link.send(b"its node", VOTER, frames[2])
 
     def start(self, got: list[Any], name: str, *fields: Any) -> None:
-        """Ask whoever leads; the list gets (result, error)."""
+        """Send a request to the leader; the list receives (result, error)."""
         self.session.request(
             Command(name, fields), lambda *done: got.append(done), timeout_s=WAIT_S
         )
 
     def ask(self, name: str, *fields: Any) -> Any:
-        """Ask whoever leads, and wait for the answer."""
+        """Send a request to the leader and wait for the reply."""
         got: list[Any] = []
         self.start(got, name, *fields)
         deadline = time.monotonic() + 2 * WAIT_S
@@ -109,7 +109,7 @@ class Places:
         return result
 
     def lose(self, one: Place) -> None:
-        """Its process is dead, and its node says so to the others."""
+        """Kill a GCS process and notify the others, as its node would."""
         one.process.kill()
         one.link.close()
         one.is_there = False
@@ -157,7 +157,7 @@ def test_a_client_is_served_again_soon_when_the_leader_is_killed(places: Places)
     assert len(keys) == written
 
 
-def test_a_leader_that_stands_still_is_replaced_and_follows_afterwards(places: Places) -> None:
+def test_a_paused_leader_is_replaced_and_then_becomes_a_follower(places: Places) -> None:
     for one in places.all[1:]:
         places.ask("VOTER_ADD", one.voter_id, one.address)
     deadline = time.monotonic() + WAIT_S

@@ -1,4 +1,4 @@
-"""Between two terms of voters, what chance seldom finds: leases, elections, half an entry."""
+"""Tests edge cases of Raft leader changes that random tests rarely reach."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ def world() -> World:
     return made
 
 
-def test_who_was_cut_off_for_long_topples_nobody(world: World) -> None:
+def test_a_voter_that_rejoins_after_a_long_partition_does_not_disrupt_the_leader(
+    world: World,
+) -> None:
     first, second, _third = world.voters
     term = first.voter.raft.term
     world.cut.add(second.address)
@@ -36,8 +38,8 @@ def test_who_was_cut_off_for_long_topples_nobody(world: World) -> None:
     assert first.voter.raft.term == term
 
 
-def test_a_new_leader_gives_every_node_its_whole_lease(world: World) -> None:
-    """It does not know when the node has renewed it last."""
+def test_a_new_leader_gives_every_node_a_full_lease(world: World) -> None:
+    """The new leader does not know when the node last renewed."""
     first = world.voters[0]
     first.hear(JOIN)
     world.settle()
@@ -53,7 +55,7 @@ def test_a_new_leader_gives_every_node_its_whole_lease(world: World) -> None:
     assert PEER not in replica.state_machine.alive
 
 
-def test_nothing_is_worked_out_on_what_is_not_committed(world: World) -> None:
+def test_no_command_is_evaluated_against_uncommitted_state(world: World) -> None:
     first = world.voters[0]
     last = first.store.entries.last_index
     world.cut.add(first.address)
@@ -71,8 +73,8 @@ def test_nothing_is_worked_out_on_what_is_not_committed(world: World) -> None:
     assert answers == [[True, True], [True, False]]
 
 
-def test_a_leader_that_was_cut_off_answers_no_read(world: World) -> None:
-    """Another one may lead by then, and have taken a write."""
+def test_a_partitioned_leader_serves_no_reads(world: World) -> None:
+    """A new leader may have accepted a write by then."""
     first = world.voters[0]
     first.hear(put(b"key"))
     world.passes(0.3)
@@ -84,7 +86,7 @@ def test_a_leader_that_was_cut_off_answers_no_read(world: World) -> None:
     assert first.said(REPLIES)[told:] == []
 
 
-def test_who_gives_its_own_vote_back_leads_until_that_is_committed(world: World) -> None:
+def test_a_leader_that_removes_itself_leads_until_the_removal_is_committed(world: World) -> None:
     first, second, third = world.voters
     world.cut.update((second.address, third.address))
     first.hear(("VOTER_REMOVE", (first.voter_id,)))
@@ -96,7 +98,7 @@ def test_who_gives_its_own_vote_back_leads_until_that_is_committed(world: World)
     assert first.voter_id not in world.leader.voter.raft.config.voters
 
 
-def test_who_hands_over_sleeps_until_its_heir_has_all(world: World) -> None:
+def test_a_leader_does_not_spin_while_its_transferee_catches_up(world: World) -> None:
     first, second, _third = world.voters
     world.cut.add(second.address)
     first.hear(put(b"key"))
@@ -110,7 +112,7 @@ def test_who_hands_over_sleeps_until_its_heir_has_all(world: World) -> None:
         assert first.voter.next_deadline() > world.now, "it would run without a pause"
 
 
-def test_a_leader_counts_itself_when_its_own_disk_has_the_entry() -> None:
+def test_a_leader_counts_itself_in_the_quorum_only_after_it_persists_the_entry() -> None:
     one = leading(1, term=1)
     one.step(ONE, 2, APPEND_ENTRIES_RESPONSE, [True, 2, 0], 1.0)
     assert one.commit_index == 2

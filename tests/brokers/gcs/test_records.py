@@ -1,4 +1,4 @@
-"""How records are stored: what one release writes another reads, or refuses."""
+"""Tests the stored format of records and its compatibility across releases."""
 
 import msgpack
 import pytest
@@ -7,7 +7,7 @@ from zray.brokers.gcs.records import ActorRecord, JobRecord, LeaseSettings, Node
 from zray.errors import GcsError
 
 
-def test_a_record_of_another_schema_is_refused():
+def test_a_record_with_an_unknown_schema_is_rejected():
     with pytest.raises(GcsError, match="schema 99"):
         JobRecord.unpack(msgpack.packb([99, b"job"]))
 

@@ -1,4 +1,4 @@
-"""Backups of the tables, and clusters that begin with the tables of another one."""
+"""Tests GCS backups, and restoring or recovering a cluster from existing tables."""
 
 from __future__ import annotations
 
@@ -61,14 +61,12 @@ def parts_of(store, between=lambda number: None):
     return parts
 
 
-def test_a_backup_is_as_the_tables_were_at_one_moment_though_others_write(
-    world, populated, monkeypatch
-):
+def test_a_backup_is_a_consistent_snapshot_despite_concurrent_writes(world, populated, monkeypatch):
     monkeypatch.setattr(snapshot, "CHUNK_BYTES", 100)
     monkeypatch.setattr(backup, "_PART_BYTES", 50)
 
     def between(number):
-        if number < 30:  # Behind the page that is read, and before it.
+        if number < 30:  # Write on both sides of the current page.
             put(populated, b"00", b"%d" % number)
             put(populated, b"zz%d" % number, b"new")
             populated.ask("KV_DELETE", "n", b"%02d" % (number + 5))
@@ -79,7 +77,7 @@ def test_a_backup_is_as_the_tables_were_at_one_moment_though_others_write(
     assert rows == dict(world.store.scan("kv").entries)
 
 
-def test_a_backup_that_is_overtaken_by_too_many_changes_says_so(world, populated, monkeypatch):
+def test_a_backup_fails_if_the_history_that_it_needs_is_compacted(world, populated, monkeypatch):
     monkeypatch.setattr(snapshot, "CHUNK_BYTES", 100)
     place, _part = backup.next_part(world.store, b"")
     put(populated, b"k", b"v")
@@ -90,7 +88,7 @@ def test_a_backup_that_is_overtaken_by_too_many_changes_says_so(world, populated
         backup.next_part(world.store, place)
 
 
-def test_a_cluster_from_a_backup_has_its_values_and_nothing_that_runs(
+def test_a_restored_cluster_keeps_its_values_and_marks_nodes_actors_and_jobs_dead(
     world, populated, tmp_path, monkeypatch
 ):
     file = kept(tmp_path / "b", parts_of(world.store))
@@ -124,7 +122,7 @@ def test_a_cluster_from_a_backup_has_its_values_and_nothing_that_runs(
         (lambda data: b"", "not a backup"),
     ],
 )
-def test_a_file_that_is_not_whole_or_newer_is_refused(tmp_path, spoil, why):
+def test_a_damaged_or_newer_backup_file_is_rejected(tmp_path, spoil, why):
     path = tmp_path / "b"
     kept(path, [b"x" * 200, b"y"])
     assert read_parts(str(path)) == [b"x" * 200, b"y"]
@@ -134,7 +132,7 @@ def test_a_file_that_is_not_whole_or_newer_is_refused(tmp_path, spoil, why):
     assert not (tmp_path / "new").exists()
 
 
-def test_a_backup_that_fails_leaves_the_one_before_it(tmp_path):
+def test_a_failed_backup_preserves_the_previous_file(tmp_path):
     path = tmp_path / "b"
     kept(path, [b"x"])
     with pytest.raises(TypeError), BackupFile(str(path)) as file:
@@ -151,13 +149,13 @@ def write_to_a_full_disk(path):
         file.add(bytes(1 << 20))
 
 
-def test_a_disk_that_is_full_keeps_no_part_of_a_backup(tmp_path):
+def test_a_full_disk_leaves_no_partial_backup(tmp_path):
     with pytest.raises(OSError, match="No space left"):
         write_to_a_full_disk(tmp_path / "b")
     assert not list(tmp_path.iterdir())
 
 
-def test_a_backup_is_written_into_no_file_that_somebody_else_has_put_there(tmp_path):
+def test_a_backup_does_not_write_through_an_existing_symlink(tmp_path):
     (tmp_path / "theirs").touch()
     (tmp_path / f"b.{os.getpid()}.part").symlink_to("theirs")
     kept(tmp_path / "b", [b"secret"])
@@ -165,8 +163,10 @@ def test_a_backup_is_written_into_no_file_that_somebody_else_has_put_there(tmp_p
     assert read_parts(str(tmp_path / "b")) == [b"secret"]
 
 
-def test_one_voter_s_directory_becomes_a_cluster_with_all_that_it_has(tmp_path):
-    """Also with what it could not see committed: that may have been answered."""
+def test_recovery_from_one_voter_keeps_all_of_its_entries(tmp_path):
+    """This includes entries not known to be committed, because the leader may have acknowledged
+    them.
+    """
     source = Voters(3)
     source.add(*source.voters[1:])
     source.leader.hear(("KV_PUT", ("n", b"seen", b"1", True)))
@@ -209,8 +209,8 @@ def store_names(store):
     return sorted(store.names())
 
 
-def test_a_voter_of_the_old_cluster_that_comes_back_gets_the_new_tables(tmp_path):
-    """Its log is longer than what was recovered, and nothing of it may be taken for the new one."""
+def test_a_returning_voter_of_the_old_cluster_receives_the_new_tables(tmp_path):
+    """Its log is longer than the recovered log, and no entry of it may pass for a new one."""
     world = Voters(2)
     first, second = world.voters
     world.add(second)
@@ -218,7 +218,7 @@ def test_a_voter_of_the_old_cluster_that_comes_back_gets_the_new_tables(tmp_path
         first.hear(("KV_PUT", ("n", b"%d" % number, b"old", True)))
         world.settle()
     world.passes(1.0)
-    # The first one begins anew with a part of what it had.
+    # The first voter starts a new cluster with part of its data.
     rows = [
         Row(name, key, entry)
         for name in store_names(first.store)

@@ -1,4 +1,4 @@
-"""The GCS as a process: kill -9 under load, restarts, slow watchers, dead nodes."""
+"""Tests the GCS process: SIGKILL under load, restarts, slow watchers and dead nodes."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def actor(number, name="", home=NODE):
     return {"actor_id": actor_id, "class_id": b"c", "name": name, "state": "alive"}
 
 
-def test_commands_are_answered_in_their_order(driven):
+def test_commands_are_answered_in_order(driven):
     one = driven()
     answers = []
     for number in range(500):
@@ -61,7 +61,7 @@ def test_commands_are_answered_in_their_order(driven):
     assert answers == [True] + [False] * 499
 
 
-def test_a_function_of_many_chunks_comes_back_whole(driven):
+def test_a_function_of_many_chunks_round_trips(driven):
     one = driven()
     code = os.urandom(5 << 20)
     got = []
@@ -85,8 +85,8 @@ def test_a_stopped_gcs_keeps_its_tables(gcs, driven):
     assert one.ask("KV_GET", "n", b"k") == b"v"
 
 
-def test_nothing_acknowledged_is_lost_and_nothing_happens_twice_when_the_gcs_is_killed(gcs, driven):
-    """Each command appends to a chain by comparing: done twice, or lost, it breaks the chain."""
+def test_acknowledged_writes_are_applied_exactly_once_across_gcs_kills(gcs, driven):
+    """Each command extends a compare-and-swap chain, which a lost or repeated write would break."""
     one = driven()
     dice = random.Random(7)
     counts = [0] * 4
@@ -94,7 +94,7 @@ def test_nothing_acknowledged_is_lost_and_nothing_happens_twice_when_the_gcs_is_
     answers = {}
 
     def add(key):
-        """Set key from n to n + 1 where it is n; true exactly if every one before was done."""
+        """Increment the key by compare-and-swap, which succeeds only if all earlier writes did."""
         before, counts[key] = counts[key], counts[key] + 1
         place = b"%d" % key
         compare = ["kv", place, "missing", None]
@@ -133,7 +133,7 @@ def test_nothing_acknowledged_is_lost_and_nothing_happens_twice_when_the_gcs_is_
         assert int(one.ask("GET", "kv", b"%d" % key)[0]) == counts[key]
 
 
-def test_a_name_has_one_actor_whoever_asks_and_whenever_the_gcs_is_killed(gcs, driven):
+def test_concurrent_claims_of_a_name_have_one_winner_across_gcs_kills(gcs, driven):
     one, two = driven(), driven()
     for number in range(20):
         record = [actor(2 * number + which, f"a{number}") for which in range(2)]
@@ -151,7 +151,7 @@ def test_a_name_has_one_actor_whoever_asks_and_whenever_the_gcs_is_killed(gcs, d
         assert one.ask("NAME_LOOKUP", "", f"a{number}") == lost
 
 
-def test_a_killed_node_is_dead_at_once_and_what_it_had_with_it(driven):
+def test_a_killed_node_and_its_actors_are_marked_dead_immediately(driven):
     node, watcher = driven(NODE), driven(OTHER)
     assert node.join(NODE) == 1
     assert watcher.join(OTHER) == 1
@@ -172,14 +172,14 @@ def test_a_killed_node_is_dead_at_once_and_what_it_had_with_it(driven):
     assert "connection" in record.death_cause
 
 
-def test_a_node_that_says_nothing_is_dead_after_its_lease_and_learns_so_when_it_returns(driven):
+def test_a_silent_node_dies_after_its_lease_and_is_fenced_when_it_returns(driven):
     node, other = driven(NODE), driven(OTHER)
     node.join(NODE)
     other.join(OTHER)
     seen = []
     other.session.watch("nodes", NODE, seen.append)
     began = time.monotonic()
-    # It is not stepped meanwhile: connected, and silent.
+    # The test does not poll the node meanwhile, so it is connected but silent.
     other.until(lambda: len(seen) > 1)
     assert 1.5 < time.monotonic() - began < 5
     assert node.session.lease_expires_at < time.monotonic(), "the node would not have fenced"
@@ -191,7 +191,7 @@ def test_a_node_that_says_nothing_is_dead_after_its_lease_and_learns_so_when_it_
     node.ask("KV_PUT", "n", b"k", b"v", True)
 
 
-def test_a_living_node_stays_alive_over_a_kill_of_the_gcs(gcs, driven):
+def test_a_live_node_survives_a_gcs_kill(gcs, driven):
     node = driven(NODE)
     node.join(NODE)
     expires_at = node.session.lease_expires_at
@@ -202,7 +202,7 @@ def test_a_living_node_stays_alive_over_a_kill_of_the_gcs(gcs, driven):
     assert node.session.incarnation == 1
 
 
-def test_a_watch_sees_every_change_over_kills_of_the_gcs(gcs, driven):
+def test_a_watch_sees_every_change_across_gcs_kills(gcs, driven):
     writer, watcher = driven(), driven()
     state = {}
     resets = []
@@ -234,13 +234,13 @@ def test_a_watch_sees_every_change_over_kills_of_the_gcs(gcs, driven):
     assert len(resets) == 1, "the whole table was read again"
 
 
-def test_a_watcher_that_reads_nothing_holds_nobody_up_and_catches_up(driven):
+def test_a_stalled_watcher_blocks_no_writer_and_catches_up(driven):
     writer, slow = driven(), driven()
     seen = []
     slow.session.watch("kv", b"", seen.append)
     slow.until(lambda: seen)
     value = os.urandom(100_000)
-    # Far more than sockets and queues hold; the slow one is connected and does not receive.
+    # Write far more than the socket buffers hold, while the slow watcher receives nothing.
     for number in range(600):
         writer.start("KV_PUT", "n", b"%d" % number, value, True)
         if number % 20 == 0:
@@ -265,18 +265,18 @@ def test_rows_of_the_load_table_reach_every_node(driven):
     two.until(lambda: rows == {NODE: b"3", OTHER: b"2"}, 10, one)
 
 
-def test_without_a_gcs_an_ask_fails_by_its_deadline(gcs, driven):
+def test_a_request_times_out_without_a_gcs(gcs, driven):
     one = driven()
     one.ask("KV_PUT", "n", b"k", b"1", True)
     gcs.kill()
     with pytest.raises(GcsUnavailableError, match="KV_PUT"):
         one.ask("KV_PUT", "n", b"k", b"2", True, timeout_s=0.5)
     gcs.start()
-    # What was given up takes no effect later.
+    # The abandoned write has no later effect.
     assert one.ask("KV_GET", "n", b"k") == b"1"
 
 
-def test_refusals_are_typed(driven):
+def test_rejections_raise_typed_errors(driven):
     one = driven()
     with pytest.raises(GcsError, match="not registered"):
         one.ask("ACTOR_UPDATE", bytes(16), {"state": "dead"})
@@ -284,13 +284,13 @@ def test_refusals_are_typed(driven):
         one.ask("FUNCTION_PUT", bytes(16), 1, b"x")
 
 
-def test_random_bytes_stop_nothing(gcs, driven):
+def test_random_bytes_do_not_crash_the_gcs(gcs, driven):
     dice = random.Random(3)
     hostile = driven(b"hostile!")
     hostile.ask("NOOP")
     for _ in range(2000):
         assert hostile.link.send(dice.randbytes(dice.randrange(0, 60)))
-    # By the same link, so behind all of it.
+    # This request uses the same connection, so it arrives after the random bytes.
     assert hostile.ask("KV_PUT", "n", b"k", b"v", True) is True
     assert driven().ask("KV_GET", "n", b"k") == b"v"
     assert gcs.process.poll() is None
@@ -303,7 +303,7 @@ def test_a_second_gcs_in_the_same_directory_is_refused_with_the_pid(gcs, driven)
     assert str(first.pid) in gcs.report["error"]
     assert gcs.process.wait(10) == 1
     gcs.process = first
-    # Nor has it taken the address from the one that runs.
+    # The second process has not taken the address from the first.
     assert driven().ask("KV_GET", "n", b"k") is None
 
 
@@ -313,8 +313,8 @@ def test_the_gcs_opens_no_port(endpoint):
         check_local(endpoint)
 
 
-def test_a_stopped_gcs_process_is_waited_for(gcs, driven):
-    """SIGSTOP for longer than a lease: nobody is declared dead by a clock that stood still."""
+def test_a_paused_gcs_declares_no_node_dead_when_it_resumes(gcs, driven):
+    """The GCS gets SIGSTOP for longer than a lease."""
     node = driven(NODE)
     node.join(NODE)
     gcs.process.send_signal(signal.SIGSTOP)
@@ -327,7 +327,9 @@ def test_a_stopped_gcs_process_is_waited_for(gcs, driven):
     assert not node.lost
 
 
-def test_a_write_that_meets_damage_happens_when_the_next_process_has_set_it_aside(gcs, driven):
+def test_a_write_that_hits_corruption_succeeds_after_the_restarted_gcs_salvages_the_tables(
+    gcs, driven
+):
     one = driven()
     for key in (b"damaged", b"sound"):
         one.ask("KV_PUT", "n", key, b"value of " + key, True)
@@ -346,8 +348,8 @@ def test_a_write_that_meets_damage_happens_when_the_next_process_has_set_it_asid
     assert "fails its checksum" in gcs.log()
 
 
-def test_a_node_is_told_who_leads_and_each_life_has_a_higher_term(gcs, driven):
-    """With one voter that is the process beside it."""
+def test_a_node_is_notified_of_the_leader_and_each_restart_raises_the_term(gcs, driven):
+    """With a single voter, the leader is the node's own GCS process."""
     terms = []
     for _ in range(2):
         one = driven(NODE)

@@ -1,4 +1,4 @@
-"""Commands that a node does in its own process: in order, in one commit, whole or not at all."""
+"""Tests GCS commands that a node runs in-process, in order and in one atomic commit."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def registration(number: int, name: str = "", **fields: Any) -> tuple[str, tuple
     return "ACTOR_REGISTER", (record | fields,)
 
 
-def test_each_command_sees_what_those_before_it_did(store: LmdbStore) -> None:
+def test_each_command_sees_the_effects_of_earlier_commands(store: LmdbStore) -> None:
     holder = (1).to_bytes(16, "big")
     asked = [registration(1, "a"), registration(2, "a"), registration(3), registration(4, "b")]
     assert run(store, asked) == [None, holder, None, None]
@@ -44,20 +44,20 @@ def test_many_commands_are_one_commit(store: LmdbStore) -> None:
     assert store.revision == 100
 
 
-def test_of_commands_of_which_one_is_refused_none_happens(store: LmdbStore) -> None:
+def test_one_rejected_command_aborts_the_whole_batch(store: LmdbStore) -> None:
     with pytest.raises(GcsError, match="register it first"):
         run(store, [registration(1, "a"), ("ACTOR_UPDATE", (bytes(16), {"state": "alive"}))])
     assert store.revision == 0
     assert run(store, [registration(2, "a")]) == [None]
 
 
-def test_the_time_of_a_command_is_given(store: LmdbStore) -> None:
+def test_the_caller_supplies_the_time_of_a_command(store: LmdbStore) -> None:
     run(store, [("JOIN", (b"node----", {}, {}, {}, "here", 7, "node"))], now=5.0)
     ((packed,), _after) = read(store, "NODE_LIST", 10, b"")
     assert NodeRecord.unpack(packed).started_at == 5.0
 
 
-def test_a_list_is_read_to_its_end(store: LmdbStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_all_reads_every_page(store: LmdbStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zray.brokers.gcs.standalone._PAGE_LEN", 2)
     run(store, [registration(number, state="alive") for number in range(1, 6)])
     found = read_all(store, "ACTOR_LIST", "alive", None)
@@ -69,7 +69,7 @@ def test_a_list_is_read_to_its_end(store: LmdbStore, monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.parametrize("size", [0, 1, 1023, 1024, 1025, 5000])
-def test_code_of_any_length_comes_back_as_it_was(
+def test_code_of_any_length_round_trips(
     store: LmdbStore, size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(apply, "CHUNK_BYTES_MAX", 1024)
@@ -90,7 +90,7 @@ def test_code_is_stored_in_chunks_of_one_mebibyte(store: LmdbStore) -> None:
     assert store.scan("unfinished").entries == ()
 
 
-def test_code_that_is_there_is_not_written_again(store: LmdbStore) -> None:
+def test_existing_code_is_not_written_again(store: LmdbStore) -> None:
     commands = function_commands(code_hash(b"code"), b"code")
     assert run(store, commands) == [True]
     revision = store.revision
@@ -104,7 +104,7 @@ def test_code_under_a_wrong_hash_is_refused(store: LmdbStore) -> None:
     assert store.revision == 0
 
 
-def test_a_missing_chunk_is_noticed(store: LmdbStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_chunk_is_detected(store: LmdbStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(apply, "CHUNK_BYTES_MAX", 10)
     code = bytes(range(50))
     name = code_hash(code)

@@ -1,8 +1,7 @@
-"""Tables that an earlier release has written are read whole.
+"""Tests that tables written by an earlier release are still readable.
 
-What    format_1.tar.xz has the tables of a node that was alone, with a job and actors that were
-        running, and those of a GCS with a session whose last answer had not arrived.
-Never   writes into what it compares.
+format_1.tar.xz contains the tables of a standalone node with a running job and actors, and those of
+a GCS with a session whose last reply was not delivered.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ def stored(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_a_lone_node_goes_on_with_its_tables(stored: Path) -> None:
+def test_a_standalone_node_resumes_from_old_tables(stored: Path) -> None:
     catalog = LocalTables(
         str(stored / "alone"), node=b"next" + bytes(4), durable=True, resources={}
     )
@@ -59,7 +58,7 @@ def test_a_lone_node_goes_on_with_its_tables(stored: Path) -> None:
     catalog.close(5.0)
 
 
-def test_a_gcs_goes_on_with_its_tables_and_sessions(stored: Path) -> None:
+def test_a_gcs_resumes_from_old_tables_and_sessions(stored: Path) -> None:
     world = World(str(stored / "cluster"))
     assert (world.store.revision, world.replica.state_machine.alive) == (17, {NODE: 1})
     (name,) = world.replica.state_machine.sessions

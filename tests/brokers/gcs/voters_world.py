@@ -1,4 +1,4 @@
-"""Voters in one process, whose frames arrive at once unless a way is cut."""
+"""Simulates Raft voters in one process, with instant delivery except across partitions."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ class One:
         self.tables = SimTables(Fuse())
         self.begins = begins
         self.told: list[tuple[int, list[object]]] = []
-        """What it has said to the session."""
+        """The messages that the voter has sent to the session."""
         self.open()
 
     def open(self) -> None:
-        """Begin a life."""
+        """Start or restart the voter."""
         log = WriteAheadLog(self.folder, Path("log"), file_bytes=20_000, new_salt=self._mark)
         self.store = WalStore(self.tables, log, has_voters=True)
         self.voter = RaftNode(
@@ -52,7 +52,7 @@ class One:
         return self.luck.randbytes(8)
 
     def run(self) -> None:
-        """One wake."""
+        """Run one iteration of the event loop."""
         self.voter.run(self.world.now, self.world.now, self._tell)
         self.voter.check()
 
@@ -61,7 +61,7 @@ class One:
         return True
 
     def hear(self, *commands: tuple[str, tuple[object, ...]], soft: bool = False) -> None:
-        """A session says something to whoever leads here."""
+        """Deliver session commands to this voter, which must be a leader."""
         packed = [packb(command) for command in commands]
         assert self.voter.leader is not None
         if soft:
@@ -73,26 +73,26 @@ class One:
         self.voter.leader.on_message(PEER, frame, self.world.now)
 
     def said(self, kind: int) -> list[list[object]]:
-        """Return the fields of what it has said of one kind."""
+        """Return the fields of the sent messages of one kind."""
         return [fields for each, fields in self.told if each == kind]
 
 
 class World:
-    """So many voters, of which the first begins."""
+    """A group of voters, the first of which starts the cluster."""
 
     def __init__(self, number: int) -> None:
         self.now = 100.0
         self.numbers = count(1)
         self.coming: deque[tuple[str, str, bytes]] = deque()
         self.cut: set[str] = set()
-        """Voters whom nothing reaches, and who reach nobody."""
+        """The addresses of partitioned voters."""
         self.voters = [One(self, each, begins=each == 0) for each in range(number)]
         self.settle()
         self.voters[0].hear(("SESSION_OPEN", ("test",)))
         self.settle()
 
     def settle(self) -> None:
-        """Everything arrives, until nothing is on its way."""
+        """Deliver messages until none is in flight."""
         for _ in range(200):
             for one in self.voters:
                 one.run()
@@ -106,20 +106,20 @@ class World:
         raise AssertionError("they never come to rest")
 
     def passes(self, seconds: float) -> None:
-        """Time goes on."""
+        """Advance time."""
         until = self.now + seconds
         while self.now < until:
             self.now += 0.05
             self.settle()
 
     def add(self, *others: One) -> None:
-        """Have the leader take in others."""
+        """Make the leader add the given voters."""
         for other in others:
             self.leader.hear(("VOTER_ADD", (other.voter_id, other.address)))
         self.passes(1.0)
 
     @property
     def leader(self) -> One:
-        """The one that leads in the highest term."""
+        """The leader with the highest term."""
         leading = [one for one in self.voters if one.voter.leader is not None]
         return max(leading, key=lambda one: one.voter.raft.term)

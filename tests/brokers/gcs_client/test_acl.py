@@ -1,8 +1,4 @@
-"""The list of keys in the GCS: what authorities change reaches all, whoever changes it meanwhile.
-
-What    Nodes with folders of their own, and sessions with one replica.
-Never   opens a port.
-"""
+"""Tests the replication of the ACL through the GCS, including concurrent changes."""
 
 from __future__ import annotations
 
@@ -19,7 +15,7 @@ from zray.net.curve import ClusterKeys, Role
 
 
 class Nodes:
-    """A cluster's nodes, as far as their keys go; the GCS leads beside the first one."""
+    """The key state of a cluster's nodes; the first node has the GCS leader."""
 
     def __init__(self, folder: Path) -> None:
         self.world: Any = World(str(folder / "gcs"))
@@ -31,7 +27,7 @@ class Nodes:
         self.leader = "head"
 
     def add(self, keys: ClusterKeys) -> ClusterKeys:
-        """Start the node of a member."""
+        """Start a member's node."""
         name = keys.member(Role.NODE)
         client = self.clients[name] = self.world.client(b"%d" % len(self.world.clients))
         self.keys[name] = keys
@@ -45,7 +41,7 @@ class Nodes:
         return keys
 
     def settle(self) -> None:
-        """All look at their folders, and say what they find."""
+        """Make each connected node reload its key directory and sync with the GCS."""
         for name, each in self.lists.items():
             if self.clients[name].is_connected:
                 self.keys[name].reload()
@@ -59,7 +55,9 @@ class Nodes:
         return self.keys[by].issue(name, Role.NODE, str(self.folder / name))
 
     def know(self, member: str) -> bool:
-        """Whether all who are there know a member by a key that counts, in their files too."""
+        """Return whether every connected node has a valid key for the member, in memory and on
+        disk.
+        """
         there = [n for n in self.keys if self.clients[n].is_connected]
         files = [ClusterKeys.load(self.keys[name].directory) for name in there]
         return all(
@@ -79,13 +77,13 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
     made.world.close()
 
 
-def test_what_was_listed_before_the_cluster_is_taken_over(nodes: Nodes) -> None:
-    assert nodes.know("two")  # Whose key was made after that of `one`.
+def test_keys_issued_before_the_cluster_started_are_imported(nodes: Nodes) -> None:
+    assert nodes.know("two")  # Its key was issued after that of `one`.
     assert {each.acl for each in nodes.keys.values()} == {nodes.keys["head"].acl}
     assert not nodes.keys["head"].pending_changes
 
 
-def test_voters_change_the_list_when_the_head_is_gone_for_ever(nodes: Nodes) -> None:
+def test_voters_can_change_the_acl_after_the_head_is_gone(nodes: Nodes) -> None:
     nodes.voters = {"head", "one", "two"}
     nodes.settle()
     assert nodes.keys["one"].is_authority
@@ -108,14 +106,14 @@ def test_voters_change_the_list_when_the_head_is_gone_for_ever(nodes: Nodes) -> 
     assert three.is_authority
 
 
-def test_who_has_no_tables_any_more_changes_the_list_no_more(nodes: Nodes) -> None:
+def test_a_former_voter_is_no_longer_an_authority(nodes: Nodes) -> None:
     nodes.voters = {"one"}
     nodes.settle()
     assert not nodes.keys["head"].is_authority
 
 
 def change_apart(nodes: Nodes) -> None:
-    """Two authorities that don't hear each other change the list."""
+    """Change the ACL at two authorities without syncing."""
     nodes.voters = {"head", "one"}
     nodes.settle()
     nodes.issue("head", "three")
@@ -124,7 +122,7 @@ def change_apart(nodes: Nodes) -> None:
     nodes.issue("one", "five")
 
 
-def test_changes_at_two_places_both_count(nodes: Nodes) -> None:
+def test_concurrent_changes_at_two_authorities_are_merged(nodes: Nodes) -> None:
     change_apart(nodes)
     nodes.settle()
     nodes.settle()
@@ -134,7 +132,7 @@ def test_changes_at_two_places_both_count(nodes: Nodes) -> None:
     assert not any(each.pending_changes for each in nodes.keys.values())
 
 
-def test_what_is_changed_while_no_node_runs_is_kept_for_the_next_one(nodes: Nodes) -> None:
+def test_changes_made_while_a_node_is_stopped_are_applied_when_it_restarts(nodes: Nodes) -> None:
     nodes.stop("head")
     nodes.issue("head", "three")
     nodes.leader, nodes.voters = "one", {"head", "one"}
@@ -149,7 +147,7 @@ def test_what_is_changed_while_no_node_runs_is_kept_for_the_next_one(nodes: Node
     assert nodes.know("four")
 
 
-def test_nobody_who_was_revoked_comes_back_with_older_tables(nodes: Nodes) -> None:
+def test_restoring_older_tables_does_not_undo_a_revocation(nodes: Nodes) -> None:
     before = nodes.world.store.get("keys", b"list").value
     (key,) = nodes.keys["head"].revoke("two")
     nodes.settle()
@@ -163,7 +161,7 @@ def test_nobody_who_was_revoked_comes_back_with_older_tables(nodes: Nodes) -> No
     assert three.acl.valid_keys("two") == []
 
 
-def test_commands_that_change_nothing_make_nobody_deaf_to_the_next_change(nodes: Nodes) -> None:
+def test_commands_without_effect_do_not_mask_the_next_change(nodes: Nodes) -> None:
     nodes.voters = {"head", "one"}
     nodes.settle()
     for _ in range(3):
@@ -176,7 +174,7 @@ def test_commands_that_change_nothing_make_nobody_deaf_to_the_next_change(nodes:
 
 
 @pytest.mark.parametrize("row", [b"", b"\x80", b"\x07", "another cluster"])
-def test_a_list_that_is_none_or_of_others_is_replaced(
+def test_a_malformed_or_foreign_acl_is_replaced(
     nodes: Nodes, tmp_path: Path, row: bytes | str
 ) -> None:
     if isinstance(row, str):
@@ -190,7 +188,7 @@ def test_a_list_that_is_none_or_of_others_is_replaced(
     assert nodes.know("three")
 
 
-def test_a_folder_written_by_a_release_with_one_authority_is_taken_over(tmp_path: Path) -> None:
+def test_a_key_directory_in_the_single_authority_format_is_loaded(tmp_path: Path) -> None:
     head = ClusterKeys.create(str(tmp_path / "head"))
     file = Path(head.directory, "keys.json")
     plain = json.loads(file.read_text())
@@ -202,7 +200,7 @@ def test_a_folder_written_by_a_release_with_one_authority_is_taken_over(tmp_path
     assert old.is_authority
 
 
-def test_an_authority_s_name_is_not_taken_for_another_role(nodes: Nodes) -> None:
+def test_conflicting_roles_for_one_member_name_converge(nodes: Nodes) -> None:
     nodes.voters = {"head", "one"}
     nodes.settle()
     nodes.issue("head", "x")

@@ -1,4 +1,4 @@
-"""How the GCS process beside a node comes to be one of several; what people want of them."""
+"""Tests how a node's GCS process joins the Raft group, and the operator's voter commands."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NODE = b"node" + bytes(4)
 
 
 class Leader:
-    """It knows voters by id, and refuses while the test says so."""
+    """A fake leader that tracks voters by id and rejects changes on request."""
 
     def __init__(self, voters: dict[bytes, str]) -> None:
         self.voters = voters
@@ -57,7 +57,7 @@ def enrolment(
     )
 
 
-def test_a_voter_is_taken_in_and_asks_no_more() -> None:
+def test_a_voter_retries_until_it_is_added_and_then_stops() -> None:
     leader = Leader({OTHER: THERE})
     wanted = enrolment(leader, is_wanted=True)
     leader.refusal = "another change is under way"
@@ -74,7 +74,7 @@ def test_a_voter_is_taken_in_and_asks_no_more() -> None:
 
 
 @pytest.mark.parametrize("is_third", [False, True])
-def test_a_new_voter_is_pending_until_the_votes_are_given_out(is_third: bool) -> None:
+def test_a_new_voter_is_pending_until_it_is_promoted(is_third: bool) -> None:
     leader = Leader({OTHER: THERE, **({b"a second": "tcp://b:1"} if is_third else {})})
     leader.learners = {OWN, b"a second"}
     wanted = enrolment(leader, is_wanted=True)
@@ -88,7 +88,7 @@ def test_a_new_voter_is_pending_until_the_votes_are_given_out(is_third: bool) ->
     assert not wanted.is_pending
 
 
-def test_a_head_that_is_started_again_is_only_told_of_where_it_has_moved() -> None:
+def test_a_restarted_head_only_updates_its_address_and_does_not_add_itself() -> None:
     leader = Leader({OTHER: THERE})
     enrolment(leader, is_wanted=False).tick(1.0)
     assert OWN not in leader.voters, "somebody has taken it out"
@@ -97,7 +97,7 @@ def test_a_head_that_is_started_again_is_only_told_of_where_it_has_moved() -> No
     assert leader.voters[OWN] == HERE
 
 
-def test_a_voter_whose_disk_was_emptied_comes_back_as_another_one() -> None:
+def test_a_voter_with_a_wiped_disk_rejoins_under_a_new_id() -> None:
     leader, named = Leader({OWN: HERE}), [OWN]
     known = enrolment(leader, is_wanted=False, voter=named)
     known.tick(1.0)
@@ -106,13 +106,13 @@ def test_a_voter_whose_disk_was_emptied_comes_back_as_another_one() -> None:
     assert leader.voters == {OWN: HERE, b"newvoter": HERE}
 
 
-def test_a_head_whose_disk_was_found_damaged_at_its_start_comes_back_too() -> None:
+def test_a_head_whose_disk_was_damaged_at_startup_also_rejoins() -> None:
     leader = Leader({OTHER: THERE, b"formerly": HERE})
     enrolment(leader, is_wanted=False).tick(1.0)
     assert leader.voters[OWN] == HERE
 
 
-def test_people_name_nodes_and_the_leader_hears_of_voters() -> None:
+def test_operator_commands_map_node_ids_to_voter_ids() -> None:
     leader = Leader({OTHER: THERE, OWN: HERE})
     told: list[tuple[bytes, bool]] = []
     questions = VoterAdmin(
@@ -139,7 +139,9 @@ def test_people_name_nodes_and_the_leader_hears_of_voters() -> None:
             questions.execute(op, node, lambda *_: None)
 
 
-def test_people_hear_that_nobody_leads_before_they_give_the_node_up(tmp_path: Path) -> None:
+def test_the_operator_sees_the_missing_quorum_before_the_admin_client_times_out(
+    tmp_path: Path,
+) -> None:
     world: Any = World(str(tmp_path / "gcs"))
     client = world.client(b"one")
     client.is_connected = False
@@ -156,7 +158,7 @@ def test_people_hear_that_nobody_leads_before_they_give_the_node_up(tmp_path: Pa
     assert "10.0.0.2:1 is away" in str(error)
 
 
-def test_who_was_taken_out_asks_again_only_when_people_want_it() -> None:
+def test_a_removed_voter_rejoins_only_when_the_operator_asks() -> None:
     leader = Leader({OTHER: THERE})
     known = enrolment(leader, is_wanted=True)
     known.tick(1.0)

@@ -1,4 +1,4 @@
-"""What a node says to the GCS by its link to the head: a beat waits for nothing large."""
+"""Tests a node's GCS connection: heartbeat priority and the initial lease."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ BEAT, COMMAND = (pack(kind, b"session", 1, []) for kind in (SOFT, COMMANDS))
 @pytest.mark.parametrize(
     ("waiting", "frame", "is_sent"),
     [
-        ((), BEAT, False),  # The head may read nothing more: beats would pile up.
+        ((), BEAT, False),  # The head may have stopped reading, so heartbeats would pile up.
         ((), COMMAND, False),
         (((0, b"a piece"),), BEAT, True),
         (((0, b"a piece"),), COMMAND, False),
     ],
 )
-def test_a_beat_goes_between_the_pieces_that_fill_its_link(waiting, frame, is_sent):
+def test_a_heartbeat_is_interleaved_with_the_fragments_of_a_large_frame(waiting, frame, is_sent):
     sent = []
     members = SimpleNamespace(
         get={}.get,
@@ -44,7 +44,7 @@ def test_a_beat_goes_between_the_pieces_that_fill_its_link(waiting, frame, is_se
     assert sent == [(frame,)] * is_sent
 
 
-def test_the_lease_has_an_end_from_the_moment_of_joining():
+def test_the_lease_has_an_expiry_from_the_moment_of_joining():
     """A node that stalled before its next tick would otherwise never pause its actors."""
     membership = Membership(b"node" + bytes(4))
     connection = mock.Mock(_membership=membership)

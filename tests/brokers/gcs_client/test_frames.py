@@ -1,4 +1,4 @@
-"""Frames to and from the GCS in pieces: whole again, or not at all."""
+"""Tests the fragmentation and reassembly of GCS frames."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def joined(assembly: Reassembler, frame: bytes) -> list[bytes | None]:
 
 
 @pytest.mark.parametrize("frame", [b"", b"x", LARGE[:FRAGMENT_BYTES], LARGE])
-def test_a_frame_is_whole_again_with_its_last_piece(frame: bytes) -> None:
+def test_a_frame_is_complete_with_its_last_fragment(frame: bytes) -> None:
     assembly = Reassembler()
     for _ in range(2):
         *before, last = joined(assembly, frame)
@@ -25,7 +25,7 @@ def test_a_frame_is_whole_again_with_its_last_piece(frame: bytes) -> None:
         assert last == frame
 
 
-def test_of_a_frame_that_was_given_up_nothing_is_left() -> None:
+def test_an_abandoned_frame_leaves_no_fragments_behind() -> None:
     assembly, frame = Reassembler(), LARGE
     begun = list(split_frame(frame))[:2]
     for offset, piece in begun:
@@ -63,7 +63,7 @@ def last_of(frame: bytes) -> tuple[int, int, bytes]:
         (0, None, b"x"),
     ],
 )
-def test_a_piece_of_nothing_is_refused(offset: int, nbytes: int, piece: bytes) -> None:
+def test_an_invalid_fragment_is_rejected(offset: int, nbytes: int, piece: bytes) -> None:
     assembly = Reassembler()
     with pytest.raises(RemoteProtocolError):
         assembly.add(offset, nbytes, piece)

@@ -1,4 +1,4 @@
-"""Where a node believes the GCS to be, after what others and its own GCS process have said."""
+"""Tests how a node tracks the GCS leader from the reports of other nodes."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ def knows(term: int, leader: str, *voters: str) -> LeaderTracker:
     return whereabouts
 
 
-def test_the_later_term_counts_whoever_says_it() -> None:
+def test_the_higher_term_wins_regardless_of_the_sender() -> None:
     known = knows(3, A, A, B, C)
     assert known.update(4, B, [A, B, C], source=C)
     assert not known.update(3, A, [A, B, C], source=A), "it has not heard yet that it leads no more"
     assert known.fields == [4, B, [A, B, C]]
 
 
-def test_only_who_leads_says_that_it_does_no_more() -> None:
+def test_only_the_leader_can_report_that_it_stepped_down() -> None:
     known = knows(3, A, A, B, C)
     assert not known.update(9, "", [A, B, C], source=B), "it may be cut off from the others"
     assert known.update(3, "", [A, B, C], source=A)
@@ -32,14 +32,14 @@ def test_only_who_leads_says_that_it_does_no_more() -> None:
     assert known.update(3, A, [A, B, C], source=B), "it leads after all"
 
 
-def test_who_votes_is_the_leaders_word() -> None:
+def test_only_the_leader_can_update_the_voter_list() -> None:
     known = knows(3, A, A)
     assert not known.update(3, A, [A, C], source=B)
     assert known.update(3, A, [A, B, C], source=A)
     assert known.voters == [A, B, C]
 
 
-def test_voters_are_asked_in_turn_where_the_leader_is_out_of_reach() -> None:
+def test_voters_are_tried_in_turn_if_the_leader_is_unreachable() -> None:
     known = knows(3, A, OWN, A, B, C)
     assert [known.next_to_dial({C}) for _ in range(3)] == [A, B, A]
     assert known.update(4, B, [OWN, A, B, C])
@@ -51,7 +51,7 @@ _places = st.tuples(st.integers(0, 3), st.sampled_from(["", A, B]), st.sampled_f
 
 
 @given(st.lists(_places, max_size=20))
-def test_no_term_is_followed_by_a_lower_one(said: list[tuple[int, str, str]]) -> None:
+def test_the_term_never_decreases(said: list[tuple[int, str, str]]) -> None:
     known, before = LeaderTracker(OWN), 0
     for term, leader, of in said:
         known.update(term, leader, [A, B], source=of)
@@ -70,7 +70,7 @@ def test_no_term_is_followed_by_a_lower_one(said: list[tuple[int, str, str]]) ->
         ([OWN, A, B, C, "tcp://e:1"], (A, B, C), "1 more may be lost"),
     ],
 )
-def test_who_is_away_is_said_with_what_it_costs(
+def test_missing_voters_are_reported_with_the_remaining_fault_tolerance(
     voters: list[str], linked: tuple[str, ...], said: str
 ) -> None:
     known = knows(1, OWN, *voters)

@@ -1,4 +1,4 @@
-"""What a node does with the lead and its vote before it ends."""
+"""Tests how a node transfers leadership and gives up its vote before it stops."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ OWN, A, B, C = (bytes([each]) * 8 for each in range(4))
 
 
 class World:
-    """Voters by their ids: role and whether they are heard. This node's leads."""
+    """Voters with their roles and silence times. This node's voter is the leader."""
 
     def __init__(self, **others: tuple[str, float]) -> None:
         self.rows: list[list[Any]] = [[OWN, "tcp://own:1", "voter", 9, True, 0.0]]
@@ -49,7 +49,7 @@ class World:
         return name, fields
 
 
-def test_the_lead_goes_to_who_has_most_and_answers() -> None:
+def test_leadership_goes_to_the_most_up_to_date_responsive_voter() -> None:
     world = World(a=("voter", 5.0), b=("voter", 0.1), c=("voter", 0.1))
     assert world.stays()
     world.answer()
@@ -60,7 +60,7 @@ def test_the_lead_goes_to_who_has_most_and_answers() -> None:
     assert not world.asked, "it keeps its vote"
 
 
-def test_who_leaves_for_good_gives_its_vote_to_one_that_waits_for_it() -> None:
+def test_a_permanently_leaving_voter_is_removed_if_a_learner_can_replace_it() -> None:
     world = World(a=("voter", 0.1), b=("voter", 0.1), c=("learner", 0.1))
     assert world.stays(for_good=True)
     world.answer()
@@ -71,7 +71,7 @@ def test_who_leaves_for_good_gives_its_vote_to_one_that_waits_for_it() -> None:
     assert not world.stays(for_good=True)
 
 
-def test_a_refused_removal_is_tried_again_until_the_time_is_up(
+def test_a_rejected_removal_is_retried_until_the_deadline(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     world = World(a=("voter", 0.1), b=("voter", 0.1), c=("learner", 0.1))
@@ -85,7 +85,7 @@ def test_a_refused_removal_is_tried_again_until_the_time_is_up(
     assert capsys.readouterr().out.count("no quorum") == 1
 
 
-def test_who_leaves_for_good_keeps_a_vote_that_nobody_can_have() -> None:
+def test_a_permanently_leaving_voter_keeps_its_vote_if_no_learner_is_available() -> None:
     world = World(a=("voter", 0.1), b=("voter", 0.1), c=("learner", 9.0))
     world.leads("tcp://1:1")
     assert world.stays(for_good=True)
@@ -94,20 +94,20 @@ def test_who_leaves_for_good_keeps_a_vote_that_nobody_can_have() -> None:
     assert not world.asked
 
 
-def test_who_does_not_lead_and_is_started_again_does_not_wait() -> None:
+def test_a_follower_that_will_restart_does_not_wait() -> None:
     world = World(a=("voter", 0.1), b=("voter", 0.1))
     world.leads("tcp://1:1")
     assert not world.stays()
     assert not world.asked
 
 
-def test_who_is_alone_does_not_wait() -> None:
+def test_a_sole_voter_does_not_wait() -> None:
     assert not World().stays()
     assert not World(a=("learner", 0.1)).stays()
 
 
 @pytest.mark.parametrize("answers", [True, False])
-def test_a_node_does_not_wait_for_long(answers: bool) -> None:
+def test_the_wait_for_a_leadership_transfer_is_bounded(answers: bool) -> None:
     world = World(a=("voter", 0.1), b=("voter", 0.1))
     assert world.stays(1.0)
     if answers:

@@ -1,4 +1,4 @@
-"""What one voter's GCS process says to another one: in pieces, with beats in between."""
+"""Tests the transport between voters: fragmentation, heartbeat priority and reconnects."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ NODE = b"abcd" + bytes(4)
 
 
 class Links:
-    """In the place of zray/net/peer_dealers.py; what is sent waits until the test takes it."""
+    """A fake of zray/net/peer_dealers.py that queues sent messages for the test."""
 
     descriptor = 0
 
@@ -70,7 +70,7 @@ def world() -> SimpleNamespace:
     return SimpleNamespace(links=links, voters=voters, brought=brought, loop=loop)
 
 
-def test_beats_go_between_the_pieces_of_a_large_frame_and_both_arrive(
+def test_heartbeats_overtake_the_fragments_of_a_large_frame_and_both_arrive(
     world: SimpleNamespace,
 ) -> None:
     links, voters = world.links, world.voters
@@ -87,7 +87,7 @@ def test_beats_go_between_the_pieces_of_a_large_frame_and_both_arrive(
     assert world.brought == [(NODE, b"voter", b"beat"), (NODE, b"voter", large)]
 
 
-def test_what_goes_to_another_voter_needs_no_look_at_all_else_of_the_node() -> None:
+def test_messages_to_another_voter_take_the_fast_path_of_the_event_loop() -> None:
     links, said = Links(), deque[list[bytes]]()
     links.up[THERE.encode()] = True
     loop: Any = SimpleNamespace(now=1.0, watch=lambda *_, **_more: None, is_dirty=False)
@@ -109,27 +109,30 @@ def test_what_goes_to_another_voter_needs_no_look_at_all_else_of_the_node() -> N
     assert [each[-1] for each in links.sent] == [b"an entry"]
     assert not loop.is_dirty
     said.extend([[b"an answer to this node's own session"]] * 3000)
-    for _ in range(3):  # A turn of the loop may come to it so often before it hears any.
+    # One loop iteration may call this several times before it handles any message.
+    for _ in range(3):
         relay._on_readable()
     assert loop.is_dirty
     assert len(said) == 2000, "the rest of the node has its turn in between"
 
 
-def test_little_is_kept_for_a_voter_that_is_out_of_reach(world: SimpleNamespace) -> None:
+def test_the_queue_for_an_unreachable_voter_is_small(world: SimpleNamespace) -> None:
     for _ in range(100):
         world.voters.send(THERE, b"beat")
     world.voters.send(THERE, bytes(2 * FRAGMENT_BYTES))
     assert 0 < len(world.links.sent) < 20
 
 
-def test_a_voter_whose_link_ends_is_named_to_the_gcs_process(world: SimpleNamespace) -> None:
+def test_the_gcs_process_is_notified_when_the_link_to_a_voter_breaks(
+    world: SimpleNamespace,
+) -> None:
     world.links.told = [LinkEvent(THERE.encode(), LinkState.DISCONNECTED)]
     world.voters._on_readable()
     world.voters.serve()
     assert world.brought == [(THERE.encode(), b"voter", b"")]
 
 
-def test_who_is_heard_and_not_reached_is_dialled_anew(world: SimpleNamespace) -> None:
+def test_a_voter_that_sends_but_is_unreachable_is_redialed(world: SimpleNamespace) -> None:
     world.voters.send(THERE, b"beat")
     dropped: list[bytes] = []
     world.links.drop = lambda link: dropped.append(link)

@@ -1,8 +1,4 @@
-"""Which node the GCS names when this one is dead: asked again whenever the keeper changes.
-
-What    The commands that leave, and on whom the node may count meanwhile.
-Never   speaks to a GCS.
-"""
+"""Tests how a node registers its successor with the GCS."""
 
 from __future__ import annotations
 
@@ -17,7 +13,7 @@ OWN, A, B = (bytes([each]) * 4 + bytes(4) for each in (1, 2, 3))
 
 
 class World:
-    """A GCS that answers when told to."""
+    """A fake GCS that replies on request."""
 
     def __init__(self) -> None:
         self.asked: list[tuple[Any, Done]] = []
@@ -37,7 +33,7 @@ class World:
         return fields
 
 
-def test_the_keeper_is_named_once_the_node_has_joined() -> None:
+def test_the_successor_is_registered_after_the_node_has_joined() -> None:
     world = World()
     world.succession.tick()
     assert not world.asked
@@ -49,7 +45,7 @@ def test_the_keeper_is_named_once_the_node_has_joined() -> None:
     assert not world.asked
 
 
-def test_nobody_is_counted_on_while_another_one_is_being_named() -> None:
+def test_a_node_has_no_successor_while_a_change_is_pending() -> None:
     world = World()
     world.succession.on_joined(1)
     world.answer()
@@ -64,7 +60,7 @@ def test_nobody_is_counted_on_while_another_one_is_being_named() -> None:
     assert world.told == [A, b"", B, b""]
 
 
-def test_it_is_asked_again_where_no_answer_came() -> None:
+def test_the_registration_is_retried_after_a_timeout() -> None:
     world = World()
     world.succession.on_joined(1)
     world.answer(error=GcsUnavailableError("no answer"))
@@ -73,7 +69,7 @@ def test_it_is_asked_again_where_no_answer_came() -> None:
     assert world.succession.successor == A
 
 
-def test_an_answer_to_a_former_life_is_none_to_this_one() -> None:
+def test_a_reply_for_an_earlier_incarnation_is_ignored() -> None:
     world = World()
     world.succession.on_joined(1)
     world.succession.on_joined(2)

@@ -1,8 +1,6 @@
-"""The tables that nodes share: several nodes' GcsTables on one replica, over a network made here.
+"""Tests the GCS tables as nodes use them: actor names, the KV store, functions and jobs.
 
-What    Who gets a name when two want it, what becomes of what was asked when the GCS dies, code
-        and job details found without the job's home, answers that wait for a link.
-Never   opens a socket.
+Several nodes share one replica over an in-memory network.
 """
 
 from __future__ import annotations
@@ -38,11 +36,11 @@ A, B = b"AAAA" + bytes(4), b"BBBB" + bytes(4)
 
 
 class _Members(dict[bytes, Any]):
-    """Those of a node, which say things to each other by send()."""
+    """A node's members, with a send() that the test supplies."""
 
 
 class Side:
-    """One node, as far as shared tables see of it."""
+    """The parts of one node that the GCS tables use."""
 
     def __init__(self, world: World, node: bytes, folder: Path) -> None:
         self.world = world
@@ -90,25 +88,25 @@ class Side:
         )
         self.others: dict[bytes, Side] = {}
         self.holds: list[bytes] = []
-        """Actors that who asked for them holds, in the order in which they were found."""
+        """The actors that lookups have referenced, in order."""
         self.client.join(node)
         self.told: list[Any] = []
         self.made = 0
 
     def send(self, node: bytes, kind: int, *fields: Any) -> None:
-        """Send to the other node, which has it at once."""
+        """Deliver a message to the other node immediately."""
         other = self.others[node]
         actor_handlers(other.cluster)[kind](self.identity, *fields)
 
     def find(self, name: str) -> None:
-        """Ask for an actor, as a process does."""
+        """Look up an actor by name, as a process does."""
         self.tables.find_actor(name, "space", self.holds.append, self.done)
 
     def done(self, result: Any, error: Exception | None) -> None:
         self.told.append(error if error is not None else result)
 
     def answer(self) -> Any:
-        """Let everything arrive; returns the one answer that was given."""
+        """Deliver all messages and return the single reply."""
         self.world.settle()
         (told,) = self.told
         self.told.clear()
@@ -130,7 +128,7 @@ class Side:
         }
 
     def register(self, name: str) -> bytes:
-        """Begin a named actor as brokers/handlers/process_rpc.py does; returns its id."""
+        """Register a named actor as brokers/handlers/process_rpc.py does, and return its id."""
         self.made += 1
         actor = object_id(self.driver, self.made)
         details = self.details(name)
@@ -148,7 +146,7 @@ class Side:
         self.is_recorded(actor, keeps_name=keeps_name)
 
     def is_recorded(self, actor: bytes, *, keeps_name: bool = False) -> None:
-        """Do what brokers/handlers/commands.py does of a dead actor."""
+        """Record an actor's death as brokers/handlers/commands.py does."""
         self.node.catalog.actor_died(actor)
         self.tables.actor_died(actor, keeps_name=keeps_name)
         self.node.actor_terminations.actor_changed(actor)
@@ -172,7 +170,7 @@ def sides(world: World, tmp_path: Path) -> Iterator[tuple[Side, Side]]:
         side.node.catalog.close(0.0)
 
 
-def test_of_two_that_want_a_name_at_once_one_gets_it(sides: tuple[Side, Side]) -> None:
+def test_one_of_two_concurrent_claims_of_a_name_wins(sides: tuple[Side, Side]) -> None:
     one, two = sides
     one.register("n")
     two.register("n")
@@ -192,7 +190,7 @@ def test_a_name_is_free_again_when_its_actor_has_ended(sides: tuple[Side, Side])
     assert two.answer() is True
 
 
-def test_a_name_that_a_dead_actors_host_may_not_know_of_is_given_when_it_has_stopped(
+def test_the_name_of_a_dead_actor_is_reused_only_after_its_worker_has_stopped(
     sides: tuple[Side, Side],
 ) -> None:
     one, two = sides
@@ -216,8 +214,8 @@ def test_a_name_that_a_dead_actors_host_may_not_know_of_is_given_when_it_has_sto
     assert two.answer() is True
 
 
-def test_nobody_is_told_of_an_actor_that_is_about_to_end(sides: tuple[Side, Side]) -> None:
-    """Its last handle is gone, and what it was sent before runs still."""
+def test_a_lookup_does_not_return_an_actor_that_is_about_to_exit(sides: tuple[Side, Side]) -> None:
+    """Its last handle is gone, but its earlier calls are still running."""
     one, two = sides
     actor = one.register("n")
     assert one.answer() is True
@@ -239,7 +237,7 @@ def test_nobody_is_told_of_an_actor_that_is_about_to_end(sides: tuple[Side, Side
     assert [side.answer() for side in sides] == [None, None]
 
 
-def test_a_name_is_not_refused_for_one_that_is_dead_and_the_gcs_has_not_heard(
+def test_a_registration_waits_if_the_gcs_has_not_yet_recorded_the_death_of_the_name_holder(
     sides: tuple[Side, Side],
 ) -> None:
     one, two = sides
@@ -268,7 +266,7 @@ def test_names_of_all_nodes_are_listed_by_namespace(sides: tuple[Side, Side]) ->
     assert two.answer() is True
 
 
-def test_who_asks_an_actors_home_before_it_knows_that_the_actor_is_registered_waits(
+def test_a_request_to_the_owner_node_waits_for_a_pending_registration(
     sides: tuple[Side, Side],
 ) -> None:
     one, _two = sides
@@ -281,7 +279,7 @@ def test_who_asks_an_actors_home_before_it_knows_that_the_actor_is_registered_wa
     assert seen == [True, True]
 
 
-def test_an_actor_of_a_node_that_is_not_linked_yet_is_answered_when_it_is(
+def test_a_lookup_waits_for_the_link_to_the_owner_node(
     sides: tuple[Side, Side],
 ) -> None:
     one, two = sides
@@ -298,7 +296,7 @@ def test_an_actor_of_a_node_that_is_not_linked_yet_is_answered_when_it_is(
 
 
 @pytest.mark.parametrize("is_dead", [True, False])
-def test_an_actor_whose_home_stays_out_of_reach_is_not_waited_for_without_end(
+def test_a_lookup_ends_if_the_owner_node_dies_or_stays_unreachable(
     sides: tuple[Side, Side], is_dead: bool
 ) -> None:
     one, two = sides
@@ -317,13 +315,11 @@ def test_an_actor_whose_home_stays_out_of_reach_is_not_waited_for_without_end(
         assert isinstance(two.answer(), ClusterError)
 
 
-def test_a_registration_that_was_not_answered_in_time_holds_no_name(
-    world: World, sides: tuple[Side, Side]
-) -> None:
+def test_a_timed_out_registration_reserves_no_name(world: World, sides: tuple[Side, Side]) -> None:
     one, two = sides
     world.takes = lambda _peer: False
     one.register("n")
-    world.settle()  # It has happened, and the answer is lost.
+    world.settle()  # The GCS has applied the command, but the reply is lost.
     one.client.is_connected = False
     world.passes(31.0)
     assert [type(each) for each in one.told] == [GcsUnavailableError]
@@ -331,13 +327,13 @@ def test_a_registration_that_was_not_answered_in_time_holds_no_name(
     one.client.is_connected = True
     world.takes = lambda _peer: True
     world.passes(5.0)
-    # Its node was declared dead in the meantime: either way the name is free.
+    # The node was declared dead meanwhile, which also frees the name.
     two.tables.actor_names(None, two.done)
     world.settle()
     assert [each for each in two.told if isinstance(each, list)] == [[]]
 
 
-def test_key_values_are_those_of_the_one_table(sides: tuple[Side, Side]) -> None:
+def test_nodes_share_one_kv_store(sides: tuple[Side, Side]) -> None:
     one, two = sides
 
     def kv(side: Side, op: str, *arguments: Any) -> Any:
@@ -356,7 +352,7 @@ def test_key_values_are_those_of_the_one_table(sides: tuple[Side, Side]) -> None
     assert isinstance(kv(one, "steal", "n", b"k"), Exception)
 
 
-def test_code_and_where_it_runs_are_found_without_the_jobs_home(
+def test_code_and_job_config_are_found_without_the_node_of_the_driver(
     world: World, sides: tuple[Side, Side]
 ) -> None:
     one, two = sides
@@ -374,7 +370,7 @@ def test_code_and_where_it_runs_are_found_without_the_jobs_home(
     assert one.tables.failures == 0
 
 
-def test_a_node_that_dies_takes_its_names_and_jobs_with_it(
+def test_the_names_and_jobs_of_a_dead_node_are_removed(
     world: World, sides: tuple[Side, Side]
 ) -> None:
     one, two = sides
@@ -390,7 +386,7 @@ def test_a_node_that_dies_takes_its_names_and_jobs_with_it(
     assert two.answer() == [None, None]
 
 
-def test_a_node_that_joins_again_tells_all_that_is_true_there(
+def test_a_node_republishes_its_actors_and_jobs_after_the_gcs_loses_its_data(
     world: World, sides: tuple[Side, Side]
 ) -> None:
     one, two = sides
@@ -414,8 +410,10 @@ def test_a_node_that_joins_again_tells_all_that_is_true_there(
     assert two.told[-1][1]["path"] == ["/x"]
 
 
-def test_a_jobs_home_that_does_not_send_code_is_passed_by() -> None:
-    """After a second, and at once where there is no link; a late answer changes nothing."""
+def test_code_is_fetched_from_the_gcs_if_the_node_of_the_driver_does_not_send_it() -> None:
+    """The fallback starts after a second, or immediately without a link. A late reply has no
+    effect.
+    """
     asked: list[tuple[bytes, str]] = []
     arrived: list[bytes] = []
     answers: list[Any] = []

@@ -1,4 +1,4 @@
-"""When a GCS that says nothing is replaced: early enough, once, and never for our own silence."""
+"""Tests when the watchdog replaces a silent GCS process."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ BEAT_S = 0.25
 
 
 def replaced_after(silence: Watchdog, now: float, state: str = "S") -> float:
-    """Return after how many seconds of silence it is to be replaced."""
+    """Return the seconds of silence after which the watchdog replaces the process."""
     silence.on_activity(now)
     at = now
     while at < now + 60:
@@ -23,24 +23,24 @@ def replaced_after(silence: Watchdog, now: float, state: str = "S") -> float:
     raise AssertionError("never")
 
 
-def test_one_that_hangs_is_replaced_before_a_lease_ends() -> None:
+def test_a_hung_process_is_replaced_before_a_lease_expires() -> None:
     silence = Watchdog(0.0)
     assert replaced_after(silence, 0.0) + BEAT_S + STEP_S < NODE_LEASE_S
     assert SILENT_S > 4 * BEAT_S, "a word that is late is no silence"
 
 
-def test_one_that_was_stopped_is_replaced_at_once() -> None:
+def test_a_stopped_process_is_replaced_immediately() -> None:
     assert replaced_after(Watchdog(0.0), 0.0, "T") <= STOPPED_S + 2 * STEP_S
 
 
 @pytest.mark.parametrize("state", ["R", "D"])
-def test_one_that_works_is_given_time(state: str) -> None:
-    """A large commit takes as long in whoever takes its place."""
+def test_a_busy_process_gets_more_time(state: str) -> None:
+    """A replacement would take just as long for a large commit."""
     assert replaced_after(Watchdog(0.0), 0.0, state) >= WORKING_S
 
 
-def test_one_that_is_slow_for_a_reason_gets_to_its_end() -> None:
-    """The next one meets the same commit, on the same disk."""
+def test_the_timeout_grows_after_each_replacement() -> None:
+    """The replacement faces the same commit on the same disk."""
     silence, now, waits = Watchdog(0.0), 0.0, []
     for _ in range(5):
         waits.append(round(replaced_after(silence, now), 3))
@@ -50,7 +50,7 @@ def test_one_that_is_slow_for_a_reason_gets_to_its_end() -> None:
     assert replaced_after(silence, now + 60.0) < NODE_LEASE_S, "all went well for long"
 
 
-def test_a_node_that_stood_still_itself_has_heard_nobody() -> None:
+def test_a_stall_of_the_node_itself_does_not_count_as_gcs_silence() -> None:
     silence = Watchdog(0.0)
     now = 0.0
     for _ in range(20):

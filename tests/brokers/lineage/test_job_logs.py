@@ -1,8 +1,4 @@
-"""Lineage by job: a ledger and a cap each, gone with the job.
-
-What    What is written of whom, what a busy job can't push out, what is on disk after the end.
-Never   starts a process.
-"""
+"""Tests per-job lineage logs: isolation, capacity and removal."""
 
 from __future__ import annotations
 
@@ -18,7 +14,7 @@ ONE, OTHER = "aa" * 8, "bb" * 8
 MB = 1 << 20
 
 
-def test_each_job_has_a_ledger_of_its_own(tmp_path: Path) -> None:
+def test_each_job_has_its_own_lineage_log(tmp_path: Path) -> None:
     lineage = JobLogs(tmp_path / "ledger", job_bytes_max=MB)
     lineage.append(ONE, [b"a", b"b"])
     lineage.append(OTHER, [b"c"])
@@ -30,7 +26,7 @@ def test_each_job_has_a_ledger_of_its_own(tmp_path: Path) -> None:
     assert not any((tmp_path / "ledger").iterdir())
 
 
-def test_a_busy_job_pushes_out_its_own_lineage_alone(tmp_path: Path) -> None:
+def test_a_busy_job_evicts_only_its_own_lineage(tmp_path: Path) -> None:
     lineage = JobLogs(tmp_path / "ledger", job_bytes_max=MB)
     lineage.append(OTHER, [b"precious"])
     for _ in range(80):
@@ -43,7 +39,7 @@ def test_a_busy_job_pushes_out_its_own_lineage_alone(tmp_path: Path) -> None:
     lineage.close()
 
 
-def test_the_lineage_of_a_job_goes_with_it(tmp_path: Path) -> None:
+def test_the_lineage_of_a_job_is_removed_with_the_job(tmp_path: Path) -> None:
     lineage = JobLogs(tmp_path / "ledger", job_bytes_max=MB)
     lineage.append(ONE, [b"a"])
     lineage.append(OTHER, [b"b"])
@@ -57,14 +53,14 @@ def test_the_lineage_of_a_job_goes_with_it(tmp_path: Path) -> None:
     lineage.close()
 
 
-def test_nothing_is_kept_where_none_is_wanted(tmp_path: Path) -> None:
+def test_a_zero_cap_disables_lineage(tmp_path: Path) -> None:
     lineage = JobLogs(tmp_path / "ledger", job_bytes_max=0)
     lineage.append(ONE, [b"a"])
     assert lineage.flush() == []
     assert not (tmp_path / "ledger").exists()
 
 
-def test_a_job_whose_ledger_fails_does_not_keep_others_from_being_written(
+def test_a_failing_log_does_not_block_the_logs_of_other_jobs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lineage = JobLogs(tmp_path / "ledger", job_bytes_max=MB)
@@ -86,7 +82,7 @@ def test_a_job_whose_ledger_fails_does_not_keep_others_from_being_written(
     lineage.close()
 
 
-def test_a_ledger_that_skips_keeps_the_numbers_after_the_gap(tmp_path: Path) -> None:
+def test_a_log_keeps_its_positions_after_skipping_ahead(tmp_path: Path) -> None:
     with LineageLog(tmp_path, max_bytes=MB) as ledger:
         ledger.append([b"a"])
         ledger.skip_to(10)

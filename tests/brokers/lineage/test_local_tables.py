@@ -1,8 +1,4 @@
-"""What a node remembers by itself: on a disk that is full, at its end, and in its next life.
-
-What    flush() with a ledger that cannot be written; what close() writes of whom; key-value pairs,
-        which are on disk or refused.
-"""
+"""Tests a node's local tables and KV store across full disks, shutdown and restart."""
 
 from __future__ import annotations
 
@@ -31,7 +27,7 @@ def opened(folder: Path, *, durable: bool = True) -> LocalTables:
     return LocalTables(str(folder), node=NODE, durable=durable, resources={"CPU": 10_000})
 
 
-def test_a_ledger_that_cannot_be_written_does_not_end_the_node_and_is_tried_again(
+def test_a_failed_lineage_flush_is_retried_and_does_not_stop_the_node(
     tmp_path, monkeypatch, capsys
 ):
     catalog = opened(tmp_path)
@@ -55,7 +51,7 @@ def test_a_ledger_that_cannot_be_written_does_not_end_the_node_and_is_tried_agai
     catalog.close(time.time())
 
 
-def test_a_batch_that_cannot_be_recorded_is_queued_all_the_same(tmp_path, monkeypatch):
+def test_a_failed_lineage_append_does_not_fail_the_submission(tmp_path, monkeypatch):
     catalog = opened(tmp_path)
 
     def full(_job: str, _records: list[bytes]) -> None:
@@ -71,7 +67,7 @@ def test_a_batch_that_cannot_be_recorded_is_queued_all_the_same(tmp_path, monkey
 
 
 @pytest.mark.parametrize("is_alone", [True, False])
-def test_long_arguments_are_kept_where_a_task_may_have_to_run_again(tmp_path, is_alone):
+def test_large_arguments_are_recorded_only_if_reconstruction_is_possible(tmp_path, is_alone):
     catalog, job, row = opened(tmp_path), DRIVER.hex(), [1, 1, 2, 0, 2, 0, 1]
     payload = msgpack.packb([b"\x80" + bytes(2000) + b".", outcome.with_refs([ACTOR], b"\x80.")])
     position = catalog.tasks_submitted(job, DRIVER, [row], [payload], is_alone=is_alone)
@@ -81,7 +77,7 @@ def test_long_arguments_are_kept_where_a_task_may_have_to_run_again(tmp_path, is
 
 
 @pytest.mark.parametrize("durable", [True, False])
-def test_what_nobody_can_open_again_is_not_written_at_the_end(tmp_path, durable, monkeypatch):
+def test_non_durable_tables_are_not_written_at_close(tmp_path, durable, monkeypatch):
     catalog = opened(tmp_path, durable=durable)
     catalog.job_started(DRIVER, 1, DETAILS, time.time())
     catalog.actor_created(ACTOR, b"class", DRIVER.hex(), DETAILS)
@@ -97,7 +93,7 @@ def test_what_nobody_can_open_again_is_not_written_at_the_end(tmp_path, durable,
         again.close(time.time())
 
 
-def test_of_the_dead_only_the_latest_are_kept_in_this_life_and_the_next(tmp_path, monkeypatch):
+def test_only_the_latest_dead_actors_are_kept_even_across_a_restart(tmp_path, monkeypatch):
     monkeypatch.setattr("zray.brokers.lineage.local_tables._DEAD_ACTORS_MAX", 3)
     monkeypatch.setattr("zray.brokers.lineage.local_tables._DEAD_IDS_PER_GROUP", 2)
 
@@ -128,7 +124,7 @@ def kv(tmp_path):
     catalog.close(time.time())
 
 
-def test_put_says_whether_the_key_is_new_and_keeps_it_unless_told_to_overwrite(kv):
+def test_put_reports_whether_the_key_is_new_and_overwrites_only_on_request(kv):
     assert kv("put", "", b"key", b"1", True)
     assert not kv("put", "", b"key", b"2", False)
     assert kv("get", "", b"key") == b"1"
@@ -143,7 +139,7 @@ def test_put_says_whether_the_key_is_new_and_keeps_it_unless_told_to_overwrite(k
         kv("drop", "", b"key")
 
 
-def test_namespaces_do_not_see_each_other(kv):
+def test_namespaces_are_isolated(kv):
     kv("put", "a", b"bc", b"1", True)
     kv("put", "ab", b"c", b"2", True)
     assert kv("get", "a", b"bc") == b"1"
@@ -161,12 +157,12 @@ def test_keys_are_listed_by_prefix_in_order(kv, monkeypatch):
     assert kv("keys", "", b"a") == [b"a1", b"a2"]
 
 
-def test_an_empty_key_and_value_are_as_good_as_any(kv):
+def test_an_empty_key_and_value_are_valid(kv):
     assert kv("put", "", b"", b"", True)
     assert kv("get", "", b"") == b""
 
 
-def test_a_malformed_field_is_refused_by_its_name_as_the_gcs_does(kv):
+def test_a_malformed_field_is_rejected_by_name_as_in_the_gcs(kv):
     with pytest.raises(RemoteProtocolError, match="'value'"):
         kv("put", "", b"key", "text", True)
     with pytest.raises(RemoteProtocolError, match="takes the fields"):
@@ -174,13 +170,13 @@ def test_a_malformed_field_is_refused_by_its_name_as_the_gcs_does(kv):
     assert kv("keys", "", b"") == []
 
 
-def test_a_key_that_is_too_long_is_refused_with_the_bound(kv):
+def test_an_oversized_key_is_rejected_with_the_limit(kv):
     kv("put", "", b"k" * 499, b"", True)
     with pytest.raises(GcsError, match="500 bytes"):
         kv("put", "", b"k" * 500, b"", True)
 
 
-def test_while_the_disk_is_full_all_goes_on_but_for_what_users_store(tmp_path, monkeypatch):
+def test_only_user_kv_writes_fail_while_the_disk_is_full(tmp_path, monkeypatch):
     catalog = opened(tmp_path)
     code = b"code"
     with monkeypatch.context() as patch:
@@ -206,7 +202,7 @@ def test_while_the_disk_is_full_all_goes_on_but_for_what_users_store(tmp_path, m
     again.close(time.time())
 
 
-def test_a_name_whose_actor_was_lost_with_damaged_tables_is_free(tmp_path):
+def test_a_name_is_freed_if_its_actor_record_was_lost_to_corruption(tmp_path):
     catalog = opened(tmp_path)
     catalog.actor_created(ACTOR, b"", "00", DETAILS | {"name": "a"})
     write(catalog.store, [Delete("actors", ACTOR)])

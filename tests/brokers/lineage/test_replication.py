@@ -1,8 +1,4 @@
-"""Who keeps copies of a node's lineage, and what is sent to whom.
-
-What    Examples, then any order of events: in the end every chosen node has all there is.
-Never   writes a file.
-"""
+"""Tests the choice of lineage replicas and the messages sent to them."""
 
 from __future__ import annotations
 
@@ -24,7 +20,7 @@ def taken(copying: LineageReplication) -> list[Any]:
     return commands
 
 
-def test_as_many_nodes_as_wanted_get_it_and_stay_chosen() -> None:
+def test_the_configured_number_of_replicas_is_chosen_and_stays_stable() -> None:
     copying = LineageReplication(OWN, 2)
     copying.on_flushed(JOB, 0, 5, 0.0)
     for node in NODES[:2]:
@@ -36,7 +32,7 @@ def test_as_many_nodes_as_wanted_get_it_and_stay_chosen() -> None:
     assert copying.backups.keys() == set(NODES[:2])
 
 
-def test_a_node_that_has_just_started_looks_around_before_it_chooses() -> None:
+def test_a_new_node_waits_for_peers_before_it_chooses_a_replica() -> None:
     chosen = set()
     for own in range(20):
         copying = LineageReplication(bytes([9, own]) * 2 + bytes(4), 1, settle_s=0.3)
@@ -50,7 +46,7 @@ def test_a_node_that_has_just_started_looks_around_before_it_chooses() -> None:
     assert len(chosen) > 2
 
 
-def test_it_chooses_at_once_when_it_has_met_all() -> None:
+def test_a_node_chooses_immediately_once_it_has_met_all_peers() -> None:
     copying = LineageReplication(OWN, 1, settle_s=0.3)
     copying.node_joined(NODES[0], 0.0)
     copying.node_joined(NODES[1], 0.0)
@@ -64,7 +60,7 @@ def test_it_chooses_at_once_when_it_has_met_all() -> None:
     assert not copying.is_replicated({JOB: 6})
 
 
-def test_one_message_at_a_time_and_the_rest_when_it_is_kept() -> None:
+def test_only_one_message_per_replica_is_in_flight() -> None:
     copying = LineageReplication(OWN, 1)
     copying.node_joined(NODES[0], 0.0)
     copying.on_flushed(JOB, 0, 5, 0.0)
@@ -78,7 +74,7 @@ def test_one_message_at_a_time_and_the_rest_when_it_is_kept() -> None:
     assert copying.lag() == 0
 
 
-def test_another_node_gets_all_when_one_is_lost() -> None:
+def test_a_lost_replica_is_replaced_and_gets_the_full_log() -> None:
     copying = LineageReplication(OWN, 1)
     copying.node_joined(NODES[0], 0.0)
     copying.on_flushed(JOB, 3, 5, 0.0)
@@ -89,7 +85,7 @@ def test_another_node_gets_all_when_one_is_lost() -> None:
     assert taken(copying) == [SendLineage(NODES[1], JOB, 3)]
 
 
-def test_a_node_that_keeps_nothing_is_left_alone_for_a_while() -> None:
+def test_a_replica_that_stores_nothing_is_retried_after_a_delay() -> None:
     copying = LineageReplication(OWN, 1)
     copying.node_joined(NODES[0], 0.0)
     copying.on_flushed(JOB, 0, 5, 0.0)
@@ -102,7 +98,7 @@ def test_a_node_that_keeps_nothing_is_left_alone_for_a_while() -> None:
     assert taken(copying) == [SendLineage(NODES[0], JOB, 0)]
 
 
-def test_another_node_gets_all_where_one_can_not_write() -> None:
+def test_a_replica_that_cannot_write_is_replaced() -> None:
     copying = LineageReplication(OWN, 1)
     for node in NODES[:2]:
         copying.node_joined(node, 0.0)
@@ -121,7 +117,7 @@ def test_another_node_gets_all_where_one_can_not_write() -> None:
     assert copying.is_replicated({JOB: 5})
 
 
-def test_who_has_a_copy_hears_of_the_end_of_the_job() -> None:
+def test_a_replica_is_notified_when_the_job_ends() -> None:
     copying = LineageReplication(OWN, 1)
     copying.node_joined(NODES[0], 0.0)
     copying.on_flushed(JOB, 0, 5, 0.0)
@@ -135,7 +131,7 @@ def test_who_has_a_copy_hears_of_the_end_of_the_job() -> None:
 
 @settings(deadline=None)
 @given(st.data())
-def test_in_the_end_every_chosen_node_has_all(data: st.DataObject) -> None:
+def test_every_replica_eventually_has_the_full_log(data: st.DataObject) -> None:
     copying = LineageReplication(OWN, data.draw(st.integers(0, 3)))
     disks: dict[bytes, dict[str, int]] = {node: {} for node in NODES}
     ends: dict[str, int] = {}

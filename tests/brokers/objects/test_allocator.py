@@ -1,7 +1,6 @@
-"""The allocator: warm before fresh, no piece lost, every misuse refused.
+"""Tests the allocator: reuse of warm memory, coalescing and rejection of misuse.
 
-What    Allocator, one rule a test; tests/property/test_allocator_machine.py does the rest.
-Never   touches memory.
+tests/property/test_allocator_machine.py covers random sequences.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ def place(extent: Extent | None) -> int:
     return extent.offset
 
 
-def test_a_process_gets_the_extent_that_it_had_before_if_it_was_freed_lately() -> None:
+def test_a_process_gets_back_its_own_recently_freed_extent() -> None:
     allocator = Allocator(MIB, PAGE_BYTES)
     mine = place(allocator.allocate(8192, process=b"me"))
     theirs = [place(allocator.allocate(8192, process=b"them")) for _ in range(3)]
@@ -42,7 +41,7 @@ def test_sizes_are_rounded_up_to_pages() -> None:
     allocator.check()
 
 
-def test_the_extent_freed_last_is_handed_out_first_and_is_not_fresh() -> None:
+def test_the_most_recently_freed_extent_is_reused_first() -> None:
     allocator = Allocator(MIB, PAGE_BYTES)
     first, second = place(allocator.allocate(8192)), place(allocator.allocate(8192))
     allocator.free(second)
@@ -70,7 +69,7 @@ def test_a_free_piece_at_the_frontier_is_joined_with_fresh_memory() -> None:
     allocator.check()
 
 
-def test_after_everything_is_freed_the_whole_is_one_piece() -> None:
+def test_freed_extents_coalesce_into_one() -> None:
     allocator = Allocator(100 * PAGE_BYTES, PAGE_BYTES)
     offsets = [place(allocator.allocate(PAGE_BYTES * (1 + n % 3))) for n in range(50)]
     random.Random(1).shuffle(offsets)
@@ -79,7 +78,7 @@ def test_after_everything_is_freed_the_whole_is_one_piece() -> None:
     assert allocator.allocate(100 * PAGE_BYTES) is not None
 
 
-def test_free_pieces_serve_what_fits_one_of_them() -> None:
+def test_an_allocation_needs_a_contiguous_free_range() -> None:
     allocator = Allocator(10 * PAGE_BYTES, PAGE_BYTES)
     offsets = [place(allocator.allocate(PAGE_BYTES)) for _ in range(10)]
     assert allocator.allocate(1) is None
@@ -90,7 +89,7 @@ def test_free_pieces_serve_what_fits_one_of_them() -> None:
 
 
 @pytest.mark.parametrize("offset", [0, 1, PAGE_BYTES, 2 * PAGE_BYTES, -PAGE_BYTES])
-def test_what_is_not_handed_out_cannot_be_freed(offset: int) -> None:
+def test_an_unallocated_offset_cannot_be_freed(offset: int) -> None:
     allocator = Allocator(MIB, PAGE_BYTES)
     taken = place(allocator.allocate(3 * PAGE_BYTES))
     allocator.free(taken)
@@ -114,7 +113,7 @@ def test_a_capacity_must_be_whole_pages(capacity_bytes: int) -> None:
         Allocator(capacity_bytes, PAGE_BYTES)
 
 
-def test_nothing_is_no_size() -> None:
+def test_an_allocation_of_zero_bytes_is_rejected() -> None:
     with pytest.raises(ValueError, match="0 bytes"):
         Allocator(MIB, PAGE_BYTES).allocate(0)
 
@@ -140,7 +139,7 @@ def test_random_lifetimes_fill_over_seventy_percent_before_one_fails() -> None:
     allocator.check()
 
 
-def test_what_may_not_grow_takes_memory_that_was_used_before() -> None:
+def test_an_allocation_that_may_not_grow_the_store_uses_only_warm_memory() -> None:
     allocator = Allocator(8 * PAGE_BYTES, PAGE_BYTES)
     assert allocator.allocate(PAGE_BYTES, may_grow=False) is None
     first = allocator.allocate(3 * PAGE_BYTES)

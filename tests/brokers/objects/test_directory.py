@@ -1,8 +1,6 @@
-"""The object directory, event by event: what it is told, and what it commands.
+"""Tests the object directory on one node: references, locations, deaths and spilling.
 
-What    Sharing, registering once and again, holding, locating, containing, deaths, spilling.
-        Random orders are tests/property/test_directory_machine.py's.
-Never   touches memory.
+tests/property/test_directory_machine.py covers random event orders.
 """
 
 from __future__ import annotations
@@ -31,7 +29,7 @@ PLAIN, LOST, DEAD = b"\x80plain", b"\x02lost", b"\x02dead"
 
 
 class Objects:
-    """A directory of three processes, and what it has commanded since the last look."""
+    """An object directory with three processes and helpers to read its commands."""
 
     def __init__(self) -> None:
         self.directory = ObjectDirectory()
@@ -66,7 +64,7 @@ def objects() -> Iterator[Objects]:
     made.directory.check()
 
 
-def test_an_object_lives_as_long_as_somebody_holds_it(objects: Objects) -> None:
+def test_an_object_lives_as_long_as_any_process_references_it(objects: Objects) -> None:
     objects.share(X)
     objects.directory.add_refs(FRIEND, [X])
     objects.release(OWNER, X)
@@ -75,7 +73,7 @@ def test_an_object_lives_as_long_as_somebody_holds_it(objects: Objects) -> None:
     assert not objects.directory.entries
 
 
-def test_who_asks_is_told_when_the_outcome_is_there(objects: Objects) -> None:
+def test_a_waiter_is_notified_when_the_result_is_published(objects: Objects) -> None:
     objects.share(X, None)
     objects.directory.add_refs(FRIEND, [X])
     objects.directory.locate(FRIEND, [X])
@@ -84,8 +82,8 @@ def test_who_asks_is_told_when_the_outcome_is_there(objects: Objects) -> None:
     assert objects.commands() == [Locate(FRIEND, X, PLAIN)]
 
 
-def test_an_owner_that_let_go_early_publishes_without_holding_again(objects: Objects) -> None:
-    """Found by simulation (seed 11): its outcome was kept until the owner ended."""
+def test_publishing_after_an_early_release_adds_no_reference(objects: Objects) -> None:
+    """Regression (simulation seed 11): the result was kept until the owner exited."""
     objects.share(X, None)
     objects.directory.add_refs(FRIEND, [X])
     objects.release(OWNER, X)
@@ -96,15 +94,17 @@ def test_an_owner_that_let_go_early_publishes_without_holding_again(objects: Obj
     assert not objects.directory.entries, "nobody is left to read it"
 
 
-def test_a_result_is_held_for_its_owner_until_it_is_given_up(objects: Objects) -> None:
+def test_a_result_is_kept_until_its_owner_releases_it(objects: Objects) -> None:
     objects.register(X, 4096)
     assert objects.directory.entries[X].pinned == {OWNER}
     objects.give_up(X)
     assert objects.commands() == [FreeExtent(4096)]
 
 
-def test_a_result_made_twice_is_given_up_once(objects: Objects) -> None:
-    """A crash may lose word of either execution: both extents stay until the object goes."""
+def test_one_release_frees_both_extents_of_a_result_that_was_produced_twice(
+    objects: Objects,
+) -> None:
+    """A crash may lose the report of either execution, so both extents stay until the release."""
     objects.register(X, 4096)
     objects.register(X, 8192)
     assert objects.commands() == []
@@ -114,7 +114,7 @@ def test_a_result_made_twice_is_given_up_once(objects: Objects) -> None:
     assert objects.commands() == []
 
 
-def test_a_result_on_its_way_holds_what_it_contains(objects: Objects) -> None:
+def test_a_result_in_flight_keeps_its_nested_references_alive(objects: Objects) -> None:
     objects.directory.share(WORKER, Y, PLAIN, [], first=True)
     objects.directory.register_inline_result(WORKER, X, [Y])
     objects.release(WORKER, Y)
@@ -123,7 +123,7 @@ def test_a_result_on_its_way_holds_what_it_contains(objects: Objects) -> None:
     assert not objects.directory.entries
 
 
-def test_a_chain_of_containers_goes_at_once(objects: Objects) -> None:
+def test_a_chain_of_nested_objects_is_freed_at_once(objects: Objects) -> None:
     chain = [object_id(OWNER, number) for number in range(1, 6)]
     objects.share(chain[0])
     for inner, outer in itertools.pairwise(chain):
@@ -134,8 +134,8 @@ def test_a_chain_of_containers_goes_at_once(objects: Objects) -> None:
     assert not objects.directory.entries
 
 
-def test_a_hold_alone_brings_nothing_back(objects: Objects) -> None:
-    """Found by simulation (seed 159): a second execution waited for ever for what was gone."""
+def test_a_new_reference_does_not_revive_a_freed_object(objects: Objects) -> None:
+    """Regression (simulation seed 159): a second execution waited forever for a freed object."""
     objects.directory.add_refs(FRIEND, [X])
     assert not objects.directory.knows([X])
     objects.directory.locate(FRIEND, [X])
@@ -143,7 +143,7 @@ def test_a_hold_alone_brings_nothing_back(objects: Objects) -> None:
     assert objects.directory.add_refs_and_locate(WORKER, [X]) == [(X, None)]
 
 
-def test_what_a_dead_owner_never_published_is_lost(objects: Objects) -> None:
+def test_an_unpublished_object_of_a_dead_owner_is_lost(objects: Objects) -> None:
     objects.share(X, None)
     objects.directory.add_refs(FRIEND, [X])
     objects.directory.locate(FRIEND, [X])
@@ -151,7 +151,7 @@ def test_what_a_dead_owner_never_published_is_lost(objects: Objects) -> None:
     assert objects.commands() == [Locate(FRIEND, X, DEAD)]
 
 
-def test_the_dead_hold_nothing(objects: Objects) -> None:
+def test_a_dead_process_holds_no_references(objects: Objects) -> None:
     objects.register(X, 4096)
     objects.directory.process_died(OWNER)
     assert objects.commands() == [FreeExtent(4096)]
@@ -168,14 +168,14 @@ def test_an_actor_without_handles_is_reported(objects: Objects) -> None:
     assert objects.commands() == [Unreferenced(X)]
 
 
-def test_an_actor_whose_creator_has_died_meanwhile_is_not_kept(objects: Objects) -> None:
+def test_an_actor_whose_creator_is_already_dead_is_not_kept(objects: Objects) -> None:
     objects.directory.process_died(OWNER)
     objects.directory.actor_created(OWNER, X)
     assert objects.commands() == [Unreferenced(X)]
     assert X not in objects.directory.entries
 
 
-def test_what_somebody_has_mapped_is_not_spilled(objects: Objects) -> None:
+def test_a_mapped_object_is_not_spilled(objects: Objects) -> None:
     objects.register(X, 4096)
     assert not objects.directory.spilled(X, "file")
     objects.directory.unpinned(OWNER, [X])
@@ -183,7 +183,7 @@ def test_what_somebody_has_mapped_is_not_spilled(objects: Objects) -> None:
     assert objects.commands() == [FreeExtent(4096)]
 
 
-def test_a_spilled_object_comes_back_for_who_asks(objects: Objects) -> None:
+def test_a_spilled_object_is_restored_on_request(objects: Objects) -> None:
     objects.register(X, 4096)
     objects.directory.unpinned(OWNER, [X])
     objects.directory.spilled(X, "file")
@@ -198,15 +198,17 @@ def test_a_spilled_object_comes_back_for_who_asks(objects: Objects) -> None:
     assert not objects.directory.spilled(X, "file"), "it has been told where it lies"
 
 
-def test_a_copy_that_nobody_wants_any_more_is_refused(objects: Objects) -> None:
+def test_a_spill_or_restore_of_a_freed_object_is_rejected(objects: Objects) -> None:
     objects.register(X, 4096)
     objects.give_up(X)
     assert not objects.directory.spilled(X, "file")
     assert not objects.directory.restored(X, 8192)
 
 
-def test_an_owner_is_told_what_a_dead_worker_has_made_for_it(objects: Objects) -> None:
-    """Found by simulation (seed 11386): its word was lost, and that of the first one had come."""
+def test_an_owner_is_notified_of_the_orphaned_results_of_a_dead_worker(objects: Objects) -> None:
+    """Regression (simulation seed 11386): this worker's report was lost after the first one
+    arrived.
+    """
     objects.register(X, 4096)
     objects.register(Y, 8192)
     objects.give_up(X)
@@ -219,7 +221,9 @@ def test_an_owner_is_told_what_a_dead_worker_has_made_for_it(objects: Objects) -
     assert objects.commands() == []
 
 
-def test_what_another_worker_has_made_again_is_left_to_that_one(objects: Objects) -> None:
+def test_a_result_that_another_worker_has_reproduced_is_orphaned_only_when_that_one_dies(
+    objects: Objects,
+) -> None:
     objects.register(X, 4096)
     objects.directory.register(FRIEND, X, 8192, 100, [], OWNER)
     objects.directory.process_died(WORKER)
@@ -228,7 +232,7 @@ def test_what_another_worker_has_made_again_is_left_to_that_one(objects: Objects
     assert objects.commands() == [NotifyOrphaned(OWNER, [X])]
 
 
-def test_nobody_is_told_of_what_its_owner_has_given_up(objects: Objects) -> None:
+def test_released_results_are_not_reported_as_orphaned(objects: Objects) -> None:
     objects.register(X, 4096)
     objects.directory.add_refs(FRIEND, [X])
     objects.give_up(X)

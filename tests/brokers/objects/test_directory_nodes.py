@@ -1,9 +1,7 @@
-"""Objects counted between nodes: nothing is freed while anybody refers to it, nothing stays.
+"""Tests distributed reference counting: no object is freed early and none leaks.
 
-What    Cases by hand, then a Hypothesis machine of three nodes with arbitrary orders between their
-        links, processes that hold, pass, drop and ask, results that stay where they were made,
-        dropped copies, and nodes that die.
-Never   opens a socket: the real thing is tests/multinode/test_objects.py.
+Hand-written cases come first. A Hypothesis state machine then runs three nodes with arbitrary
+message orders, dropped copies and node deaths. tests/multinode/test_objects.py uses real nodes.
 """
 
 from __future__ import annotations
@@ -22,11 +20,11 @@ from zray.protocol import outcome
 from zray.protocol.ids import node_of
 
 OBJECTS_MAX = 4
-"""So few that the rules meet at the same ones."""
+"""Kept small so that the rules act on the same objects."""
 
 
 class Trio:
-    """The world, and its nodes' first processes by name."""
+    """Three nodes, with the first process of each as a, b and c."""
 
     def __init__(self) -> None:
         self.world = NodesWorld()
@@ -38,7 +36,7 @@ class Trio:
             node.perform()
 
     def link(self, source: int, receiver: int) -> bool:
-        """Deliver all that one link carries."""
+        """Deliver all messages on one link."""
         moved = False
         while self.world.deliver(self.nodes[source].node_id, self.nodes[receiver].node_id):
             moved = True
@@ -52,7 +50,7 @@ def trio() -> Trio:
 
 
 def _given_to_all(trio: Trio) -> bytes:
-    """Return an object of A that processes of B and C have."""
+    """Return an object of A that processes on B and C reference."""
     world = trio.world
     made = world.put(trio.a, [], large=True)
     world.give(trio.a, trio.b, made)
@@ -61,8 +59,8 @@ def _given_to_all(trio: Trio) -> bytes:
     return made
 
 
-def test_a_release_does_not_overtake_the_hold_of_who_was_given_the_reference(trio: Trio) -> None:
-    """B passes A's object to C and drops it; C's ADD_REF is slow, all other links are quick."""
+def test_a_release_does_not_overtake_the_new_reference_of_the_receiver(trio: Trio) -> None:
+    """B passes A's object to C and releases it. Only C's link to A is slow."""
     world = trio.world
     made = world.put(trio.a, [], large=True)
     world.give(trio.a, trio.b, made)
@@ -85,7 +83,7 @@ def test_a_release_does_not_overtake_the_hold_of_who_was_given_the_reference(tri
     world.finish()
 
 
-def test_what_goes_to_the_home_itself_does_not_wait(trio: Trio) -> None:
+def test_a_message_to_the_owner_node_does_not_wait_for_the_barrier(trio: Trio) -> None:
     world = trio.world
     made = world.put(trio.a, [], large=True)
     world.give(trio.a, trio.b, made)
@@ -98,14 +96,14 @@ def test_what_goes_to_the_home_itself_does_not_wait(trio: Trio) -> None:
     world.finish()
 
 
-def test_a_hold_goes_before_an_answer_of_the_same_wake(trio: Trio) -> None:
-    """The command is performed at the end of a wake, the answer is sent in the midst of it."""
+def test_a_new_reference_is_sent_before_a_reply_from_the_same_loop_iteration(trio: Trio) -> None:
+    """Commands run at the end of an iteration, while replies are sent during it."""
     world = trio.world
     made = world.put(trio.a, [], large=True)
     world.give(trio.a, trio.b, made)
     trio.step()
     trio.link(0, 1)
-    world.read(trio.b)  # Nobody performs B's commands.
+    world.read(trio.b)  # B's commands do not run.
     while world.deliver(trio.nodes[1].node_id, trio.nodes[0].node_id):
         continue
     assert world.read(trio.a)
@@ -115,8 +113,8 @@ def test_a_hold_goes_before_an_answer_of_the_same_wake(trio: Trio) -> None:
     world.finish()
 
 
-def test_a_result_used_where_it_was_made_is_freed_there(trio: Trio) -> None:
-    """The keeper's own hold and the home's waited for each other for ever."""
+def test_a_result_used_on_the_node_that_produced_it_is_freed_there(trio: Trio) -> None:
+    """Regression: the storing node's reference and the owner node's kept each other alive."""
     world = trio.world
     made = world.compute(trio.b, trio.a, [], large=True)
     world.settle()
@@ -133,7 +131,7 @@ def test_a_result_used_where_it_was_made_is_freed_there(trio: Trio) -> None:
     world.finish()
 
 
-def test_who_asks_later_is_told_of_those_who_asked_before(trio: Trio) -> None:
+def test_a_later_requester_gets_earlier_requesters_as_sources(trio: Trio) -> None:
     made = _given_to_all(trio)
     world = trio.world
     world.locate(trio.b, made)
@@ -173,7 +171,7 @@ def test_a_copy_is_dropped_and_fetched_again(trio: Trio) -> None:
     world.finish()
 
 
-def test_the_only_copy_is_no_copy(trio: Trio) -> None:
+def test_the_only_copy_cannot_be_dropped(trio: Trio) -> None:
     world = trio.world
     made = world.compute(trio.b, trio.a, [], large=True)
     world.settle()
@@ -189,7 +187,7 @@ def test_the_only_copy_is_no_copy(trio: Trio) -> None:
     world.finish()
 
 
-def test_what_only_a_dead_node_had_is_lost(trio: Trio) -> None:
+def test_an_object_stored_only_on_a_dead_node_is_lost(trio: Trio) -> None:
     world = trio.world
     made = world.compute(trio.b, trio.a, [], large=True)
     world.settle()
@@ -206,7 +204,7 @@ def test_what_only_a_dead_node_had_is_lost(trio: Trio) -> None:
     world.finish()
 
 
-def test_a_copy_elsewhere_survives_the_node_that_kept_the_first(trio: Trio) -> None:
+def test_a_secondary_copy_survives_the_node_of_the_primary_copy(trio: Trio) -> None:
     world = trio.world
     made = world.compute(trio.b, trio.a, [], large=True)
     world.settle()
@@ -223,7 +221,7 @@ def test_a_copy_elsewhere_survives_the_node_that_kept_the_first(trio: Trio) -> N
     world.finish()
 
 
-def test_an_object_is_lost_when_who_had_its_last_copy_lets_go_of_it(trio: Trio) -> None:
+def test_an_object_is_lost_when_the_node_with_its_last_copy_releases_it(trio: Trio) -> None:
     world, home = trio.world, trio.nodes[0]
     made = world.compute(trio.b, trio.a, [], large=True)
     world.settle()
@@ -244,7 +242,7 @@ def test_an_object_is_lost_when_who_had_its_last_copy_lets_go_of_it(trio: Trio) 
     assert world.process(trio.a).told[made] == home.objects.all_copies_lost_outcome
 
 
-def test_an_object_whose_home_is_dead_is_its_owners_death(trio: Trio) -> None:
+def test_an_object_of_a_dead_owner_node_fails_unless_there_is_a_local_copy(trio: Trio) -> None:
     made = _given_to_all(trio)
     world = trio.world
     world.locate(trio.c, made)
@@ -261,8 +259,8 @@ def test_an_object_whose_home_is_dead_is_its_owners_death(trio: Trio) -> None:
     world.finish()
 
 
-def test_a_dead_node_is_not_waited_for(trio: Trio) -> None:
-    """C answers B, though A, whose object C holds, will never count it."""
+def test_the_barrier_does_not_wait_for_a_dead_node(trio: Trio) -> None:
+    """C replies to B although A will never acknowledge C's reference."""
     world = trio.world
     made = world.put(trio.a, [], large=True)
     world.give(trio.a, trio.b, made)
@@ -279,7 +277,7 @@ def test_a_dead_node_is_not_waited_for(trio: Trio) -> None:
     world.finish()
 
 
-def test_nodes_that_lost_each_other_count_anew(trio: Trio) -> None:
+def test_nodes_register_their_references_again_after_a_reconnect(trio: Trio) -> None:
     made = _given_to_all(trio)
     world = trio.world
     world.part(trio.nodes[0], trio.nodes[1])
@@ -291,8 +289,8 @@ def test_nodes_that_lost_each_other_count_anew(trio: Trio) -> None:
     world.finish()
 
 
-def test_a_home_that_is_not_known_yet_is_told_when_it_joins(trio: Trio) -> None:
-    """Links are made one by one: C hears of A's object before it hears of A."""
+def test_a_reference_is_registered_when_its_unknown_owner_node_joins(trio: Trio) -> None:
+    """Links come up one by one, so C learns of A's object before it learns of A."""
     world = trio.world
     c, home = trio.nodes[2], trio.nodes[0].node_id
     del c.cluster.members[home]
@@ -314,7 +312,7 @@ def test_a_home_that_is_not_known_yet_is_told_when_it_joins(trio: Trio) -> None:
     world.finish()
 
 
-def test_only_what_was_held_before_is_waited_for() -> None:
+def test_the_barrier_waits_only_for_earlier_references() -> None:
     fence = BorrowBarrier()
     fence.ref_added(b"a")
     assert not fence.admit(b"b", "first")
@@ -328,7 +326,9 @@ def test_only_what_was_held_before_is_waited_for() -> None:
     assert fence.is_open
 
 
-def test_what_a_leaving_node_keeps_goes_home_with_the_references_in_it(trio: Trio) -> None:
+def test_a_draining_node_moves_objects_and_their_nested_references_to_the_owner_node(
+    trio: Trio,
+) -> None:
     world, (home, keeper, _third) = trio.world, trio.nodes
     inner = world.put(trio.c, [], large=True)
     world.give(trio.c, trio.b, inner)
@@ -360,7 +360,7 @@ def test_what_a_leaving_node_keeps_goes_home_with_the_references_in_it(trio: Tri
     assert not trio.nodes[2].store.objects
 
 
-def test_an_owner_hears_from_a_workers_node_what_that_had_made_for_it(trio: Trio) -> None:
+def test_an_owner_is_notified_of_orphaned_results_on_another_node(trio: Trio) -> None:
     world, (home, keeper, _third) = trio.world, trio.nodes
     made = world.compute(trio.b, trio.a, [], large=True)
     world.settle()
@@ -372,14 +372,14 @@ def test_an_owner_hears_from_a_workers_node_what_that_had_made_for_it(trio: Trio
 
 
 class NodesMachine(RuleBasedStateMachine):
-    """Any order of deliveries, reads, wakes, passes and drops."""
+    """Random orders of deliveries, reads, loop iterations, reference passes and releases."""
 
     def __init__(self) -> None:
         super().__init__()
         self.world = NodesWorld()
         self.count = 0
         self.slow = (b"", b"")
-        """A link that is behind all others: most races need just that."""
+        """A link that lags behind all others, which is enough to trigger most races."""
 
     @initialize(data=st.data(), large=st.booleans())
     def begin(self, data: st.DataObject, large: bool) -> None:
@@ -425,12 +425,12 @@ class NodesMachine(RuleBasedStateMachine):
         if found and others:
             giver, subject = found
             if subject in self.world.process(giver).results:
-                self.world.hold(giver, subject)  # As a session that shares a result.
+                self.world.hold(giver, subject)  # A session does this when it shares a result.
             self.world.give(giver, data.draw(st.sampled_from(others)), subject)
 
     @rule(data=st.data())
     def hand_on(self, data: st.DataObject) -> None:
-        """Pass on and drop, as fast as everything but the slow link allows."""
+        """Pass a reference and release it, delivering everything except on the slow link."""
         found = self.one_with_something(data)
         others = [each for each in self.processes() if found and node_of(each) != node_of(found[0])]
         if found and others:
@@ -505,7 +505,7 @@ class NodesMachine(RuleBasedStateMachine):
 
     @rule(data=st.data())
     def want_twice(self, data: st.DataObject) -> None:
-        """An actor names what it has, and time passes."""
+        """Request the replication of an object, as an actor does, and run a sweep."""
         found = self.one_with_something(data)
         if found:
             objects = self.world.nodes[node_of(found[0])].objects
@@ -514,7 +514,7 @@ class NodesMachine(RuleBasedStateMachine):
 
     @rule(data=st.data())
     def move_out(self, data: st.DataObject) -> None:
-        """A node that means to leave, and may think better of it, sends home what it keeps."""
+        """Move a node's objects to their owner nodes, as even an aborted drain does."""
         data.draw(st.sampled_from(self.world.living)).cluster.remote_objects.evacuate()
 
     @precondition(lambda self: not self.world.dead)
@@ -549,7 +549,7 @@ TestNodes = NodesMachine.TestCase
 TestNodes.settings = settings(max_examples=100, stateful_step_count=30, deadline=None)
 
 
-def test_a_plain_value_travels_with_the_answer(trio: Trio) -> None:
+def test_a_small_value_is_inlined_in_the_location_reply(trio: Trio) -> None:
     world = trio.world
     made = world.put(trio.a, [], large=False)
     world.give(trio.a, trio.b, made)

@@ -1,9 +1,4 @@
-"""Why somebody asks where an object is, and what the directory makes of it.
-
-What    Asking for the place alone moves nothing and makes nobody a source; of several that ask,
-        the most urgent counts; who needs the value after all has it brought.
-Never   has a network: commands are looked at.
-"""
+"""Tests how the purpose of a location request decides whether and how urgently to pull."""
 
 from __future__ import annotations
 
@@ -24,7 +19,7 @@ MB = 1 << 20
 
 @pytest.fixture
 def there() -> ObjectDirectory:
-    """Return a node's directory that knows of another one's object: two processes hold it."""
+    """Return an object directory in which two processes reference a remote object."""
     directory = ObjectDirectory(OTHER)
     for process in (ALICE, BOB):
         directory.process_joined(process)
@@ -37,7 +32,7 @@ def there() -> ObjectDirectory:
 
 @pytest.fixture
 def home() -> ObjectDirectory:
-    """Return the directory of the object's home, in whose memory it lies."""
+    """Return the object directory of the owner node, which stores the object."""
     directory = ObjectDirectory(HOME)
     directory.process_joined(OWNER)
     for node in (OTHER, THIRD):
@@ -54,14 +49,14 @@ def _taken(directory: ObjectDirectory) -> list[types.Command]:
     return commands
 
 
-def test_who_asks_for_the_place_hears_of_it_and_nothing_is_pulled(there: ObjectDirectory) -> None:
+def test_a_location_only_request_pulls_nothing(there: ObjectDirectory) -> None:
     there.locate(ALICE, [OBJECT], Purpose.PLACE)
     assert _taken(there) == [types.LocateRemote(OBJECT, Purpose.PLACE)]
     there.on_locate_reply(OBJECT, None, MB, [HOME])
     assert _taken(there) == [types.Locate(ALICE, OBJECT, outcome.REMOTE_OUTCOME)]
 
 
-def test_the_value_is_pulled_for_who_needs_it_after_all(there: ObjectDirectory) -> None:
+def test_a_later_request_for_the_value_starts_a_pull(there: ObjectDirectory) -> None:
     there.locate(ALICE, [OBJECT], Purpose.PLACE)
     there.on_locate_reply(OBJECT, None, MB, [HOME])
     _taken(there)
@@ -69,7 +64,7 @@ def test_the_value_is_pulled_for_who_needs_it_after_all(there: ObjectDirectory) 
     assert _taken(there) == [types.Pull(OBJECT, MB, (HOME,), Purpose.ARGUMENT)]
 
 
-def test_the_home_is_asked_again_where_the_value_is_needed_now(there: ObjectDirectory) -> None:
+def test_the_owner_node_is_asked_again_for_a_more_urgent_purpose(there: ObjectDirectory) -> None:
     there.locate(ALICE, [OBJECT], Purpose.PLACE)
     there.locate(BOB, [OBJECT], Purpose.GET)
     there.locate(ALICE, [OBJECT], Purpose.ARGUMENT)
@@ -82,7 +77,7 @@ def test_the_home_is_asked_again_where_the_value_is_needed_now(there: ObjectDire
     assert min(each.purpose for each in pulls) == Purpose.GET
 
 
-def test_a_pull_becomes_urgent_when_somebody_waits_for_it(there: ObjectDirectory) -> None:
+def test_a_pull_gains_priority_when_a_process_waits_for_it(there: ObjectDirectory) -> None:
     there.locate(ALICE, [OBJECT], Purpose.PREFETCH)
     there.on_locate_reply(OBJECT, None, MB, [HOME])
     _taken(there)
@@ -92,7 +87,7 @@ def test_a_pull_becomes_urgent_when_somebody_waits_for_it(there: ObjectDirectory
     assert _taken(there) == [], "it is more urgent already"
 
 
-def test_who_asked_for_the_place_alone_is_no_source_for_others(home: ObjectDirectory) -> None:
+def test_a_location_only_requester_is_not_listed_as_a_source(home: ObjectDirectory) -> None:
     home.locate(OTHER, [OBJECT], Purpose.PLACE)
     home.locate(THIRD, [OBJECT], Purpose.GET)
     home.locate(OTHER, [OBJECT], Purpose.GET)
@@ -100,10 +95,8 @@ def test_who_asked_for_the_place_alone_is_no_source_for_others(home: ObjectDirec
     assert sources == [(HOME,), (HOME,), (HOME, THIRD)]
 
 
-def test_who_waits_hears_that_a_value_is_lost_when_the_last_who_was_to_get_it_has_given_up() -> (
-    None
-):
-    """Its only source has died while another node pulled it."""
+def test_an_object_is_reported_lost_when_its_last_pending_pull_fails() -> None:
+    """Its only source died while another node was pulling it."""
     home, source, puller = node_id(b"home"), node_id(b"srce"), node_id(b"pull")
     driver = process_id(home, b"driv")
     result = object_id(driver, 1)

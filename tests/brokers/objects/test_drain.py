@@ -1,8 +1,4 @@
-"""Objects that move home from a node that leaves: what their values refer to stays held.
-
-What    A home's directory that is told EVACUATE.
-Never   moves a byte.
-"""
+"""Tests that nested references survive when a draining node moves objects to the owner node."""
 
 from __future__ import annotations
 
@@ -15,7 +11,7 @@ DRIVER = process_id(HOME, b"driv")
 NEAR, FAR = process_id(HOME, b"near"), process_id(LEAVING, b"-far")
 
 
-def test_a_home_takes_over_references_of_the_second_execution_though_it_has_those_of_the_first():
+def test_the_owner_node_keeps_the_nested_references_of_both_executions():
     directory = ObjectDirectory(HOME)
     directory.node_joined(LEAVING)
     for process in (DRIVER, NEAR):
@@ -23,7 +19,7 @@ def test_a_home_takes_over_references_of_the_second_execution_though_it_has_thos
     result, first, second = object_id(DRIVER, 1), object_id(NEAR, 1), object_id(FAR, 1)
     directory.register_inline_result(NEAR, result, [first])
     directory.on_stored_at(LEAVING, result, -1, DRIVER)
-    for _ in range(2):  # The second time nothing is new.
+    for _ in range(2):  # The second call changes nothing.
         directory.evacuation.on_evacuate(LEAVING, [(result, [second])])
         assert directory.entries[result].contained == [first, second]
         assert result in directory.entries[second].holders

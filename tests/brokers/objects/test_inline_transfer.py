@@ -1,4 +1,4 @@
-"""Values that go to another node with the answer where they are: which, and where they end."""
+"""Tests values that are inlined in location replies between nodes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def along(memory: Memory) -> InlineTransfer:
     return InlineTransfer(OWN, members, directory=memory.directory, store=memory.store)
 
 
-def test_a_value_goes_to_who_wants_it_there_and_is_kept_where_it_is_waited_for(
+def test_a_value_is_inlined_for_a_node_that_wants_it_and_completes_the_pull(
     tmp_path: Path,
 ) -> None:
     memory = Memory(tmp_path)
@@ -49,7 +49,7 @@ def test_a_value_goes_to_who_wants_it_there_and_is_kept_where_it_is_waited_for(
     memory.store.close()
 
 
-def test_a_value_is_no_use_where_it_would_have_to_wait_for_memory(tmp_path: Path) -> None:
+def test_an_inlined_value_is_discarded_if_the_store_is_full(tmp_path: Path) -> None:
     memory = Memory(tmp_path)
     here = along(memory)
     for number in range(4):
@@ -64,7 +64,7 @@ def test_a_value_is_no_use_where_it_would_have_to_wait_for_memory(tmp_path: Path
     memory.store.close()
 
 
-def test_who_keeps_an_object_of_ours_is_asked_for_it_once(tmp_path: Path) -> None:
+def test_the_node_that_stores_an_owned_object_gets_only_one_value_request(tmp_path: Path) -> None:
     memory = Memory(tmp_path)
     here = along(memory)
     made = Pull(object_id(READER, 1), MB, (OTHER,), 0)

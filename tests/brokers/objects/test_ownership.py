@@ -1,9 +1,7 @@
-"""The books of a dead home's objects, taken over by its successor.
+"""Tests how a successor takes over the object metadata of a dead owner node.
 
-What    Cases by hand, then a Hypothesis machine: nodes hear of a death and of the successor in any
-        order, while references are passed on and dropped. Nobody waits for ever, and in the end
-        nothing is left.
-Never   opens a socket; sleeps.
+Hand-written cases come first. A Hypothesis state machine then reports the death to the nodes in any
+order while references move, and checks that no process hangs and nothing leaks.
 """
 
 from __future__ import annotations
@@ -21,14 +19,14 @@ from zray.protocol.ids import node_of
 
 @pytest.fixture
 def trio() -> Trio:
-    """Return three nodes that a GCS has told of each other."""
+    """Return three nodes that know each other from the GCS."""
     trio = Trio()
     trio.world.introduce()
     return trio
 
 
 def _die(trio: Trio, *, heir: int | None) -> None:
-    """The first node dies, and all others hear who has its books."""
+    """Kill the first node and notify the others of its successor."""
     world, (victim, *others) = trio.world, trio.nodes
     world.kill(victim.node_id)
     for node in others:
@@ -45,7 +43,7 @@ def _told(trio: Trio, process: bytes, identity: bytes) -> bytes:
 
 @pytest.mark.parametrize("heir", [1, 2])
 def test_a_copy_is_found_through_the_successor(trio: Trio, heir: int) -> None:
-    """B has pulled A's object, and C has its reference alone."""
+    """B has pulled A's object, and C has only a reference."""
     world = trio.world
     made = world.put(trio.a, [], large=True)
     for other in (trio.b, trio.c):
@@ -60,7 +58,7 @@ def test_a_copy_is_found_through_the_successor(trio: Trio, heir: int) -> None:
     world.finish()
 
 
-def test_a_small_value_that_somebody_knows_is_the_successor_s(trio: Trio) -> None:
+def test_the_successor_recovers_a_small_value_from_another_node(trio: Trio) -> None:
     world = trio.world
     made = world.put(trio.a, [], large=False)
     for other in (trio.b, trio.c):
@@ -72,8 +70,8 @@ def test_a_small_value_that_somebody_knows_is_the_successor_s(trio: Trio) -> Non
     world.finish()
 
 
-def test_a_result_that_was_kept_for_the_dead_is_kept_for_the_successor(trio: Trio) -> None:
-    """C has the reference, B the value, which nobody but A had asked it to keep."""
+def test_a_result_stored_for_a_dead_owner_node_is_kept_for_the_successor(trio: Trio) -> None:
+    """C has the reference and B has the value, which only A had asked B to keep."""
     world = trio.world
     made = world.compute(trio.b, trio.a, [], large=True)
     world.settle()
@@ -85,7 +83,9 @@ def test_a_result_that_was_kept_for_the_dead_is_kept_for_the_successor(trio: Tri
     world.finish()
 
 
-def test_who_waits_when_the_home_dies_is_answered_by_the_successor(trio: Trio) -> None:
+def test_the_successor_answers_requests_that_were_pending_when_the_owner_node_died(
+    trio: Trio,
+) -> None:
     world = trio.world
     made = world.compute(trio.b, trio.a, [], large=True)
     world.hold(trio.a, made)
@@ -100,7 +100,7 @@ def test_who_waits_when_the_home_dies_is_answered_by_the_successor(trio: Trio) -
     world.finish()
 
 
-def test_without_a_successor_it_is_the_owner_s_death(trio: Trio) -> None:
+def test_a_request_fails_with_owner_death_if_there_is_no_successor(trio: Trio) -> None:
     world = trio.world
     made = world.put(trio.a, [], large=True)
     world.give(trio.a, trio.c, made)
@@ -114,7 +114,7 @@ def test_without_a_successor_it_is_the_owner_s_death(trio: Trio) -> None:
     world.finish()
 
 
-def test_what_nobody_has_is_lost_when_all_have_spoken(trio: Trio) -> None:
+def test_an_object_is_declared_lost_only_after_all_nodes_have_reported(trio: Trio) -> None:
     world, (victim, heir, slow) = trio.world, trio.nodes
     made = world.put(trio.a, [], large=True)
     for other in (trio.b, trio.c):
@@ -131,7 +131,7 @@ def test_what_nobody_has_is_lost_when_all_have_spoken(trio: Trio) -> None:
     world.finish()
 
 
-def test_books_pass_on_when_the_successor_dies_as_well(trio: Trio) -> None:
+def test_metadata_fails_over_again_when_the_successor_dies(trio: Trio) -> None:
     world, (first, second, last) = trio.world, trio.nodes
     made = world.put(trio.a, [], large=True)
     for other in (trio.b, trio.c):
@@ -152,10 +152,10 @@ def test_books_pass_on_when_the_successor_dies_as_well(trio: Trio) -> None:
 
 @pytest.mark.parametrize("heir", [1, 2])
 @pytest.mark.parametrize("first", [1, 2])
-def test_second_copies_are_the_successor_s_with_what_they_contain(
+def test_the_successor_takes_over_replicas_with_their_nested_objects(
     trio: Trio, heir: int, first: int
 ) -> None:
-    """B has a second copy of A's value, and of the reference's in it."""
+    """B has replicas of A's value and of the object nested in it."""
     world, (home, *others) = trio.world, trio.nodes
     inner = world.put(trio.a, [], large=False)
     outer = world.put(trio.a, [inner], large=False)
@@ -172,7 +172,9 @@ def test_second_copies_are_the_successor_s_with_what_they_contain(
     world.finish()
 
 
-def test_a_successor_is_heard_by_who_does_not_know_of_its_office(trio: Trio) -> None:
+def test_a_node_accepts_replicas_from_a_successor_before_it_learns_of_the_failover(
+    trio: Trio,
+) -> None:
     world, (home, heir, slow) = trio.world, trio.nodes
     made = world.put(trio.a, [], large=False)
     world.give(trio.a, trio.b, made)
@@ -190,18 +192,18 @@ def test_a_successor_is_heard_by_who_does_not_know_of_its_office(trio: Trio) -> 
 
 
 def _leave(trio: Trio) -> None:
-    """The first node is to leave; the second one will have its books."""
+    """Drain the first node, with the second as its successor."""
     world, (leaving, heir, _third) = trio.world, trio.nodes
     takeovers = leaving.cluster.remote_objects.ownership_transfer
     takeovers.successor = lambda: heir.node_id
-    for _ in range(2):  # What has to be fetched first is there when it is asked for again.
+    for _ in range(2):  # The first round fetches the values that the second round needs.
         takeovers.replicate_to_successor()
         world.settle()
     assert takeovers.at_risk == 0
 
 
-def test_the_successor_of_a_node_that_leaves_has_its_objects_before(trio: Trio) -> None:
-    """C has a reference to a value of A, and in that value is another one."""
+def test_a_draining_node_replicates_its_objects_to_its_successor(trio: Trio) -> None:
+    """C references a value of A that contains another reference."""
     world, heir = trio.world, trio.nodes[1]
     inner = world.put(trio.a, [], large=True)
     outer = world.put(trio.a, [inner], large=True)
@@ -220,7 +222,7 @@ def test_the_successor_of_a_node_that_leaves_has_its_objects_before(trio: Trio) 
     world.finish()
 
 
-def test_a_node_that_stays_after_all_has_its_objects_alone(trio: Trio) -> None:
+def test_the_successor_drops_its_replicas_if_the_drain_is_aborted(trio: Trio) -> None:
     world, (leaving, heir, _third) = trio.world, trio.nodes
     made = world.put(trio.a, [], large=True)
     world.give(trio.a, trio.c, made)
@@ -235,7 +237,7 @@ def test_a_node_that_stays_after_all_has_its_objects_alone(trio: Trio) -> None:
 
 
 class TakeoverMachine(NodesMachine):
-    """Any order in which nodes hear of a death and of the successor."""
+    """Random orders in which nodes learn of a death and of the successor."""
 
     def __init__(self) -> None:
         super().__init__()

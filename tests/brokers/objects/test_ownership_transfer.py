@@ -1,8 +1,4 @@
-"""What a node that is about to leave waits for, so that its successor has all that is needed.
-
-What    The objects of one node, and a successor that is known, not known yet, or none.
-Never   brings an object anywhere.
-"""
+"""Tests when a draining node considers its objects safe at its successor."""
 
 from __future__ import annotations
 
@@ -44,7 +40,7 @@ def world() -> World:
     return World()
 
 
-def test_nothing_is_safe_before_the_successor_is_known(world: World) -> None:
+def test_objects_are_at_risk_until_the_successor_acknowledges_them(world: World) -> None:
     world.takeovers.replicate_to_successor()
     assert (world.takeovers.at_risk, world.sent) == (1, [])
     world.successor = HEIR
@@ -55,7 +51,7 @@ def test_nothing_is_safe_before_the_successor_is_known(world: World) -> None:
     assert world.takeovers.at_risk == 0
 
 
-def test_what_one_successor_has_is_not_safe_with_the_next(world: World) -> None:
+def test_objects_are_at_risk_again_when_the_successor_changes(world: World) -> None:
     world.successor = HEIR
     world.takeovers.replicate_to_successor()
     world.takeovers.on_replicate_ack(HEIR, [OBJECT])
@@ -63,6 +59,6 @@ def test_what_one_successor_has_is_not_safe_with_the_next(world: World) -> None:
     assert world.takeovers.at_risk == 1
 
 
-def test_where_nobody_is_to_come_after_it_a_node_waits_for_nobody(world: World) -> None:
+def test_a_node_without_a_possible_successor_does_not_wait(world: World) -> None:
     world.successor = None
     assert world.takeovers.at_risk == 0

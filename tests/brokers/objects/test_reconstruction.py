@@ -1,7 +1,6 @@
-"""Lost objects are made again: what runs, after what, and what is held for it.
+"""Tests lineage reconstruction: which tasks run, in which order, and which inputs are kept.
 
-What    The real directory of a node whose other nodes die; a test plays scheduler and workers.
-Never   opens a socket.
+The object directory is real; the test acts as the scheduler and the workers.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ MB = 1 << 20
 
 
 class World:
-    """The home of the objects, and all that its machine has commanded."""
+    """The owner node's object directory and a record of its commands."""
 
     def __init__(self) -> None:
         self.objects = ObjectDirectory(HOME)
@@ -40,10 +39,10 @@ class World:
         self.told: dict[bytes, bytes] = {}
         self.runs: list[Resubmit] = []
         self.looks_always = True
-        """Whether the books are looked through after each step: that takes as long as they are."""
+        """Whether to check invariants after each step, which takes time linear in the state."""
 
     def settle(self) -> None:
-        """Do what the node does at the end of a wake."""
+        """Run the end of one event loop iteration."""
         objects = self.objects
         while objects.commands:
             commands, objects.commands = objects.commands, []
@@ -61,12 +60,12 @@ class World:
             self.look()
 
     def look(self) -> None:
-        """Look whether the books agree with each other."""
+        """Check the invariants."""
         self.objects.check()
         self.objects.reconstruction.check()
 
     def made(self, number: int, *inputs: bytes, node: bytes = FAR, why_not: str = "") -> bytes:
-        """A task of the driver has run at a node, and made a large object."""
+        """Record a driver task that has produced a large object on the given node."""
         identity = object_id(DRIVER, number)
         if node != HOME:
             self.objects.on_stored_at(node, identity, MB, DRIVER)
@@ -79,28 +78,28 @@ class World:
         return identity
 
     def drop(self, *identities: bytes) -> None:
-        """The driver has no reference any more."""
+        """Release the driver's references."""
         self.objects.release(DRIVER, [], list(identities))
         self.settle()
 
     def lose(self, node: bytes) -> None:
-        """A node dies."""
+        """Kill a node."""
         self.objects.node_lost(node)
         self.objects.process_died(node)
         self.settle()
 
     def get(self, identity: bytes) -> None:
-        """The driver asks for a value."""
+        """Request a value for the driver."""
         self.objects.locate(DRIVER, [identity], Purpose.GET)
         self.settle()
 
     def take_runs(self) -> list[int]:
-        """Return the numbers of the tasks that are to run now."""
+        """Return the numbers of the tasks that are due to run."""
         runs, self.runs = self.runs, []
         return [run.batch.first + item for run in runs for item in range(run.low, run.high)]
 
     def run(self, number: int, found: bytes = outcome.REMOTE_OUTCOME) -> None:
-        """A task runs again, and makes what it made."""
+        """Complete a retried task with the given result."""
         if found == outcome.REMOTE_OUTCOME:
             self.objects.on_stored_at(THIRD, object_id(DRIVER, number), MB, HOME)
         self.objects.reconstruction.on_reconstructed(DRIVER, number, 0, 1, [found])
@@ -112,7 +111,7 @@ def world() -> World:
     return World()
 
 
-def test_a_lost_result_is_made_when_somebody_asks_and_not_before(world: World) -> None:
+def test_a_lost_result_is_reconstructed_only_on_demand(world: World) -> None:
     result = world.made(1)
     world.lose(FAR)
     assert not world.take_runs()
@@ -125,7 +124,7 @@ def test_a_lost_result_is_made_when_somebody_asks_and_not_before(world: World) -
     assert world.objects.reconstruction.counts()["made_again"] == 1
 
 
-def test_who_waits_when_the_node_dies_gets_the_value(world: World) -> None:
+def test_a_pending_get_triggers_reconstruction_when_the_node_dies(world: World) -> None:
     result = world.made(1)
     world.get(result)
     world.lose(FAR)
@@ -135,8 +134,8 @@ def test_who_waits_when_the_node_dies_gets_the_value(world: World) -> None:
     assert not world.told
 
 
-def test_parts_that_two_nodes_have_are_no_value(world: World) -> None:
-    """Each is named to the other as a source, since both were about to have it."""
+def test_two_partial_copies_do_not_prevent_reconstruction(world: World) -> None:
+    """Each node is listed as a source for the other, because both were pulling the object."""
     other = node_id(b"4th!")
     world.objects.node_joined(other)
     result = world.made(1)
@@ -144,15 +143,15 @@ def test_parts_that_two_nodes_have_are_no_value(world: World) -> None:
         world.objects.locate(node, [result], Purpose.GET)
     world.lose(FAR)
     assert not world.take_runs()
-    for node in (THIRD, other) * 2:  # Neither gets it from the other, and both ask again.
+    for node in (THIRD, other) * 2:  # Both pulls fail, and both nodes ask again.
         world.objects.on_copy_dropped(node, [result])
         world.objects.locate(node, [result], Purpose.GET)
         world.settle()
     assert world.take_runs() == [1]
 
 
-def test_a_chain_of_which_nothing_is_left_is_made_from_its_beginning(world: World) -> None:
-    """A thousand tasks deep: each needs a run, and none a call inside of a call."""
+def test_a_fully_lost_chain_is_reconstructed_from_its_start(world: World) -> None:
+    """The chain is a thousand tasks deep, so reconstruction must not recurse."""
     world.looks_always = False
     last = world.made(1)
     for number in range(2, 1001):
@@ -174,7 +173,7 @@ def test_a_chain_of_which_nothing_is_left_is_made_from_its_beginning(world: Worl
     assert not world.objects.reconstruction.tasks
 
 
-def test_what_no_task_can_make_stays_while_it_is_needed(world: World) -> None:
+def test_a_put_object_stays_while_lineage_needs_it(world: World) -> None:
     put = object_id(DRIVER, 50)
     world.objects.register(DRIVER, put, 0, MB, [], DRIVER)
     first = world.made(1, put)
@@ -186,7 +185,7 @@ def test_what_no_task_can_make_stays_while_it_is_needed(world: World) -> None:
     assert not world.objects.entries
 
 
-def test_of_several_returns_those_are_made_that_somebody_holds(world: World) -> None:
+def test_only_the_referenced_returns_of_a_task_are_restored(world: World) -> None:
     world.made(1)
     kept = object_id(DRIVER, return_number(1, 2))
     world.objects.on_stored_at(FAR, kept, MB, DRIVER)
@@ -202,7 +201,7 @@ def test_of_several_returns_those_are_made_that_somebody_holds(world: World) -> 
     assert world.told == {kept: b"\x80c"}
 
 
-def test_what_can_not_be_made_says_why(world: World) -> None:
+def test_an_unreconstructable_object_reports_the_reason(world: World) -> None:
     called = object_id(DRIVER, 7)
     world.objects.on_stored_at(FAR, called, MB, DRIVER)
     once = world.made(1, why_not=RUNS_ONCE)
@@ -216,7 +215,7 @@ def test_what_can_not_be_made_says_why(world: World) -> None:
     assert not world.take_runs()
 
 
-def test_a_task_that_fails_again_is_an_error_for_who_waits_and_runs_for_the_next(
+def test_a_failed_reconstruction_fails_the_waiter_and_is_retried_for_the_next_request(
     world: World,
 ) -> None:
     result = world.made(1)
@@ -229,7 +228,7 @@ def test_a_task_that_fails_again_is_an_error_for_who_waits_and_runs_for_the_next
     assert world.take_runs() == [1]
 
 
-def test_who_ends_while_inputs_are_made_leaves_nothing(world: World) -> None:
+def test_a_driver_that_dies_during_reconstruction_leaks_nothing(world: World) -> None:
     first = world.made(1)
     result = world.made(2, first)
     world.drop(first)
@@ -243,7 +242,7 @@ def test_who_ends_while_inputs_are_made_leaves_nothing(world: World) -> None:
     assert not world.take_runs()
 
 
-def test_what_can_not_be_read_from_disk_is_made_again(world: World) -> None:
+def test_an_unreadable_spilled_object_is_reconstructed(world: World) -> None:
     result = object_id(DRIVER, 1)
     world.objects.register(WORKER, result, 0, MB, [], DRIVER)
     world.made(1, node=HOME)
@@ -256,7 +255,7 @@ def test_what_can_not_be_read_from_disk_is_made_again(world: World) -> None:
     assert not world.told
 
 
-def test_nothing_of_a_job_that_has_ended_runs_again(world: World) -> None:
+def test_tasks_of_a_finished_job_are_not_reconstructed(world: World) -> None:
     result = world.made(1, world.made(2))
     world.lose(FAR)
     world.get(result)
@@ -276,8 +275,8 @@ def _record(catalog: LocalTables, number: int, payload: bytes) -> int:
     return catalog.tasks_submitted("job", DRIVER, [[0, number, 1, 0, 1, 0, 3]], [payload])
 
 
-def test_records_that_are_needed_outlive_the_cap(world: World, tmp_path: Any) -> None:
-    """Three times what the ledger may have is submitted after a task whose result is held."""
+def test_needed_lineage_records_survive_log_truncation(world: World, tmp_path: Any) -> None:
+    """After a task whose result is referenced, the test submits three times the log's capacity."""
     catalog = LocalTables(
         str(tmp_path), node=HOME, durable=False, resources={}, lineage_bytes_max=MB
     )
@@ -299,7 +298,7 @@ def test_records_that_are_needed_outlive_the_cap(world: World, tmp_path: Any) ->
         catalog.close(0.0)
 
 
-def test_where_all_that_is_needed_is_too_much_the_oldest_is_given_up(
+def test_the_oldest_lineage_is_dropped_if_the_needed_records_exceed_the_cap(
     world: World, tmp_path: Any
 ) -> None:
     catalog = LocalTables(
@@ -326,7 +325,7 @@ def test_where_all_that_is_needed_is_too_much_the_oldest_is_given_up(
         catalog.close(0.0)
 
 
-def test_values_that_lineage_alone_needs_take_no_more_than_the_store(world: World) -> None:
+def test_objects_pinned_only_by_lineage_do_not_exceed_the_store_capacity(world: World) -> None:
     results = []
     for number in range(1, 5):
         put = object_id(DRIVER, 50 + number)

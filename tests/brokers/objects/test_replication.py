@@ -1,4 +1,4 @@
-"""Objects that are to be at two nodes, case by case; in any order: test_directory_nodes.py."""
+"""Tests object replication to a second node; test_directory_nodes.py covers random orders."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ ACTOR = b"actor"
 
 @pytest.fixture
 def trio() -> Trio:
-    """Return three nodes that a GCS has told of each other."""
+    """Return three nodes that know each other from the GCS."""
     trio = Trio()
     trio.world.introduce()
     return trio
@@ -24,7 +24,7 @@ def _is_at(node: Node, identity: bytes) -> bool:
 
 
 def _copied(trio: Trio, identity: bytes, question: int = 1) -> bool:
-    """An actor of the first node names an object; returns whether it hears that it may go on."""
+    """Request replication for an actor on the first node and return whether it is acknowledged."""
     first = trio.nodes[0]
     first.objects.replication.request(ACTOR, question, [identity])
     trio.step()
@@ -33,7 +33,9 @@ def _copied(trio: Trio, identity: bytes, question: int = 1) -> bool:
     return (ACTOR, question) in first.cluster.answered
 
 
-def test_a_value_is_at_the_successor_before_its_reference_leaves(trio: Trio) -> None:
+def test_a_value_reaches_the_successor_before_its_reference_is_released_to_callers(
+    trio: Trio,
+) -> None:
     world = trio.world
     inner = world.put(trio.a, [], large=True)
     made = world.put(trio.a, [inner], large=True)
@@ -49,7 +51,7 @@ def test_a_value_is_at_the_successor_before_its_reference_leaves(trio: Trio) -> 
     world.finish()
 
 
-def test_a_small_value_is_known_to_the_successor(trio: Trio) -> None:
+def test_a_small_value_is_replicated_to_the_successor(trio: Trio) -> None:
     world = trio.world
     made = world.put(trio.a, [], large=False)
     assert _copied(trio, made)
@@ -60,7 +62,7 @@ def test_a_small_value_is_known_to_the_successor(trio: Trio) -> None:
     world.finish()
 
 
-def test_a_result_is_at_its_callers_node_before_it_hears_of_it(trio: Trio) -> None:
+def test_a_result_is_replicated_to_the_node_of_its_caller(trio: Trio) -> None:
     world = trio.world
     inner = world.put(trio.a, [], large=True)
     made = world.compute(trio.a, trio.c, [inner], large=True)
@@ -73,7 +75,7 @@ def test_a_result_is_at_its_callers_node_before_it_hears_of_it(trio: Trio) -> No
     world.finish()
 
 
-def test_both_copies_go_with_the_last_reference(trio: Trio) -> None:
+def test_both_copies_are_freed_with_the_last_reference(trio: Trio) -> None:
     made = trio.world.put(trio.a, [], large=True)
     assert _copied(trio, made)
     trio.world.drop(trio.a, made)
@@ -82,7 +84,7 @@ def test_both_copies_go_with_the_last_reference(trio: Trio) -> None:
     trio.world.finish()
 
 
-def test_neither_copy_makes_way_where_memory_is_short(trio: Trio) -> None:
+def test_neither_copy_is_evicted_under_memory_pressure(trio: Trio) -> None:
     world = trio.world
     mine = world.put(trio.a, [], large=True)
     theirs = world.compute(trio.a, trio.c, [], large=True)
@@ -94,7 +96,7 @@ def test_neither_copy_makes_way_where_memory_is_short(trio: Trio) -> None:
     world.finish()
 
 
-def test_a_copy_that_is_lost_is_made_anew(trio: Trio) -> None:
+def test_a_lost_replica_is_recreated(trio: Trio) -> None:
     world, (first, second, third) = trio.world, trio.nodes
     made = world.put(trio.a, [], large=True)
     assert _copied(trio, made)
@@ -107,7 +109,7 @@ def test_a_copy_that_is_lost_is_made_anew(trio: Trio) -> None:
     world.finish()
 
 
-def test_the_successor_has_another_copy_made(trio: Trio) -> None:
+def test_the_successor_creates_a_new_replica(trio: Trio) -> None:
     world, third = trio.world, trio.nodes[2]
     made = world.put(trio.a, [], large=True)
     assert _copied(trio, made)
@@ -120,7 +122,7 @@ def test_the_successor_has_another_copy_made(trio: Trio) -> None:
     world.finish()
 
 
-def test_who_is_alone_is_answered_and_copies_follow_when_others_come(trio: Trio) -> None:
+def test_a_lone_node_acknowledges_immediately_and_replicates_when_others_join(trio: Trio) -> None:
     world, first = trio.world, trio.nodes[0]
     keeper, first.objects.replication.successor = first.objects.replication.successor, lambda: None
     made = world.put(trio.a, [], large=True)
@@ -134,7 +136,7 @@ def test_who_is_alone_is_answered_and_copies_follow_when_others_come(trio: Trio)
     world.finish()
 
 
-def test_an_actor_waits_until_it_is_known_who_could_keep_it(trio: Trio) -> None:
+def test_an_actor_waits_until_the_replica_node_is_known(trio: Trio) -> None:
     world, first = trio.world, trio.nodes[0]
     keeper, first.objects.replication.successor = first.objects.replication.successor, lambda: b""
     made = world.put(trio.a, [], large=True)
@@ -149,7 +151,7 @@ def test_an_actor_waits_until_it_is_known_who_could_keep_it(trio: Trio) -> None:
     world.finish()
 
 
-def test_without_a_second_copy_it_is_lost(trio: Trio) -> None:
+def test_an_unreplicated_object_is_lost_with_its_node(trio: Trio) -> None:
     made = trio.world.put(trio.a, [], large=True)
     trio.world.give(trio.a, trio.c, made)
     trio.world.settle()

@@ -1,8 +1,4 @@
-"""What the last life of an actor had held, until the next one has it.
-
-What    Holds stay, what was still to be made is lost at once.
-Never   starts a process.
-"""
+"""Tests that a crashed actor's references stay pinned until the actor has restarted."""
 
 from __future__ import annotations
 
@@ -27,7 +23,9 @@ def objects() -> ObjectDirectory:
     return directory
 
 
-def test_what_a_life_had_held_is_there_for_the_next_one(objects: ObjectDirectory) -> None:
+def test_the_references_of_a_dead_incarnation_are_available_to_the_next_one(
+    objects: ObjectDirectory,
+) -> None:
     estates, put = RestartPins(objects), object_id(LIFE, 1)
     objects.share(LIFE, put, VALUE, [], first=True)
     estates.worker_died(LIFE, [ACTOR])
@@ -38,7 +36,7 @@ def test_what_a_life_had_held_is_there_for_the_next_one(objects: ObjectDirectory
     assert list(objects.entries[put].holders) == [NEXT_LIFE]
 
 
-def test_what_the_next_life_does_not_hold_goes_when_it_has_started(
+def test_unclaimed_references_are_released_when_the_actor_has_restarted(
     objects: ObjectDirectory,
 ) -> None:
     estates, put = RestartPins(objects), object_id(LIFE, 1)
@@ -49,7 +47,7 @@ def test_what_the_next_life_does_not_hold_goes_when_it_has_started(
     assert not objects.entries
 
 
-def test_what_was_held_goes_where_nobody_has_the_books_of_its_actor(
+def test_references_are_released_if_the_actor_has_no_owner_node(
     objects: ObjectDirectory,
 ) -> None:
     estates, put = RestartPins(objects), object_id(LIFE, 1)
@@ -62,7 +60,7 @@ def test_what_was_held_goes_where_nobody_has_the_books_of_its_actor(
     assert not objects.entries
 
 
-def test_what_a_shared_worker_had_held_is_there_for_the_last_of_its_actors(
+def test_the_references_of_a_shared_worker_stay_until_its_last_actor_has_restarted(
     objects: ObjectDirectory,
 ) -> None:
     estates, put, second = RestartPins(objects), object_id(LIFE, 1), object_id(OTHER, 2)
@@ -75,7 +73,7 @@ def test_what_a_shared_worker_had_held_is_there_for_the_last_of_its_actors(
     assert not objects.entries
 
 
-def test_who_waits_for_what_a_life_was_to_make_is_told_at_once(objects: ObjectDirectory) -> None:
+def test_pending_objects_of_a_dead_incarnation_fail_immediately(objects: ObjectDirectory) -> None:
     estates, awaited = RestartPins(objects), object_id(LIFE, 1)
     objects.share(LIFE, awaited, None, [], first=True)
     objects.add_refs(OTHER, [awaited])

@@ -1,8 +1,4 @@
-"""Spill files: all or nothing on disk, and never wrong bytes back.
-
-What    SpillStore on a real directory; a full disk by a file size limit and by its own bound.
-Never   leaves files behind.
-"""
+"""Tests spill files in a real directory: atomic writes, full disks and corruption."""
 
 from __future__ import annotations
 
@@ -26,7 +22,7 @@ def store(tmp_path: Path) -> SpillStore:
 
 
 @pytest.mark.parametrize("nbytes", [0, 1, 5000, len(LARGE)])
-def test_an_object_comes_back_as_it_was(store: SpillStore, nbytes: int) -> None:
+def test_a_spilled_object_round_trips(store: SpillStore, nbytes: int) -> None:
     file = store.write(ONE, LARGE[:nbytes])
     assert os.stat(file.path).st_size == file.nbytes == store.used_bytes == nbytes
     dest = bytearray(nbytes)
@@ -34,7 +30,7 @@ def test_an_object_comes_back_as_it_was(store: SpillStore, nbytes: int) -> None:
     assert dest == LARGE[:nbytes]
 
 
-def test_deleting_gives_the_room_back_and_twice_does_no_harm(store: SpillStore) -> None:
+def test_delete_frees_the_space_and_is_idempotent(store: SpillStore) -> None:
     first, second = store.write(ONE, LARGE[:10]), store.write(TWO, LARGE[:20])
     store.delete(first)
     store.delete(first)
@@ -43,14 +39,16 @@ def test_deleting_gives_the_room_back_and_twice_does_no_harm(store: SpillStore) 
     assert store.write(ONE, LARGE[:30]).nbytes == 30
 
 
-def test_one_that_goes_again_outlives_the_file_it_came_back_from(store: SpillStore) -> None:
+def test_deleting_an_old_spill_file_keeps_a_newer_file_of_the_same_object(
+    store: SpillStore,
+) -> None:
     first, second = store.write(ONE, LARGE[:10]), store.write(ONE, LARGE[:10])
     store.delete(first)
     store.read_into(second, memoryview(bytearray(10)))
     assert store.used_bytes == 10
 
 
-def test_over_its_bound_it_refuses_and_keeps_what_it_has(tmp_path: Path) -> None:
+def test_a_write_over_the_capacity_fails_and_keeps_existing_files(tmp_path: Path) -> None:
     store = SpillStore(str(tmp_path), capacity_bytes=100)
     file = store.write(ONE, LARGE[:60])
     with pytest.raises(OutOfDiskError, match="limit of 100 bytes") as caught:
@@ -82,9 +80,7 @@ def test_a_full_disk_leaves_nothing_half_written(
     assert store.write(ONE, LARGE).nbytes == len(LARGE)
 
 
-def test_short_writes_of_the_system_are_continued(
-    store: SpillStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_short_writes_are_continued(store: SpillStore, monkeypatch: pytest.MonkeyPatch) -> None:
     real = os.pwrite
     monkeypatch.setattr(os, "pwrite", lambda fd, data, offset: real(fd, data[:3000], offset))
     file = store.write(ONE, LARGE[:10_000])
@@ -93,7 +89,7 @@ def test_short_writes_of_the_system_are_continued(
     assert dest == LARGE[:10_000]
 
 
-def test_changed_bytes_are_a_lost_object_and_not_a_wrong_value(store: SpillStore) -> None:
+def test_a_corrupt_spill_file_raises_object_lost_error(store: SpillStore) -> None:
     file = store.write(ONE, LARGE)
     with open(file.path, "r+b") as damaged:
         damaged.seek(17_000_000)
@@ -113,7 +109,7 @@ def test_a_short_or_missing_file_is_a_lost_object(store: SpillStore) -> None:
         store.read_into(file, memoryview(bytearray(file.nbytes)))
 
 
-def test_files_of_an_earlier_run_are_removed_at_the_start_and_all_at_the_end(
+def test_spill_files_are_removed_at_startup_and_at_close(
     tmp_path: Path,
 ) -> None:
     first = SpillStore(str(tmp_path / "spill"))

@@ -1,8 +1,6 @@
-"""What stays in a node's memory and what makes way: extents that are sent from, and copies.
+"""Tests the store's memory management: pins, eviction and fallback allocation on disk.
 
-What    The real store with a small segment and a real directory of a node among others. Spilling
-        itself is tests/brokers/objects/test_spill.py's, and tests/sim's.
-Never   sends anything.
+test_spill.py and tests/sim cover spilling itself.
 """
 
 from __future__ import annotations
@@ -33,7 +31,7 @@ MB = 1 << 20
 
 
 class Memory:
-    """A store of 4 MB, and what its directory has commanded."""
+    """A 4 MB store with a real object directory."""
 
     def __init__(self, folder: Path) -> None:
         self.directory = ObjectDirectory(OWN)
@@ -51,13 +49,13 @@ class Memory:
         )
 
     def allocate(self) -> list[Extent | None]:
-        """Ask for 1 MB; what is returned has the extent as soon as it is there."""
+        """Request 1 MB and return a list that receives the extent."""
         got: list[Extent | None] = []
         self.store.allocate(OWN, MB, 0.0, lambda extent, _error: got.append(extent))
         return got
 
     def copy(self, number: int) -> bytes:
-        """Pull an object of the other node, for a process that has it mapped."""
+        """Pull a remote object for a process that then maps it."""
         identity = object_id(process_id(OTHER, b"made"), number)
         directory = self.directory
         directory.add_refs(READER, [identity])
@@ -70,7 +68,7 @@ class Memory:
         return identity
 
     def perform(self) -> None:
-        """Free what the directory says is free."""
+        """Run the object directory's commands to free extents."""
         commands, self.directory.commands = self.directory.commands, []
         for command in commands:
             if isinstance(command, FreeExtent):
@@ -86,7 +84,7 @@ def memory(tmp_path: Path) -> Iterator[Memory]:
     made.store.close()
 
 
-def test_an_extent_that_is_sent_from_outlives_its_object(memory: Memory) -> None:
+def test_a_pinned_extent_outlives_its_object(memory: Memory) -> None:
     identity = memory.copy(1)
     offset = memory.directory.entries[identity].offset
     memory.store.pin(offset)
@@ -101,7 +99,7 @@ def test_an_extent_that_is_sent_from_outlives_its_object(memory: Memory) -> None
     assert not memory.store.allocator.used_bytes
 
 
-def test_copies_make_way_without_being_written(memory: Memory) -> None:
+def test_secondary_copies_are_evicted_without_spilling(memory: Memory) -> None:
     copies = [memory.copy(number) for number in range(4)]
     got = memory.allocate()
     assert memory.asked == [{READER: copies}], "all of them are mapped"
@@ -113,7 +111,7 @@ def test_copies_make_way_without_being_written(memory: Memory) -> None:
     assert [each for each in copies if memory.directory.entries[each].offset < 0] == copies[:1]
 
 
-def test_a_copy_that_is_sent_on_does_not_make_way(memory: Memory) -> None:
+def test_a_pinned_copy_is_not_evicted(memory: Memory) -> None:
     copies = [memory.copy(number) for number in range(4)]
     memory.directory.unpinned(READER, copies)
     memory.store.pin(memory.directory.entries[copies[0]].offset)
@@ -124,7 +122,7 @@ def test_a_copy_that_is_sent_on_does_not_make_way(memory: Memory) -> None:
     memory.store.unpin(memory.directory.entries[copies[0]].offset)
 
 
-def test_at_the_memory_limit_the_store_makes_room_instead_of_growing(
+def test_the_store_evicts_instead_of_growing_at_the_memory_limit(
     memory: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     copies = [memory.copy(number) for number in range(2)]
@@ -140,7 +138,7 @@ def test_at_the_memory_limit_the_store_makes_room_instead_of_growing(
     assert memory.store.allocator.used_bytes == 2 * MB
 
 
-def test_a_store_that_may_not_grow_and_has_nothing_to_give_says_which_limit_it_was(
+def test_a_store_that_cannot_grow_or_evict_names_the_limit_in_its_error(
     memory: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
@@ -155,8 +153,8 @@ def test_a_store_that_may_not_grow_and_has_nothing_to_give_says_which_limit_it_w
     assert "can't grow: group x is full" in str(error)
 
 
-def test_what_has_no_room_beside_objects_in_use_gets_an_extent_on_disk(memory: Memory) -> None:
-    """It takes no memory, so nothing of it is written to disk to make room."""
+def test_an_allocation_falls_back_to_disk_if_objects_in_use_fill_the_store(memory: Memory) -> None:
+    """A fallback extent uses no memory, so the store never spills it."""
     for number in range(4):
         memory.copy(number)
     got = [*memory.allocate(), *memory.allocate()]
@@ -178,7 +176,9 @@ def test_what_has_no_room_beside_objects_in_use_gets_an_extent_on_disk(memory: M
     assert bytes(view[:5]) == b"other"
 
 
-def test_what_tasks_hold_that_wait_for_memory_themselves_is_not_waited_for(memory: Memory) -> None:
+def test_the_store_does_not_wait_for_memory_held_by_tasks_that_also_wait_for_memory(
+    memory: Memory,
+) -> None:
     copies = [memory.copy(number) for number in range(4)]
     directory = memory.directory
     assert not memory.store.is_waiting_for_space(READER), "it has what it wants"
@@ -203,7 +203,9 @@ def test_what_tasks_hold_that_wait_for_memory_themselves_is_not_waited_for(memor
     assert memory.allocate()[0] is not None, "there is room in memory again"
 
 
-def test_who_waits_for_what_it_has_made_itself_waits_for_memory_too(memory: Memory) -> None:
+def test_a_process_that_restores_its_own_object_counts_as_waiting_for_memory(
+    memory: Memory,
+) -> None:
     directory = memory.directory
     (extent,) = memory.allocate()
     assert extent is not None
@@ -218,7 +220,7 @@ def test_who_waits_for_what_it_has_made_itself_waits_for_memory_too(memory: Memo
     assert not directory.is_waiting_for_transfers(READER)
 
 
-def test_room_that_is_free_on_disk_again_is_used_though_the_disk_was_full(memory: Memory) -> None:
+def test_freed_disk_space_is_reused_after_the_disk_was_full(memory: Memory) -> None:
     for number in range(4):
         memory.copy(number)
     memory.store.spill.capacity_bytes = MB
@@ -235,8 +237,10 @@ def test_room_that_is_free_on_disk_again_is_used_though_the_disk_was_full(memory
     assert got[0] is not None
 
 
-def test_spare_extents_have_memory(memory: Memory) -> None:
-    """Who gets one writes to it without a commit: a lack of memory would be a signal there."""
+def test_spare_extents_are_committed(memory: Memory) -> None:
+    """A client writes to a spare extent without committing it, so missing memory would raise a
+    signal.
+    """
     for _ in range(2):
         (extent,) = memory.allocate()
         assert extent is not None
@@ -247,8 +251,8 @@ def test_spare_extents_have_memory(memory: Memory) -> None:
             assert not memory.store.segment.holes(offset, MB)
 
 
-def test_what_is_lent_ahead_is_no_more_than_half_of_the_memory(memory: Memory) -> None:
-    """And the fresh ones are named, since nobody has committed them."""
+def test_preallocation_is_limited_to_half_of_the_store(memory: Memory) -> None:
+    """The store marks fresh extents, because they are not committed yet."""
     store = memory.store
     warm, fresh = store.lease_ahead(OWN, MB)
     assert len(warm) + len(fresh) == 2
@@ -258,7 +262,7 @@ def test_what_is_lent_ahead_is_no_more_than_half_of_the_memory(memory: Memory) -
     assert store.allocator.used_bytes == 0
 
 
-def test_a_fresh_extent_that_comes_back_unused_is_fresh_for_the_next(memory: Memory) -> None:
+def test_a_fresh_extent_that_is_returned_unused_stays_fresh(memory: Memory) -> None:
     store = memory.store
     _warm, fresh = store.lease_ahead(OWN, MB)
     assert fresh
@@ -268,13 +272,13 @@ def test_a_fresh_extent_that_comes_back_unused_is_fresh_for_the_next(memory: Mem
     assert not any(store.segment.holes(offset, MB) for offset in warm_again)
 
 
-def test_nothing_is_lent_ahead_while_somebody_waits_for_room(memory: Memory) -> None:
+def test_nothing_is_preallocated_while_an_allocation_is_waiting(memory: Memory) -> None:
     taken = [memory.allocate() for _ in range(5)]
     assert taken[-1] == []
     assert memory.store.lease_ahead(READER, 4096) == ([], [])
 
 
-def test_who_waits_for_memory_that_only_those_have_who_wait_too_gets_the_disk_at_once(
+def test_an_allocation_falls_back_to_disk_immediately_if_all_holders_are_waiting(
     memory: Memory,
 ) -> None:
     copies = [memory.copy(number) for number in range(4)]
@@ -290,8 +294,8 @@ def test_who_waits_for_memory_that_only_those_have_who_wait_too_gets_the_disk_at
     assert all(memory.directory.entries[each].offset >= 0 for each in copies)
 
 
-def test_of_much_that_goes_to_disk_at_once_some_old_objects_follow(memory: Memory) -> None:
-    """They are the oldest that nobody uses. Who knows where one lies is asked first."""
+def test_sustained_fallback_allocation_spills_some_old_objects(memory: Memory) -> None:
+    """The store picks the oldest unused objects and first asks processes to unpin them."""
     store, directory = memory.store, memory.directory
     made = [object_id(READER, number + 1) for number in range(4)]
     for identity in made:
@@ -342,7 +346,7 @@ def used_bytes(memory: Memory) -> int:
     return memory.store.statistics()["used_bytes"]
 
 
-def test_a_dropped_client_keeps_its_extents_until_it_closes_and_then_those_it_reads(
+def test_a_disconnected_client_keeps_its_extents_until_it_closes_and_drops_its_views(
     memory: Memory,
 ) -> None:
     client = connect(memory)
@@ -367,7 +371,7 @@ def test_a_view_of_an_extent_on_disk_keeps_it_after_the_client_has_closed(memory
     assert memory.store.statistics()["spill_bytes"] == 0
 
 
-def test_a_write_that_is_under_way_at_close_does_not_reach_the_store(memory: Memory) -> None:
+def test_a_write_in_progress_at_close_does_not_reach_the_store(memory: Memory) -> None:
     client = connect(memory)
     offset = lease(memory)
     target = client.writable(offset, MB)

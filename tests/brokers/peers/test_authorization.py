@@ -1,8 +1,4 @@
-"""What clients and gateways say on links, message by message.
-
-What    Kinds for a role, what a client says of others, calls of gateways that are no data.
-Never   opens a socket.
-"""
+"""Tests which peer messages clients and gateways may send, by role and content."""
 
 from __future__ import annotations
 
@@ -34,7 +30,7 @@ WORKER, ACTOR = b"othr0001", b"othrdriv" + bytes(8)
 
 
 def look(role: Role, kind: int, fields: Sequence[Any]) -> None:
-    """Look at a message of a role as the node's door does."""
+    """Check a message from the given role as the node's listener does."""
     message = [1, kind, 0, *fields]
     check_role(check_link_message(message, 0, PEER, OTHER), role, message, PEER)
 
@@ -72,12 +68,12 @@ OF_OTHERS: list[tuple[int, list[Any]]] = [
 
 
 @pytest.mark.parametrize(("kind", "fields"), ITS_OWN)
-def test_a_client_speaks_of_itself_and_its_own_jobs(kind: int, fields: list[Any]) -> None:
+def test_a_client_may_send_messages_about_itself_and_its_jobs(kind: int, fields: list[Any]) -> None:
     look(Role.CLIENT, kind, fields)
 
 
 @pytest.mark.parametrize(("kind", "fields"), OF_OTHERS_AS_A_NODE_MAY)
-def test_what_a_client_says_of_others_is_refused(kind: int, fields: list[Any]) -> None:
+def test_a_client_may_not_send_messages_about_other_nodes(kind: int, fields: list[Any]) -> None:
     with pytest.raises(RoleError, match="only of itself"):
         look(Role.CLIENT, kind, fields)
     look(Role.NODE, kind, fields)
@@ -85,12 +81,14 @@ def test_what_a_client_says_of_others_is_refused(kind: int, fields: list[Any]) -
 
 @pytest.mark.parametrize(("kind", "fields"), OF_OTHERS)
 @pytest.mark.parametrize("role", [Role.NODE, Role.CLIENT])
-def test_what_nobody_may_say_of_others_is_refused(role: Role, kind: int, fields: list[Any]) -> None:
+def test_no_role_may_send_messages_about_the_jobs_or_actors_of_another_node(
+    role: Role, kind: int, fields: list[Any]
+) -> None:
     with pytest.raises(BreachError, match="not the sender's"):
         look(role, kind, fields)
 
 
-def test_what_processes_say_is_of_those_of_the_node_that_brings_it() -> None:
+def test_a_node_may_relay_messages_only_from_its_own_processes() -> None:
     own, others = seal(WORKER, DRIVER, [b"x"]), seal(WORKER, STRANGER, [b"x"])
     check_sources(Role.CLIENT, PEER, [*own, *own])
     malicious: list[list[bytes]] = [others, [*own, *others], [b""], [WORKER + DRIVER]]
@@ -100,7 +98,7 @@ def test_what_processes_say_is_of_those_of_the_node_that_brings_it() -> None:
 
 
 @pytest.mark.parametrize("role", [Role.CLIENT, Role.GATEWAY])
-def test_kinds_of_others_are_refused_whatever_is_in_them(role: Role) -> None:
+def test_message_kinds_of_other_roles_are_rejected_regardless_of_content(role: Role) -> None:
     for row in PEER_ROWS.values():
         if role not in row.senders:
             with pytest.raises(RoleError, match=role):
@@ -108,9 +106,10 @@ def test_kinds_of_others_are_refused_whatever_is_in_them(role: Role) -> None:
 
 
 @given(st.lists(st.none() | st.integers() | st.binary() | st.text(), max_size=7))
-def test_fields_of_no_shape_are_refused_and_nothing_worse(fields: list[Any]) -> None:
+def test_malformed_fields_raise_only_the_expected_errors(fields: list[Any]) -> None:
     for row in PEER_ROWS.values():
-        fitting = (fields + [None] * len(row.fields))[: len(row.fields)]  # frames.unpack() counts.
+        # frames.unpack() checks the count.
+        fitting = (fields + [None] * len(row.fields))[: len(row.fields)]
         for role in Role:
             try:
                 look(role, row.kind, fitting)
@@ -118,7 +117,7 @@ def test_fields_of_no_shape_are_refused_and_nothing_worse(fields: list[Any]) -> 
                 continue
 
 
-# -- calls of gateways -----------------------------------------------------------------------------
+# -- gateway calls -------------------------------------------------------------------------------
 
 
 def call(
@@ -144,7 +143,7 @@ FINE = encode_data((1, "a", np.arange(3)))
         call(FINE, returns=-1),
     ],
 )
-def test_calls_with_data_are_brought_on(row: list[Any]) -> None:
+def test_calls_with_plain_data_are_forwarded(row: list[Any]) -> None:
     assert refused_calls(sent(row, row)) is None
     assert refused_calls([memoryview(sent(row)[0])]) is None
 
@@ -165,7 +164,7 @@ def test_calls_with_data_are_brought_on(row: list[Any]) -> None:
         (call(FINE, method=packb(["__reduce__", "", {}])), "__reduce__"),
     ],
 )
-def test_calls_that_are_code_are_refused_with_all_that_came_with_them(
+def test_a_call_that_could_run_code_is_rejected_with_its_whole_batch(
     row: list[Any], why: str
 ) -> None:
     refused = refused_calls(sent(call(FINE, number=6, returns=2), row))
@@ -199,10 +198,10 @@ def test_calls_that_are_code_are_refused_with_all_that_came_with_them(
     ],
     ids=repr,
 )
-def test_what_no_driver_of_a_gateway_sends_is_a_lie(payloads: list[bytes]) -> None:
+def test_a_malformed_gateway_message_is_a_protocol_error(payloads: list[bytes]) -> None:
     with pytest.raises(RemoteProtocolError):
         refused_calls(payloads)
 
 
-def test_a_gateway_may_say_how_far_it_has_read() -> None:
+def test_a_gateway_may_acknowledge_consumed_stream_items() -> None:
     assert refused_calls([frames.pack(messages.CONSUMED, 5, 2)]) is None

@@ -1,8 +1,6 @@
-"""A successor that speaks before others know of its office is heard as soon as they do.
+"""Tests that messages from a successor are buffered until the GCS confirms the failover.
 
-What    Each message that names something of its sender's, in the name of a dead node: from the
-        table of messages, with the fields of an honest node.
-Never   opens a socket, or asks a GCS.
+The cases cover every message kind that names an id of its sender, sent on behalf of a dead node.
 """
 
 from __future__ import annotations
@@ -27,11 +25,11 @@ from zray.protocol.peer_messages import PEER_ROWS
 from zray.protocol.roles import Role
 
 OPEN = (link_messages.LINK_HELLO,)
-"""Of who it is itself, dead nodes are no matter."""
+"""These messages identify the sender itself, so failover does not affect them."""
 
 
 def _is_spoken_for(kind: int) -> bool:
-    """Whether a message in the name of another node is its successor's to say."""
+    """Return whether only a successor may send this kind on behalf of another node."""
     message = frames.unpack(frames.pack(kind, *_fields(kind), payloads=payloads_of(kind)))
     try:
         check_link_message(message, payloads_of(kind), THEIRS, OURS)
@@ -48,7 +46,7 @@ SPOKEN_FOR = sorted(filter(_is_spoken_for, HONEST))
 
 
 class World:
-    """One node that hears a successor, and what of it is obeyed."""
+    """A node that receives messages from a successor and records those that it handles."""
 
     def __init__(self) -> None:
         self.obeyed: list[int] = []
@@ -82,19 +80,19 @@ class World:
         peer_messages.handle(self.cluster, self.sender, header, [b""] * count)
 
     def answer(self) -> None:
-        """The table of nodes is here as it was when the GCS was asked last."""
+        """Complete the latest refresh of the node table."""
         self.asked.pop()()
         self.cluster.deferred_messages.replay(
             lambda *said: peer_messages.handle(self.cluster, *said)
         )
 
 
-def test_there_are_such_messages() -> None:
+def test_the_list_of_successor_message_kinds_is_not_empty() -> None:
     assert {link_messages.JOURNAL_DELETE, link_messages.JOURNAL_RESTORE} <= set(SPOKEN_FOR)
 
 
 @pytest.mark.parametrize("kind", SPOKEN_FOR, ids=lambda kind: PEER_ROWS[kind].name)
-def test_a_successor_is_heard_when_its_office_is_known(kind: int) -> None:
+def test_buffered_messages_are_handled_once_the_failover_is_confirmed(kind: int) -> None:
     world = World()
     world.hear(kind, _fields(kind))
     world.hear(link_messages.WORKERS_EXITED, [])
@@ -108,7 +106,7 @@ def test_a_successor_is_heard_when_its_office_is_known(kind: int) -> None:
 
 
 @pytest.mark.parametrize("kind", SPOKEN_FOR, ids=lambda kind: PEER_ROWS[kind].name)
-def test_who_speaks_for_a_living_node_is_shut_out(kind: int) -> None:
+def test_a_sender_that_acts_for_a_live_node_is_banned(kind: int) -> None:
     world = World()
     world.hear(kind, _fields(kind))
     assert not world.shut_out
@@ -117,8 +115,8 @@ def test_who_speaks_for_a_living_node_is_shut_out(kind: int) -> None:
     assert (world.obeyed, world.asked) == ([], [])
 
 
-def test_each_word_is_judged_by_a_table_that_was_read_behind_it() -> None:
-    """While the first one waits its sender may take over from another node."""
+def test_each_message_is_checked_against_a_node_table_read_after_it_arrived() -> None:
+    """The sender may take over another node while its first message is buffered."""
     world = World()
     third = node_id(b"late")
     world.membership.table_changed(NodeRow(third, 1, "tcp://third:1", alive=True), 0.0)
@@ -134,8 +132,8 @@ def test_each_word_is_judged_by_a_table_that_was_read_behind_it() -> None:
     assert (world.obeyed, world.shut_out) == ([link_messages.FAILOVER_WORKERS] * 2, [])
 
 
-def test_a_successor_that_was_lost_is_let_in_again_whatever_it_has_said_meanwhile() -> None:
-    """Where nodes die links break too, and who is shut out stays so."""
+def test_a_disconnected_successor_is_not_banned_for_its_messages() -> None:
+    """Node deaths often break links, and a ban is permanent."""
     world = World()
     world.cluster.members.clear()
     world.hear(link_messages.JOURNAL_DELETE, _fields(link_messages.JOURNAL_DELETE))
@@ -143,7 +141,7 @@ def test_a_successor_that_was_lost_is_let_in_again_whatever_it_has_said_meanwhil
     assert world.cluster.refused == 1
 
 
-def test_what_waits_is_bounded_also_where_all_of_it_is_in_headers(
+def test_the_buffer_limit_counts_header_bytes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(deferred_messages, "_BYTES_MAX", 1000)
@@ -156,8 +154,8 @@ def test_what_waits_is_bounded_also_where_all_of_it_is_in_headers(
     assert THEIRS in lost
 
 
-def test_what_the_gcs_says_waits_for_nothing() -> None:
-    """It comes from the head, which may be the successor."""
+def test_gcs_replies_bypass_the_buffer() -> None:
+    """They come from the head, which may be the successor."""
     world = World()
     world.hear(link_messages.JOURNAL_DELETE, _fields(link_messages.JOURNAL_DELETE))
     heard: list[int] = []

@@ -1,8 +1,4 @@
-"""The door for gateways: only messages that were looked at as a whole come through it.
-
-What    Envelopes of one gateway in any order and any pieces, against a reader behind the door.
-Never   opens a socket.
-"""
+"""Tests that the node forwards a gateway's message only after checking all its fragments."""
 
 from __future__ import annotations
 
@@ -26,7 +22,7 @@ FINE, CODE = b"fine" * 40, b"code" * 40
 
 
 class Door:
-    """A door that lets in what does not begin with code, and who stands behind it."""
+    """A filter that rejects messages starting with "code", and the receivers behind it."""
 
     def __init__(self) -> None:
         self.seen: list[tuple[bytes, bytes, bytes]] = []
@@ -39,7 +35,7 @@ class Door:
         return parts[0].startswith(b"code")
 
     def bring(self, *sealed: bytes) -> None:
-        """Bring envelopes; whoever they pass to puts them together."""
+        """Pass envelopes through the filter and reassemble the admitted ones."""
         for envelope in self.calls.admit(PEER, sealed):
             destination = relay.destination_of(envelope)
             message = self.readers[destination].add(envelope)
@@ -52,20 +48,20 @@ def _short_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zray.protocol.relay.ENVELOPE_BYTES_MAX", 64)
 
 
-def test_a_message_in_pieces_comes_through_when_all_of_it_is_fine() -> None:
+def test_a_fragmented_message_is_forwarded_only_when_complete_and_valid() -> None:
     door = Door()
     *begun, last = seal(WORKER, DRIVER, [FINE])
     assert len(begun) >= 2
     door.bring(*begun)
     assert door.read == []
-    door.bring(*seal(WORKER, OTHER, [b"short"]))  # Another of its processes, in between.
+    door.bring(*seal(WORKER, OTHER, [b"short"]))  # Another process of the gateway interleaves.
     door.bring(last)
     assert door.read == [(WORKER, OTHER, b"short"), (WORKER, DRIVER, FINE)]
     door.bring(*seal(WORKER, DRIVER, [CODE]))
     assert len(door.read) == 2
 
 
-def test_pieces_for_several_processes_are_a_lie() -> None:
+def test_fragments_of_one_message_for_several_processes_are_rejected() -> None:
     door = Door()
     first, second, *_rest = seal(WORKER, DRIVER, [FINE])
     door.bring(first)
@@ -73,7 +69,7 @@ def test_pieces_for_several_processes_are_a_lie() -> None:
         door.bring(SECOND + second[8:])
 
 
-def test_a_message_without_end_is_a_lie(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_endless_message_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gateway_calls, "INCOMPLETE_BYTES_MAX", 200)
     door = Door()
     sealed = seal(WORKER, DRIVER, [bytes(10_000)])
@@ -100,7 +96,7 @@ PIECES = _pieces()
 
 
 @given(st.lists(st.sampled_from(PIECES), max_size=30))
-def test_whatever_pieces_come_nobody_reads_what_was_not_seen_and_let_in(
+def test_only_checked_messages_reach_a_receiver_for_any_fragment_order(
     sealed: list[bytes],
 ) -> None:
     door = Door()
@@ -108,8 +104,8 @@ def test_whatever_pieces_come_nobody_reads_what_was_not_seen_and_let_in(
         try:
             door.bring(envelope)
         except RoleError:
-            break  # The gateway is cut off, with all that it had begun.
-        except RemoteProtocolError as error:  # Of a reader: pieces that do not fit have come to it.
+            break  # The node disconnects the gateway and drops its partial messages.
+        except RemoteProtocolError as error:  # A receiver got mismatched fragments.
             raise AssertionError("the door has let in what its reader can't read") from error
     allowed = [each for each in door.seen if not each[2].startswith(b"code")]
     assert door.read == allowed

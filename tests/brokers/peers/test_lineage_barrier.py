@@ -1,4 +1,4 @@
-"""What processes say behind a reference waits until its lineage is copied, and no longer."""
+"""Tests that messages that follow a shared reference wait until its lineage is replicated."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ def fence() -> LineageBarrier[str]:
     return fence
 
 
-def test_it_leaves_when_the_round_behind_it_is_over(fence: LineageBarrier[str]) -> None:
+def test_a_message_is_released_when_the_next_replication_round_ends(
+    fence: LineageBarrier[str],
+) -> None:
     assert fence.pop_ready() == []
     fence.start_round()
     fence.reference_shared(ONE)
@@ -33,7 +35,7 @@ def test_it_leaves_when_the_round_behind_it_is_over(fence: LineageBarrier[str]) 
     assert fence.is_open
 
 
-def test_who_has_a_reference_of_another_process_waits_as_that_one_does(
+def test_a_process_that_receives_a_reference_also_waits_for_the_barrier(
     fence: LineageBarrier[str],
 ) -> None:
     fence.references_received(TWO)
@@ -46,7 +48,7 @@ def test_who_has_a_reference_of_another_process_waits_as_that_one_does(
     assert not fence.awaited_round, "nothing is to be copied"
 
 
-def test_what_waits_is_counted_so_that_its_process_can_be_held_up(
+def test_buffered_bytes_are_counted_per_process_for_backpressure(
     fence: LineageBarrier[str],
 ) -> None:
     fence.hold_back(ONE, "second", 5)
@@ -58,7 +60,7 @@ def test_what_waits_is_counted_so_that_its_process_can_be_held_up(
     assert fence.nbytes(ONE) == 0
 
 
-def test_all_that_the_dead_have_said_is_heard_before_their_death(
+def test_the_buffered_messages_of_a_dead_process_are_flushed_before_its_death(
     fence: LineageBarrier[str],
 ) -> None:
     fence.hold_back(ONE, "last", 10)

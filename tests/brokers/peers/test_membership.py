@@ -1,8 +1,4 @@
-"""Who is a member: what the table of nodes, the links and this node's lease make of each other.
-
-What    Dialling, losing, refusing the dead, and the end of a node that is dead to the others.
-Never   waits: time is a number.
-"""
+"""Tests cluster membership: dialing, lost links, dead incarnations and self-fencing."""
 
 from __future__ import annotations
 
@@ -41,7 +37,7 @@ def linked(membership: Membership, node: bytes, incarnation: int) -> None:
     membership.linked_to(node, incarnation, row(node).address)
 
 
-def test_nodes_that_the_table_names_are_dialled_once_and_again_later() -> None:
+def test_nodes_in_the_table_are_dialed_and_redialed_after_a_delay() -> None:
     membership = Membership(OWN)
     membership.table_read([row(OWN), row(A)], 0.0)
     assert taken(membership) == [Dial(A, "tcp://2")]
@@ -64,7 +60,7 @@ def test_a_linked_node_is_not_dialled_until_its_link_is_lost() -> None:
     assert taken(membership) == [Dial(A, "tcp://2")]
 
 
-def test_a_node_that_is_declared_dead_is_lost_though_its_link_stands() -> None:
+def test_a_node_declared_dead_is_lost_even_if_its_link_is_up() -> None:
     membership = Membership(OWN)
     membership.table_changed(row(A), 0.0)
     linked(membership, A, 0)
@@ -81,7 +77,7 @@ def dead(node: bytes, successor: bytes) -> NodeRow:
     return NodeRow(node, 1, "", alive=False, successor=successor)
 
 
-def test_ids_of_a_dead_node_are_at_home_at_its_successor_and_then_at_that_one_s() -> None:
+def test_ownership_of_ids_follows_the_chain_of_successors() -> None:
     membership = Membership(OWN)
     actor = A[:4] + b"work" + bytes(8)
     membership.table_read([row(OWN), row(A), row(B)], 0.0)
@@ -93,21 +89,21 @@ def test_ids_of_a_dead_node_are_at_home_at_its_successor_and_then_at_that_one_s(
     assert [each for each in taken(membership) if isinstance(each, TakeOver)] == [TakeOver(B)]
 
 
-def test_an_id_whose_node_has_no_successor_stays_at_home_there() -> None:
+def test_an_id_keeps_its_owner_node_if_there_is_no_successor() -> None:
     membership = Membership(OWN)
     membership.table_changed(dead(A, b""), 0.0)
     assert membership.owner_node_of(A) == A
     assert taken(membership) == []
 
 
-def test_books_are_inherited_once_however_often_the_table_is_read() -> None:
+def test_a_failover_starts_once_however_often_the_table_is_read() -> None:
     membership = Membership(OWN)
     for _ in range(2):
         membership.table_read([row(OWN), dead(A, OWN)], 0.0)
     assert taken(membership) == [TakeOver(A)]
 
 
-def test_a_node_that_joins_again_is_its_own_home() -> None:
+def test_a_rejoined_node_owns_its_ids_again() -> None:
     membership = Membership(OWN)
     membership.table_changed(dead(A, B), 0.0)
     membership.table_changed(row(A, 2), 0.0)
@@ -115,7 +111,7 @@ def test_a_node_that_joins_again_is_its_own_home() -> None:
     taken(membership)
 
 
-def test_a_dead_node_that_was_never_reached_is_dialled_no_more() -> None:
+def test_a_dead_node_that_was_never_reached_is_no_longer_dialed() -> None:
     membership = Membership(OWN)
     membership.table_changed(row(A), 0.0)
     taken(membership)
@@ -123,7 +119,7 @@ def test_a_dead_node_that_was_never_reached_is_dialled_no_more() -> None:
     assert taken(membership) == [StopDialling("tcp://2")]
 
 
-def test_what_a_dead_incarnation_says_is_refused_and_a_new_one_is_heard() -> None:
+def test_a_dead_incarnation_is_rejected_and_a_new_one_is_admitted() -> None:
     membership = Membership(OWN)
     assert membership.admits(A, 0)
     membership.table_changed(row(A, 2, alive=False), 0.0)
@@ -142,7 +138,7 @@ def test_a_late_row_of_an_older_incarnation_changes_nothing() -> None:
     assert taken(membership) == []
 
 
-def test_tables_that_were_lost_take_nobody_down() -> None:
+def test_losing_the_gcs_tables_drops_no_peer() -> None:
     membership = Membership(OWN)
     membership.table_read([row(OWN), row(A)], 0.0)
     linked(membership, A, 1)
@@ -171,7 +167,7 @@ def test_a_node_that_has_not_joined_has_no_lease_to_lose() -> None:
     assert membership.lease_until == float("inf")
 
 
-def test_a_node_ends_when_its_lease_has_been_over_for_long_and_not_before() -> None:
+def test_a_node_stops_only_after_its_lease_and_grace_period_have_expired() -> None:
     membership = joined_with(2.0, 5.0)
     run(membership, 100.0, 106.8, 102.0)
     assert membership.lease_until == 102.0 - LEASE_MARGIN_S
@@ -197,7 +193,7 @@ def test_a_renewal_restores_the_whole_grace_period() -> None:
     assert taken(membership) == []
 
 
-def test_the_sole_voter_waits_for_its_own_gcs_however_slowly_that_starts() -> None:
+def test_the_sole_voter_waits_for_its_own_gcs_indefinitely() -> None:
     membership = joined_with(2.0, 5.0)
     run(membership, 100.0, 200.0, 80.0, is_sole_voter=True)
     assert taken(membership) == []
@@ -234,7 +230,7 @@ def test_a_successor_waits_for_the_longest_lease_of_any_dead_node() -> None:
     assert membership.dead_leases_end_at == 130.0
 
 
-def test_a_session_that_begins_anew_does_not_make_the_lease_older() -> None:
+def test_a_new_session_does_not_shorten_the_lease() -> None:
     membership = joined_with(2.0, 5.0)
     membership.tick(100.0, 102.0)
     membership.tick(103.0, 0.0)
@@ -242,7 +238,7 @@ def test_a_session_that_begins_anew_does_not_make_the_lease_older() -> None:
     assert membership.lease_until == 102.0 - LEASE_MARGIN_S
 
 
-def test_a_node_that_reads_of_its_own_death_ends() -> None:
+def test_a_node_stops_when_it_reads_its_own_death_record() -> None:
     membership = Membership(OWN)
     membership.joined(2)
     membership.table_changed(row(OWN, 1, alive=False), 0.0)
@@ -263,7 +259,7 @@ STEPS = st.one_of(
 
 
 @given(st.lists(STEPS, max_size=30))
-def test_whatever_comes_in_whatever_order_the_dead_stay_dead(
+def test_dead_incarnations_stay_dead_in_any_event_order(
     steps: list[tuple[str, bytes, int, bool]],
 ) -> None:
     membership, now = Membership(OWN), 0.0
@@ -293,7 +289,7 @@ def test_whatever_comes_in_whatever_order_the_dead_stay_dead(
                 assert command.node not in membership.linked
 
 
-def test_clients_are_not_dialled_and_not_waited_for() -> None:
+def test_clients_are_neither_dialed_nor_awaited() -> None:
     membership = Membership(OWN)
     client = NodeRow(A, 1, "tcp://2", alive=True, role=Role.CLIENT)
     membership.table_read([row(OWN), client, row(B)], 0.0)
@@ -304,7 +300,7 @@ def test_clients_are_not_dialled_and_not_waited_for() -> None:
     assert whole == [False, True]
     membership.tick(REDIAL_S, 10.0)
     assert taken(membership) == []
-    # It comes by itself; when it is dead it is lost like others.
+    # A client connects by itself, and is lost like any node when it dies.
     linked(membership, A, 1)
     membership.link_lost(A, 2.0)
     membership.tick(2.0 + REDIAL_S, 10.0)
@@ -314,10 +310,8 @@ def test_clients_are_not_dialled_and_not_waited_for() -> None:
     assert [type(each) for each in taken(membership)] == [DropMember]
 
 
-def test_who_listened_where_another_life_does_is_not_dialled_there_nor_that_one_hung_up_on() -> (
-    None
-):
-    """A node begins another life, with the same port, while the GCS is away."""
+def test_a_stale_row_neither_dials_nor_drops_an_address_that_a_new_incarnation_uses() -> None:
+    """A node restarts on the same port while the GCS is unavailable."""
     membership = Membership(OWN)
     linked(membership, A, 0)
     former = NodeRow(B, 1, row(A).address, alive=True)
@@ -327,7 +321,7 @@ def test_who_listened_where_another_life_does_is_not_dialled_there_nor_that_one_
     assert taken(membership) == []
 
 
-def test_an_address_is_dialled_as_long_as_one_who_lives_is_to_be_reached_there() -> None:
+def test_an_address_is_dialed_as_long_as_a_live_node_uses_it() -> None:
     membership = Membership(OWN)
     later = NodeRow(B, 1, row(A).address, alive=True)
     membership.table_read([row(A), later], 0.0)

@@ -1,4 +1,4 @@
-"""A node dials others as long as they live: also one whose keys were revoked a moment ago."""
+"""Tests redialing a live node whose keys were just revoked."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from zray.errors import SecurityError
 ADDRESS = "tcp://10.0.0.2:1"
 
 
-def test_a_node_whose_keys_were_revoked_does_not_end_who_dials_it() -> None:
+def test_dialing_a_node_with_revoked_keys_does_not_crash_the_dialer() -> None:
     joining: dict[bytes, str] = {}
     refused: list[tuple[bytes, str]] = []
 

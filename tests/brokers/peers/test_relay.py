@@ -1,8 +1,4 @@
-"""What passes through a node: to the right one, in order, and only what is its sender's own.
-
-What    Relays between lists that stand for links and streams; a wake of the node that only carries.
-Never   opens a socket.
-"""
+"""Tests a node's message relay: routing, ordering, sender checks and backpressure."""
 
 from __future__ import annotations
 
@@ -33,14 +29,14 @@ AT_B, AT_C = process_id(B, b"-one"), process_id(C, b"-one")
 
 
 class Stub:
-    """Attributes as given."""
+    """An object with the given attributes."""
 
     def __init__(self, **given: Any) -> None:
         self.__dict__.update(given)
 
 
 class World:
-    """A node with two processes, and what stands for its links, streams and poller."""
+    """A node with two processes and fake links, streams and poller."""
 
     def __init__(self) -> None:
         self.sent: list[tuple[bytes, bytes, list[bytes]]] = []
@@ -92,7 +88,7 @@ class World:
         assert list(self.relays.filter_forwards(process, calls)) == []
 
     def arrived(self, node: bytes) -> list[bytes]:
-        """Return what was sent to a node, each RELAY as its header says."""
+        """Return the envelopes sent to a node, and check each RELAY header."""
         found: list[bytes] = []
         for to, header, sealed in self.sent:
             assert frames.unpack(header)[1:3] == [peer_messages.RELAY, len(sealed)]
@@ -110,13 +106,13 @@ def say(source: bytes, to: bytes, *said: bytes) -> list[bytes]:
     return [envelope for each in said for envelope in seal(to, source, [each])]
 
 
-def test_one_message_is_one_relay_with_the_header_that_receivers_know_by_its_bytes(world):
+def test_a_single_message_uses_the_constant_relay_header(world):
     (envelope,) = say(ME, AT_B, b"hello")
     world.forward(ME, envelope)
     assert world.sent == [(B, RELAY_ONE, [envelope])]
 
 
-def test_many_messages_go_to_each_node_together_and_in_order(world):
+def test_messages_are_batched_per_node_and_stay_in_order(world):
     to_b, to_c = say(ME, AT_B, *(b"%d" % n for n in range(600))), say(ME, AT_C, b"x", b"y")
     world.forward(ME, to_c[0], *to_b, to_c[1])
     assert world.arrived(B) == to_b
@@ -124,14 +120,14 @@ def test_many_messages_go_to_each_node_together_and_in_order(world):
     assert len(world.sent) == 4, "as few messages as their bounds allow"
 
 
-def test_a_relay_is_not_longer_than_a_link_bears(world):
+def test_a_large_message_is_split_to_fit_the_link_limit(world):
     sealed = seal(AT_B, ME, [b"x" * (200 << 20)])
     world.forward(ME, *sealed)
     assert world.arrived(B) == sealed
     assert max(sum(map(len, each)) for _to, _header, each in world.sent) < 4 << 20
 
 
-def test_what_a_process_says_in_anothers_name_or_to_its_own_node_is_refused(world):
+def test_spoofed_local_and_malformed_envelopes_are_rejected(world):
     good = say(ME, AT_B, b"good")
     world.forward(ME, *say(YOU, AT_B, b"liar"), *say(ME, YOU, b"near"), b"short", *good)
     assert world.refused == [ME, ME, ME]
@@ -139,7 +135,7 @@ def test_what_a_process_says_in_anothers_name_or_to_its_own_node_is_refused(worl
     assert world.arrived(HERE) == []
 
 
-def test_a_call_of_another_kind_has_its_turn_between_what_was_said_before_and_after_it(world):
+def test_other_rpcs_keep_their_order_among_forwarded_messages(world):
     one, two = say(ME, AT_B, b"before", b"after")
     hold = frames.pack(messages.ADD_REF, [], False)
     calls = [frames.pack(messages.FORWARD, one), hold, b"", frames.pack(messages.FORWARD, two)]
@@ -151,7 +147,7 @@ def test_a_call_of_another_kind_has_its_turn_between_what_was_said_before_and_af
 
 
 def behind(*said: tuple[bytes, bytes, bool]) -> list[bytes]:
-    """Return what the node says of its processes: to whom, of whom, whether they are behind."""
+    """Return the node's flow control envelopes for (receiver, process, is_behind) triples."""
     return [
         envelope
         for to, of, is_behind in said
@@ -163,7 +159,7 @@ def call(size: int = 1) -> bytes:
     return frames.pack(messages.CALL, [b"x" * size], 0)
 
 
-def test_who_calls_a_process_that_does_not_read_is_told_once_and_again_when_it_does(world):
+def test_a_caller_is_notified_once_when_a_process_lags_and_again_when_it_catches_up(world):
     world.backlog_bytes = HIGH_WATER_BYTES
     world.relays.deliver(B, say(AT_B, ME, call()))
     assert world.sent == []
@@ -180,7 +176,7 @@ def test_who_calls_a_process_that_does_not_read_is_told_once_and_again_when_it_d
     assert (world.arrived(C), world.relays.backpressure.behind, world.ended) == ([], {}, [])
 
 
-def test_a_process_is_ended_where_somebody_sends_on_against_its_word(world, monkeypatch):
+def test_a_lagging_process_is_killed_if_a_sender_ignores_backpressure(world, monkeypatch):
     monkeypatch.setattr(backpressure, "_NODE_BYTES_MAX", 1500)
     world.backlog_bytes = HIGH_WATER_BYTES + 1
     for node, source in ((B, AT_B), (C, AT_C)):
@@ -190,26 +186,26 @@ def test_a_process_is_ended_where_somebody_sends_on_against_its_word(world, monk
     assert world.ended == [ME]
 
 
-def test_what_comes_goes_to_the_processes_in_order_and_past_the_dead(world):
+def test_incoming_messages_are_delivered_in_order_and_skip_dead_processes(world):
     one, two = say(AT_B, ME, b"1", b"2"), say(AT_B, YOU, b"3")
     dead = say(AT_B, process_id(HERE, b"dead"), b"4")
     world.relays.deliver(B, [one[0], *two, *dead, one[1]])
     assert sorted(world.delivered) == sorted([(ME, one), (YOU, two)])
 
 
-def test_a_node_speaks_for_its_own_processes_alone(world):
+def test_a_node_may_relay_only_for_its_own_processes(world):
     with pytest.raises(RemoteProtocolError, match="is not its sender"):
         world.relays.deliver(C, say(AT_B, ME, b"liar"))
     assert world.delivered == []
 
 
-def test_what_the_node_itself_says_comes_from_it(world):
+def test_a_message_from_the_node_itself_has_the_node_as_its_source(world):
     assert world.relays.send(AT_B, [b"header", b"payload"])
     (envelope,) = world.arrived(B)
     assert Reassembly().add(envelope) == (HERE, b"header", [b"payload"])
 
 
-def test_who_sends_more_than_a_link_takes_is_not_read_until_it_has(world):
+def test_a_sender_is_paused_until_a_full_link_drains(world):
     large = seal(AT_B, ME, [b"x" * 100_000])
     world.queued[B] = LINK_BACKLOG_BYTES_MAX // 4
     world.forward(ME, *large)
@@ -227,7 +223,7 @@ def test_who_sends_more_than_a_link_takes_is_not_read_until_it_has(world):
     assert world.relays.paused == []
 
 
-def test_whoever_waits_is_read_again_when_the_node_is_gone_and_forgotten_when_it_dies(world):
+def test_paused_senders_resume_if_the_peer_is_lost_and_are_forgotten_if_they_die(world):
     world.queued[B] = LINK_BACKLOG_BYTES_MAX
     for each in (ME, YOU):
         world.forward(each, *seal(AT_B, each, [b"x" * 100_000]))
@@ -240,7 +236,7 @@ def test_whoever_waits_is_read_again_when_the_node_is_gone_and_forgotten_when_it
 
 
 class Carrying:
-    """A node whose wakes are counted in which it only carries."""
+    """A node that counts its relay-only loop iterations."""
 
     def __init__(self) -> None:
         self.carried = 0
@@ -258,13 +254,13 @@ class Carrying:
         return found
 
 
-def test_a_wake_in_which_nothing_changes_is_over_when_all_is_carried():
+def test_a_relay_only_iteration_takes_the_fast_path():
     node = Carrying()
     assert node.wakes(1, 2)
     assert node.carried == 1
 
 
-def test_a_wake_with_anything_else_is_left_to_the_whole_loop():
+def test_any_other_event_takes_the_full_loop():
     node = Carrying()
     node.its.loop.callbacks = {1: pytest.fail}
     assert not node.wakes(1, 3), "a descriptor that nobody said carries"
@@ -272,14 +268,14 @@ def test_a_wake_with_anything_else_is_left_to_the_whole_loop():
     assert node.carried == 0
 
 
-def test_a_stream_that_brings_a_call_of_its_own_ends_the_short_wake_before_links_are_read():
+def test_an_rpc_on_a_stream_leaves_the_fast_path_before_links_are_read():
     node = Carrying()
     node.its.loop.callbacks = {1: lambda: setattr(node.its.loop, "is_dirty", True)}
     assert not node.wakes(1, 2)
     assert node.carried == 0, "streams before links"
 
 
-def test_a_message_of_a_node_for_a_node_ends_the_short_wake():
+def test_a_message_for_the_node_itself_leaves_the_fast_path():
     node = Carrying()
     node.its.cluster.relay_only = lambda: setattr(node.its.loop, "is_dirty", True)
     assert not node.wakes(2)
@@ -287,7 +283,7 @@ def test_a_message_of_a_node_for_a_node_ends_the_short_wake():
     assert node.wakes(2), "only that one wake"
 
 
-def test_the_last_words_of_a_process_to_other_nodes_go_on_and_the_rest_is_obeyed_in_order(world):
+def test_the_last_messages_of_a_dead_process_are_relayed_or_handled_in_order(world):
     sealed = say(ME, AT_B, b"result")
     hold = frames.pack(messages.ADD_REF, [], False)
     words = [hold, frames.pack(messages.FORWARD, *sealed)]

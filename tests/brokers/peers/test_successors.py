@@ -1,7 +1,4 @@
-"""Who is asked about the ids of a node that may be dead.
-
-What    Tables of nodes, links, and what successors have said, in any order that may come.
-"""
+"""Tests how a node finds the owner node of an id during and after a failover."""
 
 from __future__ import annotations
 
@@ -30,7 +27,7 @@ class World:
         return self.successors.owner_node_of(ACTOR)
 
 
-def test_a_home_that_is_out_of_reach_may_come_back() -> None:
+def test_ownership_is_undecided_while_the_owner_node_is_unreachable() -> None:
     world = World()
     assert world.home() == HOME
     world.linked.remove(HOME)
@@ -39,8 +36,8 @@ def test_a_home_that_is_out_of_reach_may_come_back() -> None:
     assert world.home() == HOME
 
 
-def test_who_has_just_joined_does_not_take_homes_for_dead() -> None:
-    """It may be given work before it has read the table: who was dead before it came is unknown."""
+def test_a_newly_joined_node_does_not_assume_that_unknown_owner_nodes_are_dead() -> None:
+    """The node may get work before it has read the table, so it does not know of earlier deaths."""
     world = World()
     world.linked.remove(HOME)
     world.membership = membership = Membership(OWN)
@@ -52,14 +49,14 @@ def test_who_has_just_joined_does_not_take_homes_for_dead() -> None:
     assert world.home() == HEIR
 
 
-def test_without_a_successor_nobody_knows() -> None:
+def test_an_id_has_no_owner_node_if_there_is_no_successor() -> None:
     world = World()
     world.linked.remove(HOME)
     world.dies(HOME)
     assert world.home() == b""
 
 
-def test_a_successor_is_asked_when_it_has_said_that_it_is_one() -> None:
+def test_a_successor_becomes_the_owner_node_after_it_announces_the_failover() -> None:
     world = World()
     world.linked.remove(HOME)
     world.successors.announced(HEIR, [HOME])
@@ -73,8 +70,8 @@ def test_a_successor_is_asked_when_it_has_said_that_it_is_one() -> None:
     assert world.home() == HEAD
 
 
-def test_this_node_is_the_home_when_it_has_taken_on_what_was_there() -> None:
-    """Who is told earlier that it is asks for what is not here yet, and hears of nothing."""
+def test_this_node_becomes_the_owner_node_only_after_its_failover_completes() -> None:
+    """An earlier answer would make callers ask for state that has not arrived, and get no reply."""
     world = World()
     world.linked.remove(HOME)
     world.dies(HOME, OWN)
@@ -83,7 +80,7 @@ def test_this_node_is_the_home_when_it_has_taken_on_what_was_there() -> None:
     assert world.home() == OWN
 
 
-def test_nobody_would_say_that_the_head_is_dead() -> None:
+def test_an_unreachable_head_counts_as_dead_because_no_gcs_can_report_it() -> None:
     world = World()
     world.linked.remove(HEAD)
     assert world.successors.owner_node_of(HEAD) == b""

@@ -1,9 +1,6 @@
-"""What a node may say to another: every field of every message, and of whom it may speak.
+"""Tests the validation of every field of every peer message, including id ownership.
 
-What    A check for each field; honest messages of all kinds, each field of which is replaced by
-        what it can't be, and each id by that of somebody else; anything at all never raises
-        another error.
-Never   opens a socket.
+The tests start from a valid message of each kind and substitute invalid values and foreign ids.
 """
 
 from __future__ import annotations
@@ -144,19 +141,19 @@ HONEST: dict[int, list[Any]] = {
     messages.PROCESS_DIED: [_process(OTHER), "it was killed"],
 }
 SPEAKS_FOR_ALL = {
-    peer_messages.REQUEST_WORKER,  # Of its own number.
-    peer_messages.OWNED_JOB,  # The driver and the owner may be of any node.
+    peer_messages.REQUEST_WORKER,  # Refers to the sender's own request number.
+    peer_messages.OWNED_JOB,  # The driver and the owner may be on any node.
     peer_messages.ADD_REF_ACK,
-    peer_messages.ACL_UPDATE,  # Who may is told by its key.
-    peer_messages.RELAY,  # The envelopes say it, and brokers/peers/relay.py reads them.
+    peer_messages.ACL_UPDATE,  # The sender's key decides.
+    peer_messages.RELAY,  # brokers/peers/relay.py checks the envelopes.
     peer_messages.RENEW_ACTOR_LEASE,
     peer_messages.ACTOR_LEASE_RENEWED,
     peer_messages.WORKERS_EXITED,
-    peer_messages.ACTOR_REPLY,  # The number of a question to the sender.
-    peer_messages.FAILOVER_BEGIN,  # The GCS says who has whose books.
-    peer_messages.REPLICATE,  # Perhaps a dead one's: what it asks for is to keep something.
-    peer_messages.JOURNAL_PART,  # journals.py knows whose actor lives where.
-    peer_messages.FAILOVER_REPORT,  # Of objects of the dead nodes that it names.
+    peer_messages.ACTOR_REPLY,  # Refers to a request that was sent to the sender.
+    peer_messages.FAILOVER_BEGIN,  # The GCS names the successor.
+    peer_messages.REPLICATE,  # May concern a dead node, and only asks to store a replica.
+    peer_messages.JOURNAL_PART,  # Journal replication checks the executing node.
+    peer_messages.FAILOVER_REPORT,  # Concerns objects of the dead nodes that it names.
     peer_messages.FAILOVER_DONE,
     peer_messages.DRAIN,
     peer_messages.LEAVING,
@@ -166,16 +163,16 @@ SPEAKS_FOR_ALL = {
     peer_messages.GCS_REQUEST,
     peer_messages.GCS_REPLY,
     peer_messages.GCS_RAFT,
-    peer_messages.GCS_LEADER,  # The term says which word counts.
-    peer_messages.LINEAGE,  # Of jobs of anybody that were submitted there.
+    peer_messages.GCS_LEADER,  # The term decides which report wins.
+    peer_messages.LINEAGE,  # Concerns any job with tasks submitted on the sender.
     peer_messages.LINEAGE_ACK,
     peer_messages.LINEAGE_ENDED,
-    peer_messages.REPLICATE_ACTOR,  # Of its own, and of those that it has taken on.
+    peer_messages.REPLICATE_ACTOR,  # Concerns its own and adopted actors.
     peer_messages.FORGET_ACTOR,
     peer_messages.QUERY,
     peer_messages.QUERY_ROWS,
     peer_messages.QUERY_NEXT,
-    messages.PROCESS_DIED,  # A borrower knows of the death of another node's worker.
+    messages.PROCESS_DIED,  # A lessee knows of the death of a remote worker.
 }
 
 
@@ -200,18 +197,18 @@ ANYTHING_GOES = [
 
 
 def payloads_of(kind: int) -> int:
-    """Return how many payloads a message of a kind has here."""
+    """Return the number of payloads that the tests use for a kind."""
     return 2 if kind in WITH_TWO else int(kind in WITH_PAYLOADS)
 
 
 def _check(kind: int, fields: list[Any], payloads: int | None = None) -> None:
-    """Check a message as it comes: packed by its sender, unpacked here."""
+    """Pack, unpack and check a message."""
     count = payloads_of(kind) if payloads is None else payloads
     message = frames.unpack(frames.pack(kind, *fields, payloads=count))
     check_link_message(message, count, THEIRS, OURS)
 
 
-def test_every_field_of_every_message_of_links_has_a_check() -> None:
+def test_every_field_of_every_peer_message_has_a_validator() -> None:
     kinds = {row.kind for row in PEER_MESSAGES} | set(AS_CLIENT) | set(AS_OWNER_NODE)
     assert set(PEER_ROWS) == kinds == set(HONEST)
     of_processes = {row.kind: tuple(row.fields) for row in messages.MESSAGES}
@@ -220,15 +217,15 @@ def test_every_field_of_every_message_of_links_has_a_check() -> None:
 
 
 @pytest.mark.parametrize("kind", HONEST)
-def test_what_an_honest_node_says_is_taken(kind: int) -> None:
+def test_valid_messages_are_accepted(kind: int) -> None:
     _check(kind, HONEST[kind])
 
 
 @pytest.mark.parametrize("kind", HONEST)
-def test_no_field_takes_what_it_can_not_be(kind: int) -> None:
+def test_every_field_rejects_invalid_values(kind: int) -> None:
     for at, name in enumerate(FIELDS[kind]):
         if kind == peer_messages.ACL_UPDATE:
-            continue  # zray/net/acl.py reads it.
+            continue  # zray/net/acl.py validates it.
         wrong = [1.5, b"x", "no such thing", -2, 1 << 63, [[]], {"a": b""}, {1: 2}]
         for value in wrong:
             fields = list(HONEST[kind])
@@ -240,14 +237,14 @@ def test_no_field_takes_what_it_can_not_be(kind: int) -> None:
                 )
                 or (name, value) in ANYTHING_GOES
             ):
-                continue  # Any text, any bytes, rows of anything.
+                continue  # The field accepts any value of this type.
             fields[at] = value
             with pytest.raises(BreachError, match=f"field '{name}'|not the sender's"):
                 _check(kind, fields)
 
 
 @pytest.mark.parametrize("kind", sorted(set(HONEST) - {peer_messages.LINEAGE}))
-def test_payloads_are_what_the_kind_has(kind: int) -> None:
+def test_a_wrong_payload_count_is_rejected(kind: int) -> None:
     count = (
         2 if kind in (peer_messages.LOCATE_REPLY, peer_messages.VALUE) else 1 - payloads_of(kind)
     )  # One value, or none.
@@ -256,7 +253,7 @@ def test_payloads_are_what_the_kind_has(kind: int) -> None:
 
 
 @pytest.mark.parametrize("name", GREETING)
-def test_a_greeting_lacks_nothing_and_says_nothing_absurd(name: str) -> None:
+def test_a_handshake_with_a_missing_or_invalid_field_is_rejected(name: str) -> None:
     lacking = {key: value for key, value in GREETING.items() if key != name}
     with pytest.raises(BreachError):
         _check(peer_messages.LINK_HELLO, [lacking])
@@ -269,7 +266,7 @@ def test_a_greeting_lacks_nothing_and_says_nothing_absurd(name: str) -> None:
     "address",
     ["", "tcp://", "ipc:///tmp/x", "tcp://a;tcp://b:1", "tcp://a:b", "tcp://*:1", "x" * 999],
 )
-def test_what_is_no_address_is_not_dialled(address: str) -> None:
+def test_a_handshake_with_an_invalid_address_is_rejected(address: str) -> None:
     for greeting in (
         GREETING | {"address": address},
         GREETING | {"bulk": [address, b"name"]},
@@ -280,7 +277,7 @@ def test_what_is_no_address_is_not_dialled(address: str) -> None:
 
 
 def replaced(value: Any, old: bytes, new: bytes) -> Any:
-    """Put ids of another node in the place of those of one, wherever they are."""
+    """Replace the ids of node ``old`` with those of ``new``, recursively."""
     match value:
         case bytes():
             return new[:4] + value[4:] if value[:4] == old[:4] else value
@@ -295,7 +292,7 @@ def replaced(value: Any, old: bytes, new: bytes) -> Any:
 
 
 @pytest.mark.parametrize("kind", sorted(set(HONEST) - SPEAKS_FOR_ALL))
-def test_a_node_speaks_for_itself_and_to_whom_it_speaks(kind: int) -> None:
+def test_a_message_may_name_only_ids_of_its_sender_and_receiver(kind: int) -> None:
     for node in (THEIRS, OURS):
         fields = replaced(HONEST[kind], node, OTHER)
         if fields == HONEST[kind] or (kind == peer_messages.STORED_AT and node == THEIRS):
@@ -304,7 +301,7 @@ def test_a_node_speaks_for_itself_and_to_whom_it_speaks(kind: int) -> None:
             _check(kind, fields)
 
 
-def test_nobody_tells_us_what_lies_in_our_own_memory() -> None:
+def test_a_peer_cannot_send_an_offset_into_the_local_store() -> None:
     stored = outcome.stored(0, 100)
     for found in (stored, outcome.with_refs([], stored), outcome.with_refs([], b""), b"\x04junk"):
         row = [_object(THEIRS), found, -1, []]
@@ -316,7 +313,7 @@ def test_nobody_tells_us_what_lies_in_our_own_memory() -> None:
 
 
 @pytest.mark.parametrize(("kind", "name"), [(messages.STOP, "STOP"), (9999, "9999")])
-def test_a_kind_of_processes_or_of_nobody_is_none_of_nodes(kind: int, name: str) -> None:
+def test_process_messages_and_unknown_kinds_are_rejected_on_a_link(kind: int, name: str) -> None:
     with pytest.raises(BreachError, match=f"{name} is not for a node"):
         check_link_message([1, kind, 0, "now"], 0, THEIRS, OURS)
 
@@ -338,7 +335,7 @@ _values = st.recursive(
 
 
 @given(kind=st.sampled_from(sorted(HONEST)), data=st.data())
-def test_whatever_comes_is_fit_or_a_breach(kind: int, data: st.DataObject) -> None:
+def test_arbitrary_fields_pass_or_raise_a_breach_error(kind: int, data: st.DataObject) -> None:
     fields = [data.draw(_values | st.just(honest)) for honest in HONEST[kind]]
     try:
         check_link_message([1, kind, 0, *fields], data.draw(st.integers(0, 2)), THEIRS, OURS)

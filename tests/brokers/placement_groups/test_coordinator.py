@@ -1,10 +1,7 @@
-"""Placement groups: plans, the two phases, and crashes in the middle of them.
+"""Tests placement group planning and two-phase commit, including crashes.
 
-What    The four strategies; a coordinator and nodes joined by queues that a case delivers by hand;
-        and a Hypothesis machine that crashes coordinator and nodes at any point, loses what was
-        under way and delivers things twice. In the end every group that should be there is whole,
-        and nothing is reserved for any other.
-Never   opens a socket: a link is a list.
+A Hypothesis state machine crashes the coordinator and the nodes, and drops and duplicates messages.
+It checks that every created group is complete and that no reservation leaks.
 """
 
 from __future__ import annotations
@@ -59,7 +56,7 @@ def bundle(cpus: int = 1, **selector: str) -> PlacementRequest:
 
 
 def table_of(*cpus: int, **labels: str) -> LoadTable:
-    """Return a table of idle nodes; a keyword gives the label "zone" of node n as ``n1="a"``."""
+    """Return a table of idle nodes; ``n1="a"`` sets the "zone" label of node 1."""
     table = LoadTable(bytes(8))
     for number, count in enumerate(cpus, 1):
         total = {"CPU": count * ONE}
@@ -85,20 +82,20 @@ def test_spread_takes_as_many_nodes_as_possible():
     assert sorted(Counter(found.values()).values()) == [1, 1, 2]
 
 
-def test_strict_pack_is_one_node_or_none():
+def test_strict_pack_uses_one_node_or_fails():
     found = plan([bundle(2), bundle(1)], "STRICT_PACK", table_of(2, 3, 2))
     assert found == {0: node(2), 1: node(2)}
     assert plan([bundle(2), bundle(2)], "STRICT_PACK", table_of(3, 3)) is None
 
 
-def test_strict_spread_is_a_node_each_or_none():
+def test_strict_spread_uses_one_node_per_bundle_or_fails():
     found = plan([bundle()] * 3, "STRICT_SPREAD", table_of(4, 4, 4))
     assert found is not None
     assert len(set(found.values())) == 3
     assert plan([bundle()] * 4, "STRICT_SPREAD", table_of(4, 4, 4)) is None
 
 
-def test_strict_spread_finds_the_only_plan_there_is():
+def test_strict_spread_finds_the_only_feasible_plan():
     table = table_of(1, 1, 1, n1="a", n2="b", n3="b")
     bundles = [bundle(), bundle(zone="in(a, b)"), bundle(zone="a")]
     for seed in range(20):
@@ -108,7 +105,7 @@ def test_strict_spread_finds_the_only_plan_there_is():
         assert len(set(found.values())) == 3
 
 
-def test_the_rest_of_a_group_goes_with_what_is_placed():
+def test_a_plan_respects_the_bundles_that_are_already_placed():
     table = table_of(4, 4, 4)
     there = {0: node(2)}
     assert plan([bundle()] * 2, "PACK", table, placed=there) == {1: node(2)}
@@ -119,7 +116,7 @@ def test_the_rest_of_a_group_goes_with_what_is_placed():
         assert sorted(found.values()) == [node(1), node(3)]
 
 
-def test_a_plan_by_total_asks_what_idle_nodes_could_hold():
+def test_a_plan_by_total_capacity_ignores_current_usage():
     table = table_of(4, 4)
     for number in (1, 2):
         table.update_from_peer(replace(table.rows[node(number)], revision=2, available={}))
@@ -129,7 +126,7 @@ def test_a_plan_by_total_asks_what_idle_nodes_could_hold():
         assert plan([bundle(5)], strategy, table, by_total=True) is None
 
 
-def test_what_waits_for_its_turn_is_possible_and_what_no_idle_node_holds_is_not():
+def test_a_group_is_infeasible_only_if_idle_nodes_could_not_hold_it():
     table = table_of(4, 4)
     table.update_from_peer(replace(table.rows[node(1)], revision=2, available={}))
     two = [bundle(4)] * 2
@@ -141,7 +138,7 @@ def test_what_waits_for_its_turn_is_possible_and_what_no_idle_node_holds_is_not(
 
 
 class World:
-    """A coordinator, its disk, and nodes; every message waits in a link until it is delivered."""
+    """A coordinator, its disk and the nodes, with explicit message delivery."""
 
     def __init__(self, *cpus: int) -> None:
         self.now = 0.0
@@ -169,7 +166,7 @@ class World:
         self.report()
 
     def report(self) -> None:
-        """Every node reports its load, twice, so that nothing is counted as sent any more."""
+        """Report each node's load twice, which clears the table's pending reservations."""
         for _ in range(2):
             self.revision += 1
             self.groups.table.apply_published(
@@ -184,7 +181,7 @@ class World:
             )
 
     def kill_node(self, number: int) -> None:
-        """A node dies and comes back; the coordinator hears of the death."""
+        """Restart a node and notify the coordinator of its death."""
         life = self.lives[number]
         self.groups.table.node_died(node(number), life)
         self.start_node(number)
@@ -192,7 +189,7 @@ class World:
         self.collect()
 
     def kill_coordinator(self) -> None:
-        """It comes back with what was on its disk; what was sent to it is lost."""
+        """Restart the coordinator from its disk, losing the messages sent to it."""
         self.epoch += 1
         self.saves.clear()
         for answers in self.from_node.values():
@@ -206,7 +203,7 @@ class World:
         self.collect()
 
     def collect(self) -> None:
-        """Put what the machines command into the links."""
+        """Move the state machines' commands into the links."""
         commands, self.groups.commands = self.groups.commands, []
         for command in commands:
             if isinstance(command, NodeRequest):
@@ -224,7 +221,7 @@ class World:
                     self.from_node[number].append(answer)
 
     def save(self) -> None:
-        """The disk has done the next write."""
+        """Complete the next disk write."""
         write = self.saves.popleft()
         if isinstance(write, DeleteRecord):
             self.disk.pop(write.group, None)
@@ -234,7 +231,7 @@ class World:
         self.collect()
 
     def deliver_to(self, number: int, *, twice: bool = False) -> None:
-        """A node gets its next message."""
+        """Deliver a node's next message."""
         ask = self.to_node[number].popleft()
         for _ in range(1 + twice):
             self._tell_node(self.nodes[number], ask)
@@ -257,7 +254,7 @@ class World:
                 target.remove(ask.group, ask.attempt)
 
     def deliver_from(self, number: int) -> None:
-        """The coordinator gets a node's next message."""
+        """Deliver a node's next message to the coordinator."""
         answer = self.from_node[number].popleft()
         where, groups, now = node(number), self.groups, self.now
         if isinstance(answer, Prepared):
@@ -272,7 +269,7 @@ class World:
         self.collect()
 
     def evicted(self) -> None:
-        """Who worked in a removed group's bundles has ended."""
+        """Report that the workers in removed bundles have exited."""
         for number, group in sorted(self.working):
             self.nodes[number].evicted(group)
         self.working.clear()
@@ -286,7 +283,7 @@ class World:
         self.collect()
 
     def deliver_all(self) -> None:
-        """Deliver everything until nothing is under way."""
+        """Deliver messages until none is in flight."""
         for _ in range(100_000):
             links = [n for n in self.cpus if self.to_node[n] or self.from_node[n]]
             if not (self.saves or links or self.working):
@@ -302,7 +299,7 @@ class World:
         raise AssertionError("the machines talk without end")
 
     def settle(self) -> None:
-        """Let time pass until nothing changes any more."""
+        """Advance time until the state is stable."""
         for _ in range(12):
             self.deliver_all()
             self.report()
@@ -351,7 +348,7 @@ def test_a_group_is_ready_when_every_node_has_committed(world: World):
     assert world.told == [(group, PENDING), (group, CREATED)]
 
 
-def test_a_group_that_does_not_fit_waits_and_takes_nothing(world: World):
+def test_a_group_that_does_not_fit_waits_and_reserves_nothing(world: World):
     first = world.create(1, "PACK", bundle(4), bundle(4))
     world.settle()
     second = world.create(2, "STRICT_SPREAD", bundle(1), bundle(1))
@@ -365,7 +362,7 @@ def test_a_group_that_does_not_fit_waits_and_takes_nothing(world: World):
     assert world.groups.state(second) == CREATED
 
 
-def test_one_refusal_cancels_all_and_another_plan_is_made(world: World):
+def test_one_rejection_cancels_all_reservations_and_triggers_a_new_plan(world: World):
     taken = world.nodes[2].resources.acquire({"CPU": 4 * ONE})
     assert taken is not None
     group = world.create(1, "STRICT_SPREAD", bundle(), bundle(), bundle())
@@ -376,7 +373,7 @@ def test_one_refusal_cancels_all_and_another_plan_is_made(world: World):
     assert world.groups.state(group) == CREATED
 
 
-def test_a_coordinator_that_dies_before_it_has_decided_lets_go(world: World):
+def test_reservations_are_released_if_the_coordinator_dies_before_deciding(world: World):
     group = world.create(1, "STRICT_SPREAD", bundle(), bundle(), bundle())
     world.save()
     for number in (1, 2, 3):
@@ -391,7 +388,7 @@ def test_a_coordinator_that_dies_before_it_has_decided_lets_go(world: World):
     assert world.groups.state(group) == REMOVED
 
 
-def test_a_coordinator_that_dies_after_it_has_decided_commits(world: World):
+def test_the_group_commits_if_the_coordinator_dies_after_deciding(world: World):
     group = world.create(1, "STRICT_SPREAD", bundle(), bundle(), bundle())
     world.save()
     for number in (1, 2, 3):
@@ -407,7 +404,7 @@ def test_a_coordinator_that_dies_after_it_has_decided_commits(world: World):
     assert {i: seat.attempt for i, seat in world.disk[group].locations.items()} == decided
 
 
-def test_a_prepared_node_that_hears_nothing_asks_and_keeps_until_it_knows(world: World):
+def test_a_prepared_node_inquires_and_keeps_its_reservation_until_it_gets_a_decision(world: World):
     group = world.create(1, "STRICT_SPREAD", bundle(), bundle(), bundle())
     world.save()
     world.deliver_to(1)
@@ -422,7 +419,7 @@ def test_a_prepared_node_that_hears_nothing_asks_and_keeps_until_it_knows(world:
     assert world.groups.state(group) == CREATED
 
 
-def test_nobody_hears_of_a_decision_before_it_is_safe(world: World):
+def test_no_decision_is_sent_before_it_is_on_disk(world: World):
     group = world.create(1, "STRICT_SPREAD", bundle(), bundle(), bundle())
     world.save()
     for number in (1, 2, 3):
@@ -437,7 +434,7 @@ def test_nobody_hears_of_a_decision_before_it_is_safe(world: World):
     assert [ask.op for link in world.to_node.values() for ask in link] == ["COMMIT"] * 3
 
 
-def test_attempts_of_a_new_coordinator_are_later_than_all_before(world: World):
+def test_a_new_coordinator_uses_higher_attempt_numbers(world: World):
     world.create(1, "PACK", bundle(), bundle())
     world.save()
     (before,) = (ask for link in world.to_node.values() for ask in link)
@@ -450,8 +447,8 @@ def test_attempts_of_a_new_coordinator_are_later_than_all_before(world: World):
     assert after.attempt > before.attempt
 
 
-def test_who_has_lost_its_term_says_nothing_of_its_successors_attempts(world: World):
-    """It does not know their groups, and would have their bundles released."""
+def test_a_deposed_coordinator_ignores_the_attempts_of_its_successor(world: World):
+    """It does not know those groups and would release their bundles."""
     former = Coordinator(LoadTable(bytes(8)), epoch=0)
     world.kill_coordinator()
     group = world.create(1, "STRICT_SPREAD", bundle(), bundle(), bundle())
@@ -466,7 +463,7 @@ def test_who_has_lost_its_term_says_nothing_of_its_successors_attempts(world: Wo
     )
 
 
-def test_a_group_that_is_removed_while_it_is_prepared_is_let_go_at_once(world: World):
+def test_a_group_removed_during_prepare_is_released_immediately(world: World):
     group = world.create(1, "STRICT_SPREAD", bundle(), bundle(), bundle())
     world.save()
     world.deliver_to(1)
@@ -480,7 +477,7 @@ def test_a_group_that_is_removed_while_it_is_prepared_is_let_go_at_once(world: W
     assert not world.disk
 
 
-def test_a_dead_node_takes_only_its_own_bundles_along(world: World):
+def test_only_the_bundles_of_a_dead_node_are_rescheduled(world: World):
     group = world.create(1, "SPREAD", bundle(), bundle(), bundle())
     world.deliver_all()
     before = world.held(group)
@@ -494,7 +491,7 @@ def test_a_dead_node_takes_only_its_own_bundles_along(world: World):
     assert len(after) == 3
 
 
-def test_a_group_that_loses_a_node_before_it_was_ready_lets_go_of_all_until_it_fits(world: World):
+def test_a_group_that_loses_a_node_before_it_is_ready_releases_all_bundles(world: World):
     group = world.create(1, "STRICT_SPREAD", bundle(4), bundle(4), bundle(4))
     world.save()
     for number in (1, 2, 3):
@@ -517,7 +514,7 @@ def test_a_group_that_loses_a_node_before_it_was_ready_lets_go_of_all_until_it_f
     assert sorted(world.held(group).values()) == [1, 2, 3]
 
 
-def test_a_bundle_is_released_when_nobody_works_in_it_any_more(world: World):
+def test_a_bundle_is_released_after_its_workers_have_exited(world: World):
     group = world.create(1, "PACK", bundle(3))
     world.deliver_all()
     where = world.held(group)[0]
@@ -553,7 +550,7 @@ def test_a_group_without_bundles_or_with_an_unknown_strategy_is_refused():
 
 
 class GroupsMachine(RuleBasedStateMachine):
-    """Anything may happen between any two messages."""
+    """Random faults between any two messages."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -577,7 +574,7 @@ class GroupsMachine(RuleBasedStateMachine):
     @rule(data=st.data())
     def remove(self, data: Any) -> None:
         group = data.draw(st.sampled_from(sorted(self.created)))
-        # A removal that a crash forgets was never confirmed: the user asks again.
+        # A crash forgets only unconfirmed removals, which the user repeats.
         self.removed.add(group)
         self.world.groups.remove(group, self.world.now)
         self.world.collect()
@@ -625,7 +622,7 @@ class GroupsMachine(RuleBasedStateMachine):
 
     @rule(number=st.integers(1, 3))
     def cut_the_link(self, number: int) -> None:
-        """What was under way is lost, in both directions."""
+        """Drop the messages in flight in both directions."""
         self.world.to_node[number].clear()
         self.world.from_node[number].clear()
 
@@ -653,7 +650,7 @@ class GroupsMachine(RuleBasedStateMachine):
         world.settle()
         for group in sorted(self.removed):
             world.groups.remove(group, world.now)
-        # Who was never confirmed before a crash is asked for again, as a client does.
+        # Repeat creations that a crash left unconfirmed, as a client does.
         for group, record in self.created.items():
             if group not in self.removed:
                 world.groups.create(record, world.now)

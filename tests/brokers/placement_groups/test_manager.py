@@ -1,8 +1,6 @@
-"""Placement groups of a node that is alone, from what a program asks to what is reserved.
+"""Tests the placement group manager of one node, from user request to reservation.
 
-What    The real PlacementGroupManager with its machines, scheduler and resources; answers and lines
-        for people are lists, time is a number. Several nodes are tests/sim's.
-Never   starts a process.
+tests/sim covers several real nodes.
 """
 
 from __future__ import annotations
@@ -113,7 +111,7 @@ def world() -> World:
     return World()
 
 
-def test_a_group_is_reserved_and_given_back_when_it_is_removed(world: World) -> None:
+def test_a_group_reserves_resources_and_releases_them_on_removal(world: World) -> None:
     group = world.create(1)
     world.passes(1.0)
     assert world.state_of(group) == "CREATED"
@@ -135,7 +133,7 @@ def test_a_group_ends_with_its_driver(world: World) -> None:
     assert world.accounts.available["CPU"] == 2 * ONE
 
 
-def test_a_driver_is_told_once_that_no_node_can_hold_its_group(world: World) -> None:
+def test_a_driver_is_warned_once_about_an_infeasible_group(world: World) -> None:
     group = world.create(3)
     world.passes(5.0)
     assert world.state_of(group) == "PENDING"
@@ -181,7 +179,7 @@ def test_waiting_groups_are_planned_once_and_again_only_when_resources_are_freed
 
     plans.reset_mock()
     world.passes(10.0)
-    # What remains is the search for groups that no node could hold, among the oldest few.
+    # Only the feasibility check of the oldest few groups remains.
     assert all(call.kwargs.get("by_total") for call in plans.call_args_list)
     assert plans.call_count < 200
 
@@ -208,7 +206,7 @@ def test_actors_in_a_pending_group_are_left_out_of_scheduling_until_it_is_ready(
     assert list(world.scheduler.worker_requests) == [claim]
 
 
-def test_many_groups_that_no_node_can_hold_cost_one_warning(world: World) -> None:
+def test_many_infeasible_groups_produce_one_warning(world: World) -> None:
     for cpus in (3, 3, 4, 3):
         world.create(cpus)
     world.passes(5.0)
@@ -226,7 +224,7 @@ def test_a_client_with_the_lowest_id_does_not_keep_a_node_from_coordinating(worl
     assert world.state_of(group) == "CREATED"
 
 
-def test_among_others_nobody_can_ask_before_the_gcs_is_found(world: World) -> None:
+def test_a_cluster_node_rejects_requests_before_it_finds_the_gcs(world: World) -> None:
     members: Any = {}
     membership: Any = SimpleNamespace(living={})
     world.groups.join(members, membership)
@@ -234,14 +232,14 @@ def test_among_others_nobody_can_ask_before_the_gcs_is_found(world: World) -> No
         world.create(1)
 
 
-# -- among others ----------------------------------------------------------------------------------
+# -- in a cluster --------------------------------------------------------------------------------
 
 OTHER, THIRD = node_id(b"them"), node_id(b"thrd")
 GROUP = bytes(GROUP_ID_BYTES)
 
 
 class Others(dict[bytes, Any]):
-    """Members and membership: who has a link, and who is alive."""
+    """Fake members and membership: the linked nodes and the live nodes."""
 
     def __init__(self, *nodes: bytes) -> None:
         super().__init__(dict.fromkeys(nodes))
@@ -257,7 +255,7 @@ class Others(dict[bytes, Any]):
 
 @pytest.fixture
 def others(world: World) -> Others:
-    """Return two other nodes; the table is one in memory, and the second has the term."""
+    """Return two other nodes with an in-memory table; the second is the coordinator."""
     made: Any = Others(OTHER, THIRD)
     world.groups.join(made, made)
     world.groups.store = LocalStore(world.groups._table_changed)
@@ -271,7 +269,7 @@ def _write(world: World, key: bytes, value: bytes) -> None:
 
 
 def _is_asked_for(world: World) -> None:
-    """The table has the group."""
+    """Add the group's spec to the table."""
     spec = GroupSpec(GROUP, "", "", "PACK", (({"CPU": 2 * ONE}, {}),) * 2, b"")
     _write(world, spec_key(GROUP), spec.pack())
 
@@ -281,17 +279,15 @@ def _prepare(world: World, attempt: int = 7 << 32) -> None:
     assert world.accounts.available["CPU"] == 0
 
 
-def test_what_is_reserved_for_a_group_that_nobody_knows_is_given_back(
-    world: World, others: Others
-) -> None:
-    """It was forgotten while this was under way, and who has the term may be dead."""
+def test_the_reservation_of_an_unknown_group_is_released(world: World, others: Others) -> None:
+    """The group was deleted while PREPARE was in flight, and the coordinator may be dead."""
     _prepare(world)
     others.dies(THIRD)
     world.passes(3.0)
     assert world.accounts.available["CPU"] == 2 * ONE
 
 
-def test_what_is_reserved_is_given_back_when_who_has_asked_is_dead_and_has_not_decided(
+def test_a_reservation_is_released_if_its_coordinator_dies_without_deciding(
     world: World, others: Others
 ) -> None:
     _is_asked_for(world)
@@ -304,7 +300,9 @@ def test_what_is_reserved_is_given_back_when_who_has_asked_is_dead_and_has_not_d
     assert world.accounts.available["CPU"] == 2 * ONE
 
 
-def test_what_a_dead_coordinator_has_decided_stays_reserved(world: World, others: Others) -> None:
+def test_a_reservation_stays_if_its_dead_coordinator_had_decided(
+    world: World, others: Others
+) -> None:
     _is_asked_for(world)
     _prepare(world)
     seats = {0: BundleLocation(OWN, 1, 7 << 32)}
@@ -321,12 +319,12 @@ def test_what_a_dead_coordinator_has_decided_stays_reserved(world: World, others
 
 
 def _begun(world: World) -> int:
-    """Return how many tasks were handed out since the last look."""
+    """Return the number of dispatches since the commands were last read."""
     return sum(isinstance(each, Run) for each in world.scheduler.commands.take())
 
 
 @pytest.mark.parametrize("is_told", [True, False])
-def test_a_task_that_has_waited_for_what_was_reserved_begins_when_it_is_given_back(
+def test_a_waiting_task_starts_when_a_reservation_is_released(
     world: World, others: Others, is_told: bool
 ) -> None:
     scheduler, worker = world.scheduler, process_id(OWN, b"work")

@@ -1,4 +1,4 @@
-"""The table of placement groups of a node that shares it with nobody."""
+"""Tests the in-memory placement group table of a standalone node."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from zray.brokers.placement_groups.store import LocalStore
 from zray.brokers.placement_groups.transactions import TABLE
 
 
-def test_a_transaction_happens_if_its_comparisons_hold_and_every_change_is_told() -> None:
+def test_a_transaction_applies_if_its_comparisons_hold_and_reports_every_change() -> None:
     told: list[Any] = []
     answers: list[Any] = []
     store = LocalStore(lambda is_whole, changes: told.append((is_whole, changes)))

@@ -1,8 +1,4 @@
-"""Calls that came before what they name: their order, and who has died meanwhile.
-
-What    DeferredRpcs with a rule that puts each call off once; what is handled is a list.
-Never   opens a socket.
-"""
+"""Tests the order of RPCs that the node defers because they arrive too early."""
 
 from __future__ import annotations
 
@@ -26,7 +22,7 @@ ONE, OTHER = process(b"one "), process(b"oth ")
 
 
 class World:
-    """A node that obeys no call at its first sight."""
+    """A node that defers every RPC once."""
 
     def __init__(self) -> None:
         self.early = DeferredRpcs(self.handle)
@@ -48,7 +44,7 @@ def world() -> World:
     return World()
 
 
-def test_a_call_waits_for_one_more_look_at_the_streams(world: World) -> None:
+def test_a_deferred_rpc_waits_for_one_more_poll_of_the_streams(world: World) -> None:
     world.handle(ONE, b"1")
     world.early.retry(lambda: world.handle(OTHER, b"2"))
     assert world.obeyed == [(ONE, b"1")], "what came with that look waits for the next one"
@@ -57,7 +53,7 @@ def test_a_call_waits_for_one_more_look_at_the_streams(world: World) -> None:
     assert not world.early.waiting
 
 
-def test_the_last_calls_of_a_process_are_obeyed_before_its_death_is_told(world: World) -> None:
+def test_the_deferred_rpcs_of_a_process_are_handled_before_its_death(world: World) -> None:
     world.handle(ONE, b"1")
     world.handle(OTHER, b"2")
     world.handle(ONE, b"3")
@@ -67,9 +63,9 @@ def test_the_last_calls_of_a_process_are_obeyed_before_its_death_is_told(world: 
     assert world.obeyed == [(ONE, b"1"), (ONE, b"3"), (OTHER, b"2")]
 
 
-def test_a_death_that_the_second_look_shows_comes_behind_what_was_put_off(world: World) -> None:
+def test_a_death_found_by_the_second_poll_follows_the_deferred_rpcs(world: World) -> None:
     def read() -> None:
-        world.handle(ONE, b"2")  # Its last word, on the same stream.
+        world.handle(ONE, b"2")  # The process's last RPC, on the same stream.
         world.dies(ONE)
 
     world.handle(ONE, b"1")

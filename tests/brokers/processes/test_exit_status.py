@@ -1,7 +1,4 @@
-"""How programs have ended, when nobody but the kernel can say.
-
-What    Exits with real processes, whose parent asks for their status at once, or never.
-"""
+"""Tests reading a driver's exit status from the kernel, whether or not it has been reaped."""
 
 from __future__ import annotations
 
@@ -30,7 +27,7 @@ def loop() -> Iterator[Loop]:
 
 
 def ends(loop: Loop, status: int, *, is_reaped: bool) -> list[bool]:
-    """Return what is said of a process that ends with this status."""
+    """Return the failure reports for a process that exits with the given status."""
     exits, told = DriverExits(loop), list[bool]()
     with subprocess.Popen(
         ["sh", "-c", f"read line; exit {status}"], stdin=subprocess.PIPE
@@ -48,14 +45,14 @@ def ends(loop: Loop, status: int, *, is_reaped: bool) -> list[bool]:
 
 @pytest.mark.parametrize("is_reaped", [True, False])
 @pytest.mark.parametrize("status", [0, 3])
-def test_the_status_of_a_program_says_whether_it_has_failed(
+def test_the_exit_status_decides_whether_a_driver_has_failed(
     loop: Loop, status: int, is_reaped: bool
 ) -> None:
     is_known = TELLS_EXIT_STATUS or not is_reaped
     assert ends(loop, status, is_reaped=is_reaped) == [is_known and status != 0]
 
 
-def test_what_lives_when_the_node_ends_has_not_failed(loop: Loop) -> None:
+def test_a_driver_that_outlives_its_node_has_not_failed(loop: Loop) -> None:
     exits, told = DriverExits(loop), list[bool]()
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
         exits.watch(DRIVER, child.pid)

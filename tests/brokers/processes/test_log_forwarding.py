@@ -1,8 +1,4 @@
-"""What workers print, on its way to a driver that does not read.
-
-What    The lines beyond what its lifeline may owe are counted, and it is told how many there were.
-Never   opens a socket.
-"""
+"""Tests the forwarding of worker output to a driver: backlog limit and deduplication."""
 
 from __future__ import annotations
 
@@ -44,7 +40,7 @@ def test_lines_for_a_driver_that_does_not_read_are_bounded_and_counted() -> None
     assert lines[0][2].startswith("6 lines were dropped")
 
 
-def test_a_thousand_equal_lines_are_one_and_a_count() -> None:
+def test_a_thousand_equal_lines_fold_into_one_line_and_a_count() -> None:
     told: list[Any] = []
     post = SimpleNamespace(notify=lambda *said: told.extend(said[2]))
     drivers = {DRIVER: _driver(0)}
@@ -67,7 +63,7 @@ def test_a_thousand_equal_lines_are_one_and_a_count() -> None:
     assert len(told) == 6
 
 
-def test_what_is_repeated_is_not_said_to_who_does_not_read() -> None:
+def test_reminders_are_skipped_for_a_driver_that_does_not_read() -> None:
     queued: list[bytes] = []
     driver = _driver(CONTROL_BACKLOG_BYTES_MAX + 1)
     driver.control_channel.queue = queued.append
@@ -83,7 +79,7 @@ def test_what_is_repeated_is_not_said_to_who_does_not_read() -> None:
     assert len(queued) == 1
 
 
-def test_equal_states_of_a_progress_bar_are_not_counted() -> None:
+def test_equal_progress_bar_states_are_not_folded() -> None:
     state = ("f 7", False, PROGRESS_PREFIX + "{}")
     lines = RepeatedLines()
     assert lines.fold([state, state, state]) == [state, state, state]

@@ -1,8 +1,4 @@
-"""Log files of a node that stays: what is in them, and that they do not grow without end.
-
-What    Lines with time and label, the move at the limit, a file that somebody else appends to.
-Never   writes megabytes: the limit is an argument.
-"""
+"""Tests the format and rotation of a persistent node's log files."""
 
 from __future__ import annotations
 
@@ -26,7 +22,7 @@ def test_lines_are_written_with_time_and_label(tmp_path: Path) -> None:
     assert second.endswith("(g 13) bad ?")
 
 
-def test_a_log_goes_on_in_the_next_life_of_its_node(tmp_path: Path) -> None:
+def test_a_restarted_node_appends_to_its_log(tmp_path: Path) -> None:
     for word in ("one", "two"):
         log = OutputLog(str(tmp_path))
         log.write([("f 1", False, word)])
@@ -37,7 +33,7 @@ def test_a_log_goes_on_in_the_next_life_of_its_node(tmp_path: Path) -> None:
     ]
 
 
-def test_two_files_of_the_limit_are_all_that_is_kept(tmp_path: Path) -> None:
+def test_rotation_keeps_only_two_files(tmp_path: Path) -> None:
     log = OutputLog(str(tmp_path), max_bytes=1000)
     for number in range(200):
         log.write([("f 1", False, f"line {number}")])
@@ -48,7 +44,7 @@ def test_two_files_of_the_limit_are_all_that_is_kept(tmp_path: Path) -> None:
     assert kept.splitlines()[-1].endswith("line 199")
 
 
-def test_a_log_goes_on_when_no_new_file_can_be_made(
+def test_logging_continues_if_a_new_file_cannot_be_opened(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     log = OutputLog(str(tmp_path), max_bytes=100)
@@ -67,7 +63,7 @@ def test_a_log_goes_on_when_no_new_file_can_be_made(
     assert [line.split()[-1] for line in kept.splitlines()] == list("0123456")
 
 
-def test_a_log_that_another_holds_open_is_bounded_under_its_hands(tmp_path: Path) -> None:
+def test_a_log_is_rotated_while_another_writer_has_it_open(tmp_path: Path) -> None:
     path = tmp_path / "node.log"
     writer = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     os.write(writer, b"x" * 100 + b"\n")
@@ -80,7 +76,7 @@ def test_a_log_that_another_holds_open_is_bounded_under_its_hands(tmp_path: Path
     assert (tmp_path / "node.log.1").stat().st_size == 101
 
 
-def test_a_log_that_a_full_disk_has_no_copy_of_keeps_its_last_lines(
+def test_a_log_keeps_its_last_lines_if_a_full_disk_prevents_rotation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "node.log"

@@ -1,4 +1,4 @@
-"""How a node kills a worker, and how it describes the exit status."""
+"""Tests how a node kills a worker and describes its exit status."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ def test_every_signal_has_a_name(number: int) -> None:
     assert "SIG" in describe_exit(number)
 
 
-def test_a_real_time_signal_is_told_by_number_and_name() -> None:
+def test_a_real_time_signal_is_reported_by_number_and_name() -> None:
     assert describe_exit(signal.SIGRTMIN + 6) == (
         f"it was killed by signal {signal.SIGRTMIN + 6} (SIGRTMIN+6)"
     )
 
 
-def test_who_exits_by_itself_is_quoted_unless_all_was_well() -> None:
+def test_a_nonzero_exit_status_is_reported_with_the_last_output_line() -> None:
     assert describe_exit(3 << 8, "no such device") == (
         'it exited with status 3, and its last line was "no such device"'
     )

@@ -1,8 +1,4 @@
-"""Workers that die while they start are forked again, later and later.
-
-What    The scheduler's back-off, event by event.
-Never   forks.
-"""
+"""Tests the backoff for workers that die during startup."""
 
 from zray.brokers.resources.node_resources import ResourceSet
 from zray.brokers.scheduling.scheduler import Scheduler
@@ -12,12 +8,12 @@ IDLE_S = 5.0
 
 
 def forks(scheduler: Scheduler) -> int:
-    """Return how many forks were commanded since the last look."""
+    """Return the number of forks since the commands were last read."""
     taken = scheduler.commands.take()
     return sum(command.count for command in taken if isinstance(command, Fork))
 
 
-def test_a_worker_that_dies_while_it_starts_is_forked_again_after_a_while_only():
+def test_a_worker_that_dies_during_startup_is_forked_again_after_a_backoff():
     scheduler = Scheduler(ResourceSet({"CPU": 10_000}), pool_size=1)
     scheduler.start_pool()
     assert forks(scheduler) == 1
@@ -36,7 +32,7 @@ def test_a_worker_that_dies_while_it_starts_is_forked_again_after_a_while_only()
     assert scheduler.failed_starts == 4
 
 
-def test_a_worker_that_starts_ends_the_back_off():
+def test_a_successful_start_resets_the_backoff():
     scheduler = Scheduler(ResourceSet({"CPU": 10_000}), pool_size=1)
     scheduler.start_pool()
     scheduler.worker_forked(b"worker-1", ())
@@ -50,7 +46,7 @@ def test_a_worker_that_starts_ends_the_back_off():
     assert forks(scheduler) == 1, "one that had started is replaced at once"
 
 
-def test_a_node_that_ends_replaces_none_of_its_workers():
+def test_a_stopping_node_replaces_no_workers():
     scheduler = Scheduler(ResourceSet({"CPU": 20_000}), pool_size=2)
     scheduler.start_pool()
     for name in (b"worker-1", b"worker-2"):
@@ -59,7 +55,7 @@ def test_a_node_that_ends_replaces_none_of_its_workers():
     forks(scheduler)
     scheduler.stop_forking()
     scheduler.worker_died(b"worker-1", "it was told to")
-    scheduler.worker_ready(b"worker-2")  # It was on its way.
+    scheduler.worker_ready(b"worker-2")  # It was still starting.
     scheduler.worker_died(b"worker-2", "it was told to")
     scheduler.sweep(1000.0, IDLE_S)
     assert forks(scheduler) == 0

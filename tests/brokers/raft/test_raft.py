@@ -1,4 +1,4 @@
-"""Who leads and what is committed: what chance does not find in the simulation of voters."""
+"""Tests Raft election and commit edge cases that the random simulation rarely reaches."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ GROUP = Configuration(
 
 
 def consensus(*terms: int, term: int = 0, committed: int = 0) -> Raft:
-    """One of three voters whose log has entries of these terms."""
+    """Return one of three voters, with log entries of the given terms."""
     entries = RaftLog(committed, terms[committed - 1] if committed else 0)
     rows = list(enumerate(terms, 1))[committed:]
     entries.append([LogEntry(index, b"%d" % index, each) for index, each in rows])
@@ -51,7 +51,7 @@ def consensus(*terms: int, term: int = 0, committed: int = 0) -> Raft:
 
 
 def saved(one: Raft) -> list[Message]:
-    """Bring all to disk; returns what is said then."""
+    """Persist all state and return the messages that this releases."""
     one.mark_stable()
     one.check()
     return one.take_messages_after_sync()
@@ -62,7 +62,7 @@ def said(words: list[Message], kind: int) -> list[Any]:
 
 
 def leading(*terms: int, term: int) -> Raft:
-    """One that was elected for the term after this one."""
+    """Return a voter that has won the election for ``term + 1``."""
     one = consensus(*terms, term=term)
     one.tick(1.0)
     assert (
@@ -85,7 +85,7 @@ def append(one: Raft, before: int, before_term: int, committed: int, *terms: int
     one.step(ONE, 9, APPEND_ENTRIES, fields, 1.0)
 
 
-def test_a_vote_is_on_disk_before_it_is_given() -> None:
+def test_a_vote_is_persisted_before_it_is_granted() -> None:
     one = consensus(1, 1)
     one.step(ONE, 2, REQUEST_VOTE, [False, 2, 1, False], 1.0)
     assert one.take_messages() == []
@@ -93,15 +93,15 @@ def test_a_vote_is_on_disk_before_it_is_given() -> None:
     assert said(saved(one), VOTE_RESPONSE) == [[False, True]]
 
 
-def test_a_vote_is_given_once_a_term() -> None:
+def test_a_voter_grants_one_vote_per_term() -> None:
     one = consensus(1)
     for voter in (ONE, TWO, ONE):
         one.step(voter, 2, REQUEST_VOTE, [False, 1, 1, False], 1.0)
     assert said(saved(one), VOTE_RESPONSE) == [[False, True], [False, False], [False, True]]
 
 
-def test_a_vote_that_is_asked_for_again_is_written_once() -> None:
-    """A log with the same vote twice would be taken for damaged behind the second one."""
+def test_a_repeated_vote_request_is_persisted_only_once() -> None:
+    """Recovery would treat the log after a duplicate vote record as damaged."""
     one = consensus(1)
     for vote in (HardState(2, ONE), None):
         one.step(ONE, 2, REQUEST_VOTE, [False, 1, 1, False], 1.0)
@@ -110,20 +110,20 @@ def test_a_vote_that_is_asked_for_again_is_written_once() -> None:
 
 
 @pytest.mark.parametrize(("last", "last_term"), [(1, 2), (9, 1)])
-def test_who_has_less_of_the_log_gets_no_vote(last: int, last_term: int) -> None:
+def test_a_candidate_with_an_outdated_log_gets_no_vote(last: int, last_term: int) -> None:
     one = consensus(1, 2)
     one.step(ONE, 3, REQUEST_VOTE, [False, last, last_term, False], 1.0)
     assert said(saved(one), VOTE_RESPONSE) == [[False, False]]
 
 
-def test_who_hears_a_leader_gives_no_vote() -> None:
+def test_a_follower_with_a_live_leader_grants_no_vote() -> None:
     one = consensus(1, term=2)
     one.step(ONE, 2, HEARTBEAT, [0, 0], 1.0)
     for is_trial in (True, False):
         one.step(TWO, 7, REQUEST_VOTE, [is_trial, 9, 6, False], 1.0 + ELECTION_TIMEOUT_S / 2)
     assert said(saved(one), VOTE_RESPONSE) == []
     assert one.term == 2
-    # But to who is called by the leader, to the leader itself, and after a silence.
+    # Exceptions: a leadership transfer, the leader itself, and an election timeout.
     one.step(TWO, 3, REQUEST_VOTE, [False, 9, 2, True], 1.1)
     one.step(ONE, 4, HEARTBEAT, [0, 0], 1.2)
     one.step(ONE, 5, REQUEST_VOTE, [False, 9, 2, False], 1.3)
@@ -132,18 +132,18 @@ def test_who_hears_a_leader_gives_no_vote() -> None:
 
 
 @pytest.mark.parametrize(("other", "goes_on"), [(TWO, False), (b"a_______", True)])
-def test_of_two_that_ask_on_trial_at_once_one_goes_on(other: bytes, goes_on: bool) -> None:
+def test_one_of_two_simultaneous_precandidates_continues(other: bytes, goes_on: bool) -> None:
     one = consensus(1)
     one.tick(1.0)
     one.step(other, 2, REQUEST_VOTE, [True, 1, 1, False], 1.0 + PRE_VOTE_RETRY_S / 2)
     assert said(saved(one), VOTE_RESPONSE) == [[True, not goes_on]]
     assert one.role == ("trial" if goes_on else "follower")
-    # But for long nobody is kept from leading: it may be that this one reaches no majority.
+    # The tie-break expires, because this voter may be unable to reach a quorum.
     one.step(other, 2, REQUEST_VOTE, [True, 1, 1, False], 1.0 + PRE_VOTE_RETRY_S)
     assert said(saved(one), VOTE_RESPONSE) == [[True, True]]
 
 
-def test_a_vote_that_nobody_has_won_is_repeated_soon_and_then_ever_later() -> None:
+def test_a_failed_election_is_retried_soon_and_then_with_backoff() -> None:
     one = consensus(1)
     one.tick(1.0)
     times = [1.0]
@@ -156,7 +156,7 @@ def test_a_vote_that_nobody_has_won_is_repeated_soon_and_then_ever_later() -> No
     assert pauses[-1] >= ELECTION_TIMEOUT_S
 
 
-def test_slow_disks_have_time_to_vote_unless_another_one_was_given_a_vote() -> None:
+def test_a_candidate_waits_for_slow_voters_unless_a_vote_is_denied() -> None:
     one = consensus(1)
     one.tick(1.0)
     one.step(ONE, 2, VOTE_RESPONSE, [True, True], 1.0)
@@ -166,7 +166,7 @@ def test_slow_disks_have_time_to_vote_unless_another_one_was_given_a_vote() -> N
     assert one.next_deadline < 1.0 + ELECTION_TIMEOUT_S
 
 
-def test_an_entry_is_on_disk_before_it_is_acknowledged() -> None:
+def test_an_entry_is_persisted_before_it_is_acknowledged() -> None:
     one = consensus(1)
     append(one, 1, 1, 0, 9)
     assert one.take_messages() == []
@@ -174,8 +174,8 @@ def test_an_entry_is_on_disk_before_it_is_acknowledged() -> None:
     assert said(saved(one), APPEND_ENTRIES_RESPONSE) == [[True, 2, 0]]
 
 
-def test_entries_that_match_are_never_cut() -> None:
-    """An older message comes late, or twice: what came behind it was acknowledged."""
+def test_matching_entries_are_never_truncated() -> None:
+    """An old message may arrive late or twice, after later entries were acknowledged."""
     one = consensus(1, 9, 9, 9)
     append(one, 1, 1, 0, 9)
     assert said(saved(one), APPEND_ENTRIES_RESPONSE) == [[True, 2, 0]]
@@ -184,7 +184,7 @@ def test_entries_that_match_are_never_cut() -> None:
     assert one.commit_index == 4
 
 
-def test_another_entry_takes_the_place_of_one_that_nobody_has_committed() -> None:
+def test_a_conflicting_entry_replaces_uncommitted_entries() -> None:
     one = consensus(1, 2, 2, 2)
     append(one, 3, 9, 0, 9)
     assert said(saved(one), APPEND_ENTRIES_RESPONSE) == [[False, 1, 0]], "where the logs may agree"
@@ -193,14 +193,14 @@ def test_another_entry_takes_the_place_of_one_that_nobody_has_committed() -> Non
     assert one.commit_index == 2
 
 
-def test_nothing_is_committed_beyond_what_was_compared() -> None:
-    """Behind the entries that a message has there may be others, of a leader that has lost."""
+def test_a_follower_commits_only_entries_that_it_has_matched() -> None:
+    """Entries after those in the message may come from a deposed leader."""
     one = consensus(1, 2, 2)
     append(one, 1, 1, 3)
     assert one.commit_index == 1
 
 
-def test_an_entry_of_an_earlier_term_is_committed_by_one_of_the_leader_alone() -> None:
+def test_an_entry_of_an_earlier_term_commits_only_with_one_of_the_current_term() -> None:
     one = leading(2, 2, term=3)
     one.step(ONE, 4, APPEND_ENTRIES_RESPONSE, [True, 2, 0], 1.0)
     assert one.commit_index == 0, "another leader might still replace it"
@@ -210,7 +210,7 @@ def test_an_entry_of_an_earlier_term_is_committed_by_one_of_the_leader_alone() -
     assert one.may_serve
 
 
-def test_a_leader_begins_with_an_entry_of_its_own() -> None:
+def test_a_new_leader_appends_a_noop_entry() -> None:
     one = consensus(2, term=3)
     one.tick(1.0)
     one.step(ONE, 4, VOTE_RESPONSE, [True, True], 1.0)
@@ -219,7 +219,7 @@ def test_a_leader_begins_with_an_entry_of_its_own() -> None:
     assert one.unstable()[0] == [LogEntry(2, NOOP, 4)]
 
 
-def test_a_leader_that_no_majority_answers_gives_up() -> None:
+def test_a_leader_without_a_quorum_steps_down() -> None:
     one = leading(1, term=1)
     one.step(ONE, 2, HEARTBEAT_RESPONSE, [0], 1.5)
     one.tick(1.5 + ELECTION_TIMEOUT_S)
@@ -228,7 +228,7 @@ def test_a_leader_that_no_majority_answers_gives_up() -> None:
     assert one.role == "follower"
 
 
-def test_a_round_is_answered_by_a_majority_that_has_heard_of_it() -> None:
+def test_a_read_index_round_completes_when_a_quorum_acknowledges_it() -> None:
     one = leading(1, term=1)
     first, second = one.request_read_index(1.0), one.request_read_index(1.0)
     one.step(ONE, 2, HEARTBEAT_RESPONSE, [first], 1.0)
@@ -238,7 +238,7 @@ def test_a_round_is_answered_by_a_majority_that_has_heard_of_it() -> None:
     assert one.is_read_confirmed(second)
 
 
-def test_a_leader_hands_over_when_its_heir_has_all() -> None:
+def test_a_leader_transfers_leadership_when_the_transferee_has_caught_up() -> None:
     one = leading(1, term=1)
     one.take_messages()
     one.transfer_leadership(ONE, 1.0)
@@ -248,7 +248,7 @@ def test_a_leader_hands_over_when_its_heir_has_all() -> None:
     assert said(one.take_messages(), TIMEOUT_NOW) == [[]]
 
 
-def test_a_follower_that_lacks_the_tables_since_it_was_started_again_is_given_a_copy() -> None:
+def test_a_follower_that_restarted_without_tables_gets_a_snapshot() -> None:
     one = leading(1, 1, 1, term=1)
     one.step(ONE, 2, APPEND_ENTRIES_RESPONSE, [True, 3, 0], 1.0)
     one.step(ONE, 2, APPEND_ENTRIES_RESPONSE, [False, 1, 0], 1.0)
@@ -257,7 +257,7 @@ def test_a_follower_that_lacks_the_tables_since_it_was_started_again_is_given_a_
     assert one.progress[ONE].needs_snapshot
 
 
-def test_a_voter_alone_leads_at_once_and_knows_all_as_committed() -> None:
+def test_a_sole_voter_leads_immediately_and_commits_its_whole_log() -> None:
     alone = Configuration((RaftMember(ME, "here", is_voter=True),))
     entries = RaftLog(0, 0)
     entries.append([LogEntry(1, b"1", 3)])

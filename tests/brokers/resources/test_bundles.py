@@ -1,9 +1,4 @@
-"""Accounts of bundles: what is drawn from a bundle is the bundle's, and everything balances.
-
-What    Cases by hand, then a Hypothesis machine that opens, draws, lends, shuts and closes in any
-        order beside ordinary requests of the node.
-Never   knows a scheduler.
-"""
+"""Tests resource accounting for placement group bundles, by hand and with Hypothesis."""
 
 from __future__ import annotations
 
@@ -37,7 +32,7 @@ def cpus(count: float, index: int = -1, group: bytes = GROUP) -> dict[str, int]:
     return in_group({"CPU": int(count * ONE)}, group, index)
 
 
-def test_a_request_of_a_group_is_met_from_its_bundle_and_not_from_the_node():
+def test_a_group_request_draws_from_its_bundle_and_not_from_the_node():
     found = accounts(CPU=4)
     assert not found.fits(cpus(1))
     opened(found, GROUP, 0, CPU=2)
@@ -54,7 +49,7 @@ def test_a_request_of_a_group_is_met_from_its_bundle_and_not_from_the_node():
     found.check()
 
 
-def test_what_needs_nothing_is_placed_in_a_bundle_too():
+def test_an_empty_request_also_needs_a_bundle():
     found = accounts()
     assert not found.fits(in_group({}, GROUP, -1))
     opened(found, GROUP, 0, CPU=1)
@@ -62,7 +57,7 @@ def test_what_needs_nothing_is_placed_in_a_bundle_too():
     assert found.acquire(in_group({}, GROUP, -1)) is not None
 
 
-def test_a_bundle_with_gpus_is_left_to_who_needs_them():
+def test_a_gpu_bundle_is_used_last_for_cpu_only_requests():
     found = accounts(CPU=3, GPU=1)
     opened(found, GROUP, 0, CPU=1, GPU=1)
     opened(found, GROUP, 1, CPU=1)
@@ -75,7 +70,7 @@ def test_a_bundle_with_gpus_is_left_to_who_needs_them():
     assert not found.fits(with_gpu)
 
 
-def test_one_request_is_met_from_one_bundle():
+def test_a_request_draws_from_a_single_bundle():
     found = accounts(CPU=4)
     opened(found, GROUP, 0, CPU=1)
     opened(found, GROUP, 3, CPU=2)
@@ -89,7 +84,7 @@ def test_one_request_is_met_from_one_bundle():
     assert found.acquire(cpus(1)) is not None
 
 
-def test_what_is_offered_names_each_bundle_and_the_group():
+def test_offered_resources_are_listed_per_bundle_and_per_group():
     found = accounts(CPU=4)
     opened(found, GROUP, 0, CPU=1)
     opened(found, GROUP, 1, CPU=2)
@@ -103,7 +98,7 @@ def test_what_is_offered_names_each_bundle_and_the_group():
     assert group_of({"CPU": 1}) == group_of({}) == b""
 
 
-def test_gpus_of_a_bundle_are_those_it_holds_also_a_share_of_one():
+def test_a_bundle_grants_its_own_gpus_including_fractional_ones():
     found = accounts(CPU=4, GPU=2)
     whole = opened(found, GROUP, 0, GPU=1)
     share = opened(found, GROUP, 1, GPU=0.5)
@@ -116,7 +111,7 @@ def test_gpus_of_a_bundle_are_those_it_holds_also_a_share_of_one():
     found.check()
 
 
-def test_a_task_that_waits_lends_its_cpu_to_others_of_its_bundle():
+def test_a_blocked_task_releases_its_cpu_to_its_bundle():
     found = accounts(CPU=1)
     opened(found, GROUP, 0, CPU=1)
     first = found.acquire(cpus(1))
@@ -130,7 +125,7 @@ def test_a_task_that_waits_lends_its_cpu_to_others_of_its_bundle():
     assert not found.fits(cpus(0.5)), "it is owed"
 
 
-def test_a_shut_bundle_lets_nobody_in_and_closes_when_it_is_empty():
+def test_a_shut_bundle_rejects_requests_and_closes_when_empty():
     found = accounts(CPU=1)
     grant = opened(found, GROUP, 0, CPU=1)
     drawn = found.acquire(cpus(1))
@@ -151,7 +146,7 @@ def test_a_shut_bundle_lets_nobody_in_and_closes_when_it_is_empty():
 
 
 class AccountsMachine(RuleBasedStateMachine):
-    """Bundles come and go, and so do those who draw from them and from the node."""
+    """Opens and removes bundles while requests draw from them and from the node."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -209,7 +204,7 @@ class AccountsMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.reserved)
     @rule(data=st.data())
     def remove(self, data: Any) -> None:
-        """A bundle goes with all who draw from it."""
+        """Remove a bundle and release all its grants."""
         group, index = data.draw(st.sampled_from(sorted(self.reserved)))
         self.accounts.start_closing(group, index)
         drawn = self.accounts.grants_in(group, [index])

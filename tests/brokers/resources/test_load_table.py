@@ -1,8 +1,4 @@
-"""The load table: newest rows, ended lives, and what was sent before it is reported.
-
-What    Cases by hand, and rows as messages carry them.
-Never   decides a placement: that is test_node_selection.py's.
-"""
+"""Tests the load table: row ordering, dead incarnations and unreported work."""
 
 from __future__ import annotations
 
@@ -39,12 +35,12 @@ def table() -> LoadTable:
     return made
 
 
-def test_a_row_survives_the_way_through_a_message():
+def test_a_row_round_trips_through_a_message():
     sent = row(A, labels={"zone": "x"}, queue_tasks=3, wait_us=70, store_bytes=1, store_bytes_max=9)
     assert read_load(sent.fields()) == sent
 
 
-def test_owed_cpus_are_published_as_none():
+def test_a_cpu_deficit_is_published_as_zero():
     assert read_load(row(A, available={"CPU": -ONE}).fields()).available == {}
 
 
@@ -62,7 +58,7 @@ def test_owed_cpus_are_published_as_none():
         (10, "WELL"),
     ],
 )
-def test_a_row_with_a_wrong_field_is_refused(position: int, wrong: object):
+def test_a_row_with_an_invalid_field_is_rejected(position: int, wrong: object):
     fields = row(A).fields()
     fields[position] = wrong
     with pytest.raises(RemoteProtocolError):
@@ -80,14 +76,14 @@ def test_an_older_row_never_replaces_a_newer_one(table: LoadTable):
     table.check()
 
 
-def test_the_own_row_comes_from_this_node_alone(table: LoadTable):
+def test_only_this_node_updates_its_own_row(table: LoadTable):
     table.apply_published([row(OWN, 99, wait_us=99)])
     assert table.rows[OWN].wait_us == 0
     table.update_own(row(OWN, 2, wait_us=7))
     assert table.wait_us(OWN, 0.0) == 7
 
 
-def test_nodes_that_drain_or_died_get_nothing(table: LoadTable):
+def test_draining_and_dead_nodes_are_not_candidates(table: LoadTable):
     table.apply_published([row(A, 2, state=DRAINING)])
     assert table.candidates == [B, OWN]
     table.apply_published([row(B, 2, state=DEAD)])
@@ -98,7 +94,7 @@ def test_nodes_that_drain_or_died_get_nothing(table: LoadTable):
     table.check()
 
 
-def test_rows_of_an_ended_life_come_too_late_and_a_new_life_is_welcome(table: LoadTable):
+def test_rows_of_a_dead_incarnation_are_ignored_and_a_new_one_is_accepted(table: LoadTable):
     table.record_sent(A, 5_000, 0.0)
     table.node_died(A, 1)
     table.apply_published([row(A, 9)])
@@ -111,7 +107,7 @@ def test_rows_of_an_ended_life_come_too_late_and_a_new_life_is_welcome(table: Lo
     table.check()
 
 
-def test_what_was_sent_counts_at_once_and_drains_at_the_speed_of_the_node(table: LoadTable):
+def test_sent_work_counts_immediately_and_drains_at_the_speed_of_the_node(table: LoadTable):
     table.record_sent(A, 8_000, 1.0)
     assert table.wait_us(A, 1.0) == 2_000
     assert table.wait_us(A, 1.001) == pytest.approx(1_000)
@@ -120,7 +116,7 @@ def test_what_was_sent_counts_at_once_and_drains_at_the_speed_of_the_node(table:
     assert table.work_us(A, 2.0) == 8_000, "what has drained is not counted again"
 
 
-def test_what_was_sent_is_taken_to_be_in_the_second_report_after_it(table: LoadTable):
+def test_sent_work_is_assumed_to_be_included_in_the_second_later_report(table: LoadTable):
     table.record_sent(A, 8_000, 0.0, {"GPU": 4})
     table.apply_published([row(A, 2, total={"CPU": 4 * ONE, "GPU": 8}, available={"GPU": 8})])
     assert table.work_us(A, 0.0) == 4_000
@@ -132,14 +128,14 @@ def test_what_was_sent_is_taken_to_be_in_the_second_report_after_it(table: LoadT
     table.check()
 
 
-def test_what_stays_here_is_not_counted_as_sent(table: LoadTable):
+def test_local_work_is_not_counted_as_sent(table: LoadTable):
     table.record_sent(OWN, 8_000, 0.0)
     table.record_sent(b"nobody-0", 8_000, 0.0)
     assert table.work_us(OWN, 0.0) == 0
     table.check()
 
 
-def test_amounts_that_were_sent_are_not_free_until_they_are_taken_back(table: LoadTable):
+def test_sent_resources_are_unavailable_until_they_are_taken_back(table: LoadTable):
     amounts = {"CPU": 3 * ONE}
     assert table.fits_now(A, amounts)
     table.record_sent(A, 0.0, 0.0, amounts)
@@ -150,8 +146,8 @@ def test_amounts_that_were_sent_are_not_free_until_they_are_taken_back(table: Lo
     assert table.available(A) == {"CPU": 4 * ONE}, "half was taken to be reported: never too much"
 
 
-def test_what_was_sent_long_ago_is_forgotten_where_no_report_comes(table: LoadTable):
-    """The GCS is away, or nothing changes there: what is known is taken as it is."""
+def test_sent_work_expires_if_no_report_arrives(table: LoadTable):
+    """The GCS is unavailable or the row is unchanged, so the table trusts the last report."""
     table.record_sent(A, 0.0, 0.0, {"CPU": 3 * ONE})
     table.record_sent(B, 4 * 3e6, 0.0)
     table.expire_sent(0.9)
@@ -164,7 +160,7 @@ def test_what_was_sent_long_ago_is_forgotten_where_no_report_comes(table: LoadTa
     table.check()
 
 
-def test_a_new_task_waits_for_the_first_cpu_that_gets_free_behind_the_queue():
+def test_the_wait_estimate_is_the_time_until_a_cpu_is_free_after_the_queue():
     assert estimate_wait_us(0, [100_000, 0]) == 0
     assert estimate_wait_us(0, [100_000, 3_000]) == 3_000
     assert estimate_wait_us(2_000, [100_000, 3_000]) == 5_000
@@ -172,7 +168,7 @@ def test_a_new_task_waits_for_the_first_cpu_that_gets_free_behind_the_queue():
     assert estimate_wait_us(8_000, []) == 8_000
 
 
-def test_a_row_that_came_with_a_message_is_newer_than_the_publication_after_it(table: LoadTable):
+def test_a_piggybacked_row_is_not_replaced_by_an_older_publication(table: LoadTable):
     revision = table.revision
     table.update_from_peer(row(A, 7, wait_us=70))
     table.apply_published([row(A, 6, wait_us=60)])

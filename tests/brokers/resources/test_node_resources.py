@@ -1,9 +1,4 @@
-"""The account of a node's resources: nothing is lost, shared twice or below zero.
-
-What    Cases by hand, and a Hypothesis machine that acquires, lends, reclaims and releases at
-        random against a plain list of what is held.
-Never   starts a process: the account is a pure machine.
-"""
+"""Tests a node's resource accounting, by hand and against a Hypothesis model."""
 
 from __future__ import annotations
 
@@ -27,7 +22,7 @@ def _granted(account: ResourceSet, **request: int) -> Grant:
     return grant
 
 
-def test_a_request_is_taken_whole_or_not_at_all() -> None:
+def test_a_request_is_granted_entirely_or_not_at_all() -> None:
     account = ResourceSet({"CPU": 2 * ONE, "disk": ONE})
     assert account.acquire({"CPU": ONE, "disk": 2 * ONE}) is None
     assert account.available == {"CPU": 2 * ONE, "disk": ONE}
@@ -35,7 +30,7 @@ def test_a_request_is_taken_whole_or_not_at_all() -> None:
     assert account.available == {"CPU": ONE, "disk": 0}
 
 
-def test_three_thirds_do_not_fit_twice_into_one_but_three_fit() -> None:
+def test_three_thirds_of_a_cpu_fit_but_a_fourth_does_not() -> None:
     account = ResourceSet({"CPU": ONE})
     grants = [_granted(account, CPU=3_333) for _ in range(3)]
     assert not account.fits({"CPU": 3_333})
@@ -49,7 +44,7 @@ def test_an_empty_request_always_fits() -> None:
     assert _granted(account).amounts == {}
 
 
-def test_what_can_never_fit_is_told_with_what_there_is() -> None:
+def test_shortage_reports_infeasible_requests_with_the_node_total() -> None:
     account = ResourceSet({"CPU": 2 * ONE, "GPU": 2 * ONE})
     assert account.infeasible({"CPU": 2 * ONE}) == {}
     assert account.infeasible({"CPU": 3 * ONE, "tpu": 1}) == {
@@ -61,7 +56,7 @@ def test_what_can_never_fit_is_told_with_what_there_is() -> None:
     assert account.infeasible({"CPU": 2 * ONE}) == {}
 
 
-def test_whole_gpus_are_given_out_by_id_and_come_back() -> None:
+def test_whole_gpus_are_granted_and_released_by_id() -> None:
     account = ResourceSet({"GPU": 3 * ONE}, gpu_ids=("4", "5", "GPU-ab"))
     first = _granted(account, GPU=2 * ONE)
     assert first.gpu_ids == ("4", "5")
@@ -70,7 +65,7 @@ def test_whole_gpus_are_given_out_by_id_and_come_back() -> None:
     assert _granted(account, GPU=ONE).gpu_ids == ("4",)
 
 
-def test_shares_fill_one_gpu_before_they_break_another() -> None:
+def test_fractional_requests_fill_one_gpu_before_using_another() -> None:
     account = ResourceSet({"GPU": 2 * ONE})
     shares = [_granted(account, GPU=4_000) for _ in range(2)]
     assert [share.gpu_ids for share in shares] == [("0",), ("0",)]
@@ -79,7 +74,7 @@ def test_shares_fill_one_gpu_before_they_break_another() -> None:
     assert _granted(account, GPU=2_000).gpu_ids == ("0",)
 
 
-def test_devices_of_other_kinds_are_given_out_by_id_too() -> None:
+def test_other_accelerators_are_also_granted_by_id() -> None:
     account = ResourceSet({"GPU": ONE, "TPU": 2 * ONE, "HPU": ONE}, ("7", "TPU:4", "TPU:5"))
     first = _granted(account, TPU=ONE, GPU=ONE, HPU=ONE)
     assert set(first.gpu_ids) == {"7", "TPU:4"}, "HPUs without ids are an amount"
@@ -91,13 +86,13 @@ def test_devices_of_other_kinds_are_given_out_by_id_too() -> None:
     account.check()
 
 
-def test_one_and_a_half_devices_of_another_kind_are_one_that_can_be_seen() -> None:
+def test_a_request_for_one_and_a_half_accelerators_exposes_one_device() -> None:
     account = ResourceSet({"TPU": 2 * ONE}, ("TPU:0", "TPU:1"))
     assert account.infeasible({"TPU": 15_000}) == {}
     assert _granted(account, TPU=15_000).gpu_ids == ("TPU:0",)
 
 
-def test_halves_on_two_gpus_are_no_whole_one() -> None:
+def test_fractions_of_two_gpus_cannot_be_combined() -> None:
     account = ResourceSet({"GPU": 2 * ONE})
     held = [_granted(account, GPU=6_000) for _ in range(2)]
     assert {grant.gpu_ids for grant in held} == {("0",), ("1",)}
@@ -107,7 +102,7 @@ def test_halves_on_two_gpus_are_no_whole_one() -> None:
     assert _granted(account, GPU=ONE).gpu_ids == held[0].gpu_ids
 
 
-def test_a_lent_cpu_serves_another_and_is_owed_when_taken_back() -> None:
+def test_reacquiring_a_released_cpu_creates_a_deficit() -> None:
     account = ResourceSet({"CPU": ONE})
     parent = _granted(account, CPU=ONE)
     account.release_cpus(parent)
@@ -117,13 +112,13 @@ def test_a_lent_cpu_serves_another_and_is_owed_when_taken_back() -> None:
     assert account.available == {"CPU": 0}
     account.release(child)
     account.check()
-    # The child's CPU paid the debt: the parent runs on it.
+    # The child's CPU covered the deficit, and the parent runs on it.
     assert account.available == {"CPU": 0}
     account.release(parent)
     assert account.available == {"CPU": ONE}
 
 
-def test_a_worker_that_dies_while_its_cpu_is_lent_gives_it_back_once() -> None:
+def test_a_worker_that_dies_while_blocked_releases_its_cpu_once() -> None:
     account = ResourceSet({"CPU": ONE, "disk": ONE})
     grant = _granted(account, CPU=ONE, disk=ONE)
     account.release_cpus(grant)
@@ -134,7 +129,7 @@ def test_a_worker_that_dies_while_its_cpu_is_lent_gives_it_back_once() -> None:
     assert account.available == {"CPU": ONE, "disk": ONE}
 
 
-def test_lending_without_cpus_changes_nothing() -> None:
+def test_blocking_without_cpus_changes_nothing() -> None:
     account = ResourceSet({"disk": ONE})
     grant = _granted(account, disk=ONE)
     account.release_cpus(grant)
@@ -144,7 +139,7 @@ def test_lending_without_cpus_changes_nothing() -> None:
     assert account.available == {"disk": 0}
 
 
-def test_a_second_release_is_a_bug_of_zray() -> None:
+def test_using_a_released_grant_raises_an_internal_error() -> None:
     account = ResourceSet({"CPU": ONE})
     grant = _granted(account, CPU=ONE)
     account.release(grant)
@@ -154,7 +149,7 @@ def test_a_second_release_is_a_bug_of_zray() -> None:
     account.check()
 
 
-def test_a_negative_request_is_a_bug_of_zray() -> None:
+def test_a_negative_request_raises_an_internal_error() -> None:
     account = ResourceSet({"CPU": ONE})
     with pytest.raises(InternalError):
         account.acquire({"CPU": -1})
@@ -162,7 +157,7 @@ def test_a_negative_request_is_a_bug_of_zray() -> None:
 
 
 @pytest.mark.parametrize(("total", "ids"), [({"GPU": 5_000}, ()), ({"GPU": ONE}, ("0", "1"))])
-def test_gpus_of_a_node_are_whole_and_as_many_as_their_ids(
+def test_the_gpu_count_must_be_whole_and_match_the_ids(
     total: Mapping[str, int], ids: tuple[str, ...]
 ) -> None:
     with pytest.raises(OptionError):
@@ -189,17 +184,17 @@ def test_the_repr_shows_what_is_free() -> None:
 @pytest.mark.parametrize(
     "fields", [None, [], {1: 1}, {"CPU": 1.5}, {"CPU": -1}, {"CPU": True}, {"CPU": 2**63}]
 )
-def test_a_malformed_request_is_refused_at_the_door(fields: object) -> None:
+def test_a_malformed_request_is_rejected_when_parsed(fields: object) -> None:
     with pytest.raises(RemoteProtocolError):
         read_request(fields)
 
 
-def test_a_request_is_read_without_its_zeros() -> None:
+def test_parsing_a_request_drops_zero_amounts() -> None:
     assert read_request({"CPU": 5, "disk": 0}) == {"CPU": 5}
 
 
 class Account(RuleBasedStateMachine):
-    """Random life of the account of a node with 3 CPUs, 2 GPUs and a custom resource."""
+    """Random operations on a node with 3 CPUs, 2 GPUs and a custom resource."""
 
     grants = Bundle("grants")
 

@@ -1,8 +1,4 @@
-"""The global decision for one request.
-
-What    choose(), shortage() and selectors. Each case is a table by hand.
-Never   runs a scheduler: tests/sim/test_cluster.py does.
-"""
+"""Tests the choice of a node for one request; tests/sim/test_cluster.py uses schedulers."""
 
 from __future__ import annotations
 
@@ -35,7 +31,7 @@ OWN = node(1)
 
 
 def cluster(*waits_us: int, own: bytes = OWN) -> LoadTable:
-    """Return the table of a node: node 1 waits for the first of ``waits_us``, and so on."""
+    """Return a load table in which node n has the nth wait time."""
     table = LoadTable(own)
     for number, wait_us in enumerate(waits_us, 1):
         total = {"CPU": 4 * ONE}
@@ -63,19 +59,19 @@ def test_the_shortest_wait_wins():
     assert {choose(CPU, table, seed=seed, now=0.0) for seed in range(20)} == {node(3)}
 
 
-def test_this_node_wins_where_it_is_nearly_as_good():
+def test_the_local_node_wins_if_it_is_nearly_as_good():
     table = cluster(300, 0, 0)
     assert choose(CPU, table, seed=1, now=0.0) == OWN
 
 
-def test_of_many_equal_nodes_all_are_chosen_and_none_much_more_often():
+def test_ties_are_broken_roughly_uniformly():
     table = cluster(90_000, 0, 0, 0, 0, 0, 0)
     chosen = Counter(choose(CPU, table, seed=seed, now=0.0) for seed in range(600))
     assert len(chosen) == 6
     assert max(chosen.values()) < 200
 
 
-def test_the_same_seed_is_the_same_choice():
+def test_the_same_seed_gives_the_same_choice():
     table = cluster(90_000, 0, 0, 0, 0)
     assert choose(CPU, table, seed=5, now=0.0) == choose(CPU, table, seed=5, now=0.0)
     assert hash_fraction(1, b"x") == hash_fraction(1, b"x") != hash_fraction(2, b"x")
@@ -89,7 +85,7 @@ def test_missing_inputs_count_as_the_time_to_fetch_them():
     assert choose(CPU, table, locality=little, seed=1, now=0.0) == OWN, "2 ms are less than 8"
 
 
-def test_nobody_is_chosen_who_could_never_run_it():
+def test_an_infeasible_node_is_never_chosen():
     table = cluster(0, 0, 0)
     gpu = PlacementRequest({"GPU": 2 * ONE})
     assert choose(gpu, table, seed=1, now=0.0) is None
@@ -99,7 +95,7 @@ def test_nobody_is_chosen_who_could_never_run_it():
     assert why_infeasible(gpu, table) == ""
 
 
-def test_one_whose_gpu_is_held_is_chosen_after_one_whose_gpu_is_free():
+def test_a_node_with_a_free_gpu_is_preferred_to_one_with_a_busy_gpu():
     table = cluster(0, 0, 0)
     gpu = PlacementRequest({"GPU": ONE})
     change(table, 2, total={"GPU": ONE}, available={})
@@ -107,7 +103,7 @@ def test_one_whose_gpu_is_held_is_chosen_after_one_whose_gpu_is_free():
     assert choose(gpu, table, seed=1, now=0.0) == node(3)
 
 
-def test_hard_affinity_is_that_node_or_none_and_soft_is_another_where_it_is_gone():
+def test_hard_affinity_fails_and_soft_affinity_falls_back_if_the_node_is_dead():
     table = cluster(0, 90_000, 0)
     hard, soft = (
         PlacementRequest({"CPU": ONE}, node=node(2)),
@@ -120,7 +116,7 @@ def test_hard_affinity_is_that_node_or_none_and_soft_is_another_where_it_is_gone
     assert choose(soft, table, seed=1, now=0.0) == OWN
 
 
-def test_spread_takes_the_nodes_in_turn_and_the_full_ones_last():
+def test_spread_rotates_over_nodes_and_skips_full_ones():
     table = cluster(0, 0, 0, 0)
     spread = PlacementRequest({"CPU": ONE}, strategy="SPREAD")
     turns = [choose(spread, table, seed=counter, now=0.0) for counter in range(8)]
@@ -130,7 +126,7 @@ def test_spread_takes_the_nodes_in_turn_and_the_full_ones_last():
     assert node(2) not in turns
 
 
-def test_labels_select():
+def test_label_selectors_filter_nodes():
     table = cluster(90_000, 0, 0, 0)
     change(table, 2, labels={"zone": "a"})
     change(table, 3, labels={"zone": "b", "ssd": "yes"})
@@ -153,7 +149,7 @@ def test_labels_select():
 @pytest.mark.parametrize(
     "condition", ["", "!", "in()", "near(a)", "in(a", "in(a,, b)", "exists(a)"]
 )
-def test_a_wrong_condition_on_a_label_is_refused(condition: str):
+def test_a_malformed_label_condition_is_rejected(condition: str):
     with pytest.raises(OptionError, match=r"label"):
         parse_selector({"zone": condition})
 

@@ -1,8 +1,4 @@
-"""What functions have used, and what is said of it.
-
-What    Uses, fed with looks.
-Never   measures anything: tests/actors/telemetry/test_resource_usage.py does.
-"""
+"""Tests per-function resource usage estimates and the warnings derived from them."""
 
 from __future__ import annotations
 
@@ -17,7 +13,7 @@ def used(cpus: float = 1.0, gib: float = 0.0) -> list[int]:
     return [1_000_000, int(cpus * 1e6), int(gib * GIB)]
 
 
-def test_it_says_who_uses_more_than_it_asks_for() -> None:
+def test_a_function_is_flagged_if_its_usage_differs_from_its_request() -> None:
     uses = UsageEstimates()
     uses.record_request("quiet", {CPU: ONE}, (), is_class=False)
     uses.record_usage("quiet", used(1.1, 0.1))
@@ -37,14 +33,14 @@ def test_it_says_who_uses_more_than_it_asks_for() -> None:
     ]
 
 
-def test_nothing_is_said_of_what_is_learnt() -> None:
+def test_auto_sized_functions_are_not_flagged() -> None:
     uses = UsageEstimates()
     uses.record_request("f", {CPU: ONE}, (CPU, MEMORY), is_class=False)
     uses.record_usage("f", used(3.9, 9.0))
     assert uses.advice(24 * GIB) == []
 
 
-def test_needs_are_a_high_quantile_with_a_margin() -> None:
+def test_the_estimate_is_a_high_quantile_plus_a_margin() -> None:
     uses = UsageEstimates()
     assert uses.estimate("f") is None
     for tenth in range(1, 21):
@@ -58,7 +54,7 @@ def test_needs_are_a_high_quantile_with_a_margin() -> None:
     assert (uses.estimate("f") or {})[MEMORY] < 0.2 * GIB * ONE, "what was long ago is forgotten"
 
 
-def test_where_the_cpu_time_is_not_known_one_cpu_is_needed() -> None:
+def test_the_estimate_is_one_cpu_if_cpu_time_is_unknown() -> None:
     uses = UsageEstimates()
     uses.record_usage("f", [1_000_000, -1, 0])
     assert uses.estimate("f") == {CPU: ONE, MEMORY: 0}

@@ -1,4 +1,4 @@
-"""What those who wait leave to tasks that were lost: when, how much, and on which node."""
+"""Tests how retried tasks overcommit the resources of blocked tasks to avoid deadlock."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SEAT = {"seat": ONE}
 
 
 class Node:
-    """One seat, three workers, and a task that holds the seat in the first of them."""
+    """A node with three workers and one "seat" resource, which a task on the first worker holds."""
 
     def __init__(self, *, holder_waits: bool = True) -> None:
         self.resources = ResourceSet({"CPU": 3 * ONE, **SEAT})
@@ -42,7 +42,7 @@ class Node:
         self.scheduler.resubmit(Range(task_class, first, 1, 0, 1, 2, b"", 3))
 
     def begun(self, now: float) -> list[int]:
-        """Return the batches that have begun when the node has looked at this time."""
+        """Tick at the given time and return the batches that have started."""
         self.scheduler.sweep(now, 60.0)
         self.scheduler.check()
         runs = [each for each in self.scheduler.commands.take() if isinstance(each, Run)]
@@ -53,7 +53,7 @@ class Node:
         return self.begun(now)
 
 
-def test_who_waits_for_an_object_makes_room_for_what_was_lost() -> None:
+def test_a_lost_task_may_use_the_resources_of_a_task_blocked_on_an_object() -> None:
     node = Node()
     node.submit(2)
     node.run_again(3)
@@ -64,7 +64,7 @@ def test_who_waits_for_an_object_makes_room_for_what_was_lost() -> None:
     assert node.finish(W1, 1, 3.0) == [2]
 
 
-def test_who_waits_for_something_else_makes_room_later() -> None:
+def test_a_lost_task_waits_longer_for_a_task_blocked_on_something_else() -> None:
     node = Node()
     node.awaiting.clear()
     node.run_again(2)
@@ -72,14 +72,14 @@ def test_who_waits_for_something_else_makes_room_later() -> None:
     assert node.begun(ANY_WAIT_S) == [2]
 
 
-def test_who_runs_makes_no_room() -> None:
+def test_a_lost_task_cannot_use_the_resources_of_a_running_task() -> None:
     node = Node(holder_waits=False)
     node.run_again(2)
     assert node.begun(2 * ANY_WAIT_S) == []
     assert node.finish(W1, 1, 2 * ANY_WAIT_S) == [2]
 
 
-def test_what_was_lost_runs_one_after_the_other_beside_who_waits() -> None:
+def test_lost_tasks_run_one_at_a_time_beside_a_blocked_task() -> None:
     node = Node()
     node.run_again(2)
     node.run_again(3)
@@ -87,8 +87,8 @@ def test_what_was_lost_runs_one_after_the_other_beside_who_waits() -> None:
     assert [work.first for work in node.scheduler.workers[W2].outstanding] == [2, 3]
 
 
-def test_what_waits_itself_beside_another_one_makes_room_as_well() -> None:
-    """A task that makes a lost object again may need another one, which is lost too."""
+def test_a_blocked_lost_task_also_admits_another_lost_task() -> None:
+    """A task that reconstructs an object may need another object that is also lost."""
     node = Node()
     node.run_again(2)
     assert node.begun(OBJECT_WAIT_S) == [2]
@@ -105,8 +105,8 @@ def test_what_waits_itself_beside_another_one_makes_room_as_well() -> None:
     assert node.finish(W1, 1, 5.0) == [4], "nothing begins before what is owed was paid"
 
 
-def test_a_task_whose_worker_has_died_is_lost_as_well() -> None:
-    """Its own seat is somebody else's by now, who waits for it."""
+def test_a_task_whose_worker_died_counts_as_lost() -> None:
+    """Its resource may now belong to a task that waits for it."""
     node = Node(holder_waits=False)
     node.scheduler.worker_died(W1, "killed")
     assert node.begun(0.0) == [1], "before all others"
@@ -116,8 +116,8 @@ def test_a_task_whose_worker_has_died_is_lost_as_well() -> None:
     assert node.begun(0.0) == [1]
 
 
-def test_who_waits_for_memory_keeps_its_cpu_until_it_waits_for_something_else() -> None:
-    """Else each of many tasks would have a part of its arguments in memory, and none could run."""
+def test_a_task_blocked_on_memory_keeps_its_cpu_until_it_blocks_on_something_else() -> None:
+    """Otherwise many tasks would each load part of their arguments, and none could run."""
     scheduler = Scheduler(ResourceSet({"CPU": ONE}), pool_size=2, node=OWN)
     awaiting = {W1}
     scheduler.feasibility.admission.awaits_memory = awaiting.__contains__
@@ -143,7 +143,7 @@ def test_who_waits_for_memory_keeps_its_cpu_until_it_waits_for_something_else() 
     assert [each.work.first for each in scheduler.commands.take() if isinstance(each, Run)] == [2]
 
 
-def test_a_node_is_told_that_a_worker_is_for_what_was_lost() -> None:
+def test_a_spillback_request_for_a_lost_task_may_overcommit_the_executing_node() -> None:
     node = Node()
     request = {"number": 1, "placement": SEAT, "resources": SEAT, "env": ()}
     for number, was_lost in ((1, False), (2, True)):
@@ -160,10 +160,10 @@ def test_a_node_is_told_that_a_worker_is_for_what_was_lost() -> None:
     assert [(each.request, each.worker is not None) for each in lent] == [(2, True)]
 
 
-# -- the account -----------------------------------------------------------------------------------
+# -- resource accounting -------------------------------------------------------------------------
 
 
-def test_a_gpu_is_shared_with_who_waits_and_with_nobody_else() -> None:
+def test_a_gpu_is_shared_only_with_a_blocked_task() -> None:
     account = ResourceSet({GPU: 2 * ONE})
     waits, runs = account.acquire({GPU: ONE}), account.acquire({GPU: ONE})
     assert waits is not None
@@ -181,7 +181,7 @@ def test_a_gpu_is_shared_with_who_waits_and_with_nobody_else() -> None:
     assert account.acquire({GPU: ONE}) is not None
 
 
-def test_in_a_bundle_there_is_room_beside_those_of_the_same_bundle() -> None:
+def test_overcommit_in_a_bundle_uses_only_blocked_tasks_of_the_same_bundle() -> None:
     accounts = ResourcePools({"CPU": 4 * ONE, "seat": 2 * ONE})
     group = b"group"
     for index in (0, 1):
@@ -203,7 +203,7 @@ def test_in_a_bundle_there_is_room_beside_those_of_the_same_bundle() -> None:
     assert accounts.fits(in_group(SEAT, group, 0))
 
 
-def test_who_waits_with_the_gpu_of_a_bundle_leaves_it_to_nobody_outside() -> None:
+def test_a_blocked_task_does_not_share_the_gpu_of_its_bundle_with_outside_tasks() -> None:
     accounts = ResourcePools({"CPU": 2 * ONE, GPU: ONE})
     grant = accounts.acquire({"CPU": ONE, GPU: ONE})
     assert grant is not None
@@ -214,7 +214,7 @@ def test_who_waits_with_the_gpu_of_a_bundle_leaves_it_to_nobody_outside() -> Non
     assert accounts.acquire_overcommitted({"CPU": ONE}, [waits]) is not None
 
 
-def test_what_was_lost_asks_another_node_before_all_others() -> None:
+def test_a_lost_task_requests_spillback_before_other_tasks() -> None:
     home = Home()
     home.submit(1, disk=ONE)
     home.hear(OTHER, {"CPU": ONE, "disk": ONE}, {"CPU": ONE, "disk": 0})

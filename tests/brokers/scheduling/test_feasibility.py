@@ -1,8 +1,4 @@
-"""Where work may run, from the books and the load table alone.
-
-What    What a node that leaves, a driver's node and a node that refused a moment ago take.
-Never   makes a scheduler.
-"""
+"""Tests where work may run, given only the scheduler state and the load table."""
 
 from __future__ import annotations
 
@@ -20,7 +16,7 @@ ONE_CPU = SchedulingKey({"CPU": ONE}, ())
 
 
 def places(*, runs_work: bool = True, others: bool = True) -> tuple[SchedulerState, Feasibility]:
-    """Return a node of one CPU, and what it knows of another one of two."""
+    """Return the state of a one-CPU node that knows of a two-CPU peer."""
     books = SchedulerState(ResourceSet({"CPU": ONE}), runs_work=runs_work)
     made = Feasibility(books, OWN, {"zone": "a"})
     for node in (OWN, OTHER)[: 1 + others]:
@@ -28,7 +24,7 @@ def places(*, runs_work: bool = True, others: bool = True) -> tuple[SchedulerSta
     return books, made
 
 
-def test_a_node_that_leaves_takes_work_only_where_nobody_else_could() -> None:
+def test_a_draining_node_accepts_work_only_if_no_other_node_can() -> None:
     books, known = places()
     assert known.may_run_here(ANYWHERE, {"CPU": ONE})
     books.is_draining = True
@@ -38,12 +34,12 @@ def test_a_node_that_leaves_takes_work_only_where_nobody_else_could() -> None:
     assert alone.may_run_here(ANYWHERE, {"CPU": ONE})
 
 
-def test_a_drivers_node_takes_no_work_even_if_it_is_alone() -> None:
+def test_the_node_of_a_remote_driver_accepts_no_work_even_if_it_is_alone() -> None:
     _books, known = places(runs_work=False, others=False)
     assert not known.may_run_here(ANYWHERE, {"CPU": ONE})
 
 
-def test_what_is_held_fits_later_and_what_is_for_another_node_never() -> None:
+def test_work_stays_feasible_on_a_busy_node_but_not_if_it_is_bound_to_another_node() -> None:
     books, known = places()
     claim = WorkerRequest(b"actor", {"CPU": ONE}, {}, ())
     assert known.fits_here(ONE_CPU)
@@ -55,7 +51,7 @@ def test_what_is_held_fits_later_and_what_is_for_another_node_never() -> None:
     assert not known.may_run_here(NodeConstraints(node=OTHER), {"CPU": ONE})
 
 
-def test_a_node_that_refused_has_no_room_until_it_may_be_asked_again() -> None:
+def test_a_node_that_rejected_a_request_counts_as_full_during_the_backoff() -> None:
     _books, known = places()
     assert known.fits_on_other_node(ONE_CPU, 1.0)
     known.refused_until[OTHER] = 1.5

@@ -1,4 +1,4 @@
-"""Offers of idle nodes: who is told, how often, and what the one that waits makes of it."""
+"""Tests the offers that idle nodes send to loaded nodes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ BUSY_US = 50_000
 
 
 def is_loaded(home: Home, node: bytes, tasks: int, wait_us: int = BUSY_US) -> None:
-    """Another node reports a queue."""
+    """Report a task queue on another node."""
     home.hear(node, {"CPU": 2 * ONE}, {})
     row = home.borrowing.table.rows[node]
     home.revision += 1
@@ -31,7 +31,7 @@ def offers(home: Home, after_s: float = 0.0) -> list[bytes]:
     return [each.node for each in home.take() if isinstance(each, Offer)]
 
 
-def test_an_idle_node_tells_one_that_waits_and_then_less_and_less_often() -> None:
+def test_an_idle_node_sends_offers_to_a_loaded_node_with_backoff() -> None:
     home = Home()
     is_loaded(home, OTHER, 20)
     assert offers(home) == [OTHER]
@@ -40,7 +40,7 @@ def test_an_idle_node_tells_one_that_waits_and_then_less_and_less_often() -> Non
     assert 3 < told < 12, "every half a second at last, in two seconds"
 
 
-def test_what_was_taken_makes_the_next_offer_come_soon() -> None:
+def test_an_accepted_offer_resets_the_backoff() -> None:
     home = Home()
     is_loaded(home, OTHER, 20)
     for _ in range(400):
@@ -50,7 +50,7 @@ def test_what_was_taken_makes_the_next_offer_come_soon() -> None:
     assert offers(home, 0.02) == [OTHER]
 
 
-def test_who_has_work_or_no_room_or_is_alone_offers_nothing() -> None:
+def test_a_busy_full_or_lone_node_sends_no_offers() -> None:
     busy = Home()
     is_loaded(busy, OTHER, 20)
     busy.submit(100)
@@ -66,14 +66,14 @@ def test_who_has_work_or_no_room_or_is_alone_offers_nothing() -> None:
     assert offers(Home(others=0)) == []
 
 
-def test_nobody_is_told_where_nobody_waits_long() -> None:
+def test_no_offer_is_sent_if_all_queues_are_short() -> None:
     home = Home()
     is_loaded(home, OTHER, 3, wait_us=500)
     assert offers(home) == []
     assert home.scheduler.idle_offers.due_s(home.now) > 0.01
 
 
-def test_a_loaded_node_asks_who_has_offered_though_that_one_has_just_refused() -> None:
+def test_an_offer_overrides_the_backoff_after_a_rejection() -> None:
     home = Home()
     (asked, *_more) = home.waits(30)
     home.borrowing.on_grant(OTHER, asked.request, None, (), home.now)
@@ -87,7 +87,7 @@ def test_a_loaded_node_asks_who_has_offered_though_that_one_has_just_refused() -
     assert set(found) == {OTHER}
 
 
-def test_an_offer_changes_nothing_where_nothing_waits() -> None:
+def test_a_node_without_queued_tasks_ignores_an_offer() -> None:
     home = Home()
     home.borrowing.on_offer(home.borrowing.table.rows[OTHER], home.now)
     assert home.take() == []
@@ -101,7 +101,7 @@ def node(number: int) -> bytes:
 
 
 def table(own: int, queues: dict[int, int], count: int) -> LoadTable:
-    """Return the table of one of so many nodes, of which these have tasks that wait."""
+    """Return one node's load table for ``count`` nodes with the given queue lengths."""
     made = LoadTable(node(own))
     for number in range(1, count + 1):
         tasks = queues.get(number, 0)
@@ -113,7 +113,7 @@ def table(own: int, queues: dict[int, int], count: int) -> LoadTable:
     return made
 
 
-def test_the_longest_queue_is_helped_most_often() -> None:
+def test_the_longest_queue_gets_the_most_offers() -> None:
     mine = table(1, {2: 90, 4: 30, 5: 1}, 5)
     told = Counter(choose_overloaded_node(mine, seed=seed) for seed in range(400))
     assert told.keys() == {node(2), node(4)}
@@ -121,7 +121,7 @@ def test_the_longest_queue_is_helped_most_often() -> None:
 
 
 @pytest.mark.parametrize("tasks", [4, 12])
-def test_a_hundred_idle_nodes_do_not_all_help_with_a_few_tasks(tasks: int) -> None:
+def test_a_hundred_idle_nodes_do_not_all_send_offers_for_a_few_tasks(tasks: int) -> None:
     told = [choose_overloaded_node(table(own, {1: tasks}, 100), seed=7) for own in range(2, 101)]
     helpers = sum(each is not None for each in told)
     assert helpers <= 4 * tasks

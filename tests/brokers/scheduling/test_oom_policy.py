@@ -1,8 +1,6 @@
-"""Memory that runs short, and tasks that are given what their kind has used, event by event.
+"""Tests the OOM killer and automatic resource sizing in the scheduler state machine.
 
-What    Who is stopped, who waits meanwhile, and that what was stopped runs again alone; tasks with
-        memory="auto" and num_cpus="auto" before and after one of them was seen.
-Never   starts a worker: tests/cluster/test_nested_waits.py does.
+tests/cluster/test_nested_waits.py uses real workers.
 """
 
 from __future__ import annotations
@@ -35,7 +33,7 @@ NO_LEARNING: list[str] = []
 
 
 class Node:
-    """A scheduler of four CPUs with four workers, whose memory the test says."""
+    """A scheduler with four CPUs and four workers, whose memory usage the test sets."""
 
     def __init__(self, *, learns: list[str] = NO_LEARNING, retries: int = 3) -> None:
         total = {CPU: 4 * ONE, MEMORY: LIMIT * ONE}
@@ -45,7 +43,7 @@ class Node:
         self.retries = retries
         self.sizes: dict[bytes, int] = {}
         self.runs: dict[int, bytes] = {}
-        """The worker of each task that runs, by number."""
+        """The worker of each running task, by task number."""
         self.others: list[Any] = []
         self.started = 0
         options = [1, retries, None, 0, {}, 0, None, False, False, learns]
@@ -71,14 +69,14 @@ class Node:
             self.scheduler.check()
 
     def submit(self, *numbers: int, kind: int = 0) -> list[int]:
-        """Submit tasks; returns the numbers of those that run."""
+        """Submit tasks and return the numbers of the running tasks."""
         for number in numbers:
             self.scheduler.submit(CLIENT, [[kind, number, 1, 0, 1, 0, self.retries]], [b""])
         self.heed()
         return sorted(self.runs)
 
     def finish(self, number: int, *, cpus: float = 1.0, peak: int = 0) -> list[int]:
-        """End a task that has used this; returns the numbers of those that run."""
+        """Finish a task with the given usage and return the numbers of the running tasks."""
         worker = self.runs.pop(number)
         self.sizes.pop(worker, None)
         used = [1_000_000, int(cpus * 1e6), peak]
@@ -88,7 +86,7 @@ class Node:
         return sorted(self.runs)
 
     def look(self, **sizes: int) -> list[int]:
-        """Look at the memory, of which the tasks t1, t2, … have so many MiB."""
+        """Poll memory, with the given usage in MiB for tasks t1, t2 and so on."""
         for name, size in sizes.items():
             self.sizes[self.runs[int(name[1:])]] = size * MIB
         left = LIMIT - sum(self.sizes.values())
@@ -103,7 +101,7 @@ class Node:
         return sorted(self.runs)
 
     def die(self) -> int:
-        """Let the worker die that was told to; returns which task it had."""
+        """Report the death of the killed worker and return its task's number."""
         ((victim,),) = [[each.worker for each in self.others if isinstance(each, Kill)]]
         self.others.clear()
         (number,) = [number for number, worker in self.runs.items() if worker == victim]
@@ -115,7 +113,7 @@ class Node:
         return number
 
 
-def test_while_there_is_memory_nobody_is_stopped_or_waits() -> None:
+def test_no_task_is_killed_or_delayed_while_memory_suffices() -> None:
     node = Node()
     node.submit(1, 2, 3)
     assert node.look(t1=400, t2=400, t3=400) == [1, 2, 3]
@@ -123,7 +121,7 @@ def test_while_there_is_memory_nobody_is_stopped_or_waits() -> None:
     assert node.others == []
 
 
-def test_who_has_grown_most_beyond_its_kind_is_stopped_and_runs_again_alone() -> None:
+def test_the_task_furthest_above_its_usual_memory_is_killed_and_retried_alone() -> None:
     node = Node()
     node.submit(1)
     node.finish(1, peak=700 * MIB)
@@ -138,7 +136,7 @@ def test_who_has_grown_most_beyond_its_kind_is_stopped_and_runs_again_alone() ->
     assert node.finish(11) == [12]
 
 
-def test_somebody_is_stopped_though_all_have_what_is_usual() -> None:
+def test_a_task_is_killed_even_if_all_tasks_have_their_usual_memory() -> None:
     node = Node()
     node.submit(1)
     node.finish(1, peak=900 * MIB)
@@ -146,16 +144,16 @@ def test_somebody_is_stopped_though_all_have_what_is_usual() -> None:
     node.look(t2=700)
     node.submit(3)
     node.look(t2=800)
-    node.scheduler.state.checks_memory = False  # It has begun before that was known.
+    node.scheduler.state.checks_memory = False  # The task started before its usage was known.
     node.scheduler.schedule()
     node.heed()
     node.look(t2=800, t3=780)
     assert node.die() in (2, 3)
 
 
-def test_a_task_that_is_too_large_alone_fails_by_name() -> None:
+def test_a_task_that_is_too_large_even_alone_fails_with_an_oom_error() -> None:
     node = Node(retries=0)
-    node.scheduler.classes[CLIENT, 0].runs_once = False  # Its retries are used up.
+    node.scheduler.classes[CLIENT, 0].runs_once = False  # The task has used up its retries.
     node.submit(1)
     node.look(t1=1590)
     assert node.die() == 1
@@ -166,7 +164,7 @@ def test_a_task_that_is_too_large_alone_fails_by_name() -> None:
     assert failed.out_of_memory
 
 
-def test_where_others_have_the_memory_nobody_is_stopped() -> None:
+def test_no_task_is_killed_if_other_processes_use_the_memory() -> None:
     node = Node()
     node.submit(1)
     worker = node.runs[1]
@@ -177,7 +175,7 @@ def test_where_others_have_the_memory_nobody_is_stopped() -> None:
     assert node.finish(1) == [2], "to wait for strangers would be to wait for ever"
 
 
-def test_who_runs_for_long_and_has_little_does_not_hold_up_others() -> None:
+def test_a_small_long_running_task_does_not_block_other_tasks() -> None:
     node = Node()
     node.submit(1)
     worker = node.runs[1]
@@ -189,7 +187,7 @@ def test_who_runs_for_long_and_has_little_does_not_hold_up_others() -> None:
     assert len(node.runs) > 1, "it may serve for ever"
 
 
-def test_a_large_task_does_not_wait_for_ever_for_a_small_one() -> None:
+def test_a_large_task_does_not_wait_forever_for_a_small_one() -> None:
     node = Node()
     node.submit(1)
     node.finish(1, peak=1550 * MIB)
@@ -200,7 +198,7 @@ def test_a_large_task_does_not_wait_for_ever_for_a_small_one() -> None:
     assert node.look() == [2, 11]
 
 
-def test_an_actor_has_its_turn_while_memory_is_short() -> None:
+def test_an_actor_is_not_starved_under_memory_pressure() -> None:
     node = Node()
     node.submit(1)
     node.scheduler.oom_policy.on_sample(10 * MIB, LIMIT, {node.runs[1]: 5 * MIB}, 2.0)
@@ -214,7 +212,9 @@ def test_an_actor_has_its_turn_while_memory_is_short() -> None:
 
 
 @pytest.mark.parametrize("amounts", [{"disk": ONE}, {CPU: 4 * ONE}])
-def test_nobody_makes_room_for_what_could_not_begin_here_anyway(amounts: dict[str, int]) -> None:
+def test_the_node_does_not_hold_back_tasks_for_a_task_that_cannot_start_here(
+    amounts: dict[str, int],
+) -> None:
     node = Node()
     node.scheduler.request_worker(WorkerRequest(b"actor", {}, {CPU: ONE}, ()))
     node.scheduler.declare(CLIENT, 2, [b"h", "far", amounts, 1, 3, None, 0, {}, 0])
@@ -227,7 +227,7 @@ def test_nobody_makes_room_for_what_could_not_begin_here_anyway(amounts: dict[st
     assert node.submit(2) == [1, 2]
 
 
-def test_an_idle_worker_that_has_kept_much_ends_first() -> None:
+def test_an_idle_worker_with_high_memory_usage_exits_first() -> None:
     node = Node()
     node.submit(1)
     (idle, *_others) = node.scheduler.idle[()]
@@ -238,7 +238,7 @@ def test_an_idle_worker_that_has_kept_much_ends_first() -> None:
     assert (told.peer, told.kind) == (idle.process, messages.EXIT)
 
 
-def test_large_tasks_begin_only_where_they_fit_without_a_word() -> None:
+def test_large_tasks_start_only_if_they_fit_even_without_a_memory_request() -> None:
     node = Node()
     node.submit(1)
     node.finish(1, peak=700 * MIB)
@@ -249,8 +249,8 @@ def test_large_tasks_begin_only_where_they_fit_without_a_word() -> None:
     assert node.look(t3=690) == [3, 4, 11]
 
 
-def test_quick_tasks_are_not_held_back_for_long_by_the_name_of_large_ones() -> None:
-    """They end too soon to be looked at, so that nothing else would ever correct it."""
+def test_quick_tasks_correct_the_memory_estimate_left_by_large_ones() -> None:
+    """They finish before the monitor samples them, so nothing else would correct the estimate."""
     node = Node()
     node.submit(1)
     node.finish(1, peak=1000 * MIB)
@@ -263,7 +263,7 @@ def test_quick_tasks_are_not_held_back_for_long_by_the_name_of_large_ones() -> N
     assert len(set(node.runs.values())) == 4
 
 
-def test_who_waits_for_a_task_does_not_keep_it_from_beginning() -> None:
+def test_a_blocked_task_does_not_keep_the_task_that_it_waits_for_from_starting() -> None:
     node = Node()
     node.submit(1)
     node.finish(1, peak=1000 * MIB)
@@ -278,7 +278,7 @@ def test_who_waits_for_a_task_does_not_keep_it_from_beginning() -> None:
 # -- "auto" ----------------------------------------------------------------------------------------
 
 
-def test_one_runs_until_its_kind_is_known_then_as_many_as_fit() -> None:
+def test_one_auto_sized_task_runs_first_and_then_as_many_as_fit() -> None:
     node = Node(learns=[CPU, MEMORY])
     assert node.submit(1, 2, 3, 4, 5) == [1]
     assert node.look() == [1]
@@ -286,7 +286,7 @@ def test_one_runs_until_its_kind_is_known_then_as_many_as_fit() -> None:
     assert node.scheduler.resources.available == {CPU: 25_000, MEMORY: (1600 - 3 * 512) * MIB * ONE}
 
 
-def test_others_begin_while_the_first_waits_for_them_or_takes_long() -> None:
+def test_more_auto_sized_tasks_start_if_the_first_blocks_or_runs_long() -> None:
     node = Node(learns=[CPU, MEMORY])
     assert node.submit(1, 2, 3, 4) == [1]
     node.scheduler.blocked(node.runs[1])
@@ -301,20 +301,20 @@ def test_others_begin_while_the_first_waits_for_them_or_takes_long() -> None:
 
 
 @pytest.mark.parametrize(("cpus", "count"), [(0.01, 4), (1.05, 4), (1.9, 2), (3.9, 1), (40.0, 1)])
-def test_cpus_are_those_that_were_used_and_no_more_than_there_are(cpus: float, count: int) -> None:
+def test_auto_cpus_follow_measured_usage_up_to_the_node_total(cpus: float, count: int) -> None:
     node = Node(learns=[CPU])
     node.submit(1, 2, 3, 4, 5)
     assert len(node.finish(1, cpus=cpus)) == count
 
 
-def test_a_number_of_cpus_is_an_order() -> None:
+def test_an_explicit_num_cpus_is_not_adjusted() -> None:
     node = Node(learns=[MEMORY])
     node.submit(1, 2, 3)
     node.finish(1, cpus=4.0)
     assert len(node.runs) == 2
 
 
-def test_nobody_asks_for_more_than_there_is() -> None:
+def test_auto_memory_is_capped_at_the_node_total() -> None:
     node = Node(learns=[MEMORY])
     node.submit(1, 2)
     assert node.finish(1, peak=50_000 * MIB) == [2]
@@ -332,7 +332,7 @@ def test_nobody_asks_for_more_than_there_is() -> None:
         ),
     ],
 )
-def test_what_is_learnt_fits_one_of_the_nodes_that_may_run_it(
+def test_an_auto_sized_request_fits_one_of_the_eligible_nodes(
     named: dict[str, int], where: Any, expected: dict[str, int]
 ) -> None:
     node = Node()
@@ -348,7 +348,7 @@ def test_what_is_learnt_fits_one_of_the_nodes_that_may_run_it(
     assert node.scheduler.classes[CLIENT, 7].scheduling_key.amounts == expected
 
 
-def test_a_function_of_a_name_that_is_known_needs_no_trial() -> None:
+def test_a_function_with_a_known_name_needs_no_trial_run() -> None:
     node = Node(learns=[MEMORY])
     node.submit(1)
     node.finish(1, peak=100 * MIB)
@@ -357,7 +357,7 @@ def test_a_function_of_a_name_that_is_known_needs_no_trial() -> None:
     assert node.submit(21, 22, kind=7) == [21, 22]
 
 
-def test_who_has_nobody_beside_it_may_take_all_but_the_very_last() -> None:
+def test_a_lone_task_may_use_almost_all_memory() -> None:
     node = Node()
     node.submit(1)
     node.look(t1=1520)
@@ -366,7 +366,7 @@ def test_who_has_nobody_beside_it_may_take_all_but_the_very_last() -> None:
     assert node.die() == 1
 
 
-def test_a_leased_worker_may_run_what_must_not_run_twice() -> None:
+def test_a_leased_worker_is_spared_because_it_may_run_a_non_retriable_task() -> None:
     node = Node()
     node.scheduler.declare(b"client-2", 0, [b"h", "once", {CPU: ONE}, 1, 0, None, 0, {}, 0])
     node.scheduler.lease(b"client-2", 0)
@@ -380,7 +380,7 @@ def test_a_leased_worker_may_run_what_must_not_run_twice() -> None:
     assert node.die() == 1
 
 
-def test_what_must_not_run_twice_is_stopped_only_before_the_kernel_does() -> None:
+def test_a_non_retriable_task_is_killed_only_just_before_the_kernel_would_kill_it() -> None:
     node = Node(retries=0)
     node.submit(1, 2)
     node.look(t1=800, t2=740)

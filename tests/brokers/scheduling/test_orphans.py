@@ -1,8 +1,4 @@
-"""Workers whose actors have lost their home: who waits for a successor, and who ends.
-
-What    The machine alone, told who is dead and who has an heir.
-Never   reads a clock.
-"""
+"""Tests whether workers exit or await a successor when their actors lose the owner node."""
 
 from __future__ import annotations
 
@@ -28,7 +24,7 @@ def world() -> World:
     return World()
 
 
-def test_those_of_a_dead_home_wait_for_its_successor(world: World) -> None:
+def test_workers_of_a_dead_owner_node_wait_for_its_successor(world: World) -> None:
     world.dead.add(HOME)
     assert world.orphans.pop_expired(TAKEOVER_TIMEOUT_S - 0.1) == []
     assert world.orphans.take_over(ONE)
@@ -38,18 +34,18 @@ def test_those_of_a_dead_home_wait_for_its_successor(world: World) -> None:
     assert world.orphans.pop_expired(TAKEOVER_TIMEOUT_S * 2) == []
 
 
-def test_those_of_a_home_that_lives_end_with_its_lease(world: World) -> None:
-    """It begins their next lives elsewhere after that."""
+def test_workers_of_an_unreachable_owner_node_exit_when_its_lease_expires(world: World) -> None:
+    """The owner node then restarts the actors on another node."""
     assert world.orphans.pop_expired(1.8) == []
     assert world.orphans.pop_expired(1.9) == [ONE, TWO]
     assert not world.orphans.take_over(ONE)
 
 
-def test_where_nobody_succeeds_the_home_they_end_at_once(world: World) -> None:
+def test_workers_exit_immediately_if_the_owner_node_has_no_successor(world: World) -> None:
     world.heirless.add(HOME)
     assert world.orphans.pop_expired(0.0) == [ONE, TWO]
 
 
-def test_a_successor_without_a_way_to_this_node_is_not_waited_for_longer(world: World) -> None:
+def test_the_wait_for_an_unreachable_successor_times_out(world: World) -> None:
     world.dead.add(HOME)
     assert world.orphans.pop_expired(TAKEOVER_TIMEOUT_S) == [ONE, TWO]

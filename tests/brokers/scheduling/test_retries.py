@@ -1,8 +1,7 @@
-"""What becomes of a dead worker's tasks that must not run twice.
+"""Tests at-most-once execution of non-retriable tasks when their worker dies.
 
-What    The notes of a worker against what its node had handed to it: one fails, none runs again,
-        and what had not begun runs elsewhere.
-Never   starts a worker.
+The scheduler compares the worker's progress record with the tasks that it dispatched. The running
+task fails, finished tasks do not run again, and unstarted tasks are requeued.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ RETRIED, ONCE = 0, 1
 
 
 def with_worker() -> Scheduler:
-    """Return a scheduler of one CPU, whose worker is ready."""
+    """Return a one-CPU scheduler with a ready worker."""
     made = Scheduler(ResourceSet({"CPU": ONE}), pool_size=1)
     for number, retries in ((RETRIED, 3), (ONCE, 0)):
         made.declare(CLIENT, number, [b"f", f"f{number}", {"CPU": ONE}, 1, retries, None, 0, {}, 0])
@@ -52,7 +51,7 @@ def submit(scheduler: Scheduler, first: int, count: int, number: int = ONCE) -> 
 def notes(
     first: int, begun: int, *, runs: bool, ended: tuple[tuple[int, int], ...] = ()
 ) -> AtMostOnceRecord:
-    """Return notes of a worker whose last range is of batch ``first``."""
+    """Return the progress record of a worker whose last range belongs to batch ``first``."""
     outcomes = [(CLIENT, batch, item, b"outcome") for batch, item in ended]
     return AtMostOnceRecord(CLIENT, first, begun, runs, outcomes)
 
@@ -60,7 +59,7 @@ def notes(
 def after(
     scheduler: Scheduler, noted: AtMostOnceRecord | None
 ) -> tuple[list[int], dict[int, list[int]]]:
-    """Return what has failed, and what is to run again, by batch, when the worker dies."""
+    """Kill the worker and return the failed items and the requeued items by batch."""
     scheduler.commands.clear()
     scheduler.worker_died(WORKER, "killed", noted)
     failed = [item for each in scheduler.commands if isinstance(each, Fail) for item in each.items]
@@ -70,13 +69,15 @@ def after(
     return failed, {first: sorted(items) for first, items in again.items()}
 
 
-def test_tasks_that_run_once_are_handed_out_together(scheduler: Scheduler) -> None:
+def test_non_retriable_tasks_are_dispatched_in_batches(scheduler: Scheduler) -> None:
     submit(scheduler, 1, 5)
     (run,) = [each for each in scheduler.commands if isinstance(each, Run)]
     assert (run.low, run.high) == (0, 5)
 
 
-def test_a_worker_without_notes_gets_them_one_at_a_time(scheduler: Scheduler) -> None:
+def test_a_worker_without_a_progress_record_gets_non_retriable_tasks_one_at_a_time(
+    scheduler: Scheduler,
+) -> None:
     scheduler.worker_died(WORKER, "killed")
     start(scheduler, NEXT, takes_notes=False)
     scheduler.commands.clear()
@@ -84,17 +85,17 @@ def test_a_worker_without_notes_gets_them_one_at_a_time(scheduler: Scheduler) ->
     assert [each.high for each in scheduler.commands if isinstance(each, Run)] == [1]
 
 
-def test_the_one_that_ran_fails_and_those_behind_it_run_elsewhere(scheduler: Scheduler) -> None:
+def test_the_running_task_fails_and_later_tasks_are_requeued(scheduler: Scheduler) -> None:
     submit(scheduler, 1, 5)
     assert after(scheduler, notes(1, 3, runs=True)) == ([2], {1: [3, 4]})
 
 
-def test_what_had_ended_neither_fails_nor_runs_again(scheduler: Scheduler) -> None:
+def test_finished_tasks_neither_fail_nor_run_again(scheduler: Scheduler) -> None:
     submit(scheduler, 1, 5)
     assert after(scheduler, notes(1, 3, runs=False)) == ([], {1: [3, 4]})
 
 
-def test_outcomes_that_had_not_left_are_sent_on(scheduler: Scheduler) -> None:
+def test_the_node_forwards_the_unsent_results_of_a_dead_worker(scheduler: Scheduler) -> None:
     submit(scheduler, 1, 3)
     noted = notes(1, 3, runs=True, ended=((1, 0), (1, 1)))
     assert after(scheduler, noted) == ([2], {})
@@ -104,37 +105,39 @@ def test_outcomes_that_had_not_left_are_sent_on(scheduler: Scheduler) -> None:
     ]
 
 
-def test_a_range_before_the_latest_one_is_over(scheduler: Scheduler) -> None:
-    """The word that it has ended may still be on its way to the node."""
+def test_a_range_before_the_latest_one_counts_as_finished(scheduler: Scheduler) -> None:
+    """Its completion report may still be in flight to the node."""
     submit(scheduler, 1, 2)
     submit(scheduler, 7, 2)
     assert after(scheduler, notes(7, 1, runs=True)) == ([0], {7: [1]})
 
 
-def test_at_the_seam_of_two_ranges_of_a_batch_none_runs_twice(scheduler: Scheduler) -> None:
-    """Parts of one batch may come in any order: the last item of one is the first of another."""
+def test_no_task_runs_twice_at_the_boundary_of_two_ranges_of_a_batch(scheduler: Scheduler) -> None:
+    """Ranges of one batch may arrive in any order, and the end of one is the start of another."""
     for low, high in ((5, 9), (0, 5)):
         scheduler.submit(CLIENT, [[ONCE, 1, 9, low, high, 0, 0]], [b"payload"])
     assert after(scheduler, notes(1, 5, runs=False)) == ([], {})
 
 
-def test_who_ran_is_blamed_though_another_task_is_before_it(scheduler: Scheduler) -> None:
-    """The one that may run again has ended, and its node has not heard: it is no culprit."""
+def test_the_running_task_is_blamed_even_if_another_task_precedes_it(scheduler: Scheduler) -> None:
+    """The retriable task has finished, although the node has no report of it yet."""
     submit(scheduler, 1, 1, number=RETRIED)
     submit(scheduler, 7, 2)
     assert after(scheduler, notes(7, 1, runs=True)) == ([0], {1: [0], 7: [1]})
     assert {work.retries for work in scheduler.queues.all_ranges() if work.first == 1} == {3}
 
 
-def test_a_task_that_may_run_again_is_blamed_where_no_other_ran(scheduler: Scheduler) -> None:
+def test_a_retriable_task_is_blamed_if_no_other_task_was_running(scheduler: Scheduler) -> None:
     submit(scheduler, 1, 1, number=RETRIED)
     submit(scheduler, 7, 2)
     assert after(scheduler, notes(0, 0, runs=False)) == ([], {1: [0], 7: [0, 1]})
     assert {work.retries for work in scheduler.queues.all_ranges() if work.first == 1} == {2}
 
 
-def test_what_ran_before_a_task_of_a_dead_caller_does_not_run_again(scheduler: Scheduler) -> None:
-    """Its worker is killed for that task; the word that the one before it has ended is lost."""
+def test_tasks_that_ran_before_the_task_of_a_dead_caller_do_not_run_again(
+    scheduler: Scheduler,
+) -> None:
+    """The node kills the worker for that task, which loses the earlier tasks' completion report."""
     scheduler.declare(OTHER, ONCE, [b"f", "other", {"CPU": ONE}, 1, 0, None, 0, {}, 0])
     submit(scheduler, 1, 2)
     scheduler.submit(OTHER, [[ONCE, 1, 3, 0, 3, 0, 0]], [b"payload"])
@@ -145,7 +148,7 @@ def test_what_ran_before_a_task_of_a_dead_caller_does_not_run_again(scheduler: S
     assert after(scheduler, noted) == ([], {7: [0, 1]})
 
 
-def test_what_was_taken_back_of_a_dead_caller_is_not_queued(scheduler: Scheduler) -> None:
+def test_stolen_tasks_of_a_dead_caller_are_not_requeued(scheduler: Scheduler) -> None:
     submit(scheduler, 1, 5)
     scheduler.client_died(CLIENT)
     scheduler.reclaimed(WORKER, [[CLIENT, 1, 1, 5]])
@@ -153,7 +156,7 @@ def test_what_was_taken_back_of_a_dead_caller_is_not_queued(scheduler: Scheduler
 
 
 @pytest.mark.parametrize("killed", [0, 1, 2])
-def test_what_ran_before_a_task_that_is_killed_does_not_run_again(
+def test_tasks_that_ran_before_a_killed_task_do_not_run_again(
     scheduler: Scheduler, killed: int
 ) -> None:
     submit(scheduler, 1, 2)
@@ -165,13 +168,13 @@ def test_what_ran_before_a_task_that_is_killed_does_not_run_again(
     assert after(scheduler, noted) == ([], {first: items for first, items in left.items() if items})
 
 
-def test_where_nobody_knows_what_had_begun_none_runs_again(scheduler: Scheduler) -> None:
+def test_all_dispatched_tasks_fail_if_the_progress_record_is_missing(scheduler: Scheduler) -> None:
     submit(scheduler, 1, 3)
     assert after(scheduler, None) == ([0, 1, 2], {})
 
 
-def test_each_item_ends_once_wherever_its_worker_dies() -> None:
-    """All places where a worker can be killed, for two batches, with and without news of them."""
+def test_each_task_ends_exactly_once_wherever_its_worker_dies() -> None:
+    """Covers every kill point in two batches, with and without a completion report."""
     for first_done, begun, runs, heard in itertools.product(
         (False, True), range(4), (False, True), (False, True)
     ):
@@ -191,7 +194,7 @@ def test_each_item_ends_once_wherever_its_worker_dies() -> None:
 
 
 @pytest.mark.parametrize("makes_progress", [False, True])
-def test_workers_that_die_between_tasks_do_not_keep_them_waiting_for_ever(
+def test_tasks_fail_if_workers_keep_dying_without_progress(
     scheduler: Scheduler, makes_progress: bool
 ) -> None:
     submit(scheduler, 1, 8)

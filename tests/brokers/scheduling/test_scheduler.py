@@ -1,8 +1,6 @@
-"""The scheduler, event by event: what it is told, and what it commands.
+"""Tests the scheduler state machine: dispatch, work stealing, crashes, leases and cancellation.
 
-What    Handing out, taking back, crashes and whose fault they are, blocked workers, leases,
-        cancels, reconciling. Random orders are tests/property/test_scheduler_machine.py's.
-Never   starts a worker.
+tests/property/test_scheduler_machine.py covers random event orders.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ W1, W2, W3 = b"worker-1", b"worker-2", b"worker-3"
 
 
 class Node:
-    """A scheduler of two CPUs, and what it has commanded since the last look."""
+    """A two-CPU scheduler with helpers to read its commands."""
 
     def __init__(self) -> None:
         self.resources = ResourceSet({"CPU": 2 * ONE, "disk": ONE})
@@ -46,7 +44,7 @@ class Node:
         return self.scheduler.commands.take()
 
     def runs(self) -> list[tuple[bytes, int, int, int]]:
-        """Return (worker, first, low, high) of the Runs since the last look."""
+        """Return (worker, first, low, high) of each Run since the commands were last read."""
         return [
             (each.worker, each.work.first, each.low, each.high)
             for each in self.commands()
@@ -54,7 +52,7 @@ class Node:
         ]
 
     def items(self, worker: bytes) -> list[int]:
-        """Return the items that a worker has, in its order."""
+        """Return a worker's outstanding items in order."""
         return [
             item
             for work in self.scheduler.workers[worker].outstanding
@@ -62,7 +60,7 @@ class Node:
         ]
 
     def give_back(self, worker: bytes) -> None:
-        """The worker gives back all but the task it runs."""
+        """Make the worker return all tasks except the running one."""
         rows = []
         for position, work in enumerate(self.scheduler.workers[worker].outstanding):
             low = work.low + (position == 0)
@@ -105,7 +103,7 @@ def test_a_batch_is_spread_over_the_idle_workers(node: Node) -> None:
     assert sorted(node.items(W1) + node.items(W2)) == list(range(10))
 
 
-def test_tasks_that_take_less_than_a_message_go_together(node: Node) -> None:
+def test_tasks_cheaper_than_a_message_are_dispatched_together(node: Node) -> None:
     node.start(W1, W2)
     node.scheduler.classes[(CLIENT, 0)].observe(10.0, 100)
     node.scheduler.classes[(CLIENT, 0)].estimate_us = 10.0
@@ -115,7 +113,7 @@ def test_tasks_that_take_less_than_a_message_go_together(node: Node) -> None:
     assert sorted(high - low for _worker, _first, low, high in node.runs()) == [10, 10, 20]
 
 
-def test_a_batch_of_tasks_as_quick_as_their_caller_wakes_one_worker(node: Node) -> None:
+def test_a_batch_of_very_short_tasks_wakes_only_one_worker(node: Node) -> None:
     node.start(W1, W2)
     node.scheduler.classes[(CLIENT, 0)].observe(2.0, 100)
     node.scheduler.classes[(CLIENT, 0)].estimate_us = 2.0
@@ -123,7 +121,7 @@ def test_a_batch_of_tasks_as_quick_as_their_caller_wakes_one_worker(node: Node) 
     assert node.runs() == [(W2, 1, 0, 128)]
 
 
-def test_a_class_is_introduced_to_each_worker_once(node: Node) -> None:
+def test_a_task_class_is_sent_to_each_worker_once(node: Node) -> None:
     node.start(W1)
     node.submit(1, 1)
     (first,) = [each for each in node.commands() if isinstance(each, Run)]
@@ -133,14 +131,14 @@ def test_a_class_is_introduced_to_each_worker_once(node: Node) -> None:
     assert (first.introduce, second.introduce) == (True, False)
 
 
-def test_a_worker_is_forked_where_resources_are_free_and_nobody_is_idle(node: Node) -> None:
+def test_a_worker_is_forked_if_resources_are_free_and_no_worker_is_idle(node: Node) -> None:
     node.submit(1, 5)
     assert node.commands() == [Fork((), 2)]
     node.submit(6, 5)
     assert node.commands() == [], "they are on their way"
 
 
-def test_what_is_done_gives_its_resources_back(node: Node) -> None:
+def test_a_finished_task_releases_its_resources(node: Node) -> None:
     node.start(W1)
     node.submit(1, 1)
     node.scheduler.finished(W1, [[CLIENT, 1, 0, 1, 10]], 1.0)
@@ -171,7 +169,7 @@ def test_only_the_first_unfinished_task_is_blamed_for_a_crash(node: Node) -> Non
     ) == [(0, 2), (1, 3), (2, 3)]
 
 
-def test_a_suspect_runs_alone(node: Node) -> None:
+def test_a_task_suspected_of_a_crash_is_retried_alone(node: Node) -> None:
     node.start(W1)
     node.submit(1, 4)
     node.scheduler.worker_died(W1, "killed")
@@ -191,8 +189,8 @@ def test_a_task_without_retries_fails_when_its_worker_dies(node: Node) -> None:
     assert not node.scheduler.queues.task_count
 
 
-def test_a_task_without_retries_shares_its_worker_with_nobody(node: Node) -> None:
-    """Else it would run twice: its worker's death could be laid at another task's door."""
+def test_a_task_without_retries_does_not_share_its_worker(node: Node) -> None:
+    """Otherwise the scheduler could blame another task for a crash and run this one twice."""
     node.start(W1)
     node.declare(CLIENT, 1, {"CPU": ONE})
     node.submit(1, 1)
@@ -200,7 +198,7 @@ def test_a_task_without_retries_shares_its_worker_with_nobody(node: Node) -> Non
     assert [first for _worker, first, _low, _high in node.runs()] == [1]
 
 
-def test_nobody_is_blamed_for_a_worker_that_is_killed_on_purpose(node: Node) -> None:
+def test_no_task_is_blamed_for_a_deliberately_killed_worker(node: Node) -> None:
     node.start(W1)
     node.submit(1, 2, retries=0)
     node.scheduler.suppress_retry(W1, CLIENT, 1, 0)
@@ -210,7 +208,7 @@ def test_nobody_is_blamed_for_a_worker_that_is_killed_on_purpose(node: Node) -> 
     assert [(work.low, work.high) for work in node.scheduler.queues.all_ranges()] == [(1, 2)]
 
 
-def test_the_work_of_a_dead_client_ends_with_it(node: Node) -> None:
+def test_the_tasks_of_a_dead_client_are_dropped(node: Node) -> None:
     node.start(W1)
     node.submit(1, 1)
     node.submit(2, 1, client=OTHER)
@@ -221,7 +219,7 @@ def test_the_work_of_a_dead_client_ends_with_it(node: Node) -> None:
     assert [work.task_class.client for work in node.scheduler.queues.all_ranges()] == [OTHER]
 
 
-def test_a_worker_lives_on_that_has_done_what_a_process_had_submitted(node: Node) -> None:
+def test_a_worker_that_has_finished_the_tasks_of_a_dead_client_is_not_killed(node: Node) -> None:
     node.start(W1)
     node.submit(1, 1, client=OTHER)
     node.commands()
@@ -231,10 +229,10 @@ def test_a_worker_lives_on_that_has_done_what_a_process_had_submitted(node: Node
     assert not list(node.scheduler.queues.all_ranges()), "it would run for nobody"
 
 
-# -- taking back ---------------------------------------------------------------------------------
+# -- work stealing -------------------------------------------------------------------------------
 
 
-def test_what_waits_behind_a_long_task_is_taken_back_when_resources_are_free(node: Node) -> None:
+def test_tasks_behind_a_long_task_are_stolen_when_resources_are_free(node: Node) -> None:
     node.start(W1)
     node.submit(1, 4)
     node.commands()
@@ -246,8 +244,10 @@ def test_what_waits_behind_a_long_task_is_taken_back_when_resources_are_free(nod
     assert node.items(W2)
 
 
-def test_a_worker_that_drains_while_its_refill_goes_elsewhere_holds_nothing(node: Node) -> None:
-    """Found by simulation (seed 243): it kept its CPU for ever."""
+def test_a_worker_that_runs_out_of_tasks_during_work_stealing_releases_its_resources(
+    node: Node,
+) -> None:
+    """Regression (simulation seed 243): the worker kept its CPU forever."""
     node.start(W1)
     node.submit(1, 2)
     node.scheduler.tick(1.0)
@@ -258,7 +258,9 @@ def test_a_worker_that_drains_while_its_refill_goes_elsewhere_holds_nothing(node
     assert (worker.grant is not None) == bool(worker.outstanding)
 
 
-def test_a_blocked_worker_lends_its_cpu_and_is_asked_for_what_it_has_not_begun(node: Node) -> None:
+def test_a_blocked_worker_releases_its_cpu_and_is_asked_to_return_unstarted_tasks(
+    node: Node,
+) -> None:
     node.start(W1)
     node.submit(1, 3)
     node.commands()
@@ -269,8 +271,8 @@ def test_a_blocked_worker_lends_its_cpu_and_is_asked_for_what_it_has_not_begun(n
     assert node.resources.available["CPU"] == ONE
 
 
-def test_what_a_task_has_submitted_goes_first_and_others_have_their_turns(node: Node) -> None:
-    """All tasks that wait for their own would else begin before these, each in its own worker."""
+def test_nested_tasks_have_priority_but_do_not_starve_other_tasks(node: Node) -> None:
+    """Otherwise all parent tasks would start before their children, each in its own worker."""
     node.start(W1, W2)
     node.declare(W1, 0, {"CPU": ONE})
     node.submit(1, 2, retries=0)
@@ -287,7 +289,7 @@ def test_what_a_task_has_submitted_goes_first_and_others_have_their_turns(node: 
     assert firsts == [101] * 16 + [3] + [101] * 3
 
 
-def test_what_waits_for_another_node_is_in_nobodys_way_here(node: Node) -> None:
+def test_locally_infeasible_work_does_not_block_local_work(node: Node) -> None:
     node.start(W1)
     node.declare(CLIENT, 1, {"gpu": ONE})
     node.submit(90, 1, number=1)
@@ -300,7 +302,7 @@ def test_what_waits_for_another_node_is_in_nobodys_way_here(node: Node) -> None:
     assert granted.worker == W2
 
 
-def test_an_actor_takes_no_cpu_from_a_task_that_was_there_before(node: Node) -> None:
+def test_an_actor_takes_no_cpu_from_an_earlier_task(node: Node) -> None:
     node.declare(CLIENT, 1, {"CPU": 2 * ONE})
     node.submit(1, 1, number=1)
     node.scheduler.request_worker(WorkerRequest(b"actor", {"CPU": ONE}, {"CPU": ONE}, ()))
@@ -312,7 +314,7 @@ def test_an_actor_takes_no_cpu_from_a_task_that_was_there_before(node: Node) -> 
     assert not node.scheduler.worker_requests
 
 
-def test_an_actor_that_comes_back_goes_before_tasks(node: Node) -> None:
+def test_a_restarting_actor_has_priority_over_tasks(node: Node) -> None:
     node.submit(1, 2)
     node.scheduler.request_worker(
         WorkerRequest(b"actor", {"CPU": 2 * ONE}, {"CPU": 2 * ONE}, (), is_restart=True)
@@ -321,7 +323,7 @@ def test_an_actor_that_comes_back_goes_before_tasks(node: Node) -> None:
     assert not node.scheduler.worker_requests
 
 
-def test_others_have_their_turns_whatever_else_is_handed_out_between(node: Node) -> None:
+def test_dispatches_from_other_queues_do_not_defeat_starvation_protection(node: Node) -> None:
     node.start(W1, W2)
     node.declare(W1, 0, {"CPU": ONE})
     node.declare(CLIENT, 1, {"disk": ONE})
@@ -341,7 +343,9 @@ def test_others_have_their_turns_whatever_else_is_handed_out_between(node: Node)
     assert firsts.count(3) == 1
 
 
-def test_a_task_that_submits_without_end_does_not_hold_up_what_others_wait_for(node: Node) -> None:
+def test_a_task_that_submits_endlessly_does_not_starve_the_children_of_other_tasks(
+    node: Node,
+) -> None:
     node.start(W1, W2)
     node.declare(W1, 0, {"CPU": ONE})
     node.declare(W2, 0, {"CPU": ONE})
@@ -362,7 +366,7 @@ def test_a_task_that_submits_without_end_does_not_hold_up_what_others_wait_for(n
     assert 102 in firsts
 
 
-def test_what_a_waiting_task_holds_up_goes_behind_what_it_waits_for(node: Node) -> None:
+def test_tasks_stolen_from_a_blocked_task_are_queued_behind_its_children(node: Node) -> None:
     node.start(W1)
     node.declare(W1, 0, {"CPU": ONE})
     node.submit(1, 3)
@@ -374,8 +378,8 @@ def test_what_a_waiting_task_holds_up_goes_behind_what_it_waits_for(node: Node) 
     assert [work.first for work in queue] == [101, 1, 1]
 
 
-def test_a_blocked_worker_is_asked_again_for_what_reached_it_late(node: Node) -> None:
-    """Found by simulation: STEAL_REQUEST overtook RUN, and nested tasks waited for ever."""
+def test_a_blocked_worker_is_asked_again_for_tasks_that_arrived_late(node: Node) -> None:
+    """Regression (simulation): STEAL_REQUEST overtook RUN, and nested tasks waited forever."""
     node.start(W1)
     node.submit(1, 3)
     node.scheduler.blocked(W1)
@@ -388,10 +392,10 @@ def test_a_blocked_worker_is_asked_again_for_what_reached_it_late(node: Node) ->
     assert node.items(W1) == [0]
 
 
-def test_a_worker_that_has_nothing_to_give_back_is_left_alone_for_longer_and_longer(
+def test_work_stealing_backs_off_from_a_worker_that_returns_nothing(
     node: Node,
 ) -> None:
-    """Found by simulation (seed 16933): it was asked ten thousand times a second."""
+    """Regression (simulation seed 16933): the worker got ten thousand requests per second."""
     node.start(W1)
     node.submit(1, 3)
     node.commands()
@@ -410,8 +414,8 @@ def test_a_worker_that_has_nothing_to_give_back_is_left_alone_for_longer_and_lon
     )
 
 
-def test_a_worker_that_has_a_task_twice_gives_back_both(node: Node) -> None:
-    """Found by simulation (seed 16933): parts of either stayed on its account for ever."""
+def test_a_worker_that_has_a_task_twice_returns_both_copies(node: Node) -> None:
+    """Regression (simulation seed 16933): parts of both copies stayed outstanding forever."""
     node.start(W1)
     node.submit(1, 8)
     worker = node.scheduler.workers[W1]
@@ -424,10 +428,10 @@ def test_a_worker_that_has_a_task_twice_gives_back_both(node: Node) -> None:
     assert node.items(W1) == [0]
 
 
-# -- leases, cancels, questions ------------------------------------------------------------------
+# -- leases, cancellation and reconciliation -----------------------------------------------------
 
 
-def test_a_lease_is_wanted_back_when_a_task_finds_no_resources(node: Node) -> None:
+def test_a_lease_is_revoked_when_a_task_lacks_resources(node: Node) -> None:
     node.start(W1, W2)
     node.scheduler.lease(CLIENT, 0)
     node.scheduler.lease(CLIENT, 0)
@@ -439,14 +443,14 @@ def test_a_lease_is_wanted_back_when_a_task_finds_no_resources(node: Node) -> No
     assert node.runs() == [(W2, 1, 0, 1)]
 
 
-def test_only_its_holder_gives_a_lease_back(node: Node) -> None:
+def test_only_the_lessee_can_return_a_lease(node: Node) -> None:
     node.start(W1)
     node.scheduler.lease(CLIENT, 0)
     node.scheduler.unlease(OTHER, W1)
     assert node.resources.available["CPU"] == ONE
 
 
-def test_a_queued_task_is_cancelled_in_the_queue_and_a_running_one_is_found(node: Node) -> None:
+def test_cancel_removes_a_queued_task_and_returns_the_worker_of_a_running_one(node: Node) -> None:
     node.submit(1, 3)
     assert node.scheduler.cancel(CLIENT, 1, 1) == (True, None)
     assert [(work.low, work.high) for work in node.scheduler.queues.all_ranges()] == [
@@ -457,7 +461,7 @@ def test_a_queued_task_is_cancelled_in_the_queue_and_a_running_one_is_found(node
     assert node.scheduler.cancel(CLIENT, 1, 0) == (False, W1)
 
 
-def test_a_client_hears_why_a_task_has_failed_before_it_hears_that_it_is_gone(node: Node) -> None:
+def test_a_task_failure_is_sent_before_the_reconcile_reply(node: Node) -> None:
     node.start(W1)
     node.submit(1, 1, retries=0)
     node.commands()
@@ -469,7 +473,7 @@ def test_a_client_hears_why_a_task_has_failed_before_it_hears_that_it_is_gone(no
     ]
 
 
-def test_reconciling_names_what_is_neither_queued_nor_handed_out(node: Node) -> None:
+def test_reconcile_reports_tasks_that_are_neither_queued_nor_dispatched(node: Node) -> None:
     node.start(W1)
     node.submit(1, 10)
     node.scheduler.finished(W1, [[CLIENT, 1, 0, 2, 10]], 1.0)
@@ -482,8 +486,10 @@ def test_reconciling_names_what_is_neither_queued_nor_handed_out(node: Node) -> 
     ]
 
 
-def test_what_a_worker_has_ended_is_missing_only_when_that_is_dead(node: Node) -> None:
-    """Its results may wait for a caller who reads slowly, and that had the tasks run twice."""
+def test_reconcile_reports_finished_tasks_as_missing_only_after_their_worker_dies(
+    node: Node,
+) -> None:
+    """Regression: results were still queued for a slow caller, so the tasks ran twice."""
     node.start(W1)
     for first in (1, 20):
         node.submit(first, 4)
@@ -501,16 +507,16 @@ def test_what_a_worker_has_ended_is_missing_only_when_that_is_dead(node: Node) -
     ]
 
 
-def test_idle_workers_beyond_the_pool_are_ended(node: Node) -> None:
+def test_idle_workers_beyond_the_pool_size_exit(node: Node) -> None:
     node.start(W1, W2, b"worker-3")
     node.scheduler.sweep(100.0, 5.0)
     assert node.commands() == [Notify(W1, messages.EXIT, ("",))]
 
 
-def test_tasks_that_each_name_amounts_of_their_own_all_run_and_leave_no_work_for_later_wakes(
+def test_many_distinct_scheduling_keys_cost_linear_time_and_are_cleaned_up(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each wake looked at each shape for each other one, also long after they had run."""
+    """Regression: each iteration compared all pairs of keys, even after their tasks had run."""
     count, scheduler = 200, node.scheduler
     node.start(W1, W2)
     looks, others_wait = [], scheduler.feasibility.others_wait
@@ -530,7 +536,9 @@ def test_tasks_that_each_name_amounts_of_their_own_all_run_and_leave_no_work_for
     assert max(len(scheduler.queues.by_key), len(scheduler.running)) < 2 * MANY_KEYS
 
 
-def test_what_needs_no_cpu_runs_while_many_shapes_wait_for_one(node: Node) -> None:
+def test_a_task_without_cpu_needs_runs_while_many_scheduling_keys_wait_for_a_cpu(
+    node: Node,
+) -> None:
     node.start(W1, W2, W3)
     for number in range(1, 2 * MANY_KEYS):
         node.declare(CLIENT, number, {"CPU": ONE, "disk": number})

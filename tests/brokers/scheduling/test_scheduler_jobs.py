@@ -1,8 +1,4 @@
-"""Workers and jobs: one worker serves one job, and jobs take turns.
-
-What    Which idle worker a job gets, what becomes of them when it ends, fairness between queues.
-Never   starts a process: the scheduler is a machine.
-"""
+"""Tests that a worker serves only one job and that jobs are scheduled fairly."""
 
 from __future__ import annotations
 
@@ -34,7 +30,7 @@ def _commands(scheduler: Scheduler, kind: type[Any]) -> list[Any]:
 
 
 def _ended(scheduler: Scheduler) -> list[bytes]:
-    """Return the workers that are to end, in order or at once."""
+    """Return the workers that were told to exit or were killed."""
     told = [line.peer for line in _commands(scheduler, Notify) if line.kind == messages.EXIT]
     return told + [kill.worker for kill in _commands(scheduler, Kill)]
 
@@ -92,7 +88,7 @@ def test_a_worker_that_has_served_one_job_never_serves_another() -> None:
     assert not served[A] & served[B]
 
 
-def test_a_job_that_ends_before_its_last_task_is_reported_leaves_no_shape() -> None:
+def test_a_job_that_ends_before_its_last_task_is_reported_leaks_no_scheduling_key() -> None:
     scheduler = _scheduler()
     _submit(scheduler, A)
     (run,) = _commands(scheduler, Run)
@@ -103,7 +99,7 @@ def test_a_job_that_ends_before_its_last_task_is_reported_leaves_no_shape() -> N
     assert not scheduler.running
 
 
-def test_fresh_workers_are_taken_before_any_is_forked() -> None:
+def test_unused_workers_are_assigned_before_any_is_forked() -> None:
     scheduler = _scheduler()
     fresh = set(scheduler.workers)
     _submit(scheduler, A, count=2)
@@ -111,7 +107,7 @@ def test_fresh_workers_are_taken_before_any_is_forked() -> None:
     assert {run.worker for run in _commands(scheduler, Run)} == fresh
 
 
-def test_the_workers_of_a_job_end_with_it_and_fresh_ones_take_their_place() -> None:
+def test_the_workers_of_a_job_exit_with_it_and_are_replaced() -> None:
     scheduler = _scheduler()
     _submit(scheduler, A)
     (run,) = _commands(scheduler, Run)
@@ -127,7 +123,7 @@ def test_the_workers_of_a_job_end_with_it_and_fresh_ones_take_their_place() -> N
     assert not scheduler.queues.by_key, "the queues of a job are forgotten with it"
 
 
-def test_idle_workers_of_a_job_are_kept_up_to_the_size_of_the_pool() -> None:
+def test_idle_workers_of_a_job_are_kept_up_to_the_pool_size() -> None:
     scheduler = _scheduler()
     for number in range(2):
         _submit(scheduler, A, first=number + 1)
@@ -144,7 +140,7 @@ def test_idle_workers_of_a_job_are_kept_up_to_the_size_of_the_pool() -> None:
     assert len(scheduler.workers) - len(ended) == 2
 
 
-def test_a_worker_that_stays_for_what_it_has_submitted_ends_with_its_job() -> None:
+def test_a_worker_that_lingers_for_its_submitted_tasks_exits_with_its_job() -> None:
     scheduler = _scheduler()
     for number, clients in enumerate(((A, A), (B,))):
         for client in clients:
@@ -179,8 +175,8 @@ def test_jobs_take_turns_while_both_have_queued_work() -> None:
     assert scheduler.queues.task_count, "job A was over: nothing was shown"
 
 
-def test_a_gpu_is_given_on_when_the_process_that_had_it_has_ended() -> None:
-    """CUDA frees its memory no sooner. A worker that waits for its own tasks may stay, though."""
+def test_a_gpu_is_reassigned_only_after_its_process_exits_or_a_timeout_passes() -> None:
+    """CUDA frees memory only at exit, but a worker that waits for its own tasks may linger."""
     scheduler = Scheduler(ResourceSet({"CPU": 10000, "GPU": 10000}), pool_size=1)
     spec = [b"f", "f", {"CPU": 10000, "GPU": 10000}, 1, 3, None, 64, {JOB_VARIABLE: A.hex()}, 1]
     scheduler.declare(A, 0, spec)
@@ -190,7 +186,7 @@ def test_a_gpu_is_given_on_when_the_process_that_had_it_has_ended() -> None:
         (run,) = _commands(scheduler, Run)
         _finish(scheduler, run, now=10.0)
         assert _ended(scheduler) == [run.worker]
-        _submit(scheduler, B, first=100 + len(end))  # which needs its CPU alone
+        _submit(scheduler, B, first=100 + len(end))  # This task needs only a CPU.
         _start_forked(scheduler)
         (other,) = _commands(scheduler, Run)
         assert other.work.task_class.client == B

@@ -1,8 +1,6 @@
-"""Stragglers, event by event: when a task runs a second time, and what becomes of both runs.
+"""Tests speculative execution of stragglers in the scheduler state machine.
 
-What    Two or more runs of one task: either ends first, dies, is cancelled, waits or stands still;
-        what second runs may cost; workers that rest because they are slow.
-Never   starts a worker: tests/cluster/test_stragglers.py does.
+tests/cluster/test_stragglers.py uses real workers.
 """
 
 from __future__ import annotations
@@ -23,7 +21,7 @@ ONE = 10_000
 CLIENT = b"client-1"
 TASK_S = 0.1
 BEFORE = 200
-"""Tasks that have run already: there is time for a second run, and more."""
+"""The number of earlier tasks, which earn more than enough budget for one speculative attempt."""
 SLOW = 900
 
 
@@ -33,7 +31,7 @@ def spec(*, retries: int = 3, returns: int = 1, speculate: bool = True) -> list[
 
 
 class Node:
-    """A scheduler of some CPUs with a worker for each, and what it has commanded."""
+    """A scheduler with one worker per CPU and a record of its commands."""
 
     def __init__(self, cpus: int = 2, *, before: int = BEFORE) -> None:
         self.scheduler = Scheduler(ResourceSet({"CPU": cpus * ONE}), pool_size=cpus)
@@ -43,10 +41,10 @@ class Node:
         """Whether workers can be started."""
         self.told: list[tuple[bytes, int, tuple[Any, ...]]] = []
         self.runs: list[tuple[bytes, int]] = []
-        """Worker and first number, since the last look."""
+        """The worker and first task number of each dispatch."""
         self.others: list[Any] = []
         self.cpu_s: dict[bytes, float] = {}
-        """What a worker has used of its CPU; it uses a whole one where nothing is said."""
+        """Each worker's CPU time. A worker without an entry uses a full CPU."""
         self.scheduler.declare(CLIENT, 0, spec())
         self.scheduler.start_pool()
         self.look()
@@ -98,12 +96,12 @@ class Node:
         self.scheduler.worker_ready(process)
 
     def superseded(self) -> list[tuple[bytes, int]]:
-        """Return (worker, first number) of the runs that were told to stop since the last look."""
+        """Return (worker, first number) of the attempts stopped since the last call."""
         told, self.told = self.told, []
         return [(peer, fields[1]) for peer, kind, fields in told if kind == messages.SUPERSEDED]
 
     def race(self) -> tuple[bytes, bytes]:
-        """Have a straggler run twice; returns the workers of its first and its second run."""
+        """Trigger speculation and return the workers of the first and the second attempt."""
         self.submit(SLOW)
         ((first, _number),) = self.runs
         self.pass_s(4.5 * TASK_S, steps=9)
@@ -121,10 +119,10 @@ class Node:
         return counts
 
 
-# -- when ------------------------------------------------------------------------------------------
+# -- trigger conditions --------------------------------------------------------------------------
 
 
-def test_a_task_runs_twice_after_four_times_what_its_like_take() -> None:
+def test_a_speculative_attempt_starts_after_four_times_the_usual_duration() -> None:
     node = Node()
     node.submit(SLOW)
     node.pass_s(3.9 * TASK_S, steps=10)
@@ -135,7 +133,7 @@ def test_a_task_runs_twice_after_four_times_what_its_like_take() -> None:
     assert len(node.runs) == 2, "never more than two at a time"
 
 
-def test_nothing_runs_twice_before_it_is_known_how_long_it_takes() -> None:
+def test_no_speculation_happens_before_the_usual_duration_is_known() -> None:
     node = Node(before=2)
     node.scheduler.speculation.share_max = 1.0
     node.submit(SLOW)
@@ -143,7 +141,7 @@ def test_nothing_runs_twice_before_it_is_known_how_long_it_takes() -> None:
     assert len(node.runs) == 1
 
 
-def test_what_must_not_run_twice_never_does_whatever_its_caller_says() -> None:
+def test_non_retriable_and_streaming_tasks_are_never_speculated() -> None:
     assert TaskClass(CLIENT, 0, spec()).speculates
     assert not TaskClass(CLIENT, 0, spec(retries=0)).speculates
     assert not TaskClass(CLIENT, 0, spec(returns=-1)).speculates
@@ -151,7 +149,7 @@ def test_what_must_not_run_twice_never_does_whatever_its_caller_says() -> None:
     assert not TaskClass(CLIENT, 0, spec()[:9]).speculates
 
 
-def test_no_task_runs_twice_while_another_one_waits_for_a_cpu() -> None:
+def test_no_speculation_happens_while_another_task_waits_for_a_cpu() -> None:
     node = Node()
     for number in range(SLOW, SLOW + 3):
         node.submit(number)
@@ -159,8 +157,8 @@ def test_no_task_runs_twice_while_another_one_waits_for_a_cpu() -> None:
     assert len(node.runs) == 2
 
 
-def test_a_worker_that_leaves_its_cpu_idle_gives_it_to_a_second_run() -> None:
-    """All CPUs are taken, others wait, and one of those who have a CPU does nothing with it."""
+def test_a_straggler_that_leaves_its_cpu_idle_releases_it_to_a_speculative_attempt() -> None:
+    """All CPUs are allocated and tasks are queued, but one worker does not use its CPU."""
     node = Node()
     for number in range(SLOW, SLOW + 3):
         node.submit(number)
@@ -174,7 +172,7 @@ def test_a_worker_that_leaves_its_cpu_idle_gives_it_to_a_second_run() -> None:
     assert node.runs[3:] == [(busy, SLOW + 2)]
 
 
-def test_a_worker_that_goes_on_behind_its_straggler_has_its_cpu_again() -> None:
+def test_a_worker_reacquires_its_cpu_when_it_continues_after_a_straggler() -> None:
     node = Node()
     for number in range(SLOW, SLOW + 8):
         node.submit(number)
@@ -191,7 +189,7 @@ def test_a_worker_that_goes_on_behind_its_straggler_has_its_cpu_again() -> None:
     )
 
 
-def test_what_a_task_waits_in_get_is_no_running_time() -> None:
+def test_time_blocked_in_get_does_not_count_as_running_time() -> None:
     node = Node()
     node.submit(SLOW)
     ((worker, _),) = node.runs
@@ -205,10 +203,10 @@ def test_what_a_task_waits_in_get_is_no_running_time() -> None:
     assert len(node.runs) == 2
 
 
-# -- which run counts ------------------------------------------------------------------------------
+# -- which attempt wins --------------------------------------------------------------------------
 
 
-def test_the_first_run_stops_when_the_second_has_ended_and_its_worker_rests() -> None:
+def test_the_original_attempt_stops_and_its_worker_backs_off_if_the_speculative_one_wins() -> None:
     node = Node()
     first, second = node.race()
     node.finish(second, SLOW)
@@ -227,7 +225,7 @@ def test_the_first_run_stops_when_the_second_has_ended_and_its_worker_rests() ->
     assert node.scheduler.idle[()][0].process == first, "the last that is taken"
 
 
-def test_the_second_run_stops_when_the_first_has_ended() -> None:
+def test_the_speculative_attempt_stops_if_the_original_one_wins() -> None:
     node = Node()
     first, second = node.race()
     node.finish(first, SLOW, busy_s=4.6 * TASK_S)
@@ -240,7 +238,7 @@ def test_the_second_run_stops_when_the_first_has_ended() -> None:
     assert node.runs, "both may work"
 
 
-def test_two_runs_that_end_at_once_are_both_over() -> None:
+def test_two_attempts_that_finish_together_both_complete() -> None:
     node = Node()
     first, second = node.race()
     reports = [[CLIENT, SLOW, 0, 1, 100_000]]
@@ -251,7 +249,7 @@ def test_two_runs_that_end_at_once_are_both_over() -> None:
     assert not node.scheduler.queues.task_count
 
 
-def test_a_second_run_that_has_not_begun_is_forgotten() -> None:
+def test_an_unstarted_speculative_attempt_is_dropped_when_the_original_finishes() -> None:
     node = Node()
     node.submit(SLOW)
     node.submit(SLOW + 1)
@@ -267,7 +265,7 @@ def test_a_second_run_that_has_not_begun_is_forgotten() -> None:
     assert len(node.runs) == 2
 
 
-def test_what_a_superseded_worker_gives_back_does_not_run_again() -> None:
+def test_a_task_returned_by_a_superseded_worker_does_not_run_again() -> None:
     node = Node()
     first, second = node.race()
     node.finish(first, SLOW)
@@ -277,7 +275,7 @@ def test_what_a_superseded_worker_gives_back_does_not_run_again() -> None:
     assert node.state(second) == "IDLE"
 
 
-def test_a_caller_who_lost_the_outcome_is_not_told_that_a_superseded_run_has_it() -> None:
+def test_reconcile_does_not_count_a_superseded_attempt_as_running() -> None:
     node = Node()
     first, second = node.race()
     node.scheduler.reconcile(CLIENT, [[SLOW, 0, 1]])
@@ -289,7 +287,7 @@ def test_a_caller_who_lost_the_outcome_is_not_told_that_a_superseded_run_has_it(
     assert node.state(first) == "RUNNING"
 
 
-def test_a_superseded_worker_that_stands_still_keeps_no_cpu_from_others() -> None:
+def test_a_stalled_superseded_worker_releases_its_cpu() -> None:
     node = Node()
     first, second = node.race()
     node.finish(second, SLOW)
@@ -302,11 +300,11 @@ def test_a_superseded_worker_that_stands_still_keeps_no_cpu_from_others() -> Non
     assert node.scheduler.resources.available["CPU"] == 0
 
 
-# -- deaths and cancels ----------------------------------------------------------------------------
+# -- deaths and cancellation ---------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("who", [0, 1], ids=["first", "second"])
-def test_when_one_worker_dies_the_other_run_goes_on(who: int) -> None:
+def test_the_other_attempt_continues_when_one_worker_dies(who: int) -> None:
     node = Node()
     workers = node.race()
     node.scheduler.worker_died(workers[who], "killed")
@@ -327,7 +325,7 @@ def test_when_both_workers_die_the_task_runs_again() -> None:
 
 
 @pytest.mark.parametrize("force", [False, True])
-def test_of_two_runs_one_says_that_it_was_cancelled(force: bool) -> None:
+def test_only_one_of_two_attempts_reports_the_cancellation(force: bool) -> None:
     node = Node()
     first, second = node.race()
     assert node.scheduler.cancel(CLIENT, SLOW, 0, force=force) == (False, second)
@@ -348,7 +346,7 @@ def test_a_cancelled_straggler_does_not_run_again() -> None:
     assert len(node.runs) == 1
 
 
-def test_nothing_is_left_of_a_caller_that_dies() -> None:
+def test_a_dead_caller_leaves_no_speculation_state() -> None:
     node = Node()
     workers = node.race()
     node.scheduler.client_died(CLIENT)
@@ -359,11 +357,11 @@ def test_nothing_is_left_of_a_caller_that_dies() -> None:
     assert not node.scheduler.speculation.needs_tick
 
 
-# -- what it costs ---------------------------------------------------------------------------------
+# -- budget --------------------------------------------------------------------------------------
 
 
-def test_second_runs_take_a_twentieth_of_all_time_at_most() -> None:
-    """However long the tasks turn out to be."""
+def test_speculative_attempts_use_at_most_five_percent_of_total_time() -> None:
+    """The limit holds however long the tasks run."""
     node = Node()
     before_s = BEFORE * TASK_S
     node.submit(SLOW)
@@ -380,7 +378,7 @@ def test_second_runs_take_a_twentieth_of_all_time_at_most() -> None:
     assert 2 <= counts["begun"] < 12, "each has twice as long as the one before"
 
 
-def test_a_few_tasks_give_no_time_for_a_second_run_until_one_takes_for_ever() -> None:
+def test_a_job_with_few_tasks_speculates_only_on_an_extreme_straggler() -> None:
     node = Node(before=4)
     node.submit(SLOW)
     node.pass_s(10 * TASK_S, steps=20)
@@ -389,7 +387,7 @@ def test_a_few_tasks_give_no_time_for_a_second_run_until_one_takes_for_ever() ->
     assert len(node.runs) == 2
 
 
-def test_what_is_made_again_for_its_home_runs_once() -> None:
+def test_a_reconstruction_task_is_not_speculated() -> None:
     node = Node()
     task_class = node.scheduler.classes[CLIENT, 0]
     node.scheduler.resubmit(Range(task_class, SLOW, 1, 0, 1, 2, b"payload", 3))

@@ -1,4 +1,4 @@
-"""Borrowing and lending, one event at a time: what is asked for, answered, kept and given back."""
+"""Tests spillback: requesting, granting, revoking and returning remote worker leases."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ NAMES = messages.NAMES | {row.kind: row.name for row in peer_messages.PEER_MESSA
 
 
 class Home:
-    """A scheduler of one CPU with one worker, beside another node of two CPUs."""
+    """A scheduler with one CPU and one worker, and a two-CPU peer."""
 
     def __init__(
         self,
@@ -63,13 +63,13 @@ class Home:
         self.borrowing.on_load_report(NodeLoad(node, 1, self.revision, total, free, {"zone": "b"}))
 
     def take(self) -> list[Command | Notify | Send]:
-        """Return what was commanded since the last call."""
+        """Return the commands since the last call."""
         commands = self.scheduler.commands.take()
         self.scheduler.check()
         return commands
 
     def submit(self, count: int, where: object = None, nbytes: int = 0, **amounts: int) -> int:
-        """Submit tasks that need these units, one CPU where none are said."""
+        """Submit tasks that need the given resource units, or one CPU by default."""
         number, self.classes = self.classes, self.classes + 1
         spec = [b"f", "f", amounts or {"CPU": ONE}, 1, 3, None, 0, {}, 0, where]
         self.scheduler.declare(CLIENT, number, spec)
@@ -78,20 +78,20 @@ class Home:
         return first
 
     def seek(self, after_s: float = 0.0) -> list[types.RequestRemoteWorker]:
-        """Let time pass, and return what is asked for."""
+        """Advance time and return the worker requests."""
         self.now += after_s
         self.scheduler.tick(self.now)
         self.borrowing.request_workers(self.now)
         return [each for each in self.take() if isinstance(each, types.RequestRemoteWorker)]
 
     def waits(self, count: int, **amounts: int) -> list[types.RequestRemoteWorker]:
-        """Return what is asked for once tasks have waited for longer than a moment."""
+        """Submit tasks and return the worker requests after a short queueing delay."""
         self.submit(count, **amounts)
         self.seek()
         return self.seek(0.02)
 
     def borrow(self, **amounts: int) -> int:
-        """Borrow the worker WORKER_GRANTED for two tasks; returns their first number."""
+        """Lease a remote worker for two tasks and return the first task's number."""
         first = self.submit(2, disk=ONE, **amounts)
         (asked,) = self.seek()
         self.borrowing.on_grant(OTHER, asked.request, LENT, (), self.now)
@@ -102,7 +102,7 @@ class Home:
 
 
 def kinds(commands: list[Command | Notify | Send]) -> list[str]:
-    """Return what is commanded by name: a message by its own."""
+    """Return the type name of each command, or the message name for a message."""
     return [
         NAMES[each.kind] if isinstance(each, Notify | Send) else type(each).__name__
         for each in commands
@@ -110,15 +110,15 @@ def kinds(commands: list[Command | Notify | Send]) -> list[str]:
 
 
 def wanted_back(worker: bytes, *, if_idle: bool) -> Send:
-    """Return the message to OTHER that asks for a worker."""
+    """Return the message that revokes a worker lease from OTHER."""
     return Send(OTHER, peer_messages.REVOKE_WORKER, (worker, if_idle))
 
 
-# -- asking ----------------------------------------------------------------------------------------
+# -- requesting workers --------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("free", "asked"), [(1, 0), (2, 1)])
-def test_what_is_to_run_alone_goes_where_nobody_runs(free: int, asked: int) -> None:
+def test_a_task_that_must_run_alone_spills_only_to_an_idle_node(free: int, asked: int) -> None:
     home = Home()
     home.hear(OTHER, {"CPU": 2 * ONE}, {"CPU": free * ONE})
     home.submit(1)
@@ -129,7 +129,7 @@ def test_what_is_to_run_alone_goes_where_nobody_runs(free: int, asked: int) -> N
     assert len(home.seek(after_s=0.3)) == asked
 
 
-def test_an_actor_begins_here_when_the_nodes_that_it_prefers_have_long_had_no_room() -> None:
+def test_an_actor_starts_locally_if_its_preferred_nodes_stay_full() -> None:
     home = Home()
     home.hear(OTHER, {"CPU": 2 * ONE}, {"CPU": 0})
     wish = NodeConstraints(preferred=parse_selector({"zone": "b"}))
@@ -140,32 +140,32 @@ def test_an_actor_begins_here_when_the_nodes_that_it_prefers_have_long_had_no_ro
     assert "Claimed" in kinds(home.take())
 
 
-def test_a_wish_that_is_given_up_leaves_the_node_that_is_no_wish() -> None:
+def test_dropping_preferences_keeps_hard_node_affinity() -> None:
     bound = NodeConstraints(node=OTHER, preferred=parse_selector({"zone": "b"}))
     assert bound.without_preferences() == NodeConstraints(node=OTHER)
     assert NodeConstraints(node=OTHER, soft=True).without_preferences() is ANYWHERE
 
 
-def test_what_may_have_a_worker_here_in_a_moment_is_not_asked_for() -> None:
+def test_a_task_that_can_start_locally_does_not_spill() -> None:
     home = Home()
     home.submit(1)
     assert home.seek(1.0) == []
 
 
-def test_what_can_never_run_here_is_asked_for_at_once() -> None:
+def test_a_locally_infeasible_task_spills_immediately() -> None:
     home = Home()
     home.submit(1, disk=ONE)
     (asked,) = home.seek()
     assert (asked.node, asked.resources, asked.may_wait) == (OTHER, {"disk": ONE}, True)
 
 
-def test_long_tasks_behind_a_busy_worker_are_asked_for_after_a_moment() -> None:
+def test_long_tasks_behind_a_busy_worker_spill_after_a_short_delay() -> None:
     home = Home()
     asked = home.waits(30)
     assert [each.node for each in asked] == [OTHER, OTHER]
 
 
-def test_tasks_shorter_than_their_messages_stay_here() -> None:
+def test_tasks_cheaper_than_their_messages_stay_local() -> None:
     home = Home()
     first = home.submit(20_000)
     for _ in range(10):
@@ -183,7 +183,7 @@ def test_tasks_shorter_than_their_messages_stay_here() -> None:
     ("each_bytes", "each_us", "is_asked"),
     [(10, 150, True), (40_000, 150, False), (40_000, 300, True), (200_000, 500, True)],
 )
-def test_long_arguments_keep_tasks_here_that_take_less_than_to_carry_these(
+def test_tasks_stay_local_if_sending_their_arguments_costs_more_than_running_them(
     each_bytes, each_us, is_asked
 ):
     home = Home()
@@ -201,10 +201,10 @@ def test_long_arguments_keep_tasks_here_that_take_less_than_to_carry_these(
 
 
 @pytest.mark.parametrize(("held_up_us", "is_asked"), [(300, False), (5_000, True)])
-def test_the_least_that_a_task_takes_says_whether_it_is_short(
+def test_the_minimum_duration_decides_whether_a_task_is_short(
     held_up_us: int, is_asked: bool
 ) -> None:
-    """Where others use the CPUs too it takes longer, and borrowing more would not help."""
+    """CPU contention makes a task take longer, and more remote workers would not help."""
     home = Home()
     first = home.submit(20_000)
     for step in range(8):
@@ -218,7 +218,7 @@ def test_the_least_that_a_task_takes_says_whether_it_is_short(
     assert bool(home.seek(0.006)) == is_asked
 
 
-def test_a_node_that_has_refused_is_not_asked_again_at_once() -> None:
+def test_a_node_that_rejected_a_request_is_asked_again_only_after_a_backoff() -> None:
     home = Home()
     home.submit(1, disk=ONE)
     (asked,) = home.seek()
@@ -227,13 +227,13 @@ def test_a_node_that_has_refused_is_not_asked_again_at_once() -> None:
     assert [each.node for each in home.seek(0.05)] == [OTHER]
 
 
-def test_no_more_is_asked_for_than_a_node_has_free() -> None:
+def test_requests_do_not_exceed_the_free_resources_of_a_node() -> None:
     home = Home()
     home.hear(OTHER, {"CPU": 2 * ONE, "disk": ONE}, {"CPU": ONE})
     assert len(home.waits(30)) == 1
 
 
-def test_one_request_at_a_time_waits_its_turn_at_a_node_that_has_nothing_free() -> None:
+def test_only_one_request_at_a_time_is_queued_at_a_full_node() -> None:
     home = Home()
     home.hear(OTHER, {"CPU": 2 * ONE, "disk": ONE}, {})
     home.submit(5, disk=ONE)
@@ -242,7 +242,7 @@ def test_one_request_at_a_time_waits_its_turn_at_a_node_that_has_nothing_free() 
     assert home.seek(0.1) == []
 
 
-def test_what_a_worker_does_not_get_to_is_taken_back_where_another_node_has_room() -> None:
+def test_unstarted_tasks_are_stolen_if_another_node_has_capacity() -> None:
     home = Home()
     home.submit(5)
     assert kinds(home.take()) == ["Run"]
@@ -253,13 +253,13 @@ def test_what_a_worker_does_not_get_to_is_taken_back_where_another_node_has_room
 # -- options ---------------------------------------------------------------------------------------
 
 
-def test_affinity_asks_the_node_that_is_named_and_nobody_else() -> None:
+def test_node_affinity_requests_workers_only_from_that_node() -> None:
     home = Home(others=2)
     home.submit(3, where=["DEFAULT", THIRD, False, {}])
     assert {each.node for each in home.seek()} == {THIRD}
 
 
-def test_affinity_to_a_node_that_is_not_there_ends_the_tasks() -> None:
+def test_affinity_to_an_unknown_node_fails_the_tasks() -> None:
     home = Home()
     home.submit(2, where=["DEFAULT", THIRD, False, {}])
     (failed,) = home.take()
@@ -268,7 +268,7 @@ def test_affinity_to_a_node_that_is_not_there_ends_the_tasks() -> None:
     assert "not alive" in failed.reason
 
 
-def test_affinity_to_a_node_that_leaves_ends_what_waits_for_it() -> None:
+def test_affinity_to_a_node_that_is_lost_fails_the_waiting_tasks_and_actors() -> None:
     home = Home(others=2)
     home.submit(2, where=["DEFAULT", THIRD, False, {}])
     home.scheduler.request_worker(
@@ -291,13 +291,13 @@ def test_a_label_selector_keeps_tasks_off_this_node() -> None:
     assert [each.node for each in home.seek()] == [OTHER]
 
 
-def test_a_label_that_a_lone_node_lacks_ends_the_tasks() -> None:
+def test_a_label_that_the_only_node_lacks_fails_the_tasks() -> None:
     home = Home(others=0)
     home.submit(1, where=["DEFAULT", b"", False, {"zone": "b"}])
     assert kinds(home.take()) == ["Unschedulable"]
 
 
-def test_spread_deals_a_batch_out_evenly() -> None:
+def test_spread_splits_a_batch_evenly() -> None:
     home = Home(others=2)
     home.submit(9, where=["SPREAD", b"", False, {}])
     queues = home.scheduler.queues.counts
@@ -306,7 +306,7 @@ def test_spread_deals_a_batch_out_evenly() -> None:
 
 
 def dealt(home: Home, busy_us: float, *counts: int) -> list[list[int]]:
-    """Return the sizes of the parts into which batches are dealt whose tasks take so long."""
+    """Return the part sizes into which SPREAD splits batches of tasks of this duration."""
     spec = [b"f", "f", {"CPU": ONE}, 1, 3, None, 0, {}, 0, ["SPREAD", b"", False, {}]]
     task_class = types.TaskClass(CLIENT, 0, spec)
     for _ in range(20):
@@ -320,20 +320,20 @@ def dealt(home: Home, busy_us: float, *counts: int) -> list[list[int]]:
     return sizes
 
 
-def test_of_a_stream_of_quick_tasks_whole_batches_are_dealt() -> None:
+def test_spread_assigns_whole_batches_in_a_stream_of_short_tasks() -> None:
     sizes = dealt(Home(others=2), 10.0, *[BATCH_TASKS] * 4)
     assert sizes == [[43, 43, 42]] + [[BATCH_TASKS]] * 3
 
 
-def test_a_single_batch_of_quick_tasks_is_dealt_evenly() -> None:
+def test_spread_splits_a_single_batch_of_short_tasks_evenly() -> None:
     assert dealt(Home(others=2), 10.0, 1, 99) == [[1], [33, 33, 33]]
 
 
-def test_of_a_stream_of_longer_tasks_each_batch_is_dealt_evenly() -> None:
+def test_spread_splits_each_batch_in_a_stream_of_longer_tasks() -> None:
     assert dealt(Home(others=2), 100.0, *[BATCH_TASKS] * 4) == [[43, 43, 42]] * 4
 
 
-def test_an_idle_worker_stays_where_what_waits_is_meant_for_another_node() -> None:
+def test_an_idle_remote_worker_is_kept_if_queued_tasks_target_another_node() -> None:
     home = Home(others=2)
     first = home.borrow()
     home.take()
@@ -346,7 +346,7 @@ def test_an_idle_worker_stays_where_what_waits_is_meant_for_another_node() -> No
     assert LENT not in home.borrowing.remote_workers
 
 
-def test_what_was_dealt_to_a_node_without_room_goes_elsewhere_in_the_end() -> None:
+def test_tasks_spread_to_a_full_node_eventually_move_to_another_node() -> None:
     home = Home(others=2)
     home.hear(THIRD, {"CPU": ONE}, {})
     home.submit(3, where=["SPREAD", b"", False, {}], CPU=ONE)
@@ -357,10 +357,10 @@ def test_what_was_dealt_to_a_node_without_room_goes_elsewhere_in_the_end() -> No
     )
 
 
-# -- a borrowed worker -----------------------------------------------------------------------------
+# -- using a remote worker -----------------------------------------------------------------------
 
 
-def test_a_borrowed_worker_is_handed_work_like_an_own_one() -> None:
+def test_a_remote_worker_receives_tasks_like_a_local_one() -> None:
     home = Home()
     first = home.borrow()
     (run,) = [each for each in home.take() if isinstance(each, types.Run)]
@@ -369,7 +369,7 @@ def test_a_borrowed_worker_is_handed_work_like_an_own_one() -> None:
     assert not home.scheduler.queues.task_count or kinds(home.take()) == ["Run"]
 
 
-def test_a_borrowed_worker_without_work_is_given_back_after_a_while() -> None:
+def test_an_idle_remote_worker_is_returned_after_a_timeout() -> None:
     home = Home()
     first = home.borrow()
     home.take()
@@ -380,7 +380,7 @@ def test_a_borrowed_worker_without_work_is_given_back_after_a_while() -> None:
     assert home.take() == [types.ReturnWorker(LENT, OTHER)]
 
 
-def test_a_worker_that_is_wanted_back_goes_when_it_has_ended_its_task() -> None:
+def test_a_revoked_worker_is_returned_when_its_task_finishes() -> None:
     home = Home()
     first = home.borrow()
     home.take()
@@ -393,7 +393,7 @@ def test_a_worker_that_is_wanted_back_goes_when_it_has_ended_its_task() -> None:
     assert home.scheduler.queues.task_count == 1
 
 
-def test_a_wish_that_crosses_the_return_of_a_worker_is_nothing() -> None:
+def test_revoking_an_already_returned_worker_has_no_effect() -> None:
     home = Home()
     first = home.borrow()
     home.finish(LENT, first, 0, 2)
@@ -403,7 +403,7 @@ def test_a_wish_that_crosses_the_return_of_a_worker_is_nothing() -> None:
     assert home.take() == []
 
 
-def test_a_worker_that_comes_too_late_goes_straight_back() -> None:
+def test_a_worker_that_is_granted_too_late_is_returned_immediately() -> None:
     home = Home()
     home.scheduler.request_worker(WorkerRequest(b"actor", {"disk": ONE}, {"disk": ONE}, ()))
     (asked,) = home.seek()
@@ -414,7 +414,7 @@ def test_a_worker_that_comes_too_late_goes_straight_back() -> None:
     assert home.take() == [types.ReturnWorker(b"OTHR0002", OTHER)]
 
 
-def test_a_worker_that_has_had_its_calls_is_given_back_as_spent() -> None:
+def test_a_worker_that_reached_max_calls_is_returned_as_spent() -> None:
     home = Home()
     spec = [b"f", "f", {"disk": ONE}, 1, 3, None, 0, {}, 1]
     home.scheduler.declare(CLIENT, 50, spec)
@@ -436,7 +436,7 @@ def test_tasks_of_a_lost_node_are_queued_again() -> None:
     home.take()
 
 
-def test_borrowed_workers_of_a_job_go_when_it_ends() -> None:
+def test_the_remote_workers_of_a_job_are_returned_when_the_job_ends() -> None:
     home = Home()
     first = home.borrow()
     home.finish(LENT, first, 0, 2)
@@ -445,7 +445,7 @@ def test_borrowed_workers_of_a_job_go_when_it_ends() -> None:
     assert types.ReturnWorker(LENT, OTHER, spent=True) in home.take()
 
 
-# -- lending ---------------------------------------------------------------------------------------
+# -- granting workers ----------------------------------------------------------------------------
 
 
 def ask(home: Home, number: int = 1, node: bytes = OTHER, *, patient: bool = False) -> None:
@@ -466,7 +466,7 @@ def lent(home: Home) -> types.GrantWorker:
     return command
 
 
-def test_a_free_worker_is_lent_and_counted() -> None:
+def test_granting_a_worker_allocates_its_resources() -> None:
     home = Home()
     ask(home)
     assert lent(home).worker == b"NODE0000"
@@ -475,7 +475,7 @@ def test_a_free_worker_is_lent_and_counted() -> None:
     assert home.scheduler.resources.available == {"CPU": ONE}
 
 
-def test_a_node_that_is_busy_lends_nothing() -> None:
+def test_a_busy_node_grants_no_worker() -> None:
     home = Home()
     home.submit(1)
     home.take()
@@ -483,7 +483,7 @@ def test_a_node_that_is_busy_lends_nothing() -> None:
     assert lent(home).worker is None
 
 
-def test_who_must_wait_here_waits_and_goes_before_the_queue() -> None:
+def test_a_queued_worker_request_has_priority_over_later_local_tasks() -> None:
     home = Home()
     first = home.submit(1)
     home.take()
@@ -494,7 +494,7 @@ def test_who_must_wait_here_waits_and_goes_before_the_queue() -> None:
     assert lent(home).worker == b"NODE0000"
 
 
-def test_what_waits_for_a_node_that_is_to_come_is_in_nobodys_way() -> None:
+def test_infeasible_work_does_not_block_worker_requests() -> None:
     home = Home()
     home.submit(1, gpu=ONE)
     home.scheduler.request_worker(types.WorkerRequest(b"actor", {"gpu": ONE}, {}, ()))
@@ -505,7 +505,7 @@ def test_what_waits_for_a_node_that_is_to_come_is_in_nobodys_way() -> None:
     assert [each.for_actor for each in home.seek(0.02)] == [False, True]
 
 
-def test_who_must_wait_here_has_its_turn_though_memory_is_short() -> None:
+def test_a_queued_worker_request_is_served_under_memory_pressure() -> None:
     home = Home()
     first = home.submit(1)
     home.take()
@@ -517,7 +517,7 @@ def test_who_must_wait_here_has_its_turn_though_memory_is_short() -> None:
     assert lent(home).worker == b"NODE0000"
 
 
-def test_a_second_request_of_a_node_does_not_wait_behind_its_first() -> None:
+def test_a_node_can_queue_only_one_request() -> None:
     home = Home()
     home.submit(1)
     home.take()
@@ -528,7 +528,7 @@ def test_a_second_request_of_a_node_does_not_wait_behind_its_first() -> None:
     assert home.take() == []
 
 
-def test_a_request_that_waits_for_too_long_is_refused() -> None:
+def test_a_queued_request_is_rejected_after_a_timeout() -> None:
     home = Home()
     home.submit(1)
     home.take()
@@ -540,7 +540,7 @@ def test_a_request_that_waits_for_too_long_is_refused() -> None:
     assert not home.scheduler.worker_requests
 
 
-def test_what_our_own_tasks_wait_for_is_wanted_back_once() -> None:
+def test_a_lease_is_revoked_once_when_local_tasks_are_waiting() -> None:
     home = Home()
     ask(home)
     home.lending.tick(home.now)
@@ -554,7 +554,7 @@ def test_what_our_own_tasks_wait_for_is_wanted_back_once() -> None:
     assert home.take() == []
 
 
-def test_what_others_ask_for_in_vain_is_wanted_back_where_it_lies_idle() -> None:
+def test_a_rejected_request_revokes_the_idle_leases_of_other_nodes() -> None:
     home = Home(others=2)
     ask(home)
     home.take()
@@ -569,7 +569,7 @@ def test_what_others_ask_for_in_vain_is_wanted_back_where_it_lies_idle() -> None
     assert [type(each) for each in home.take()] == [types.GrantWorker], "not asked of who asks"
 
 
-def test_who_was_refused_is_told_when_a_worker_is_free_again() -> None:
+def test_a_rejected_node_gets_an_offer_when_a_worker_is_free_again() -> None:
     home = Home()
     first = home.submit(1)
     home.take()
@@ -585,7 +585,7 @@ def test_who_was_refused_is_told_when_a_worker_is_free_again() -> None:
     assert home.take() == []
 
 
-def test_a_borrowed_worker_that_is_idle_goes_back_soon_where_others_wait() -> None:
+def test_an_idle_remote_worker_is_returned_early_if_other_nodes_have_queues() -> None:
     home = Home(others=2)
     first = home.borrow()
     home.finish(LENT, first, 0, 2)
@@ -599,7 +599,7 @@ def test_a_borrowed_worker_that_is_idle_goes_back_soon_where_others_wait() -> No
     assert kinds(home.take()) == ["GiveBack"]
 
 
-def test_what_is_wanted_back_where_it_lies_idle_is_kept_where_it_does_not() -> None:
+def test_an_if_idle_revocation_does_not_affect_a_busy_worker() -> None:
     home = Home()
     first = home.borrow()
     home.take()
@@ -611,7 +611,7 @@ def test_what_is_wanted_back_where_it_lies_idle_is_kept_where_it_does_not() -> N
     assert kinds(home.take()) == ["GiveBack"]
 
 
-def test_an_actors_worker_is_not_wanted_back() -> None:
+def test_the_worker_of_an_actor_is_not_revoked() -> None:
     home = Home()
     home.lending.on_request(
         OTHER, 1, {"CPU": ONE}, {"CPU": ONE}, (), for_actor=True, may_wait=False, now=home.now
@@ -623,7 +623,7 @@ def test_an_actors_worker_is_not_wanted_back() -> None:
     assert home.take() == []
 
 
-def test_an_actor_holds_less_than_its_place_needs() -> None:
+def test_an_actor_may_hold_fewer_resources_than_its_placement_needs() -> None:
     home = Home()
     home.lending.on_request(
         OTHER, 1, {"CPU": ONE}, {}, (), for_actor=True, may_wait=False, now=home.now
@@ -632,7 +632,7 @@ def test_an_actor_holds_less_than_its_place_needs() -> None:
     assert home.scheduler.resources.available == {"CPU": ONE}
 
 
-def test_the_death_of_a_lent_worker_is_told() -> None:
+def test_the_lessee_is_notified_when_its_worker_dies() -> None:
     home = Home()
     ask(home)
     home.take()
@@ -641,7 +641,7 @@ def test_the_death_of_a_lent_worker_is_told() -> None:
     assert home.scheduler.resources.available == {"CPU": ONE}
 
 
-def test_workers_of_a_dead_borrower_end_and_its_requests_are_forgotten() -> None:
+def test_the_workers_of_a_dead_lessee_are_killed_and_its_requests_are_dropped() -> None:
     home = Home()
     ask(home)
     ask(home, 2, patient=True)
@@ -655,7 +655,7 @@ def test_workers_of_a_dead_borrower_end_and_its_requests_are_forgotten() -> None
     assert home.scheduler.resources.available == {"CPU": ONE}
 
 
-def test_a_spent_worker_ends() -> None:
+def test_a_spent_worker_exits() -> None:
     home = Home()
     ask(home)
     home.take()
@@ -664,7 +664,7 @@ def test_a_spent_worker_ends() -> None:
     assert not home.scheduler.idle.get(())
 
 
-def test_a_node_speaks_only_to_workers_that_it_has_borrowed() -> None:
+def test_a_node_controls_only_the_workers_that_it_has_leased() -> None:
     home = Home()
     ask(home)
     home.take()
@@ -675,7 +675,7 @@ def test_a_node_speaks_only_to_workers_that_it_has_borrowed() -> None:
     assert home.lending.is_granted_to(OTHER, b"NODE0000")
 
 
-def test_a_lent_worker_that_waits_lends_its_cpu_here() -> None:
+def test_a_blocked_leased_worker_releases_its_cpu_on_the_executing_node() -> None:
     home = Home()
     ask(home)
     home.take()
@@ -686,7 +686,7 @@ def test_a_lent_worker_that_waits_lends_its_cpu_here() -> None:
 
 
 @pytest.mark.parametrize("loses", [True, False])
-def test_a_loan_is_not_asked_for_elsewhere_by_its_lender(loses: bool) -> None:
+def test_a_node_does_not_forward_a_worker_request(loses: bool) -> None:
     home = Home(others=2)
     home.submit(1)
     home.take()
@@ -697,7 +697,7 @@ def test_a_loan_is_not_asked_for_elsewhere_by_its_lender(loses: bool) -> None:
         assert not home.lending.pending
 
 
-def test_a_grant_for_another_node_is_of_this_one() -> None:
+def test_a_worker_leased_to_another_node_has_a_local_resource_grant() -> None:
     home = Home()
     ask(home)
     assert lent(home).worker == b"NODE0000"

@@ -1,4 +1,4 @@
-"""Rows of the load table as the GCS tells them: whose count, and when."""
+"""Tests the spillback handlers: load table rows and OOM kills of remote workers."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def loans_of(members: Any, membership: Membership, scheduler: Any, loop: Any) ->
 
 
 class World:
-    """What Loans sees of its node and the others when rows come."""
+    """A fake node and cluster that receive load rows."""
 
     def __init__(self) -> None:
         self.table = LoadTable(OWN)
@@ -68,7 +68,7 @@ def world() -> World:
     return World()
 
 
-def test_what_was_stopped_for_want_of_memory_elsewhere_runs_again_alone_with_all_retries() -> None:
+def test_a_task_oom_killed_on_a_remote_worker_is_retried_alone_and_keeps_its_retries() -> None:
     home = Home()
     home.borrow()
     loans = loans_of({}, Membership(OWN), home.scheduler, SimpleNamespace(now=0.0))
@@ -85,7 +85,7 @@ def test_what_was_stopped_for_want_of_memory_elsewhere_runs_again_alone_with_all
     assert sorted(waiting) == [(0, 3, ALONE), (1, 3, "")]
 
 
-def test_the_borrower_hears_that_a_worker_was_stopped_for_want_of_memory() -> None:
+def test_the_lessee_is_notified_that_its_worker_was_oom_killed() -> None:
     home = Home()
     ask(home)
     home.take()
@@ -94,27 +94,27 @@ def test_the_borrower_hears_that_a_worker_was_stopped_for_want_of_memory() -> No
     assert GrantedWorkerDied(OTHER, b"NODE0000", "killed", out_of_memory=True) in home.take()
 
 
-def test_newer_rows_of_members_count_and_older_ones_do_not(world: World) -> None:
+def test_a_newer_load_row_replaces_an_older_one_but_not_the_reverse(world: World) -> None:
     world.joins(A)
     world.told(row(A, 5), row(OWN, 9))
     world.told(row(A, 4))
     assert world.revisions() == {A: 5}
 
 
-def test_what_was_told_of_a_node_before_it_was_a_member_is_not_lost(world: World) -> None:
+def test_a_load_row_that_arrives_before_its_node_joins_is_kept(world: World) -> None:
     world.told(row(A, 7))
     assert not world.table.rows
     world.joins(A, revision=3)
     assert world.revisions() == {A: 7}
 
 
-def test_nobody_asks_a_client_for_workers_whatever_it_says_of_itself(world: World) -> None:
+def test_load_rows_from_a_client_are_ignored(world: World) -> None:
     world.joins(B, Role.CLIENT)
     world.told(row(B, 5))
     assert not world.table.rows
 
 
-def test_rows_of_a_dead_life_and_rows_in_another_s_name_do_not_count(world: World) -> None:
+def test_load_rows_of_a_dead_incarnation_or_under_another_node_id_are_ignored(world: World) -> None:
     world.joins(A)
     world.membership.table_changed(NodeRow(A, 1, "tcp://a:1", alive=False), 0.0)
     world.told(row(A, 9))
@@ -124,13 +124,13 @@ def test_rows_of_a_dead_life_and_rows_in_another_s_name_do_not_count(world: Worl
     assert world.table.rows[A].incarnation == 2
 
 
-def test_a_malformed_row_is_said_to_be_one(world: World) -> None:
+def test_a_malformed_load_row_raises_a_protocol_error(world: World) -> None:
     world.joins(A)
     with pytest.raises(RemoteProtocolError):
         world.loans.on_loads_published({A: packb([A, 1])})
 
 
-def test_a_node_that_leaves_or_stays_after_all_says_so_though_nothing_else_has_changed() -> None:
+def test_a_change_of_drain_state_is_published_even_if_the_load_is_unchanged() -> None:
     states = [ALIVE, ALIVE, DRAINING, DRAINING, ALIVE]
     rows = [replace(row(OWN, 1), state=each) for each in states]
     reports = iter(rows)

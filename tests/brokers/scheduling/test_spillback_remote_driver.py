@@ -1,8 +1,4 @@
-"""The node of a driver elsewhere: it has no CPUs, borrows all workers, and keeps nothing.
-
-What    One event at a time, with the Home of test_borrowing.
-Never   uses a socket.
-"""
+"""Tests the scheduler of a remote driver, which has no CPUs and leases all its workers."""
 
 from __future__ import annotations
 
@@ -15,7 +11,7 @@ def driver() -> Home:
     return Home(cpus=0, pool=0, runs_work=False)
 
 
-def test_a_drivers_node_asks_at_once_for_what_it_would_itself_have_room_for() -> None:
+def test_a_remote_driver_spills_immediately_even_if_a_task_needs_no_resources() -> None:
     home = driver()
     home.submit(2, nothing=0)
     (asked, *_more) = home.seek()
@@ -24,7 +20,7 @@ def test_a_drivers_node_asks_at_once_for_what_it_would_itself_have_room_for() ->
     assert {each.node for each in home.seek()} == {OTHER}
 
 
-def test_a_drivers_node_forks_nothing_and_keeps_no_actor() -> None:
+def test_a_remote_driver_forks_no_worker_and_runs_no_actor() -> None:
     home = driver()
     home.scheduler.request_worker(WorkerRequest(b"actor", {}, {}, (), None))
     home.scheduler.start_pool()
@@ -37,7 +33,7 @@ def test_a_drivers_node_forks_nothing_and_keeps_no_actor() -> None:
     assert [each.worker for each in claimed] == [LENT]
 
 
-def test_a_drivers_node_lends_nothing() -> None:
+def test_a_remote_driver_grants_no_workers_to_other_nodes() -> None:
     home = driver()
     for patient in (False, True):
         home.lending.on_request(
@@ -47,14 +43,14 @@ def test_a_drivers_node_lends_nothing() -> None:
         assert answer == types.GrantWorker(OTHER, 1, None)
 
 
-def test_a_drivers_node_is_no_candidate_and_deals_itself_nothing() -> None:
+def test_a_remote_driver_is_not_a_spread_target() -> None:
     home = driver()
     assert home.borrowing.table.candidates == [OTHER]
     home.submit(4, ["SPREAD", b"", False, {}])
     assert {each.node for each in home.seek()} == {OTHER}
 
 
-def test_a_drivers_node_refuses_leases() -> None:
+def test_a_remote_driver_rejects_local_lease_requests() -> None:
     home = driver()
     home.submit(1, nothing=0)
     home.take()

@@ -1,8 +1,4 @@
-"""Where borrowing goes: to a task's inputs, to nodes that are preferred, into placement groups.
-
-What    One event at a time, with the Home of test_borrowing.
-Never   uses a socket.
-"""
+"""Tests the choice of spillback target: data locality, preferences and placement groups."""
 
 from __future__ import annotations
 
@@ -31,7 +27,7 @@ GROUP = b"g" * 16
 
 
 def submit(home: Home, locality: Locality | None = None, where: object = None) -> None:
-    """Submit one task whose inputs are there."""
+    """Submit one task whose inputs have the given locality."""
     number, home.classes = home.classes, home.classes + 1
     spec = [b"f", "f", {"CPU": ONE}, 1, 3, None, 0, {}, 0, where]
     home.scheduler.declare(CLIENT, number, spec)
@@ -40,10 +36,10 @@ def submit(home: Home, locality: Locality | None = None, where: object = None) -
     home.scheduler.submit(CLIENT, [[number, first, 1, 0, 1, 0, 3]], [b""], inputs)
 
 
-# -- a node whose CPU an actor has ----------------------------------------------------------------
+# -- CPUs held by actors -------------------------------------------------------------------------
 
 
-def test_what_waits_for_a_cpu_that_an_actor_keeps_goes_where_one_is_free() -> None:
+def test_work_spills_if_an_actor_holds_the_only_local_cpu() -> None:
     home = Home()
     home.scheduler.request_worker(WorkerRequest(b"keeps", {"CPU": ONE}, {"CPU": ONE}, ()))
     home.submit(1)
@@ -53,10 +49,10 @@ def test_what_waits_for_a_cpu_that_an_actor_keeps_goes_where_one_is_free() -> No
     assert sorted((each.node, each.for_actor) for each in asked) == [(OTHER, False), (OTHER, True)]
 
 
-# -- a node that is cut off ------------------------------------------------------------------------
+# -- partitioned nodes ---------------------------------------------------------------------------
 
 
-def test_a_task_for_a_node_that_is_only_cut_off_waits_and_is_refused_when_that_is_dead() -> None:
+def test_a_task_bound_to_a_partitioned_node_waits_and_fails_when_the_node_dies() -> None:
     home = Home(others=2)
     living = {THIRD}
     home.borrowing.is_partitioned = living.__contains__
@@ -70,24 +66,24 @@ def test_a_task_for_a_node_that_is_only_cut_off_waits_and_is_refused_when_that_i
     assert THIRD.hex() in refused.reason
 
 
-# -- inputs ----------------------------------------------------------------------------------------
+# -- data locality -------------------------------------------------------------------------------
 
 
-def test_a_task_goes_to_its_inputs_at_once_though_a_worker_is_free_here() -> None:
+def test_a_task_spills_to_its_inputs_even_if_a_local_worker_is_free() -> None:
     home = Home(others=2)
     submit(home, Locality(50 * MB, {THIRD: 50 * MB}))
     (asked,) = home.seek()
     assert (asked.node, asked.resources) == (THIRD, {"CPU": ONE})
 
 
-def test_a_task_with_its_inputs_here_or_small_ones_elsewhere_stays() -> None:
+def test_a_task_with_local_or_small_inputs_stays_local() -> None:
     for locality in (Locality(50 * MB, {OWN: 50 * MB}), Locality(MB // 10, {THIRD: MB // 10})):
         home = Home(others=2)
         submit(home, locality)
         assert kinds(home.take()) == ["Run"]
 
 
-def test_a_long_queue_at_the_inputs_is_worse_than_fetching_them() -> None:
+def test_a_task_fetches_its_inputs_if_their_node_has_a_long_queue() -> None:
     home = Home(others=1)
     home.hear(THIRD, {"CPU": 2 * ONE}, {})
     row = home.borrowing.table.rows[THIRD]
@@ -99,7 +95,7 @@ def test_a_long_queue_at_the_inputs_is_worse_than_fetching_them() -> None:
     assert kinds(home.take()) == ["Run"], "100 ms of fetching, against 900 ms of waiting"
 
 
-def test_what_waits_long_for_its_inputs_node_runs_anywhere() -> None:
+def test_a_task_runs_anywhere_after_a_long_wait_for_the_node_with_its_inputs() -> None:
     home = Home(others=1)
     home.hear(THIRD, {"CPU": 2 * ONE})
     submit(home, Locality(50 * MB, {THIRD: 50 * MB}))
@@ -111,7 +107,7 @@ def test_what_waits_long_for_its_inputs_node_runs_anywhere() -> None:
     assert "Run" in kinds(home.take()) or home.scheduler.queues.task_count == 0
 
 
-def test_the_directory_says_how_much_of_the_inputs_is_where() -> None:
+def test_the_object_directory_reports_input_bytes_per_node() -> None:
     objects = ObjectDirectory(OWN)
     mine, theirs = OWN[:4] + bytes(11) + b"\1", OWN[:4] + bytes(11) + b"\2"
     for identity, nbytes in ((mine, 3 * MB), (theirs, 5 * MB)):
@@ -124,25 +120,25 @@ def test_the_directory_says_how_much_of_the_inputs_is_where() -> None:
     assert found.fetch_us(OTHER) == found.fetch_us(THIRD) == 3 * MB / 500 < found.fetch_us(OWN)
 
 
-# -- wishes ----------------------------------------------------------------------------------------
+# -- preferences ---------------------------------------------------------------------------------
 
 WISH = ["DEFAULT", b"", False, {}, None, {"zone": "b"}]
 
 
-def test_a_node_that_is_preferred_is_asked_though_a_worker_is_free_here() -> None:
+def test_a_task_spills_to_a_preferred_node_even_if_a_local_worker_is_free() -> None:
     home = Home()
     home.submit(1, WISH)
     (asked,) = home.seek()
     assert asked.node == OTHER, "it is in zone b"
 
 
-def test_where_no_node_is_preferred_the_task_runs_here() -> None:
+def test_a_task_runs_locally_if_no_node_matches_its_preference() -> None:
     home = Home()
     home.submit(1, ["DEFAULT", b"", False, {}, None, {"zone": "c"}])
     assert kinds(home.take()) == ["Run"]
 
 
-def test_preferred_nodes_that_have_no_room_for_long_are_given_up() -> None:
+def test_a_preference_is_dropped_if_the_preferred_nodes_stay_full() -> None:
     home = Home()
     home.hear(OTHER, {"CPU": 2 * ONE}, {})
     home.submit(1, WISH)
@@ -160,7 +156,7 @@ def in_a_group(index: int = -1) -> list[object]:
     return ["DEFAULT", b"", False, {}, [GROUP, index, False]]
 
 
-def test_a_task_of_a_group_asks_who_has_a_bundle_of_it() -> None:
+def test_a_placement_group_task_spills_to_a_node_with_a_bundle() -> None:
     home = Home(others=2)
     home.submit(1, in_a_group())
     assert home.seek(1.0) == [], "nobody has one yet"
@@ -170,7 +166,7 @@ def test_a_task_of_a_group_asks_who_has_a_bundle_of_it() -> None:
     assert (asked.node, asked.resources) == (THIRD, bundle)
 
 
-def test_work_of_a_group_that_is_gone_fails_with_its_name() -> None:
+def test_work_of_a_removed_placement_group_fails_with_the_group_id() -> None:
     home = Home()
     first = home.submit(2, in_a_group())
     home.scheduler.request_worker(
@@ -188,7 +184,7 @@ def test_work_of_a_group_that_is_gone_fails_with_its_name() -> None:
     assert kinds(home.take()) == ["Unschedulable"]
 
 
-def test_a_task_that_ran_in_a_group_that_is_gone_is_not_blamed_for_its_workers_death() -> None:
+def test_a_task_of_a_removed_placement_group_is_not_blamed_for_the_death_of_its_worker() -> None:
     home = Home()
     home.submit(3, in_a_group())
     home.hear(OTHER, {"CPU": 2 * ONE, **in_group({"CPU": ONE}, GROUP, -1)})
@@ -202,7 +198,7 @@ def test_a_task_that_ran_in_a_group_that_is_gone_is_not_blamed_for_its_workers_d
 
 
 def lender() -> Home:
-    """A node of two CPUs, one of which is a bundle, with two workers."""
+    """Return a node with two workers and two CPUs, one of which is in a bundle."""
     accounts = ResourcePools({"CPU": 2 * ONE})
     home = Home(resources=accounts, pool=2)
     grant = accounts.acquire({"CPU": ONE})
@@ -221,7 +217,7 @@ def answers(home: Home) -> list[types.GrantWorker]:
     return [each for each in home.take() if isinstance(each, types.GrantWorker)]
 
 
-def test_a_bundle_is_lent_though_the_nodes_own_work_waits() -> None:
+def test_a_bundle_is_leased_even_while_local_tasks_are_queued() -> None:
     home = lender()
     home.submit(100)
     home.take()
@@ -234,7 +230,7 @@ def test_a_bundle_is_lent_though_the_nodes_own_work_waits() -> None:
     assert refused.worker is None
 
 
-def test_what_is_lent_of_a_bundle_is_not_wanted_back_for_work_outside() -> None:
+def test_a_lease_in_a_bundle_is_not_revoked_for_tasks_outside_the_bundle() -> None:
     home = lender()
     ask_for(home, 1, in_group({"CPU": ONE}, GROUP, 0))
     home.submit(100)

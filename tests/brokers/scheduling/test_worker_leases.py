@@ -1,8 +1,4 @@
-"""Leases of the scheduler: granted, waited for in turn, recalled, refused.
-
-What    LEASE, RETURN_LEASE and what else comes between, into a scheduler of two CPUs; commands out.
-Never   starts a process or reads a clock.
-"""
+"""Tests how the scheduler grants, queues, revokes and rejects worker leases."""
 
 from __future__ import annotations
 
@@ -32,7 +28,7 @@ def node() -> Iterator[Node]:
 
 
 def lend_both(node: Node) -> None:
-    """CLIENT and OTHER have a worker each."""
+    """Lease one worker each to CLIENT and OTHER."""
     node.scheduler.lease(CLIENT, 0)
     node.scheduler.lease(OTHER, 0)
     granted = [each for each in node.commands() if isinstance(each, LeaseReply)]
@@ -40,14 +36,14 @@ def lend_both(node: Node) -> None:
 
 
 class Recalled(NamedTuple):
-    """A lease that is wanted back."""
+    """A revoked lease."""
 
     client: bytes
     worker: bytes
 
 
 def recalled(node: Node) -> Recalled:
-    """Return the one lease that is wanted back: nothing else was commanded."""
+    """Return the revoked lease, and assert that there is no other command."""
     (line,) = node.commands()
     assert isinstance(line, Notify)
     assert line.kind == messages.REVOKE_LEASE
@@ -61,12 +57,12 @@ def lease_of(node: Node, client: bytes) -> bytes:
     return worker
 
 
-def test_an_idle_worker_is_lent_at_once(node: Node) -> None:
+def test_an_idle_worker_is_leased_immediately(node: Node) -> None:
     node.scheduler.lease(CLIENT, 0)
     assert [type(each) for each in node.commands()] == [LeaseReply]
 
 
-def test_who_could_get_nothing_from_any_leases_end_is_refused(node: Node) -> None:
+def test_a_request_is_rejected_if_no_lease_could_be_revoked_for_it(node: Node) -> None:
     node.submit(1, 500)
     node.scheduler.tick(1.0)
     node.commands()
@@ -76,7 +72,9 @@ def test_who_could_get_nothing_from_any_leases_end_is_refused(node: Node) -> Non
 
 @pytest.mark.parametrize("group", [b"", b"some"], ids=["alone", "in a group"])
 @pytest.mark.parametrize("kind", ["GPU", "TPU"])
-def test_who_needs_a_device_has_no_lease_which_would_not_say_which(kind: str, group: bytes) -> None:
+def test_a_task_that_needs_an_accelerator_gets_no_lease_because_leases_carry_no_device_ids(
+    kind: str, group: bytes
+) -> None:
     node = Node()
     accounts = ResourcePools({"CPU": 2 * ONE, kind: ONE}, ("0" if kind == "GPU" else f"{kind}:0",))
     node.scheduler = Scheduler(accounts, pool_size=2)
@@ -90,8 +88,8 @@ def test_who_needs_a_device_has_no_lease_which_would_not_say_which(kind: str, gr
     assert LeaseReply(CLIENT, 7, None, False) in node.commands()
 
 
-def test_who_finds_only_short_tasks_waits_for_the_end_of_one(node: Node) -> None:
-    """Else many synchronous callers would drive each other into the queue, and stay there."""
+def test_a_request_waits_if_only_short_tasks_are_running(node: Node) -> None:
+    """Otherwise many synchronous callers would push each other into the queue and stay there."""
     for first, client in ((1, CLIENT), (2, OTHER)):
         node.submit(first, 1, client=client)
     node.commands()
@@ -104,7 +102,7 @@ def test_who_finds_only_short_tasks_waits_for_the_end_of_one(node: Node) -> None
     assert LeaseReply(THIRD, 0, W1, False) in node.commands()
 
 
-def test_who_waits_for_tasks_that_turn_out_to_be_long_is_refused(node: Node) -> None:
+def test_a_waiting_request_is_rejected_if_the_running_tasks_turn_out_to_be_long(node: Node) -> None:
     for first, client in ((1, CLIENT), (2, OTHER)):
         node.submit(first, 1, client=client)
     node.scheduler.lease(THIRD, 0)
@@ -113,7 +111,7 @@ def test_who_waits_for_tasks_that_turn_out_to_be_long_is_refused(node: Node) -> 
     assert LeaseReply(THIRD, 0, None, False) in node.commands()
 
 
-def test_who_finds_all_workers_lent_waits_for_one_that_is_recalled(node: Node) -> None:
+def test_a_request_waits_for_a_revoked_lease_if_all_workers_are_leased(node: Node) -> None:
     lend_both(node)
     node.scheduler.lease(THIRD, 0)
     recall = recalled(node)
@@ -121,7 +119,7 @@ def test_who_finds_all_workers_lent_waits_for_one_that_is_recalled(node: Node) -
     assert node.commands() == [LeaseReply(THIRD, 0, recall.worker, False)]
 
 
-def test_where_a_recalled_lease_has_a_long_task_the_queue_gets_another_one(node: Node) -> None:
+def test_a_second_lease_is_revoked_for_the_queue_if_the_first_runs_a_long_task(node: Node) -> None:
     lend_both(node)
     node.submit(1, 2)
     first = recalled(node)
@@ -136,7 +134,7 @@ def test_where_a_recalled_lease_has_a_long_task_the_queue_gets_another_one(node:
     assert {each.worker for each in node.commands()} == {second.worker}
 
 
-def test_a_lease_that_others_still_wait_for_is_lent_for_a_turn(node: Node) -> None:
+def test_contended_leases_rotate_among_the_waiting_clients(node: Node) -> None:
     lend_both(node)
     node.scheduler.lease(THIRD, 0)
     recall = recalled(node)
@@ -155,7 +153,7 @@ def test_a_lease_that_others_still_wait_for_is_lent_for_a_turn(node: Node) -> No
     assert node.commands() == [LeaseReply(FOURTH, 0, third.worker, False)]
 
 
-def test_who_has_a_worker_gets_another_only_where_one_idles(node: Node) -> None:
+def test_a_lessee_gets_a_second_worker_only_if_one_is_idle(node: Node) -> None:
     node.scheduler.lease(CLIENT, 0)
     node.scheduler.lease(CLIENT, 0)
     assert {each.worker for each in node.commands()} == {W1, W2}
@@ -186,7 +184,7 @@ def test_queue_and_waiting_clients_take_turns(node: Node) -> None:
     assert node.runs() == [(worker, 2, 0, 1)], "not the next lease"
 
 
-def test_an_actor_that_wants_a_worker_ends_the_wait_of_all(node: Node) -> None:
+def test_a_pending_actor_causes_waiting_lease_requests_to_be_rejected(node: Node) -> None:
     lend_both(node)
     node.scheduler.lease(THIRD, 0)
     node.commands()
@@ -195,7 +193,7 @@ def test_an_actor_that_wants_a_worker_ends_the_wait_of_all(node: Node) -> None:
     assert LeaseReply(THIRD, 0, None, False) in node.commands()
 
 
-def test_a_dead_client_waits_for_nothing(node: Node) -> None:
+def test_the_lease_request_of_a_dead_client_is_dropped(node: Node) -> None:
     lend_both(node)
     node.scheduler.lease(THIRD, 0)
     recall = recalled(node)
@@ -204,22 +202,22 @@ def test_a_dead_client_waits_for_nothing(node: Node) -> None:
     assert not [each for each in node.commands() if isinstance(each, LeaseReply)]
 
 
-def test_who_waits_is_refused_when_no_lease_is_left_that_could_end(node: Node) -> None:
+def test_a_waiting_request_gets_a_replacement_worker_if_all_leased_workers_die(node: Node) -> None:
     lend_both(node)
     node.scheduler.lease(THIRD, 0)
     node.commands()
     for worker in (W1, W2):
         node.scheduler.worker_died(worker, "killed")
     commands = node.commands()
-    # Two workers are forked in their place: one of those is for it.
+    # The node forks two replacements, and one of them serves the request.
     assert LeaseReply(THIRD, 0, None, False) not in commands
     node.scheduler.worker_forked(b"worker-3", ())
     node.scheduler.worker_ready(b"worker-3")
     assert LeaseReply(THIRD, 0, b"worker-3", False) in node.commands()
 
 
-def test_a_recalled_lease_whose_task_waits_is_no_hope_for_others(node: Node) -> None:
-    """The task may wait for the very one that asks: deep chains stood still for 0.4 s."""
+def test_a_request_does_not_wait_for_a_revoked_lease_whose_task_is_blocked(node: Node) -> None:
+    """Regression: the task may wait for the requester, so deep chains stalled for 0.4 s."""
     fourth, third_worker = b"client-4", b"worker-3"
     node.declare(fourth, 0, {"CPU": ONE})
     lend_both(node)
@@ -234,8 +232,8 @@ def test_a_recalled_lease_whose_task_waits_is_no_hope_for_others(node: Node) -> 
     assert other.worker not in (recall.worker, third_worker)
 
 
-def test_what_lies_behind_a_long_task_gets_a_worker_that_is_lent(node: Node) -> None:
-    """It waited for the whole of the long one while a client had the other worker."""
+def test_a_lease_is_revoked_for_tasks_behind_a_long_task(node: Node) -> None:
+    """Regression: the tasks waited for the long task while a client leased the other worker."""
     node.scheduler.lease(OTHER, 0)
     lent = lease_of(node, OTHER)
     node.submit(1, 4)

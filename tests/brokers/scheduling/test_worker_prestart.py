@@ -1,8 +1,4 @@
-"""Workers started ahead of a chain of waiting tasks.
-
-What    How many, when, and that nothing is started ahead where nobody waits or enough are there.
-Never   starts a worker.
-"""
+"""Tests the prestarting of workers for chains of nested blocked tasks."""
 
 from __future__ import annotations
 
@@ -15,7 +11,7 @@ def _forked(node: Node) -> int:
 
 
 def _descend(node: Node, level: int) -> None:
-    """One level of a chain: a worker gets a task, and waits for the next one."""
+    """Add one level to the chain: a worker gets a task and blocks on the next one."""
     worker = b"chain%03d" % level
     if worker not in node.scheduler.workers:
         node.start(worker)
@@ -28,14 +24,14 @@ def _descend(node: Node, level: int) -> None:
     node.scheduler.blocked(busy)
 
 
-def test_nothing_is_forked_ahead_of_a_single_wait() -> None:
+def test_a_single_blocked_task_prestarts_no_worker() -> None:
     node = Node()
     _descend(node, 0)
     assert _forked(node) == 0
     node.scheduler.check()
 
 
-def test_the_deeper_a_chain_the_more_workers_are_on_their_way() -> None:
+def test_a_deeper_chain_prestarts_more_workers() -> None:
     node = Node()
     on_their_way = []
     for level in range(8):
@@ -45,7 +41,7 @@ def test_the_deeper_a_chain_the_more_workers_are_on_their_way() -> None:
     node.scheduler.check()
 
 
-def test_idle_workers_are_enough_to_go_on_with() -> None:
+def test_no_worker_is_prestarted_if_enough_are_idle() -> None:
     node = Node()
     node.start(*(b"spare%03d" % number for number in range(8)))
     for level in range(4):

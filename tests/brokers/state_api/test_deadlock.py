@@ -1,4 +1,4 @@
-"""Which waits for resources end by themselves, and when the others are named."""
+"""Tests the detection and reporting of resource deadlocks."""
 
 from __future__ import annotations
 
@@ -21,34 +21,34 @@ def actor(amounts, *, waits=False):
     return ResourceHolder(amounts, is_actor=True, is_blocked=waits)
 
 
-def test_what_tasks_hold_is_free_in_time():
+def test_resources_held_by_tasks_count_as_eventually_free():
     assert eventually_free({"CPU": 0}, [task(ONE_CPU), task(ONE_CPU)]) == {"CPU": 20_000}
 
 
-def test_what_actors_hold_is_not():
+def test_resources_held_by_actors_do_not_count_as_eventually_free():
     in_time = eventually_free({"CPU": 0}, [actor(ONE_CPU), task(ONE_CPU)])
     assert in_time == ONE_CPU
     assert lacking(ONE_CPU, in_time) == []
     assert lacking({"CPU": 20_000}, in_time) == ["CPU"]
 
 
-def test_the_cpu_of_who_waits_is_free_already():
+def test_the_cpu_of_a_blocked_task_is_not_counted_twice():
     lent = {"CPU": 10_000, "licence": 0}
     holders = [task({"CPU": 10_000, "licence": 10_000}, waits=True), task({})]
     assert eventually_free(lent, holders) == {"CPU": 10_000, "licence": 10_000}
 
 
-def test_tasks_that_all_wait_wait_for_each_other():
-    """A parent that keeps a licence and gets a child that needs it."""
+def test_a_deadlock_is_detected_if_all_holders_are_blocked_tasks():
+    """A parent holds a licence and waits for a child that needs it."""
     holders = [task({"CPU": 10_000, "licence": 10_000}, waits=True)]
     in_time = eventually_free({"CPU": 10_000, "licence": 0}, holders)
     assert lacking({"licence": 10_000}, in_time) == ["licence"]
-    # An actor may be what it waits for: that ends.
+    # The task may be waiting for an actor, and that wait ends.
     in_time = eventually_free({"CPU": 10_000, "licence": 0}, [*holders, actor({})])
     assert lacking({"licence": 10_000}, in_time) == []
 
 
-def test_a_wait_is_named_once_and_not_at_once():
+def test_a_deadlock_is_reported_once_after_a_delay():
     waits = DeadlockDebouncer()
     assert waits.update(0.0, ["a"]) == []
     assert waits.update(REPORT_DELAY_S, ["a", "b"]) == ["a"]
@@ -56,7 +56,7 @@ def test_a_wait_is_named_once_and_not_at_once():
     assert waits.update(9 * REPORT_DELAY_S, ["a", "b"]) == []
 
 
-def test_a_wait_that_ends_in_between_begins_anew():
+def test_the_delay_restarts_if_the_wait_ends_in_between():
     waits = DeadlockDebouncer()
     waits.update(0.0, ["a"])
     waits.update(REPORT_DELAY_S / 2, [])

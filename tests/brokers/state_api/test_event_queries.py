@@ -1,8 +1,4 @@
-"""Questions for events: whom the node asks, and when it answers.
-
-What    ProcessQueries around a node that only keeps what it was told; what EVENTS may be.
-Never   starts a process.
-"""
+"""Tests how a node collects events from its workers and validates them."""
 
 from types import SimpleNamespace
 
@@ -21,7 +17,7 @@ WORKERS = [b"worker-1", b"worker-2"]
 
 
 class Node:
-    """Processes, and what was sent to them."""
+    """A fake node that records the messages sent to its processes."""
 
     def __init__(self):
         def process(identity, role):
@@ -56,7 +52,7 @@ def answer(node, queries, identity, question):
     queries.on_events_sent(node.processes.by_id[identity], question)
 
 
-def test_every_worker_is_asked_and_the_answer_waits_for_all_of_them(node, queries):
+def test_an_event_query_waits_for_all_workers(node, queries):
     queries.request_events(node.answer)
     assert node.told == [(identity, messages.EVENTS_REQUEST, 1) for identity in WORKERS]
     for identity in WORKERS:
@@ -69,7 +65,7 @@ def test_every_worker_is_asked_and_the_answer_waits_for_all_of_them(node, querie
     assert not queries
 
 
-def test_a_worker_that_does_not_answer_delays_it_by_a_bound(node, queries):
+def test_a_silent_worker_delays_a_query_only_until_the_timeout(node, queries):
     queries.request_events(node.answer)
     queries.tick(node.loop.now + EVENTS_REPLY_S * 0.9)
     assert not node.answers
@@ -77,7 +73,7 @@ def test_a_worker_that_does_not_answer_delays_it_by_a_bound(node, queries):
     assert len(node.answers) == 1
 
 
-def test_nothing_runs_in_a_worker_that_dies_so_it_is_not_missed(node, queries):
+def test_a_worker_that_dies_is_not_reported_as_missing(node, queries):
     queries.query_all(lambda said, missing: node.answers.append((said, missing)))
     queries.process_died(WORKERS[0])
     for identity in (WORKERS[1], node.asker.process_id):
@@ -86,7 +82,7 @@ def test_nothing_runs_in_a_worker_that_dies_so_it_is_not_missed(node, queries):
     assert node.answers == [({each: {"threads": []} for each in (WORKERS[1], b"driver-1")}, {})]
 
 
-def test_a_worker_that_dies_is_not_waited_for(node, queries):
+def test_a_query_does_not_wait_for_a_dead_worker(node, queries):
     queries.request_events(node.answer)
     answer(node, queries, WORKERS[0], 1)
     queries.process_died(WORKERS[1])
@@ -94,7 +90,7 @@ def test_a_worker_that_dies_is_not_waited_for(node, queries):
     assert len(node.answers) == 1
 
 
-def test_the_answer_to_an_older_question_is_none_to_a_newer_one(node, queries):
+def test_a_reply_to_an_older_query_does_not_complete_a_newer_one(node, queries):
     queries.request_events(node.answer)
     queries.request_events(node.answer)
     for identity in WORKERS:
@@ -115,7 +111,7 @@ def catalog(tmp_path):
     opened.close(2.0)
 
 
-def test_events_of_a_worker_and_what_it_dropped_are_in_the_ring(catalog):
+def test_the_ring_records_the_events_and_the_drop_count_of_a_worker(catalog):
     catalog.record_worker_events(b"worker-1", 41, packed(3), [7, [], [], 0])
     kinds = [event.kind for event in catalog.events.select()]
     assert kinds == ["node_started", *["call_executed"] * 3, "events_dropped"]
@@ -125,7 +121,7 @@ def test_events_of_a_worker_and_what_it_dropped_are_in_the_ring(catalog):
 
 
 @pytest.mark.parametrize("batch", [b"\x00", packed(EVENTS_BATCH_MAX + 1)], ids=["none", "many"])
-def test_a_batch_that_is_none_or_claims_too_much_is_refused(catalog, batch):
+def test_a_malformed_or_oversized_batch_is_rejected(catalog, batch):
     with pytest.raises(RemoteProtocolError, match="EVENTS"):
         catalog.record_worker_events(b"worker-1", 41, batch, NOTHING)
     assert len(catalog.events.select()) == 1
@@ -145,7 +141,7 @@ def test_a_batch_that_is_none_or_claims_too_much_is_refused(catalog, batch):
         (b"", NOTHING, -1),
     ],
 )
-def test_fields_of_events_are_looked_at(fields):
+def test_the_fields_of_an_events_message_are_validated(fields):
     message = frames.unpack(frames.pack(messages.EVENTS, *fields))
     with pytest.raises(RemoteProtocolError, match="EVENTS with a malformed"):
         check_fields(message)

@@ -1,4 +1,4 @@
-"""What a node says of a process that waits for the tables that all nodes share."""
+"""Tests how why() explains waits for the GCS and for object fetches."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ DRIVER = b"nodedriv"
         ("", 1, "pid 7 runs$"),
     ],
 )
-def test_a_driver_s_why_names_who_is_away_while_a_write_waits(
+def test_why_names_the_missing_voters_while_a_gcs_write_is_pending(
     trouble: str, unanswered: int, said: str
 ) -> None:
     session = SimpleNamespace(outage_reason=trouble, unanswered=unanswered)
@@ -42,8 +42,8 @@ def test_a_driver_s_why_names_who_is_away_while_a_write_waits(
 
 
 @pytest.mark.parametrize("purpose", Purpose)
-def test_why_reports_a_fetch_whatever_it_is_for(purpose):
-    """Purpose.GET is 0, which was mistaken for no request."""
+def test_why_reports_a_fetch_for_every_purpose(purpose):
+    """Regression: Purpose.GET is 0, which was mistaken for no request."""
     node = SimpleNamespace(objects=SimpleNamespace(homes=SimpleNamespace(of=lambda _id: b"node")))
     pulled, requested = ObjectEntry(), ObjectEntry()
     pulled.pulling = requested.locating = purpose

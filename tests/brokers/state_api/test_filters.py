@@ -1,8 +1,4 @@
-"""Filters of the state API, as they come in a message.
-
-What    What is admitted, and what is refused with a reason.
-Never   starts a process.
-"""
+"""Tests the parsing and evaluation of state API filters."""
 
 import pytest
 
@@ -31,11 +27,11 @@ ROW = {"task_id": "ab", "name": "f", "state": "RUNNING", "worker_pid": 41}
         ([("actor_id", "!=", "x")], True),
     ],
 )
-def test_all_filters_have_to_hold(filters, admitted):
+def test_a_row_must_match_all_filters(filters, admitted):
     assert wanted(*filters).matches(ROW) == admitted
 
 
-def test_a_filter_of_the_key_is_left_out_where_a_row_stands_for_many():
+def test_the_key_filter_can_be_skipped_for_a_row_that_represents_many():
     asked = wanted(("task_id", "=", "zz"), ("state", "=", "RUNNING"))
     assert not asked.matches(ROW)
     assert asked.matches(ROW, without="task_id")
@@ -43,19 +39,19 @@ def test_a_filter_of_the_key_is_left_out_where_a_row_stands_for_many():
     assert asked.value_of("name") is None
 
 
-def test_what_can_not_be_among_the_rows_need_not_be_looked_for():
+def test_a_filter_rules_out_states_that_cannot_match():
     assert not wanted(("state", "=", "RUNNING")).may_match("state", "FAILED")
     assert not wanted(("state", "!=", "FAILED")).may_match("state", "FAILED")
     assert wanted(("name", "=", "f")).may_match("state", "FAILED")
 
 
-def test_columns_of_detail_are_shown_to_who_asks_for_them():
+def test_detail_columns_are_shown_only_on_request():
     row = {name: 0 for name in STATE_TABLES["tasks"].all_columns}
     assert set(wanted().project(row)) == set(STATE_TABLES["tasks"].columns)
     assert set(wanted(detail=True).project(row)) == set(row)
 
 
-def test_a_question_survives_the_way_to_another_node():
+def test_a_query_round_trips_through_its_wire_format():
     asked = wanted(("state", "=", "RUNNING"), limit=7, detail=True)
     again = parse_query(asked.fields())
     assert again.fields() == asked.fields()
@@ -79,12 +75,12 @@ def test_a_question_survives_the_way_to_another_node():
         {"of": "tasks", "filters": [["state", "=", "A"]] * 99},
     ],
 )
-def test_what_is_malformed_is_refused_with_a_reason(arguments):
+def test_a_malformed_query_is_rejected(arguments):
     with pytest.raises(RemoteProtocolError):
         parse_query(arguments)
 
 
-def test_every_class_has_its_key_and_what_it_is_counted_by_among_its_columns():
+def test_every_class_has_its_key_and_grouping_fields_among_its_columns():
     for each in STATE_TABLES.values():
         assert not each.key or each.key in each.columns
         assert set(each.counted_by) <= set(each.columns)

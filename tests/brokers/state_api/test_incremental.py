@@ -1,9 +1,4 @@
-"""Long answers that are worked out in slices, and events that are read in steps.
-
-What    Slices with generators that say how far they are; a ring of events with more than a question
-        reads in one step.
-Never   measures time: it counts steps.
-"""
+"""Tests time-sliced query evaluation and incremental reading of events."""
 
 import time
 
@@ -25,7 +20,7 @@ def counting(steps, value, seen):
     return value
 
 
-def test_a_short_answer_is_there_at_once_and_a_long_one_in_turns_with_others():
+def test_a_short_query_completes_immediately_and_long_queries_interleave():
     slices, seen, done = TimeSlicer(), [], []
     slices.start(counting(0, "short", seen), lambda *answer: done.append(answer))
     assert done == [("short", None)]
@@ -39,7 +34,7 @@ def test_a_short_answer_is_there_at_once_and_a_long_one_in_turns_with_others():
     assert not slices
 
 
-def test_when_the_time_is_over_the_rest_waits_for_the_next_wake():
+def test_remaining_work_waits_for_the_next_iteration_after_the_deadline():
     slices, seen = TimeSlicer(), []
     slices.start(counting(5, "a", seen), lambda *_answer: None)
     assert not slices.run_until(time.perf_counter() - 1)
@@ -47,7 +42,7 @@ def test_when_the_time_is_over_the_rest_waits_for_the_next_wake():
     assert slices
 
 
-def test_who_asks_hears_of_a_disk_that_can_not_be_read():
+def test_the_caller_receives_a_disk_read_error():
     def broken():
         yield
         raise GcsError("the disk is gone")
@@ -60,7 +55,7 @@ def test_who_asks_hears_of_a_disk_that_can_not_be_read():
     assert "the disk is gone" in str(error)
 
 
-def test_rows_come_in_lists_of_a_length():
+def test_in_steps_splits_rows_into_chunks():
     assert list(in_steps(range(5), 2)) == [[0, 1], [2, 3], [4]]
 
 
@@ -80,7 +75,7 @@ def numbers(batches, mark):
     return [int(row["time"]) for row in decode_events(batches, mark)]
 
 
-def test_reading_goes_on_where_it_paused_whatever_is_written_meanwhile(ring):
+def test_a_paused_read_resumes_correctly_despite_concurrent_writes(ring):
     for first in range(0, 3000, 100):
         ring.record_batch(batch(first, 100))
         ring.flush(float(first))
@@ -92,7 +87,7 @@ def test_reading_goes_on_where_it_paused_whatever_is_written_meanwhile(ring):
     assert [first for first, _at, _packed in read] == list(range(2900, -1, -100))
 
 
-def test_what_has_come_since_a_mark_is_read_whether_on_disk_or_queued(ring):
+def test_news_returns_both_flushed_and_queued_events_after_the_cursor(ring):
     ring.record_batch(batch(0, 100))
     ring.flush(1.0)
     mark, left_out, batches = ring.batches_since(None, 1000)
@@ -103,12 +98,12 @@ def test_what_has_come_since_a_mark_is_read_whether_on_disk_or_queued(ring):
     ring.record("object_lost", 110.0, "id", "reason")
     newer, left_out, batches = ring.batches_since(mark, 1000)
     assert (newer, left_out, numbers(batches, mark)) == (111, 0, list(range(100, 111)))
-    # Events that are packed together while they wait are told from those that are known.
+    # Queued events share a batch, and the reader still skips those that it has seen.
     ring.record("object_lost", 111.0, "id", "reason")
     assert numbers(ring.batches_since(newer, 1000)[2], newer) == [111]
 
 
-def test_of_many_new_events_the_newest_come_and_the_others_are_counted(ring):
+def test_news_returns_the_newest_events_and_counts_the_omitted_ones(ring):
     for first in range(0, 1000, 100):
         ring.record_batch(batch(first, 100))
     mark, left_out, batches = ring.batches_since(50, 250)
@@ -116,7 +111,7 @@ def test_of_many_new_events_the_newest_come_and_the_others_are_counted(ring):
     assert numbers(batches, 50) == list(range(700, 1000))
 
 
-def test_a_garbled_batch_costs_its_events_and_no_others():
+def test_a_corrupt_batch_loses_only_its_own_events():
     batches = [[0, b"\xc1garbled"], [5, msgpack.packb([["x", 1.0], "no event", ["y", 2.0, 7]])]]
     assert list(decode_events(batches, None)) == [
         {"kind": "x", "time": 1.0, "fields": {}},

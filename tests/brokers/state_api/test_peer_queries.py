@@ -1,8 +1,4 @@
-"""Questions between two nodes: who answers, in how many pages, and who is named as silent.
-
-What    Queries made from what its constructor names, and links that are lists.
-Never   starts a process.
-"""
+"""Tests state queries between two nodes: paging, errors and timeouts."""
 
 from __future__ import annotations
 
@@ -24,7 +20,7 @@ LARGE = [b"x" * (QUERY_PAGE_BYTES // 2 + 1) + bytes([number]) for number in rang
 
 
 class Members(dict[bytes, None]):
-    """The other node, and what was said to it."""
+    """A fake peer that records the messages sent to it."""
 
     def __init__(self, other: bytes) -> None:
         super().__init__({other: None})
@@ -36,7 +32,7 @@ class Members(dict[bytes, None]):
 
 
 class Side:
-    """One node: it answers "name" with its own, "large" with five rows of half a page each."""
+    """A node that answers "name" with its id and "large" with five half-page rows."""
 
     def __init__(self, process: bytes, other: bytes) -> None:
         self.process = process
@@ -70,7 +66,7 @@ def sides() -> tuple[Side, Side]:
 
 
 def settle(*sides: Side) -> int:
-    """Let everything arrive that is under way; returns how many messages that were."""
+    """Deliver all messages in flight and return their number."""
     count = 0
     while True:
         for side in sides:
@@ -89,7 +85,7 @@ def settle(*sides: Side) -> int:
             count += len(sent)
 
 
-def test_this_node_and_the_other_answer_by_the_same_rule(sides: tuple[Side, Side]) -> None:
+def test_local_and_remote_queries_use_the_same_handler(sides: tuple[Side, Side]) -> None:
     one, other = sides
     one.ask("name", A, B)
     assert settle(one, other) == 2, "a question and its answer"
@@ -100,7 +96,7 @@ def test_this_node_and_the_other_answer_by_the_same_rule(sides: tuple[Side, Side
     assert one.queries.clocks.keys() == {B}
 
 
-def test_what_is_asked_of_one_node_alone_reaches_no_other(sides: tuple[Side, Side]) -> None:
+def test_per_node_arguments_reach_only_that_node(sides: tuple[Side, Side]) -> None:
     one, other = sides
     own = {A: {"of": "this one"}}
     one.queries.query(
@@ -110,7 +106,7 @@ def test_what_is_asked_of_one_node_alone_reaches_no_other(sides: tuple[Side, Sid
     assert one.gathered[0].rows == {A: [[A, "this one"]], B: [[B, "all"]]}
 
 
-def test_an_answer_of_several_pages_comes_whole_and_is_kept_no_longer(
+def test_a_multi_page_reply_arrives_complete_and_is_then_discarded(
     sides: tuple[Side, Side],
 ) -> None:
     one, other = sides
@@ -120,7 +116,7 @@ def test_an_answer_of_several_pages_comes_whole_and_is_kept_no_longer(
     assert not other.queries
 
 
-def test_who_refuses_and_who_does_not_know_the_question_is_named(sides: tuple[Side, Side]) -> None:
+def test_rejected_and_unknown_queries_are_reported_per_node(sides: tuple[Side, Side]) -> None:
     one, other = sides
     one.ask("refused", A, B)
     one.ask("unheard", B)
@@ -130,7 +126,7 @@ def test_who_refuses_and_who_does_not_know_the_question_is_named(sides: tuple[Si
     assert "does not know the query 'unheard'" in unheard.missing[B]
 
 
-def test_nobody_waits_for_a_node_that_is_gone_or_silent(sides: tuple[Side, Side]) -> None:
+def test_a_query_reports_a_dead_or_silent_node_as_missing(sides: tuple[Side, Side]) -> None:
     one, _other = sides
     one.ask("name", B)
     one.queries.node_lost(B, "its connection ended")
@@ -142,7 +138,7 @@ def test_nobody_waits_for_a_node_that_is_gone_or_silent(sides: tuple[Side, Side]
     assert "has not answered" in one.gathered[1].missing[B]
 
 
-def test_a_node_that_is_alone_answers_itself(sides: tuple[Side, Side]) -> None:
+def test_a_standalone_node_answers_its_own_query(sides: tuple[Side, Side]) -> None:
     one, _other = sides
     one.queries.members = None
     one.ask("name", A)

@@ -1,8 +1,4 @@
-"""Questions put to many at once: pages, deadlines, and who is named as missing.
-
-What    The machine by itself, with times as numbers.
-Never   starts a process.
-"""
+"""Tests scatter-gather queries: paging, deadlines and missing sources."""
 
 import pytest
 
@@ -24,7 +20,7 @@ def done(gatherings):
     return commands
 
 
-def test_it_is_over_when_all_have_answered(gatherings):
+def test_a_query_completes_when_all_sources_have_replied(gatherings):
     number = gatherings.start([A, B], rows_max=10, now=0.0)
     gatherings.add_page(number, A, [1, 2], more=False, now=0.1)
     assert not gatherings.commands
@@ -33,7 +29,7 @@ def test_it_is_over_when_all_have_answered(gatherings):
     assert not gatherings
 
 
-def test_who_says_nothing_is_named_and_waited_for_no_longer(gatherings):
+def test_a_silent_source_times_out_and_is_reported_missing(gatherings):
     number = gatherings.start([A, B], rows_max=10, now=0.0)
     gatherings.add_page(number, A, [1], more=False, now=0.1)
     gatherings.tick(1.9)
@@ -47,7 +43,7 @@ def test_who_says_nothing_is_named_and_waited_for_no_longer(gatherings):
     assert not gatherings
 
 
-def test_each_page_is_asked_for_and_has_a_time_of_its_own(gatherings):
+def test_each_page_is_requested_separately_with_its_own_timeout(gatherings):
     number = gatherings.start([A], rows_max=10, now=0.0)
     gatherings.add_page(number, A, [1, 2], more=True, now=1.5)
     assert done(gatherings) == [NextPage(number, A)]
@@ -57,7 +53,7 @@ def test_each_page_is_asked_for_and_has_a_time_of_its_own(gatherings):
     assert done(gatherings) == [GatherResult(number, {A: [1, 2, 3]})]
 
 
-def test_pages_without_end_are_cut_by_the_time_of_the_question(gatherings):
+def test_the_overall_deadline_ends_endless_paging(gatherings):
     number = gatherings.start([A], rows_max=1000, now=0.0)
     now = 0.0
     while now < 9.0:
@@ -70,7 +66,7 @@ def test_pages_without_end_are_cut_by_the_time_of_the_question(gatherings):
     assert A in found.missing
 
 
-def test_no_more_rows_are_kept_or_asked_for_than_were_wanted(gatherings):
+def test_rows_beyond_the_limit_are_neither_kept_nor_requested(gatherings):
     number = gatherings.start([A, B], rows_max=3, now=0.0)
     gatherings.add_page(number, A, [1, 2, 3, 4], more=True, now=0.1)
     assert not gatherings.commands, "what is not wanted is not asked for"
@@ -80,7 +76,7 @@ def test_no_more_rows_are_kept_or_asked_for_than_were_wanted(gatherings):
     assert found.is_truncated
 
 
-def test_a_source_that_is_gone_is_missing_in_every_question(gatherings):
+def test_a_lost_source_is_reported_missing_in_every_query(gatherings):
     first = gatherings.start([A, B], rows_max=10, now=0.0)
     second = gatherings.start([B], rows_max=10, now=0.0)
     gatherings.source_lost(B, "its cable was cut")
@@ -91,7 +87,7 @@ def test_a_source_that_is_gone_is_missing_in_every_question(gatherings):
     assert set(over.missing) == {A, B}
 
 
-def test_what_comes_twice_or_from_nobody_asked_changes_nothing(gatherings):
+def test_duplicate_and_unsolicited_replies_are_ignored(gatherings):
     number = gatherings.start([A, B], rows_max=10, now=0.0)
     gatherings.add_page(number, A, [1], more=False, now=0.1)
     gatherings.add_page(number, A, [1], more=False, now=0.1)
@@ -101,12 +97,12 @@ def test_what_comes_twice_or_from_nobody_asked_changes_nothing(gatherings):
     assert done(gatherings) == [GatherResult(number, {A: [1], B: [2]})]
 
 
-def test_a_question_to_nobody_is_answered(gatherings):
+def test_a_query_without_sources_completes_immediately(gatherings):
     number = gatherings.start([], rows_max=10, now=0.0)
     assert done(gatherings) == [GatherResult(number)]
 
 
-def test_too_many_questions_are_refused_until_one_is_over(gatherings):
+def test_the_number_of_open_queries_is_bounded(gatherings):
     numbers = [gatherings.start([A], rows_max=1, now=0.0) for _ in range(3)]
     with pytest.raises(ClusterError, match="3 queries"):
         gatherings.start([A], rows_max=1, now=0.0)

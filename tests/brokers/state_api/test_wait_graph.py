@@ -1,8 +1,4 @@
-"""The way from what waits to what it waits for: order, deadlocks, bounds.
-
-What    WaitGraphWalk with explanations that the test makes up.
-Never   starts a process.
-"""
+"""Tests the traversal of the wait graph: order, cycle detection and step limit."""
 
 import pytest
 
@@ -20,7 +16,7 @@ def found(text):
 
 
 def walk_over(waits_for, begin, steps_max=20):
-    """Explain each place by what the dict says it waits for; return the result."""
+    """Traverse the graph that ``waits_for`` describes and return the result."""
     walk = WaitGraphWalk(place(begin), steps_max=steps_max)
     while walk.commands:
         look = walk.commands.pop(0)
@@ -32,7 +28,7 @@ def walk_over(waits_for, begin, steps_max=20):
     return [(row["depth"], bytes.fromhex(row["id"]), row["state"]) for row in walk.result()]
 
 
-def test_it_asks_at_the_node_that_knows_and_not_twice():
+def test_each_step_is_queried_once_at_the_responsible_node():
     walk = WaitGraphWalk(place(b"a"), steps_max=5)
     assert walk.commands == [ExplainStep(0, place(b"a"))]
     walk.explained(0, found("a"), [place(b"b", node=OTHER)])
@@ -42,7 +38,7 @@ def test_it_asks_at_the_node_that_knows_and_not_twice():
     assert not walk.is_complete
 
 
-def test_steps_come_behind_what_they_explain():
+def test_steps_are_listed_in_depth_first_order():
     ways = {b"a": [b"b", b"c"], b"b": [b"d"]}
     assert walk_over(ways, b"a") == [
         (0, b"a", "S"),
@@ -52,19 +48,19 @@ def test_steps_come_behind_what_they_explain():
     ]
 
 
-def test_what_leads_back_to_a_step_above_is_a_deadlock():
+def test_a_cycle_is_reported_as_a_deadlock():
     ways = {b"a": [b"b"], b"b": [b"c"], b"c": [b"b"]}
     rows = walk_over(ways, b"a")
     assert rows[-1] == (3, b"b", "DEADLOCK")
     assert [state for _, _, state in rows].count("DEADLOCK") == 1
 
 
-def test_what_was_said_on_another_way_is_no_deadlock():
+def test_a_step_reached_by_two_paths_is_not_a_deadlock():
     ways = {b"a": [b"b", b"c"], b"b": [b"d"], b"c": [b"d"]}
     assert walk_over(ways, b"a")[-1] == (2, b"d", "SEEN")
 
 
-def test_it_ends_however_long_the_way_is():
+def test_the_traversal_stops_at_the_step_limit():
     ways = {bytes([at]): [bytes([at + 1])] for at in range(1, 200)}
     rows = walk_over(ways, b"\x01", steps_max=7)
     assert len(rows) == 8
@@ -72,7 +68,7 @@ def test_it_ends_however_long_the_way_is():
 
 
 @pytest.mark.parametrize("late", [True, False])
-def test_a_node_that_says_nothing_ends_its_way_with_the_reason(late):
+def test_a_silent_node_ends_its_branch_with_the_reason(late):
     walk = WaitGraphWalk(place(b"a"), steps_max=5)
     walk.failed(0, "node one: it has not answered")
     if late:

@@ -1,4 +1,4 @@
-"""Power cuts: of the pages written since the last sync some are on disk and some are not."""
+"""Tests LMDB checkpoints under power loss, which keeps only some of the unsynced pages."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def write_much(store: LmdbStore, rng: random.Random, count: int) -> None:
 
 
 def cut_power(folder: Path, synced: bytes, rng: random.Random) -> None:
-    """Leave what a disk may have of a file, of which it certainly has what was synced."""
+    """Simulate a power loss by reverting random pages to their last synced contents."""
     data = bytearray((folder / "data.mdb").read_bytes())
     for at in range(0, len(data), _PAGE):
         if rng.random() < 0.5:
@@ -42,7 +42,7 @@ def cut_power(folder: Path, synced: bytes, rng: random.Random) -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_after_a_power_cut_a_store_is_what_it_was_at_the_last_checkpoint(
+def test_a_store_returns_to_its_last_checkpoint_after_a_power_loss(
     tmp_path: Path, seed: int
 ) -> None:
     rng = random.Random(seed)
@@ -59,14 +59,14 @@ def test_after_a_power_cut_a_store_is_what_it_was_at_the_last_checkpoint(
             assert (content(again), again.revision) == (expected, revision)
 
 
-def test_a_checkpoint_of_an_earlier_life_is_renewed_before_anything_is_written(
+def test_a_restarted_store_renews_its_checkpoint_before_any_write(
     tmp_path: Path,
 ) -> None:
     rng = random.Random(1)
     store = LmdbStore(tmp_path)
     put(store, b"old", b"1")
     store.checkpoint()
-    store.close(sync=False)  # Killed, and started again while the machine stays up.
+    store.close(sync=False)  # The process is killed and restarts without a reboot.
     store = LmdbStore(tmp_path)
     synced = (tmp_path / "data.mdb").read_bytes()
     write_much(store, rng, 200)
@@ -76,7 +76,7 @@ def test_a_checkpoint_of_an_earlier_life_is_renewed_before_anything_is_written(
         assert content(again) == {b"old": b"1"}
 
 
-def test_without_a_checkpoint_the_store_is_refused_by_name(tmp_path: Path) -> None:
+def test_an_unsynced_store_without_a_checkpoint_is_reported_as_damaged(tmp_path: Path) -> None:
     store = LmdbStore(tmp_path)
     put(store, b"old", b"1")
     store.close(sync=False)
@@ -89,10 +89,10 @@ def opened(folder: Path) -> LocalTables:
     return LocalTables(str(folder), node=b"the-node", durable=True, resources={})
 
 
-def test_a_node_sets_aside_what_it_cannot_trust_and_takes_over_what_it_can_read(
+def test_a_node_sets_aside_untrusted_tables_and_salvages_the_readable_rows(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """Written by a release without checkpoints, whose machine lost its power."""
+    """A release without checkpoints wrote the tables, and then the machine lost power."""
     folder = tmp_path / "gcs"
     catalog = opened(folder)
     for number in range(100):
@@ -116,7 +116,7 @@ def test_a_node_sets_aside_what_it_cannot_trust_and_takes_over_what_it_can_read(
     assert "lost are 1 of table kv" in said
 
 
-def test_a_file_that_is_no_store_at_all_does_not_keep_a_node_from_starting(
+def test_a_node_starts_even_if_its_data_file_is_garbage(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     folder = tmp_path / "gcs"
@@ -158,13 +158,13 @@ directory.close()
 
 
 @pytest.mark.parametrize("table", ["new", "there"])
-def test_a_table_is_opened_while_a_checkpoint_has_the_turn_to_write(tmp_path, table):
-    """In a process of its own: where it fails, no thread of that one ever runs again."""
+def test_a_table_can_be_opened_while_a_checkpoint_holds_the_write_lock(tmp_path, table):
+    """Runs in a subprocess, because a failure deadlocks every thread."""
     command = [sys.executable, "-c", OPENS_TABLES, str(tmp_path / "tables"), table]
     subprocess.run(command, check=True, timeout=20)
 
 
-def test_values_of_users_are_stored_right_after_a_write_that_has_left_the_tables_stuck(
+def test_kv_commands_work_right_after_a_failed_write_leaves_lmdb_stuck(
     tmp_path: Path,
 ) -> None:
     catalog = LocalTables(str(tmp_path / "gcs"), node=b"the-node", durable=False, resources={})

@@ -1,4 +1,4 @@
-"""The lineage ledger: order, cap, and what a crash or a flipped bit costs."""
+"""Tests the lineage log: ordering, capacity, crashes and corruption."""
 
 import os
 import random
@@ -22,7 +22,7 @@ def small(path, **options):
     return LineageLog(path, **{"max_bytes": 1 << 20, "segment_bytes": 64 << 10, **options})
 
 
-def test_records_come_back_in_order_under_their_positions(tmp_path):
+def test_records_are_read_in_order_with_their_positions(tmp_path):
     with LineageLog(tmp_path) as ledger:
         assert ledger.append(specs(0, 3)) == 0
         assert ledger.append(specs(3, 2)) == 3
@@ -64,7 +64,7 @@ def test_a_scan_crosses_segments_and_leaves_no_transaction_open(tmp_path):
         assert [position for position, _ in scan] == list(range(1, 101))
 
 
-def test_beyond_the_cap_the_oldest_segments_go_and_are_counted(tmp_path):
+def test_the_oldest_segments_are_dropped_and_counted_at_the_cap(tmp_path):
     with small(tmp_path) as ledger:
         for start in range(1000):
             ledger.append(specs(start, 1, size=5000))
@@ -81,7 +81,7 @@ def test_beyond_the_cap_the_oldest_segments_go_and_are_counted(tmp_path):
         assert ledger.read(0) is None
 
 
-def test_released_segments_go_without_counting_as_dropped(tmp_path):
+def test_released_segments_do_not_count_as_dropped(tmp_path):
     with small(tmp_path) as ledger:
         for start in range(0, 100, 5):
             ledger.append(specs(start, 5, size=3000))
@@ -93,7 +93,7 @@ def test_released_segments_go_without_counting_as_dropped(tmp_path):
         assert [position for position, _ in ledger.scan(60)] == list(range(60, 100))
 
 
-def test_the_queue_is_bounded_by_flushing_itself(tmp_path):
+def test_the_log_flushes_automatically_to_bound_its_queue(tmp_path):
     with LineageLog(tmp_path, pending_bytes_max=10_000) as ledger:
         for start in range(100):
             ledger.append(specs(start, 1, size=1000))
@@ -102,7 +102,7 @@ def test_the_queue_is_bounded_by_flushing_itself(tmp_path):
         assert len(list(ledger.scan())) == 100
 
 
-def test_a_ledger_opened_again_goes_on_where_it_was(tmp_path):
+def test_a_reopened_log_continues_at_its_last_position(tmp_path):
     with small(tmp_path) as ledger:
         ledger.append(specs(0, 30, size=5000))
     with small(tmp_path) as ledger:
@@ -140,7 +140,7 @@ WRITER = """
 
 
 @pytest.mark.slow
-def test_kill_minus_nine_at_any_moment_keeps_all_that_was_flushed(tmp_path, pytestconfig):
+def test_sigkill_at_any_moment_loses_no_flushed_record(tmp_path, pytestconfig):
     flushed = 0
     for life in range(4):
         with subprocess.Popen(
@@ -165,13 +165,13 @@ def test_kill_minus_nine_at_any_moment_keeps_all_that_was_flushed(tmp_path, pyte
             assert numbers.damaged_blobs == 0
 
 
-def test_a_segment_whose_dropping_was_cut_short_by_a_crash_is_gone(tmp_path):
+def test_a_segment_whose_removal_was_interrupted_is_removed_on_open(tmp_path):
     with small(tmp_path) as ledger:
         for number in range(0, 400, 10):
             ledger.append([b"%08d" % n + bytes(992) for n in range(number, number + 10)])
             ledger.flush()
     oldest, second, *_rest = sorted(tmp_path.glob("segment-*"))
-    (oldest / "data.mdb").unlink()  # rmtree() had come this far.
+    (oldest / "data.mdb").unlink()  # rmtree() had got this far.
     with small(tmp_path) as ledger:
         first = int(second.name.removeprefix("segment-"))
         assert ledger.statistics().first_position == first
@@ -180,13 +180,13 @@ def test_a_segment_whose_dropping_was_cut_short_by_a_crash_is_gone(tmp_path):
 
 
 def flip(path, marker):
-    """Change one byte of every place where a file has `marker`."""
+    """Corrupt one byte of every occurrence of `marker` in a file."""
     content = path.read_bytes()
     assert marker in content
     path.write_bytes(content.replace(marker, marker[:-1] + b"\xff"))
 
 
-def test_a_damaged_blob_at_the_end_is_cut_off_and_its_positions_are_not_used_again(tmp_path):
+def test_a_damaged_last_blob_is_truncated_and_its_positions_are_not_reused(tmp_path):
     with LineageLog(tmp_path) as ledger:
         ledger.append(specs(0, 10))
         ledger.flush()
@@ -212,7 +212,7 @@ def test_a_damaged_blob_in_the_middle_is_a_gap(tmp_path):
         assert ledger.read(1) is None
 
 
-def test_a_segment_cut_short_is_dropped_and_the_ledger_goes_on(tmp_path):
+def test_a_truncated_segment_is_dropped_and_the_log_continues(tmp_path):
     with small(tmp_path) as ledger:
         for start in range(0, 60, 5):
             ledger.append(specs(start, 5, size=3000))
@@ -250,7 +250,7 @@ FULL_DISK = """
 """
 
 
-def test_a_full_disk_is_told_to_the_appender_and_loses_nothing_queued(tmp_path, pytestconfig):
+def test_a_full_disk_fails_the_append_and_loses_no_queued_record(tmp_path, pytestconfig):
     subprocess.run(
         [sys.executable, "-c", textwrap.dedent(FULL_DISK), str(tmp_path)],
         env={**os.environ, "PYTHONPATH": str(pytestconfig.rootpath)},
@@ -258,7 +258,7 @@ def test_a_full_disk_is_told_to_the_appender_and_loses_nothing_queued(tmp_path, 
     )
 
 
-def test_a_ledger_that_is_open_is_refused(tmp_path):
+def test_a_log_cannot_be_opened_twice(tmp_path):
     with LineageLog(tmp_path), pytest.raises(GcsUnavailableError, match=f"pid {os.getpid()};"):
         LineageLog(tmp_path)
 
@@ -282,12 +282,12 @@ def test_a_forked_child_cannot_write(tmp_path):
 
 
 @pytest.mark.parametrize("options", [{"max_bytes": 1000}, {"segment_bytes": 1 << 20}])
-def test_sizes_that_contradict_each_other_are_refused(tmp_path, options):
+def test_inconsistent_size_options_are_rejected(tmp_path, options):
     with pytest.raises(GcsError, match="at least two"):
         LineageLog(tmp_path, **{"max_bytes": 1 << 20, **options})
 
 
-def test_a_record_beyond_the_bound_is_refused(tmp_path, monkeypatch):
+def test_an_oversized_record_is_rejected(tmp_path, monkeypatch):
     monkeypatch.setattr(LineageLog, "RECORD_BYTES_MAX", 100)
     with LineageLog(tmp_path) as ledger:
         assert ledger.append([bytes(100)] * 3) == 0

@@ -1,4 +1,4 @@
-"""The store on LMDB: commits, scans, watches, and what survives which failure."""
+"""Tests the LMDB store: commits, scans, watches and durability."""
 
 import os
 import random
@@ -37,7 +37,7 @@ def delete(store, key, table="kv"):
 
 
 def start(script, *arguments, root):
-    """Start a Python process that can import zray, its output a pipe of lines."""
+    """Start a Python process that can import zray, with its output piped."""
     return subprocess.Popen(
         [sys.executable, "-c", textwrap.dedent(script), *map(str, arguments)],
         env={**os.environ, "PYTHONPATH": str(root)},
@@ -67,14 +67,14 @@ def test_a_key_that_was_deleted_and_put_again_has_a_new_create_revision(store):
     assert store.get("kv", b"a") == Entry(b"2", create_revision=3, modify_revision=3)
 
 
-def test_what_is_written_together_shares_a_revision(store):
+def test_writes_in_one_batch_share_a_revision(store):
     write(store, [Put("kv", b"a", b"1"), Put("names", b"b", b"2")])
     assert store.revision == 1
     assert store.get("kv", b"a").modify_revision == 1
     assert store.get("names", b"b").modify_revision == 1
 
 
-def test_what_changes_nothing_takes_no_revision(store):
+def test_a_write_without_effect_takes_no_revision(store):
     put(store, b"a", b"1")
     delete(store, b"missing")
     store.commit([])
@@ -92,8 +92,8 @@ def test_changes_of_many_revisions_are_one_commit(store):
     assert store.get("kv", b"0") == Entry(b"60", create_revision=1, modify_revision=61)
 
 
-def test_of_two_that_write_at_once_one_is_refused_whole(store):
-    """Each has read what its changes depend on: made after the other's they would be wrong."""
+def test_the_second_of_two_concurrent_writers_is_rejected_entirely(store):
+    """The second writer's changes depend on reads that the first commit has made stale."""
     first, second = WriteBatch(store), WriteBatch(store)
     first.write([Put("kv", b"a", b"first")])
     second.write([Put("kv", b"b", b"second")])
@@ -159,7 +159,7 @@ def test_a_watch_from_the_revision_after_a_scan_has_no_gap(store):
     assert [change.key for change in watch.events()] == [b"b", b"c"]
 
 
-def test_watching_from_a_compacted_revision_says_to_scan_first(store):
+def test_watching_from_a_compacted_revision_raises_and_suggests_a_scan(store):
     for number in range(5):
         put(store, b"a", b"%d" % number)
     store.compact(3)
@@ -171,13 +171,13 @@ def test_watching_from_a_compacted_revision_says_to_scan_first(store):
     assert store.get("kv", b"a").value == b"4"
 
 
-def test_the_future_cannot_be_compacted(store):
+def test_a_future_revision_cannot_be_compacted(store):
     put(store, b"a", b"1")
     with pytest.raises(GcsError, match="future"):
         store.compact(2)
 
 
-def test_what_is_older_than_the_opening_is_compacted(tmp_path):
+def test_history_from_before_the_store_was_opened_counts_as_compacted(tmp_path):
     with LmdbStore(tmp_path) as store:
         put(store, b"a", b"1")
     with LmdbStore(tmp_path) as store:
@@ -188,7 +188,7 @@ def test_what_is_older_than_the_opening_is_compacted(tmp_path):
         assert [change.value for change in watch.events()] == [b"2"]
 
 
-def test_a_watch_that_is_too_slow_is_told_so(tmp_path):
+def test_a_watch_that_falls_behind_the_history_raises(tmp_path):
     with LmdbStore(tmp_path, history_len_max=8) as store:
         watch = store.watch("kv")
         for number in range(9):
@@ -205,10 +205,10 @@ def test_the_memory_of_the_history_is_bounded(tmp_path):
         assert store.watch("kv", from_revision=store.revision).events()
 
 
-# ------------------------------------------------------------------------- opening and surviving
+# -- opening and durability ----------------------------------------------------------------------
 
 
-def test_a_store_opened_again_has_all_it_had(tmp_path):
+def test_a_reopened_store_keeps_its_data(tmp_path):
     with LmdbStore(tmp_path, durability="disk") as store:
         put(store, b"a", b"1")
         put(store, b"b", b"2", table="names")
@@ -219,7 +219,7 @@ def test_a_store_opened_again_has_all_it_had(tmp_path):
         assert store.revision == 3
 
 
-def test_a_directory_that_is_open_is_refused_and_the_message_names_the_pid(tmp_path):
+def test_opening_a_directory_twice_fails_with_the_pid_of_the_holder(tmp_path):
     with LmdbStore(tmp_path), pytest.raises(GcsUnavailableError, match=f"pid {os.getpid()};"):
         LmdbStore(tmp_path)
     LmdbStore(tmp_path).close()
@@ -234,7 +234,7 @@ HOLDER = """
 """
 
 
-def test_a_directory_open_elsewhere_is_free_when_its_holder_is_killed(tmp_path, pytestconfig):
+def test_a_directory_is_unlocked_when_its_holder_is_killed(tmp_path, pytestconfig):
     with start(HOLDER, tmp_path, root=pytestconfig.rootpath) as holder:
         assert holder.stdout.readline() == "open\n"
         with pytest.raises(GcsUnavailableError, match=f"pid {holder.pid};"):
@@ -261,16 +261,14 @@ WRITER = """
 
 
 @pytest.mark.parametrize("durability", ["process", "disk"])
-def test_kill_minus_nine_at_any_moment_loses_nothing_that_was_acknowledged(
-    tmp_path, durability, pytestconfig
-):
+def test_sigkill_at_any_moment_loses_no_acknowledged_write(tmp_path, durability, pytestconfig):
     acknowledged = 0
     for life in range(4):
         with start(WRITER, tmp_path, durability, root=pytestconfig.rootpath) as writer:
             for _ in range(random.Random(life).randrange(1, 300)):
                 acknowledged = int(writer.stdout.readline())
             writer.kill()
-            # Lines that were in the pipe are acknowledgements too.
+            # Lines still in the pipe count as acknowledgements too.
             acknowledged = max([acknowledged, *map(int, writer.stdout.read().split("\n")[:-1])])
         with LmdbStore(tmp_path, durability=durability) as store:
             assert store.revision >= acknowledged
@@ -279,7 +277,7 @@ def test_kill_minus_nine_at_any_moment_loses_nothing_that_was_acknowledged(
             assert max(entry.modify_revision for _, entry in left.entries) == store.revision
 
 
-def test_a_forked_child_cannot_use_the_store_and_does_the_parent_no_harm(tmp_path):
+def test_a_forked_child_cannot_use_the_store_or_harm_the_parent(tmp_path):
     with LmdbStore(tmp_path) as store:
         put(store, b"a", b"1")
         pid = os.fork()
@@ -317,7 +315,9 @@ FORKING = """
 """
 
 
-def test_a_forked_child_that_ends_in_order_closes_nothing_of_the_parent(tmp_path, pytestconfig):
+def test_a_forked_child_that_exits_normally_does_not_close_the_store_of_the_parent(
+    tmp_path, pytestconfig
+):
     with start(FORKING, tmp_path, root=pytestconfig.rootpath) as process:
         assert process.wait() == 0
     with LmdbStore(tmp_path) as store:
@@ -348,7 +348,7 @@ def opens(path):
     return True
 
 
-def test_a_closed_store_says_so_and_may_be_closed_again(tmp_path):
+def test_a_closed_store_raises_and_close_is_idempotent(tmp_path):
     store = LmdbStore(tmp_path)
     store.close()
     store.close()
@@ -356,7 +356,7 @@ def test_a_closed_store_says_so_and_may_be_closed_again(tmp_path):
         store.get("kv", b"a")
 
 
-def test_a_full_map_refuses_the_change_whole_and_stays_usable(tmp_path):
+def test_a_full_map_rejects_the_whole_change_and_the_store_stays_usable(tmp_path):
     with LmdbStore(tmp_path, map_bytes=1 << 20) as store:
         put(store, b"small", b"1")
         two = [Put("kv", b"small", b"2"), Put("kv", b"big", bytes(2 << 20))]
@@ -394,12 +394,12 @@ FULL_DISK = """
 """
 
 
-def test_a_full_disk_refuses_the_change_whole_and_the_store_recovers(tmp_path, pytestconfig):
+def test_a_full_disk_rejects_the_whole_change_and_the_store_recovers(tmp_path, pytestconfig):
     with start(FULL_DISK, tmp_path, root=pytestconfig.rootpath) as process:
         assert process.wait() == 0
 
 
-def test_a_flipped_bit_in_a_value_is_noticed(tmp_path):
+def test_a_flipped_bit_in_a_value_is_detected(tmp_path):
     with LmdbStore(tmp_path) as store:
         put(store, b"a", b"unmistakable")
     data = tmp_path / "data.mdb"
@@ -420,19 +420,19 @@ def test_a_flipped_bit_in_a_value_is_noticed(tmp_path):
     ],
     ids=["overwritten head", "cut to its head", "cut inside its head"],
 )
-def test_a_damaged_file_is_a_typed_error_that_says_what_to_do(tmp_path, damage):
+def test_a_damaged_file_raises_a_typed_error_with_advice(tmp_path, damage):
     with LmdbStore(tmp_path) as store:
         put(store, b"a", bytes(20_000))
     data = tmp_path / "data.mdb"
     data.write_bytes(damage(data.read_bytes()))
     with pytest.raises(GcsError, match="set aside"):
         LmdbStore(tmp_path)
-    # The lock must not outlive the failed opening.
+    # The failed open must release the lock.
     data.unlink()
     LmdbStore(tmp_path).close()
 
 
-def test_a_store_that_was_not_synced_before_the_machine_went_down_is_not_trusted(tmp_path):
+def test_a_store_that_was_not_synced_before_a_reboot_is_not_trusted(tmp_path):
     store = LmdbStore(tmp_path)
     put(store, b"a", b"1")
     store.close(sync=False)
@@ -442,13 +442,13 @@ def test_a_store_that_was_not_synced_before_the_machine_went_down_is_not_trusted
         LmdbStore(tmp_path)
 
 
-def test_a_store_whose_process_was_killed_while_it_opened_is_trusted(tmp_path, monkeypatch):
+def test_a_store_whose_process_was_killed_during_open_is_trusted(tmp_path, monkeypatch):
     store = LmdbStore(tmp_path)
     put(store, b"a", b"1")
     store.close(sync=False)
 
     def killed(path, _text):
-        path.open("w").close()  # It was made, and nothing is written yet.
+        path.open("w").close()  # The file exists but is still empty.
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patched:
@@ -459,18 +459,18 @@ def test_a_store_whose_process_was_killed_while_it_opened_is_trusted(tmp_path, m
         assert again.get("kv", b"a").value == b"1"
 
 
-def test_a_store_that_was_closed_in_order_is_trusted_after_a_reboot(tmp_path):
+def test_a_cleanly_closed_store_is_trusted_after_a_reboot(tmp_path):
     LmdbStore(tmp_path).close()
     assert not (tmp_path / "unsynced").exists()
 
 
-def test_a_directory_that_cannot_be_made_is_a_typed_error(tmp_path):
+def test_a_directory_that_cannot_be_created_raises_a_typed_error(tmp_path):
     (tmp_path / "file").write_text("")
     with pytest.raises(GcsUnavailableError, match="give a directory"):
         LmdbStore(tmp_path / "file" / "gcs")
 
 
-def test_a_backup_opens_as_a_store_of_its_own(store, tmp_path):
+def test_a_backup_opens_as_an_independent_store(store, tmp_path):
     put(store, b"a", b"1")
     store.backup(tmp_path / "copy")
     put(store, b"a", b"2")

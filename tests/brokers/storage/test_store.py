@@ -1,4 +1,4 @@
-"""The data classes of the store's interface refuse what no engine could keep."""
+"""Tests the limits on keys, table names and values in the store interface."""
 
 import pytest
 
@@ -15,12 +15,12 @@ def test_a_key_has_1_to_500_bytes(make):
         make("kv", b"")
 
 
-def test_the_tables_of_the_engine_itself_cannot_be_named():
+def test_internal_table_names_are_rejected():
     with pytest.raises(GcsError, match="underscore"):
         Put("_meta", b"revision", b"")
 
 
-def test_a_value_is_bounded(monkeypatch):
+def test_the_size_of_a_value_is_bounded(monkeypatch):
     monkeypatch.setattr(Entry, "VALUE_BYTES_MAX", 10)
     Put("kv", b"k", bytes(10))
     with pytest.raises(GcsError, match="object store"):

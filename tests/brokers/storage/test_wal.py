@@ -1,4 +1,4 @@
-"""The log's files: what is torn, what is damaged, and what no release may take for its own."""
+"""Tests the write-ahead log: torn writes, corruption and compatibility across releases."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def opened(path: Path) -> WriteAheadLog:
 
 
 def written(path: Path, *bodies: bytes) -> list[Path]:
-    """Return the files of a log that has these entries, and whose process has died."""
+    """Write a log with these entries, abandon it as a crash would, and return its files."""
     log = opened(path)
     log.follow(0)
     log.lead(0)
@@ -58,10 +58,10 @@ def replaced(file: Path, old: bytes, new: bytes) -> None:
     file.write_bytes(content.replace(old, new))
 
 
-# ------------------------------------------------------------------------------------- the files
+# -- log files -----------------------------------------------------------------------------------
 
 
-def test_entries_are_read_in_order_over_files_and_lives(tmp_path: Path) -> None:
+def test_entries_are_read_in_order_across_files_and_restarts(tmp_path: Path) -> None:
     bodies = [b"%d" % number * 400 for number in range(1, 30)]
     assert len(written(tmp_path / "log", *bodies)) > 3
     log = opened(tmp_path / "log")
@@ -72,14 +72,14 @@ def test_entries_are_read_in_order_over_files_and_lives(tmp_path: Path) -> None:
     assert bodies_in(tmp_path / "log") == [*bodies, b"of the next life"]
 
 
-def test_an_entry_larger_than_a_file_has_one_of_its_own(tmp_path: Path) -> None:
+def test_an_oversized_entry_gets_its_own_file(tmp_path: Path) -> None:
     bodies = [b"small", bytes(3 * FILE_BYTES), b"small again"]
     written(tmp_path / "log", *bodies)
     assert bodies_in(tmp_path / "log") == bodies
 
 
 @pytest.mark.parametrize("lost", [b"tw", b"o", b"two"])
-def test_a_last_entry_that_was_torn_is_cut(tmp_path: Path, lost: bytes) -> None:
+def test_a_torn_last_entry_is_truncated(tmp_path: Path, lost: bytes) -> None:
     (file,) = written(tmp_path / "log", b"one", b"two")
     replaced(file, b"two", b"two".replace(lost, bytes(len(lost))))
     assert bodies_in(tmp_path / "log") == [b"one"]
@@ -92,8 +92,8 @@ def test_a_last_entry_that_was_torn_is_cut(tmp_path: Path, lost: bytes) -> None:
 
 
 @pytest.mark.slow
-def test_of_a_write_of_several_entries_any_part_may_be_there(tmp_path: Path) -> None:
-    """The disk takes sectors in any order; entries that a follower gets come many at a time."""
+def test_a_torn_multi_entry_write_recovers_to_a_prefix(tmp_path: Path) -> None:
+    """The disk writes sectors in any order, and a follower appends many entries at once."""
     many = [b"number %d" % number * 9 for number in range(2, 12)]
     log = opened(tmp_path / "log")
     log.follow(0)
@@ -118,7 +118,7 @@ def test_of_a_write_of_several_entries_any_part_may_be_there(tmp_path: Path) -> 
         log.append(b"another")
         log.close()
         assert bodies_in(tmp_path / "log") == [*found, b"another"]
-    # What was written behind them has waited for all of them.
+    # A later write proves that these entries were synced, so a hole is corruption.
     log = opened(tmp_path / "more")
     log.follow(0)
     log.lead(0)
@@ -131,16 +131,16 @@ def test_of_a_write_of_several_entries_any_part_may_be_there(tmp_path: Path) -> 
         bodies_in(tmp_path / "more")
 
 
-def test_a_damaged_entry_with_a_sound_one_behind_it_is_named(tmp_path: Path) -> None:
+def test_a_damaged_entry_before_a_valid_one_is_reported(tmp_path: Path) -> None:
     (file,) = written(tmp_path / "log", b"one", b"two", b"three", b"four")
     replaced(file, b"two", b"TWO")
     with pytest.raises(DamagedError, match=f"record 2 of the log .*{file.name}.* is sound: 3"):
         bodies_in(tmp_path / "log")
-    # In the tables they are whole: nothing is missing, and what follows is there.
+    # The log need not supply entries that the tables already have.
     assert bodies_in(tmp_path / "log", after=2) == [b"three", b"four"]
 
 
-def test_a_file_that_is_missing_between_others_is_damage(tmp_path: Path) -> None:
+def test_a_missing_file_in_the_middle_counts_as_damage(tmp_path: Path) -> None:
     files = written(tmp_path / "log", *[bytes(1500)] * 8)
     files[1].unlink()
     with pytest.raises(DamagedError, match="record 3 of the log is damaged or missing"):
@@ -148,7 +148,7 @@ def test_a_file_that_is_missing_between_others_is_damage(tmp_path: Path) -> None
     assert len(bodies_in(tmp_path / "log", after=4)) == 4
 
 
-def test_a_record_that_follows_another_one_than_is_there_is_damage(tmp_path: Path) -> None:
+def test_a_broken_checksum_chain_counts_as_damage(tmp_path: Path) -> None:
     mark = bytes(range(8))
     one, checksum = wal_records.pack_record(mark, LogEntry(1, b"one"), previous_checksum=0)
     two, _ = wal_records.pack_record(mark, LogEntry(2, b"two"), previous_checksum=checksum)
@@ -164,8 +164,8 @@ def test_a_record_that_follows_another_one_than_is_there_is_damage(tmp_path: Pat
         bodies_in(tmp_path)
 
 
-def test_an_entry_of_a_later_file_takes_the_place_of_one_that_was_refused(tmp_path: Path) -> None:
-    """Its last bytes were zeroes, as the file had them: so it looks whole though it was not."""
+def test_an_entry_in_a_later_file_replaces_a_failed_write(tmp_path: Path) -> None:
+    """The entry ends in zeroes like the preallocated file, so the failed write looks complete."""
     mark = bytes(range(8))
     one, checksum = wal_records.pack_record(mark, LogEntry(1, b"one"), previous_checksum=0)
     refused, _ = wal_records.pack_record(
@@ -177,7 +177,7 @@ def test_an_entry_of_a_later_file_takes_the_place_of_one_that_was_refused(tmp_pa
     assert bodies_in(tmp_path) == [b"one", b"two"]
 
 
-def test_a_copy_of_the_log_within_a_torn_entry_is_none_of_its_records(tmp_path: Path) -> None:
+def test_log_records_embedded_in_a_torn_entry_are_ignored(tmp_path: Path) -> None:
     mark = bytes(range(8))
     one, checksum = wal_records.pack_record(mark, LogEntry(1, b"one"), previous_checksum=0)
     of_another_log, _ = wal_records.pack_record(
@@ -192,7 +192,7 @@ def test_a_copy_of_the_log_within_a_torn_entry_is_none_of_its_records(tmp_path: 
 
 
 @pytest.mark.parametrize("what", ["version", "kind"])
-def test_what_a_newer_release_has_written_is_refused_and_stays(
+def test_a_log_of_a_newer_release_is_rejected_and_preserved(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, what: str
 ) -> None:
     with monkeypatch.context() as newer:
@@ -206,7 +206,7 @@ def test_what_a_newer_release_has_written_is_refused_and_stays(
     assert not isinstance(refused.value, DamagedError), "it would be set aside"
 
 
-def test_after_a_sync_that_has_failed_nothing_is_appended(
+def test_the_log_rejects_appends_after_a_failed_sync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = DiskWalDirectory(tmp_path / "log")
@@ -226,7 +226,7 @@ def test_after_a_sync_that_has_failed_nothing_is_appended(
         log.append(b"three")
 
 
-def test_a_full_disk_takes_what_has_its_room_already(
+def test_appends_on_a_full_disk_succeed_within_preallocated_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = DiskWalDirectory(tmp_path / "log")
@@ -240,14 +240,14 @@ def test_a_full_disk_takes_what_has_its_room_already(
 
     with monkeypatch.context() as disk:
         disk.setattr(folder, "create", full)
-        for number in range(1, 5):  # Two of them in each file.
+        for number in range(1, 5):  # Each file holds two entries.
             assert log.append(bytes(1500)) == number
         with pytest.raises(GcsUnavailableError, match="no room"):
             log.append(bytes(1500))
     assert log.append(bytes(1500)) == 5
 
 
-def test_entries_in_the_place_of_others_and_the_last_vote_are_found_again(tmp_path: Path) -> None:
+def test_overwritten_entries_and_the_last_vote_are_recovered(tmp_path: Path) -> None:
     log = opened(tmp_path / "log")
     log.follow(0)
     log.lead(0)
@@ -266,7 +266,7 @@ def test_entries_in_the_place_of_others_and_the_last_vote_are_found_again(tmp_pa
     assert log.follow(0) == entries
     assert log.vote == HardState(2, b"her")
     log.lead(3)
-    for number in range(4, 20):  # Files of votes that are gone leave the last vote.
+    for number in range(4, 20):  # The last vote survives the removal of its file.
         log.write([LogEntry(number, bytes(1500), 2)])
         log.compact(number)
     log.close()
@@ -275,8 +275,8 @@ def test_entries_in_the_place_of_others_and_the_last_vote_are_found_again(tmp_pa
     assert log.vote == HardState(2, b"her")
 
 
-def test_entries_behind_new_tables_are_found_again_in_their_order(tmp_path: Path) -> None:
-    """The next file was made before these tables came: what is in such files does not count."""
+def test_entries_after_a_snapshot_are_recovered_in_order(tmp_path: Path) -> None:
+    """The next file was preallocated before the snapshot arrived, so it must be ignored."""
     log = opened(tmp_path / "log")
     log.follow(0)
     log.lead(0)
@@ -314,14 +314,14 @@ os.kill(os.getpid(), signal.SIGKILL)
 
 @pytest.fixture
 def crashed(tmp_path: Path) -> Path:
-    """Return the directory of a store whose process was killed with half of it in the log."""
+    """Return the directory of a killed store with half of its data only in the log."""
     path = tmp_path / "gcs"
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     subprocess.run([sys.executable, "-c", CRASHED, str(path)], env=environment, check=False)
     return path
 
 
-def test_a_killed_store_has_all_and_its_watchers_go_on(crashed: Path) -> None:
+def test_a_killed_store_recovers_its_data_and_watch_history(crashed: Path) -> None:
     store = open_wal_store(crashed)
     rows = {b"%d" % number: b"value %d" % number for number in range(10)}
     assert {key: entry.value for key, entry in store.scan("kv").entries} == rows
@@ -330,8 +330,8 @@ def test_a_killed_store_has_all_and_its_watchers_go_on(crashed: Path) -> None:
     store.close()
 
 
-def test_what_others_may_count_on_stays_though_no_voter_has_come_to_be(tmp_path: Path) -> None:
-    """Its address may be taken: then the store is closed before anybody has asked who votes."""
+def test_raft_entries_and_the_vote_survive_a_close_before_the_voter_starts(tmp_path: Path) -> None:
+    """If its address is in use, the process closes the store before it reads the configuration."""
     store = open_wal_store(tmp_path / "gcs", has_voters=True)
     entries = [LogEntry(1, packb([]), 1), LogEntry(2, packb([]), 1)]
     store.append(entries, HardState(1, b"her"))
@@ -342,10 +342,10 @@ def test_what_others_may_count_on_stays_though_no_voter_has_come_to_be(tmp_path:
     store.close()
 
 
-def test_a_release_without_logs_refuses_what_is_in_one_and_opens_it_after_a_stop(
+def test_a_release_without_a_wal_opens_the_store_only_after_a_clean_stop(
     crashed: Path,
 ) -> None:
-    """Such a release looks for the text of a file there, whatever the durability."""
+    """Such a release reads "unsynced" as a file, whatever the durability setting."""
     with pytest.raises(IsADirectoryError):
         (crashed / "unsynced").read_text()
     with pytest.raises(GcsUnavailableError, match="log"):
@@ -362,7 +362,7 @@ def test_a_release_without_logs_refuses_what_is_in_one_and_opens_it_after_a_stop
     store.close()
 
 
-def test_tables_of_a_life_that_did_not_wait_for_the_disk_get_a_log(tmp_path: Path) -> None:
+def test_unsynced_tables_can_be_reopened_with_a_log(tmp_path: Path) -> None:
     tables = LmdbStore(tmp_path)
     put(tables, b"a", b"1")
     tables.close(sync=False)
@@ -373,7 +373,7 @@ def test_tables_of_a_life_that_did_not_wait_for_the_disk_get_a_log(tmp_path: Pat
     store.close()
 
 
-def test_of_damaged_tables_the_log_is_taken_over_too(crashed: Path) -> None:
+def test_salvaging_damaged_tables_also_replays_the_log(crashed: Path) -> None:
     replaced(crashed / "data.mdb", b"value 2", b"VALUE 2")
     (crashed / "damaged").write_text("found by the life before")
     store = open_with_recovery(crashed, lambda: open_wal_store(crashed))
@@ -382,7 +382,7 @@ def test_of_damaged_tables_the_log_is_taken_over_too(crashed: Path) -> None:
     store.close()
 
 
-def test_of_a_damaged_log_all_that_was_before_is_taken_over(
+def test_salvaging_a_damaged_log_keeps_the_entries_before_the_damage(
     crashed: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     (file,) = (
@@ -399,10 +399,10 @@ def test_of_a_damaged_log_all_that_was_before_is_taken_over(
 
 
 @pytest.mark.parametrize("moment", ["before", "after"])
-def test_a_checkpoint_at_any_moment_hides_nothing(
+def test_a_concurrent_checkpoint_hides_no_change_from_readers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moment: str
 ) -> None:
-    """It takes changes from memory into the tables, right before or after these are looked at."""
+    """The checkpoint moves changes from memory to the tables just before or after each read."""
     store = open_wal_store(tmp_path)
     tables = store._tables
     for name in ("get", "scan", "reader"):
@@ -436,7 +436,7 @@ def test_a_checkpoint_at_any_moment_hides_nothing(
     store.close()
 
 
-def test_while_a_checkpoint_writes_all_can_be_read(
+def test_all_data_is_readable_during_a_checkpoint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = open_wal_store(tmp_path)
@@ -457,7 +457,7 @@ def test_while_a_checkpoint_writes_all_can_be_read(
 
 
 class Stuck:
-    """An LMDB environment one of whose writes has failed."""
+    """An LMDB environment after a failed write."""
 
     def __init__(self, env: lmdb.Environment) -> None:
         self.close = env.close
@@ -467,9 +467,7 @@ class Stuck:
 
 
 @pytest.mark.parametrize("way", ["get", "scan", "reader", "checkpoint"])
-def test_tables_that_refuse_everything_since_a_write_has_failed_are_opened_anew(
-    tmp_path: Path, way: str
-) -> None:
+def test_tables_that_are_stuck_after_a_failed_write_are_reopened(tmp_path: Path, way: str) -> None:
     store = open_wal_store(tmp_path)
     directory = store._tables._directory
     put(store, b"a", b"1")
@@ -489,7 +487,7 @@ def test_tables_that_refuse_everything_since_a_write_has_failed_are_opened_anew(
     store.close()
 
 
-def test_a_write_that_has_come_through_though_it_had_failed_is_not_repeated(tmp_path: Path) -> None:
+def test_a_write_that_succeeded_despite_an_error_is_not_repeated(tmp_path: Path) -> None:
     store = open_wal_store(tmp_path)
     tables = store._tables
     commit = tables.commit
@@ -497,7 +495,7 @@ def test_a_write_that_has_come_through_though_it_had_failed_is_not_repeated(tmp_
     def failing(*changes: object, **how: object) -> None:
         tables.commit = commit
         commit(*changes, **how)
-        tables._revision, tables.index = 0, 0  # It does not know of it.
+        tables._revision, tables.index = 0, 0  # The store does not know that the write succeeded.
         tables._directory._env = Stuck(tables._directory._env)
         raise GcsUnavailableError("input/output error")
 
@@ -512,7 +510,7 @@ def test_a_write_that_has_come_through_though_it_had_failed_is_not_repeated(tmp_
     store.close()
 
 
-def test_tables_that_can_not_be_opened_anew_end_the_process(
+def test_the_store_is_marked_stuck_if_its_tables_cannot_be_reopened(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = open_wal_store(tmp_path)
@@ -526,7 +524,7 @@ def test_tables_that_can_not_be_opened_anew_end_the_process(
     assert store.is_stuck
 
 
-def test_who_opens_the_store_reads_on_where_the_tables_end_and_not_from_the_start(
+def test_opening_replays_the_log_only_from_near_the_last_checkpoint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(wal_store, "REPLAYED_ENTRIES", 10)

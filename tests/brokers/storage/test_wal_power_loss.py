@@ -1,4 +1,4 @@
-"""The GCS's store through losses of power and kills at any step: what was committed is there."""
+"""Tests that the GCS store keeps committed data across power loss or a kill at any step."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ STEPS = 120
 
 @pytest.fixture(autouse=True)
 def short_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Have each life read on near the end of the log."""
+    """Make each restart replay only the end of the log."""
     monkeypatch.setattr(logged_module, "REPLAYED_ENTRIES", 3)
 
 
 class World:
-    """A store on a simulated disk, and what it should hold."""
+    """A store on a simulated disk, and its expected contents."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -36,12 +36,12 @@ class World:
         self.folder = SimFolder(self.rng, self.fuse, reserves=seed % 2 == 0)
         self.tables = SimTables(self.fuse)
         self.changes: list[Change] = []
-        """All that were committed."""
+        """All committed changes."""
         self.in_doubt: list[Change] = []
-        """Those of a commit that did not end."""
+        """The changes of an interrupted commit."""
         self.store: WalStore | None = None
         self.kept = 0
-        """How often a life has found changes of the one before to watch."""
+        """The number of restarts that recovered some watch history."""
 
     def open(self) -> WalStore:
         log = WriteAheadLog(
@@ -74,7 +74,7 @@ class World:
         for _ in range(self.rng.choice((1, 1, 2, 5))):
             key = b"%d" % self.rng.randrange(12)
             value = self.rng.randbytes(self.rng.choice((0, 10, 100, 100, 3000)))
-            # A copy of the log itself, stored as a value, is none of its records.
+            # A copy of the log, stored as a value, must not be read as records.
             if self.folder.files and self.rng.random() < 0.1:
                 value = self.folder.read(self.rng.choice(self.folder.names()))[:1500]
             write: Write = Put("kv", key, value)
@@ -85,7 +85,7 @@ class World:
         self.in_doubt = []
 
     def look(self) -> None:
-        """Compare with what was committed; a commit in doubt is there whole, or not at all."""
+        """Compare the store with the committed changes; an interrupted commit must be atomic."""
         store = self.store
         assert store is not None
         if self.in_doubt and store.revision == self.in_doubt[-1].revision:
@@ -115,7 +115,7 @@ class World:
                 self.in_doubt = []
             except PowerCut:
                 self.store, self.fuse.steps = None, None
-                if self.rng.random() < 0.7:  # Else the process alone is dead.
+                if self.rng.random() < 0.7:  # Otherwise only the process dies.
                     self.folder.lose_power()
         self.fuse.steps, self.fuse.is_full = None, False
         self.store = self.store or self.open()
@@ -123,7 +123,7 @@ class World:
 
 
 @pytest.mark.slow
-def test_what_was_committed_outlives_a_loss_of_power_at_any_step(
+def test_committed_data_survives_a_power_loss_at_any_step(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(logged_module, "MEMTABLE_BYTES_MAX", 20_000)
@@ -139,7 +139,7 @@ def test_what_was_committed_outlives_a_loss_of_power_at_any_step(
     assert kept > SEEDS, "the history is lost with each life"
 
 
-def test_a_log_still_counts_where_new_tables_had_no_room() -> None:
+def test_the_log_stays_valid_if_a_full_disk_rejects_a_snapshot() -> None:
     fuse, rng = Fuse(), random.Random(1)
     folder, tables = SimFolder(rng, Fuse()), SimTables(fuse)
 
@@ -159,7 +159,7 @@ def test_a_log_still_counts_where_new_tables_had_no_room() -> None:
     assert [key for key, _entry in opened().scan("kv").entries] == [b"1", b"2", b"3"]
 
 
-def test_new_tables_are_there_though_their_log_has_no_room_yet() -> None:
+def test_a_snapshot_is_installed_even_if_the_disk_has_no_space_for_its_log() -> None:
     fuse, rng = Fuse(), random.Random(1)
     log = WriteAheadLog(SimFolder(rng, fuse), Path("log"), new_salt=lambda: rng.randbytes(8))
     store = WalStore(SimTables(Fuse()), log)
@@ -173,8 +173,8 @@ def test_new_tables_are_there_though_their_log_has_no_room_yet() -> None:
     assert store.applied_index == 8
 
 
-def test_an_old_log_does_not_count_behind_new_tables() -> None:
-    """The power goes when the first of its files has been removed."""
+def test_an_old_log_is_ignored_after_a_snapshot() -> None:
+    """The power fails after the first of its files has been removed."""
     fuse, rng = Fuse(), random.Random(1)
     folder, tables = SimFolder(rng, fuse), SimTables(Fuse())
 
@@ -193,7 +193,7 @@ def test_an_old_log_does_not_count_behind_new_tables() -> None:
     assert opened().entries.last_index == 17
 
 
-def test_all_of_a_write_whose_sync_has_failed_is_brought_to_disk_by_the_next_life(
+def test_a_restart_rewrites_the_entries_whose_sync_failed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     rng = random.Random(1)
@@ -203,7 +203,7 @@ def test_all_of_a_write_whose_sync_has_failed_is_brought_to_disk_by_the_next_lif
         return WriteAheadLog(folder, Path("log"), new_salt=lambda: rng.randbytes(8))
 
     def fails(name: str) -> None:
-        folder._dirty.pop(name)  # The kernel takes them for written.
+        folder._dirty.pop(name)  # The kernel marks the pages clean.
         raise OSError("input/output error")
 
     log = opened()

@@ -1,4 +1,4 @@
-"""A store whose disk is full now and then is told from one whose disk has room by nobody."""
+"""Tests that the write-behind buffer hides an intermittently full disk from callers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from zray.errors import GcsUnavailableError
 
 
 class FullNowAndThen(LmdbStore):
-    """Refuses writes while it is full."""
+    """A store that rejects writes while ``is_full`` is set."""
 
     is_full = False
 
@@ -28,7 +28,7 @@ class FullNowAndThen(LmdbStore):
 
 
 def transaction(rng: random.Random) -> tuple[str, tuple[list[object], ...]]:
-    """Return one whose outcome depends on what those before it did."""
+    """Return a random transaction whose result depends on earlier ones."""
 
     def key() -> bytes:
         return b"%d" % rng.randrange(6)
@@ -42,7 +42,7 @@ def transaction(rng: random.Random) -> tuple[str, tuple[list[object], ...]]:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_nobody_can_tell_a_full_disk_by_what_is_answered(tmp_path: Path, seed: int) -> None:
+def test_a_full_disk_does_not_change_any_reply(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     with LmdbStore(tmp_path / "model") as model, FullNowAndThen(tmp_path / "full") as behind:
         store = WriteBehind(behind)
@@ -65,7 +65,7 @@ def test_nobody_can_tell_a_full_disk_by_what_is_answered(tmp_path: Path, seed: i
         assert on_disk == [(key, entry.value) for key, entry in model.scan("kv").entries]
 
 
-def test_what_waits_has_a_bound_and_who_is_beyond_it_is_told(tmp_path: Path) -> None:
+def test_a_write_beyond_the_buffer_limit_raises(tmp_path: Path) -> None:
     with FullNowAndThen(tmp_path) as behind:
         behind.is_full = True
         store = WriteBehind(behind, bytes_max=1000)
@@ -77,8 +77,8 @@ def test_what_waits_has_a_bound_and_who_is_beyond_it_is_told(tmp_path: Path) -> 
         write(store, [Put("kv", b"b", bytes(200))])
 
 
-def test_a_change_has_a_revision_of_its_own_while_the_disk_is_full(tmp_path: Path) -> None:
-    """What is compared with a revision must not have changed under it."""
+def test_a_buffered_change_gets_its_own_revision(tmp_path: Path) -> None:
+    """Otherwise a revision comparison would miss the change."""
     with FullNowAndThen(tmp_path) as behind:
         store = WriteBehind(behind)
         write(store, [Put("kv", b"a", b"1")])
@@ -91,8 +91,8 @@ def test_a_change_has_a_revision_of_its_own_while_the_disk_is_full(tmp_path: Pat
             assert run(store, [asked]) == [[holds, []]]
 
 
-def test_what_waited_follows_what_the_disk_has_taken_meanwhile(tmp_path: Path) -> None:
-    """Others write to other tables of the store behind, and take revisions that were given here."""
+def test_buffered_changes_get_revisions_after_direct_writes(tmp_path: Path) -> None:
+    """Other writers use the underlying store and consume revisions that the buffer had assigned."""
     with FullNowAndThen(tmp_path) as behind:
         store = WriteBehind(behind)
         write(store, [Put("names", b"old", b"1"), Put("names", b"gone", b"1")])

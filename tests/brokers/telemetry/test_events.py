@@ -1,4 +1,4 @@
-"""The ring of scheduling events: order, cap, drop counter, batches packed elsewhere."""
+"""Tests the event ring: ordering, capacity, drop counts and pre-packed batches."""
 
 import os
 import subprocess
@@ -39,7 +39,7 @@ def test_events_are_listed_in_order_before_and_after_a_flush(ring):
         ring.flush(6.0)
 
 
-def test_a_query_chooses_by_kind_time_and_number(ring):
+def test_a_query_filters_by_kind_time_and_limit(ring):
     for second in range(100):
         ring.record(
             "ended" if second % 2 else "started", float(second), b"t", *[b"w"] * (1 - second % 2)
@@ -53,7 +53,7 @@ def test_a_query_chooses_by_kind_time_and_number(ring):
     assert ring.select(kind="unheard of") == []
 
 
-def test_beyond_the_cap_the_oldest_are_dropped_and_counted(tmp_path):
+def test_a_full_ring_drops_and_counts_the_oldest_events(tmp_path):
     ring = EventRing(tmp_path, len_max=100, fields=FIELDS)
     for number in range(1000):
         ring.record("ended", float(number), b"%d" % number)
@@ -69,7 +69,7 @@ def test_beyond_the_cap_the_oldest_are_dropped_and_counted(tmp_path):
     ring.close(1000.0)
 
 
-def test_a_queue_that_nobody_flushes_is_bounded_and_the_loss_is_counted(tmp_path):
+def test_an_unflushed_queue_is_bounded_and_counts_its_drops(tmp_path):
     ring = EventRing(tmp_path, pending_len_max=100, fields=FIELDS)
     for number in range(500):
         ring.record("ended", float(number), b"t")
@@ -82,7 +82,7 @@ def test_a_queue_that_nobody_flushes_is_bounded_and_the_loss_is_counted(tmp_path
     ring.close(500.0)
 
 
-def test_events_survive_a_restart_and_numbers_go_on(tmp_path):
+def test_events_and_their_numbering_survive_a_restart(tmp_path):
     ring = EventRing(tmp_path, fields=FIELDS)
     ring.record("ended", 1.0, b"t1")
     ring.close(1.0)
@@ -98,7 +98,7 @@ def test_events_survive_a_restart_and_numbers_go_on(tmp_path):
         ring.select()
 
 
-def test_an_event_that_does_not_fit_the_table_is_refused(ring):
+def test_an_event_that_does_not_match_the_schema_is_rejected(ring):
     with pytest.raises(GcsError, match="'stopped'"):
         ring.record("stopped", 1.0)
     with pytest.raises(GcsError, match="3 values"):
@@ -106,7 +106,7 @@ def test_an_event_that_does_not_fit_the_table_is_refused(ring):
     assert ring.statistics().recorded == 0
 
 
-def test_a_kind_or_value_of_a_newer_release_is_shown_without_a_name(ring):
+def test_unknown_fields_from_a_newer_release_get_generic_names(ring):
     ring.record_batch(packed(["paused", 1.0, b"t"], ["ended", 2.0, b"t", 7]))
     assert [event.fields for event in ring.select()] == [
         {"value_0": b"t"},
@@ -117,7 +117,7 @@ def test_a_kind_or_value_of_a_newer_release_is_shown_without_a_name(ring):
 @pytest.mark.parametrize(
     "bad", [msgpack.packb([1, 2]), msgpack.packb([["ended"]]), packed(["ended", 1.0, b"t"])[:-1]]
 )
-def test_a_batch_that_cannot_be_read_is_counted_and_hides_no_other(ring, bad):
+def test_an_unreadable_batch_is_counted_and_does_not_hide_other_batches(ring, bad):
     ring.record("ended", 1.0, b"before")
     ring.record_batch(bad)
     ring.record("ended", 2.0, b"after")
@@ -127,7 +127,7 @@ def test_a_batch_that_cannot_be_read_is_counted_and_hides_no_other(ring, bad):
         ring.flush(3.0)
 
 
-def test_a_batch_that_is_no_array_is_refused_at_once(ring):
+def test_a_batch_that_is_not_an_array_is_rejected_immediately(ring):
     for bad in (b"", msgpack.packb({"kind": "ended"}), b"\xdc\x00"):
         with pytest.raises(GcsError, match="msgpack array"):
             ring.record_batch(bad)
@@ -138,13 +138,13 @@ def test_the_length_of_a_batch_is_read_from_its_first_bytes(count):
     assert packed_len(msgpack.packb([None] * count)) == count
 
 
-def test_an_empty_batch_is_no_event(ring):
+def test_an_empty_batch_records_no_event(ring):
     ring.record_batch(packed())
     ring.flush(1.0)
     assert ring.statistics().recorded == 0
 
 
-def test_a_flipped_bit_costs_its_batch_only(tmp_path):
+def test_a_flipped_bit_loses_only_its_batch(tmp_path):
     ring = EventRing(tmp_path, fields=FIELDS)
     for task in (b"first", b"unmistakable", b"last"):
         ring.record("ended", 1.0, task)
@@ -158,7 +158,7 @@ def test_a_flipped_bit_costs_its_batch_only(tmp_path):
     ring.close(2.0)
 
 
-def test_a_ring_without_room_is_refused(tmp_path):
+def test_a_ring_with_zero_capacity_is_rejected(tmp_path):
     with pytest.raises(GcsError, match="room"):
         EventRing(tmp_path, len_max=0)
 
@@ -188,7 +188,7 @@ FULL_DISK = """
 """
 
 
-def test_a_full_disk_loses_nothing_that_is_queued(tmp_path, pytestconfig):
+def test_a_full_disk_loses_no_queued_events(tmp_path, pytestconfig):
     subprocess.run(
         [sys.executable, "-c", textwrap.dedent(FULL_DISK), str(tmp_path)],
         env={**os.environ, "PYTHONPATH": str(pytestconfig.rootpath)},

@@ -1,8 +1,4 @@
-"""Users' own figures: what a process sends, what a node keeps, what Prometheus gets of it.
-
-What    Metrics of a client and of a node, and the checks between them.
-Never   starts a process.
-"""
+"""Tests user-defined metrics: batching in the client, aggregation in the node and validation."""
 
 import threading
 from types import SimpleNamespace
@@ -27,7 +23,7 @@ def client():
     )
 
 
-def test_changes_gather_and_leave_as_what_was_added(client):
+def test_a_client_batches_updates_and_sends_deltas(client):
     metrics = Metrics(client, client)
     for value in (1.0, 2.0):
         metrics.count("seen", "text", {"kind": "a"}, value)
@@ -47,7 +43,7 @@ def test_changes_gather_and_leave_as_what_was_added(client):
     assert len(client.sent) == 1, "nothing has changed"
 
 
-def test_a_finalizer_that_counts_in_the_middle_of_it_blocks_nobody(client):
+def test_a_reentrant_update_from_a_finalizer_does_not_deadlock(client):
     metrics = Metrics(client, client)
 
     def collected(_seconds):
@@ -64,7 +60,7 @@ def test_a_finalizer_that_counts_in_the_middle_of_it_blocks_nobody(client):
     assert {row[1]: row[5] for row in rows} == {"gone": [1.0], "seen": [2.0]}
 
 
-def test_texts_without_end_and_names_of_files_are_made_to_fit(client):
+def test_long_descriptions_and_undecodable_tags_are_sanitized(client):
     metrics = Metrics(client, client)
     metrics.count("seen", "text" * 500, {"file": "\udcff" * 900}, 1.0)
     metrics.send()
@@ -105,7 +101,7 @@ def test_series_beyond_the_bound_are_counted():
         [0, "seen", "", [], [], ["1"]],
     ],
 )
-def test_what_is_no_figure_is_refused(row):
+def test_a_malformed_metric_row_is_rejected(row):
     assert not is_metrics([row])
     assert is_metrics([counted(1.0)])
 
@@ -126,7 +122,7 @@ def test_what_is_no_figure_is_refused(row):
         (lambda: Counter("a", tag_keys=tuple(f"k{at}" for at in range(99))), "99 tags"),
     ],
 )
-def test_what_is_wrong_is_said_where_it_is_written(wrong, error):
+def test_invalid_metric_arguments_raise_at_the_call_site(wrong, error):
     with pytest.raises(ValueError, match=error):
         wrong()
 

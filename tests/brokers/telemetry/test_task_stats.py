@@ -1,9 +1,4 @@
-"""What a node sums up of its functions and failures.
-
-What    Functions and Failures: sums that only grow, alike errors as one row, their bounds; what is
-        made of the rows of several nodes.
-Never   starts a process.
-"""
+"""Tests a node's per-function and per-error statistics, and their merging across nodes."""
 
 import pytest
 
@@ -16,7 +11,7 @@ from zray.protocol.state_schema import STATE_TABLES
 WORKER = b"worker-1"
 
 
-def test_runs_of_a_function_add_up_whoever_tells_of_them():
+def test_the_runs_of_a_function_are_summed_over_all_reporters():
     functions = FunctionStats()
     functions.add("work", False, ran=128, failed=2, busy_s=1.5)
     functions.add_rows([["work", False, 2, 1, 0.5], ["work", True, 1, 0, 0.1]])
@@ -37,7 +32,7 @@ def raised(message, at, place="work.py:3", count=1):
     return ["work", "ValueError", place, message, "Traceback …", count, at]
 
 
-def test_alike_errors_are_one_row_with_the_last_message():
+def test_similar_errors_share_one_row_with_the_latest_message():
     failures = Failures()
     failures.add_errors(WORKER, 7, [raised("seed 1", 10.0, count=4)], 11.0)
     failures.add_errors(
@@ -48,7 +43,7 @@ def test_alike_errors_are_one_row_with_the_last_message():
     assert (second.message, second.pid) == ("other", 8)
 
 
-def test_the_oldest_kinds_of_errors_go_and_are_counted():
+def test_the_oldest_error_kinds_are_evicted_and_counted():
     failures = Failures()
     for line in range(ERRORS_KEPT_MAX + 3):
         failures.add_errors(WORKER, 7, [raised("", 1.0, f"work.py:{line}", count=2)], 1.0)
@@ -56,7 +51,7 @@ def test_the_oldest_kinds_of_errors_go_and_are_counted():
     assert failures.dropped == 6
 
 
-def test_a_death_is_no_error_that_was_raised():
+def test_an_actor_death_is_recorded_separately_from_raised_errors():
     failures = Failures()
     failures.add_errors(WORKER, 7, [raised("", 1.0)], 1.0)
     failures.add_death(ACTOR_DIED, "Learner", "it was killed", worker=WORKER, pid=7, now=2.0)
@@ -64,7 +59,7 @@ def test_a_death_is_no_error_that_was_raised():
 
 
 @pytest.mark.parametrize("turned", [False, True])
-def test_rows_of_several_nodes_become_one_by_sums_and_the_latest(turned):
+def test_merging_rows_across_nodes_sums_counts_and_keeps_the_latest_message(turned):
     alike = {"kind": "RAISED", "function": "f", "type": "E", "place": "p"}
     rows = [
         {**alike, "count": 2, "last_time_ms": 5, "first_time_ms": 3, "message": "old"},

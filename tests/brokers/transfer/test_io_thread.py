@@ -1,10 +1,4 @@
-"""The bulk thread over real sockets: bytes arrive as they were, whoever dies on the way.
-
-What    Nodes as thin as can be in one process, each with a segment and a bulk thread: several
-        sources, a broadcast, a source that dies in the middle in a process of its own, memory
-        that stays while it is sent, strangers, and what a wrong peer sends.
-Never   starts a node.
-"""
+"""Tests the object transfer thread over real sockets, including failures and authentication."""
 
 from __future__ import annotations
 
@@ -60,7 +54,7 @@ OBJECT = b"o" * 16
 
 
 class End:
-    """A node's end: extents are handed out one after the other, objects stay for ever."""
+    """A minimal node with a segment, a transfer thread and a bump allocator."""
 
     def __init__(
         self, name: bytes, keys: ClusterKeys | None = None, *, capacity_bytes: int = 200 * MIB
@@ -130,7 +124,7 @@ class End:
 def settle(
     ends: list[End], condition: Callable[[], Any], what: str, timeout_s: float = 20.0
 ) -> Any:
-    """Let all ends serve whenever one of them is told something, until the condition holds."""
+    """Handle the events of all nodes until the condition holds."""
     deadline = time.monotonic() + timeout_s
     while True:
         for end in ends:
@@ -162,7 +156,7 @@ def ends() -> Iterator[Ends]:
         end.close()
 
 
-def test_64_mib_arrive_identical_and_the_source_is_let_go_of(ends):
+def test_a_large_object_arrives_intact_and_the_source_is_unpinned(ends):
     source, puller = ends(2)
     source.store(OBJECT, 64 * MIB - 3)
     puller.bulk.pull(OBJECT, 64 * MIB - 3, [source.name], Purpose.GET)
@@ -198,7 +192,7 @@ def test_several_sources_each_send_a_share(ends):
 
 
 def test_a_broadcast_is_a_pipeline(ends):
-    """Each node has the next one as its only source, and passes on what it does not yet have."""
+    """Each node pulls only from its predecessor, which forwards chunks before it has them all."""
     everyone = ends(4)
     everyone[0].store(OBJECT, 64 * MIB)
     for before, end in itertools.pairwise(everyone):
@@ -226,11 +220,11 @@ while True:
 """
 
 
-def test_a_source_that_is_killed_in_the_middle_is_replaced_by_the_other(ends):
+def test_a_pull_continues_from_another_source_if_one_is_killed(ends):
     other, puller = ends(2)
     nbytes = 128 * MIB
     other.store(OBJECT, nbytes)
-    other.keeps_locates = []  # It does not answer yet: all chunks come from the mortal one.
+    other.keeps_locates = []  # It does not answer yet, so all chunks come from the subprocess.
     program = subprocess.Popen(
         [sys.executable, "-c", SOURCE_PROGRAM, str(nbytes), puller.bulk.endpoint],
         stdout=subprocess.PIPE,
@@ -256,7 +250,7 @@ def test_a_source_that_is_killed_in_the_middle_is_replaced_by_the_other(ends):
     assert other.bulk.statistics()["sent_bytes"] < nbytes
 
 
-def test_the_last_source_that_dies_fails_the_pull_and_frees_its_extent(ends):
+def test_the_death_of_the_last_source_fails_the_pull_and_frees_its_extent(ends):
     source, puller = ends(2)
     source.keeps_locates = []
     source.store(OBJECT, 5 * MIB)
@@ -270,7 +264,7 @@ def test_the_last_source_that_dies_fails_the_pull_and_frees_its_extent(ends):
     assert puller.freed == [0]
 
 
-def test_a_cancel_and_a_new_want_end_in_one_event(ends):
+def test_a_cancel_followed_by_a_new_pull_produces_one_event(ends):
     source, puller = ends(2)
     source.store(OBJECT, 20 * MIB)
     for _ in range(3):
@@ -283,19 +277,19 @@ def test_a_cancel_and_a_new_want_end_in_one_event(ends):
     assert puller.bulk.statistics()["wanted"] == 0
 
 
-def test_memory_stays_until_zeromq_has_let_go_of_it(ends):
-    """A reader that takes nothing: chunks wait in ZeroMQ, and the object stays pinned."""
+def test_an_object_stays_pinned_until_zeromq_releases_its_chunks(ends):
+    """The reader receives nothing, so the chunks stay queued in ZeroMQ."""
     (source,) = ends(1)
     source.store(OBJECT, 30 * MIB)
     link = TransferSockets(b"reader")
     try:
         link.connect(source.name, source.bulk.endpoint)
-        # Nothing listens there: what is sent to it waits in ZeroMQ.
+        # No socket listens at this address, so messages stay queued in ZeroMQ.
         source.bulk.connect(b"reader", "tcp://127.0.0.1:1")
         sent = source.bulk.statistics
 
         def ask_till_sent() -> bool:
-            # The first may come before the source knows who the reader is.
+            # The first request may arrive before the source knows the reader.
             link.send(source.name, pack(Ask(1, OBJECT, 30 * MIB, 0, list(range(8)))))
             return bool(sent()["sent_bytes"] == SEND_BYTES)
 
@@ -308,7 +302,7 @@ def test_memory_stays_until_zeromq_has_let_go_of_it(ends):
         link.close()
 
 
-def test_a_released_chunk_is_told_of_once_and_only_after_it_was_read():
+def test_the_release_callback_of_a_chunk_runs_once_after_it_is_read():
     data = bytearray(b"x" * (4 * MIB))
     one, two = TransferSockets(b"one"), TransferSockets(b"two")
     released: list[int] = []
@@ -341,7 +335,7 @@ def test_a_released_chunk_is_told_of_once_and_only_after_it_was_read():
         two.close()
 
 
-def test_strangers_and_nonsense_are_counted_and_change_nothing(ends):
+def test_unknown_peers_and_malformed_messages_are_counted_and_ignored(ends):
     source, puller = ends(2)
     source.store(OBJECT, 9 * MIB)
     context = zmq.Context()
@@ -372,8 +366,8 @@ def test_strangers_and_nonsense_are_counted_and_change_nothing(ends):
 
 
 @pytest.mark.parametrize("is_source", [True, False])
-def test_no_chunk_is_taken_from_who_is_no_source(ends, is_source):
-    """A gateway's chunk could be of a pickle, and it need not be asked to send one."""
+def test_chunks_are_accepted_only_from_permitted_sources(ends, is_source):
+    """A gateway could send an unsolicited chunk that contains a pickle."""
     source, puller = ends(2)
     source.store(OBJECT, 2 * MIB)
     source.keeps_locates = []
@@ -383,7 +377,7 @@ def test_no_chunk_is_taken_from_who_is_no_source(ends, is_source):
         socket.setsockopt(zmq.LINGER, 0)
         announce(socket, b"gateway", b"1")
         puller.bulk.connect(b"gateway", "tcp://127.0.0.1:1", is_source=is_source)
-        wait_until(lambda: not puller.bulk._queues.jobs)  # Before that it is a stranger.
+        wait_until(lambda: not puller.bulk._queues.jobs)  # Until then the peer is unknown.
         socket.connect(puller.bulk.endpoint)
         socket.send_multipart([pack(Chunk(1, 0)), bytes(MIB)])
         counts = puller.bulk.statistics
@@ -397,7 +391,7 @@ def test_no_chunk_is_taken_from_who_is_no_source(ends, is_source):
 
 
 @pytest.mark.parametrize("payload", [[b"short"], [bytes(MIB + 1)], [bytes(MIB), b"third"]])
-def test_a_source_that_sends_a_chunk_of_another_length_is_left(ends, payload):
+def test_a_source_that_sends_a_chunk_of_the_wrong_length_is_dropped(ends, payload):
     source, puller = ends(2)
     source.store(OBJECT, 3 * MIB)
     liar = TransferSockets(b"liar")
@@ -415,7 +409,7 @@ def test_a_source_that_sends_a_chunk_of_another_length_is_left(ends, payload):
         ask = unpack(header)
         assert isinstance(ask, Ask)
         puller.bulk.pull(OBJECT, 3 * MIB, [source.name], Purpose.GET)
-        wait_until(lambda: not puller.bulk._queues.jobs)  # The lie must not come before it.
+        wait_until(lambda: not puller.bulk._queues.jobs)  # The bad chunk must arrive after this.
         socket = context.socket(zmq.DEALER)
         announce(socket, b"liar", b"1")
         socket.connect(puller.bulk.endpoint)
@@ -428,7 +422,7 @@ def test_a_source_that_sends_a_chunk_of_another_length_is_left(ends, payload):
         context.destroy(0)
 
 
-def test_no_memory_behind_the_extent_fails_the_pull(ends, monkeypatch):
+def test_a_failure_to_commit_memory_fails_the_pull(ends, monkeypatch):
     from zray.errors import ObjectStoreFullError
 
     source, puller = ends(2)
@@ -448,14 +442,14 @@ def test_no_memory_behind_the_extent_fails_the_pull(ends, monkeypatch):
 
 @pytest.fixture
 def members(tmp_path):
-    """Return the keys of a cluster of three: the head's, and those of nodes "two" and "three"."""
+    """Return the keys of the head and of the nodes "two" and "three"."""
     keys = ClusterKeys.create(str(tmp_path / "keys"))
     issued = [keys.issue(name, Role.NODE, str(tmp_path / name)) for name in ("two", "three")]
     return keys, *issued
 
 
 def _hostile(name: bytes, pair: KeyPair | None, end: End, server_key: bytes) -> zmq.Socket[bytes]:
-    """Return a DEALER that calls itself ``name`` and asks this end for an object."""
+    """Return a DEALER that claims to be ``name`` and requests an object from this node."""
     socket: zmq.Socket[bytes] = zmq.Context.instance().socket(zmq.DEALER)
     socket.setsockopt(zmq.LINGER, 0)
     announce(socket, name, os.urandom(4))
@@ -466,8 +460,8 @@ def _hostile(name: bytes, pair: KeyPair | None, end: End, server_key: bytes) -> 
     return socket
 
 
-def test_only_members_are_let_in_and_only_under_their_own_name(members):
-    """The real keys and the real guard, served by the bulk thread."""
+def test_only_members_can_connect_and_only_under_their_own_name(members):
+    """Uses real keys and real authentication in the transfer thread."""
     head, second, third = members
     shown = head.pair(Role.NODE).public
     one, two = End(b"1", head), End(b"2", second)
@@ -478,8 +472,9 @@ def test_only_members_are_let_in_and_only_under_their_own_name(members):
         hostile += [
             _hostile(b"2", head.pair(Role.CLIENT), one, shown),  # A driver.
             _hostile(b"2", third.pair(Role.NODE), one, shown),  # Another node.
-            _hostile(b"2", make_pair(), one, shown),  # A stranger who knows the key of the port.
-            _hostile(b"2", None, one, shown),  # One without keys.
+            # An outsider that knows the server's public key.
+            _hostile(b"2", make_pair(), one, shown),
+            _hostile(b"2", None, one, shown),  # A peer without keys.
         ]
 
         def all_are_refused() -> bool:
@@ -500,7 +495,7 @@ def test_only_members_are_let_in_and_only_under_their_own_name(members):
             end.close()
 
 
-def test_a_member_whose_key_is_revoked_is_cut_in_the_middle(members):
+def test_a_member_is_disconnected_when_its_key_is_revoked(members):
     head, second, _third = members
     one, two = End(b"1", head), End(b"2", second)
     try:
@@ -525,7 +520,7 @@ def test_a_member_whose_key_is_revoked_is_cut_in_the_middle(members):
                 end.bulk.tick()
             return one.bulk.refused_connections.get("key that counts no more", 0) > 0
 
-        # It dials again, is refused, and comes to no harm by what it can't send any more.
+        # The member redials and is rejected, and its unsendable messages do no harm.
         settle([one, two], refusals, "a refusal")
         settle([one, two], lambda: two.bulk._loop.link._rejected_by, "what is not sent")
         assert asked not in two.ended
@@ -534,7 +529,7 @@ def test_a_member_whose_key_is_revoked_is_cut_in_the_middle(members):
         two.close()
 
 
-def test_objects_go_on_moving_while_keys_are_changed(members):
+def test_transfers_continue_during_key_rotation(members):
     head, second, _third = members
     elsewhere = ClusterKeys.load(head.directory)
     one, two = End(b"1", head), End(b"2", second)
@@ -550,7 +545,7 @@ def test_objects_go_on_moving_while_keys_are_changed(members):
         assert two.bytes_of(identity) == one.bytes_of(identity)
 
     def tell() -> None:
-        """Do what links do for nodes: bring the list to the other member."""
+        """Copy the ACL to the other member, as peer links do."""
         for end in (one, two):
             head.reload()
             second.apply_received(head.acl.to_plain(), head.pair(Role.NODE).public)
@@ -576,7 +571,7 @@ def test_objects_go_on_moving_while_keys_are_changed(members):
         two.close()
 
 
-def test_the_bulk_port_has_the_limits_of_the_control_port(members, monkeypatch):
+def test_the_transfer_port_has_the_limits_of_the_control_port(members, monkeypatch):
     monkeypatch.setattr(transfer_sockets, "HELLO_TIMEOUT_S", 2.0)
     head = members[0]
     end = End(b"1", head)
@@ -584,7 +579,7 @@ def test_the_bulk_port_has_the_limits_of_the_control_port(members, monkeypatch):
     try:
         for number in range(300):
             made = socket.create_connection(("127.0.0.1", end.bulk.port), timeout=10)
-            with contextlib.suppress(OSError):  # It may be cut already.
+            with contextlib.suppress(OSError):  # The connection may already be closed.
                 made.sendall(os.urandom(number // 250 * number))
             hostile.append(made)
 
@@ -603,12 +598,12 @@ def test_the_bulk_port_has_the_limits_of_the_control_port(members, monkeypatch):
         end.close()
 
 
-def test_no_bulk_port_is_opened_to_others_without_keys(no_leaks):
+def test_a_public_transfer_port_requires_keys(no_leaks):
     with pytest.raises(SecurityError, match="can be reached from other machines"):
         TransferSockets(b"open", host="0.0.0.0")
 
 
-def test_a_port_that_is_taken_is_an_error_that_names_it():
+def test_the_error_for_a_port_in_use_names_the_port():
     link = TransferSockets(b"one")
     try:
         with pytest.raises(OSError, match=re.escape(link.endpoint)):
@@ -617,14 +612,14 @@ def test_a_port_that_is_taken_is_an_error_that_names_it():
         link.close()
 
 
-def test_a_bug_in_the_bulk_thread_ends_the_node(ends):
+def test_a_bug_in_the_transfer_thread_raises_an_internal_error(ends):
     (end,) = ends(1)
     end.bulk._submit(lambda: 1 // 0)
     with pytest.raises(InternalError, match="ZeroDivisionError"):
         wait_until(end.bulk.events)
 
 
-def test_close_gives_everything_back(no_leaks):
+def test_close_releases_all_resources(no_leaks):
     one, two = End(b"one"), End(b"two")
     one.bulk.connect(b"two", two.bulk.endpoint)
     two.bulk.connect(b"one", one.bulk.endpoint)
@@ -636,14 +631,14 @@ def test_close_gives_everything_back(no_leaks):
     gc.collect()
 
 
-def test_chunks_cover_an_object_without_gap():
+def test_chunks_cover_an_object_without_gaps():
     for nbytes in (1, MIB, MIB + 1, 5 * MIB - 1):
         spans = [chunk_span(nbytes, chunk) for chunk in range(chunk_count(nbytes))]
         assert [start for start, _ in spans] == list(range(0, nbytes, MIB))
         assert sum(length for _, length in spans) == nbytes
 
 
-def test_who_is_no_source_is_none_from_the_order_on_that_lets_it_in(ends, monkeypatch):
+def test_a_peer_is_marked_as_no_source_before_it_is_connected(ends, monkeypatch):
     (puller,) = ends(1)
     loop, seen = puller.bulk._loop, []
     monkeypatch.setattr(loop.link, "connect", lambda *_: seen.append(set(loop.no_sources)))

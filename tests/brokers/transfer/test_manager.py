@@ -1,8 +1,4 @@
-"""The transfer machine: priorities, budget, credit, partial holders, lost sources, the wire.
-
-What    Each rule of the machine alone, on the network of queues of transfer_world.py.
-Never   opens a socket.
-"""
+"""Tests the transfer state machine: priorities, budget, credit, partial sources and failures."""
 
 from __future__ import annotations
 
@@ -27,7 +23,7 @@ OBJECT = name_of(1)
 VERSION, OTHER_VERSION = bytes((PROTOCOL_VERSION,)), bytes((PROTOCOL_VERSION + 1,))
 
 
-def test_an_object_arrives_whole_and_nothing_stays_behind():
+def test_an_object_arrives_complete_and_nothing_leaks():
     world = World()
     world[0].store(OBJECT, 20 * MIB + 5)
     world[1].want(OBJECT, 20 * MIB + 5, [world[0].name])
@@ -38,7 +34,7 @@ def test_an_object_arrives_whole_and_nothing_stays_behind():
     assert world[0].pins == {SPACE: 0}
 
 
-def test_two_wants_for_one_object_are_one_pull():
+def test_two_requests_for_one_object_share_one_pull():
     world = World()
     world[0].store(OBJECT, 3 * MIB)
     world[1].want(OBJECT, 3 * MIB, [world[0].name], Purpose.PREFETCH)
@@ -48,7 +44,7 @@ def test_two_wants_for_one_object_are_one_pull():
     assert sum(isinstance(message, SendChunk) for _, _, message in world.carried) == 3
 
 
-def test_what_is_outstanding_at_a_source_stays_within_the_window():
+def test_outstanding_requests_to_a_source_stay_within_the_window():
     world = World()
     world[1].want(OBJECT, 100 * MIB, [world[0].name])
     world[1].want(name_of(2), 50 * MIB, [world[0].name])
@@ -60,7 +56,7 @@ def test_what_is_outstanding_at_a_source_stays_within_the_window():
     assert sum(len(ask.chunks) for ask in asked) * MIB == WINDOW_BYTES
 
 
-def test_a_get_is_asked_for_before_what_was_wanted_earlier_with_less_haste():
+def test_a_get_is_requested_before_an_earlier_prefetch():
     world = World()
     prefetched, got = name_of(1), name_of(2)
     world[1].want(prefetched, 30 * MIB, [world[0].name], Purpose.PREFETCH)
@@ -73,7 +69,7 @@ def test_a_get_is_asked_for_before_what_was_wanted_earlier_with_less_haste():
     assert asked == [(got, 4), (prefetched, 4)]
 
 
-def test_equals_take_turns_at_a_source():
+def test_pulls_of_equal_priority_share_a_source():
     world = World()
     for number in (1, 2):
         world[1].want(name_of(number), 30 * MIB, [world[0].name])
@@ -85,7 +81,7 @@ def test_equals_take_turns_at_a_source():
     assert asked == [4, 4]
 
 
-def test_the_budget_bounds_what_is_pulled_at_a_time_but_not_a_single_giant():
+def test_the_budget_limits_concurrent_pulls_but_admits_one_oversized_object():
     world = World(budget_bytes=10 * MIB)
     for number, size in ((1, 6), (2, 6), (3, 50)):
         world[0].store(name_of(number), size * MIB)
@@ -96,7 +92,7 @@ def test_the_budget_bounds_what_is_pulled_at_a_time_but_not_a_single_giant():
     assert [type(ended) for ended in world[1].ended] == [Arrived] * 3
 
 
-def test_the_number_of_pulls_at_a_time_is_bounded():
+def test_the_number_of_concurrent_pulls_is_bounded():
     world = World()
     for number in range(PULLS_MAX + 10):
         world[1].want(name_of(number), 100, [world[0].name])
@@ -104,7 +100,7 @@ def test_the_number_of_pulls_at_a_time_is_bounded():
     assert len(world[1].allocating) == PULLS_MAX
 
 
-def test_a_get_takes_the_memory_of_prefetches_which_begin_again_later():
+def test_a_get_preempts_prefetches_which_restart_later():
     world = World(budget_bytes=10 * MIB)
     prefetched, got = name_of(1), name_of(2)
     for identity in (prefetched, got):
@@ -129,7 +125,7 @@ def test_two_sources_share_the_work():
     assert 20 <= served.count(world[0].name) <= 40
 
 
-def test_a_puller_is_a_source_for_the_next_before_it_has_the_whole():
+def test_a_puller_serves_chunks_before_it_has_the_whole_object():
     world = World(3)
     world[0].store(OBJECT, 60 * MIB)
     world[1].want(OBJECT, 60 * MIB, [world[0].name])
@@ -148,7 +144,7 @@ def test_a_puller_is_a_source_for_the_next_before_it_has_the_whole():
     assert not any(world[1].pins.values())
 
 
-def test_two_that_pull_from_each_other_share_what_each_has():
+def test_two_pullers_exchange_their_chunks():
     world = World(3)
     world[0].store(OBJECT, 40 * MIB)
     names = [world[number].name for number in range(3)]
@@ -164,7 +160,7 @@ def test_two_that_pull_from_each_other_share_what_each_has():
 
 @pytest.mark.parametrize(("readers", "late"), [(8, 0), (8, 10), (3, 0)])
 def test_a_broadcast_costs_its_origin_little_more_than_one_copy(readers: int, late: int):
-    """The home names to each who came before it; each has one wire for all that it sends."""
+    """Each reader gets the earlier readers as sources, and each node has a single uplink."""
     count = 200
     world = World(readers + 1, budget_bytes=2 * count * MIB)
     world[0].store(OBJECT, count * MIB)
@@ -183,7 +179,7 @@ def test_a_broadcast_costs_its_origin_little_more_than_one_copy(readers: int, la
     assert len(sent) == readers * count
 
 
-def test_one_that_only_others_know_of_learns_of_them_and_is_sent_what_they_have():
+def test_a_puller_discovers_later_pullers_and_uses_them_as_sources():
     world = World(3)
     world[0].store(OBJECT, 60 * MIB)
     names = [world[number].name for number in range(3)]
@@ -199,7 +195,7 @@ def test_one_that_only_others_know_of_learns_of_them_and_is_sent_what_they_have(
     assert served.count(names[2]) > 5
 
 
-def test_nothing_is_asked_of_one_that_may_not_be_a_source():
+def test_no_chunk_is_requested_from_a_peer_that_may_not_be_a_source():
     world = World(3)
     world[0].store(OBJECT, 60 * MIB)
     names = [world[number].name for number in range(3)]
@@ -210,7 +206,7 @@ def test_nothing_is_asked_of_one_that_may_not_be_a_source():
     assert {receiver for receiver, _ in world.asks(world[1])} == {names[0]}
 
 
-def test_one_that_sends_slowly_what_it_has_is_no_reason_to_leave_the_complete_one_idle():
+def test_a_slow_partial_source_does_not_leave_the_complete_source_idle():
     world = World(3)
     world[0].store(OBJECT, 100 * MIB)
     names = [world[number].name for number in range(3)]
@@ -229,7 +225,7 @@ def test_one_that_sends_slowly_what_it_has_is_no_reason_to_leave_the_complete_on
             queue = world.links[link]
             while queue and not isinstance(queue[0], SendChunk):
                 world.deliver(*link)
-            # Now and then all that both were asked for comes at the same time.
+            # Occasionally all chunks requested from both sources arrive at once.
             for _ in range(3 if turn % 10 == 0 else link != slow):
                 if queue and link != still:
                     world.deliver(*link)
@@ -238,7 +234,7 @@ def test_one_that_sends_slowly_what_it_has_is_no_reason_to_leave_the_complete_on
     assert isinstance(world[2].ended[0], Arrived)
 
 
-def test_the_complete_one_helps_out_where_who_has_a_part_falls_silent(monkeypatch):
+def test_the_complete_source_takes_over_if_a_partial_source_goes_silent(monkeypatch):
     world = World(3)
     world[0].store(OBJECT, 60 * MIB)
     names = [world[number].name for number in range(3)]
@@ -266,7 +262,7 @@ def test_the_complete_one_helps_out_where_who_has_a_part_falls_silent(monkeypatc
     assert isinstance(world[2].ended[0], Arrived)
 
 
-def test_parts_that_will_not_become_a_whole_fail_soon():
+def test_partial_copies_that_cannot_complete_fail_quickly():
     world = World(3)
     world[0].store(OBJECT, 40 * MIB)
     names = [world[number].name for number in range(3)]
@@ -281,7 +277,7 @@ def test_parts_that_will_not_become_a_whole_fail_soon():
     assert not world[2].memory
 
 
-def test_a_pull_goes_on_from_another_source_when_one_dies():
+def test_a_pull_continues_from_another_source_when_one_dies():
     world = World(3)
     world[0].store(OBJECT, 30 * MIB)
     world[1].store(OBJECT, 30 * MIB)
@@ -293,7 +289,7 @@ def test_a_pull_goes_on_from_another_source_when_one_dies():
     assert isinstance(world[2].ended[0], Arrived)
 
 
-def test_a_source_that_has_it_no_more_is_left_and_the_last_one_fails_the_pull():
+def test_a_source_without_the_object_is_dropped_and_the_last_one_fails_the_pull():
     world = World(3)
     world[1].store(OBJECT, 5 * MIB)
     world[2].want(OBJECT, 5 * MIB, [world[0].name, world[1].name])
@@ -307,7 +303,7 @@ def test_a_source_that_has_it_no_more_is_left_and_the_last_one_fails_the_pull():
     assert world[1].name.hex() in failed.reason
 
 
-def test_a_copy_of_another_length_is_no_source():
+def test_a_copy_with_a_different_length_is_not_a_source():
     world = World()
     world[0].store(OBJECT, 5 * MIB)
     world[1].want(OBJECT, 6 * MIB, [world[0].name])
@@ -316,14 +312,14 @@ def test_a_copy_of_another_length_is_no_source():
     assert not any(world[0].pins.values())
 
 
-def test_a_want_without_sources_fails_at_once():
+def test_a_pull_without_sources_fails_immediately():
     world = World()
     world[1].want(OBJECT, 5, [])
     world.run()
     assert isinstance(world[1].ended[0], Failed)
 
 
-def test_a_silent_source_is_asked_again_and_given_up_in_the_end():
+def test_a_silent_source_is_retried_and_eventually_dropped():
     world = World()
     world[0].store(OBJECT, 5 * MIB)
     world[1].want(OBJECT, 5 * MIB, [world[0].name])
@@ -346,7 +342,7 @@ def test_a_silent_source_is_asked_again_and_given_up_in_the_end():
     assert "does not answer" in failed.reason
 
 
-def test_a_cancelled_pull_gives_its_extent_back_only_when_nothing_is_sent_from_it():
+def test_a_cancelled_pull_frees_its_extent_only_after_outgoing_chunks_are_sent():
     world = World(3)
     world[0].store(OBJECT, 20 * MIB)
     world[1].want(OBJECT, 20 * MIB, [world[0].name])
@@ -363,7 +359,7 @@ def test_a_cancelled_pull_gives_its_extent_back_only_when_nothing_is_sent_from_i
     assert isinstance(world[2].ended[0], Failed)
 
 
-def test_what_a_partial_holder_has_no_more_is_not_asked_of_it_again():
+def test_chunks_that_a_partial_source_has_lost_are_not_requested_again():
     world = World()
     world[1].want(OBJECT, 3 * MIB, [world[0].name])
     world[1].settle()
@@ -379,7 +375,7 @@ def test_what_a_partial_holder_has_no_more_is_not_asked_of_it_again():
     assert not world.links.get((world[1].name, world[0].name))
 
 
-def test_an_object_that_arrives_while_a_chunk_of_it_is_sent_is_pinned_until_that_is_done():
+def test_an_object_that_completes_during_a_send_stays_pinned_until_the_send_ends():
     world = World(3)
     world[0].store(OBJECT, 20 * MIB)
     world[1].want(OBJECT, 20 * MIB, [world[0].name])
@@ -400,7 +396,7 @@ def test_an_object_that_arrives_while_a_chunk_of_it_is_sent_is_pinned_until_that
     assert not any(world[1].pins.values())
 
 
-def test_memory_that_comes_after_the_cancel_goes_back():
+def test_memory_allocated_after_a_cancel_is_freed():
     world = World()
     world[1].want(OBJECT, 5 * MIB, [world[0].name])
     world[1].settle()
@@ -409,7 +405,7 @@ def test_memory_that_comes_after_the_cancel_goes_back():
     assert not world[1].memory
 
 
-def test_refused_memory_fails_the_pull_with_the_reason():
+def test_a_failed_allocation_fails_the_pull_with_the_reason():
     world = World()
     world[1].want(OBJECT, 5 * MIB, [world[0].name])
     world[1].settle()
@@ -420,7 +416,7 @@ def test_refused_memory_fails_the_pull_with_the_reason():
     assert "full" in failed.reason
 
 
-def test_readers_take_turns_and_none_has_more_than_its_share_in_zeromqs_hands():
+def test_readers_are_served_in_turn_within_their_send_limits():
     world = World(3)
     world[0].store(OBJECT, 30 * MIB)
     for number in (1, 2):
@@ -439,7 +435,7 @@ def test_readers_take_turns_and_none_has_more_than_its_share_in_zeromqs_hands():
     world[0].transfer.check()
 
 
-def test_a_get_of_another_node_is_served_before_its_prefetches():
+def test_a_remote_get_is_served_before_prefetches():
     world = World()
     for number in (1, 2):
         world[0].store(name_of(number), 8 * MIB)
@@ -454,7 +450,7 @@ def test_a_get_of_another_node_is_served_before_its_prefetches():
     assert {each.pull for each in commands} == {2}
 
 
-def test_a_reader_whose_drop_was_lost_is_forgotten():
+def test_a_reader_whose_drop_message_was_lost_times_out():
     world = World()
     world[0].store(OBJECT, 3 * MIB)
     world[1].want(OBJECT, 3 * MIB, [world[0].name])
@@ -479,7 +475,7 @@ def test_a_reader_whose_drop_was_lost_is_forgotten():
         Drop(0),
     ],
 )
-def test_messages_survive_the_wire(message):
+def test_messages_round_trip_through_the_wire_format(message):
     found = unpack(pack(message))
     if isinstance(message, Have):
         message = Have(1, sorted(message.refused), sorted(message.gained))
@@ -510,7 +506,7 @@ def test_a_malformed_header_is_a_protocol_error(header):
         unpack(header)
 
 
-def test_a_silent_source_that_is_heard_again_is_asked_again():
+def test_a_silent_source_is_used_again_when_it_responds():
     world = World(3, budget_bytes=16 * MIB)
     first, second = name_of(1), name_of(2)
     world[0].store(first, 13 * MIB)
@@ -522,7 +518,7 @@ def test_a_silent_source_that_is_heard_again_is_asked_again():
     reader.settle()
     for _ in range(6):
         world.step()
-    for _ in range(2):  # What was on its way comes after the others were asked for it.
+    for _ in range(2):  # Chunks in flight arrive after they were requested from other sources.
         world.now += 2.5
         for node in world.nodes.values():
             node.transfer.tick(world.now)
