@@ -1,13 +1,13 @@
-"""What tests with real processes share: nodes in their kinds, and folders for nodes that stay.
+"""Fixtures for tests with real processes.
 
-What    node: one for all tests of a module. own_node: one for a single test, which may kill it.
-        ``pytest.mark.node(num_cpus=4)`` on the module (or, for own_node, on a test) gives the
-        options of init(); two CPUs where it says nothing. A test with the mark ``any_driver``
-        runs twice, the second time from a zray:// driver; with --elsewhere every module runs in
-        that role alone. The mark ``on_the_node`` leaves a test out of it.
-        place: a folder for one test's nodes, programs and last started node.
-        Every test below this folder has the mark "cluster".
-Never   lets a process or a file of a test outlive it.
+``node`` is shared by all tests of a module. ``own_node`` belongs to one test, which may kill it.
+``pytest.mark.node(num_cpus=4)`` on the module (or, for own_node, on a test) sets the options of
+init(); the default is two CPUs. ``place`` is a directory for one test's persistent nodes and driver
+programs.
+
+A test marked ``any_driver`` runs twice, the second time from a remote (zray://) driver. With
+--elsewhere every module runs only from a remote driver. The marker ``on_the_node`` skips a test for
+remote drivers.
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ _OF_THE_NODE = ("num_cpus", "num_gpus", "memory", "resources", "labels", "object
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark every test of this folder, so that -m knows them all."""
+    """Add the ``cluster`` marker to every test below this directory."""
     for item in items:
         if HERE in item.path.parents:
             item.add_marker(pytest.mark.cluster)
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Choose the roles of the driver for the tests that use `node`."""
+    """Parametrize the tests that use `node` by the kind of driver."""
     if "node" not in metafunc.fixturenames:
         return
     if metafunc.config.getoption("--elsewhere"):
@@ -53,7 +53,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Skip a test that needs its driver on the node, where the driver is not."""
+    """Skip ``on_the_node`` tests when the driver is remote."""
     marker = item.get_closest_marker("on_the_node")
     callspec = getattr(item, "callspec", None)
     if marker and callspec and callspec.params.get("node") == ELSEWHERE:
@@ -61,14 +61,14 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 def _options(request: pytest.FixtureRequest) -> dict[str, Any]:
-    """Return the options of init() for whom the fixture is made: a module or a test."""
+    """Return the init() options of the requesting module or test."""
     marker = request.node.get_closest_marker("node")
     return {"num_cpus": 2} | (marker.kwargs if marker is not None else {})
 
 
 @pytest.fixture(scope="module")
 def node(request: pytest.FixtureRequest) -> Iterator[Any]:
-    """Start a node that the tests of a module share; yields what init() returned."""
+    """Start a node that the tests of a module share, and yield the result of init()."""
     options = _options(request)
     if getattr(request, "param", EMBEDDED) == EMBEDDED:
         with zray.init(**options) as context:
@@ -84,21 +84,21 @@ def node(request: pytest.FixtureRequest) -> Iterator[Any]:
 
 @pytest.fixture
 def memory_comes_back(node: Any) -> Iterator[None]:
-    """See after a test that nobody uses a byte of the store any more."""
+    """Check after the test that the store is empty."""
     yield
     wait_for_empty_store()
 
 
 @pytest.fixture
 def own_node(request: pytest.FixtureRequest, no_leaks: Snapshot) -> Iterator[Any]:
-    """Start an embedded node for one test; afterwards nothing of it may be left."""
+    """Start an embedded node for one test, and check for leaks afterwards."""
     with zray.init(**_options(request)) as context:
         yield context
 
 
 @pytest.fixture
 def place(run_folder: Path, no_leaks: Snapshot) -> Iterator[Place]:
-    """Return a fresh Place; what a test has left running there is killed."""
+    """Yield a new Place, and kill the processes that the test leaves in it."""
     made = Place(Path(tempfile.mkdtemp(prefix="p", dir=run_folder)))
     yield made
     made.close()

@@ -1,8 +1,8 @@
-"""A ZeroMQ service that takes zray in, under each loop that there is: one body for all.
+"""A ZeroMQ service that embeds zray, and runs the same code under each supported event loop.
 
-What    ``python -m tests.cluster.embedding_program LOOP DIRECTORY`` serves the actor LOOP until
-        somebody calls its stop(), and prints what it has got, and what zray has left behind.
-Never   has a line for zray in a loop but the one that watches the descriptor.
+``python -m tests.cluster.embedding_program LOOP DIRECTORY`` serves an actor named LOOP until its
+stop() is called, then prints a report of the process state that zray left changed. Each loop needs
+only one line for zray, which watches the descriptor.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ GONE_S = 5.0
 
 
 def surroundings() -> dict[str, Any]:
-    """Return all that a guest could have changed of its host."""
+    """Return the process state that an embedded library could change."""
     return {
         "threads": sorted(thread.name for thread in threading.enumerate()),
         "native threads": len(os.listdir("/proc/self/task")),
@@ -53,7 +53,7 @@ def surroundings() -> dict[str, Any]:
 
 
 class Prices:
-    """What lives in the service."""
+    """The object that the service serves as an actor."""
 
     def __init__(self, got: list[int], stop: Callable[[], None]) -> None:
         self._got = got
@@ -71,13 +71,13 @@ class Prices:
 
 
 class Service:
-    """The body: it calls out and is called, whatever runs it."""
+    """The loop-independent part of the service, which makes and receives calls."""
 
     def __init__(self) -> None:
         self.got: list[int] = []
         self.is_over = False
         self.leave: Callable[[], object] = bool
-        """Ends the loop, where that has to be told."""
+        """Stops the loop, for loops that do not poll a flag."""
 
     def start(self, embedded: Embedded) -> None:
         embedded.serve(sys.argv[1], Prices(self.got, self.stop), namespace="loops")
@@ -188,7 +188,7 @@ def _warm_up_tornado() -> None:
 
 
 WARM_UPS = {"uvloop": _warm_up_uvloop, "tornado": _warm_up_tornado, "gevent": _warm_up_gevent}
-"""Of loops that keep something for themselves once they have run."""
+"""Warm-up functions for loops that keep global state after their first run."""
 
 
 def main() -> None:
@@ -202,7 +202,8 @@ def main() -> None:
     threads = threading.active_count()
     LOOPS[sys.argv[1]](service, embedded, router)
     embedded.close()
-    with contextlib.suppress(AssertionError):  # ZeroMQ's threads take a moment, gevent a turn.
+    # ZeroMQ's threads exit asynchronously, and gevent needs one more loop iteration.
+    with contextlib.suppress(AssertionError):
         wait_until(lambda: surroundings() == before, GONE_S)
     after = surroundings()
     router.close()

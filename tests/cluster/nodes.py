@@ -1,8 +1,4 @@
-"""Nodes that stay and drivers in processes of their own, for tests.
-
-What    Place runs zray-node and driver programs in one folder, and knows every process in it.
-Never   imports the product's command line into the test's process.
-"""
+"""Runs persistent nodes and drivers as subprocesses, for tests."""
 
 from __future__ import annotations
 
@@ -25,7 +21,7 @@ COMMAND = [os.path.join(sysconfig.get_path("scripts"), "zray-node")]
 
 
 class Place:
-    """One folder with its own last node, temporary folder and programs."""
+    """A directory with its own last-node record, temporary directory and programs."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -46,7 +42,7 @@ class Place:
     def run(
         self, *arguments: str, timeout_s: float = 30.0, env: dict[str, str] | None = None
     ) -> subprocess.CompletedProcess[str]:
-        """Run zray-node to its end."""
+        """Run zray-node and wait for it to exit."""
         return subprocess.run(
             [*COMMAND, *arguments],
             env=self.env | (env or {}),
@@ -58,7 +54,7 @@ class Place:
         )
 
     def start(self, *arguments: str) -> dict[str, Any]:
-        """Start a node in ``self.node``; returns what it reports."""
+        """Start a node in ``self.node`` and return its JSON report."""
         done = self.run(
             "start",
             "--dir",
@@ -75,7 +71,7 @@ class Place:
         return report
 
     def ask(self, what: str = "status") -> Any:
-        """Ask the node."""
+        """Query the node's state."""
         return ask(what, address=str(self.node))
 
     def node_process(self, directory: str) -> psutil.Process:
@@ -87,7 +83,7 @@ class Place:
     # -- programs --------------------------------------------------------------------------------
 
     def program(self, text: str, name: str = "driver.py", folder: str = "") -> Path:
-        """Write a program; returns its path."""
+        """Write a program and return its path."""
         path = self.folder / folder / name
         path.parent.mkdir(exist_ok=True)
         path.write_text(textwrap.dedent(text))
@@ -101,12 +97,13 @@ class Place:
         embedded: bool = False,
         env: dict[str, str] | None = None,
     ) -> subprocess.Popen[str]:
-        """Run a driver of the node (or one with a node of its own) in a session of its own."""
+        """Start a driver in a new process session. If ``embedded``, it starts its own node."""
         path = self.program(text, f"driver{len(self.children)}.py", folder)
         address = {"ZRAY_ADDRESS": "local" if embedded else str(self.node)}
         child = subprocess.Popen(
             [sys.executable, str(path), *arguments],
-            # Unbuffered, print() writes a line and its end apart: a task's line may come between.
+            # Unbuffered, print() writes the text and the newline separately, so a task's output
+            # could land between them.
             env=self.env | {"PYTHONUNBUFFERED": ""} | address | (env or {}),
             cwd=path.parent,
             stdin=subprocess.PIPE,
@@ -121,7 +118,7 @@ class Place:
     def drive(
         self, text: str, *arguments: str, folder: str = "", env: dict[str, str] | None = None
     ) -> str:
-        """Run a driver to its successful end; returns what it printed."""
+        """Run a driver, check that it succeeds, and return its stdout."""
         child = self.launch(text, *arguments, folder=folder, env=env)
         out, err = child.communicate(timeout=30)
         assert child.returncode == 0, out + err
@@ -130,7 +127,7 @@ class Place:
     # -- processes -------------------------------------------------------------------------------
 
     def processes(self, directory: str | None = None) -> list[psutil.Process]:
-        """Return the living processes of the nodes in this folder: node, zygote, workers."""
+        """Return the live node, zygote and worker processes of the nodes in this directory."""
         named = str(directory or self.folder)
         found = []
         for process in psutil.process_iter():
@@ -147,11 +144,11 @@ class Place:
         return found
 
     def await_no_process(self, timeout_s: float = 10.0) -> None:
-        """Wait until no node, zygote or worker of this folder is left."""
+        """Wait until every node, zygote and worker of this directory has exited."""
         wait_until(lambda: not self.processes(), timeout_s, what=f"the end of {self.processes()}")
 
     def close(self) -> None:
-        """End all that is left."""
+        """Kill all remaining processes."""
         for child in self.children:
             if child.poll() is None:
                 child.kill()
@@ -173,10 +170,10 @@ def exit_code(pid: int) -> int | None:
 
 
 def line_of(child: subprocess.Popen[str]) -> str:
-    """Return the next line of a driver itself; fails with its stderr where it has ended."""
+    """Return the driver's next line of output, or fail with its stderr if it has exited."""
     assert child.stdout is not None
     assert child.stderr is not None
     while line := child.stdout.readline():
-        if not line.startswith("("):  # What its tasks print begins with their name.
+        if not line.startswith("("):  # Output of tasks starts with the task's name in parentheses.
             return line.rstrip("\n")
     raise AssertionError(f"the driver ended: {child.stderr.read()}")

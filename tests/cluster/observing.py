@@ -1,8 +1,4 @@
-"""What tests ask a running node about itself.
-
-What    The node's status, its workers, what they print, and waits for its store to be empty.
-Never   changes anything.
-"""
+"""Helpers that inspect a running node: its status, workers, output and store usage."""
 
 from __future__ import annotations
 
@@ -22,9 +18,9 @@ from zray.state import ask
 
 
 def keep_printed(monkeypatch: pytest.MonkeyPatch) -> StringIO:
-    """Return where all goes that this program and its workers print from now on.
+    """Redirect the output of this program and its workers to a new stream, and return it.
 
-    For tests that wait for a line: one that comes while capfd is asked can be lost.
+    Use this to wait for a line: capfd can lose output that arrives while it is being read.
     """
     stream = StringIO()
     monkeypatch.setattr("sys.stdout", stream)
@@ -33,7 +29,7 @@ def keep_printed(monkeypatch: pytest.MonkeyPatch) -> StringIO:
 
 
 def store() -> dict[str, Any]:
-    """Return the sizes of the node's object store, after everything dropped here was reported."""
+    """Flush released references, then return the usage of the node's object store."""
     gc.collect()
     probes.flush()
     sizes: dict[str, Any] = ask("status")["store"]
@@ -41,7 +37,7 @@ def store() -> dict[str, Any]:
 
 
 def wait_for_empty_store(timeout_s: float = 10.0) -> None:
-    """Wait until nobody uses a byte of shared memory or of the spill disk."""
+    """Wait until no shared memory and no spill space is in use."""
     seen: dict[str, Any] = {}
 
     def empty() -> bool:
@@ -62,7 +58,7 @@ def wait_for_empty_store(timeout_s: float = 10.0) -> None:
 
 
 def worker_pids() -> list[int]:
-    """Return the pids of living workers."""
+    """Return the pids of live workers."""
     return [row["pid"] for row in ask("workers") if row["pid"]]
 
 

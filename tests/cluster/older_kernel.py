@@ -1,9 +1,7 @@
-"""A kernel of years ago, for one process and all that it starts.
+"""Simulates an old Linux kernel for a process and its descendants, with a seccomp filter.
 
-What    python -m tests.cluster.older_kernel PROGRAM…: lets the kernel refuse the calls that came
-        after Linux 5.0, memfd_create and MADV_POPULATE_WRITE, as one without them does; then
-        becomes the program.
-Never   allows what was refused: the filter goes with every child, and for the process's life.
+``python -m tests.cluster.older_kernel PROGRAM…`` makes memfd_create, MADV_POPULATE_WRITE and the
+system calls added after Linux 5.0 fail as on a kernel without them, then executes the program.
 """
 
 from __future__ import annotations
@@ -19,15 +17,15 @@ _ALLOW, _ERRNO = 0x7FFF0000, 0x00050000
 _LOAD, _IF_EQUAL, _IF_AT_LEAST, _RETURN = 0x20, 0x15, 0x35, 0x06
 _NUMBER_AT, _THIRD_ARGUMENT_AT = 0, 32
 
-# From here on a call has one number on every kind of machine.
+# From this number on, a system call has the same number on every architecture.
 FIRST_SINCE_5_1 = 424
 NUMBERS = {"x86_64": (319, 28), "aarch64": (279, 233)}
-"""Of memfd_create and madvise, by machine."""
+"""The system call numbers of memfd_create and madvise, by architecture."""
 POPULATE_WRITE = 23
 
 
 def refuse(memfd_create: int, madvise: int) -> None:
-    """Install the filter. Raises OSError where this kernel has none."""
+    """Install the filter. Raises OSError if the kernel does not support seccomp filters."""
     program = [
         (_LOAD, 0, 0, _NUMBER_AT),
         (_IF_AT_LEAST, 5, 0, FIRST_SINCE_5_1),

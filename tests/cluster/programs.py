@@ -1,8 +1,4 @@
-"""The tasks and the actor that most tests with a node call.
-
-What    Remote functions that return at once, fail, or wait for a file; an actor that counts.
-Never   holds what only one test module needs: that stands in that module.
-"""
+"""Remote functions and an actor that many tests with a node share."""
 
 from __future__ import annotations
 
@@ -12,7 +8,7 @@ import time
 import zray
 
 PAUSE_S = 0.005
-"""Between two looks at a file. Tasks may sleep; tests use tests.waiting."""
+"""The interval at which tasks poll for a file. Tasks may sleep; tests use tests.waiting."""
 
 
 @zray.remote
@@ -37,7 +33,7 @@ def pid():
 
 @zray.remote
 def wait_for(path):
-    """Return the path once there is a file."""
+    """Wait until the file exists, and return its path."""
     while not os.path.exists(path):
         time.sleep(PAUSE_S)
     return path

@@ -1,9 +1,4 @@
-"""Actors of a collective group, and what tests on one node and on several have them do.
-
-What    Rank, whose call() runs a function there; on_all() does so in all; each_operation(), whose
-        results check_operations() holds against what numpy gives.
-Never   makes a group by itself.
-"""
+"""Actors and checks that the single-node and multi-node collective tests share."""
 
 from __future__ import annotations
 
@@ -18,7 +13,7 @@ import zray.util.collective as col
 
 @zray.remote(num_cpus=0)
 class Rank(zray.Actor):
-    """An actor of a group."""
+    """A member of a collective group."""
 
     def init(self, rank: int, size: int = 3, name: str = "default", limit_ms: int = 20_000) -> None:
         col.init_collective_group(size, rank, group_name=name, gloo_timeout=limit_ms)
@@ -31,17 +26,17 @@ class Rank(zray.Actor):
 
 
 def on_all(ranks: list[Any], function: Any, *arguments: Any) -> list[Any]:
-    """Run a function in all ranks; returns their results, or the errors they raised."""
+    """Run a function on all ranks, and return their results or errors."""
     refs = [rank.call.remote(function, *arguments) for rank in ranks]
     return [ref.exception() or zray.get(ref) for ref in refs]
 
 
 def each_operation(count: int) -> list[Any]:
-    """Call every operation with arrays of so many elements; returns what they have become."""
+    """Run every operation on arrays of ``count`` elements, and return the arrays."""
     rank, size = col.get_rank(), col.get_collective_group_size()
     total = np.full((2, count), rank)
     col.allreduce(total)
-    largest = np.full(2 * count, rank, "f4")[::2]  # Not in one piece of memory.
+    largest = np.full(2 * count, rank, "f4")[::2]  # Non-contiguous.
     col.reduce(largest, 1, op=col.ReduceOp.MAX)
     copied = np.full(count, rank, "i1")
     col.broadcast(copied, size - 1)
@@ -59,7 +54,7 @@ def each_operation(count: int) -> list[Any]:
 
 
 def check_operations(found: list[Any], count: int) -> None:
-    """Look whether each rank has what numpy would have given it."""
+    """Check each rank's results against numpy."""
     size = len(found)
     total = sum(range(size))
     for rank, (summed, largest, copied, gathered, part, passed) in enumerate(found):
@@ -72,7 +67,7 @@ def check_operations(found: list[Any], count: int) -> None:
 
 
 def ones(count: int) -> tuple[float, float]:
-    """Return the least and the greatest of the sums of ones."""
+    """Allreduce an array of ones, and return the minimum and maximum of the result."""
     array = np.ones(count, "f4")
     col.allreduce(array)
     return float(array.min()), float(array.max())

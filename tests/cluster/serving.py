@@ -1,8 +1,7 @@
-"""A program that serves objects, in a process of its own.
+"""A subprocess that serves objects with zray.embed() from its own poll loop.
 
-What    Program starts it at a node and has it do things between two turns of its loop; main() is
-        what it runs: a poll of its own, with zray in it.
-Never   calls process() but when the descriptor is readable.
+Program starts the subprocess and makes it evaluate expressions between loop iterations. The
+subprocess runs main(), which calls process() only when the descriptor is readable.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ NAMESPACE = "served"
 
 
 class Prices:
-    """What is served: nothing in it knows of zray."""
+    """The served object."""
 
     def __init__(self) -> None:
         self.table = {"tea": 3.5}
@@ -37,7 +36,7 @@ class Prices:
         return os.getpid()
 
     def wait_for(self, path: str) -> str:
-        """Keep the program's only thread until there is a file."""
+        """Block the program's only thread until the file exists."""
         while not os.path.exists(path):
             time.sleep(PAUSE_S)
         return path
@@ -52,7 +51,7 @@ class Prices:
         return array * 2
 
     def count(self, begin: int = 0) -> Iterator[int]:
-        """Count without an end."""
+        """Count forever."""
         while True:
             yield begin
             begin += 1
@@ -71,11 +70,11 @@ class Prices:
 
 
 class Program:
-    """The program's process.
+    """A handle to the serving subprocess.
 
     Args:
-        address: as zray.embed() takes it.
-        keys: of the cluster, where it is one of another machine's nodes.
+        address: passed to zray.embed().
+        keys: the cluster's keys, if the node is on another machine.
     """
 
     def __init__(self, address: str, keys: str | None = None) -> None:
@@ -96,24 +95,24 @@ class Program:
         return self.process.stdout.readline().rstrip("\n")
 
     def begin(self, expression: str) -> None:
-        """Have the program evaluate something, and do not wait for what comes of it."""
+        """Send the program an expression to evaluate, without waiting for the result."""
         assert self.process.stdin is not None
         self.process.stdin.write(f"{expression}\n")
         self.process.stdin.flush()
 
     def do(self, expression: str) -> str:
-        """Return what an expression comes to in the program, or the error that it raises."""
+        """Evaluate an expression in the program, and return its value or error as text."""
         self.begin(expression)
         return self.line()
 
     def close(self) -> None:
-        """End it, whatever it is at."""
+        """Kill the program."""
         self.process.kill()
         self.process.communicate()
 
 
 def main(address: str, keys: str | None = None) -> None:
-    """Serve until the parent is gone."""
+    """Serve until the parent closes stdin."""
     embedded = zray.embed(address, namespace=NAMESPACE, **({"keys": keys} if keys else {}))
     names = {**globals(), "embedded": embedded}
     poll = select.poll()

@@ -1,9 +1,4 @@
-"""Names of actors while actors come and go: whoever is told of one can use it.
-
-What    A named actor taken again while its last handle goes, from threads and tasks; its name after
-        kill(), after a failed __init__, after a crash, after a creation that Ctrl-C ended.
-Never   sleeps but inside actors: each round begins where the last one ended.
-"""
+"""Tests actor names under races with creation, release, kill, crashes and Ctrl-C."""
 
 from __future__ import annotations
 
@@ -58,7 +53,7 @@ def get_or_make(name):
         return Named.options(name=name).remote()
 
 
-def test_get_if_exists_gives_up_on_a_name_that_is_taken_and_not_found(monkeypatch):
+def test_get_if_exists_fails_if_the_name_is_taken_but_the_lookup_finds_nothing(monkeypatch):
     holder = take("hidden")
     monkeypatch.setattr("zray.actor.named_handle", lambda _name, _namespace: None)
     with pytest.raises(zray.errors.ActorUnavailableError, match="the name 'hidden' is taken"):
@@ -68,7 +63,7 @@ def test_get_if_exists_gives_up_on_a_name_that_is_taken_and_not_found(monkeypatc
 
 @pytest.mark.parametrize("isolation", ["process", "shared"])
 @pytest.mark.parametrize("taken", [take, get_or_make])
-def test_a_named_actor_is_taken_again_while_its_last_handle_goes(taken, isolation):
+def test_a_named_actor_can_be_requested_while_its_last_handle_is_released(taken, isolation):
     name = f"{taken.__name__}-{isolation}"
     for _ in range(ROUNDS):
         actor = taken(name) if taken is get_or_make else taken(name, isolation=isolation)
@@ -76,7 +71,7 @@ def test_a_named_actor_is_taken_again_while_its_last_handle_goes(taken, isolatio
         del actor
 
 
-def test_many_threads_take_a_named_actor_and_drop_it():
+def test_many_threads_get_and_drop_one_named_actor():
     def once(_number):
         return zray.get(take("churn", isolation="shared").call.remote(), timeout=20)
 
@@ -84,7 +79,7 @@ def test_many_threads_take_a_named_actor_and_drop_it():
         assert min(pool.map(once, range(3 * ROUNDS))) == 1
 
 
-def test_tasks_take_the_actor_that_their_driver_has():
+def test_tasks_get_the_named_actor_that_their_driver_holds():
     @zray.remote(num_cpus=0.25)
     def once():
         return zray.get(take("common").call.remote())
@@ -126,7 +121,7 @@ def test_an_actor_that_restarts_keeps_its_name():
         zray.get(actor.call.remote(), timeout=20)
 
 
-def test_the_name_of_an_actor_whose_init_fails_is_free_for_who_has_heard_of_it():
+def test_the_name_is_free_once_a_caller_has_seen_init_fail():
     for number in range(ROUNDS // 2):
         actor = Named.options(name="fails").remote(f"failure {number}")
         with pytest.raises(ActorDiedError, match=f"failure {number}"):
@@ -137,7 +132,7 @@ def test_the_name_of_an_actor_whose_init_fails_is_free_for_who_has_heard_of_it()
         zray.kill(actor)
 
 
-def test_the_name_of_an_actor_whose_process_died_is_free_for_who_has_heard_of_it():
+def test_the_name_is_free_once_a_caller_has_seen_the_actor_die():
     @zray.remote(num_cpus=0)
     class Fragile:
         def pid(self):
@@ -155,7 +150,7 @@ def test_the_name_of_an_actor_whose_process_died_is_free_for_who_has_heard_of_it
             zray.get(waiting, timeout=20)
 
 
-def test_one_name_in_two_namespaces_is_that_of_two_actors():
+def test_the_same_name_in_two_namespaces_names_two_actors():
     here, there = take("both", namespace="here"), take("both", namespace="there")
     assert here != there
     zray.kill(here)
@@ -165,8 +160,8 @@ def test_one_name_in_two_namespaces_is_that_of_two_actors():
     assert there == take("both", namespace="there")
 
 
-def test_who_asks_for_an_actor_that_ends_waits_until_it_has(tmp_path):
-    """Its only holder was killed in the midst of a call, which runs to its end."""
+def test_get_if_exists_waits_for_an_exiting_actor(tmp_path):
+    """The only holder of the actor was killed during a call, which runs to completion."""
     go, begun = str(tmp_path / "go"), tmp_path / "begun"
 
     @zray.remote(max_retries=0, num_cpus=0)
@@ -185,8 +180,8 @@ def test_who_asks_for_an_actor_that_ends_waits_until_it_has(tmp_path):
 
 
 @pytest.mark.any_driver
-def test_a_creation_that_ctrl_c_has_ended_leaves_no_name_taken():
-    """At any moment of it: each round is interrupted a little later."""
+def test_a_creation_interrupted_by_ctrl_c_leaves_the_name_free():
+    """Each round interrupts the creation a little later."""
     main = threading.main_thread().ident
     assert main is not None
     interrupted = 0

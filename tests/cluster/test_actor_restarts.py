@@ -1,9 +1,4 @@
-"""An actor that lives again: which calls its next life gets, and what the others are told.
-
-What    kill -9 of the process of an actor with max_restarts: idle, with a queue of calls behind one
-        that runs, with threads, shared with others, on an event loop.
-Never   sleeps but inside actors.
-"""
+"""Tests which calls a restarted actor receives, and which errors the other calls raise."""
 
 from __future__ import annotations
 
@@ -26,7 +21,7 @@ POLL_S = 0.005
 
 @zray.remote(max_restarts=-1, num_cpus=0)
 class Lasting:
-    """Writes down what it has begun."""
+    """Logs each call that it starts to a file."""
 
     def pid(self):
         return os.getpid()
@@ -53,7 +48,7 @@ class OnLoop:
 
 
 class Fenced:
-    """Has the token of its __init__, and of each call."""
+    """Reports the fencing tokens of its __init__ and of the current call."""
 
     def __init__(self):
         self.born_with = zray.fencing_token()
@@ -73,13 +68,13 @@ def lines(path):
 
 
 def kill(pid):
-    """Kill a process, and return when it is gone for everybody."""
+    """Kill a process and wait until it has been reaped."""
     os.kill(pid, signal.SIGKILL)
     wait_until(lambda: not os.path.exists(f"/proc/{pid}"))
 
 
 @pytest.mark.parametrize("isolation", ["process", "shared"])
-def test_the_next_call_of_an_idle_actor_whose_process_died_is_answered(isolation):
+def test_an_idle_actor_whose_process_died_answers_the_next_call(isolation):
     actor = Lasting.options(isolation=isolation).remote()
     pid = zray.get(actor.pid.remote(), timeout=20)
     for _ in range(5):
@@ -88,7 +83,7 @@ def test_the_next_call_of_an_idle_actor_whose_process_died_is_answered(isolation
         assert pid != former
 
 
-def test_it_is_answered_at_once_too():
+def test_an_actor_answers_calls_made_immediately_after_its_process_is_killed():
     actor = Lasting.remote()
     pid = zray.get(actor.pid.remote(), timeout=20)
     for _ in range(10):
@@ -98,20 +93,20 @@ def test_it_is_answered_at_once_too():
             try:
                 pid = zray.get(actor.pid.remote(), timeout=20)
             except ActorUnavailableError:
-                continue  # It had begun: the signal takes its time.
+                continue  # The call had started before the signal arrived.
 
 
 @pytest.mark.parametrize("isolation", ["process", "shared"])
-def test_no_call_after_a_kill_is_lost_with_the_killed_life(isolation):
+def test_calls_made_after_kill_are_not_lost_with_the_old_incarnation(isolation):
     for _ in range(20):
         actor = Lasting.options(isolation=isolation).remote()
-        for _ in range(3):  # The first comes before it is known here where the actor lives.
+        for _ in range(3):  # The first kill happens before the driver knows the actor's location.
             zray.kill(actor, no_restart=False)
             zray.get(actor.pid.remote(), timeout=20)
 
 
 @pytest.mark.parametrize("kind", ["main thread", "threads", "event loop"])
-def test_calls_that_had_not_begun_go_to_the_next_life_once_and_in_order(tmp_path, kind):
+def test_unstarted_calls_reach_the_restarted_actor_once_and_in_order(tmp_path, kind):
     running = 1 if kind == "main thread" else 2
     made = OnLoop if kind == "event loop" else Lasting
     actor = made.options(max_concurrency=running).remote()
@@ -131,7 +126,7 @@ def test_calls_that_had_not_begun_go_to_the_next_life_once_and_in_order(tmp_path
     assert running > 1 or again == sorted(again)
 
 
-def test_calls_that_had_begun_are_retried_as_often_as_they_may(tmp_path):
+def test_started_calls_are_retried_up_to_max_task_retries(tmp_path):
     actor = Lasting.options(max_task_retries=1).remote()
     path, go = tmp_path / "notes", tmp_path / "go"
     first = actor.note.remote(str(path), 1, str(go))
@@ -145,7 +140,7 @@ def test_calls_that_had_begun_are_retried_as_often_as_they_may(tmp_path):
     assert [line.split()[1] for line in lines(path)] == ["1", "1", "2"]
 
 
-def test_a_dead_actor_is_said_to_be_dead_and_why(tmp_path):
+def test_the_error_of_a_dead_actor_gives_the_cause(tmp_path):
     actor = Lasting.options(name="mortal", max_restarts=1).remote()
     for _ in range(2):
         kill(zray.get(actor.pid.remote(), timeout=20))
@@ -159,7 +154,7 @@ def test_a_dead_actor_is_said_to_be_dead_and_why(tmp_path):
         assert part in str(error)
 
 
-def test_a_restarting_actor_is_said_to_be_so(tmp_path):
+def test_the_error_of_a_restarting_actor_is_retryable(tmp_path):
     actor = Lasting.remote()
     waiting = actor.note.remote(str(tmp_path / "notes"), 1, str(tmp_path / "never"))
     wait_until(lambda: lines(tmp_path / "notes"))
@@ -173,7 +168,7 @@ def test_a_restarting_actor_is_said_to_be_so(tmp_path):
 
 
 @pytest.mark.parametrize("isolation", ["process", "shared"])
-def test_a_life_that_kill_has_ended_gets_no_call_any_more(isolation):
+def test_a_killed_incarnation_receives_no_more_calls(isolation):
     actor = Lasting.options(isolation=isolation).remote()
     for number in range(10):
         zray.kill(actor, no_restart=False)
@@ -185,14 +180,14 @@ def test_a_life_that_kill_has_ended_gets_no_call_any_more(isolation):
     [(Fenced, {}), (Fenced, {"max_concurrency": 2}), (FencedOnLoop, {})],
     ids=["sync", "threaded", "async"],
 )
-def test_the_fencing_token_of_an_actor_grows_with_each_of_its_lives(kind, options):
+def test_the_fencing_token_grows_with_each_restart(kind, options):
     actor = zray.remote(max_restarts=-1, num_cpus=0, **options)(kind).remote()
     for life in (1, 2, 3):
         assert zray.get(actor.token.remote(), timeout=20) == (life, life)
         zray.kill(actor, no_restart=False)
 
 
-def test_outside_of_actors_there_is_no_fencing_token():
+def test_fencing_token_raises_outside_an_actor():
     with pytest.raises(UserError, match=r"fencing_token\(\) is available only inside an actor"):
         zray.fencing_token()
     with pytest.raises(UserError, match=r"fencing_token\(\)"):

@@ -1,7 +1,4 @@
-"""Sync actors with real processes: births, order, ends, hooks, contexts.
-
-What    What a user sees of an actor's life, in a process of its own and in a shared one.
-"""
+"""Tests synchronous actors, in their own processes and in shared workers."""
 
 import os
 import sys
@@ -137,7 +134,7 @@ class Base:
 
 @zray.remote
 class Model(Base):
-    """Speaks of itself by its name, which is that of what the decorator has made."""
+    """Refers to itself by name, and that name is bound to the decorator's result."""
 
     LAYERS = 3
     made = 0
@@ -158,14 +155,14 @@ class Model(Base):
         return isinstance(self, Model), self.made, Model.made, zray.get(other.layers.remote())
 
 
-def test_a_class_has_its_constants_and_static_methods_by_its_name(isolation):
+def test_an_actor_class_can_reach_its_constants_and_static_methods_by_name(isolation):
     model = Model.options(isolation=isolation).remote()
     assert zray.get(model.layers.remote(), timeout=20) == 8
     assert zray.get(model.others.remote(), timeout=20) == (True, 1, 1, 8)
 
 
 @pytest.mark.parametrize("method", ["exit", "sys_exit", "swallow_and_exit", "__ray_terminate__"])
-def test_an_actor_ends_itself(isolation, method):
+def test_an_actor_can_exit_itself(isolation, method):
     counter = Actor.options(isolation=isolation).remote()
     before = counter.add.remote()
     ends = getattr(counter, method).remote()
@@ -189,7 +186,7 @@ def test_system_methods(isolation):
     assert zray.get(counter.__ray_call__.remote(lambda self, k: self.n * k, 3), timeout=10) == 12
 
 
-def test_an_actors_last_moment(tmp_path, isolation):
+def test_an_actor_runs_its_shutdown_hook_and_destructor_on_exit(tmp_path, isolation):
     class Neat:
         def __init__(self, folder):
             self.folder = folder
@@ -218,14 +215,14 @@ def test_an_actors_last_moment(tmp_path, isolation):
         assert (folder / "shutdown").exists()
 
 
-def test_unpicklable_results_are_the_callers_error(isolation):
+def test_an_unpicklable_result_fails_only_its_call(isolation):
     counter = Actor.options(isolation=isolation).remote()
     with pytest.raises(SerializationError):
         zray.get(counter.unpicklable.remote(), timeout=10)
     assert zray.get(counter.add.remote(), timeout=10) == 1
 
 
-def test_endless_recursion_is_an_error_and_the_actor_lives_on(isolation):
+def test_infinite_recursion_fails_the_call_and_the_actor_survives(isolation):
     counter = Actor.options(isolation=isolation).remote()
     with pytest.raises(RecursionError):
         zray.get(counter.recurse.remote(), timeout=20)
@@ -251,7 +248,7 @@ def test_the_name_of_a_method_is_in_its_errors():
         zray.get(counter.named.options(name="another").remote(), timeout=10)
 
 
-def test_a_method_that_is_not_there_is_named():
+def test_the_error_for_a_missing_method_names_it():
     counter = Actor.remote()
     with pytest.raises(AttributeError, match="missing"):
         counter.missing.remote()
@@ -280,7 +277,7 @@ def test_a_chain_of_shared_actors_may_be_deep():
     assert zray.get(link.depth.remote(), timeout=30) == 30
 
 
-def test_a_killed_shared_actor_takes_no_other_along():
+def test_killing_a_shared_actor_does_not_affect_others():
     victim, witness = (Actor.options(isolation="shared").remote() for _ in range(2))
     assert zray.get([victim.add.remote(), witness.add.remote()], timeout=10) == [1, 1]
     zray.kill(victim)
@@ -328,7 +325,7 @@ def test_the_runtime_context_of_an_actor(isolation):
     assert zray.get(counter.myself.remote(), timeout=10) == counter
 
 
-def test_a_restarted_actor_knows_that_it_is_one():
+def test_a_restarted_actor_reports_that_it_was_reconstructed():
     @zray.remote(max_restarts=1, max_task_retries=1)
     class Phoenix:
         def pid(self):
@@ -343,7 +340,7 @@ def test_a_restarted_actor_knows_that_it_is_one():
     assert zray.get(phoenix.again.remote(), timeout=20) is True
 
 
-def test_what_an_actor_prints_before_it_crashes_arrives(monkeypatch):
+def test_output_printed_before_an_actor_crashes_reaches_the_driver(monkeypatch):
     printed = keep_printed(monkeypatch)
 
     @zray.remote

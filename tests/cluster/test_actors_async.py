@@ -1,7 +1,4 @@
-"""Async actors with real processes: coroutines, their order, awaits, cancels, generators.
-
-What    What users write with `async def` methods, and what must not hold up their loop.
-"""
+"""Tests async actors: concurrency, awaits, cancellation and generators."""
 
 import asyncio
 import time
@@ -78,7 +75,7 @@ def box(request):
     return Actor.options(isolation=request.param).remote()
 
 
-def test_a_call_that_waits_lets_a_later_one_run(box):
+def test_a_waiting_call_lets_a_later_call_run(box):
     taken = box.take.remote()
     zray.get(box.put.remote("x"), timeout=10)
     assert zray.get(taken, timeout=10) == "x"
@@ -90,7 +87,7 @@ def test_hundreds_of_coroutines_wait_at_the_same_time(box):
     assert time.monotonic() - began < 10
 
 
-def test_max_concurrency_bounds_what_runs(box):
+def test_max_concurrency_limits_running_calls(box):
     narrow = Actor.options(max_concurrency=3).remote()
     assert max(zray.get([narrow.stay.remote(0.02) for _ in range(12)], timeout=20)) == 3
 
@@ -101,12 +98,12 @@ def test_plain_methods_run_between_coroutines(box):
     zray.cancel(stays)
 
 
-def test_refs_are_awaited_inside(box):
+def test_methods_can_await_refs(box):
     assert zray.get(box.value_of.remote([later.remote(7)]), timeout=10) == 7
     assert zray.get([box.value_of_task.remote(i) for i in range(20)], timeout=20) == list(range(20))
 
 
-def test_a_blocking_get_inside_a_coroutine_still_ends(box):
+def test_a_blocking_get_inside_a_coroutine_completes(box):
     assert zray.get(box.blocking_get.remote(5), timeout=10) == 5
     assert zray.get(box.state.remote(), timeout=10) == (0, 0)
 
@@ -116,14 +113,14 @@ def test_async_and_plain_generators_stream(box):
     assert [zray.get(ref) for ref in box.plain_count.remote(300)] == list(range(300))
 
 
-def test_a_generators_back_pressure_does_not_hold_up_the_loop(box):
+def test_generator_backpressure_does_not_block_the_loop(box):
     generator = box.count.options(_generator_backpressure_num_objects=2).remote(100)
     assert zray.get(next(generator), timeout=10) == 0
     assert zray.get(box.state.remote(), timeout=10) == (0, 0)
     assert [zray.get(ref) for ref in generator] == list(range(1, 100))
 
 
-def test_an_exception_arrives_as_its_own_type(box):
+def test_an_exception_keeps_its_type(box):
     with pytest.raises(KeyError):
         zray.get(box.fail.remote(), timeout=10)
 
@@ -135,11 +132,11 @@ def test_a_waiting_coroutine_is_cancelled(box):
     with pytest.raises(zray.exceptions.TaskCancelledError) as caught:
         zray.get(stays, timeout=10)
     assert caught.value.task_id == stays.hex()
-    # Its finally clause has run, and the actor lives on.
+    # The finally clause has run, and the actor is still alive.
     assert zray.get(box.state.remote(), timeout=10)[0] == 0
 
 
-def test_a_call_that_waits_for_its_turn_is_cancelled():
+def test_a_queued_call_can_be_cancelled():
     narrow = Actor.options(max_concurrency=1).remote()
     first, second = narrow.stay.remote(60), narrow.stay.remote(60)
     zray.cancel(second)
@@ -151,6 +148,6 @@ def test_a_call_that_waits_for_its_turn_is_cancelled():
         zray.get(first, timeout=10)
 
 
-def test_each_coroutine_knows_its_own_call(box):
+def test_each_coroutine_sees_its_own_task_id(box):
     refs = [box.task_id.remote() for _ in range(20)]
     assert zray.get(refs, timeout=10) == [ref.hex() for ref in refs]

@@ -1,9 +1,4 @@
-"""Actors that end before they could begin, and what an actor that has begun lets go.
-
-What    zray.kill() of an actor that waits for its arguments, for resources, or is in the midst of
-        __init__; the end of a job; arguments of constructors and of maps.
-Never   waits for a method of an actor that must not live.
-"""
+"""Tests actors that are killed before they start, and the release of constructor arguments."""
 
 import os
 
@@ -62,7 +57,7 @@ def is_dead(actor):
 
 
 def assert_dead(actor, call):
-    """It is dead, and who calls it is told."""
+    """Assert that the actor is dead and that its calls raise ActorDiedError."""
     for ref in (call, actor.method.remote()):
         with pytest.raises(ActorDiedError, match="kill"):
             zray.get(ref, timeout=10)
@@ -76,7 +71,7 @@ def name(request):
 
 @isolation
 @pytest.mark.parametrize("no_restart", [True, False])
-def test_an_actor_killed_at_once_is_dead(kind, no_restart, name):
+def test_an_actor_killed_right_after_creation_is_dead(kind, no_restart, name):
     actor = kind.options(name=name).remote()
     call = actor.method.remote()
     zray.kill(actor, no_restart=no_restart)
@@ -89,7 +84,7 @@ def test_an_actor_killed_at_once_is_dead(kind, no_restart, name):
 
 
 @isolation
-def test_an_actor_killed_while_its_arguments_are_made_is_dead(kind, tmp_path, name):
+def test_an_actor_killed_while_waiting_for_arguments_is_dead(kind, tmp_path, name):
     path = str(tmp_path / "go")
     actor = kind.options(name=name).remote(wait_for.remote(path))
     call = actor.method.remote()
@@ -102,7 +97,7 @@ def test_an_actor_killed_while_its_arguments_are_made_is_dead(kind, tmp_path, na
     assert is_dead(actor)
 
 
-def test_an_actor_killed_while_its_arguments_are_made_is_dead_for_others(tmp_path):
+def test_other_callers_see_the_death_of_an_actor_killed_while_waiting_for_arguments(tmp_path):
     path = str(tmp_path / "go")
     other = PROCESS.remote()
     actor = PROCESS.remote(wait_for.remote(path))
@@ -113,7 +108,7 @@ def test_an_actor_killed_while_its_arguments_are_made_is_dead_for_others(tmp_pat
     open(path, "w").close()
 
 
-def test_an_actor_killed_by_another_process_while_its_arguments_are_made_is_dead(tmp_path, name):
+def test_another_process_can_kill_an_actor_that_waits_for_arguments(tmp_path, name):
     path = str(tmp_path / "go")
     actor = PROCESS.options(name=name).remote(wait_for.remote(path))
     call = actor.method.remote()
@@ -136,7 +131,7 @@ def test_an_actor_killed_while_it_waits_for_resources_is_dead(kind, name):
 
 
 @isolation
-def test_an_actor_killed_in_the_midst_of_its_init_is_dead(kind, tmp_path, name):
+def test_an_actor_killed_during_init_is_dead(kind, tmp_path, name):
     begun, until = str(tmp_path / "begun"), str(tmp_path / "until")
     actor = kind.options(name=name, num_cpus=2).remote(begun=begun, until=until)
     call = actor.method.remote()
@@ -148,7 +143,7 @@ def test_an_actor_killed_in_the_midst_of_its_init_is_dead(kind, tmp_path, name):
     assert zray.get(again.method.remote(), timeout=20) == 0
 
 
-def test_of_an_actor_killed_in_the_midst_of_its_init_nothing_stays_in_a_shared_worker(tmp_path):
+def test_a_shared_worker_frees_an_actor_killed_during_init(tmp_path):
     class Heavy(_Actor):
         def __del__(self):
             open(tmp_path / "gone", "w").close()
@@ -163,7 +158,7 @@ def test_of_an_actor_killed_in_the_midst_of_its_init_nothing_stays_in_a_shared_w
     wait_until(lambda: (tmp_path / "gone").exists())
 
 
-def test_an_actor_killed_behind_others_of_its_worker_is_never_made(tmp_path):
+def test_an_actor_killed_while_queued_in_a_shared_worker_is_never_constructed(tmp_path):
     until = str(tmp_path / "until")
     begun = [str(tmp_path / f"begun{number}") for number in range(8)]
     actors = [SHARED.remote(begun=path, until=until) for path in begun]
@@ -178,7 +173,7 @@ def test_an_actor_killed_behind_others_of_its_worker_is_never_made(tmp_path):
     assert len(early) <= sum(map(os.path.exists, begun)) <= 2, "one for each shared worker"
 
 
-def test_a_named_actor_whose_arguments_come_later_has_its_name_at_once(tmp_path, name):
+def test_a_named_actor_reserves_its_name_while_waiting_for_arguments(tmp_path, name):
     path = str(tmp_path / "go")
     actor = PROCESS.options(name=name).remote(wait_for.remote(path))
     with pytest.raises(zray.exceptions.NameTakenError):
@@ -197,19 +192,19 @@ def make_one():
     return PROCESS.remote()
 
 
-def test_an_actor_made_by_a_task_belongs_to_the_job():
+def test_an_actor_created_by_a_task_belongs_to_the_job():
     actor = zray.get(make_one.remote(), timeout=20)
     zray.get(actor.method.remote(), timeout=20)
     job = zray.get_runtime_context().get_job_id()
     assert {row["job_id"] for row in ask("actors")} == {job}
 
 
-# -- what is let go --------------------------------------------------------------------------------
+# -- release of arguments ------------------------------------------------------------------------
 
 
 @isolation
 @pytest.mark.parametrize("large", [True, False])
-def test_arguments_of_a_constructor_go_when_it_has_run(kind, large):
+def test_constructor_arguments_are_released_after_init(kind, large):
     value = np.ones(4 * MB, "u1")
     actor = kind.remote(value if large else zray.put(value), [zray.put(value)])
     assert zray.get(actor.method.remote(), timeout=20) == 2
@@ -217,7 +212,7 @@ def test_arguments_of_a_constructor_go_when_it_has_run(kind, large):
     assert zray.get(actor.method.remote(), timeout=20) == 2
 
 
-def test_arguments_of_a_constructor_stay_as_long_as_it_may_restart():
+def test_constructor_arguments_are_kept_while_the_actor_can_restart():
     value = np.ones(4 * MB, "u1")
     actor = PROCESS.options(max_restarts=1, max_task_retries=-1).remote(
         [zray.put(value)], zray.put(value)
@@ -237,7 +232,7 @@ def test_a_dead_restartable_actor_releases_its_arguments_while_the_driver_is_idl
     wait_until(lambda: not ask("objects"))
 
 
-def test_items_of_a_map_go_when_it_is_over():
+def test_map_items_are_released_when_the_map_finishes():
     values = zray.get(
         zray.remote(lambda item: len(item)).map([[zray.put(np.ones(MB, "u1"))] for _ in range(8)])
     )
@@ -245,11 +240,11 @@ def test_items_of_a_map_go_when_it_is_over():
     wait_for_empty_store()
 
 
-def test_no_call_is_lost_when_an_actor_of_a_shared_worker_starts_again_in_the_same_one(tmp_path):
-    """Calls sent again can overtake both the end of the old life and the start of the new one."""
+def test_no_call_is_lost_when_an_actor_restarts_in_the_same_shared_worker(tmp_path):
+    """Resent calls can overtake both the old incarnation's exit and the new one's start."""
     options = {"max_restarts": -1, "max_task_retries": -1}
     stays = SHARED.options(name="stays").remote()
-    zray.get(stays.method.remote(), timeout=20)  # So that the worker lives on.
+    zray.get(stays.method.remote(), timeout=20)  # Keeps the worker alive.
     for number in range(10):
         actor = SHARED.options(**options).remote()
         hold = str(tmp_path / f"hold{number}")

@@ -1,7 +1,4 @@
-"""Threaded actors and concurrency groups with real processes.
-
-What    Methods at the same time, limits, groups, waits inside, order.
-"""
+"""Tests threaded actors and concurrency groups."""
 
 import threading
 import time
@@ -86,14 +83,14 @@ Actor = zray.remote(Gate)
 
 
 @pytest.mark.parametrize("isolation", ["process", "shared"])
-def test_one_call_opens_the_gate_that_another_waits_at(isolation):
+def test_one_call_can_unblock_another(isolation):
     gate = Actor.options(max_concurrency=2, isolation=isolation).remote()
     waiting = gate.wait_open.remote()
     zray.get(gate.open.remote(), timeout=10)
     assert zray.get(waiting, timeout=10) is True
 
 
-def test_max_concurrency_bounds_what_runs():
+def test_max_concurrency_limits_running_calls():
     gate = Actor.options(max_concurrency=4).remote()
     assert max(zray.get([gate.stay.remote(0.03) for _ in range(20)], timeout=20)) == 4
 
@@ -104,7 +101,7 @@ def test_all_threads_may_wait_in_get():
     assert zray.get(refs, timeout=30) == list(range(60))
 
 
-def test_a_result_leaves_while_other_calls_run():
+def test_a_result_is_sent_while_other_calls_run():
     gate = Actor.options(max_concurrency=2).remote()
     slow = gate.wait_open.remote()
     assert zray.get(gate.stay.remote(0), timeout=5) >= 1
@@ -112,7 +109,7 @@ def test_a_result_leaves_while_other_calls_run():
     assert zray.get(slow, timeout=10)
 
 
-def test_groups_have_limits_of_their_own():
+def test_each_group_has_its_own_limit():
     gate = Actor.options(concurrency_groups={"io": 2, "fast": 1}).remote()
     blocked = gate.wait_open.remote()  # The default group has one thread.
     assert zray.get([gate.io_stay.remote(0.02) for _ in range(8)], timeout=20)[-1] == 3
@@ -121,7 +118,7 @@ def test_groups_have_limits_of_their_own():
     assert zray.get(blocked, timeout=10)
 
 
-def test_an_unknown_group_is_named():
+def test_the_error_for_an_unknown_group_names_it():
     gate = Actor.options(max_concurrency=2).remote()
     with pytest.raises(zray.exceptions.OptionError, match="nowhere"):
         zray.get(gate.state.options(concurrency_group="nowhere").remote(), timeout=10)
@@ -134,7 +131,7 @@ def test_a_group_of_one_keeps_the_callers_order():
     assert zray.get(gate.notes.remote(), timeout=20) == list(range(300))
 
 
-def test_a_group_of_one_has_a_thread_of_its_own():
+def test_a_group_of_one_has_its_own_thread():
     @zray.remote(concurrency_groups={"one": 1, "other": 1})
     class Keeps:
         def __init__(self):
@@ -155,7 +152,7 @@ def test_a_group_of_one_has_a_thread_of_its_own():
     assert len(set(threads)) == 3
 
 
-def test_each_thread_knows_its_own_call():
+def test_each_thread_sees_its_own_task_id():
     gate = Actor.options(max_concurrency=8).remote()
     refs = [gate.task_id.remote() for _ in range(32)]
     assert zray.get(refs, timeout=20) == [ref.hex() for ref in refs]

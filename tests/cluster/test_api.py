@@ -1,8 +1,4 @@
-"""get, put, wait, map, cancel, kill, get_actor: what they return and what they refuse.
-
-What    Every argument of the module-level functions, right and wrong; refs of maps; the node's
-        word on itself; the timeline.
-"""
+"""Tests the results and argument checks of get, put, wait, map, cancel, kill and get_actor."""
 
 import json
 import os
@@ -46,7 +42,7 @@ def test_get_of_an_empty_list_is_an_empty_list():
     assert zray.get(()) == []
 
 
-def test_get_with_timeout_zero_only_looks(tmp_path):
+def test_get_with_timeout_zero_does_not_block(tmp_path):
     ref = wait_for.remote(str(tmp_path / "go"))
     with pytest.raises(zray.exceptions.GetTimeoutError) as caught:
         zray.get(ref, timeout=0)
@@ -59,13 +55,13 @@ def test_get_with_timeout_zero_only_looks(tmp_path):
 
 
 @pytest.mark.parametrize("wrong", [3, "ref", None, {"a": 1}, double, [3], [[]], b"x"])
-def test_get_refuses_what_is_no_ref(wrong):
+def test_get_rejects_non_refs(wrong):
     with pytest.raises(TypeError, match="ObjectRef"):
         zray.get(wrong)
 
 
 @pytest.mark.parametrize("call", [zray.get, lambda ref, timeout: zray.wait([ref], timeout=timeout)])
-def test_a_timeout_is_a_number_of_seconds_that_is_not_negative(call):
+def test_a_timeout_must_be_a_non_negative_number(call):
     with pytest.raises(ValueError, match="0 or more"):
         call(zray.put(1), timeout=-1)
     with pytest.raises(TypeError, match="seconds"):
@@ -74,7 +70,7 @@ def test_a_timeout_is_a_number_of_seconds_that_is_not_negative(call):
         call(zray.put(1), timeout=float("nan"))
 
 
-def test_get_writable_gives_memory_of_its_own():
+def test_get_writable_returns_a_private_copy():
     ref = zray.put(np.zeros(100_000))
     mine = zray.get(ref, writable=True)
     mine[0] = 7
@@ -152,7 +148,7 @@ def test_the_refs_of_a_map_are_a_sequence_of_ordinary_refs():
     assert zray.get(list(refs)) == zray.get(refs) == [2 * i for i in range(5000)]
 
 
-def test_a_map_goes_along_as_an_argument():
+def test_a_map_result_can_be_passed_as_an_argument():
     @zray.remote
     def total(refs):
         return sum(zray.get(refs))
@@ -161,7 +157,7 @@ def test_a_map_goes_along_as_an_argument():
     assert zray.get(total.remote([*double.map(range(10))]), timeout=20) == 90
 
 
-def test_map_takes_iterators_empty_ones_and_refs_among_its_items():
+def test_map_accepts_iterators_empty_inputs_and_refs():
     assert zray.get(double.map(iter([1, 2]))) == [2, 4]
     assert zray.get(double.map(i for i in range(3))) == [0, 2, 4]
     assert zray.get(double.map([])) == []
@@ -169,7 +165,7 @@ def test_map_takes_iterators_empty_ones_and_refs_among_its_items():
     assert zray.get(double.map([1, zray.put(2), double.remote(2)]), timeout=20) == [2, 4, 8]
 
 
-def test_an_error_in_a_map_is_the_error_of_its_item_only():
+def test_an_error_in_a_map_fails_only_its_item():
     @zray.remote
     def inverse(x):
         return 1 / x
@@ -182,14 +178,14 @@ def test_an_error_in_a_map_is_the_error_of_its_item_only():
         zray.get(refs[3])
 
 
-def test_an_item_that_is_an_error_spoils_no_other_item():
+def test_a_failed_input_fails_only_its_map_item():
     refs = double.map([1, fail.remote("spoiled"), 3])
     assert zray.get([refs[0], refs[2]], timeout=20) == [2, 6]
     with pytest.raises(KeyError, match="spoiled"):
         zray.get(refs[1], timeout=20)
 
 
-def test_map_takes_an_item_of_each_iterable_until_the_shortest_ends():
+def test_map_zips_its_iterables():
     @zray.remote
     def power(base, exponent, plus=0):
         return base**exponent + plus
@@ -201,7 +197,7 @@ def test_map_takes_an_item_of_each_iterable_until_the_shortest_ends():
         power.map([1], [2], [3], [4])
 
 
-def test_map_is_for_functions_of_one_argument_and_one_return():
+def test_map_checks_the_number_of_arguments_and_returns():
     @zray.remote
     def add(x, y):
         return x + y
@@ -212,7 +208,7 @@ def test_map_is_for_functions_of_one_argument_and_one_return():
         double.options(num_returns=2).map([1])
 
 
-def test_get_of_a_map_that_is_late_says_how_many_are_missing(tmp_path):
+def test_a_map_timeout_reports_how_many_results_are_missing(tmp_path):
     refs = wait_for.map([str(tmp_path / "go")] * 3)
     with pytest.raises(zray.exceptions.GetTimeoutError, match="3 of 3"):
         zray.get(refs, timeout=0.05)
@@ -237,7 +233,7 @@ def test_parameters_may_have_any_name():
 # -- cancel and kill -------------------------------------------------------------------------------
 
 
-def test_a_queued_task_is_cancelled_before_it_begins(tmp_path):
+def test_a_queued_task_is_cancelled_before_it_starts(tmp_path):
     @zray.remote
     def occupy(started):
         started.touch()
@@ -265,7 +261,7 @@ def test_a_task_that_waits_for_its_arguments_is_cancelled(tmp_path):
     assert zray.get(late, timeout=20)
 
 
-def test_a_call_that_waits_for_its_arguments_is_cancelled_and_the_next_one_runs(tmp_path):
+def test_cancelling_a_call_that_waits_for_arguments_lets_the_next_call_run(tmp_path):
     late = wait_for.remote(str(tmp_path / "go"))
     counter = Counter.remote()
     held = counter.add.remote(late)
@@ -286,7 +282,7 @@ def test_a_finished_task_keeps_its_value():
     assert zray.get(ref) == 8
 
 
-def test_force_ends_a_task_that_does_not_listen():
+def test_force_cancels_a_task_that_ignores_interrupts():
     @zray.remote
     def deaf():
         while True:
@@ -304,7 +300,7 @@ def test_force_ends_a_task_that_does_not_listen():
         zray.get(ref, timeout=20)
 
 
-def test_cancel_refuses_what_it_cannot_cancel():
+def test_cancel_rejects_invalid_arguments():
     counter = Counter.remote()
     with pytest.raises(TypeError, match="ObjectRef"):
         zray.cancel("ref")
@@ -363,10 +359,10 @@ def test_get_actor_finds_names_in_their_namespace():
     wait_until(lambda: not zray.util.list_named_actors(all_namespaces=True))
 
 
-# -- what runs where -------------------------------------------------------------------------------
+# -- actor classes, threads and the timeline -----------------------------------------------------
 
 
-def test_the_base_class_makes_actors_and_plain_instances():
+def test_the_Actor_base_class_creates_actors_and_plain_instances():
     class Tally(zray.Actor):
         def __init__(self, start):
             self.n = start

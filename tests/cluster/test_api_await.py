@@ -1,8 +1,4 @@
-"""Refs in event loops and with concurrent.futures.
-
-What    await, gather, wait, wait_for, shield, as_completed, timeouts, a loop that runs before
-        init(); ObjectRef.future(); awaiting a map and a generator.
-"""
+"""Tests refs with asyncio and concurrent.futures."""
 
 import asyncio
 import concurrent.futures
@@ -26,7 +22,7 @@ def lookup(key):
     return {}[key]
 
 
-def test_a_ref_is_awaited_for_its_value_or_its_error():
+def test_awaiting_a_ref_returns_its_value_or_raises_its_error():
     async def main():
         assert await double.remote(2) == 4
         assert await zray.put(5) == 5
@@ -53,7 +49,7 @@ def test_gather_and_as_completed_take_refs():
     asyncio.run(main())
 
 
-def test_wait_for_and_timeout_stop_waiting_and_leave_the_task_alone(tmp_path):
+def test_asyncio_timeouts_do_not_cancel_the_task(tmp_path):
     async def main():
         slow = wait_for.remote(str(tmp_path / "go"))
         with pytest.raises(TimeoutError):
@@ -106,7 +102,7 @@ def test_refs_are_awaited_in_two_loops_of_two_threads():
     assert results == [9900, 9900]
 
 
-def test_a_loop_that_closes_before_the_result_harms_nobody(tmp_path):
+def test_a_loop_may_close_before_the_result_arrives(tmp_path):
     slow = wait_for.remote(str(tmp_path / "go"))
 
     async def give_up():
@@ -124,7 +120,7 @@ async def _value(ref):
     return await ref
 
 
-def test_a_map_is_awaited_whole():
+def test_awaiting_a_map_returns_all_results():
     async def main():
         assert await double.map(range(5000)) == [2 * i for i in range(5000)]
         assert await double.map([]) == []
@@ -168,7 +164,7 @@ def test_a_future_calls_back_once(tmp_path):
     assert called.wait(20)
 
 
-def test_a_loop_that_ran_before_init_uses_zray():
+def test_a_loop_started_before_init_can_use_zray():
     zray.shutdown()
 
     async def main():

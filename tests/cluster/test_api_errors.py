@@ -1,9 +1,4 @@
-"""What a wrong program is told, at the line that is wrong.
-
-What    Calls that don't fit, options, resources, values and functions that can't be sent, errors
-        of tasks and actors as they reach the driver.
-Never   accepts an error that does not name what is at fault.
-"""
+"""Tests that errors are raised at the faulty line and name what is at fault."""
 
 import asyncio
 import threading
@@ -45,10 +40,10 @@ def iter_forever():
         yield 1
 
 
-# -- calls that do not fit -------------------------------------------------------------------------
+# -- invalid calls -------------------------------------------------------------------------------
 
 
-def test_remote_things_are_not_called_directly():
+def test_remote_functions_and_classes_cannot_be_called_directly():
     with pytest.raises(TypeError, match=r"add\.remote"):
         add(1)
     with pytest.raises(TypeError, match=r"Counter\.remote"):
@@ -59,7 +54,7 @@ def test_remote_things_are_not_called_directly():
     assert Counter.__wrapped__(1).add(2) == 3
 
 
-def test_arguments_that_do_not_fit_are_refused_where_the_call_is_made():
+def test_arguments_that_do_not_match_the_signature_are_rejected_at_the_call_site():
     for call in (
         lambda: add.remote(),
         lambda: add.remote(1, 2, 3),
@@ -75,12 +70,12 @@ def test_arguments_that_do_not_fit_are_refused_where_the_call_is_made():
     assert zray.get(add.remote(x=1)) == 2
 
 
-def test_a_method_that_is_not_there_is_an_attribute_error():
+def test_a_missing_method_raises_attribute_error():
     with pytest.raises(AttributeError, match="subtract"):
         Counter.remote(1).subtract
 
 
-def test_what_is_remote_already_or_async_is_not_decorated():
+def test_remote_rejects_async_functions_and_already_remote_objects():
     with pytest.raises(TypeError, match="remote already"):
         zray.remote(add)
     with pytest.raises(TypeError, match="async"):
@@ -120,14 +115,14 @@ def test_what_is_remote_already_or_async_is_not_decorated():
         ("method", {"num_cpus": 1}, "num_cpus"),
     ],
 )
-def test_a_wrong_option_is_named(kind, options, named):
+def test_the_error_for_an_invalid_option_names_it(kind, options, named):
     take = {"task": add.options, "actor": Counter.options, "method": zray.method}[kind]
     with pytest.raises(errors.OptionError, match=named):
         take(**options)
 
 
 @pytest.mark.on_the_node("in a cluster it waits for a node that could run it")
-def test_a_task_that_can_never_run_says_so_at_once():
+def test_an_infeasible_task_fails_immediately():
     with pytest.raises(errors.TaskUnschedulableError, match="99 CPU") as caught:
         add.options(num_cpus=99).remote(1)
     assert caught.value.request == {"CPU": 99}
@@ -142,10 +137,10 @@ def test_a_task_that_can_never_run_says_so_at_once():
         add.options(resources={"licence": 2}).map([1])
 
 
-# -- what cannot be sent ---------------------------------------------------------------------------
+# -- serialization errors ------------------------------------------------------------------------
 
 
-def test_an_argument_that_cannot_be_pickled_is_named():
+def test_an_unpicklable_argument_raises_serialization_error():
     with pytest.raises(errors.SerializationError, match="lock"):
         add.remote({"settings": {"lock": threading.Lock()}})
     with pytest.raises(errors.SerializationError):
@@ -157,7 +152,7 @@ def test_an_argument_that_cannot_be_pickled_is_named():
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
-def test_a_closure_that_cannot_be_pickled_is_named():
+def test_the_error_for_an_unpicklable_closure_names_the_variable():
     guard = threading.Lock()
 
     @zray.remote
@@ -177,7 +172,7 @@ def test_a_closure_that_cannot_be_pickled_is_named():
         Guarded.remote()
 
 
-def test_a_huge_closure_is_warned_of_and_then_refused():
+def test_a_large_closure_warns_and_a_huge_one_is_rejected():
     large = np.ones(12 << 20, dtype=np.uint8)
 
     @zray.remote
@@ -197,7 +192,7 @@ def test_a_huge_closure_is_warned_of_and_then_refused():
         refused.remote()
 
 
-def test_a_result_that_cannot_be_pickled_is_the_error_of_its_task_only():
+def test_an_unpicklable_result_fails_only_its_task():
     @zray.remote
     def make(fine):
         return fine if fine else threading.Lock()
@@ -212,7 +207,7 @@ def test_a_result_that_cannot_be_pickled_is_the_error_of_its_task_only():
         zray.get(refs[1], timeout=20)
 
 
-def test_an_exception_that_cannot_be_pickled_still_tells_its_story():
+def test_an_unpicklable_exception_is_still_reported_by_name():
     class Stubborn(Exception):
         def __init__(self, code, lock):
             super().__init__("stubborn")
@@ -231,7 +226,7 @@ def test_an_exception_that_cannot_be_pickled_still_tells_its_story():
 
 
 class Refused(ValueError):
-    """A user's own error."""
+    """A user-defined exception."""
 
     def __init__(self, code):
         super().__init__(f"refused with {code}")
@@ -266,7 +261,7 @@ class Reader:
         return next(self.lines)
 
 
-def test_the_end_of_an_actor_s_iterator_ends_the_loop_of_its_caller():
+def test_stop_iteration_from_an_actor_method_reaches_the_caller():
     reader = zray.remote(Reader).remote()
     assert [zray.get(reader.read.remote(), timeout=20) for _ in "ab"] == ["a", "b"]
     with pytest.raises(StopIteration):
@@ -274,7 +269,7 @@ def test_the_end_of_an_actor_s_iterator_ends_the_loop_of_its_caller():
 
 
 @pytest.mark.parametrize("kind", [StopIteration, asyncio.CancelledError, KeyboardInterrupt])
-def test_what_a_coroutine_cannot_raise_as_its_own_is_awaited_as_a_task_error(kind):
+def test_exceptions_that_a_coroutine_cannot_raise_are_awaited_as_task_error(kind):
     @zray.remote
     def fail():
         raise kind("a task's own")
@@ -291,7 +286,7 @@ def test_what_a_coroutine_cannot_raise_as_its_own_is_awaited_as_a_task_error(kin
         zray.get(fail.remote(), timeout=20)
 
 
-def test_a_group_is_split_by_its_members_types():
+def test_a_remote_exception_group_works_with_except_star():
     @zray.remote
     def fail():
         raise ExceptionGroup("several", [Refused(1), KeyError("row")])
@@ -306,7 +301,7 @@ def test_a_group_is_split_by_its_members_types():
     assert found == [1, ("row",)]
 
 
-def test_an_error_travels_through_tasks_that_take_it():
+def test_an_error_propagates_to_dependent_tasks():
     @zray.remote
     def fail():
         raise Refused(1)
@@ -327,7 +322,7 @@ def test_an_error_travels_through_tasks_that_take_it():
             zray.get(victim, timeout=20)
 
 
-def test_an_actor_whose_init_fails_is_dead_and_says_why():
+def test_an_actor_whose_init_fails_is_dead_and_reports_the_cause():
     @zray.remote
     class Broken:
         def __init__(self):
@@ -342,7 +337,7 @@ def test_an_actor_whose_init_fails_is_dead_and_says_why():
             zray.get(broken.use.remote(), timeout=20)
 
 
-def test_num_returns_that_do_not_match_are_the_error_of_the_task():
+def test_a_num_returns_mismatch_fails_the_task():
     @zray.remote(num_returns=2)
     def three():
         return 1, 2, 3
@@ -351,7 +346,7 @@ def test_num_returns_that_do_not_match_are_the_error_of_the_task():
         zray.get(three.remote(), timeout=20)
 
 
-def test_no_warning_is_given_for_a_program_that_is_right():
+def test_a_correct_program_produces_no_warnings():
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         assert zray.get(add.remote(1)) == 2

@@ -1,9 +1,4 @@
-"""The life of a session: init, shutdown, fork, and what is left behind.
-
-What    init twice, after shutdown, with options right and wrong, in threads; refs and handles of
-        a session that has ended; forked children; the leak check.
-Never   shares a session between tests.
-"""
+"""Tests the lifecycle of a session: init, shutdown, fork and cleanup."""
 
 import asyncio
 import logging
@@ -43,7 +38,7 @@ class Reader:
 # -- init ----
 
 
-def test_init_returns_where_the_node_is_and_ends_it_as_a_context_manager():
+def test_init_returns_a_context_manager_with_the_node_address():
     with zray.init(num_cpus=1, resources={"disk": 3}) as context:
         assert os.path.isdir(context.address)
         assert context["node_id"] == context.node_id == zray.nodes()[0]["NodeID"]
@@ -55,20 +50,20 @@ def test_init_returns_where_the_node_is_and_ends_it_as_a_context_manager():
 
 
 @pytest.mark.parametrize(("given", "ledgers"), [({}, 1), ({"lineage_bytes": 0}, 0)])
-def test_init_takes_what_else_a_node_can_be_told(given, ledgers):
+def test_init_forwards_extra_options_to_the_node(given, ledgers):
     zray.init(num_cpus=1, **given)
     assert zray.get(double.remote(1)) == 2
     assert zray.state.ask("status")["gcs"]["ledgers"] == ledgers
 
 
-def test_init_twice_is_an_error_unless_told_otherwise():
+def test_a_second_init_raises_unless_ignore_reinit_error_is_set():
     first = zray.init(num_cpus=1)
     with pytest.raises(errors.OptionError, match="ignore_reinit_error"):
         zray.init(num_cpus=1)
     assert zray.init(ignore_reinit_error=True).node_id == first.node_id
 
 
-def test_init_works_again_after_shutdown_and_functions_and_classes_go_on():
+def test_remote_functions_and_classes_work_after_shutdown_and_a_new_init():
     for _ in range(3):
         zray.init(num_cpus=1)
         assert zray.get(double.remote(4)) == 8
@@ -77,7 +72,7 @@ def test_init_works_again_after_shutdown_and_functions_and_classes_go_on():
         zray.shutdown()
 
 
-def test_the_first_call_starts_a_node_where_nobody_called_init():
+def test_the_first_call_starts_a_node_if_init_was_not_called():
     assert zray.get(double.remote(4)) == 8
     assert zray.is_initialized()
 
@@ -145,7 +140,7 @@ def test_options_of_a_running_node_are_refused_when_joining_it():
         ({"driver_port": 70000}, "driver_port"),
     ],
 )
-def test_init_refuses_what_it_does_not_honour_and_names_the_option(options, option):
+def test_init_rejects_unsupported_options_by_name(options, option):
     with pytest.raises(errors.OptionError) as caught:
         zray.init(**options)
     assert caught.value.option == option
@@ -153,7 +148,7 @@ def test_init_refuses_what_it_does_not_honour_and_names_the_option(options, opti
     assert not zray.is_initialized()
 
 
-def test_options_of_ray_that_ask_for_nothing_pass():
+def test_init_accepts_harmless_ray_options():
     zray.init(
         num_cpus=1,
         include_dashboard=False,
@@ -173,7 +168,7 @@ def test_options_of_ray_that_ask_for_nothing_pass():
     logging.getLogger("zray").setLevel(logging.NOTSET)
 
 
-def test_there_is_no_node_at_an_address_where_none_is(tmp_path):
+def test_init_fails_if_no_node_runs_at_the_address(tmp_path):
     with pytest.raises(errors.NodeStartError, match="no node"):
         zray.init(str(tmp_path))
 
@@ -193,12 +188,12 @@ def test_the_environment_of_a_job_reaches_tasks_actors_and_nested_tasks():
     assert "COLOUR" not in os.environ
 
 
-def test_the_node_lives_in_the_folder_it_is_given(run_folder):
+def test_the_node_directory_is_under_temp_dir(run_folder):
     context = zray.init(num_cpus=1, _temp_dir=str(run_folder / "t"))
     assert context.address.startswith(str(run_folder / "t"))
 
 
-# -- after the end ----
+# after shutdown
 
 
 def test_an_array_outlives_the_session_it_came_from():
@@ -246,7 +241,7 @@ def _in_child(function) -> str:
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-def test_zray_in_a_forked_child_is_a_typed_error_that_says_what_to_do():
+def test_using_zray_in_a_forked_child_raises_an_error_with_advice():
     zray.init(num_cpus=3)
     late, counter = wait_for.remote("/nowhere"), Counter.remote()
     uses = [
@@ -270,7 +265,7 @@ def test_zray_in_a_forked_child_is_a_typed_error_that_says_what_to_do():
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-def test_a_forked_child_starts_a_session_of_its_own():
+def test_a_forked_child_can_start_its_own_session():
     node = zray.init(num_cpus=1).node_id
 
     def child():
@@ -286,13 +281,13 @@ def test_a_forked_child_starts_a_session_of_its_own():
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-def test_a_forked_child_that_ends_or_shuts_down_leaves_the_parents_node_alone():
+def test_shutdown_in_a_forked_child_does_not_affect_the_parent():
     zray.init(num_cpus=1)
     assert _in_child(zray.shutdown) == "None"
     assert zray.get(double.remote(3)) == 6
 
 
-# -- nothing is left ----
+# cleanup
 
 
 def test_shutdown_leaves_nothing_behind(no_leaks):
@@ -332,7 +327,7 @@ def test_a_program_that_ends_without_shutdown_leaves_nothing(tmp_path):
     assert not os.listdir(tmp_path)
 
 
-def test_a_node_that_is_killed_is_a_typed_error_and_the_next_session_works():
+def test_a_killed_node_raises_node_died_error_and_the_next_session_works():
     zray.init(num_cpus=1)
     counter = Counter.remote()
     zray.get(counter.add.remote())
@@ -352,6 +347,6 @@ def test_a_node_that_is_killed_is_a_typed_error_and_the_next_session_works():
     assert zray.get(double.remote(1)) == 2
 
 
-def test_the_size_of_the_store_is_no_resource_of_ones_own():
+def test_object_store_memory_is_rejected_as_a_custom_resource():
     with pytest.raises(errors.NodeStartError, match="an option of its own"):
         zray.init(num_cpus=1, resources={"object_store_memory": 1e9})

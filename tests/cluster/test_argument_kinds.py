@@ -1,9 +1,4 @@
-"""What programs pass with a call: the values are right, and nothing is kept for longer.
-
-What    Shared refs, results of tasks, values of the program's classes, and arrays in slabs, by
-        the thousand as well as alone; what they take of the store, which comes back to 0.
-Never   measures: scripts/bench does.
-"""
+"""Tests that each kind of argument arrives intact and is released afterwards."""
 
 import os
 import signal
@@ -35,7 +30,7 @@ def add(left, right=0, *, more=0):
 
 @zray.remote
 def changed(array):
-    array += 1  # Its own: whoever sent it sees nothing of this.
+    array += 1  # This is a private copy: the sender does not see the change.
     return float(array.sum())
 
 
@@ -57,7 +52,7 @@ class Memory:
         return float(self.kept[0].sum())
 
 
-def test_thousands_of_tasks_share_a_ref(node):
+def test_many_tasks_share_a_ref(node):
     weights = zray.put(np.arange(100_000.0))
     small = zray.put(3)
     refs = [pick.remote(weights, i) for i in range(MANY)]
@@ -67,7 +62,7 @@ def test_thousands_of_tasks_share_a_ref(node):
     assert zray.get(refs) == expected
 
 
-def test_a_worker_lets_go_of_what_it_has_kept_from_call_to_call(node):
+def test_a_worker_releases_arguments_cached_between_calls(node):
     for value in range(5):
         weights = zray.put(np.full(100_000, float(value)))
         assert zray.get([pick.remote(weights, i) for i in range(20)]) == [value] * 20
@@ -86,7 +81,7 @@ class AsyncActor:
 
 
 @pytest.mark.parametrize("kind", [Memory, AsyncActor])
-def test_an_actor_lets_go_of_what_it_was_passed_again_and_again(node, kind):
+def test_an_actor_releases_a_repeatedly_passed_argument(node, kind):
     actor = kind.remote()
     weights = zray.put(np.ones(100_000))
     zray.get([actor.change.remote(weights) for _ in range(20)])
@@ -95,7 +90,7 @@ def test_an_actor_lets_go_of_what_it_was_passed_again_and_again(node, kind):
     assert zray.get(actor.change.remote(np.ones(5))) == 10.0
 
 
-def test_what_an_actor_was_passed_again_and_again_goes_with_it(node):
+def test_a_repeatedly_passed_argument_is_released_when_the_actor_exits(node):
     actor = Memory.remote()
     weights = zray.put(np.ones(100_000))
     zray.get([actor.keep.remote(weights) for _ in range(20)])
@@ -103,13 +98,14 @@ def test_what_an_actor_was_passed_again_and_again_goes_with_it(node):
     wait_for_empty_store()
 
 
-def test_what_a_call_changes_in_a_shared_argument_the_next_one_does_not_see(node):
+def test_changes_to_a_shared_argument_are_invisible_to_the_next_call(node):
     weights = zray.put(np.zeros(100_000))
     assert zray.get([changed.remote(weights) for _ in range(MANY)]) == [100_000.0] * MANY
     actor = Memory.remote()
     zray.get([actor.keep.remote(weights) for _ in range(20)])
     assert zray.get([actor.change.remote(weights) for _ in range(20)]) == [100_000.0] * 20
-    assert zray.get(actor.first.remote()) == 0.0  # It has kept the first, which is its own.
+    # The actor kept the first array, which is a private copy.
+    assert zray.get(actor.first.remote()) == 0.0
 
 
 def test_chains_of_tasks_in_any_order_of_arrival(node):
@@ -117,14 +113,14 @@ def test_chains_of_tasks_in_any_order_of_arrival(node):
     assert zray.get(chain) == [2 * i + 1 for i in range(MANY)]
 
 
-def test_arrays_of_many_calls_arrive_whole_and_may_be_written_to(node):
+def test_arrays_of_many_calls_arrive_intact_and_are_writable(node):
     arrays = [np.full(PART_BYTES // 8, float(i)) for i in range(MANY)]
     found = zray.get([changed.remote(array) for array in arrays])
     assert found == [(i + 1.0) * (PART_BYTES // 8) for i in range(MANY)]
     assert [array[0] for array in arrays] == [float(i) for i in range(MANY)]
 
 
-def test_an_array_that_is_kept_does_not_keep_those_sent_with_it(node):
+def test_keeping_one_array_does_not_pin_the_rest_of_its_slab(node):
     actor = Memory.remote()
     sent = [actor.keep.remote(np.full(PART_BYTES // 8, float(i))) for i in range(MANY)]
     assert zray.get(sent) == [float(i) for i in range(MANY)]
@@ -145,7 +141,7 @@ def test_results_of_a_stream_are_private_to_each_reader(node):
                 each[:] = -1
 
 
-def test_a_flush_in_the_midst_of_many_arrays_loses_none(node):
+def test_a_flush_between_array_arguments_loses_none(node):
     refs = []
     for i in range(MANY):
         refs.append(pick.remote(np.full(PART_BYTES // 8, float(i)), -1))
@@ -154,7 +150,7 @@ def test_a_flush_in_the_midst_of_many_arrays_loses_none(node):
     assert zray.get(refs) == [float(i) for i in range(MANY)]
 
 
-def test_arguments_with_refs_and_large_arrays_at_once(node):
+def test_a_call_can_mix_refs_and_large_arrays(node):
     index = zray.put(1)
     later = add.remote(1, 1)
     arrays = [np.arange(PART_BYTES / 8) for _ in range(50)]
@@ -172,7 +168,7 @@ def once(item, folder, fatal):
 
 
 @pytest.mark.parametrize("submit", ["calls", "map"])
-def test_without_retries_a_killed_worker_costs_the_task_that_ran(node, tmp_path, submit):
+def test_without_retries_a_killed_worker_fails_only_the_running_task(node, tmp_path, submit):
     fatal = (0, 7, MANY // 2, MANY - 1)
     if submit == "calls":
         refs = [once.remote(item, str(tmp_path), fatal) for item in range(MANY)]
@@ -190,8 +186,8 @@ def test_without_retries_a_killed_worker_costs_the_task_that_ran(node, tmp_path,
     assert sorted(lines) == list(range(MANY)), "each has begun once"
 
 
-def test_a_result_that_had_not_left_its_dead_worker_arrives(node, tmp_path):
-    """Quick results gather for a moment: a kill in it must cost no task that has ended."""
+def test_an_unsent_result_survives_the_death_of_its_worker(node, tmp_path):
+    """Fast results are batched briefly. A kill in that window must not lose a finished task."""
     fatal = (20,)
     for _ in range(5):
         refs = [once.remote(item, str(tmp_path), fatal) for item in range(21)]

@@ -1,8 +1,4 @@
-"""breakpoint() in a task: it says how to attach, and whoever does sees the program's state.
-
-What    `zray-node debug` is run as people run it, with what they type on its standard input.
-Never   tests pdb.
-"""
+"""Tests breakpoint() in tasks, by running `zray-node debug` with input on stdin."""
 
 from __future__ import annotations
 
@@ -24,13 +20,13 @@ pytestmark = pytest.mark.cluster
 
 @pytest.fixture
 def node():
-    """Return the directory of a node whose programs have breakpoints."""
+    """Start a node and yield its directory."""
     with zray.init("local", num_cpus=2) as context:
         yield Path(context.address)
 
 
 def attached(node: Path, typed: str, *arguments: str) -> subprocess.CompletedProcess[str]:
-    """Attach to what waits at a breakpoint, and type."""
+    """Wait for a breakpoint, attach to it and send the typed input."""
     wait_until(lambda: list(node.glob("*.breakpoint")), what="a breakpoint that waits")
     return subprocess.run(
         [*COMMAND, "debug", "--dir", str(node), *arguments],
@@ -49,7 +45,7 @@ def halves(number):
     return half
 
 
-def test_who_attaches_sees_the_variables_and_lets_the_task_run_on(node):
+def test_the_debugger_shows_variables_and_continues_the_task(node):
     with printed() as said:
         ref = halves.remote(42)
         done = attached(node, "p half + 0.5\ncontinue\n")
@@ -60,13 +56,13 @@ def test_who_attaches_sees_the_variables_and_lets_the_task_run_on(node):
     assert list(node.glob("*.breakpoint")) == []
 
 
-def test_who_detaches_lets_the_task_run_on(node):
+def test_detaching_resumes_the_task(node):
     ref = halves.remote(2)
     assert attached(node, "").returncode == 0
     assert zray.get(ref, timeout=20) == 1
 
 
-def test_the_method_of_an_actor_is_debugged_line_by_line(node):
+def test_the_debugger_steps_through_an_actor_method(node):
     @zray.remote
     class Account:
         def __init__(self):
@@ -85,7 +81,7 @@ def test_the_method_of_an_actor_is_debugged_line_by_line(node):
     assert zray.get(ref, timeout=20) == 5
 
 
-def test_a_cancelled_task_waits_for_nobody(node):
+def test_a_task_at_a_breakpoint_can_be_cancelled(node):
     ref = halves.remote(2)
     wait_until(lambda: list(node.glob("*.breakpoint")), what="a breakpoint that waits")
     zray.cancel(ref)
@@ -94,7 +90,7 @@ def test_a_cancelled_task_waits_for_nobody(node):
     assert list(node.glob("*.breakpoint")) == []
 
 
-def test_without_a_breakpoint_the_command_says_so(node):
+def test_debug_reports_that_no_breakpoint_is_waiting(node):
     done = subprocess.run(
         [*COMMAND, "debug", "--dir", str(node)], capture_output=True, text=True, check=False
     )
@@ -102,7 +98,7 @@ def test_without_a_breakpoint_the_command_says_so(node):
     assert "nothing here waits" in done.stderr
 
 
-def test_another_debugger_is_left_alone(node):
+def test_PYTHONBREAKPOINT_is_respected(node):
     @zray.remote(runtime_env={"env_vars": {"PYTHONBREAKPOINT": "0"}})
     def passes():
         breakpoint()
@@ -111,7 +107,7 @@ def test_another_debugger_is_left_alone(node):
     assert zray.get(passes.remote(), timeout=20) == "0"
 
 
-def test_threads_of_an_actor_may_wait_as_well(node):
+def test_a_breakpoint_works_in_a_threaded_actor(node):
     @zray.remote(max_concurrency=2)
     class Threaded:
         def stops(self):

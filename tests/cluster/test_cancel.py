@@ -1,7 +1,4 @@
-"""zray.cancel() with real processes: nothing but what was cancelled ends.
-
-What    Tasks that run, wait, are children; calls; force; races with the end of a task.
-"""
+"""Tests that zray.cancel() stops the cancelled work and nothing else."""
 
 import os
 import threading
@@ -16,7 +13,7 @@ from zray.exceptions import TaskCancelledError, TaskError
 
 pytestmark = [pytest.mark.usefixtures("node"), pytest.mark.any_driver]
 MOMENT_S, SHORT_S, LONG_S = 0.01, 0.5, 60.0
-"""How long tasks and methods take; the tests themselves never sleep."""
+"""Durations of tasks and methods."""
 
 
 @zray.remote
@@ -69,7 +66,7 @@ def test_a_task_that_waits_in_get_is_interrupted(tmp_path):
         zray.get(child, timeout=10)
 
 
-def test_tasks_that_wait_behind_others_never_run(tmp_path):
+def test_cancelled_queued_tasks_never_run(tmp_path):
     began = [str(tmp_path / f"long{i}") for i in range(2)]
     long = [touch_and_sleep.remote(path) for path in began]
     wait_until(lambda: all(os.path.exists(path) for path in began))
@@ -103,7 +100,7 @@ def test_items_of_a_map_are_cancelled_one_by_one(tmp_path):
     assert zray.get([refs[i] for i in (0, 1, 3, 4)], timeout=10) == [1, 2, 4, 5]
 
 
-def test_children_and_their_children_are_cancelled(tmp_path):
+def test_recursive_cancel_reaches_all_descendants(tmp_path):
     paths = [str(tmp_path / f"{depth}") for depth in range(3)]
 
     @zray.remote
@@ -118,7 +115,7 @@ def test_children_and_their_children_are_cancelled(tmp_path):
     zray.cancel(ref, recursive=True)
     with pytest.raises(TaskCancelledError):
         zray.get(ref, timeout=10)
-    # Both CPUs are free again: the innermost would hold one for a minute.
+    # Both CPUs are free again. The innermost task would otherwise hold one for a minute.
     began = time.monotonic()
     zray.get([touch_and_sleep.remote(str(tmp_path / f"x{i}"), 0.2) for i in range(2)], timeout=10)
     assert time.monotonic() - began < 5
@@ -162,7 +159,7 @@ def test_force_ends_a_task_that_ignores_interrupts(tmp_path):
     assert os.path.getsize(path) == 1, "a cancelled task was retried"
 
 
-def test_a_keyboard_interrupt_of_the_users_own_is_an_error():
+def test_a_keyboard_interrupt_raised_by_user_code_is_a_task_error():
     @zray.remote
     def raises():
         raise KeyboardInterrupt("mine")
@@ -171,9 +168,7 @@ def test_a_keyboard_interrupt_of_the_users_own_is_an_error():
         zray.get(raises.remote(), timeout=10)
 
 
-def test_cancels_that_race_with_the_end_hurt_no_other_task():
-    """Each task is cancelled about when it ends; its neighbours must all have their values."""
-
+def test_a_cancel_that_races_with_completion_affects_no_other_task():
     @zray.remote
     def short(seconds):
         until = time.perf_counter() + seconds
@@ -202,7 +197,7 @@ def test_a_finished_task_keeps_its_value():
     assert zray.get(ref, timeout=10) == 1
 
 
-def test_a_call_in_an_actors_queue_never_runs():
+def test_a_cancelled_queued_actor_call_never_runs():
     @zray.remote
     class Slow:
         def __init__(self):
@@ -230,7 +225,7 @@ def test_a_call_in_an_actors_queue_never_runs():
     assert zray.get(stay, timeout=10) is None
 
 
-def test_a_running_call_of_a_sync_actor_is_told_and_not_interrupted(tmp_path):
+def test_a_running_sync_actor_call_is_notified_but_not_interrupted(tmp_path):
     @zray.remote
     class Looking:
         def look(self, path):
@@ -252,7 +247,7 @@ def test_a_running_call_of_a_sync_actor_is_told_and_not_interrupted(tmp_path):
     assert zray.get(looking.has_looked.remote(), timeout=10)
 
 
-def test_force_on_a_call_names_kill():
+def test_force_on_an_actor_call_suggests_kill():
     @zray.remote
     class Idle:
         def stay(self):

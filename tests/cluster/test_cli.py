@@ -1,8 +1,4 @@
-"""zray-node as its users see it: what it prints, what it leaves, with which exit code.
-
-What    Every command with its --json, its refusals, and the files it keeps.
-Never   touches the user's own node: every test has a folder of its own.
-"""
+"""Tests the output, exit codes and files of the zray-node commands."""
 
 from __future__ import annotations
 
@@ -22,14 +18,14 @@ from tests.waiting import wait_until
 @pytest.mark.parametrize(
     "command", ["start", "status", "stop", "keygen", "run", "logs", "doctor", "bench"]
 )
-def test_every_command_explains_itself_with_examples(place: Place, command: str) -> None:
+def test_the_help_of_every_command_has_examples(place: Place, command: str) -> None:
     done = place.run(command, "--help")
     assert done.returncode == 0
     assert "Examples" in done.stdout
     assert f"zray-node {command}" in done.stdout
 
 
-def test_help_states_the_exit_codes_and_version_the_version(place: Place) -> None:
+def test_help_lists_the_exit_codes_and_version_prints_the_version(place: Place) -> None:
     import zray
 
     done = place.run("--help")
@@ -60,7 +56,7 @@ def test_without_a_node_status_says_how_to_start_one(place: Place) -> None:
     assert json.loads(told.stdout)["type"] == "NoNodeError"
 
 
-def test_without_a_node_those_of_programs_are_named(place: Place) -> None:
+def test_without_a_persistent_node_status_lists_embedded_nodes(place: Place) -> None:
     program = """
     import zray
 
@@ -145,7 +141,7 @@ def test_a_node_outlives_the_command_and_is_found_by_address_auto(place: Place) 
     assert "NodeStartError: address 'auto'" in err
 
 
-def test_a_second_node_in_one_directory_is_refused_with_the_pid_of_the_first(place: Place) -> None:
+def test_a_second_start_in_one_directory_fails_and_reports_the_running_pid(place: Place) -> None:
     pid = place.start()["pid"]
     done = place.run("start", "--dir", str(place.node))
     assert done.returncode == 1
@@ -157,7 +153,7 @@ def test_a_second_node_in_one_directory_is_refused_with_the_pid_of_the_first(pla
     assert place.ask()["pid"] == pid
 
 
-def test_what_clusters_have_is_not_asked_of_a_node_that_is_alone(place: Place) -> None:
+def test_cluster_commands_fail_on_a_standalone_node(place: Place) -> None:
     place.start()
     for asked in (["gcs"], ["gcs", "backup", "tables"]):
         done = place.run(*asked)
@@ -165,7 +161,7 @@ def test_what_clusters_have_is_not_asked_of_a_node_that_is_alone(place: Place) -
         assert "`zray-node start --head` begins one" in done.stderr
 
 
-def test_of_two_starts_at_once_one_wins(place: Place) -> None:
+def test_one_of_two_concurrent_starts_wins(place: Place) -> None:
     words = [*COMMAND, "start", "--dir", str(place.node), "--num-cpus", "1"]
     starts = [
         subprocess.Popen(
@@ -242,7 +238,7 @@ def test_stop_force_ends_a_node_that_does_not_answer(place: Place) -> None:
     place.await_no_process()
 
 
-def test_at_a_terminal_stop_names_the_programs_that_are_connected(place: Place) -> None:
+def test_interactive_stop_lists_connected_drivers_and_requires_force(place: Place) -> None:
     place.start()
     driver = place.launch(BUSY)
     assert line_of(driver) == "ready"
@@ -262,7 +258,7 @@ def test_at_a_terminal_stop_names_the_programs_that_are_connected(place: Place) 
         os.close(terminal)
 
 
-def test_start_block_stays_until_it_is_interrupted(place: Place) -> None:
+def test_start_block_runs_until_interrupted(place: Place) -> None:
     words = [*COMMAND, "start", "--dir", str(place.node), "--num-cpus", "1", "--block"]
     blocked = subprocess.Popen(
         words, env=place.env, text=True, stdout=subprocess.PIPE, start_new_session=True
@@ -293,7 +289,7 @@ PROGRAM = """
 """
 
 
-def test_run_uses_the_last_node_and_hands_on_arguments_and_exit_code(place: Place) -> None:
+def test_run_uses_the_last_node_and_forwards_arguments_and_exit_code(place: Place) -> None:
     place.start()
     path = str(place.program(PROGRAM))
     done = place.run("run", path, "--epochs", "3", "-h")
@@ -304,7 +300,7 @@ def test_run_uses_the_last_node_and_hands_on_arguments_and_exit_code(place: Plac
     assert own.stdout.splitlines()[0] != str(place.node)
 
 
-def test_run_without_a_node_brings_one_along(place: Place) -> None:
+def test_run_without_a_node_starts_an_embedded_one(place: Place) -> None:
     done = place.run("run", str(place.program(PROGRAM)))
     assert done.returncode == 7, done.stderr
     place.await_no_process()
@@ -312,7 +308,7 @@ def test_run_without_a_node_brings_one_along(place: Place) -> None:
     assert refused.returncode == 3
 
 
-def test_run_hands_on_signals(place: Place) -> None:
+def test_run_forwards_signals(place: Place) -> None:
     place.start()
     child = subprocess.Popen(
         [*COMMAND, "run", str(place.program(PROGRAM)), "wait"],
@@ -345,7 +341,7 @@ def test_run_takes_a_module(place: Place) -> None:
 # -- logs, doctor, bench -------------------------------------------------------------------------
 
 
-def test_logs_follows_what_is_printed_until_the_node_ends(place: Place) -> None:
+def test_logs_follows_output_until_the_node_stops(place: Place) -> None:
     place.start()
     follower = subprocess.Popen(
         [*COMMAND, "logs", "--follow"], env=place.env, text=True, stdout=subprocess.PIPE
@@ -367,7 +363,7 @@ def test_logs_follows_what_is_printed_until_the_node_ends(place: Place) -> None:
         assert follower.wait(20) == 0
 
 
-def test_doctor_finds_this_machine_fit(place: Place) -> None:
+def test_doctor_passes_on_this_machine(place: Place) -> None:
     place.start()
     done = place.run("doctor", "--json")
     report = json.loads(done.stdout)
@@ -388,7 +384,7 @@ def test_doctor_finds_this_machine_fit(place: Place) -> None:
     assert "what to do" in place.run("doctor").stdout
 
 
-def test_doctor_says_when_every_process_compiles_anew(place: Place) -> None:
+def test_doctor_warns_if_bytecode_cannot_be_cached(place: Place) -> None:
     def bytecode(**env: str) -> dict[str, str]:
         found = json.loads(place.run("doctor", "--json", env=env).stdout)["findings"]
         return next(row for row in found if row["check"] == "bytecode")
@@ -401,7 +397,7 @@ def test_doctor_says_when_every_process_compiles_anew(place: Place) -> None:
     assert allowed["level"] == "ok"
 
 
-def test_doctor_fails_where_sockets_cannot_be_made(place: Place) -> None:
+def test_doctor_fails_if_socket_paths_are_too_long(place: Place) -> None:
     deep = place.folder / ("d" * 90)
     deep.mkdir()
     done = place.run("doctor", "--json", env={"ZRAY_TMPDIR": str(deep)})
@@ -424,7 +420,7 @@ def test_doctor_clean_removes_what_dead_nodes_left_and_nothing_else(place: Place
         embedded=True,
     )
     directory = line_of(dead)
-    # The node first, so that nobody is left to remove the directory.
+    # Kill the node first, so that no process is left to remove the directory.
     place.node_process(directory).kill()
     dead.kill()
     dead.wait()

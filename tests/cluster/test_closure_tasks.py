@@ -1,4 +1,4 @@
-"""Remote functions made anew for each call: lambdas and closures in a loop, one code for all."""
+"""Tests remote lambdas and closures that are created in a loop and share one code object."""
 
 import pytest
 
@@ -14,7 +14,7 @@ def adding(number):
     return add
 
 
-def test_they_take_what_other_functions_take(node):
+def test_closure_tasks_accept_the_usual_arguments_and_options(node):
     made = [adding(number) for number in range(4)]
     one = zray.put(1)
     assert zray.get([add.remote(one) for add in made], timeout=20) == [1, 2, 3, 4]
@@ -26,7 +26,7 @@ def test_they_take_what_other_functions_take(node):
         made[3].remote()
 
 
-def test_as_arguments_they_have_what_they_captured_refs_too(node):
+def test_closures_passed_as_arguments_keep_captured_values_and_refs(node):
     call = zray.remote(lambda function, value: function(value))
     one, numbers = zray.put(1), [2, 3]
     made = [lambda x, i=i: x + i + numbers[1] + zray.get(one) for i in range(20)]
@@ -34,7 +34,7 @@ def test_as_arguments_they_have_what_they_captured_refs_too(node):
     assert zray.get(refs, timeout=20) == [14 + i for i in range(20)]
 
 
-def test_they_keep_what_they_captured_at_the_first_call(node):
+def test_closure_tasks_capture_values_at_the_first_call(node):
     made = []
     for number in range(3):
         made.append(zray.remote(lambda: number))  # noqa: B023 - that is the point.
@@ -42,14 +42,14 @@ def test_they_keep_what_they_captured_at_the_first_call(node):
     assert zray.get([each.remote() for each in made], timeout=20) == [0, 1, 2]
 
 
-def test_errors_name_the_users_lines_alone(node):
+def test_tracebacks_show_only_user_frames(node):
     for number in range(3):
         with pytest.raises(TaskError) as raised:
             zray.get(zray.remote(lambda n=number: 1 // (n - n)).remote(), timeout=20)
         assert "closure_tasks.py" not in str(raised.value).replace("test_closure_tasks.py", "")
 
 
-def test_they_can_be_cancelled_while_they_run(node, tmp_path):
+def test_a_running_closure_task_can_be_cancelled(node, tmp_path):
     def sleeping(number):
         def sleep(path):
             open(path, "w").close()
@@ -68,7 +68,7 @@ def test_they_can_be_cancelled_while_they_run(node, tmp_path):
             zray.get(ref, timeout=5)
 
 
-def test_each_sees_its_class_as_it_was_at_its_first_call(node):
+def test_a_closure_task_sees_its_class_as_of_its_first_call(node):
     class Config:
         rate = 0
 

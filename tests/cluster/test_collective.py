@@ -1,4 +1,4 @@
-"""Collective operations between actors of one node, and what is left when they are killed."""
+"""Tests collective operations between actors of one node, and cleanup after kills."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ def ranks() -> Any:
         zray.kill(actor)
 
 
-def test_every_operation_gives_each_rank_what_numpy_would(ranks: list[Any]):
+def test_every_operation_matches_numpy(ranks: list[Any]):
     check_operations(on_all(ranks, each_operation, 2), 2)
 
 
-def test_calls_that_differ_are_refused_for_all_by_name(ranks: list[Any]):
+def test_mismatched_calls_fail_on_all_ranks_and_are_named(ranks: list[Any]):
     def differs():
         if col.get_rank() == 1:
             col.barrier()
@@ -50,7 +50,7 @@ def test_calls_that_differ_are_refused_for_all_by_name(ranks: list[Any]):
     assert on_all(ranks, ones, 5) == [(3.0, 3.0)] * SIZE
 
 
-def test_a_killed_rank_is_named_and_the_group_can_be_made_again(ranks: list[Any]):
+def test_a_killed_rank_is_named_and_the_group_can_be_recreated(ranks: list[Any]):
     def without_end():
         while True:
             col.allreduce(np.ones(1_000_000))
@@ -71,7 +71,7 @@ def test_a_killed_rank_is_named_and_the_group_can_be_made_again(ranks: list[Any]
 
 
 def shared_files(pid: int | str = "self") -> set[str]:
-    """Return the inodes of zray's files in memory that a process has mapped."""
+    """Return the inodes of the zray memfds that a process has mapped."""
     try:
         lines = Path(f"/proc/{pid}/maps").read_text(encoding="utf-8").splitlines()
     except OSError:
@@ -104,7 +104,7 @@ def test_a_rank_that_does_not_join_is_named():
     zray.kill(actor)
 
 
-def test_a_rank_is_taken_while_who_has_it_lives():
+def test_a_rank_is_taken_while_its_process_is_alive():
     actors = [Rank.remote() for _ in range(3)]
     joins = [actor.init.remote(0, 2, "taken") for actor in actors[:2]]
     (refused,), (waits,) = zray.wait(joins)
@@ -116,14 +116,14 @@ def test_a_rank_is_taken_while_who_has_it_lives():
         zray.kill(actor)
 
 
-def test_a_driver_makes_a_group_of_actors_that_know_nothing_of_it():
+def test_a_driver_can_create_a_group_on_behalf_of_its_actors():
     actors = [Rank.remote() for _ in range(2)]
 
     def rank_after_a_barrier():
         col.barrier("made")
         return col.get_rank("made")
 
-    for ranks in ([1, 0], [0, 1]):  # The second time the first group is over.
+    for ranks in ([1, 0], [0, 1]):  # The second group replaces the first.
         col.create_collective_group(actors, 2, ranks, group_name="made")
         assert on_all(actors, rank_after_a_barrier) == ranks
     for actor in actors:
@@ -139,18 +139,20 @@ def test_a_driver_makes_a_group_of_actors_that_know_nothing_of_it():
         ("gloo", 0, [], "world_size=0"),
     ],
 )
-def test_what_makes_no_group_is_refused(backend: str, size: int, ranks: list[int], says: str):
+def test_invalid_group_parameters_are_rejected(
+    backend: str, size: int, ranks: list[int], says: str
+):
     with pytest.raises(ValueError, match=says):
         col.create_collective_group([None] * len(ranks), size, ranks, backend)
 
 
-def test_arrays_that_cannot_take_a_result_are_refused():
+def test_invalid_arrays_and_calls_are_rejected():
     col.init_collective_group(1, 0, group_name="one")
     fixed = np.ones(2)
     fixed.flags.writeable = False
     with pytest.raises(ValueError, match="read-only"):
         col.allreduce(fixed, "one")
-    col.allreduce(np.ones((3, 0)), "one")  # Nothing lies over itself there.
+    col.allreduce(np.ones((3, 0)), "one")  # An empty array has no overlapping elements.
     with pytest.raises(ValueError, match="overlapping elements"):
         col.allreduce(np.lib.stride_tricks.as_strided(np.ones(1), (3,), (0,)), "one")
     with pytest.raises(TypeError, match="can't be reduced"):

@@ -1,7 +1,7 @@
-"""kill -9, SIGSTOP and lost zygotes: what callers see, how soon, and what is left.
+"""Tests recovery from killed or stopped workers, nodes and zygotes.
 
-What    One cause each; tests/chaos mixes them at random.
-Never   measures on a loaded machine what a user would: limits are several times the promise.
+Each test injects one fault; tests/chaos combines them at random. Most time limits are generous, to
+tolerate a loaded machine.
 """
 
 import contextlib
@@ -30,7 +30,7 @@ FOREVER_S = 60.0
 
 @zray.remote(max_retries=3)
 def die_once(path, result):
-    """Kill this worker in the first execution, tell when in ``path``; return in the second."""
+    """Write the time to ``path`` and kill this worker on the first attempt; return on the retry."""
     if not os.path.exists(path):
         with open(path, "w") as file:
             file.write(repr(time.time()))
@@ -48,16 +48,14 @@ def wait_for(path):
 
 
 def delay_s(tmp_path, number, submit):
-    """Return how long after the death of its worker a task's result is here."""
+    """Return the time from a worker's death to the arrival of its task's result."""
     path = tmp_path / f"died{number}"
     assert zray.get(submit(str(path)), timeout=20) == 5
     return time.time() - float(path.read_text())
 
 
 @pytest.mark.parametrize("how", ["queued", "leased"])
-def test_the_result_of_a_task_whose_worker_was_killed_is_late_by_at_most_100_ms(
-    own_node, tmp_path, how, capsys
-):
+def test_a_killed_worker_delays_the_result_by_at_most_100_ms(own_node, tmp_path, how, capsys):
     zray.get([pid.remote() for _ in range(20)], timeout=20)
     delays = []
     for number in range(ROUNDS):
@@ -74,7 +72,7 @@ def test_the_result_of_a_task_whose_worker_was_killed_is_late_by_at_most_100_ms(
     assert statistics.median(delays) < PROMISED_DELAY_S
 
 
-def test_a_task_that_always_kills_its_worker_is_an_error_that_says_so(own_node):
+def test_a_task_that_always_kills_its_worker_raises_worker_crashed_error(own_node):
     @zray.remote(max_retries=1)
     def kill_me():
         os.kill(os.getpid(), signal.SIGKILL)
@@ -84,7 +82,7 @@ def test_a_task_that_always_kills_its_worker_is_an_error_that_says_so(own_node):
     assert zray.get(pid.remote(), timeout=20) > 0
 
 
-def test_tasks_behind_the_killed_one_run_elsewhere_and_once(own_node, tmp_path):
+def test_tasks_queued_after_the_killed_one_run_once_on_another_worker(own_node, tmp_path):
     @zray.remote(max_retries=0)
     def note(i):
         if i == 13:
@@ -101,12 +99,13 @@ def test_tasks_behind_the_killed_one_run_elsewhere_and_once(own_node, tmp_path):
             continue
         try:
             assert zray.get(ref, timeout=20) == i
-        except WorkerCrashedError:  # It had ended, but its result died with the worker.
+        # The task had finished, but its result was lost with the worker.
+        except WorkerCrashedError:
             assert (tmp_path / str(i)).read_text() == "x"
     assert all((tmp_path / str(i)).read_text() == "x" for i in range(40) if i != 13)
 
 
-def test_a_killed_worker_in_the_middle_of_nested_tasks_is_made_good(own_node, tmp_path):
+def test_a_nested_task_whose_worker_is_killed_is_retried(own_node, tmp_path):
     @zray.remote
     def parent(path):
         return zray.get([die_once.remote(path, i) for i in range(3)])
@@ -114,7 +113,7 @@ def test_a_killed_worker_in_the_middle_of_nested_tasks_is_made_good(own_node, tm
     assert zray.get(parent.remote(str(tmp_path / "once")), timeout=30) == [0, 1, 2]
 
 
-def test_killing_all_workers_again_and_again_loses_no_task(own_node):
+def test_repeatedly_killing_all_workers_loses_no_task(own_node):
     @zray.remote(max_retries=-1)
     def slow(i):
         time.sleep(WORK_S)
@@ -133,7 +132,7 @@ def test_killing_all_workers_again_and_again_loses_no_task(own_node):
     assert zray.get(refs, timeout=40) == list(range(100))
 
 
-def test_an_actor_without_restarts_dies_with_its_worker_and_its_calls_say_so(own_node):
+def test_calls_of_an_actor_without_restarts_fail_when_its_worker_dies(own_node):
     @zray.remote
     class Actor:
         def pid(self):
@@ -155,7 +154,7 @@ def test_an_actor_without_restarts_dies_with_its_worker_and_its_calls_say_so(own
     assert time.monotonic() - began < 5
 
 
-def test_a_stopped_worker_does_not_hold_up_the_others(own_node, tmp_path):
+def test_a_stopped_worker_does_not_block_the_others(own_node, tmp_path):
     path = tmp_path / "go"
     held = wait_for.remote(str(path))
     wait_until(lambda: os.path.exists(f"{path}.begun"))
@@ -163,7 +162,7 @@ def test_a_stopped_worker_does_not_hold_up_the_others(own_node, tmp_path):
     os.kill(row["pid"], signal.SIGSTOP)
     try:
         began = time.monotonic()
-        # What was handed to it before anybody noticed comes when it goes on.
+        # Tasks already sent to the stopped worker finish when it resumes.
         refs = [pid.remote() for _ in range(500)]
         assert len(zray.wait(refs, num_returns=400, timeout=20)[0]) == 400
         ref = zray.put(np.zeros(5_000_000))
@@ -176,7 +175,7 @@ def test_a_stopped_worker_does_not_hold_up_the_others(own_node, tmp_path):
     assert len(zray.get(refs, timeout=20)) == 500
 
 
-def test_a_stopped_idle_worker_does_not_hold_up_tasks_for_long(own_node):
+def test_a_stopped_idle_worker_does_not_block_tasks_for_long(own_node):
     zray.get([pid.remote() for _ in range(50)], timeout=20)
     stopped = worker_pids()[0]
     os.kill(stopped, signal.SIGSTOP)
@@ -189,7 +188,7 @@ def test_a_stopped_idle_worker_does_not_hold_up_tasks_for_long(own_node):
     assert len(zray.get(refs, timeout=20)) == 200
 
 
-def test_a_killed_node_is_told_at_once_and_takes_its_workers_along():
+def test_a_killed_node_is_detected_immediately_and_its_workers_exit():
     zray.init(num_cpus=2)
     try:
         zray.get(pid.remote(), timeout=20)
@@ -210,7 +209,7 @@ def test_a_killed_node_is_told_at_once_and_takes_its_workers_along():
         zray.shutdown()
 
 
-def test_a_killed_zygote_ends_the_node_with_a_reason():
+def test_a_killed_zygote_stops_the_node():
     zray.init(num_cpus=2)
     try:
         zray.get(pid.remote(), timeout=20)
@@ -226,7 +225,7 @@ def test_a_killed_zygote_ends_the_node_with_a_reason():
 
 
 def living_children(process):
-    """Return the child processes; one that dies while psutil looks at it is none."""
+    """Return the child processes, or an empty list if one dies while psutil inspects it."""
     try:
         return process.children()
     except psutil.NoSuchProcess:
@@ -241,7 +240,8 @@ def test_workers_killed_before_their_hello_are_replaced_at_once(own_node):
             with contextlib.suppress(psutil.NoSuchProcess):
                 worker.kill()
         wait_until(lambda: living_children(zygote), interval_s=0.0005)
-        for worker in living_children(zygote):  # Just forked, these have not come to say HELLO.
+        # These were just forked and have not sent HELLO yet.
+        for worker in living_children(zygote):
             with contextlib.suppress(psutil.NoSuchProcess):
                 worker.kill()
     began = time.monotonic()
@@ -250,7 +250,7 @@ def test_workers_killed_before_their_hello_are_replaced_at_once(own_node):
     wait_until(lambda: ask("status")["scheduler"]["workers"].get("starting", 0) == 0, 5)
 
 
-def test_objects_of_a_dead_worker_that_others_refer_to_stay_or_are_a_typed_error(own_node):
+def test_objects_of_a_dead_worker_survive_while_others_refer_to_them(own_node):
     @zray.remote
     def owner():
         return [zray.put(np.full(1_000_000, 8, "u1")), os.getpid()]

@@ -1,7 +1,6 @@
-"""The page as people see it: served beside a node, opened in a real browser, read by Prometheus.
+"""Tests the dashboard in a real browser, and its Prometheus endpoint.
 
-What    One node, one program whose counts are known, one page, one Chromium for all tests.
-Never   sleeps: what is to be seen is waited for.
+All tests share one node, one workload with known counts, one dashboard and one Chromium.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from tests.cluster.nodes import COMMAND
 from tests.waiting import wait_until
 from zray.util import metrics, state
 
-# Looked for and not imported: workers import this module too, to run what it has for them.
+# Not imported here, because workers also import this module to run its tasks.
 MISSING = [
     name
     for name in ("starlette", "uvicorn", "prometheus_client", "playwright")
@@ -65,11 +64,11 @@ def bad(number: int) -> None:
     raise ValueError(f"{number} is bad {MARKUP}")
 
 
-# Of tasks that may be called but once the next waits in the queue, and not at the first's worker.
+# With max_calls=1 the next task waits in the node's queue, not at the first task's worker.
 @zray.remote(num_cpus=0, resources={"license": 1}, max_calls=1)
 def licensed(path: str) -> None:
     while not os.path.exists(path):
-        time.sleep(LOOK_S)  # Until the tests are done with it.
+        time.sleep(LOOK_S)  # Runs until the tests have finished.
 
 
 @zray.remote(num_cpus=0)
@@ -87,7 +86,9 @@ _named_markup.__qualname__ = _named_markup.__name__ = MARKUP
 
 @pytest.fixture(scope="module")
 def program(node: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """Run 20 good tasks and 5 bad ones; one task runs, one waits for what it holds."""
+    """Run 20 good and 5 failing tasks, then leave one task running and one waiting for its
+    resource.
+    """
     gate = tmp_path_factory.mktemp("page") / "go"
     zray.get([good.remote(number) for number in range(20)], timeout=20)
     zray.wait([bad.remote(number) for number in range(5)], num_returns=5, timeout=20)
@@ -104,7 +105,7 @@ def program(node: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Non
 
 @pytest.fixture(scope="module")
 def address(program: None) -> Iterator[str]:
-    """Serve the page as its command does; returns the address that it prints."""
+    """Run the dashboard command and yield the address that it prints."""
     directory = probes.node_directory()
     command = [*COMMAND, "dashboard", "--dir", directory, "--port", "0"]
     page = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
@@ -132,7 +133,7 @@ def browser() -> Iterator[Any]:
 
 @pytest.fixture
 def tab(browser: Any) -> Iterator[Any]:
-    """Return a tab of its own, which keeps what it has asked for."""
+    """Yield a new browser tab that records its requests."""
     context = browser.new_context(viewport={"width": 1280, "height": 900})
     page = context.new_page()
     page.set_default_timeout(1000 * WAIT_S)
@@ -143,7 +144,7 @@ def tab(browser: Any) -> Iterator[Any]:
 
 
 def until(tab: Any, holds: str, *given: Any) -> None:
-    """Wait for an expression; Playwright's own wait would need what the page forbids."""
+    """Wait for a JavaScript expression. The page's CSP blocks Playwright's own wait."""
     wait_until(lambda: tab.evaluate(holds, *given), WAIT_S, what=holds)
 
 
@@ -156,13 +157,13 @@ def sees(tab: Any, panel: str, text: str) -> None:
     until(tab, shown, [panel, text])
 
 
-def test_the_page_shows_what_runs_waits_and_failed_and_no_text_becomes_markup(
+def test_the_dashboard_shows_running_waiting_and_failed_tasks_and_escapes_markup(
     address: str, tab: Any
 ) -> None:
     tab.goto(address)
     is_live(tab)
     sees(tab, "waiting", "it needs 1 license of which 0 of 1 are free")
-    tab.evaluate("pausedAt = 1")  # Of the stream alone: the panels go on.
+    tab.evaluate("pausedAt = 1")  # Pauses only the task stream; the panels keep updating.
     tab.evaluate("showWaiting()")
     assert "-" not in tab.locator("#waiting em").first.text_content()
     tab.evaluate("pausedAt = 0")
@@ -177,14 +178,14 @@ def test_the_page_shows_what_runs_waits_and_failed_and_no_text_becomes_markup(
     sees(tab, "nodes", "ALIVE")
     assert tab.title() == "zray"
     assert tab.locator("main script").count() == 0
-    # The token is in no address, and nothing comes from elsewhere.
+    # No URL contains the token, and nothing is loaded from another origin.
     parts = urlsplit(address)
     assert {urlsplit(asked).netloc for asked in tab.asked if asked[:4] == "http"} == {parts.netloc}
     assert not any(parts.fragment in asked for asked in tab.asked)
     assert parts.fragment not in tab.url
 
 
-def test_its_numbers_are_those_of_the_state_api(address: str, tab: Any) -> None:
+def test_the_dashboard_counts_match_the_state_api(address: str, tab: Any) -> None:
     tab.goto(address)
     is_live(tab)
     rows = "Object.fromEntries(shown.functions.rows.map((row) => [row.name, row]))"
@@ -203,7 +204,7 @@ def test_its_numbers_are_those_of_the_state_api(address: str, tab: Any) -> None:
 
 
 @pytest.mark.parametrize(("width", "scheme"), [(400, "light"), (1280, "dark"), (400, "dark")])
-def test_narrow_and_dark_views_fit_and_the_stream_is_used_by_keyboard(
+def test_narrow_and_dark_views_fit_and_the_stream_supports_the_keyboard(
     address: str, tab: Any, width: int, scheme: str
 ) -> None:
     tab.emulate_media(color_scheme=scheme)
@@ -219,7 +220,7 @@ def test_narrow_and_dark_views_fit_and_the_stream_is_used_by_keyboard(
     assert "worker" in tab.locator("#tip").text_content()
 
 
-def test_without_the_token_in_a_frame_or_by_another_name_nothing_is_seen(
+def test_the_dashboard_rejects_missing_tokens_framing_and_foreign_host_headers(
     address: str, tab: Any
 ) -> None:
     parts = urlsplit(address)
@@ -228,7 +229,7 @@ def test_without_the_token_in_a_frame_or_by_another_name_nothing_is_seen(
     until(tab, "document.getElementById('link').textContent === 'not authorized'")
     assert "zray-node dashboard" in tab.locator("#notice").text_content()
     assert tab.evaluate("Boolean(shown.nodes)") is False
-    tab.goto(address)  # In the same tab, where the browser itself sees no other page.
+    tab.goto(address)  # In the same tab, so the browser sees only a fragment change.
     tab.locator("#link.on").wait_for()
     tab.goto("about:blank")
     tab.set_content(f"<iframe src='{address}'></iframe>")
@@ -255,7 +256,7 @@ def fetch(address: str, path: str) -> tuple[int, str]:
     return found
 
 
-def test_prometheus_reads_the_same_numbers_and_those_of_programs(address: str) -> None:
+def test_prometheus_reads_builtin_and_user_metrics(address: str) -> None:
     from prometheus_client.parser import text_string_to_metric_families
 
     LAST.set(3)
@@ -281,7 +282,7 @@ def test_prometheus_reads_the_same_numbers_and_those_of_programs(address: str) -
     assert zray.get_runtime_context().get_worker_id() not in text, "no id of ours is a label"
 
 
-def test_a_node_that_stands_still_is_told_of_and_the_page_goes_on_when_it_answers(
+def test_the_dashboard_reports_a_stalled_node_and_recovers_when_it_resumes(
     address: str, tab: Any
 ) -> None:
     tab.goto(address)
@@ -304,9 +305,7 @@ def run_page(address: str, *arguments: str, path: str = "") -> subprocess.Comple
     return subprocess.run(command, capture_output=True, text=True, timeout=30, check=False, env=env)
 
 
-def test_what_keeps_the_page_from_being_served_is_said_with_its_remedy(
-    address: str, tmp_path: Path
-) -> None:
+def test_dashboard_startup_errors_suggest_a_fix(address: str, tmp_path: Path) -> None:
     taken = run_page(address, "--port", str(urlsplit(address).port))
     assert taken.returncode == 1
     assert "choose another --port" in taken.stderr
@@ -324,7 +323,7 @@ def test_what_keeps_the_page_from_being_served_is_said_with_its_remedy(
         assert "Traceback" not in done.stderr
 
 
-def test_the_token_is_its_user_s_alone(address: str) -> None:
+def test_the_token_file_is_private(address: str) -> None:
     token = Path(probes.node_directory()) / "page.token"
     assert token.stat().st_mode & 0o777 == 0o600
     assert token.read_text() == urlsplit(address).fragment

@@ -1,8 +1,4 @@
-"""Every way a driver with a node of its own can end, and that nothing stays behind.
-
-What    Ctrl-C, kill -9, kill -9 with a forked child, death of the node under it.
-Never   leaves a process: the fixture kills what a failed test has left.
-"""
+"""Tests that an embedded node leaves nothing behind, however its driver exits."""
 
 from __future__ import annotations
 
@@ -43,17 +39,17 @@ BUSY = """
 
 
 def _busy(place: Place, text: str) -> subprocess.Popen[str]:
-    """Launch a driver that has a node and every kind of thing on it, and goes on with ``text``."""
+    """Launch a driver with an embedded node, a task, an actor and an object, then run ``text``."""
     return place.launch(BUSY + text, embedded=True)
 
 
 def _interrupt_its_wait(child: subprocess.Popen[str]) -> tuple[str, str]:
-    """Press Ctrl-C once the driver says and does "waiting"; returns what it printed to its end."""
+    """Send SIGINT once the driver prints "waiting" and blocks, and return its remaining output."""
     while line_of(child) != "waiting":
         continue
     process = psutil.Process(child.pid)
     wait_until(lambda: process.status() == psutil.STATUS_SLEEPING)
-    # As a terminal does: the whole foreground process group.
+    # Signal the whole process group, as a terminal does.
     os.killpg(child.pid, signal.SIGINT)
     return child.communicate(timeout=20)
 
@@ -66,7 +62,7 @@ def _nothing_is_left(place: Place, directory: str, timeout_s: float = 5.0) -> No
     )
 
 
-def test_a_killed_driver_takes_its_node_and_all_files_with_it(place: Place) -> None:
+def test_killing_the_driver_stops_its_node_and_removes_its_files(place: Place) -> None:
     child = _busy(
         place,
         """
@@ -105,7 +101,7 @@ def test_a_forked_child_of_a_killed_driver_does_not_keep_the_node(place: Place) 
         os.kill(forked, signal.SIGKILL)
 
 
-def test_ctrl_c_reaches_user_code_and_the_session_goes_on(place: Place) -> None:
+def test_ctrl_c_reaches_user_code_and_the_session_survives(place: Place) -> None:
     child = _busy(
         place,
         """
@@ -174,7 +170,7 @@ def test_a_driver_whose_node_is_killed_gets_node_died_error(place: Place) -> Non
     _nothing_is_left(place, directory)
 
 
-def test_sigterm_of_an_embedded_node_is_told_to_its_driver(place: Place) -> None:
+def test_sigterm_of_an_embedded_node_is_reported_to_its_driver(place: Place) -> None:
     child = _busy(
         place,
         """
@@ -193,7 +189,7 @@ def test_sigterm_of_an_embedded_node_is_told_to_its_driver(place: Place) -> None
     _nothing_is_left(place, directory)
 
 
-def test_what_tasks_print_last_is_printed_before_the_driver_ends(place: Place) -> None:
+def test_task_output_is_flushed_before_the_driver_exits(place: Place) -> None:
     program = """
     import sys, zray
     zray.init(num_cpus=1, log_to_driver=sys.argv[1] == "yes")

@@ -1,8 +1,4 @@
-"""zray.embed(): what a program may do in its loop, and what it is told where it may not.
-
-What    a session of this process, driven by select(); tasks of its node call what lives here.
-Never   has a thread of zray's.
-"""
+"""Tests zray.embed() in this process, driven by select() and without any zray thread."""
 
 from __future__ import annotations
 
@@ -82,7 +78,7 @@ def embedded(no_leaks: Snapshot) -> Iterator[Any]:
 
 
 def drive(embedded: Any, is_over: Callable[[], Any]) -> None:
-    """Be the program's loop until is_over()."""
+    """Run the event loop until the condition is true."""
     end = time.monotonic() + WAIT_S
     while not is_over():
         assert time.monotonic() < end, "the loop has waited in vain"
@@ -91,13 +87,13 @@ def drive(embedded: Any, is_over: Callable[[], Any]) -> None:
 
 
 def outcome_of(embedded: Any, ref: Any) -> Any:
-    """Return what a ref has brought; an error as a value."""
+    """Run the loop until the ref is ready, and return its value or error."""
     drive(embedded, ref.done)
     error = ref.exception()
     return ref.result() if error is None else error
 
 
-def test_what_callbacks_raise_is_logged_and_the_others_are_called(embedded, caplog):
+def test_a_callback_exception_is_logged_and_other_callbacks_still_run(embedded, caplog):
     got: list[Any] = []
 
     def breaks(_ref):
@@ -112,7 +108,7 @@ def test_what_callbacks_raise_is_logged_and_the_others_are_called(embedded, capl
     assert "a mistake of the program" in caplog.text
 
 
-def test_a_callback_that_waits_for_ever_is_told_at_once(embedded, tmp_path):
+def test_an_unbounded_wait_in_a_callback_raises_immediately(embedded, tmp_path):
     raised: list[errors.LoopWaitError] = []
 
     def unwaited(ref):
@@ -131,7 +127,7 @@ def test_a_callback_that_waits_for_ever_is_told_at_once(embedded, tmp_path):
     assert outcome_of(embedded, late) == str(tmp_path / "file")
 
 
-def test_a_method_that_waits_for_a_call_of_its_own_actor_is_told_at_once(embedded):
+def test_a_method_that_waits_for_its_own_actor_raises_immediately(embedded):
     embedded.serve("prices", Prices())
     began = time.monotonic()
     error = outcome_of(embedded, ask.remote("prices", "asks_itself"))
@@ -141,7 +137,7 @@ def test_a_method_that_waits_for_a_call_of_its_own_actor_is_told_at_once(embedde
     assert outcome_of(embedded, ask.remote("prices", "waits_a_moment")) == 8
 
 
-def test_async_methods_run_on_the_loop_that_is_there(no_leaks):
+def test_async_methods_run_on_the_existing_loop(no_leaks):
     async def main() -> None:
         async with zray.embed("local", num_cpus=2, namespace="default") as embedded:
             embedded.serve("prices", AsyncPrices())
@@ -163,12 +159,12 @@ def test_async_methods_run_on_the_loop_that_is_there(no_leaks):
     asyncio.run(main())
 
 
-def test_async_methods_without_asyncio_are_refused_with_what_to_do(embedded):
+def test_serving_async_methods_without_asyncio_fails_with_advice(embedded):
     with pytest.raises(errors.OptionError, match=r"serve\(\) in a coroutine"):
         embedded.serve("prices", AsyncPrices())
 
 
-def test_a_future_needs_neither_a_thread_nor_a_turn_of_the_loop(embedded):
+def test_a_future_needs_neither_a_thread_nor_a_loop_iteration(embedded):
     threads = threading.active_count()
     assert double.remote(2).future().result(WAIT_S) == 4
     done: list[Any] = []
@@ -181,7 +177,7 @@ def test_a_future_needs_neither_a_thread_nor_a_turn_of_the_loop(embedded):
     assert threading.active_count() == threads
 
 
-def test_threads_of_the_program_call_zray_beside_its_loop(embedded):
+def test_other_threads_can_call_zray_while_the_loop_runs(embedded):
     got: list[int] = []
 
     def work():
@@ -198,7 +194,7 @@ def test_threads_of_the_program_call_zray_beside_its_loop(embedded):
     assert len(got) == 4 * 21
 
 
-def test_a_generator_whose_caller_does_not_read_holds_up_nobody_else(embedded):
+def test_an_unread_generator_does_not_block_other_served_objects(embedded):
     embedded.serve("prices", Prices())
     embedded.serve("others", Prices())
     numbers = zray.get_actor("prices").numbers.remote(5000)
@@ -222,7 +218,7 @@ def test_a_generator_that_waits_for_its_caller_can_be_cancelled(embedded):
     assert isinstance(outcome_of(embedded, numbers.completed()), errors.TaskCancelledError)
 
 
-def test_ctrl_c_in_a_method_ends_the_program_and_not_only_the_call(embedded):
+def test_ctrl_c_in_a_method_propagates_to_the_loop(embedded):
     embedded.serve("prices", Prices())
     ref = ask.remote("prices", "interrupt")
     with pytest.raises(KeyboardInterrupt):
@@ -230,10 +226,10 @@ def test_ctrl_c_in_a_method_ends_the_program_and_not_only_the_call(embedded):
     assert outcome_of(embedded, ask.remote("prices", "quote", "tea")) == 3.5
 
 
-def test_kill_takes_an_object_out_of_service_and_leaves_the_program_alone(embedded):
+def test_kill_stops_serving_an_object_without_stopping_the_program(embedded):
     prices = embedded.serve("prices", Prices())
     assert outcome_of(embedded, ask.remote("prices", "quote", "tea")) == 3.5
-    killed = threading.Thread(target=zray.kill, args=(prices,))  # It waits for process().
+    killed = threading.Thread(target=zray.kill, args=(prices,))  # kill() waits for process().
     killed.start()
     drive(embedded, lambda: not killed.is_alive())
     assert isinstance(outcome_of(embedded, prices.quote.remote("tea")), errors.ActorDiedError)
@@ -241,7 +237,7 @@ def test_kill_takes_an_object_out_of_service_and_leaves_the_program_alone(embedd
     assert outcome_of(embedded, ask.remote("prices", "quote", "tea")) == 3.5
 
 
-def test_the_death_of_the_node_is_raised_once_and_told_to_all_who_wait(embedded):
+def test_node_death_is_raised_once_and_reported_to_all_waiters(embedded):
     told: list[Any] = []
     late = wait_for.remote("/nowhere/to/be/found")
     late.add_done_callback(lambda ref: told.append(ref.exception()))
@@ -258,7 +254,7 @@ def test_the_death_of_the_node_is_raised_once_and_told_to_all_who_wait(embedded)
     embedded.close()
 
 
-def test_a_method_may_close_and_its_caller_gets_the_answer(place):
+def test_a_method_can_close_the_session_and_still_reply(place):
     program = """
         import select, zray
 
@@ -294,8 +290,8 @@ def test_a_method_may_close_and_its_caller_gets_the_answer(place):
     assert service.communicate(timeout=WAIT_S) == ("over\n", "")
 
 
-def test_an_exception_between_any_two_lines_of_a_turn_costs_no_other_turn(embedded):
-    """A handler that raises comes wherever the interpreter pleases."""
+def test_an_exception_at_any_line_of_process_does_not_break_later_iterations(embedded):
+    """A signal handler can raise at any point."""
     embedded.serve("prices", Prices())
     lines = iter(range(0))
     raised = 0
@@ -323,7 +319,7 @@ def test_an_exception_between_any_two_lines_of_a_turn_costs_no_other_turn(embedd
     assert raised > 30
 
 
-def test_shutdown_is_as_good_as_close(no_leaks):
+def test_shutdown_is_equivalent_to_close(no_leaks):
     embedded = zray.embed("local", num_cpus=1)
     embedded.serve("prices", Prices())
     zray.shutdown()
@@ -332,7 +328,7 @@ def test_shutdown_is_as_good_as_close(no_leaks):
     embedded.close()
 
 
-def test_a_forked_child_is_told_that_the_session_is_not_its_own(embedded):
+def test_a_forked_child_cannot_use_the_parents_session(embedded):
     child = os.fork()
     if child == 0:
         try:
@@ -345,7 +341,7 @@ def test_a_forked_child_is_told_that_the_session_is_not_its_own(embedded):
 
 
 @pytest.mark.parametrize("options", [{}, {"ignore_reinit_error": True}])
-def test_there_is_one_session_a_process(embedded, options):
-    """It has its loop, and a second one would drive it as well."""
+def test_a_process_has_only_one_session(embedded, options):
+    """Otherwise a second loop would drive the same session."""
     with pytest.raises(errors.OptionError, match="has a session already"):
         zray.embed("local", **options)

@@ -1,8 +1,7 @@
-"""docs/how-to/embed.md: its service runs, before and after the lines that take zray in.
+"""Runs the service in docs/how-to/embed.md, with and without the lines that add zray.
 
-What    the page's blocks are put together as a reader would; its asyncio program runs with those of
-        all pages (tests/house/test_readme.py).
-Never   has a copy of what the page says.
+The tests assemble the page's code blocks as a reader would. tests/house/test_readme.py runs the
+page's asyncio program.
 """
 
 from __future__ import annotations
@@ -26,12 +25,12 @@ PATIENCE_MS = 20_000
 
 
 def blocks(language: str) -> list[str]:
-    """Return the blocks of the page in one language."""
+    """Return the page's code blocks in one language."""
     return re.findall(rf"^```{language}\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
 
 
 def with_added(program: str, diff: str) -> str:
-    """Return a program with the lines that a diff adds, each behind the line above it."""
+    """Apply a diff that only adds lines to a program."""
     before = "\n".join(line[1:] for line in diff.splitlines() if line[0] == " ")
     after = "\n".join(line[1:] for line in diff.splitlines())
     assert program.count(before) == 1, "the diff is one of this program"
@@ -49,7 +48,7 @@ def endpoint(place: Place) -> str:
 
 
 def asked(endpoint: str, question: bytes) -> bytes:
-    """Return what a service answers to a client of plain ZeroMQ."""
+    """Send a request from a plain ZeroMQ client and return the reply."""
     with zmq.Context() as context, context.socket(zmq.DEALER) as socket:
         socket.linger = 0
         socket.rcvtimeo = PATIENCE_MS
@@ -69,7 +68,7 @@ def test_the_service_is_short_and_answers_as_before(place: Place, endpoint: str)
         service.communicate()
 
 
-def test_the_cluster_calls_the_service_and_it_calls_the_cluster(place: Place, endpoint: str):
+def test_the_cluster_and_the_service_call_each_other(place: Place, endpoint: str):
     program = WITH_ZRAY.replace("\nif __name__", f"\n{CALL_OUT}\n\nif __name__")
     program = program.replace(ENDPOINT, endpoint)
     place.start()
@@ -79,7 +78,7 @@ def test_the_cluster_calls_the_service_and_it_calls_the_cluster(place: Place, en
     service.kill()
 
 
-def test_services_that_know_nothing_of_zray_are_wrapped_in_ten_lines(own_node: Any, tmp_path: Path):
+def test_plain_zeromq_services_are_wrapped_in_ten_lines(own_node: Any, tmp_path: Path):
     for wrapper in (LEGACY, FEED):
         assert len([line for line in wrapper.splitlines() if line]) <= 10
     names: dict[str, Any] = {"zray": zray, "zmq": zmq}

@@ -1,8 +1,4 @@
-"""zray.embed() under every loop: it calls out, is called, closes, and leaves nothing behind.
-
-What    the program of embedding_program.py, in a process of its own for each loop.
-Never   lets a loop have a body of its own.
-"""
+"""Tests zray.embed() under every supported event loop, by running embedding_program.py."""
 
 from __future__ import annotations
 
@@ -21,7 +17,7 @@ from zray.errors import ActorNotFoundError
 
 
 def named(name: str) -> Any:
-    """Return an actor as soon as there is one of this name."""
+    """Wait for the actor with this name and return it."""
 
     def find() -> Any:
         try:
@@ -33,7 +29,7 @@ def named(name: str) -> Any:
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_a_service_keeps_its_loop_and_finds_all_as_it_was(node: Any, loop: str):
+def test_embedding_leaves_the_process_state_of_a_service_unchanged(node: Any, loop: str):
     if loop in ("uvloop", "tornado", "gevent"):
         pytest.importorskip(loop)
     program = [sys.executable, "-m", "tests.cluster.embedding_program", loop, node.address]

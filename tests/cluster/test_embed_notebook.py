@@ -1,8 +1,4 @@
-"""zray.embed() in a notebook: cells of a real Jupyter kernel call out and are called.
-
-What    a kernel in a process of its own, and its messages as a notebook sends them.
-Never   runs where ipykernel is not installed.
-"""
+"""Tests zray.embed() in a real Jupyter kernel."""
 
 from __future__ import annotations
 
@@ -45,7 +41,7 @@ embedded.serve("prices", Prices())
 
 @pytest.fixture
 def cell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], str]]:
-    """Return what runs a cell and returns the text of its value; a kernel that runs them."""
+    """Start a kernel, and yield a function that runs a cell and returns its value as text."""
     from jupyter_client.manager import KernelManager
 
     for name in ("JUPYTER_RUNTIME_DIR", "IPYTHONDIR", "JUPYTER_CONFIG_DIR"):
@@ -75,7 +71,7 @@ def cell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[
         manager.cleanup_resources()
 
 
-def test_a_notebook_calls_out_and_is_called(node: Any, cell: Callable[[str], str]):
+def test_a_notebook_makes_and_receives_calls(node: Any, cell: Callable[[str], str]):
     cell(BEGIN.format(directory=node.address))
     assert cell("await double.remote(21)") == "42"
 
@@ -90,6 +86,6 @@ def test_a_notebook_calls_out_and_is_called(node: Any, cell: Callable[[str], str
     assert cell("threading.active_count() - before[0]") == "0"
     cell("embedded.close()")
     wait_until(lambda: cell("held()[2] <= before[2]") == "True", what="the end of threads")
-    # The kernel has files of its own, and writes its history now and then.
+    # The kernel opens files of its own when it writes its history.
     wait_until(lambda: cell("held()[1] - before[1]") == "Counter()", what="closed descriptors")
     assert cell("threading.active_count() - before[0]") == "0"

@@ -1,4 +1,4 @@
-"""What outlives a driver of its runtime_env, and what does not."""
+"""Tests how long a node keeps the files of a runtime_env."""
 
 import os
 import subprocess
@@ -20,8 +20,8 @@ Reader.options(name="reader").remote()
 """
 
 
-def test_a_detached_actor_has_its_folder_when_its_driver_has_gone(tmp_path):
-    """It begins when a CPU is free: nobody can ask its driver any more."""
+def test_a_detached_actor_gets_its_working_dir_after_its_driver_has_exited(tmp_path):
+    """The actor starts only when a CPU is free, and by then its driver is gone."""
     (tmp_path / "data.txt").write_text("some data")
 
     @zray.remote(num_cpus=1)
@@ -40,7 +40,7 @@ def test_a_detached_actor_has_its_folder_when_its_driver_has_gone(tmp_path):
         assert zray.get(ref, timeout=20) == "some data"
 
 
-def test_a_folder_leaves_the_node_when_nobody_uses_it(tmp_path):
+def test_the_node_deletes_an_unused_working_dir(tmp_path):
     (tmp_path / "data.txt").write_text("some data")
 
     @zray.remote(runtime_env={"working_dir": str(tmp_path)})

@@ -51,14 +51,14 @@ def test_an_actor_that_waits_for_its_own_call_gets_an_error(isolation):
         zray.get(gate.ask_self.remote(lambda ref: zray.get(ref, timeout=1000)), timeout=30)
 
 
-def test_a_wait_for_an_own_call_that_can_end_is_allowed():
+def test_an_actor_may_wait_for_its_own_call_if_that_call_can_run():
     assert zray.get(actor_class(max_concurrency=2).remote().ask_self.remote(zray.get)) == 1
     gate = actor_class().remote()
     zray.get(gate.ask_self.remote("thread"))
     wait_until(lambda: zray.get(gate.got_by_thread.remote()) == 1)
 
 
-def test_only_a_methods_wait_for_a_call_that_it_has_made_is_a_deadlock():
+def test_only_a_method_that_waits_for_its_own_call_is_reported_as_a_deadlock():
     def try_get(ref):
         try:
             return str(zray.get(ref, timeout=0.05))
@@ -70,7 +70,7 @@ def test_only_a_methods_wait_for_a_call_that_it_has_made_is_a_deadlock():
             return pool.submit(try_get, ref).result()
 
     gate = actor_class().remote()
-    # Both calls are queued before the actor starts, and so ahead of its own call.
+    # Both calls are queued before the actor starts, so they precede its call to itself.
     gate.ask_self.remote("later")
     assert "deadlock" not in zray.get(gate.collect.remote(try_get))
     assert "deadlock" not in zray.get(gate.ask_self.remote(in_a_thread))
@@ -91,7 +91,7 @@ def test_attributes_of_an_actor_cannot_be_set_or_read_through_its_handle():
     assert zray.get(gate.current.remote()) == 1
 
 
-def test_a_ref_in_the_place_of_its_value_names_get():
+def test_using_a_ref_as_a_value_suggests_get():
     ref = zray.put(0)
     for operation in (operator.add, operator.truediv, operator.lt):
         for operands in ((ref, 1), (1.5, ref), (ref, ref)):
@@ -112,7 +112,7 @@ def test_a_done_callback_outside_of_a_loop_names_the_alternatives():
         zray.put(0).add_done_callback(print)
 
 
-def test_a_generator_among_the_arguments_is_named_without_its_inner_parts():
+def test_the_error_for_a_generator_argument_omits_its_internals():
     stream = zray.remote(lambda: (yield)).remote()
     with pytest.raises(exceptions.SerializationError, match=r"at fault: args\[0\]\['a'\]\. Leave"):
         zray.remote(lambda _value: None).remote({"a": stream})
@@ -145,7 +145,7 @@ def test_an_async_shutdown_hook_runs_on_the_loop_of_its_actor(tmp_path, options,
     assert (tmp_path / "closed").read_text() == "7 True"
 
 
-def test_get_actor_says_why_it_finds_none():
+def test_get_actor_explains_why_a_lookup_failed():
     def why(name):
         try:
             zray.get_actor(name)

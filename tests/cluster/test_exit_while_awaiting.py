@@ -1,4 +1,4 @@
-"""A program that ends while it awaits something ends at once, with nothing on stderr."""
+"""Tests that a program with pending awaits exits promptly and prints nothing on stderr."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("end", ENDS)
-def test_a_program_ends_while_it_awaits(place: Place, end: str) -> None:
+def test_a_program_exits_cleanly_with_a_pending_await(place: Place, end: str) -> None:
     child = place.launch(HEAD + ENDS[end], embedded=True)
     out, err = child.communicate(timeout=25)
     assert (out, err, child.returncode) == ("", "", 0)

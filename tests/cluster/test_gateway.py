@@ -1,9 +1,4 @@
-"""A gateway as its clients see it: plain ZeroMQ and MessagePack, and a process behind them.
-
-What    The command serves a node's actors over TCP and ipc; arrays, generators, large values;
-        clients that leave or do not read; actors, nodes and gateways that end.
-Never   uses zray on the client's side.
-"""
+"""Tests the gateway process with clients that use only ZeroMQ and MessagePack."""
 
 from __future__ import annotations
 
@@ -71,7 +66,7 @@ for line in sys.stdin:
 
 
 class Client:
-    """A socket of a program that knows the page of the protocol and nothing else."""
+    """A client that relies only on the documented protocol."""
 
     def __init__(
         self, context: zmq.Context[Any], address: str, kind: int, options: dict[str, Any]
@@ -106,7 +101,7 @@ class Client:
 
 
 def start_gateway(place: Place, *arguments: str) -> tuple[subprocess.Popen[str], str]:
-    """Start `zray-node gateway`; returns it and the address that it names."""
+    """Start `zray-node gateway`, and return the process and its address."""
     child = subprocess.Popen(
         [*COMMAND, "gateway", "--dir", str(place.node), *arguments],
         env=place.env,
@@ -127,7 +122,7 @@ Connect = Callable[..., Client]
 
 @pytest.fixture
 def connect() -> Iterator[Connect]:
-    """Make clients, and close them."""
+    """Yield a client factory, and close the clients afterwards."""
     context: zmq.Context[Any] = zmq.Context()
     made: list[Client] = []
 
@@ -150,7 +145,7 @@ def shop(place: Place) -> subprocess.Popen[str]:
     return child
 
 
-def test_clients_call_actors_with_everything_that_the_page_names(
+def test_clients_can_use_every_documented_feature(
     place: Place, shop: subprocess.Popen[str], connect: Connect
 ):
     gateway, address = start_gateway(place, "--bind", "tcp://127.0.0.1:0", "--export", "shop")
@@ -161,7 +156,7 @@ def test_clients_call_actors_with_everything_that_the_page_names(
         client.call("shop.quote", "salt")
     with pytest.raises(RuntimeError, match="ActorNotFoundError"):
         client.call("cellar.quote", "tea")
-    for count in (4, 1 << 20):  # In a message, and by shared memory.
+    for count in (4, 1 << 20):  # Inline, then through shared memory.
         numbers = np.arange(count, dtype="<f8")
         array = msgpack.ExtType(5, msgpack.packb(["<f8", [count], 0]))
         value, buffer = client.call("shop.scaled", array, 2, buffers=(numbers,))
@@ -177,7 +172,7 @@ def test_clients_call_actors_with_everything_that_the_page_names(
     assert answer[1:3] == ("ok", None)
     asking = connect(address, zmq.REQ)
     assert asking.call("shop.quote", "tea") == 3.5
-    asking.socket.send_multipart([b"MDPC01", b"shop.much", b"tea"])  # Majordomo's.
+    asking.socket.send_multipart([b"MDPC01", b"shop.much", b"tea"])  # The Majordomo protocol.
     assert asking.socket.recv_multipart() == [b"MDPC01", b"shop.much", b"tea"]
     gateway.send_signal(signal.SIGTERM)
     _out, err = gateway.communicate(timeout=20)
@@ -185,7 +180,9 @@ def test_clients_call_actors_with_everything_that_the_page_names(
     assert "'cellar.quote': it is not exported" in err
 
 
-def test_a_path_serves_as_an_address(place: Place, shop: subprocess.Popen[str], connect: Connect):
+def test_the_gateway_binds_to_an_ipc_path(
+    place: Place, shop: subprocess.Popen[str], connect: Connect
+):
     path = place.folder / "g"
     _gateway, address = start_gateway(place, "--bind", f"ipc://{path}", "--export", "shop.quote")
     assert address == f"ipc://{path}"
@@ -195,7 +192,7 @@ def test_a_path_serves_as_an_address(place: Place, shop: subprocess.Popen[str], 
         client.call("shop.two")
 
 
-def test_members_are_known_by_their_keys_and_call_what_they_are_allowed(
+def test_members_are_authenticated_by_key_and_limited_to_allowed_methods(
     place: Place, shop: subprocess.Popen[str], connect: Connect
 ):
     keys = str(place.folder / "keys")
@@ -227,7 +224,7 @@ def test_members_are_known_by_their_keys_and_call_what_they_are_allowed(
         stranger.receive()
 
 
-def test_calls_end_some_time_after_their_client_has_gone(
+def test_calls_of_a_disconnected_client_time_out(
     place: Place, shop: subprocess.Popen[str], connect: Connect
 ):
     _gateway, address = start_gateway(
@@ -240,7 +237,7 @@ def test_calls_end_some_time_after_their_client_has_gone(
     wait_until(lambda: other.call("shop.waits") == 0, what="its end")
 
 
-def test_who_does_not_read_is_cut_and_costs_little_memory(
+def test_a_client_that_does_not_read_is_disconnected_and_uses_bounded_memory(
     place: Place, shop: subprocess.Popen[str], connect: Connect
 ):
     gateway, address = start_gateway(place, "--bind", "tcp://127.0.0.1:0", "--export", "shop")
@@ -270,7 +267,7 @@ def test_who_does_not_read_is_cut_and_costs_little_memory(
 def test_a_generator_waits_for_its_reader(
     place: Place, shop: subprocess.Popen[str], connect: Connect
 ):
-    """300 MB of items come whole, to a client that begins to read late."""
+    """A client that starts reading late still receives all 300 MB of items."""
     _gateway, address = start_gateway(place, "--bind", "tcp://127.0.0.1:0", "--export", "shop")
     other = connect(address)
     client = connect(address, RCVHWM=2)
@@ -284,7 +281,7 @@ def test_a_generator_waits_for_its_reader(
     assert numbers == list(range(300))
 
 
-def test_a_new_actor_of_the_name_is_found(
+def test_the_gateway_finds_a_new_actor_with_the_same_name(
     place: Place, shop: subprocess.Popen[str], connect: Connect
 ):
     _gateway, address = start_gateway(place, "--bind", "tcp://127.0.0.1:0", "--export", "shop")

@@ -1,7 +1,4 @@
-"""Generators with real processes: order, back-pressure, ends, errors.
-
-What    Tasks and methods whose items arrive as refs while they run.
-"""
+"""Tests generator tasks and methods: order, backpressure, closing and errors."""
 
 import os
 
@@ -43,7 +40,7 @@ class Maker:
 
 
 def let_it_run():
-    """Give a generator the time of many messages: one that does not wait would be far ahead."""
+    """Make many round trips, during which a generator without backpressure would run far ahead."""
     for each in range(50):
         zray.get(echo.remote(each), timeout=10)
 
@@ -95,7 +92,7 @@ def test_a_dropped_generator_stops(tmp_path):
     generator = progress.remote(path, 1_000_000)
     zray.get(next(generator), timeout=10)
     del generator
-    # What was dropped is told with the next message.
+    # The release is sent with the next message.
     wait_until(lambda: zray.get(echo.remote(1), timeout=10) and os.path.exists(path + ".closed"))
 
 
@@ -137,7 +134,7 @@ def test_a_generator_task_is_cancelled(tmp_path):
         zray.get(list(generator))
 
 
-def test_an_async_generator_is_a_task_too():
+def test_an_async_generator_can_be_a_task():
     @zray.remote
     async def numbers(to):
         for each in range(to):
@@ -146,13 +143,13 @@ def test_an_async_generator_is_a_task_too():
     assert [zray.get(ref) for ref in numbers.remote(20)] == list(range(20))
 
 
-def test_an_actors_generator_streams_and_the_actor_lives_on():
+def test_an_actor_generator_streams_and_the_actor_survives():
     maker = Maker.remote()
     assert [zray.get(ref) for ref in maker.count.remote(500)] == list(range(500))
     assert zray.get(maker.ping.remote(), timeout=10) == "pong"
 
 
-def test_a_methods_own_back_pressure_holds(tmp_path):
+def test_backpressure_can_be_set_per_method(tmp_path):
     path = str(tmp_path / "progress")
     maker = Maker.remote()
     generator = maker.narrow.remote(path)
@@ -162,7 +159,7 @@ def test_a_methods_own_back_pressure_holds(tmp_path):
     assert [zray.get(ref) for ref in generator] == list(range(50))
 
 
-def test_the_back_pressure_of_one_call_holds(tmp_path):
+def test_backpressure_can_be_set_per_call(tmp_path):
     path = str(tmp_path / "progress")
     maker = Maker.remote()
     generator = maker.narrow.options(_generator_backpressure_num_objects=10).remote(path)

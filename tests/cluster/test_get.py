@@ -1,4 +1,4 @@
-"""A get ends when it should: at its time, and with the first error however long the others take."""
+"""Tests that get() returns at its timeout, and raises the first error without waiting."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from zray.util.queue import Queue
 pytestmark = [pytest.mark.usefixtures("node"), pytest.mark.node(num_cpus=4)]
 LONG_S = 60
 SOON_S = 20
-"""Far less than what the others take, and more than a busy machine needs."""
+"""Much shorter than the long tasks, but long enough for a busy machine."""
 
 
 @zray.remote(num_cpus=0)
@@ -41,7 +41,7 @@ def sleep_or_fail(seconds):
 
 @zray.remote(num_cpus=0)
 class Member:
-    """Waits for the others, as in a collective operation, or fails before."""
+    """Blocks as if in a collective operation, or fails first."""
 
     def meet(self, fails):
         if fails:
@@ -55,7 +55,7 @@ def cancel(refs):
 
 
 def test_a_list_raises_when_one_has_failed():
-    """Also where it fails while the others are waited for, and where it is the last of them."""
+    """The failing task is last in the list, and may fail while get() is already waiting."""
     began = time.monotonic()
     for refs in ([sleep.remote(LONG_S), fail.remote()], [sleep.remote(LONG_S), fail.remote(0.2)]):
         with pytest.raises(ValueError, match="at once"):
@@ -64,7 +64,7 @@ def test_a_list_raises_when_one_has_failed():
     assert time.monotonic() - began < SOON_S
 
 
-def test_members_of_a_collective_that_wait_for_one_that_failed_do_not_hold_up_the_driver():
+def test_get_raises_while_other_collective_members_are_still_blocked():
     members = [Member.remote() for _ in range(3)]
     began = time.monotonic()
     with pytest.raises(ValueError, match="at once"):
@@ -80,7 +80,7 @@ def test_a_map_raises_when_one_item_has_failed():
     with pytest.raises(ValueError, match="at once"):
         zray.get(refs)
     with pytest.raises(ValueError, match="at once"):
-        zray.get(refs)  # What has failed before the wait begins counts as well.
+        zray.get(refs)  # An error that precedes the wait is also raised at once.
     assert time.monotonic() - began < SOON_S
     zray.cancel(refs[0], force=True)
 
@@ -111,14 +111,14 @@ def test_gather_raises_when_one_has_failed():
     cancel([slow])
 
 
-def test_errors_of_others_do_not_end_a_get():
+def test_errors_of_other_refs_do_not_end_a_get():
     noise = [fail.remote() for _ in range(50)]
     refs = [sleep.remote(0.2) for _ in range(3)]
     assert zray.get(refs) == [None] * 3
     zray.wait(noise, num_returns=50)
 
 
-def test_a_get_of_one_ref_ends_at_its_time():
+def test_a_get_of_one_ref_times_out_on_time():
     ref = sleep.remote(LONG_S)
     began = time.monotonic()
     with pytest.raises(TimeoutError):
@@ -128,7 +128,7 @@ def test_a_get_of_one_ref_ends_at_its_time():
 
 
 @pytest.mark.parametrize("given", [float("inf"), 1e300, np.float32(60), Decimal(60)])
-def test_any_number_of_seconds_is_taken_everywhere(given):
+def test_every_timeout_parameter_accepts_any_real_number(given):
     ref = sleep.remote(0)
     assert zray.get(ref, timeout=given) is None
     assert zray.get([ref], timeout=given) == [None]
@@ -146,7 +146,7 @@ def test_any_number_of_seconds_is_taken_everywhere(given):
 
 
 @pytest.mark.parametrize("given", [float("nan"), "5", True, 1j])
-def test_what_is_no_time_is_refused_by_name_everywhere(given):
+def test_every_timeout_parameter_rejects_invalid_values_by_name(given):
     ref = sleep.remote(0)
     queue, pool = Queue(), ActorPool([object()])
     pool.submit(lambda _actor, _value: ref, None)
@@ -197,7 +197,7 @@ def test_a_pool_of_processes_raises_when_one_call_has_failed():
     assert time.monotonic() - began < SOON_S
 
 
-def test_as_completed_ends_at_its_time():
+def test_as_completed_times_out():
     slow = sleep.remote(LONG_S)
     with pytest.raises(TimeoutError, match="1 of 2 refs are not ready"):
         list(as_completed([sleep.remote(0), slow], timeout=1))
@@ -205,7 +205,7 @@ def test_as_completed_ends_at_its_time():
 
 
 @pytest.mark.parametrize("at", [1, 100, 299])
-def test_one_of_many_that_fails_ends_the_get_while_the_first_still_runs(at):
+def test_one_failure_among_many_ends_the_get_while_the_first_task_still_runs(at):
     began = time.monotonic()
     refs = [sleep.options(name="long").remote(LONG_S), *map(sleep.remote, [0] * 299)]
     refs[at] = fail.remote(0.2)

@@ -1,7 +1,6 @@
-"""Processes of tasks that hold GPUs.
+"""Tests that tasks with GPUs get dedicated processes.
 
-What    Nobody else runs in them, so that CUDA, which looks for GPUs once, finds the right ones.
-Never   needs a GPU: a node offers what it is told to.
+CUDA enumerates GPUs only once per process. The tests declare GPUs and need no hardware.
 """
 
 import atexit
@@ -25,14 +24,14 @@ def with_gpu():
     return os.getpid(), zray.get(plain.remote()), zray.get_runtime_context().runtime_env
 
 
-def test_a_task_without_a_gpu_never_runs_where_one_with_a_gpu_does():
+def test_tasks_with_and_without_a_gpu_never_share_a_worker():
     before = zray.get(plain.remote(), timeout=20)
     held, nested, environment = zray.get(with_gpu.remote(), timeout=20)
     assert held not in (before, nested, zray.get(plain.remote(), timeout=20))
     assert environment == {}, "nobody sees how the node tells them apart"
 
 
-def test_a_worker_ends_with_the_task_that_has_held_a_gpu():
+def test_a_worker_exits_after_a_task_that_held_a_gpu():
     pids = [zray.get(with_gpu.remote(), timeout=20)[0] for _ in range(3)]
     assert len(set(pids)) == 3
     kept = with_gpu.options(max_calls=0)
@@ -41,12 +40,12 @@ def test_a_worker_ends_with_the_task_that_has_held_a_gpu():
 
 @zray.remote(num_gpus=2)
 def others(pids):
-    atexit.register(time.sleep, 0.3)  # as long as CUDA takes
+    atexit.register(time.sleep, 0.3)  # Simulates the time that CUDA takes to shut down.
     return os.getpid(), [pid for pid in pids if os.path.exists(f"/proc/{pid}")]
 
 
-def test_a_gpu_is_free_when_the_process_that_had_it_has_ended():
-    """Its memory is, too: CUDA keeps that until then."""
+def test_a_gpu_is_released_only_after_its_process_has_exited():
+    """CUDA keeps the GPU's memory until the process exits."""
     before = []
     for _ in range(5):
         pid, still_there = zray.get(others.remote(before), timeout=20)

@@ -1,8 +1,4 @@
-"""The key-value table, from a driver and from a task.
-
-What    put, get, delete, exists, keys over a real node.
-Never   looks into LMDB.
-"""
+"""Tests the key-value table from a driver and from a task."""
 
 import pytest
 
@@ -41,6 +37,6 @@ def test_a_task_sees_what_its_driver_put(node):
     assert zray.get(read.remote(b"shared"), timeout=20) == b"value"
 
 
-def test_a_value_that_is_no_bytes_is_refused(node):
+def test_a_non_bytes_value_is_rejected(node):
     with pytest.raises(TypeError, match="bytes"):
         kv.put("a", "text")

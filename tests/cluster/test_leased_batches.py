@@ -1,4 +1,4 @@
-"""Rounds of tasks, which leased workers run: all that holds for tasks holds for these."""
+"""Tests that small batches of tasks on leased workers behave like any other tasks."""
 
 import os
 
@@ -21,7 +21,7 @@ def step(value, does=None):
 
 
 def in_rounds(count=8):
-    """Have rounds until leased workers run them."""
+    """Submit batches until they run on leased workers."""
 
     def another():
         for _ in range(4):
@@ -40,7 +40,7 @@ def appears(path):
 
 
 @pytest.mark.parametrize("numbers", [5000, 100_000])
-def test_each_round_has_its_weights_and_those_before_are_given_up(numbers):
+def test_the_weights_of_earlier_batches_are_released(numbers):
     in_rounds()
     most = 0
     for number in range(300):
@@ -51,21 +51,21 @@ def test_each_round_has_its_weights_and_those_before_are_given_up(numbers):
     assert most < 20
 
 
-def test_weights_that_synchronous_tasks_have_taken_are_given_up():
+def test_weights_passed_to_synchronous_tasks_are_released():
     for number in range(200):
         weights = zray.put(np.full(100_000, float(number)))
         assert [zray.get(step.remote(weights)) for _ in range(3)] == [number] * 3
     assert len(ask("objects")) < 20
 
 
-def test_a_task_that_waits_for_a_later_one_of_its_round_ends(tmp_path):
+def test_a_task_can_wait_for_a_later_task_of_its_batch(tmp_path):
     in_rounds()
     sign = tmp_path / "sign"
     refs = [step.remote(0, lambda: appears(sign)), step.remote(1), step.remote(2, sign.touch)]
     assert zray.get(refs, timeout=30) == [0, 1, 2]
 
 
-def test_an_error_is_that_of_its_task_alone():
+def test_an_error_fails_only_its_task():
     in_rounds()
     refs = with_one(lambda: 1 / 0, at=3)
     with pytest.raises(ZeroDivisionError):
@@ -73,7 +73,7 @@ def test_an_error_is_that_of_its_task_alone():
     assert zray.get(refs[:3] + refs[4:]) == [0, 1, 2, 4, 5, 6, 7]
 
 
-def test_a_task_that_kills_its_worker_takes_no_other_one_along():
+def test_a_task_that_kills_its_worker_fails_no_other_task():
     in_rounds()
     refs = with_one(lambda: os._exit(1), at=3)
     assert zray.get(refs[:3] + refs[4:], timeout=60) == [0, 1, 2, 4, 5, 6, 7]
@@ -82,7 +82,7 @@ def test_a_task_that_kills_its_worker_takes_no_other_one_along():
 
 
 @pytest.mark.parametrize("force", [False, True])
-def test_a_task_of_a_round_can_be_cancelled(tmp_path, force):
+def test_a_task_in_a_batch_can_be_cancelled(tmp_path, force):
     in_rounds()
     begun = tmp_path / "begun"
     refs = with_one(lambda: (begun.touch(), appears(tmp_path / "never")), at=3)
@@ -93,7 +93,7 @@ def test_a_task_of_a_round_can_be_cancelled(tmp_path, force):
         zray.get(refs[3], timeout=60)
 
 
-def test_an_actor_gets_its_cpu_while_rounds_go_on():
+def test_an_actor_gets_a_cpu_while_batches_keep_running():
     @zray.remote(num_cpus=1)
     class Learner:
         def ready(self):
@@ -111,7 +111,7 @@ def test_an_actor_gets_its_cpu_while_rounds_go_on():
     in_rounds()
 
 
-def test_threads_of_an_actor_each_read_the_weights_as_they_were_and_give_them_up():
+def test_actor_threads_read_unmodified_weights_and_release_them():
     @zray.remote(max_concurrency=4)
     class Threaded:
         def spoil(self, weights):

@@ -1,8 +1,4 @@
-"""zray-node lineage with real processes: queued and leased tasks, calls, actors, puts.
-
-What    What is asked half a moment after it was submitted is known, and what nobody knows is said.
-Never   sleeps.
-"""
+"""Tests `zray-node lineage` for tasks, actor calls and puts right after their submission."""
 
 from __future__ import annotations
 
@@ -47,7 +43,7 @@ class Sum:
 
 
 def links(ref: Any) -> dict[str, set[str]]:
-    """Return what a ref is tied to, by how."""
+    """Return the ids that a ref links to, by kind of link."""
     tied: dict[str, set[str]] = {}
     for link in lineage(ref.hex())["root"]["links"]:
         tied.setdefault(link["how"], set()).add(link["to"])
@@ -55,8 +51,8 @@ def links(ref: Any) -> dict[str, set[str]]:
 
 
 @pytest.mark.parametrize("leased", [False, True])
-def test_a_task_is_tied_to_the_refs_it_took(node: Any, leased: bool) -> None:
-    for _ in range(10 * leased):  # Who works synchronously is lent a worker.
+def test_a_task_links_to_its_ref_arguments(node: Any, leased: bool) -> None:
+    for _ in range(10 * leased):  # A synchronous caller gets a leased worker.
         zray.get(load.remote(0), timeout=20)
     first, within = zray.put(1), zray.put(2)
     made = add.remote(first, [within], 3)
@@ -64,7 +60,7 @@ def test_a_task_is_tied_to_the_refs_it_took(node: Any, leased: bool) -> None:
     assert links(made) == {TAKES: {first.hex(), within.hex()}}
 
 
-def test_a_task_with_long_arguments_is_tied_to_its_refs_though_they_are_not_kept(
+def test_a_task_whose_arguments_are_too_large_to_record_still_links_to_its_refs(
     node: Any,
 ) -> None:
     first, within = zray.put(1), zray.put(2)
@@ -75,20 +71,20 @@ def test_a_task_with_long_arguments_is_tied_to_its_refs_though_they_are_not_kept
     assert links(made[-1]) == {TAKES: {first.hex(), within.hex()}}
 
 
-def test_items_of_a_map_are_tied_to_their_own_refs(node: Any) -> None:
+def test_map_items_link_to_their_own_refs(node: Any) -> None:
     first, second = load.remote(1), load.remote(2)
     mapped = load.map([first, 5, second])
     assert zray.get(mapped, timeout=20) == [1, 5, 2]
     assert [links(ref) for ref in mapped] == [{TAKES: {first.hex()}}, {}, {TAKES: {second.hex()}}]
 
 
-def test_what_a_task_has_submitted_is_tied_to_it(node: Any) -> None:
+def test_child_tasks_link_to_their_parent(node: Any) -> None:
     parent = spread.remote(3)
     children = zray.get(parent, timeout=20)
     assert [links(ref) for ref in children] == [{BY: {parent.hex()}}] * 3
 
 
-def test_a_call_is_tied_to_its_refs_the_call_before_it_and_in_the_end_its_actor(
+def test_a_call_links_to_its_refs_and_to_the_previous_call_or_the_actor(
     node: Any,
 ) -> None:
     start, more = load.remote(1), load.remote(2)
@@ -103,7 +99,7 @@ def test_a_call_is_tied_to_its_refs_the_call_before_it_and_in_the_end_its_actor(
     assert {"how": TAKES, "to": start.hex()} in creation["links"]
 
 
-def test_the_command_prints_a_tree_json_or_draws(node: Any, tmp_path: Any) -> None:
+def test_the_command_outputs_a_tree_json_or_svg(node: Any, tmp_path: Any) -> None:
     value = zray.put(1)
     made = add.remote(value, 2)
     zray.get(made, timeout=20)
@@ -134,7 +130,7 @@ def test_the_command_prints_a_tree_json_or_draws(node: Any, tmp_path: Any) -> No
     assert f"the lineage of {'0' * 32} is unknown" in unknown.stderr
 
 
-def test_what_is_no_object_is_refused_by_name(node: Any) -> None:
+def test_a_node_id_is_rejected_with_an_explanation(node: Any) -> None:
     command = [*COMMAND, "lineage", node.node_id, "--dir", node.address]
     done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
     assert done.returncode != 0

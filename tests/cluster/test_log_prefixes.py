@@ -1,7 +1,6 @@
-"""What a task says beside its result is seen at the driver, with the task's name.
+"""Tests that thread errors, warnings and logs reach the driver with their task's name.
 
-What    Threads that fail, warnings and logging, of tasks that share a worker.
-Never   looks at files: tests/brokers/processes/test_log_rotation.py does.
+tests/brokers/processes/test_log_rotation.py covers the log files.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ PROGRAM = """
 """
 
 
-def test_threads_warnings_and_logs_are_told_with_the_name_of_their_task(place: Place) -> None:
+def test_thread_errors_warnings_and_logs_are_prefixed_with_the_task_name(place: Place) -> None:
     child = place.launch(PROGRAM, embedded=True)
     _out, said = child.communicate(timeout=30)
     assert child.returncode == 0, said

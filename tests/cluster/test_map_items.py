@@ -1,7 +1,4 @@
-"""One item of a map fails alone, whatever is wrong with it: on its way there, there, or back.
-
-What    Values that can't be pickled, or not be rebuilt in the other process; odd exceptions.
-"""
+"""Tests that a bad argument, exception or result fails only its own map item."""
 
 import os
 import threading
@@ -20,11 +17,11 @@ BAD = 1500
 
 
 class Odd(BaseException):
-    """Not even an Exception."""
+    """An exception that does not derive from Exception."""
 
 
 class Homebound:
-    """Can't be made in another process than the one it was pickled in."""
+    """Can be unpickled only in the process that pickled it."""
 
     def __init__(self, kind):
         self.kind = kind
@@ -40,14 +37,14 @@ def stay(home, kind):
 
 
 class Unwilling:
-    """Raises something odd when it is pickled."""
+    """Raises a BaseException when pickled."""
 
     def __reduce__(self):
         raise Odd("not me")
 
 
 class Key:
-    """Comes as a lock, which can't be pickled again."""
+    """Unpickles to a lock, which cannot be pickled again."""
 
     def __reduce__(self):
         return threading.Lock, ()
@@ -71,7 +68,7 @@ def fails_alone(refs, kind):
     ],
     ids=["not rebuilt", "rebuilt with something odd"],
 )
-def test_an_item_whose_argument_can_not_be_rebuilt_fails_alone(make, kind, large):
+def test_an_item_whose_argument_cannot_be_unpickled_fails_alone(make, kind, large):
     @zray.remote
     def number(item):
         return item[0]
@@ -105,7 +102,7 @@ def test_a_map_with_an_item_that_can_not_be_pickled_runs_nothing(tmp_path):
     ],
     ids=["not pickled", "pickled with something odd", "not rebuilt", "rebuilt with something odd"],
 )
-def test_an_item_whose_result_can_not_travel_fails_alone(make, kind):
+def test_an_item_whose_result_cannot_be_serialized_or_deserialized_fails_alone(make, kind):
     @zray.remote
     def give(item):
         return make() if item == BAD else item
@@ -124,7 +121,7 @@ def test_a_result_that_can_not_be_pickled_again_is_read():
 
 
 @pytest.mark.parametrize("error", [Odd("odd"), KeyboardInterrupt(), GeneratorExit()], ids=repr)
-def test_an_item_that_raises_something_odd_fails_alone(error):
+def test_an_item_that_raises_a_base_exception_fails_alone(error):
     @zray.remote
     def fail(item):
         if item == BAD:

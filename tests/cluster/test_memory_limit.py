@@ -1,9 +1,7 @@
-"""A container at its memory limit: a real control group, smaller than the store that runs in it.
+"""Tests a node in a real cgroup whose memory limit is smaller than the store.
 
-What    The store writes to disk what nobody reads, and refuses with a typed error what does not
-        fit; nobody is killed. Of tasks that together need more than there is some are stopped and
-        run again, without a word about memory in the program.
-Never   changes a group but the one it has made.
+The store must spill before the kernel kills a process. If tasks together exceed the limit, the node
+must stop and retry some of them, although the program declares no memory.
 """
 
 import subprocess
@@ -92,7 +90,7 @@ else:
 
 @pytest.fixture
 def group() -> Iterator[Path]:
-    """A control group of LIMIT_BYTES below ours, of whichever version limits memory here."""
+    """Yield a child cgroup limited to LIMIT_BYTES, in the cgroup version that controls memory."""
     made = made_group(LIMIT_BYTES // MB)
     if made is None:
         pytest.skip("only root can make a control group with a memory limit, and not everywhere")
@@ -100,7 +98,7 @@ def group() -> Iterator[Path]:
     made.rmdir()
 
 
-def test_at_its_limit_a_container_spills_and_nobody_is_killed(group: Path) -> None:
+def test_at_the_memory_limit_the_store_spills_and_no_process_is_killed(group: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-c", textwrap.dedent(PROGRAM), str(group)],
         capture_output=True,
@@ -117,7 +115,9 @@ def test_at_its_limit_a_container_spills_and_nobody_is_killed(group: Path) -> No
     assert not (group / "cgroup.procs").read_text()
 
 
-def test_tasks_that_need_more_than_there_is_end_where_a_pool_breaks(group: Path) -> None:
+def test_tasks_that_exceed_the_limit_together_finish_while_a_process_pool_breaks(
+    group: Path,
+) -> None:
     said = {}
     for who in ("pool", "zray"):
         done = subprocess.run(

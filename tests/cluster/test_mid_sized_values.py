@@ -1,9 +1,4 @@
-"""Values too small for shared memory and too large to be copied a thousand times; refs in lists.
-
-What    Such a value moves to shared memory when many calls take its ref, and nobody can tell but by
-        what it costs. A small one travels with a ref that lies inside of another value.
-Never   measures: scripts/bench does.
-"""
+"""Tests mid-sized arguments, and small values that are inlined with nested refs."""
 
 import numpy as np
 import pytest
@@ -23,7 +18,7 @@ MANY = 50
 
 
 def change(weights, step):
-    weights["layer"] += step  # Its own: the next call sees nothing of this.
+    weights["layer"] += step  # This is a private copy: the next call does not see the change.
     return float(weights["layer"].sum())
 
 
@@ -41,30 +36,30 @@ class Learner:
 
 @zray.remote
 def look_into(value):
-    """Return the value of the ref in it, and whether that was here without a wait."""
+    """Return whether the nested ref was ready on arrival, and its value."""
     ref = value["ref"] if isinstance(value, dict) else value[0]
     return ref.done(), zray.get(ref)
 
 
 @pytest.mark.parametrize("inside", [lambda ref: [ref], lambda ref: {"ref": ref}])
-def test_a_small_value_travels_with_its_ref(inside):
+def test_a_small_value_is_inlined_with_its_ref(inside):
     small, long = zray.put("small"), zray.put(bytes(ALONG_BYTES_MAX))
     assert zray.get(look_into.remote(inside(small))) == (True, "small")
-    for is_first in (True, False):  # A longer one only where its ref leaves for the first time.
+    for is_first in (True, False):  # A longer value is inlined only the first time its ref is sent.
         assert zray.get(look_into.remote(inside(long))) == (is_first, bytes(ALONG_BYTES_MAX))
 
 
 @pytest.mark.parametrize(
     "options", [{}, {"isolation": "shared"}, {"recovery": "state"}, {"max_concurrency": 2}], ids=str
 )
-def test_an_actor_that_is_called_with_one_large_argument_after_the_other_lets_them_go(options):
+def test_an_actor_releases_the_large_arguments_of_sequential_calls(options):
     learner = Learner.options(**options).remote()
     for number in range(5):
         assert zray.get(learner.first.remote(np.full(20_000, float(number)))) == number
     wait_for_empty_store()
 
 
-def test_an_actor_gets_large_arguments_that_wait_behind_each_other_and_lets_them_go():
+def test_an_actor_receives_and_releases_the_large_arguments_of_queued_calls():
     learner = Learner.remote()
     sent = [zray.put(np.full(20_000, float(number))) for number in range(MANY)]
     refs = [learner.first.remote(each) for each in sent]

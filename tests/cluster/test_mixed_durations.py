@@ -1,7 +1,4 @@
-"""Quick and long work beside each other.
-
-What    The outcome of what is quick is heard of while something long runs in the same worker.
-"""
+"""Tests that a long task does not delay the results of short tasks on the same worker."""
 
 import threading
 import time
@@ -18,14 +15,14 @@ LONG_S = 1.0
 
 
 def busy(seconds):
-    """Compute, without giving way to any other thread of the worker."""
+    """Spin on the CPU without sleeping."""
     end = time.monotonic() + seconds
     while time.monotonic() < end:
         pass
 
 
 def hears_of_quick_ones(refs):
-    """Wait for all but the last, which is long: it must not hold them up."""
+    """Assert that all refs but the last, which is a long task, finish before it."""
     zray.get(refs[:-1])
     over, _runs = zray.wait(refs[-1:], timeout=0)
     assert not over
@@ -33,7 +30,7 @@ def hears_of_quick_ones(refs):
 
 
 @pytest.mark.parametrize("options", [{}, {"max_concurrency": 2}], ids=["plain", "threaded"])
-def test_replies_of_quick_calls_do_not_wait_for_the_long_one_behind_them(options):
+def test_replies_of_quick_calls_do_not_wait_for_a_later_long_call(options):
     @zray.remote(**options)
     class Worker:
         def work(self, seconds):
@@ -42,7 +39,7 @@ def test_replies_of_quick_calls_do_not_wait_for_the_long_one_behind_them(options
     worker = Worker.remote()
     zray.get(worker.work.remote(0))
     if options:
-        blocking = worker.work.remote(2 * LONG_S)  # One thread is left for the others.
+        blocking = worker.work.remote(2 * LONG_S)  # Leaves one thread for the other calls.
         hears_of_quick_ones([worker.work.remote(seconds) for seconds in (0, 0, LONG_S)])
         zray.get(blocking)
     else:
@@ -50,7 +47,7 @@ def test_replies_of_quick_calls_do_not_wait_for_the_long_one_behind_them(options
 
 
 @pytest.mark.parametrize("max_retries", [3, 0])
-def test_results_of_quick_tasks_do_not_wait_for_the_long_one_behind_them(max_retries):
+def test_results_of_quick_tasks_do_not_wait_for_a_later_long_task(max_retries):
     @zray.remote(max_retries=max_retries)
     def work(seconds):
         busy(seconds)
@@ -69,7 +66,7 @@ def test_results_of_a_map_do_not_wait_for_its_long_item():
     hears_of_quick_ones(list(work.map([*[0] * 40, LONG_S])))
 
 
-def test_quick_tasks_behind_a_long_one_run_elsewhere():
+def test_quick_tasks_queued_after_a_long_one_move_to_another_worker():
     @zray.remote
     def work(seconds):
         busy(seconds)
@@ -82,7 +79,7 @@ def test_quick_tasks_behind_a_long_one_run_elsewhere():
     hears_of_quick_ones([*items[1:], items[0]])
 
 
-def test_quick_tasks_behind_a_long_one_run_elsewhere_though_a_thread_has_the_other_worker():
+def test_quick_tasks_move_away_from_a_long_one_even_if_a_thread_leases_the_other_worker():
     @zray.remote
     def work(seconds):
         busy(seconds)
@@ -105,7 +102,7 @@ def test_quick_tasks_behind_a_long_one_run_elsewhere_though_a_thread_has_the_oth
 
 
 def test_quick_tasks_of_threads_do_not_wait_behind_a_long_one():
-    """They go to a worker together while all of them are quick."""
+    """Tasks of several threads share a batch as long as all of them are quick."""
 
     @zray.remote
     def work(seconds):
@@ -135,14 +132,14 @@ def test_quick_tasks_of_threads_do_not_wait_behind_a_long_one():
 
 
 class SlowToLoad:
-    """As a module that takes long to import is."""
+    """Simulates a module that is slow to import."""
 
     def __reduce__(self):
         return time.sleep, (0.1,)
 
 
-def test_tasks_of_threads_that_go_together_to_a_worker_which_has_to_load_them_all_run():
-    """The worker gave all of them back, and the first one was never heard of again."""
+def test_all_batched_tasks_of_threads_run_if_the_worker_must_first_load_the_function():
+    """Regression: the worker returned all of them, and the first one was lost."""
     quick, slow_to_load, found = zray.remote(lambda item: item), SlowToLoad(), []
 
     def calls(fresh):

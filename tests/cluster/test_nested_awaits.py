@@ -1,7 +1,6 @@
-"""On one CPU, whoever waits for a nested task lends it that CPU, however it waits.
+"""Tests that a task or actor releases its CPU however it waits for a nested task.
 
-What    Each way to wait that is not get(): awaits, futures, loops in threads, threads in tasks, in
-        tasks and in the kinds of actors. All of them would wait for ever if one kept its CPU.
+The node has one CPU, so each test would deadlock if the waiter kept it.
 """
 
 from __future__ import annotations
@@ -94,12 +93,12 @@ WAYS = [
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_a_task_that_awaits_lends_its_cpu(way):
+def test_a_task_that_awaits_releases_its_cpu(way):
     assert zray.get(zray.remote(way).remote(), timeout=TIMEOUT_S) == 3
 
 
 @pytest.mark.parametrize("way", [by_gather, by_future, by_threads])
-def test_a_method_that_awaits_lends_the_cpu_of_its_actor(way):
+def test_a_method_that_awaits_releases_the_cpu_of_its_actor(way):
     @zray.remote(num_cpus=1)
     class Sync:
         def work(self):
@@ -127,14 +126,14 @@ class Async:
 
 
 @pytest.mark.parametrize("method", ["awaits", "executor", "thread", "items"])
-def test_an_async_actor_that_awaits_lends_its_cpu(method):
+def test_an_async_actor_that_awaits_releases_its_cpu(method):
     actor = Async.remote()
     assert zray.get(getattr(actor, method).remote(), timeout=TIMEOUT_S) == 3
     zray.kill(actor)
 
 
 def test_many_awaits_in_a_row_are_not_slow():
-    """Each lends anew, and must not wait for a long look first."""
+    """Each await releases the CPU again, and must not wait for a long poll interval first."""
 
     async def in_a_row():
         return [await child.remote(index) for index in range(100)]
@@ -146,9 +145,7 @@ def test_many_awaits_in_a_row_are_not_slow():
     assert zray.get(parent.remote(), timeout=TIMEOUT_S) == list(range(100))
 
 
-def test_a_cpu_that_was_lent_is_taken_back():
-    """Who has given up waiting, and computes, has its CPU again while it does."""
-
+def test_a_task_reacquires_its_cpu_when_it_stops_waiting():
     @zray.remote
     def sleep(seconds):
         time.sleep(seconds)

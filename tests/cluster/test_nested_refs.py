@@ -1,4 +1,4 @@
-"""Tasks that get refs inside of their arguments, made a moment before."""
+"""Tests tasks whose arguments contain nested refs that were just created."""
 
 import pytest
 
@@ -13,7 +13,7 @@ def make(value):
     return value() if callable(value) else value
 
 
-def test_one_runs_although_its_ref_is_of_a_task_that_waits_for_it(tmp_path):
+def test_a_task_runs_even_if_its_nested_ref_waits_for_it(tmp_path):
     sign = tmp_path / "sign"
 
     def after_sign():
@@ -28,7 +28,7 @@ def test_one_runs_although_its_ref_is_of_a_task_that_waits_for_it(tmp_path):
     assert zray.get(touch.remote([make.remote(after_sign)]), timeout=30) == ["made"]
 
 
-def test_one_whose_ref_is_an_error_runs_and_may_catch_it():
+def test_a_task_runs_and_can_catch_the_error_of_a_nested_ref():
     @zray.remote
     def catch(refs):
         try:

@@ -1,7 +1,7 @@
-"""Tasks that wait for tasks claimed by the same worker in the same breath.
+"""Tests tasks that wait for other tasks claimed by the same worker.
 
-What    A worker takes quick tasks several at a time. One that waits for another of them must find
-        its outcome sent; one behind it must be free to go to another worker.
+A worker claims several quick tasks at once. If one of them blocks, the worker must send the earlier
+results and let the later tasks move to another worker.
 """
 
 import pytest
@@ -16,8 +16,8 @@ def after(inner):
     return 0 if inner is None else zray.get(inner[0]) + 1
 
 
-def test_a_task_may_wait_for_the_one_before_it_in_its_step(node):
-    """It waited for an outcome that lay unsent in its own worker."""
+def test_a_task_can_wait_for_an_earlier_task_claimed_with_it(node):
+    """Regression: the task waited for a result that its own worker had not sent."""
     zray.get(after.remote(None), timeout=20)
     for _ in range(20):
         refs = []
@@ -42,7 +42,9 @@ def chained(depth, path):
 
 @pytest.mark.node(num_cpus=2)
 def test_each_task_of_a_chain_runs_once(node, tmp_path):
-    """A lease's answer that came while its caller said that it waits had the task sent twice."""
+    """Regression: a lease reply that arrived while the caller reported blocking sent the task
+    twice.
+    """
     path = str(tmp_path / "ran")
     for _ in range(12):
         assert zray.get(chained.remote(25, path), timeout=30) == 25
@@ -51,8 +53,8 @@ def test_each_task_of_a_chain_runs_once(node, tmp_path):
     assert sorted(ran) == sorted(str(depth) for depth in range(26) for _ in range(12))
 
 
-def test_tasks_whose_needs_are_learnt_may_wait_for_their_like(node: None) -> None:
-    """While nothing is known of them one runs at a time, but for those that wait."""
+def test_auto_sized_tasks_can_wait_for_tasks_of_the_same_function(node: None) -> None:
+    """Until their usage is known they run one at a time, but blocked tasks do not count."""
 
     @zray.remote(memory="auto", num_cpus="auto")
     def fibonacci(number: int) -> int:

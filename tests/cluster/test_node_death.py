@@ -1,8 +1,4 @@
-"""What is left when a node has ended, and that its program can begin anew.
-
-What    Embedded nodes that are killed or shut down under tasks with processes of their own.
-Never   leaves a process.
-"""
+"""Tests cleanup after an embedded node exits, and that its program can start a new one."""
 
 from __future__ import annotations
 
@@ -24,13 +20,13 @@ from zray import errors
 
 
 def _start(path: Path) -> None:
-    """Start a process in a session of its own that says its pid in a file."""
+    """Start a process in a new session that writes its pid to a file."""
     program = f"echo $$ > {path}.new; mv {path}.new {path}; exec sleep 1000"
     subprocess.Popen(["sh", "-c", program], start_new_session=True)
 
 
 @pytest.mark.parametrize("end", ["shutdown", "kill"])
-def test_what_a_task_has_started_ends_with_an_embedded_node(no_leaks, tmp_path, end):
+def test_subprocesses_of_a_task_exit_with_the_embedded_node(no_leaks, tmp_path, end):
     path = tmp_path / "pid"
     zray.init(address="local", num_cpus=1)
     ref = zray.remote(lambda: (_start(path), signal.pause())).remote()
@@ -47,7 +43,9 @@ def test_what_a_task_has_started_ends_with_an_embedded_node(no_leaks, tmp_path, 
 
 
 @pytest.mark.parametrize("notices", [True, False])
-def test_a_program_begins_anew_after_its_node_has_died(no_leaks: Snapshot, notices: bool) -> None:
+def test_a_program_can_call_init_again_after_its_node_has_died(
+    no_leaks: Snapshot, notices: bool
+) -> None:
     before: Snapshot | None = None
     for life in range(4):
         context = zray.init(address="local", num_cpus=1)
@@ -65,7 +63,7 @@ def test_a_program_begins_anew_after_its_node_has_died(no_leaks: Snapshot, notic
             with pytest.raises(errors.NodeDiedError, match="its process ended"):
                 zray.get(late)
             assert not zray.is_initialized()
-        # Nobody has called shutdown().
+        # shutdown() has not been called.
         again = zray.init(address="local", num_cpus=1)
         assert again.node_id != context.node_id
         waiter.join(10)

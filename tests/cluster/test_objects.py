@@ -1,8 +1,6 @@
-"""Objects between real processes: values, sharing, references and where the memory goes.
+"""Tests objects across real processes: values, sharing, references and memory release.
 
-What    put and get of every kind of value, arguments and results, refs inside of things, and the
-        store's used bytes, which come back to 0 when nobody refers to anything any more.
-Never   fills the store: tests/cluster/test_objects_full.py does.
+test_objects_full.py covers a full store.
 """
 
 import time
@@ -76,7 +74,7 @@ class Keeper:
     ],
     ids=["none", "int", "str", "bytes", "nested", "64k", "1MB", "text", "list", "dict"],
 )
-def test_a_value_comes_back_equal_from_put_and_from_a_task(value):
+def test_a_value_round_trips_through_put_and_a_task(value):
     @zray.remote
     def same(given):
         return given
@@ -88,7 +86,7 @@ def test_a_value_comes_back_equal_from_put_and_from_a_task(value):
 
 @pytest.mark.parametrize("dtype", ["u1", "f8", "c16", "M8[us]", "i4,f8", "S3", "bool"])
 @pytest.mark.parametrize("shape", [(0,), (300_000,), (400, 500), (3, 0, 5)])
-def test_an_array_of_any_type_and_shape_comes_back(dtype, shape):
+def test_an_array_of_any_dtype_and_shape_round_trips(dtype, shape):
     array = np.zeros(shape, dtype)
     got = zray.get(zray.put(array))
     assert got.dtype == array.dtype
@@ -96,7 +94,7 @@ def test_an_array_of_any_type_and_shape_comes_back(dtype, shape):
     assert got.tobytes() == array.tobytes()
 
 
-def test_a_table_of_pandas_and_of_arrow_comes_back():
+def test_pandas_and_arrow_tables_round_trip():
     frame = pd.DataFrame({"a": np.arange(200_000), "b": np.random.default_rng(1).random(200_000)})
     table = pa.table({"a": np.arange(200_000), "t": [str(i) for i in range(200_000)]})
     got_frame, got_table = zray.get([zray.put(frame), zray.put(table)])
@@ -114,16 +112,17 @@ def test_arrays_outlive_their_reference():
     del others
 
 
-def test_memory_comes_back_when_references_are_dropped():
+def test_memory_is_freed_when_references_are_dropped():
     refs = [zray.put(np.zeros(2 * MB)) for _ in range(10)]
     assert store()["used_bytes"] >= 160 * MB
     del refs
     wait_for_empty_store()
 
 
-def test_memory_comes_back_though_the_driver_does_nothing_more():
+def test_memory_is_freed_while_the_driver_is_idle():
     ref = zray.put(np.zeros(2 * MB))
-    zray.get(total.remote(ref), timeout=20)  # The node has it now: it is not private any more.
+    # The node now tracks the object, so it is no longer private.
+    zray.get(total.remote(ref), timeout=20)
     directory = probes.node_directory()
     assert ask("objects", address=directory), "the object was never shared: this would show nothing"
     del ref
@@ -137,7 +136,7 @@ def test_results_and_arguments_of_tasks_leave_nothing_behind():
     assert zray.get(total.remote(np.ones(4 * MB, "u1")), timeout=20) == 4 * MB
 
 
-def test_a_result_that_nobody_awaits_is_not_kept():
+def test_an_unreferenced_result_is_not_kept():
     for value in range(5):
         filled.remote(value, 4 * MB)
     zray.get([pid.remote() for _ in range(50)], timeout=20)
@@ -154,7 +153,7 @@ def test_a_ref_in_a_container_stays_a_ref_and_keeps_its_object():
     assert array[0] == 7
 
 
-def test_refs_made_in_a_task_outlive_the_task():
+def test_refs_created_in_a_task_outlive_the_task():
     large, small = zray.get(put_inside.remote(5, 3 * MB), timeout=20)
     assert zray.get(large, timeout=20)[-1] == 5
     assert zray.get(small, timeout=20) == 5
@@ -181,7 +180,7 @@ def test_an_actor_that_holds_an_array_holds_its_memory_until_it_drops_it():
     wait_until(lambda: store()["used_bytes"] == 0, what="the actor's array to be given back")
 
 
-def test_a_killed_worker_gives_back_what_it_held():
+def test_the_memory_held_by_a_killed_worker_is_freed():
     keeper = Keeper.remote()
     zray.get(keeper.keep.remote(zray.put(np.ones(8 * MB, "u1"))), timeout=20)
     probes.release_cached_memory()
@@ -254,7 +253,7 @@ def test_a_map_with_large_items_and_results_leaves_no_memory():
 
 
 def test_a_captured_ref_is_held_by_the_function():
-    # A small one: a function is kept as long as its job lives, and with it what it captured.
+    # Use a small value: a function and its captured refs are kept until the job ends.
     ref = zray.put(6)
 
     @zray.remote
@@ -264,7 +263,7 @@ def test_a_captured_ref_is_held_by_the_function():
     assert zray.get(uses.remote(), timeout=20) == 6
 
 
-def test_a_thousand_puts_dropped_at_once_reuse_their_memory():
+def test_puts_that_are_dropped_immediately_reuse_their_memory():
     began = store()
     for value in range(300):
         ref = zray.put(np.full(50 * MB // 10, value % 251, "u1"))
@@ -272,7 +271,7 @@ def test_a_thousand_puts_dropped_at_once_reuse_their_memory():
     assert began["spill_bytes"] == store()["spill_bytes"] == 0
 
 
-def test_threads_put_and_get_side_by_side():
+def test_threads_put_and_get_concurrently():
     from concurrent.futures import ThreadPoolExecutor
 
     def work(seed):
@@ -287,7 +286,7 @@ def test_threads_put_and_get_side_by_side():
         assert all(pool.map(work, range(6)))
 
 
-def test_the_node_lists_what_it_holds():
+def test_the_node_lists_its_objects():
     ref = filled.remote(1, 2 * MB)
     zray.get(ref, timeout=20)
     rows = [row for row in ask("objects") if row["bytes"] > MB]

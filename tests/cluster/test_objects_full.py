@@ -1,7 +1,6 @@
-"""A store that is full: what moves to disk, what comes back, and who is told what.
+"""Tests spilling, restoring and errors when the store is full.
 
-What    Small stores and small disks, so that everything happens within a second or two.
-Never   loses a value: after every error the objects that were there are read again.
+The stores and disks are small, so that each test takes a second or two.
 """
 
 import gc
@@ -44,7 +43,7 @@ def make(value, nbytes=8 * MB - 4096):
     return made(value, nbytes)
 
 
-def test_more_than_fits_goes_to_disk_and_comes_back_right(own_node):
+def test_objects_that_do_not_fit_are_spilled_and_restored_intact(own_node):
     refs = [zray.put(made(i)) for i in range(30)]
     assert store()["spill_bytes"] > 100 * MB
     assert all(right(zray.get(ref), i) for i, ref in enumerate(refs))
@@ -68,12 +67,12 @@ def test_a_hundred_puts_dropped_one_by_one_never_touch_the_disk(own_node):
     assert store()["spill_bytes"] == 0
 
 
-def test_arrays_in_use_may_be_more_than_the_store_holds(own_node):
+def test_arrays_in_use_may_exceed_the_store_capacity(own_node):
     refs = [zray.put(made(i)) for i in range(12)]
     arrays = zray.get(refs)
     arrays += [zray.get(make.remote(i)) for i in range(12, 16)]
     assert all(right(array, i) for i, array in enumerate(arrays))
-    arrays[11][:] = 99  # It is this reader's alone, on disk as in memory.
+    arrays[11][:] = 99  # The write is private to this reader, on disk as in memory.
     assert right(zray.get(refs[11]), 11)
     assert zray.get(total.remote(*refs), timeout=50) == sum(range(12))
     del arrays, refs
@@ -107,9 +106,9 @@ def test_one_object_may_be_larger_than_the_store(own_node):
     assert store()["spill_bytes"] == 0
 
 
-def test_idle_extents_of_the_driver_serve_a_worker_in_need(own_node):
+def test_idle_extents_of_the_driver_are_reclaimed_for_a_worker(own_node):
     for i in range(20):
-        zray.put(made(i, 2 * MB - 4096))  # Dropped: kept warm by this process.
+        zray.put(made(i, 2 * MB - 4096))  # Dropped, so this process caches the extent.
     assert store()["leased_bytes"] > 0
     refs = [make.remote(i) for i in range(7)]
     assert all(zray.get([check.remote(ref, i) for i, ref in enumerate(refs)], timeout=30))
@@ -147,7 +146,7 @@ def test_garbage_that_keeps_objects_is_collected_when_memory_is_short(own_node):
 
         def is_collected():
             refs = [zray.put(made(i)) for i in range(7)]
-            # What was made after the collection may lie on disk, where it takes no memory.
+            # Objects created after the collection may be on disk, where they use no memory.
             return refs and ask("status")["store"]["spill_bytes"] <= 8 * MB
 
         wait_until(is_collected)
@@ -155,7 +154,9 @@ def test_garbage_that_keeps_objects_is_collected_when_memory_is_short(own_node):
         gc.enable()
 
 
-def test_what_an_actor_may_be_passed_again_makes_room_while_it_works(own_node, tmp_path):
+def test_the_cached_arguments_of_a_busy_actor_are_released_under_memory_pressure(
+    own_node, tmp_path
+):
     refs = [zray.put(made(i)) for i in range(6)]
     actor = Reader.remote()
     calls = [actor.first.remote(ref) for _ in range(50) for ref in refs]
@@ -167,14 +168,14 @@ def test_what_an_actor_may_be_passed_again_makes_room_while_it_works(own_node, t
     assert all(right(array, i) for i, array in enumerate(others))
 
 
-def test_private_objects_of_the_driver_spill_for_a_worker_in_need(own_node):
+def test_private_objects_of_the_driver_are_spilled_when_a_worker_needs_space(own_node):
     mine = [zray.put(made(i)) for i in range(7)]
     refs = [make.remote(i + 100) for i in range(6)]
     assert all(zray.get([check.remote(ref, i + 100) for i, ref in enumerate(refs)], timeout=30))
     assert all(right(zray.get(ref), i) for i, ref in enumerate(mine))
 
 
-def test_values_read_under_pressure_from_many_threads_are_right(own_node):
+def test_many_threads_read_correct_values_under_memory_pressure(own_node):
     from concurrent.futures import ThreadPoolExecutor
 
     refs = [zray.put(made(i, 2 * MB)) for i in range(40)]
@@ -199,7 +200,7 @@ def small_disk(tmp_path):
     subprocess.run(["umount", "-l", str(tmp_path)], check=True)
 
 
-def test_a_full_disk_is_an_error_of_its_own_and_nothing_is_lost(small_disk):
+def test_a_full_disk_raises_out_of_disk_error_and_loses_nothing(small_disk):
     zray.init(num_cpus=1, object_store_memory=32 * MB, spill_directory=small_disk)
     try:
         refs = []
@@ -277,13 +278,13 @@ def test_a_store_works_where_dev_shm_has_64_megabytes():
     assert done.stdout == "right\n", done.stderr
 
 
-def test_a_worker_killed_while_it_waits_for_room_does_not_block_the_others(small_disk):
+def test_a_worker_killed_while_waiting_for_free_space_does_not_block_others(small_disk):
     zray.init(num_cpus=1, object_store_memory=32 * MB, spill_directory=small_disk)
     try:
         arrays = zray.get([zray.put(made(i, 4 * MB - 4096)) for i in range(8)])
 
         @zray.remote(max_retries=0)
-        def needs_room():  # Some have it on disk.
+        def needs_room():  # Some of these are allocated on disk.
             return [zray.put(made(1, 4 * MB - 4096)) for _ in range(20)]
 
         ref = needs_room.remote()
@@ -299,11 +300,11 @@ def test_a_worker_killed_while_it_waits_for_room_does_not_block_the_others(small
         zray.shutdown()
 
 
-def test_the_node_keeps_no_descriptor_and_no_disk_of_what_was_spilled(own_node):
+def test_the_node_releases_the_descriptors_and_disk_space_of_spilled_objects(own_node):
     process = psutil.Process(node_pid())
     zray.get([check.remote(made(i), i) for i in range(20)])
     wait_until(lambda: ask("status")["scheduler"]["workers"] == {"idle": 2})
-    # What made these results is written down a moment later, into files that stay open.
+    # Lineage is written shortly afterwards, to files that stay open.
     wait_until(lambda: any("segment-" in file.path for file in process.open_files()))
     before = process.num_fds()
     directory = os.path.join(ask("status")["directory"], "spill")
@@ -312,7 +313,7 @@ def test_the_node_keeps_no_descriptor_and_no_disk_of_what_was_spilled(own_node):
         return sum(os.stat(entry).st_blocks * 512 for entry in os.scandir(directory))
 
     refs = [zray.put(made(i)) for i in range(20)]
-    for entry in os.scandir(directory):  # Until then the file may have no disk behind it.
+    for entry in os.scandir(directory):  # Before an fsync the file may have no blocks allocated.
         with open(entry, "rb") as file:
             os.fsync(file.fileno())
     assert disk_bytes() > 90 * MB
@@ -322,7 +323,7 @@ def test_the_node_keeps_no_descriptor_and_no_disk_of_what_was_spilled(own_node):
     wait_until(lambda: process.num_fds() <= before + 2, what="descriptors to be closed")
 
 
-def test_a_list_larger_than_the_store_is_read_where_it_lies(own_node):
+def test_a_list_larger_than_the_store_is_read_without_restoring_it(own_node):
     refs = [zray.put(bytes([i]) * (8 * MB - 4096)) for i in range(20)]
     before = store()["restores"]
     values = zray.get(refs, timeout=50)
@@ -330,7 +331,7 @@ def test_a_list_larger_than_the_store_is_read_where_it_lies(own_node):
     assert store()["restores"] - before <= 1, "but for what has followed to disk"
 
 
-def test_a_list_that_has_come_back_raises_its_first_error(own_node):
+def test_a_get_of_spilled_objects_and_errors_raises_the_first_error(own_node):
     refs = [zray.put(made(i)) for i in range(12)]
     failing = zray.remote(lambda i: [][i])
     zray.wait(errors := [failing.remote(i) for i in range(2)], num_returns=2)

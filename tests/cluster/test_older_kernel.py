@@ -1,7 +1,4 @@
-"""zray on a kernel that lacks what newer ones have: the same results, by a plainer path.
-
-What    A program with its own node, under a filter that makes the calls fail.
-"""
+"""Tests zray's fallbacks for old kernels, under a filter that fails newer system calls."""
 
 from __future__ import annotations
 

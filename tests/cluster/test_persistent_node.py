@@ -1,9 +1,4 @@
-"""A node that stays: drivers come, are killed, and come again; so does the node.
-
-What    What a dead driver leaves behind, what outlives it, which modules its workers import, what
-        survives the node itself, and that one driver does not starve another.
-Never   shares a node between tests.
-"""
+"""Tests a persistent node across driver deaths, node restarts and concurrent drivers."""
 
 from __future__ import annotations
 
@@ -19,7 +14,7 @@ from tests.waiting import wait_until
 
 
 def _idle(place: Place) -> dict[str, Any] | None:
-    """Return the node's status once nobody uses it and nothing is held, else None."""
+    """Return the node's status if it has no drivers and holds nothing, else None."""
     status: dict[str, Any] = place.ask()
     busy = (
         status["drivers"]
@@ -83,10 +78,10 @@ SPAWNS = """
 """
 
 
-def test_what_tasks_submit_when_their_driver_is_dead_already_leaves_no_ledger(
+def test_tasks_submitted_after_the_death_of_their_driver_leave_no_lineage_log(
     place: Place,
 ) -> None:
-    """The words of a worker come after its driver's end: they made the job's ledger anew."""
+    """Regression: worker messages that came after the driver's exit recreated the lineage log."""
     place.start()
     for _ in range(5):
         child = place.launch(SPAWNS)
@@ -117,15 +112,15 @@ MADE_IN_A_TASK = """
 """
 
 
-def test_actors_that_a_jobs_tasks_made_end_with_the_job(place: Place) -> None:
-    """Two that hold each other: nothing but the end of their job ends them."""
+def test_actors_created_by_tasks_exit_with_the_job(place: Place) -> None:
+    """The two actors hold each other's handles, so only the end of the job can stop them."""
     place.start("--num-cpus", "4")
     job = place.drive(MADE_IN_A_TASK).strip()
     wait_until(lambda: _idle(place), what="an idle node")
     assert [(row["job_id"], row["state"]) for row in place.ask("actors")] == [(job, "DEAD")] * 2
 
 
-def test_nothing_of_a_killed_driver_stays_on_the_node(place: Place) -> None:
+def test_a_killed_driver_leaves_nothing_on_the_node(place: Place) -> None:
     place.start()
     for _ in range(2):
         child = place.launch(HEAVY)
@@ -230,7 +225,7 @@ KV = """
         ("zray.shutdown()", "succeeded"),
     ],
 )
-def test_a_program_that_ends_with_an_error_has_failed(place: Place, last: str, state: str) -> None:
+def test_the_job_state_reflects_how_the_program_exited(place: Place, last: str, state: str) -> None:
     place.start()
     place.program(f"import sys\nimport zray\nzray.init('auto')\n{last}\n", "last.py")
     place.run("run", "last.py")
@@ -238,7 +233,7 @@ def test_a_program_that_ends_with_an_error_has_failed(place: Place, last: str, s
 
 
 @pytest.mark.parametrize("end", ["stop", "kill"])
-def test_tables_survive_the_node(place: Place, end: str) -> None:
+def test_gcs_tables_survive_a_node_restart(place: Place, end: str) -> None:
     first = place.start()
     place.drive(
         KV
@@ -253,7 +248,8 @@ def test_tables_survive_the_node(place: Place, end: str) -> None:
     kv.put(b"key", b"value", namespace="space")
     """
     )
-    wait_until(lambda: _ends(place) == ["succeeded"])  # Its exit status says so, a moment later.
+    # The state comes from the exit status, which arrives a little later.
+    wait_until(lambda: _ends(place) == ["succeeded"])
     if end == "stop":
         assert place.run("stop", "--dir", str(place.node)).returncode == 0
     else:
@@ -310,8 +306,8 @@ IMPORTER = """
 """
 
 
-def test_workers_import_what_the_driver_of_their_task_can_import(place: Place) -> None:
-    """Two drivers at once have modules of one name, and then one of them edits its own."""
+def test_workers_import_modules_from_the_driver_of_each_task(place: Place) -> None:
+    """Two concurrent drivers have modules with the same name, and one of them edits its module."""
     place.start()
     place.program("NAME = 'soup'\n", "recipe.py", "first")
     place.program("NAME = 'cake'\n", "recipe.py", "second")
@@ -355,7 +351,7 @@ def test_output_goes_to_the_driver_of_the_job_and_to_the_log(place: Place) -> No
     assert " has ended" not in place.run("logs", "--node", "--dir", str(place.node)).stdout
 
 
-def test_a_killed_node_is_told_to_its_drivers_and_takes_its_workers_along(place: Place) -> None:
+def test_a_killed_node_is_reported_to_its_drivers_and_its_workers_exit(place: Place) -> None:
     report = place.start()
     child = place.launch(
         HEAVY.replace(
@@ -375,7 +371,7 @@ def test_a_killed_node_is_told_to_its_drivers_and_takes_its_workers_along(place:
     _out, err = child.communicate(timeout=20)
     assert child.returncode == 0, err
     place.await_no_process()
-    # It is not there, and says so; and its directory is no obstacle to the next one.
+    # status reports that the node is gone, and a new node can reuse its directory.
     assert place.run("status", "--dir", str(place.node)).returncode == 3
     place.start()
     assert place.drive("import zray; print(zray.get(zray.put(1)))") == "1\n"

@@ -1,9 +1,4 @@
-"""Placement groups on a node that has no cluster: it keeps and decides them itself.
-
-What    What works on several nodes works on one: PACK, SPREAD where it may, STRICT_PACK, waiting
-        for room, names, removal. What takes two nodes says so at once.
-Never   starts a GCS process.
-"""
+"""Tests placement groups on a standalone node, which has no GCS process."""
 
 from __future__ import annotations
 
@@ -53,7 +48,7 @@ def here() -> str:
 
 
 @pytest.mark.parametrize("strategy", ["PACK", "SPREAD", "STRICT_PACK"])
-def test_a_group_is_made_used_and_removed(strategy: str) -> None:
+def test_a_group_is_created_used_and_removed(strategy: str) -> None:
     group = placement_group([{"CPU": 1}, {"CPU": 1, "disk": 1}], strategy=strategy)
     assert group.wait(WAIT_S)
     (own,) = {row["NodeID"] for row in zray.nodes()}
@@ -68,7 +63,7 @@ def test_a_group_is_made_used_and_removed(strategy: str) -> None:
     captured = child_group.options(scheduling_strategy=placed(group, 0, captures=True), num_cpus=0)
     assert zray.get(captured.remote(), timeout=WAIT_S) == (group, None)
     remove_placement_group(group)
-    wait_until(lambda: _is_gone(actor), WAIT_S)  # A call may still meet it on its way out.
+    wait_until(lambda: _is_gone(actor), WAIT_S)  # A call may still reach the actor while it exits.
 
 
 def _is_gone(actor: Any) -> bool:
@@ -79,7 +74,7 @@ def _is_gone(actor: Any) -> bool:
     return False
 
 
-def test_a_group_that_takes_two_nodes_says_why_it_waits_and_takes_nothing() -> None:
+def test_a_group_that_needs_two_nodes_reports_why_it_waits_and_reserves_nothing() -> None:
     group = placement_group([{"CPU": 1}] * 2, strategy="STRICT_SPREAD")
     assert not group.wait(0.2)
     with pytest.raises(GetTimeoutError):
@@ -95,7 +90,7 @@ def _problems() -> list[str]:
     return found
 
 
-def test_a_group_waits_for_room_and_is_found_by_its_name() -> None:
+def test_a_group_waits_for_resources_and_is_found_by_name() -> None:
     first = placement_group([{"CPU": 3}])
     assert first.wait(WAIT_S)
     second = placement_group([{"CPU": 2}], name="second")

@@ -1,4 +1,4 @@
-"""Unusual installations and kernels, and errors of zray's own between two tasks."""
+"""Tests unusual installations and kernels."""
 
 import os
 import pathlib
@@ -9,7 +9,7 @@ import pytest
 
 
 def run(place, program, *, startup="", path=()):
-    """Run a program with a node of its own; `startup` runs first in each of their processes."""
+    """Run a program with an embedded node; `startup` runs first in every process."""
     folder = place.program(startup, "sitecustomize.py", "site").parent
     search_path = os.pathsep.join(map(str, [folder, *path]))
     child = place.launch(program, embedded=True, env={"PYTHONPATH": search_path})
@@ -42,7 +42,7 @@ print(zray.get(threads.remote(), timeout=30))
 
 
 @pytest.mark.parametrize("upgraded", [False, True], ids=["in-place", "replaced-while-loaded"])
-def test_numpy_in_a_folder_with_a_space_gets_its_threads(place, upgraded):
+def test_numpy_in_a_directory_with_a_space_gets_its_threads(place, upgraded):
     installed, folder = pathlib.Path(numpy.__file__).parent, place.folder / "my project"
     if not list(installed.parent.glob("numpy.libs/libscipy_openblas64*")):
         pytest.skip("this numpy does not bundle OpenBLAS")
@@ -66,7 +66,7 @@ print(open(node.address + "/node.log").read())
 """
 
 
-def test_tasks_run_without_subreapers_and_the_log_says_what_that_costs(place):
+def test_tasks_run_without_subreaper_support_and_the_log_warns_about_it(place):
     out = run(place, PRINT_LOG, startup=NO_SUBREAPER)
     assert out.startswith("ran\n")
     assert "this kernel has no child subreapers" in out

@@ -1,9 +1,4 @@
-"""What surrounds a task, a worker or a program can't end its node, or another's task.
-
-What    Tasks that change their process, fork, start processes and end in every way; programs in odd
-        surroundings.
-Never   leaves a process.
-"""
+"""Tests that the process state of a task or driver cannot break the node or other tasks."""
 
 from __future__ import annotations
 
@@ -50,7 +45,7 @@ def _call(function: Callable[..., Any], *args: Any) -> Any:
 # -- tasks ------------------------------------------------------------------------------------
 
 
-def test_a_task_finds_its_worker_as_the_one_before_it_did(node):
+def test_process_state_is_restored_between_tasks(node):
     def change_all():
         os.chdir("/")
         os.umask(0o077)
@@ -69,7 +64,7 @@ def test_a_task_finds_its_worker_as_the_one_before_it_did(node):
     assert _call(lambda: threading.Event().wait(0.4)) is False, "the alarm was of the other task"
 
 
-def test_tasks_of_one_batch_do_not_see_what_another_changes(node):
+def test_tasks_of_one_batch_do_not_see_each_others_process_state(node):
     @zray.remote
     def move(_number):
         here = os.getcwd()
@@ -82,7 +77,7 @@ def test_tasks_of_one_batch_do_not_see_what_another_changes(node):
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGXCPU, signal.SIGRTMIN + 6])
-def test_a_signal_to_all_of_a_task_ends_its_worker_alone(node, number):
+def test_a_signal_to_the_process_group_of_a_task_kills_only_its_worker(node, number):
     def end():
         os.killpg(0, number)
         signal.pause()
@@ -94,7 +89,7 @@ def test_a_signal_to_all_of_a_task_ends_its_worker_alone(node, number):
     assert zray.get(zray.remote(os.getppid).remote()) == zygote
 
 
-def test_a_copy_that_comes_back_out_of_a_task_ends_there(node):
+def test_a_forked_child_exits_when_it_returns_from_the_task(node):
     def fork(way):
         child = os.fork()
         if child:
@@ -110,14 +105,14 @@ def test_a_copy_that_comes_back_out_of_a_task_ends_there(node):
     assert zray.get(mapped) == [0, 0, 0]
 
 
-def test_a_task_that_closes_every_descriptor_costs_its_worker_and_no_other(node):
+def test_a_task_that_closes_every_descriptor_crashes_only_its_worker(node):
     with pytest.raises(errors.WorkerCrashedError):
-        # What connects it may be needed only after the value has left.
+        # The worker might not use its sockets until it has sent the value, so the task blocks.
         _call(lambda: (os.closerange(3, 1000), signal.pause()))
     assert zray.get(double.remote(2)) == 4
 
 
-def test_a_worker_that_exits_says_what_it_said_last(node):
+def test_a_crash_error_includes_the_last_line_of_the_worker(node):
     def exit_with_words():
         os.write(2, b"no such device\n")
         os._exit(3)
@@ -128,7 +123,7 @@ def test_a_worker_that_exits_says_what_it_said_last(node):
         _call(exit_with_words)
 
 
-def test_a_task_may_begin_a_session_and_a_group(node):
+def test_a_task_may_call_setsid(node):
     def begin():
         os.setsid()
         return os.getsid(0) == os.getpid()
@@ -137,17 +132,17 @@ def test_a_task_may_begin_a_session_and_a_group(node):
     assert _call(os.getpid)
 
 
-# -- processes of tasks ------------------------------------------------------------------------
+# -- subprocesses of tasks -----------------------------------------------------------------------
 
 
 def _start(path: Path, **options: Any) -> int:
-    """Start a process that says its pid in a file, and leave it."""
+    """Start a process that writes its pid to a file, without waiting for it."""
     program = f"echo $$ > {path}.new; mv {path}.new {path}; exec sleep 1000"
     return subprocess.Popen(["sh", "-c", program], **options).pid
 
 
 @pytest.mark.parametrize("kind", ["plain", "own session", "orphan", "orphan in a session"])
-def test_what_a_task_has_started_ends_with_its_worker(node, tmp_path, kind):
+def test_subprocesses_of_a_task_exit_with_its_worker(node, tmp_path, kind):
     path = tmp_path / "pid"
 
     def start():
@@ -168,9 +163,9 @@ def test_what_a_task_has_started_ends_with_its_worker(node, tmp_path, kind):
     assert zray.get(double.remote(2)) == 4
 
 
-def test_no_process_of_anybody_has_the_memory_of_the_store(node):
+def test_child_processes_do_not_inherit_the_store_descriptor(node):
     def look():
-        zray.get(zray.put(bytes(1 << 20)))  # It is mapped.
+        zray.get(zray.put(bytes(1 << 20)))  # Maps the store.
         open_here = "ls -l /proc/self/fd"
         started = subprocess.run(
             open_here, shell=True, close_fds=False, capture_output=True, text=True, check=True
@@ -236,7 +231,7 @@ zray.shutdown()
 
 
 @pytest.mark.parametrize("name", SURROUNDINGS)
-def test_a_program_has_its_node_in_any_surroundings(place: Place, name: str) -> None:
+def test_init_works_in_unusual_process_states(place: Place, name: str) -> None:
     if name == "many files" and resource.getrlimit(resource.RLIMIT_NOFILE)[1] < 2048:
         pytest.skip("no process may have so many files here")
     child = place.launch(PROGRAM.format(surroundings=SURROUNDINGS[name]), embedded=True)
@@ -245,7 +240,7 @@ def test_a_program_has_its_node_in_any_surroundings(place: Place, name: str) -> 
     assert (place.folder / "found").read_text() == "right"
 
 
-def test_modules_of_the_current_folder_are_not_taken_for_others(place: Place) -> None:
+def test_modules_in_the_current_directory_do_not_shadow_imports_of_the_node(place: Place) -> None:
     data = place.folder / "data"
     data.mkdir()
     for name in ("json", "selectors", "queue", "numpy", "zmq", "msgpack", "errors", "protocol"):

@@ -1,9 +1,4 @@
-"""Ordinary Ray programs, unchanged but for their import.
-
-What    Parameter server, reductions, pipelines, pools, generators, named actors, retries: each as
-        its author would have written it for Ray.
-Never   uses a name that Ray does not have.
-"""
+"""Runs ordinary Ray programs, with only their import changed."""
 
 import asyncio
 import os
@@ -46,7 +41,7 @@ def test_monte_carlo_pi_with_a_progress_actor():
                 num_inside += 1
             if (i + 1) % 1000 == 0:
                 progress_actor.report_progress.remote(task_id, i + 1)
-        ray.get(progress_actor.get_progress.remote())  # What was reported before it is in.
+        ray.get(progress_actor.get_progress.remote())  # Ensures that earlier reports are processed.
         return num_inside
 
     tasks, samples = 4, 5000
@@ -152,7 +147,7 @@ def test_nested_tasks_and_recursion():
     assert ray.get(quicksort.remote(values)) == sorted(values)
 
 
-def test_an_actor_pool_maps_in_order_and_as_it_comes():
+def test_an_actor_pool_maps_ordered_and_unordered():
     from zray.util import ActorPool
 
     @ray.remote
@@ -452,7 +447,7 @@ def test_the_error_of_a_task_has_its_type_and_its_cause():
     assert "no such thing" in str(caught.value)
 
 
-def test_the_runtime_context_tells_where_code_runs():
+def test_the_runtime_context_reports_where_code_runs():
     @ray.remote
     class Me:
         def who(self):
@@ -493,7 +488,7 @@ def test_a_queue_joins_producers_and_consumers():
     queue.shutdown()
 
 
-def test_the_cluster_tells_its_nodes_and_resources():
+def test_the_cluster_reports_its_nodes_and_resources():
     assert ray.nodes()
     assert all(each["Alive"] for each in ray.nodes())
     assert sum(each["Resources"].get("CPU", 0) for each in ray.nodes()) == 4

@@ -1,4 +1,4 @@
-"""Actors that come back as they were: recovery="replay" and "state"."""
+"""Tests actors that recover their state, with recovery="replay" and "state"."""
 
 import os
 import random
@@ -21,7 +21,7 @@ from zray.state import ask
 
 @zray.remote(recovery="replay")
 class Log:
-    """Each reply is the position of the row that the call has added."""
+    """Each call appends a row and returns its index."""
 
     def __init__(self, *rows):
         self.rows = list(rows)
@@ -65,12 +65,12 @@ class Log:
 
 
 def pid_of(actor):
-    """Return the pid of its worker, which is asked before the calls that are to run again."""
+    """Return the actor's pid. Call this before the calls that will be replayed."""
     return zray.get(actor.pid.remote(), timeout=20)
 
 
 @pytest.mark.parametrize("recovery", ["replay", "state"])
-def test_an_actor_whose_worker_was_killed_is_as_it_was(node, recovery):
+def test_an_actor_recovers_its_state_after_its_worker_is_killed(node, recovery):
     log = Log.options(recovery=recovery).remote("first")
     pid = pid_of(log)
     assert zray.get([log.add.remote("me", each) for each in range(300)], timeout=20)[-1] == 300
@@ -86,7 +86,7 @@ def test_an_actor_whose_worker_was_killed_is_as_it_was(node, recovery):
     ]
 
 
-def test_a_call_that_was_cut_off_runs_once_to_its_end(node, tmp_path):
+def test_an_interrupted_call_takes_effect_exactly_once(node, tmp_path):
     log = Log.remote()
     before, cut_off, behind = (
         log.add.remote("me", 1),
@@ -97,7 +97,7 @@ def test_a_call_that_was_cut_off_runs_once_to_its_end(node, tmp_path):
     assert len(zray.get(log.all.remote(), timeout=20)) == 3
 
 
-def test_chance_and_clocks_say_the_same_again(node):
+def test_replay_reproduces_random_numbers_and_clocks(node):
     log = Log.remote()
     pid = pid_of(log)
     said = zray.get([log.draw.remote() for _ in range(10)], timeout=20)
@@ -106,8 +106,8 @@ def test_chance_and_clocks_say_the_same_again(node):
     assert zray.get(log.draw.remote(), timeout=20) not in said
 
 
-def test_what_a_large_state_began_with_is_drawn_again(node):
-    """__init__ runs once more, and numpy is imported before it, which asks for chance as well."""
+def test_replay_reproduces_the_random_initialization_of_a_large_state(node):
+    """__init__ is replayed after numpy is imported, and that import also draws random numbers."""
 
     @zray.remote(recovery="replay")
     class Weights:
@@ -127,7 +127,7 @@ def test_what_a_large_state_began_with_is_drawn_again(node):
     assert zray.get(weights.look.remote(), timeout=20) == seen
 
 
-def test_what_is_so_in_one_life_only_is_not_asked_again(node):
+def test_replay_reuses_values_that_are_specific_to_one_incarnation(node):
     @zray.remote(recovery="replay")
     class Worker:
         def __init__(self):
@@ -161,7 +161,7 @@ def test_what_is_so_in_one_life_only_is_not_asked_again(node):
     assert len(zray.get(worker.note.remote(), timeout=20)) == count + 1
 
 
-def test_what_runs_again_prints_nothing(node, monkeypatch):
+def test_replayed_calls_print_nothing(node, monkeypatch):
     printed = keep_printed(monkeypatch)
 
     @zray.remote(recovery="replay")
@@ -181,7 +181,7 @@ def test_what_runs_again_prints_nothing(node, monkeypatch):
     assert [printed.getvalue().count(word) for word in ("one", "two", "three")] == [1, 1, 1]
 
 
-def test_a_state_that_cannot_be_pickled_is_told_once_with_the_attribute(node, monkeypatch):
+def test_an_unpicklable_state_is_reported_with_the_attribute_at_fault(node, monkeypatch):
     printed = keep_printed(monkeypatch)
 
     @zray.remote(recovery="replay")
@@ -199,7 +199,7 @@ def test_a_state_that_cannot_be_pickled_is_told_once_with_the_attribute(node, mo
 
     locks = Locks.remote()
     assert zray.get([locks.add.remote() for _ in range(3)], timeout=20) == [1, 2, 3]
-    pid = pid_of(locks)  # This can't run again.
+    pid = pid_of(locks)  # This call cannot be replayed.
     os.kill(pid, signal.SIGKILL)
     with pytest.raises(ReplayError, match=r"cannot pickle '_thread.lock' .* at fault: self.lock"):
         zray.get(locks.add.remote(), timeout=20)
@@ -208,7 +208,7 @@ def test_a_state_that_cannot_be_pickled_is_told_once_with_the_attribute(node, mo
 
 
 @pytest.mark.parametrize("caller", ["driver", "task"])
-def test_what_took_long_does_not_run_again(node, tmp_path, caller):
+def test_a_slow_call_is_not_replayed(node, tmp_path, caller):
     @zray.remote(recovery="replay")
     class Trains:
         def __init__(self):
@@ -241,7 +241,7 @@ def test_what_took_long_does_not_run_again(node, tmp_path, caller):
     assert path.read_text() == "trained " * 2
 
 
-def test_a_call_that_kills_three_lives_in_a_row_is_named(node):
+def test_a_call_that_kills_three_incarnations_in_a_row_is_named(node):
     @zray.remote(recovery="replay")
     class Fragile:
         def add(self, number):
@@ -258,7 +258,7 @@ def test_a_call_that_kills_three_lives_in_a_row_is_named(node):
         zray.get(fragile.fall.remote(), timeout=20)
 
 
-def test_what_others_have_heard_of_half_way_is_done_though_the_caller_is_dead(node, tmp_path):
+def test_a_call_with_visible_side_effects_completes_even_if_its_caller_died(node, tmp_path):
     @zray.remote(max_retries=0)
     def tell(log, other, path):
         zray.get(log.tell_and_die.remote(other, path, os.getpid()))
@@ -271,7 +271,7 @@ def test_what_others_have_heard_of_half_way_is_done_though_the_caller_is_dead(no
     assert zray.get(other.all.remote(), timeout=20) == [("was told", 0)]
 
 
-def test_what_a_call_has_begun_elsewhere_is_not_begun_again(node, tmp_path):
+def test_replay_does_not_resubmit_the_tasks_of_a_call(node, tmp_path):
     @zray.remote
     def note(path):
         with open(path, "a") as file:
@@ -295,7 +295,7 @@ def test_what_a_call_has_begun_elsewhere_is_not_begun_again(node, tmp_path):
 
 
 @pytest.mark.parametrize("behind", [0, 1])
-def test_a_class_that_reads_another_clock_is_caught_and_the_call_named(node, behind):
+def test_replay_detects_an_unrecorded_clock_and_names_the_call(node, behind):
     @zray.remote(recovery="replay")
     class Diary:
         def write(self, text):
@@ -333,7 +333,7 @@ def test_a_checkpoint_releases_an_argument_that_was_passed_twice(node):
     wait_until(are_released)
 
 
-def test_large_arguments_are_there_for_the_next_life(node):
+def test_large_arguments_are_available_for_replay(node):
     @zray.remote(recovery="replay")
     class Total:
         def __init__(self):
@@ -354,7 +354,7 @@ def test_large_arguments_are_there_for_the_next_life(node):
     assert zray.get(total.add.remote(np.ones(1, int)), timeout=20) == 500_001
 
 
-def test_what_cannot_come_back_is_refused_with_the_reason(node):
+def test_unrecoverable_actors_are_rejected_with_the_reason(node):
     class Waits:
         async def wait(self):
             return 1

@@ -1,7 +1,6 @@
-"""Who calls an actor that comes back as it was may die and call again, and so may the actor itself.
+"""Tests that journaled actors deduplicate the calls of retried tasks and restarted actors.
 
-What    Calls that tasks and actors repeat, and what an actor had begun when its worker died.
-Never   kills at random: tests/chaos/callers.py does.
+tests/chaos/callers.py covers random kills.
 """
 
 import os
@@ -18,7 +17,7 @@ LARGE_BYTES = 300_000
 
 
 def die_once(path):
-    """Kill this worker, the first time."""
+    """Kill this worker on the first call only."""
     if not os.path.exists(path):
         Path(path).touch()
         os.kill(os.getpid(), signal.SIGKILL)
@@ -63,7 +62,7 @@ class Log:
 
 
 def add_all_ways(log):
-    """Return what each kind of call has come to."""
+    """Make each kind of call and return the results."""
     found = [zray.get(log.add.remote("a"))]
     found.append(int(zray.get(log.add_large.remote("large"))[LARGE_BYTES:]))
     found.append(zray.get(zray.get(log.add_and_refer.remote("refers"))[0]))
@@ -86,7 +85,7 @@ def add_and_die(log, path, dies):
 
 @pytest.mark.parametrize("recovery", ["replay", "state"])
 @pytest.mark.parametrize("dies", ["task", "log"])
-def test_what_a_task_repeats_does_not_run_twice(node, tmp_path, recovery, dies):
+def test_a_retried_task_does_not_repeat_its_actor_calls(node, tmp_path, recovery, dies):
     log = Log.options(recovery=recovery).remote()
     found = add_and_die.remote(log, str(tmp_path / "died"), dies)
     assert zray.get(found, timeout=30) == [0, 1, 2, 4, 5, 6]
@@ -95,7 +94,8 @@ def test_what_a_task_repeats_does_not_run_twice(node, tmp_path, recovery, dies):
 
 @zray.remote
 def add_many_and_die(log, path, count):
-    pid = zray.get(log.pid.remote())  # First: it is final, and the journal then says all there is.
+    # Call this first: its result is final, so the journal holds all the state after it.
+    pid = zray.get(log.pid.remote())
     found = zray.get([log.add.remote(each) for each in range(count)])
     if not os.path.exists(path):
         os.kill(pid, signal.SIGKILL)
@@ -105,7 +105,7 @@ def add_many_and_die(log, path, count):
 
 
 @pytest.mark.parametrize("recovery", ["replay", "state"])
-def test_many_calls_are_known_in_the_next_life_too(node, tmp_path, recovery):
+def test_many_calls_are_still_deduplicated_after_a_restart(node, tmp_path, recovery):
     log = Log.options(recovery=recovery).remote()
     found = add_many_and_die.remote(log, str(tmp_path / "died"), 500)
     assert zray.get(found, timeout=30) == list(range(500))
@@ -114,18 +114,18 @@ def test_many_calls_are_known_in_the_next_life_too(node, tmp_path, recovery):
 
 @zray.remote
 def add_behind(log, died, again):
-    """Die while the log has these calls and has not begun them."""
+    """Die while these calls are queued at the log actor and have not started."""
     refs = [log.add_large.remote("large"), log.add_and_refer.remote("refers")]
     if os.path.exists(died):
         Path(again).touch()
     else:
-        zray.wait(refs, timeout=0.05)  # Until they have left.
+        zray.wait(refs, timeout=0.05)  # Gives the calls time to be sent.
         die_once(died)
     large, refers = zray.get(refs)
     return int(large[LARGE_BYTES:]), zray.get(refers[0])
 
 
-def test_what_runs_for_a_dead_caller_is_kept_for_the_next(node, tmp_path):
+def test_results_for_a_dead_caller_are_kept_for_its_retry(node, tmp_path):
     log, go, again = Log.remote(), tmp_path / "go", tmp_path / "again"
     log.wait.remote(str(go))
     found = add_behind.remote(log, str(tmp_path / "died"), str(again))
@@ -137,7 +137,7 @@ def test_what_runs_for_a_dead_caller_is_kept_for_the_next(node, tmp_path):
 
 @zray.remote(recovery="replay")
 class Relay:
-    """Calls a log as a task does."""
+    """Calls a log actor in the same way as add_and_die()."""
 
     def add(self, log, path):
         found = add_all_ways(log)
@@ -145,14 +145,14 @@ class Relay:
         return [*found, zray.get(log.add.remote("last"))]
 
 
-def test_what_an_actor_repeats_does_not_run_twice(node, tmp_path):
+def test_a_restarted_actor_does_not_repeat_its_calls(node, tmp_path):
     log = Log.remote()
     found = Relay.remote().add.remote(log, str(tmp_path / "died"))
     assert zray.get(found, timeout=30) == [0, 1, 2, 4, 5, 6]
     assert zray.get(log.all.remote(), timeout=20) == ROWS
 
 
-def test_a_generator_method_runs_once_more(node, tmp_path):
+def test_a_generator_method_is_not_deduplicated(node, tmp_path):
     @zray.remote
     def follow(log, path):
         found = [zray.get(each) for each in log.add_each.remote(["a", "b"])]
@@ -166,13 +166,13 @@ def test_a_generator_method_runs_once_more(node, tmp_path):
 
 @zray.remote
 def add_up(*numbers, path=""):
-    """Return the sum, when there is a file of that name."""
+    """Wait for the file, if one is given, and return the sum."""
     if path:
         wait_until(lambda: os.path.exists(path))
     return sum(numbers)
 
 
-def test_what_an_actor_refers_to_survives_its_worker(node, tmp_path):
+def test_the_refs_and_handles_of_an_actor_survive_its_worker(node, tmp_path):
     @zray.remote
     class Counter:
         def __init__(self):

@@ -1,7 +1,6 @@
-"""Actors with journals that share a worker: each comes back as it was, and leaves others alone.
+"""Tests that journaled actors in one shared worker recover independently.
 
-What    What lies between the actors of one worker. What each does for itself is test_recovery.py's.
-Never   kills at random: tests/chaos/callers.py does, with --shared.
+test_recovery.py covers single actors, and tests/chaos/callers.py --shared covers random kills.
 """
 
 import os
@@ -17,12 +16,12 @@ import zray
 from tests.waiting import wait_until
 from zray.errors import OptionError, ReplayError
 
-pytestmark = pytest.mark.node(num_cpus=1)  # So many workers would share the actors.
+pytestmark = pytest.mark.node(num_cpus=1)  # One CPU means one shared worker.
 
 
 @zray.remote(recovery="replay", isolation="shared")
 class Log:
-    """Each reply says where the row lies that the call has added."""
+    """Each call appends a row and returns its index."""
 
     def __init__(self, path=None):
         self.rows = []
@@ -40,7 +39,7 @@ class Log:
         return self.rows[-1]
 
     def draw_around(self, other):
-        """Draw before and behind a wait, in which others draw."""
+        """Draw before and after a wait, during which other actors draw."""
         self.draw()
         zray.get(other.draw.remote())
         return self.draw()
@@ -71,7 +70,7 @@ def kill_worker(log):
 
 
 @pytest.mark.parametrize("recovery", ["replay", "state"])
-def test_all_actors_of_a_worker_come_back_as_they_were(node, recovery):
+def test_all_actors_of_a_worker_recover_their_state(node, recovery):
     logs = [Log.options(recovery=recovery).remote() for _ in range(12)]
     assert len(set(zray.get([log.pid.remote() for log in logs], timeout=20))) == 1
     for _life in range(2):
@@ -85,7 +84,7 @@ def test_all_actors_of_a_worker_come_back_as_they_were(node, recovery):
     assert len({first for first, *_others in drawn}) == len(drawn) == 12 * 2 * 14
 
 
-def test_who_draws_while_another_one_waits_draws_its_own_numbers(node):
+def test_interleaved_actors_have_separate_random_state(node):
     logs = [Log.remote() for _ in range(4)]
     pairs = [(logs[0], logs[2]), (logs[1], logs[3])] * 5
     refs = [log.draw_around.remote(other) for log, other in pairs]
@@ -96,7 +95,7 @@ def test_who_draws_while_another_one_waits_draws_its_own_numbers(node):
     assert zray.get([log.all.remote() for log in logs], timeout=20) == said
 
 
-def test_a_killed_life_that_goes_on_is_known_to_the_next_one(node, tmp_path):
+def test_the_next_incarnation_sees_a_call_that_the_killed_one_finished(node, tmp_path):
     log, other = Log.remote(), Log.remote()
     began, goes_on = tmp_path / "began", tmp_path / "goes on"
     assert zray.get([log.add.remote(), other.add.remote()], timeout=20) == [0, 0]
@@ -110,7 +109,7 @@ def test_a_killed_life_that_goes_on_is_known_to_the_next_one(node, tmp_path):
     assert zray.get(other.add.remote(), timeout=20) == 1
 
 
-def test_a_call_that_kills_is_the_fault_of_its_actor_alone(node):
+def test_a_fatal_call_is_blamed_only_on_its_own_actor(node):
     falls, waits, stays = (Log.remote() for _ in range(3))
     assert zray.get(stays.add.remote(), timeout=20) == 0
     with pytest.raises(ReplayError, match=r"Log.fall, has killed 3 incarnations"):
@@ -118,12 +117,14 @@ def test_a_call_that_kills_is_the_fault_of_its_actor_alone(node):
     assert zray.get([waits.add.remote(), stays.add.remote()], timeout=20) == [0, 1]
 
 
-def test_who_was_not_made_when_its_worker_died_is_made_by_the_next(node, tmp_path):
+def test_actors_not_yet_constructed_when_their_worker_died_are_created_by_the_next_one(
+    node, tmp_path
+):
     kills = Log.remote(str(tmp_path / "died"))
     logs = [Log.remote() for _ in range(20)]
     assert zray.get([log.add.remote() for log in [kills, *logs]], timeout=20) == [0] * 21
 
 
-def test_what_cannot_share_a_worker_is_refused_with_the_reason():
+def test_options_incompatible_with_a_shared_worker_are_rejected():
     with pytest.raises(OptionError, match="max_concurrency"):
         Log.options(max_concurrency=2)

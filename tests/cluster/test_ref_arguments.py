@@ -1,4 +1,4 @@
-"""Streams of calls that each take the reference to another mid-sized value."""
+"""Tests streams of calls that each take a ref to a different mid-sized value."""
 
 import os
 import signal
@@ -25,7 +25,7 @@ def make(number):
 def total(*arrays, **named):
     found = [*arrays, *named.values()]
     for array in found:
-        array += 1  # Each is its own, also where two are of one ref.
+        array += 1  # Each array is a private copy, even if two come from the same ref.
     return [(array.min(), array.max()) for array in found]
 
 
@@ -50,7 +50,7 @@ class AsyncReader:
 
 
 @pytest.mark.parametrize("source", [make.remote, lambda n: zray.put(np.full(NUMBERS, float(n)))])
-def test_they_arrive_in_any_place_of_a_call(source):
+def test_ref_arguments_arrive_in_any_position(source):
     def run():
         refs = [source(number) for number in range(MANY)]
         pairs = zip(refs[::2], refs[1::2], strict=True)
@@ -63,7 +63,7 @@ def test_they_arrive_in_any_place_of_a_call(source):
 
 
 @pytest.mark.parametrize("value", [bytes([7]) * 40_000, {0: 7, "more": np.ones(NUMBERS)}], ids=type)
-def test_so_do_those_that_are_no_arrays(value):
+def test_ref_arguments_that_are_not_arrays_arrive(value):
     def run():
         assert zray.get([first_of.remote(zray.put(value)) for _ in range(MANY)]) == [7] * MANY
 
@@ -72,7 +72,7 @@ def test_so_do_those_that_are_no_arrays(value):
 
 @pytest.mark.parametrize("source", [make.remote, lambda n: zray.put(np.full(NUMBERS, float(n)))])
 @pytest.mark.parametrize("kind", [Reader, AsyncReader], ids=["sync", "async"])
-def test_actors_get_them(kind, source):
+def test_actors_receive_ref_arguments(kind, source):
     reader = kind.remote()
 
     def run():
@@ -83,14 +83,14 @@ def test_actors_get_them(kind, source):
     wait_for_empty_store()
 
 
-def test_an_actor_with_a_journal_gets_them_in_its_calls():
+def test_a_journaled_actor_receives_ref_arguments():
     reader = Reader.options(recovery="replay").remote()
     for _ in range(3):
         refs = [reader.first_of.remote(make.remote(number)) for number in range(MANY)]
         assert zray.get(refs) == list(range(MANY))
 
 
-def test_a_task_whose_worker_dies_finds_its_value_again(tmp_path):
+def test_a_retried_task_receives_its_ref_argument_again(tmp_path):
     def run():
         fatal = tmp_path / str(len(os.listdir(tmp_path)))
         refs = [first_of.remote(make.remote(n), fatal if n > 200 else None) for n in range(MANY)]

@@ -1,4 +1,4 @@
-"""`zray-node replay`: what people see of an actor's past."""
+"""Tests `zray-node replay`, which shows and replays an actor's journal."""
 
 import subprocess
 import sys
@@ -23,14 +23,15 @@ class Counter:
 
 @pytest.fixture(scope="module")
 def counter(node, tmp_path_factory):
-    """Return the name of an actor that has been called five times, and the file of its class."""
+    """Return a journaled actor that has been called, and the source file of its class."""
     path = tmp_path_factory.mktemp("code") / "counter.py"
     path.write_text(CLASS.format(change=""))
     names: dict[str, type] = {}
     exec(path.read_text(), names)
     actor = zray.remote(recovery="replay", name="counter")(names["Counter"]).remote(10)
     assert zray.get([actor.add.remote(each) for each in range(5)], timeout=20)[-1] == 20
-    assert zray.get(actor.add.remote(0), timeout=20) == 20  # With it what came of the others.
+    # This call flushes the results of the earlier ones to the journal.
+    assert zray.get(actor.add.remote(0), timeout=20) == 20
     return actor, path
 
 
@@ -39,7 +40,7 @@ def replay(*arguments):
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
-def test_each_call_is_shown_with_what_came_of_it(counter):
+def test_replay_shows_each_call_with_its_result(counter):
     found = replay("counter", "--dir", probes.node_directory(), "--to", 4)
     assert found.returncode == 0, found.stderr
     *calls, state = found.stdout.splitlines()
@@ -48,7 +49,7 @@ def test_each_call_is_shown_with_what_came_of_it(counter):
     assert state == "the state after that: total=16"
 
 
-def test_changed_code_is_held_against_an_exported_journal(counter, tmp_path):
+def test_diff_compares_changed_code_with_an_exported_journal(counter, tmp_path):
     exported, changed = tmp_path / "counter.journal", tmp_path / "changed.py"
     found = replay("counter", "--dir", probes.node_directory(), "--export", exported)
     assert found.returncode == 0, found.stderr
@@ -61,7 +62,7 @@ def test_changed_code_is_held_against_an_exported_journal(counter, tmp_path):
     assert "add(4)" not in differs.stdout
 
 
-def test_who_has_no_journal_is_named(node):
+def test_an_unknown_actor_name_is_reported(node):
     found = replay("nobody", "--dir", probes.node_directory())
     assert found.returncode == 2
     assert "nobody: no actor with a journal on this node matches" in found.stderr

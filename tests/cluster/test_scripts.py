@@ -1,7 +1,4 @@
-"""What a script defines and imports is in its workers as it is in the script itself.
-
-What    Whole programs, each with a node of its own.
-"""
+"""Tests that workers see a script's definitions and imports as the script does."""
 
 from __future__ import annotations
 
@@ -19,14 +16,14 @@ def read(added):
 
 
 def told(place: Place, program: str, *arguments: str) -> str:
-    """Run a program to its end; returns what it has printed."""
+    """Run a program with an embedded node and return its stdout."""
     child = place.launch(program, *arguments, embedded=True)
     out, err = child.communicate(timeout=40)
     assert (child.returncode, err) == (0, ""), err
     return out
 
 
-def test_a_task_saves_what_the_program_reads_by_plain_pickle(place: Place) -> None:
+def test_the_driver_can_load_a_plain_pickle_written_by_a_task(place: Place) -> None:
     program = """
     import multiprocessing, pickle, sys
     import zray
@@ -55,7 +52,7 @@ def test_a_task_saves_what_the_program_reads_by_plain_pickle(place: Place) -> No
 
 
 @pytest.mark.parametrize("change", ["sys.path.append(folder)", "sys.path.insert(0, folder)"])
-def test_workers_import_from_a_folder_that_a_program_adds_after_init(
+def test_workers_import_from_a_directory_added_to_sys_path_after_init(
     place: Place, change: str
 ) -> None:
     place.program(MORE, "more.py", "later")
@@ -82,7 +79,7 @@ def test_workers_import_from_a_folder_that_a_program_adds_after_init(
     assert told(place, program, str(place.folder / "later")) == "7 7\n"
 
 
-def test_what_ends_with_the_interpreter_may_still_ask(place: Place) -> None:
+def test_a_destructor_can_call_is_initialized_at_interpreter_exit(place: Place) -> None:
     program = """
     import zray
 

@@ -1,8 +1,4 @@
-"""Objects that live in a program and are actors: who calls them, how they end, what is refused.
-
-What    A program of its own serves, this process calls; both are drivers of one node.
-Never   sleeps.
-"""
+"""Tests objects that another program serves as actors, called from this process."""
 
 from __future__ import annotations
 
@@ -55,9 +51,7 @@ class Shop:
         return zray.get(prices.quote.remote("tea"))
 
 
-def test_an_object_in_a_program_answers_drivers_tasks_and_actors(
-    program: Program, prices: Any
-) -> None:
+def test_a_served_object_answers_drivers_tasks_and_actors(program: Program, prices: Any) -> None:
     assert got(prices.quote.remote("tea")) == 3.5
     assert got(quoted.remote(prices)) == 3.5
     assert got(Shop.remote().quoted.remote(prices)) == 3.5
@@ -84,7 +78,7 @@ def closed(program: Program) -> None:
         (killed_outright, r"the program that served it \(pid \d+\) is gone: it has ended"),
     ],
 )
-def test_a_served_actor_ends_with_its_program_and_callers_hear_so(
+def test_a_served_actor_dies_with_its_program_and_callers_get_the_reason(
     program: Program, prices: Any, tmp_path: Path, end: Callable[[Program], None], reason: str
 ) -> None:
     assert got(prices.quote.remote("tea")) == 3.5
@@ -110,7 +104,7 @@ def is_busy() -> bool:
     return state.why("prices").cause["state"] == "BUSY"
 
 
-def test_kill_takes_an_object_out_of_service_and_leaves_its_program(
+def test_kill_stops_serving_an_object_without_stopping_its_program(
     program: Program, prices: Any
 ) -> None:
     zray.kill(prices)
@@ -121,7 +115,9 @@ def test_kill_takes_an_object_out_of_service_and_leaves_its_program(
     assert got(prices.pid.remote()) == program.process.pid
 
 
-def test_a_program_kills_what_it_serves_at_once(program: Program, prices: Any) -> None:
+def test_a_program_can_kill_its_own_served_object_without_delay(
+    program: Program, prices: Any
+) -> None:
     assert got(prices.quote.remote("tea")) == 3.5
     kill = "zray.kill(zray.get_actor('prices', namespace=NAMESPACE))"
     began = time.monotonic()
@@ -151,7 +147,7 @@ def test_a_program_that_computes_is_busy_and_not_dead(
     assert got([computes, behind]) == [str(gate), 3.5]
 
 
-def test_a_busy_programs_actor_is_killed_all_the_same(
+def test_a_served_actor_can_be_killed_while_its_program_is_busy(
     program: Program, prices: Any, tmp_path: Path
 ) -> None:
     gate = tmp_path / "gate"
@@ -178,12 +174,14 @@ def test_a_busy_programs_actor_is_killed_all_the_same(
         ("None, Prices()", "OptionError: .*name"),
     ],
 )
-def test_what_can_not_be_served_is_a_typed_error(program: Program, served: str, error: str) -> None:
+def test_serving_an_invalid_object_or_name_raises_a_typed_error(
+    program: Program, served: str, error: str
+) -> None:
     said = program.do(f"embedded.serve({served})")
     assert re.match(error, said), said
 
 
-def test_a_generator_never_keeps_its_program_waiting(prices: Any) -> None:
+def test_a_generator_never_blocks_its_program(prices: Any) -> None:
     numbers = prices.count.options(num_returns="streaming").remote(begin=5)
     assert got(next(numbers)) == 5
     assert got(prices.quote.remote("tea")) == 3.5, "while nobody takes the next number"
@@ -202,7 +200,7 @@ def test_a_cancelled_generator_ends(prices: Any) -> None:
         got(list(numbers))
 
 
-def test_ctrl_c_in_a_method_is_the_programs(program: Program, prices: Any) -> None:
+def test_ctrl_c_in_a_method_propagates_to_the_program(program: Program, prices: Any) -> None:
     with pytest.raises(errors.ActorUnavailableError, match="KeyboardInterrupt"):
         got(prices.press_ctrl_c.remote())
     assert program.line() == "KeyboardInterrupt"
@@ -215,7 +213,7 @@ def test_exit_actor_ends_the_actor_and_not_its_program(program: Program, prices:
     assert program.do("os.getpid()") == str(program.process.pid)
 
 
-def test_a_program_goes_on_when_its_node_is_stopped(place: Place) -> None:
+def test_a_program_survives_when_its_node_is_stopped(place: Place) -> None:
     place.start()
     program = Program(str(place.node))
     try:

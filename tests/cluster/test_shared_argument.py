@@ -1,4 +1,4 @@
-"""Calls that take the same large object, in turns with others that do not."""
+"""Tests calls that share a large argument, interleaved with calls that do not."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def arrays():
 
 
 @pytest.mark.parametrize("of", ["a task", "an actor"])
-def test_each_call_gets_its_own(arrays, of):
+def test_each_call_gets_its_own_arguments(arrays, of):
     small, large = arrays
     call = sizes.remote if of == "a task" else Sizes.remote().of.remote
     calls = [
@@ -43,7 +43,7 @@ def test_each_call_gets_its_own(arrays, of):
     assert zray.get([call(*given) for given in calls], timeout=30) == wanted
 
 
-def test_each_thread_gets_its_own(arrays):
+def test_each_thread_gets_its_own_argument(arrays):
     wrong = []
 
     def calls(array, size):
@@ -61,7 +61,7 @@ def test_each_thread_gets_its_own(arrays):
     assert not wrong
 
 
-def test_an_array_that_a_call_has_changed_is_whole_for_the_next(arrays):
+def test_changes_to_an_array_are_invisible_to_the_next_call(arrays):
     @zray.remote
     def spoil(array):
         before = float(array.sum())

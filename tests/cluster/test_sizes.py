@@ -1,4 +1,4 @@
-"""No request is too large for its session: it is refused by name, and all else goes on."""
+"""Tests that an oversized request is rejected by name and leaves the session usable."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ LONG = "x" * (OPTION_BYTES_MAX + 1)
         (lambda: placement_group([{"CPU": 1}], name=LONG), "a placement group"),
     ],
 )
-def test_what_is_too_large_is_refused_by_name_with_its_limit(
+def test_an_oversized_request_is_rejected_with_its_name_and_limit(
     ask: Callable[[], Any], refusal: str
 ) -> None:
     with pytest.raises((GcsError, OptionError), match=f"{refusal} has [0-9]+ bytes, and"):
@@ -56,12 +56,12 @@ def test_what_is_too_large_is_refused_by_name_with_its_limit(
     assert zray.get(task.remote(), timeout=20) == 1
 
 
-def test_an_actor_whose_name_the_tables_do_not_take_is_refused_and_not_waited_for() -> None:
+def test_an_actor_name_too_long_for_the_gcs_is_rejected_without_blocking() -> None:
     with pytest.raises(GcsError, match="store a hash of a longer name instead"):
         Actor.options(name="x" * 600).remote()
 
 
-def test_what_is_as_large_as_it_may_be_goes_both_ways() -> None:
+def test_a_value_of_the_maximum_size_round_trips() -> None:
     value = bytes(KV_VALUE_BYTES_MAX)
     assert kv.put("largest", value)
     assert kv.get("largest") == value

@@ -1,7 +1,4 @@
-"""The thin path through every layer, with real processes.
-
-What    Task, map, actor, object, error: one of each.
-"""
+"""Smoke tests with real processes: one task, map, actor, object and error."""
 
 import numpy as np
 import pytest
@@ -39,10 +36,10 @@ def test_an_array_comes_back_as_a_view(node):
     array = np.arange(1 << 18)
     got = zray.get(double.remote(zray.put(array)), timeout=20)
     assert (got == array * 2).all()
-    got[0] = 7  # It is the reader's own.
+    got[0] = 7  # The view is writable and private to the reader.
 
 
-def test_a_users_error_arrives_as_its_own_type(node):
+def test_a_user_error_keeps_its_type(node):
     @zray.remote
     def fail():
         raise KeyError("missing")

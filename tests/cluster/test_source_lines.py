@@ -1,7 +1,6 @@
-"""Tracebacks, inspect and warnings in tasks know the file and the lines of the driver's code.
+"""Tests that tracebacks, inspect and warnings in tasks show the driver's source lines.
 
-What    Code of a script whose file is gone by then, and of cells that never were in a file.
-Never   looks at code that workers import: they have its files.
+The code comes from a script that has been deleted, or from notebook cells that have no file.
 """
 
 from __future__ import annotations
@@ -57,7 +56,7 @@ class Divides:
 
 @pytest.fixture(params=["<ipython-input-3-8a5edab28263>", "/tmp/ipykernel_4242/1234567890.py"])
 def cell(request: pytest.FixtureRequest) -> SimpleNamespace:
-    """Run a cell as a notebook does: its source is in linecache alone."""
+    """Run a cell as a notebook does, with its source only in linecache."""
     name = request.param
     names = {"__name__": "__main__"}
     exec(compile(CELL, name, "exec"), names)
@@ -93,7 +92,7 @@ def test_code_that_is_an_argument_shows_its_lines_as_well(cell: SimpleNamespace)
 
 
 @pytest.mark.usefixtures("node")
-def test_a_warning_names_the_file_it_was_given_in() -> None:
+def test_a_warning_names_its_source_file() -> None:
     @zray.remote
     def warns() -> str:
         with warnings.catch_warnings(record=True) as given:

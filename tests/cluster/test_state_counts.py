@@ -1,4 +1,4 @@
-"""The state API counts every task and call, and names the state that each one is in."""
+"""Tests that the state API counts every task and call in the right state."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def test_a_long_mailbox_is_counted_exactly(tmp_path: Path, data: bytes | None) -
     zray.get(refs)
 
 
-def test_what_waits_in_its_caller_is_counted_exactly(tmp_path: Path) -> None:
+def test_tasks_and_calls_that_wait_in_the_caller_are_counted_exactly(tmp_path: Path) -> None:
     argument = block.remote(tmp_path / "gate")
     unplaced, waiting = Writer.remote(argument), Writer.remote()
     refs = [unplaced.write.remote() for _ in range(MANY)]
@@ -104,7 +104,7 @@ def test_why_says_that_a_generator_waits_for_its_reader(kind: str) -> None:
     assert zray.get(list(items)) == list(range(1000))
 
 
-def test_waiting_groups_and_their_actors_cost_one_warning_that_names_the_cause(
+def test_waiting_groups_and_their_actors_produce_one_warning_that_names_the_cause(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     printed = keep_printed(monkeypatch)

@@ -1,8 +1,6 @@
-"""Stragglers with real processes: a second run ends first, and nothing is left of the other one.
+"""Tests speculative attempts (speculate=True) with stopped or slow workers.
 
-What    Workers that stand still or are slow, while the function says speculate=True: the caller
-        gets each value once and soon, the worker lives on, memory comes back, people can see it.
-Never   measures what it gains: scripts/bench/stragglers.py does.
+scripts/bench/stragglers.py measures the speedup.
 """
 
 from __future__ import annotations
@@ -27,12 +25,12 @@ from zray.state import ask
 TASK_S = 0.005
 LONG_TASK_S = 0.1
 KNOWN = 40
-"""Tasks that have run: a twentieth of their time is enough for a second run."""
+"""Warm-up tasks. A twentieth of their total time is enough budget for a speculative attempt."""
 LARGE = 3_000_000
 
 
 def stand_still_once(marker: str) -> None:
-    """Stop this process, if none has been stopped for this marker; write down which."""
+    """Stop this process and write its pid to the marker, unless the marker exists."""
     try:
         with open(marker, "x", encoding="ascii") as file:
             file.write(str(os.getpid()))
@@ -43,7 +41,6 @@ def stand_still_once(marker: str) -> None:
 
 @zray.remote(speculate=True)
 def small(marker: str) -> int:
-    """Return a number, after a while."""
     time.sleep(TASK_S)
     if marker:
         stand_still_once(marker)
@@ -52,7 +49,6 @@ def small(marker: str) -> int:
 
 @zray.remote(speculate=True)
 def large(marker: str) -> Any:
-    """Return an array."""
     time.sleep(TASK_S)
     if marker:
         stand_still_once(marker)
@@ -61,7 +57,6 @@ def large(marker: str) -> Any:
 
 @zray.remote(speculate=True, num_returns=2)
 def two(marker: str) -> tuple[Any, int]:
-    """Return an array and a number."""
     time.sleep(TASK_S)
     if marker:
         stand_still_once(marker)
@@ -69,7 +64,7 @@ def two(marker: str) -> tuple[Any, int]:
 
 
 def goes_on(marker: Path) -> psutil.Process:
-    """Let the process go on that a task has stopped; returns it."""
+    """Resume the process that a task stopped, and return it."""
     stopped = psutil.Process(int(marker.read_text()))
     assert stopped.status() == psutil.STATUS_STOPPED
     stopped.resume()
@@ -77,12 +72,11 @@ def goes_on(marker: Path) -> psutil.Process:
 
 
 def wait_until_idle() -> None:
-    """Wait until no worker has anything to do."""
     wait_until(lambda: set(ask("status")["scheduler"]["workers"]) <= {"idle"})
 
 
 @pytest.mark.parametrize("function", [small, large, two], ids=["small", "large", "two"])
-def test_a_task_whose_worker_stands_still_ends_elsewhere(
+def test_a_task_on_a_stalled_worker_finishes_on_another(
     own_node: Any, tmp_path: Path, function: Any
 ) -> None:
     for _ in range(KNOWN):
@@ -101,9 +95,7 @@ def test_a_task_whose_worker_stands_still_ends_elsewhere(
     wait_for_empty_store()
 
 
-def test_what_the_slower_run_makes_when_nobody_expects_it_any_more_makes_room(
-    own_node: Any, tmp_path: Path
-) -> None:
+def test_the_late_result_of_the_slower_attempt_is_freed(own_node: Any, tmp_path: Path) -> None:
     zray.get([large.remote("") for _ in range(KNOWN)], timeout=20)
     marker = tmp_path / "stopped"
     assert zray.get(large.remote(str(marker)), timeout=20)[0] == 7
@@ -113,7 +105,7 @@ def test_what_the_slower_run_makes_when_nobody_expects_it_any_more_makes_room(
     wait_for_empty_store()
 
 
-def test_an_item_of_a_map_runs_twice_like_any_task(own_node: Any, tmp_path: Path) -> None:
+def test_map_items_get_speculative_attempts(own_node: Any, tmp_path: Path) -> None:
     zray.get(small.map([""] * KNOWN))
     marker = tmp_path / "stopped"
     items = [str(marker) if number == 30 else "" for number in range(60)]
@@ -122,7 +114,9 @@ def test_an_item_of_a_map_runs_twice_like_any_task(own_node: Any, tmp_path: Path
     wait_until_idle()
 
 
-def test_people_see_what_ran_twice(own_node: Any, tmp_path: Path) -> None:
+def test_speculative_attempts_appear_in_the_timeline_and_status(
+    own_node: Any, tmp_path: Path
+) -> None:
     zray.get([small.remote("") for _ in range(KNOWN)])
     marker = tmp_path / "stopped"
     assert zray.get(small.remote(str(marker)), timeout=20) == 7
@@ -138,8 +132,8 @@ def test_people_see_what_ran_twice(own_node: Any, tmp_path: Path) -> None:
 
 
 @pytest.mark.node(num_cpus=4)
-def test_one_slow_worker_of_four_does_not_hold_up_the_others(own_node: Any, tmp_path: Path) -> None:
-    """Alone, its last task would take twenty times as long as any other."""
+def test_one_slow_worker_of_four_does_not_delay_the_batch(own_node: Any, tmp_path: Path) -> None:
+    """Without speculation, its last task would take twenty times as long as the others."""
 
     @zray.remote(speculate=True)
     def work(slow: str) -> None:

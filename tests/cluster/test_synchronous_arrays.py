@@ -1,7 +1,7 @@
-"""Large arguments and results of tasks that a program waits for one by one.
+"""Tests large arguments and results of tasks that the driver waits for one at a time.
 
-Driver and worker reuse the same extents. An array that either has kept does not change, and the
-death of either loses nothing.
+The driver and the worker reuse the same extents. An array that either one keeps must not change,
+and the death of either must lose nothing.
 """
 
 import os
@@ -31,7 +31,7 @@ def keep(array, kept=[]):  # noqa: B006 - it is to last
     return array + 1, [int(each[0]) for each in kept[-5:]], [int(each[-1]) for each in kept[-5:]]
 
 
-def test_neither_side_sees_what_the_other_writes_later(own_node):
+def test_neither_side_sees_later_writes_of_the_other(own_node):
     array, results = np.empty(COUNT, int), []
     for number in range(40):
         array[:] = number
@@ -105,8 +105,8 @@ WITNESS = """
 """
 
 
-def test_a_driver_that_is_killed_harms_nobody(place):
-    """Its worker may be writing into its memory then, which is soon another driver's."""
+def test_a_killed_driver_does_not_corrupt_the_memory_of_another(place):
+    """Its worker may still be writing to its extents, which are soon given to another driver."""
     place.start()
     witness = place.launch(WITNESS)
     for _ in range(4):

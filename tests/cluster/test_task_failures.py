@@ -1,7 +1,4 @@
-"""How tasks end with real processes: exits, crashes, retries, results that cannot travel.
-
-What    Each way out of a task, as its caller sees it.
-"""
+"""Tests how tasks fail: exits, crashes, retries and unserializable results."""
 
 import ctypes
 import os
@@ -36,7 +33,7 @@ ENDS = {"sys.exit": lambda: sys.exit(3), "os._exit": lambda: os._exit(3), "segfa
 
 
 @pytest.mark.parametrize("way", list(ENDS))
-def test_a_task_that_ends_its_worker_is_tried_again_then_fails(tmp_path, way):
+def test_a_task_that_kills_its_worker_is_retried_then_fails(tmp_path, way):
     end = ENDS[way]
 
     @zray.remote(max_retries=2)
@@ -53,12 +50,12 @@ def test_a_task_that_ends_its_worker_is_tried_again_then_fails(tmp_path, way):
 
 
 @pytest.mark.parametrize("code", [None, 0, 3, "no data"])
-def test_who_asked_for_a_task_that_calls_sys_exit_is_told_its_code(code):
+def test_the_error_of_a_task_that_calls_sys_exit_includes_the_code(code):
     with pytest.raises(WorkerCrashedError, match=f'"SystemExit: {code or 0}"'):
         zray.get(zray.remote(max_retries=0)(sys.exit).remote(code), timeout=20)
 
 
-def test_results_before_a_sys_exit_stand(tmp_path):
+def test_a_sys_exit_does_not_affect_the_results_of_other_tasks(tmp_path):
     @zray.remote(max_retries=0)
     def maybe_exit(item, path):
         note(path)
@@ -116,7 +113,7 @@ def test_a_worker_retires_after_max_calls_and_no_task_is_lost(max_calls):
     assert zray.get(pid.map(range(20)), timeout=60)
 
 
-def test_one_call_after_the_other_counts_too():
+def test_synchronous_calls_count_towards_max_calls():
     @zray.remote(max_calls=1)
     def pid():
         return os.getpid()
@@ -132,7 +129,8 @@ def test_environment_variables_reach_their_task_only():
 
     with_it = read.options(runtime_env={"env_vars": {"ZRAY_TEST_SETTING": "on"}})
     for _ in range(3):
-        # One at a time: each could go straight to a leased worker of the other kind.
+        # Submit one at a time: each could go directly to a leased worker with the other
+        # environment.
         assert zray.get([with_it.remote() for _ in range(1)], timeout=20) == ["on"]
         assert zray.get(read.remote(), timeout=20) is None
 
@@ -150,7 +148,7 @@ def test_num_returns():
     assert echo.options(num_returns=0).remote(1) is None
 
 
-def test_one_return_that_cannot_travel_does_not_spoil_the_others():
+def test_an_unserializable_return_does_not_affect_the_others():
     @zray.remote(num_returns=2)
     def mixed():
         return 1, threading.Lock()
@@ -161,7 +159,7 @@ def test_one_return_that_cannot_travel_does_not_spoil_the_others():
         zray.get(bad, timeout=10)
 
 
-def test_one_item_of_a_map_that_cannot_travel_does_not_spoil_the_others():
+def test_an_unserializable_map_result_does_not_affect_the_others():
     @zray.remote
     def maybe(item):
         return threading.Lock() if item == 3 else item
@@ -196,7 +194,7 @@ def test_the_runtime_context_of_a_task():
     )
 
 
-def test_the_items_of_a_map_have_ids_of_their_own():
+def test_map_items_have_their_own_task_ids():
     @zray.remote
     def look(_item):
         return zray.get_runtime_context().get_task_id()
@@ -205,7 +203,7 @@ def test_the_items_of_a_map_have_ids_of_their_own():
     assert zray.get(refs, timeout=10) == [ref.hex() for ref in refs]
 
 
-def test_a_crash_leaves_its_stack_at_the_driver():
+def test_the_stack_of_a_crashed_worker_is_printed_at_the_driver():
     @zray.remote(max_retries=0)
     def crash_here():
         print("before the crash")

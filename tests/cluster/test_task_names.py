@@ -1,7 +1,6 @@
-"""Tasks that have a name each: they share a class, and are known by their own names everywhere.
+"""Tests tasks that share a task class but each have their own name.
 
-What    Each function has had so many names before a test that the next ones travel with its tasks.
-Never   measures.
+Each function first uses up its per-name task classes, so later names are sent with each task.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ KINDS = 40
 
 
 def with_names(function: Any) -> Any:
-    """Return a remote function whose next names travel with its tasks."""
+    """Return a remote function whose further names are sent with each task."""
     remote = zray.remote(function)
     for kind in range(KINDS):
         remote.options(name=f"kind {kind}")
@@ -60,7 +59,7 @@ ARGUMENTS = {
 
 @pytest.mark.parametrize("kind", ARGUMENTS)
 @pytest.mark.parametrize("one_by_one", [False, True])
-def test_a_name_goes_with_any_arguments(kind: str, one_by_one: bool) -> None:
+def test_a_name_works_with_any_kind_of_argument(kind: str, one_by_one: bool) -> None:
     given, expected = ARGUMENTS[kind]()
     refs = []
     for i in range(20):
@@ -74,17 +73,17 @@ def test_a_name_goes_with_any_arguments(kind: str, one_by_one: bool) -> None:
 
 
 @pytest.mark.parametrize("name", ["n" * 256, "two\nlines"])
-def test_a_name_that_cannot_travel_so_has_a_class(name: str) -> None:
+def test_a_long_or_multiline_name_gets_its_own_task_class(name: str) -> None:
     assert zray.get(told.options(name=name).remote(), timeout=TIMEOUT_S)[0] == name
 
 
 @pytest.mark.parametrize("name", ["", 3])
-def test_a_wrong_name_is_refused_as_ever(name: Any) -> None:
+def test_an_invalid_name_is_still_rejected(name: Any) -> None:
     with pytest.raises(errors.OptionError, match="name"):
         told.options(name=name)
 
 
-def test_other_options_hold_and_the_name_is_kept_by_all_that_is_made_of_it() -> None:
+def test_the_name_survives_options_map_and_pickling() -> None:
     named = told.options(name="own", num_returns=3)
     assert zray.get(named.remote(1), timeout=TIMEOUT_S) == ["own", (1,), {}]
     assert zray.get(named.options(num_returns=1).remote())[0] == "own"
@@ -107,7 +106,7 @@ def test_errors_have_the_name_of_their_task() -> None:
             zray.get(ref, timeout=TIMEOUT_S)
 
 
-def test_what_waits_is_listed_explained_and_cancelled_by_name(tmp_path: Path) -> None:
+def test_waiting_tasks_are_listed_explained_and_cancelled_by_name(tmp_path: Path) -> None:
     go = str(tmp_path / "go")
     refs = [waits.options(name=f"waits {i}").remote(go) for i in range(8)]
     held = told.options(name="held").remote(refs[0])
@@ -127,7 +126,7 @@ def test_what_waits_is_listed_explained_and_cancelled_by_name(tmp_path: Path) ->
     assert zray.get(refs[:6], timeout=TIMEOUT_S) == [go] * 6
 
 
-def test_each_has_one_event_and_its_lineage() -> None:
+def test_each_named_task_has_one_event_and_its_lineage() -> None:
     value, inside = zray.put(1), zray.put(2)
     refs = [told.options(name=f"event {i}").remote(value, [inside]) for i in range(50)]
     zray.get(refs, timeout=TIMEOUT_S)

@@ -1,9 +1,4 @@
-"""The timeline with real processes: what workers ran past the node is in it.
-
-What    Leased tasks, methods of every kind of actor, failures, floods; workers that end, or stand
-        still.
-Never   measures.
-"""
+"""Tests that the timeline includes tasks and calls that bypass the node."""
 
 import asyncio
 import os
@@ -82,7 +77,7 @@ def fails(ref, error=KeyError):
         zray.get(ref)
 
 
-def test_every_task_of_a_synchronous_caller_is_there_when_it_has_its_result():
+def test_every_finished_task_of_a_synchronous_caller_is_in_the_timeline():
     for number in range(50):
         zray.get(leased.remote(number))
     found = spans("leased")
@@ -91,7 +86,7 @@ def test_every_task_of_a_synchronous_caller_is_there_when_it_has_its_result():
     assert all(each["args"]["pid"] for each in found)
 
 
-def test_a_task_that_raises_is_a_span_that_says_so_leased_or_queued():
+def test_a_failed_task_is_marked_failed_whether_leased_or_queued():
     fails(failing.remote())
     queued = spans("failing")
     assert [each["args"]["failed"] for each in queued] == [True]
@@ -119,7 +114,7 @@ def test_each_synchronous_call_of_an_actor_is_a_span_with_the_workers_pid(made):
     assert tasks_in(spans(f"{made.__name__}.__init__")) == 1
 
 
-def test_calls_that_wait_in_a_queue_are_spans_with_a_count():
+def test_queued_calls_are_coalesced_into_spans_with_a_count():
     actor = zray.remote(Calls).remote()
     before = tasks_in(spans("Calls.quick"))
     zray.get([actor.quick.remote() for _ in range(3000)])
@@ -128,7 +123,7 @@ def test_calls_that_wait_in_a_queue_are_spans_with_a_count():
     assert len(found) < 2000
 
 
-def test_async_calls_are_spans_as_long_as_they_took_in_lanes_of_their_own():
+def test_async_calls_have_full_length_spans_in_separate_lanes():
     actor = zray.remote(AsyncCalls).remote()
     zray.get([actor.doze.remote(0.05) for _ in range(3)])
     fails(actor.fail.remote())
@@ -149,7 +144,7 @@ def test_calls_of_a_threaded_actor_are_spans():
     assert all(each["dur"] >= 0.015e6 for each in found)
 
 
-def test_events_reach_the_node_soon_though_nobody_asks_for_them():
+def test_events_reach_the_node_without_being_requested():
     actor = zray.remote(Calls).remote()
     zray.get(actor.quick.remote())
     zray.timeline()
@@ -158,7 +153,7 @@ def test_events_reach_the_node_soon_though_nobody_asks_for_them():
     wait_until(lambda: ask("status")["gcs"]["events_recorded"] > before, 5.0)
 
 
-def test_what_an_actor_ran_before_it_ended_itself_is_there():
+def test_calls_of_an_actor_that_exited_are_in_the_timeline():
     class Leaving(Calls):
         pass
 
@@ -169,7 +164,7 @@ def test_what_an_actor_ran_before_it_ended_itself_is_there():
     assert tasks_in(spans("Leaving.quick")) == 1
 
 
-def test_a_worker_that_stands_still_keeps_nobody_waiting():
+def test_a_stalled_worker_does_not_block_the_timeline():
     actor = zray.remote(Calls).remote()
     pid = zray.get(actor.quick.remote())
     os.kill(pid, signal.SIGSTOP)

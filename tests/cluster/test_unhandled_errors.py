@@ -1,8 +1,4 @@
-"""No failure is silent: what nobody asked for is on the driver's stderr once, and nothing else.
-
-What    Programs whose errors somebody has asked for print nothing; those that drop theirs are told
-        of each kind; so are those that wait for what actors hold.
-"""
+"""Tests that an error that is never retrieved is printed once on the driver's stderr."""
 
 from __future__ import annotations
 
@@ -128,7 +124,7 @@ def _stderr(place: Place, text: str, env: dict[str, str] | None = None) -> str:
 
 
 @pytest.mark.parametrize("text", [ASKED, ON_PURPOSE])
-def test_of_errors_that_were_asked_for_or_meant_nothing_is_said(place: Place, text: str) -> None:
+def test_retrieved_and_intentional_errors_print_nothing(place: Place, text: str) -> None:
     assert _stderr(place, text) == ""
 
 
@@ -146,7 +142,7 @@ def test_of_errors_that_were_asked_for_or_meant_nothing_is_said(place: Place, te
         ("Unborn.remote().call.remote()", "Unborn.__init__"),
     ],
 )
-def test_an_error_that_nobody_asked_for_is_told_once(place: Place, text: str, who: str) -> None:
+def test_an_unhandled_error_is_reported_once(place: Place, text: str, who: str) -> None:
     err = _stderr(place, text)
     assert err.count("unhandled error") == 1, err
     assert re.search(rf"{re.escape(who)}.* raised ValueError: nobody asked", err), err
@@ -154,7 +150,7 @@ def test_an_error_that_nobody_asked_for_is_told_once(place: Place, text: str, wh
     assert "in fail" in err or "in __init__" in err, "its traceback"
 
 
-def test_alike_errors_are_counted_and_others_are_not(place: Place) -> None:
+def test_similar_errors_are_aggregated_and_different_ones_are_not(place: Place) -> None:
     others = "actor = Actor.remote(); actor.fail.remote()"
     err = _stderr(place, f"refs = [fail.remote() for _ in range(42)]; del refs; {others}")
     assert err.count("unhandled error") == 2, err
@@ -162,7 +158,7 @@ def test_alike_errors_are_counted_and_others_are_not(place: Place) -> None:
     assert sum(map(int, counted)) == 41, err
 
 
-def test_errors_in_a_task_that_nobody_asked_for_are_told_by_its_worker(place: Place) -> None:
+def test_a_worker_reports_the_unhandled_errors_of_its_task(place: Place) -> None:
     text = """
     @zray.remote
     def parent():
@@ -174,11 +170,11 @@ def test_errors_in_a_task_that_nobody_asked_for_are_told_by_its_worker(place: Pl
     assert err.count("unhandled error: fail") == 1, err
 
 
-def test_it_can_be_turned_off(place: Place) -> None:
+def test_error_reporting_can_be_turned_off(place: Place) -> None:
     assert _stderr(place, "fail.remote()", {"ZRAY_ERRORS_TO_DRIVER": "0"}) == ""
 
 
-def test_a_wait_for_what_actors_hold_is_told_once(place: Place) -> None:
+def test_a_wait_for_resources_held_by_actors_is_reported_once(place: Place) -> None:
     text = """
     from zray.util import placement_group
 
@@ -200,7 +196,7 @@ def test_a_wait_for_what_actors_hold_is_told_once(place: Place) -> None:
     assert err.count("waits for nodes that are not there") == 1, err
 
 
-def test_an_error_of_a_ref_that_a_task_has_returned_is_told_by_who_waits_for_it(place: Place):
+def test_the_process_that_waits_for_a_returned_ref_reports_its_unhandled_error(place: Place):
     text = """
     @zray.remote
     def parent():

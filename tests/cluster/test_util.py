@@ -1,7 +1,4 @@
-"""zray.util with real actors: ActorPool, Queue, as_completed, map_unordered, serializers.
-
-What    Each as Ray's documentation uses it, and what goes wrong: timeouts, errors, full and empty.
-"""
+"""Tests zray.util with real actors: ActorPool, Queue, as_completed and serializers."""
 
 import asyncio
 import io
@@ -62,7 +59,7 @@ def test_a_pool_maps_in_order(pool):
     assert list(pool.map(_double, [])) == []
 
 
-def test_a_pool_maps_as_results_come(pool):
+def test_a_pool_maps_unordered(pool):
     assert sorted(pool.map_unordered(_double, range(20))) == [2 * i for i in range(20)]
 
 
@@ -91,7 +88,7 @@ def test_ordered_and_unordered_results_are_mixed(pool, tmp_path):
     assert not pool.has_next()
 
 
-def test_a_late_result_is_kept_or_left_out(pool, tmp_path):
+def test_a_timed_out_result_is_kept_or_dropped_on_request(pool, tmp_path):
     go = str(tmp_path / "go")
     pool.submit(_wait_for, go)
     with pytest.raises(TimeoutError):
@@ -115,7 +112,7 @@ def test_an_error_frees_its_actor(pool):
     assert pool.get_next(timeout=20) == 2
 
 
-def test_actors_come_and_go(pool, tmp_path):
+def test_actors_can_be_popped_and_pushed(pool, tmp_path):
     actor = pool.pop_idle()
     other = pool.pop_idle()
     assert pool.pop_idle() is None
@@ -156,7 +153,7 @@ def test_a_queue_is_first_in_first_out(queue):
     assert [queue.get() for _ in range(3)] == [0, 1, 2]
 
 
-def test_a_full_and_an_empty_queue_say_so(queue):
+def test_a_queue_raises_full_and_empty(queue):
     with pytest.raises(Empty):
         queue.get_nowait()
     with pytest.raises(standard_queue.Empty):
@@ -206,7 +203,7 @@ def test_a_queue_is_used_from_tasks_and_from_loops(queue):
             queue.put(i)
 
     async def consume(count):
-        # Beside the taking: where the task has filled the queue already, it waits for room.
+        # Put concurrently with the gets: if the task has already filled the queue, this put blocks.
         put = asyncio.ensure_future(queue.put_async("mine"))
         found = [await queue.get_async() for _ in range(count + 1)]
         await put
@@ -238,7 +235,7 @@ def test_a_queue_that_was_shut_down_raises():
         queue.get()
 
 
-def test_a_queue_has_a_name_to_be_found_by():
+def test_a_queue_can_have_a_name():
     queue = Queue(actor_options={"name": "orders"})
     queue.put(1)
     assert zray.util.list_named_actors() == ["orders"]
@@ -246,7 +243,7 @@ def test_a_queue_has_a_name_to_be_found_by():
     wait_until(lambda: not zray.util.list_named_actors())
 
 
-# -- results as they come --------------------------------------------------------------------------
+# -- as_completed and map_unordered --------------------------------------------------------------
 
 
 def test_as_completed_yields_values_and_refs():
@@ -267,8 +264,8 @@ def test_as_completed_does_not_wait_for_the_slow_ones(tmp_path):
     assert list(found) == [str(tmp_path / "go")]
 
 
-def test_who_polls_with_no_timeout_sees_results_come():
-    """The time was over before the first look: such a loop never ended."""
+def test_polling_with_timeout_zero_sees_results_arrive():
+    """Regression: the timeout expired before the first poll, so such a loop never ended."""
     refs = [double.remote(i) for i in range(20)]
     ready = []
 
@@ -291,7 +288,7 @@ def test_who_polls_with_no_timeout_sees_results_come():
     wait_until(is_there)
 
 
-def test_as_completed_refuses_what_it_could_never_yield():
+def test_as_completed_rejects_duplicates_and_non_refs():
     ref = double.remote(1)
     with pytest.raises(ValueError, match="twice"):
         list(as_completed([ref, ref]))
@@ -299,13 +296,13 @@ def test_as_completed_refuses_what_it_could_never_yield():
         list(as_completed([1]))
 
 
-def test_an_error_among_completed_ones_is_raised_at_its_turn():
+def test_as_completed_raises_the_error_of_a_failed_ref():
     found = as_completed([double.remote("bad")])
     with pytest.raises(KeyError):
         next(found)
 
 
-def test_map_unordered_takes_items_as_results_make_room():
+def test_map_unordered_applies_backpressure_to_its_input():
     taken = []
 
     def endless():
@@ -327,7 +324,7 @@ def test_map_unordered_takes_items_as_results_make_room():
         map_unordered(double, [], backpressure_size=2, chunk_size=3)
 
 
-def test_an_error_is_raised_at_its_turn():
+def test_map_unordered_raises_the_error_of_a_failed_item():
     with pytest.raises(KeyError):
         list(map_unordered(double, [1, "bad"]))
 
@@ -365,7 +362,7 @@ def test_inspect_serializability_finds_the_lock():
     assert inspect_serializability({"a": 1}, print_file=said) == (True, set())
 
 
-def test_names_of_ray_that_are_missing_say_why():
+def test_missing_ray_names_raise_with_a_reason():
     with pytest.raises(AttributeError, match="release"):
         _ = zray.util.accelerators
     with pytest.raises(AttributeError):

@@ -1,8 +1,4 @@
-"""zray.util.executor.Executor beside what the standard library documents of an executor.
-
-What    submit and map, waits for some of many futures, cancelling, both kinds of shutdown, errors,
-        asyncio, a forked pool beside it, and the end of a program and of a session.
-"""
+"""Tests zray.util.executor.Executor against the concurrent.futures contract."""
 
 import asyncio
 import concurrent.futures
@@ -80,7 +76,7 @@ def test_a_ref_among_the_arguments_arrives_as_its_value(executor):
     assert list(executor.map(sum, refs, range(5), chunksize=3)) == [0, 2, 4, 6, 8]
 
 
-def test_results_of_a_map_are_there_after_shutdown():
+def test_map_results_are_available_after_shutdown():
     with Executor() as executor:
         results = executor.map(operator.neg, range(3), buffersize=8)
         in_chunks = executor.map(operator.neg, range(3), buffersize=8, chunksize=2)
@@ -88,7 +84,7 @@ def test_results_of_a_map_are_there_after_shutdown():
     assert list(executor.map(abs, [])) == []
 
 
-def test_map_keeps_the_order_whatever_the_chunks(executor):
+def test_map_keeps_the_order_for_any_chunksize(executor):
     expected = list(map(pow, range(50), range(50)))
     for chunksize in (1, 3, 100):
         assert list(executor.map(pow, range(50), range(60), chunksize=chunksize)) == expected
@@ -97,14 +93,14 @@ def test_map_keeps_the_order_whatever_the_chunks(executor):
         executor.map(abs, [1], chunksize=0)
 
 
-def test_map_raises_at_the_turn_of_the_call_that_failed(executor):
+def test_map_raises_at_the_position_of_the_failed_call(executor):
     results = executor.map(divmod, [1, 1, 1, 1], [2, 3, 0, 5])
     assert [next(results), next(results)] == [(0, 1), (0, 1)]
     with pytest.raises(ZeroDivisionError):
         next(results)
 
 
-def test_map_is_late_by_its_timeout(executor, tmp_path):
+def test_map_times_out(executor, tmp_path):
     results = executor.map(wait_for, [tmp_path, tmp_path / "go"], timeout=0.5)
     assert next(results) == tmp_path
     with pytest.raises(TimeoutError):
@@ -112,7 +108,7 @@ def test_map_is_late_by_its_timeout(executor, tmp_path):
     (tmp_path / "go").touch()
 
 
-def test_map_reads_an_endless_iterable_as_far_as_its_buffer(executor):
+def test_map_reads_an_infinite_iterable_only_up_to_buffersize(executor):
     read = []
     items = map(lambda i: read.append(i) or i, itertools.count())
     results = executor.map(operator.neg, items, buffersize=4)
@@ -124,7 +120,7 @@ def test_map_reads_an_endless_iterable_as_far_as_its_buffer(executor):
         executor.map(abs, [1], buffersize=0)
 
 
-def test_nothing_is_kept_of_calls_that_have_ended(executor):
+def test_finished_calls_release_their_arguments_and_results(executor):
     thing = Thing()
     gone = weakref.ref(thing)
     executor.submit(thing.method)
@@ -147,7 +143,7 @@ def test_an_error_has_its_type_its_notes_and_the_remote_traceback(executor):
     assert "in fail_with_notes" in str(error.task_error.traceback_text)
 
 
-def test_what_cannot_be_sent_is_the_error_of_its_future_alone(executor):
+def test_a_serialization_error_fails_only_its_future(executor):
     refused = executor.submit(capture, threading.Lock())
     returned = executor.submit(threading.Lock)
     assert executor.submit(abs, -1).result() == 1
@@ -164,12 +160,12 @@ def test_what_cannot_be_sent_is_the_error_of_its_future_alone(executor):
         ({"no_such_option": 1}, "no_such_option"),
     ],
 )
-def test_what_tasks_do_not_take_is_refused_by_name(options, message):
+def test_unsupported_options_are_rejected_by_name(options, message):
     with pytest.raises(zray.exceptions.OptionError, match=message):
         Executor(**options)
 
 
-def test_no_workers_are_refused():
+def test_max_workers_must_be_positive():
     for count in (0, -1, True):
         with pytest.raises(ValueError, match="max_workers must be greater than 0"):
             Executor(count)
@@ -178,7 +174,7 @@ def test_no_workers_are_refused():
 # -- several futures -------------------------------------------------------------------------------
 
 
-def test_the_standard_librarys_waits_know_its_futures(executor, tmp_path):
+def test_concurrent_futures_wait_and_as_completed_accept_its_futures(executor, tmp_path):
     quick, slow = executor.submit(abs, -1), executor.submit(wait_for, tmp_path / "go")
     done, waiting = concurrent.futures.wait([quick, slow], return_when="FIRST_COMPLETED")
     assert (done, waiting) == ({quick}, {slow})
@@ -191,7 +187,7 @@ def test_the_standard_librarys_waits_know_its_futures(executor, tmp_path):
     assert set(concurrent.futures.as_completed([quick, slow, failed])) == {quick, slow, failed}
 
 
-def test_max_workers_is_how_many_run_at_once(tmp_path):
+def test_max_workers_limits_concurrency(tmp_path):
     with Executor(1) as executor:
         futures = [executor.submit(touch_and_wait, tmp_path, number) for number in range(3)]
         wait_until(lambda: (tmp_path / "began-0").exists())
@@ -203,10 +199,10 @@ def test_max_workers_is_how_many_run_at_once(tmp_path):
     assert not (tmp_path / "began-1").exists()
 
 
-# -- the end ---------------------------------------------------------------------------------------
+# -- shutdown ------------------------------------------------------------------------------------
 
 
-def test_shutdown_waits_and_takes_no_more():
+def test_shutdown_waits_and_rejects_new_calls():
     executor = Executor()
     futures = [executor.submit(time.sleep, 0.001 * n) for n in range(20)]
     executor.shutdown()
@@ -216,7 +212,7 @@ def test_shutdown_waits_and_takes_no_more():
     executor.shutdown()
 
 
-def test_shutdown_cancels_what_no_node_has(tmp_path):
+def test_shutdown_cancels_calls_not_yet_sent_to_the_node(tmp_path):
     executor = Executor()
     futures = [executor.submit(wait_for, tmp_path / "go") for _ in range(50)]
     executor.shutdown(wait=False, cancel_futures=True)
@@ -228,7 +224,7 @@ def test_shutdown_cancels_what_no_node_has(tmp_path):
     assert all(future.result() for future in futures if not future.cancelled())
 
 
-def test_asyncio_runs_calls_in_it(executor):
+def test_the_executor_works_with_run_in_executor(executor):
     async def main():
         loop = asyncio.get_running_loop()
         return await asyncio.gather(
@@ -285,7 +281,7 @@ if __name__ == "__main__":
 """
 
 
-def test_a_program_ends_when_its_calls_have_and_a_forked_pool_works_beside_it(place: Place):
+def test_a_program_waits_for_its_calls_at_exit_and_can_use_a_forked_pool(place: Place):
     printed = place.drive(PROGRAM)
     assert "{'NotInitializedError'}\nzray.shutdown() was called" in printed
     own = "".join(line for line in printed.splitlines(True) if not line.startswith("(late "))
@@ -313,7 +309,7 @@ def test_a_call_runs_once_and_fails_as_in_a_process_pool(executor, tmp_path, end
     assert (tmp_path / "runs").read_text() == "x"
 
 
-def test_a_crash_fails_only_its_own_call_and_retries_can_be_asked_for(executor, tmp_path):
+def test_a_crash_fails_only_its_own_call_and_retries_are_opt_in(executor, tmp_path):
     futures = [executor.submit(os._exit if i == 50 else abs, i) for i in range(100)]
     crash = futures.pop(50).exception(50)
     assert isinstance(crash, BrokenProcessPool)

@@ -1,8 +1,4 @@
-"""zray.util.gymnasium.VectorEnv beside gymnasium's own SyncVectorEnv.
-
-What    The same bits for the same seeds in each mode, spaces and infos of all kinds; what else an
-        AsyncVectorEnv can do; errors that name the environment, and the end of the actors.
-"""
+"""Tests zray.util.gymnasium.VectorEnv against gymnasium's SyncVectorEnv."""
 
 import functools
 import multiprocessing
@@ -89,7 +85,7 @@ def cartpoles(count):
 
 
 def assert_same(one, other, where="it"):
-    """Compare values of all kinds, down to the types of arrays."""
+    """Compare nested values exactly, including types and dtypes."""
     assert type(one) is type(other), where
     if isinstance(one, dict):
         assert list(one) == list(other), where
@@ -110,7 +106,7 @@ def assert_same(one, other, where="it"):
 @pytest.mark.parametrize(
     ("makers", "steps"), [(cartpoles(4), 1000), (odd(5), 150)], ids=["CartPole", "odd"]
 )
-def test_each_step_has_the_same_bits(makers, steps, mode):
+def test_each_step_is_bit_identical_to_sync_vector_env(makers, steps, mode):
     options = {"autoreset_mode": mode} if mode else {}
     here = SyncVectorEnv(makers, **options)
     there = VectorEnv(makers, num_actors=2, **options)
@@ -157,7 +153,7 @@ def test_environments_are_called_read_and_changed():
     with_actors.close()
 
 
-def test_a_step_has_two_halves_which_belong_together():
+def test_step_async_and_step_wait_must_be_paired():
     environments = VectorEnv(cartpoles(3), num_actors=2)
     environments.reset(seed=1)
     with pytest.raises(NoAsyncCallError):
@@ -176,11 +172,11 @@ def test_a_step_has_two_halves_which_belong_together():
         environments.reset()
 
 
-def test_it_has_every_public_name_of_async_vector_env():
+def test_vector_env_has_every_public_name_of_async_vector_env():
     assert {name for name in dir(AsyncVectorEnv) if name[0] != "_"} <= set(dir(VectorEnv))
 
 
-def test_resets_and_calls_have_two_halves_and_time_limits(tmp_path):
+def test_async_resets_and_calls_must_be_paired_and_can_time_out(tmp_path):
     environments = VectorEnv(odd(3), num_actors=2, shared_memory=False, copy=False, context=None)
     environments.reset_async(5)
     with pytest.raises(NoAsyncCallError):
@@ -198,7 +194,7 @@ def test_resets_and_calls_have_two_halves_and_time_limits(tmp_path):
         environments.step_wait()
 
 
-def test_observation_spaces_may_differ_where_that_is_asked_for():
+def test_observation_spaces_may_differ_on_request():
     def make(high):
         env = gymnasium.make("CartPole-v1").unwrapped
         env.observation_space = spaces.Box(-high, high, (4,), np.float32)
@@ -212,7 +208,7 @@ def test_observation_spaces_may_differ_where_that_is_asked_for():
     there.close()
 
 
-def test_an_error_names_the_environment_and_the_others_go_on():
+def test_an_error_names_the_environment_and_the_others_keep_working():
     environments = VectorEnv(odd(5, fails=3), num_actors=2)
     environments.reset(seed=1)
     actions = environments.action_space.sample()
@@ -226,7 +222,7 @@ def test_an_error_names_the_environment_and_the_others_go_on():
     environments.close()
 
 
-def test_what_cannot_be_made_is_refused_with_its_number():
+def test_a_construction_error_names_the_environment():
     with pytest.raises(FileNotFoundError) as caught:
         VectorEnv([*odd(3), functools.partial(open, "/no/such/file")], num_actors=2)
     assert "Raised as environment 3 was made." in caught.value.__notes__

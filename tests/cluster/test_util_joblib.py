@@ -1,8 +1,4 @@
-"""zray.util.joblib: joblib's calls as tasks.
-
-What    Results, errors and generators as with joblib's own backends, large arrays sent once, calls
-        inside of calls; a grid search where scikit-learn is installed.
-"""
+"""Tests zray.util.joblib, the backend that runs joblib's calls as tasks."""
 
 import multiprocessing
 import os
@@ -40,7 +36,7 @@ def total(array, scale, *, more=None):
 
 
 def inner(count, n_jobs=None):
-    """Make calls of joblib's in a call of joblib's; returns the threads that ran them."""
+    """Make nested joblib calls, and return the outer pid, the inner pids and the thread count."""
     found = Parallel(n_jobs=n_jobs)(delayed(where)(i) for i in range(count))
     return os.getpid(), [pid for pid, _thread in found], len({thread for _pid, thread in found})
 
@@ -66,7 +62,7 @@ def test_calls_run_in_other_processes_in_batches_and_in_order():
     assert Parallel()(delayed(lambda x: x + 1)(i) for i in range(3)) == [1, 2, 3]
 
 
-def test_results_come_one_by_one_where_that_is_asked_for():
+def test_results_can_be_returned_as_a_generator():
     assert list(Parallel(return_as="generator")(delayed(abs)(-i) for i in range(50))) == list(
         range(50)
     )
@@ -74,7 +70,7 @@ def test_results_come_one_by_one_where_that_is_asked_for():
     assert sorted(unordered) == list(range(50))
 
 
-def test_what_a_call_raises_ends_the_others_and_the_next_calls_work():
+def test_an_exception_aborts_the_run_and_later_runs_work():
     with pytest.raises(LookupError), Parallel() as parallel:
         parallel(delayed(fail_at)(i, 7) for i in range(1000))
     with Parallel() as parallel:
@@ -90,7 +86,7 @@ def test_an_array_that_was_changed_between_two_calls_is_sent_again():
             assert parallel(delayed(total)(large, 1) for _ in range(2)) == [100_000 * value] * 2
 
 
-def test_calls_inside_of_calls_use_the_cpus_that_their_task_holds():
+def test_nested_calls_use_the_cpus_of_their_task():
     for outer, pids, threads in Parallel()(delayed(inner)(4, -1) for _ in range(2)):
         assert set(pids) == {outer}
         assert threads == 1
@@ -100,7 +96,7 @@ def test_calls_inside_of_calls_use_the_cpus_that_their_task_holds():
             assert 1 <= threads <= 2
 
 
-def test_threads_of_libraries_are_limited_as_joblib_is_told():
+def test_inner_max_num_threads_limits_library_threads():
     with parallel_config(backend="zray", n_jobs=2, inner_max_num_threads=3):
         found = Parallel()(delayed(variable)("OMP_NUM_THREADS") for _ in range(4))
     assert found == ["3"] * 4
@@ -133,7 +129,7 @@ def test_writes_to_a_memmap_arrive_from_any_depth(tmp_path, view, width):
 
 
 @pytest.mark.parametrize("reason", ["another host", "no name"])
-def test_a_memmap_out_of_reach_can_be_read_and_refuses_writes(tmp_path, monkeypatch, reason):
+def test_an_unreachable_memmap_becomes_a_read_only_copy(tmp_path, monkeypatch, reason):
     with tempfile.TemporaryFile() as nameless:
         file = nameless if reason == "no name" else tmp_path / "array"
         array = np.memmap(file, "f8", "w+", shape=100_000)
@@ -159,11 +155,11 @@ def test_a_value_that_only_resembles_an_array_is_an_ordinary_argument():
     assert Parallel()(delayed(type)(value) for value in values) == list(map(type, values))
 
 
-def test_refs_travel_inside_of_calls():
+def test_calls_can_contain_refs():
     assert Parallel()(delayed(zray.get)([zray.put(i)]) for i in range(4)) == [[0], [1], [2], [3]]
 
 
-def test_a_call_that_can_not_be_pickled_is_an_error_however_late_it_comes():
+def test_an_unpicklable_call_raises_even_late_in_the_input():
     with pytest.raises(zray.errors.SerializationError):
         Parallel(batch_size=1)(delayed(id)(value) for value in [*range(20), threading.Lock()])
 
@@ -186,13 +182,13 @@ def test_calls_reach_a_multiprocessing_manager():
         assert sorted(seen) == [0, 1, 2, 3]
 
 
-def test_a_dead_worker_is_the_error_that_it_is_with_loky():
+def test_a_dead_worker_raises_the_same_error_as_loky():
     with pytest.raises(TerminatedWorkerError) as caught:
         Parallel()([delayed(os._exit)(1)])
     assert isinstance(caught.value, zray.errors.WorkerCrashedError)
 
 
-def test_it_has_rays_name_too():
+def test_the_backend_is_also_registered_as_ray():
     register_ray()
     with parallel_config(backend="ray", ray_remote_args={"num_cpus": 1}):
         assert Parallel()(delayed(abs)(-i) for i in range(3)) == [0, 1, 2]
@@ -201,7 +197,7 @@ def test_it_has_rays_name_too():
             Parallel(n_jobs=0)(delayed(abs)(-i) for i in range(3))
 
 
-def test_a_grid_search_finds_what_it_finds_here():
+def test_a_grid_search_matches_the_sequential_backend():
     pytest.importorskip("sklearn", reason="scikit-learn is not installed")
     from sklearn.datasets import make_classification
     from sklearn.model_selection import GridSearchCV

@@ -1,7 +1,4 @@
-"""zray.util.multiprocessing.Pool beside multiprocessing.Pool.
-
-What    Every method, in order and out of it, its errors, callbacks, and its end.
-"""
+"""Tests zray.util.multiprocessing.Pool against the multiprocessing.Pool contract."""
 
 import itertools
 import multiprocessing
@@ -72,7 +69,7 @@ def test_map_raises_what_a_call_raised(pool):
         pool.starmap(square, [(1, 2)])
 
 
-def test_an_argument_that_cannot_be_sent_is_the_error_of_its_call(pool):
+def test_an_unserializable_argument_or_result_fails_only_its_call(pool):
     with pytest.raises(zray.exceptions.SerializationError):
         pool.map(square, [threading.Lock()])
     with pytest.raises(zray.exceptions.SerializationError):
@@ -80,7 +77,7 @@ def test_an_argument_that_cannot_be_sent_is_the_error_of_its_call(pool):
     assert pool.apply(square, (3,)) == 9
 
 
-def test_an_async_result_is_asked_waited_for_and_late(pool, tmp_path):
+def test_an_async_result_supports_ready_wait_and_timeouts(pool, tmp_path):
     result = pool.apply_async(wait_for, (str(tmp_path / "go"),))
     assert not result.ready()
     with pytest.raises(ValueError, match="not ready"):
@@ -138,7 +135,7 @@ def test_imap_unordered_does_not_wait_for_the_slow_ones(pool, tmp_path):
     assert sorted(pool.imap_unordered(square, range(20), chunksize=3)) == [i * i for i in range(20)]
 
 
-def test_imap_goes_on_after_an_error(pool):
+def test_imap_continues_after_an_error(pool):
     found = pool.imap(inverse, [1, 0, 2], chunksize=2)
     assert next(found) == 1
     with pytest.raises(ZeroDivisionError):
@@ -184,7 +181,7 @@ if __name__ == "__main__":
     subprocess.run([sys.executable, tmp_path / "program.py"], check=True, timeout=50)
 
 
-def test_a_closed_pool_says_so():
+def test_a_closed_pool_rejects_calls():
     pool = Pool(1)
     pool.close()
     pool.join()
@@ -193,7 +190,7 @@ def test_a_closed_pool_says_so():
             call(abs, [(1,)])
 
 
-def test_workers_are_replaced_after_so_many_chunks():
+def test_workers_are_replaced_after_maxtasksperchild_chunks():
     with Pool(1, maxtasksperchild=2, ray_remote_args={"num_cpus": 0}) as pool:
         pids = pool.map(lambda _: os.getpid(), range(6), chunksize=1)
     assert pids[0] == pids[1]
@@ -201,14 +198,14 @@ def test_workers_are_replaced_after_so_many_chunks():
     assert len(set(pids)) == 3
 
 
-def test_a_worker_that_dies_fails_its_chunk_and_comes_back():
+def test_a_dead_worker_fails_its_chunk_and_restarts():
     with Pool(1, ray_remote_args={"num_cpus": 0}) as pool:
         with pytest.raises(zray.exceptions.ActorError):
             pool.apply(os._exit, (1,))
         assert pool.apply(square, (4,)) == 16
 
 
-def test_close_and_join_let_the_calls_end(tmp_path):
+def test_close_and_join_let_the_calls_finish(tmp_path):
     pool = Pool(1, ray_remote_args={"num_cpus": 0})
     results = [pool.apply_async(square, (i,)) for i in range(20)]
     with pytest.raises(ValueError, match="running"):
@@ -222,7 +219,7 @@ def test_close_and_join_let_the_calls_end(tmp_path):
     assert [result.get(1) for result in results] == [i * i for i in range(20)]
 
 
-def test_terminate_ends_at_once_and_every_result_is_an_error():
+def test_terminate_fails_every_pending_result():
     pool = Pool(1, ray_remote_args={"num_cpus": 0})
     results = [pool.apply_async(wait_for, ("/nowhere",)) for _ in range(3)]
     pool.terminate()
@@ -274,6 +271,6 @@ def test_an_error_of_the_iterable_comes_after_the_results_before_it(pool, chunks
     assert list(results) == []
 
 
-def test_keyword_arguments_have_the_name_that_multiprocessing_gives_them(pool):
+def test_apply_accepts_kwds_like_multiprocessing(pool):
     assert pool.apply(int, ("11",), kwds={"base": 2}) == 3
     assert pool.apply_async(int, ("11",), kwds={"base": 2}).get(30) == 3

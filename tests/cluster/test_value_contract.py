@@ -137,7 +137,7 @@ TREE = """
 """
 
 
-def test_a_nil_node_keeps_its_identity_through_tasks_and_back_home(tmp_path):
+def test_a_sentinel_keeps_its_identity_through_a_round_trip(tmp_path):
     program = tmp_path / "tree.py"
     program.write_text(textwrap.dedent(TREE))
     done = subprocess.run([sys.executable, program], capture_output=True, text=True, check=True)

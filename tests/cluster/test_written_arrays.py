@@ -1,7 +1,6 @@
-"""Arrays that were got or given are written to: in place, by pandas, in an actor, in a map.
+"""Tests that received arrays of any size are writable, and that writes stay private.
 
-What    One rule for all sizes: it works, and nobody else sees it.
-Never   asks where an array lies: tests/zray/store/test_views.py does.
+tests/zray/store/test_views.py covers where the arrays are mapped.
 """
 
 import numpy as np
@@ -18,11 +17,11 @@ pytestmark = [
 ]
 MB = 1_000_000
 COUNTS = [10, 1000, 7000, MB]
-"""Within the pickle, beside it, in shared memory."""
+"""Sizes that are in-band, out-of-band and in shared memory."""
 
 
 @pytest.mark.parametrize("count", COUNTS)
-def test_every_array_on_get_may_be_written_to_and_nobody_else_sees_it(count):
+def test_arrays_from_get_are_writable_and_writes_are_private(count):
     ref = zray.put(np.arange(count))
     one, two = zray.get([ref, ref])
     one += 1
@@ -31,18 +30,18 @@ def test_every_array_on_get_may_be_written_to_and_nobody_else_sees_it(count):
     assert zray.get(ref)[0] == 0
 
 
-def test_an_array_on_get_is_no_copy_until_it_is_written_to():
+def test_an_array_from_get_is_copy_on_write():
     ref = zray.put(np.arange(8 * MB))
     arrays = [zray.get(ref) for _ in range(50)]
     assert all(array.__array_interface__["data"][0] % 64 == 0 for array in arrays)
     before = psutil.Process().memory_full_info().uss
     assert len({int(array[::512].sum()) for array in arrays}) == 1
-    assert psutil.Process().memory_full_info().uss - before < 64 * MB  # One copy would be that.
+    assert psutil.Process().memory_full_info().uss - before < 64 * MB  # The size of one copy.
     arrays[7][5] = 0
     assert zray.get(ref)[5] == 5
 
 
-def test_an_array_on_get_writable_is_a_copy_of_ones_own():
+def test_get_writable_returns_a_private_copy():
     ref = zray.put(np.arange(MB))
     mine = zray.get(ref, writable=True)
     mine[:] = -1
@@ -75,7 +74,7 @@ class Sum:
 
 
 @pytest.mark.parametrize("count", [100, 1000, MB])
-def test_a_program_that_writes_to_its_arguments_runs_with_few_rows_and_with_a_million(count):
+def test_a_task_can_modify_small_and_large_arguments(count):
     ref = zray.put(np.arange(count)[::-1].copy())
     assert zray.get(sort.remote(ref), timeout=20)[0] == 0
     assert zray.get(sort.remote(np.arange(count)[::-1].copy()), timeout=20)[0] == 0
@@ -91,11 +90,11 @@ def test_a_program_that_writes_to_its_arguments_runs_with_few_rows_and_with_a_mi
     zray.get(total.start.remote(ref), timeout=20)
     for _ in range(2):
         got = zray.get(total.add.remote(np.ones(count, int)), timeout=20)
-    got[0] = 0  # The caller's own.
+    got[0] = 0  # This is the caller's private copy.
     assert zray.get(total.add.remote(np.ones(count, int)), timeout=20)[0] == count + 2
 
 
-def test_a_got_array_can_be_sent_on_with_what_was_written_to_it():
+def test_a_modified_array_from_get_can_be_sent_on():
     array = zray.get(zray.put(np.zeros(MB)))
     array[3] = 3
     assert zray.get(zray.put(array))[3] == 3
@@ -136,7 +135,7 @@ def test_items_of_a_map_that_share_an_array_do_not_see_each_others_writes(count)
     assert zray.get(bump.map([shared] * 9), timeout=20) == [1] * 9
 
 
-def test_results_of_a_map_that_were_one_object_are_the_callers_own():
+def test_map_results_that_were_one_object_are_separate_copies():
     constant = np.zeros(100)
 
     @zray.remote
@@ -163,7 +162,7 @@ def test_a_map_with_a_failed_item_may_wait_for_other_tasks():
         zray.get(refs[2], timeout=20)
 
 
-def test_a_retried_item_of_a_map_is_as_it_was_sent(tmp_path):
+def test_a_retried_map_item_gets_its_original_argument(tmp_path):
     @zray.remote(retry_exceptions=[ConnectionError], max_retries=3)
     def flaky(item):
         path, array = item
@@ -178,7 +177,7 @@ def test_a_retried_item_of_a_map_is_as_it_was_sent(tmp_path):
 
 
 @pytest.mark.parametrize("count", COUNTS)
-def test_a_locked_array_stays_locked_unless_writable_is_asked_for(count):
+def test_a_read_only_array_stays_read_only_unless_writable_is_set(count):
     @zray.remote
     class Bumper:
         def __init__(self, array):

@@ -1,8 +1,7 @@
-"""Programs that people have, each on one node and on three.
+"""Runs each module of Ray compatibility tests on one node and on three.
 
-What    nodes: one node, or three of which the driver's runs nothing; what a test calls goes there.
-        With --elsewhere, the driver connects to the three by zray:// instead.
-Never   starts nodes for one test alone: all tests of a module share them.
+With three nodes, the driver's node has no CPUs. With --elsewhere, the driver connects to the three
+nodes by zray:// instead.
 """
 
 import os
@@ -18,7 +17,7 @@ from zray.testing import Cluster
 @pytest.fixture(scope="module", params=["one node", "three nodes"], autouse=True)
 def nodes(request: Any) -> Iterator[None]:
     """Connect this process to one node, then to three."""
-    # Workers that unit tests have made in this process have set it.
+    # Workers that unit tests created in this process may have set this variable.
     os.environ.pop("OMP_NUM_THREADS", None)
     is_elsewhere = request.config.getoption("--elsewhere")
     if request.param == "one node":

@@ -1,4 +1,4 @@
-"""Devices that are no GPUs: resources of certain names, given out one by one."""
+"""Tests accelerators other than GPUs: named resources that are assigned by device id."""
 
 import os
 from collections.abc import Iterator
@@ -21,7 +21,7 @@ KINDS = {
 
 @pytest.fixture(scope="module", params=["one node", "two nodes"], autouse=True)
 def nodes(request: Any) -> Iterator[None]:
-    """Connect this process to a node with two devices of each kind, or beside one."""
+    """Connect to a node with two devices of each kind, or to a peer of that node."""
     has: Any = {"num_cpus": 4, "resources": dict.fromkeys(KINDS, 2)}
     if request.param == "one node":
         with ray.init(address="local", **has):
@@ -35,7 +35,7 @@ def nodes(request: Any) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_who_holds_a_device_is_told_which(kind):
+def test_a_task_or_actor_sees_the_ids_of_its_devices(kind):
     def held():
         ids = ray.get_runtime_context().get_accelerator_ids()
         return ids[kind], os.environ.get(KINDS[kind]), ids["GPU"]
@@ -54,7 +54,7 @@ def test_who_holds_a_device_is_told_which(kind):
     assert ray.get(ray.remote(held).remote(), timeout=20) == ([], None, [])
 
 
-def test_who_needs_no_device_leaves_the_bundle_that_has_one():
+def test_an_actor_without_a_device_avoids_the_bundle_that_has_one():
     @ray.remote(num_cpus=1)
     class Worker:
         def ready(self):

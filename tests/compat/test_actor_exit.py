@@ -1,7 +1,4 @@
-"""How actors end: by themselves, or as if they had crashed.
-
-What    sys.exit() with a status and without, in plain, threaded and async actors.
-"""
+"""Tests actor exits through sys.exit() and exit_actor(), and cancellation."""
 
 import argparse
 import asyncio
@@ -62,7 +59,7 @@ def test_a_call_that_exits_with_a_status_is_retried(kind, tmp_path):
     assert ray.get(actor.exit.remote(1, str(tmp_path / "once")), timeout=20) == "ran again"
 
 
-def test_an_actor_that_exits_without_one_does_not_restart(kind):
+def test_an_actor_that_exits_without_a_status_does_not_restart(kind):
     actor = kind.remote()
     with pytest.raises(ray.exceptions.ActorDiedError, match="ended itself"):
         ray.get(actor.exit.remote(None), timeout=20)
@@ -71,7 +68,7 @@ def test_an_actor_that_exits_without_one_does_not_restart(kind):
 
 
 @pytest.mark.parametrize("how", ["exit_actor", "sys.exit"])
-def test_an_actor_ends_itself_although_its_method_catches_that(kind, how, request):
+def test_an_actor_exits_even_if_its_method_catches_the_exit(kind, how, request):
     class Catches(kind.__wrapped__):
         def end(self):
             try:
@@ -89,7 +86,7 @@ def test_an_actor_ends_itself_although_its_method_catches_that(kind, how, reques
         ray.get(actor.pid.remote(), timeout=20)
 
 
-def test_an_async_method_that_catches_its_exit_ends_its_actor():
+def test_an_actor_exits_even_if_its_async_method_catches_the_exit():
     @ray.remote
     class Catches:
         async def end(self):
@@ -120,14 +117,14 @@ class LeavesItsExitToTheLoop(ExitsInInit):
 
 
 @pytest.mark.parametrize("cls", [ExitsInInit, LeavesItsExitToTheLoop])
-def test_an_actor_may_end_itself_while_it_is_made(cls, tmp_path):
+def test_an_actor_may_exit_during_construction(cls, tmp_path):
     actor = ray.remote(cls).remote(tmp_path / "exited")
     wait_until((tmp_path / "exited").exists)
     with pytest.raises(ray.exceptions.ActorDiedError, match="ended itself"):
         ray.get(actor.plain.remote(), timeout=20)
 
 
-def test_a_method_may_go_on_when_a_library_exits(kind):
+def test_a_method_may_catch_the_system_exit_of_a_library(kind):
     class Parses(kind.__wrapped__):
         def parse(self):
             try:
@@ -140,7 +137,7 @@ def test_a_method_may_go_on_when_a_library_exits(kind):
     assert ray.get(actor.pid.remote(), timeout=20)
 
 
-def test_a_task_is_cancelled_by_who_was_given_its_ref(tmp_path):
+def test_a_borrower_of_its_ref_can_cancel_a_task(tmp_path):
     path = str(tmp_path / "began")
 
     @ray.remote
@@ -159,7 +156,7 @@ def test_a_task_is_cancelled_by_who_was_given_its_ref(tmp_path):
         ray.get(ref, timeout=20)
 
 
-def test_a_call_is_cancelled_by_who_was_given_its_ref(tmp_path):
+def test_a_borrower_of_its_ref_can_cancel_a_call(tmp_path):
     path = str(tmp_path / "began")
 
     @ray.remote
@@ -220,11 +217,12 @@ class Undone:
             await notes.begin.remote()
             await asyncio.Event().wait()
         except asyncio.CancelledError:
-            ray.get(notes.undo.remote())  # Its caller asked for no value: it may return.
+            # The caller no longer wants a value, so the method may return.
+            ray.get(notes.undo.remote())
 
 
 @pytest.mark.parametrize("what", ["a task", "an async call"])
-def test_what_is_cancelled_may_still_put_things_in_order(what):
+def test_a_cancelled_task_or_call_can_run_cleanup(what):
     notes = Notes.remote()
     begin = undone_task.remote if what == "a task" else Undone.remote().call.remote
     for count in range(1, 16):
@@ -237,7 +235,7 @@ def test_what_is_cancelled_may_still_put_things_in_order(what):
 
 
 @pytest.mark.parametrize("what", ["a task", "an async call"])
-def test_what_is_cancelled_while_it_runs_is_caught_as_a_task_error_too(what):
+def test_cancelling_running_work_raises_an_error_that_is_also_a_task_error(what):
     notes = Notes.remote()
     ref = (undone_task.remote if what == "a task" else Undone.remote().call.remote)(notes)
 
@@ -255,7 +253,7 @@ def test_what_is_cancelled_while_it_runs_is_caught_as_a_task_error_too(what):
         assert caught.value.task_id == ref.task_id().hex()
 
 
-def test_the_error_of_a_cancelled_task_says_which_it_was():
+def test_a_cancellation_error_identifies_the_task():
     @ray.remote(num_cpus=2, max_retries=0)
     def busy(*_arguments):
         threading.Event().wait(50)
@@ -275,7 +273,7 @@ def test_the_error_of_a_cancelled_task_says_which_it_was():
 
 
 @pytest.mark.parametrize("kind", [Worker, AsyncWorker])
-def test_what_an_actor_has_registered_runs_at_its_end(kind, tmp_path):
+def test_atexit_handlers_run_when_an_actor_exits(kind, tmp_path):
     path = tmp_path / "ended"
 
     class Registers(kind):

@@ -1,7 +1,4 @@
-"""Concurrency groups of actors: none holds up another.
-
-What    Methods that block, calls that wait for their arguments; async, and with threads.
-"""
+"""Tests that the concurrency groups of an actor do not block each other."""
 
 import asyncio
 import threading
@@ -13,7 +10,7 @@ from tests.waiting import wait_until
 
 
 class Gates:
-    """Methods of two groups and of none; each ends when its gate is opened."""
+    """Base class whose methods block until their gate is opened."""
 
     def __init__(self):
         self.gates = {name: threading.Event() for name in ("slow", "health", "")}
@@ -49,7 +46,7 @@ class Async(Gates):
 
     @ray.method(concurrency_group="slow")
     async def slow(self, value=None):
-        return self.pass_gate("slow")  # It blocks the loop, as code does that is not async.
+        return self.pass_gate("slow")  # Blocks the event loop, as synchronous code does.
 
     @ray.method(concurrency_group="health")
     async def health(self, opens):
@@ -66,7 +63,7 @@ def actor(request):
     return ray.remote(concurrency_groups={"slow": 1, "health": 1})(request.param).remote()
 
 
-def test_a_method_that_blocks_holds_up_no_other_group(actor):
+def test_a_blocked_method_does_not_block_other_groups(actor):
     working = [actor.slow.remote(), actor.plain.remote()]
     assert ray.get(actor.health.remote("slow"), timeout=20) == []
     assert ray.get(working[0], timeout=20) == "slow"
@@ -74,18 +71,18 @@ def test_a_method_that_blocks_holds_up_no_other_group(actor):
     assert ray.get(working[1], timeout=20) == ""
 
 
-def test_a_call_that_waits_for_its_argument_holds_up_no_other_group(actor):
+def test_a_call_waiting_for_its_argument_does_not_block_other_groups(actor):
     @ray.remote(num_cpus=0)
     def late(handle):
         return ray.get(handle.health.remote("slow"))
 
-    # The task needs a call that was made later than the one that waits for it.
+    # The task depends on a call that is submitted after the call that waits for the task.
     waits = actor.slow.remote(late.remote(actor))
     assert ray.get(actor.health.remote(""), timeout=20) == []
     assert ray.get(waits, timeout=20) == "slow"
 
 
-def test_a_call_of_an_async_actor_waits_for_its_own_arguments_alone():
+def test_an_async_actor_call_waits_only_for_its_own_arguments():
     @ray.remote
     class Echo:
         async def echo(self, value):
@@ -101,7 +98,7 @@ def test_a_call_of_an_async_actor_waits_for_its_own_arguments_alone():
     assert ray.get(first, timeout=20) == "through"
 
 
-def test_the_end_of_an_actor_cancels_what_its_groups_await(tmp_path):
+def test_actor_exit_cancels_the_coroutines_of_all_groups(tmp_path):
     began, path = tmp_path / "began", tmp_path / "ended"
 
     @ray.remote(concurrency_groups={"slow": 1})
@@ -127,7 +124,7 @@ def test_the_end_of_an_actor_cancels_what_its_groups_await(tmp_path):
     wait_until(path.exists)
 
 
-def test_a_cancelled_call_of_a_group_ends():
+def test_a_cancelled_call_frees_its_group():
     @ray.remote(concurrency_groups={"slow": 1})
     class Waits:
         @ray.method(concurrency_group="slow")
@@ -146,7 +143,7 @@ def test_a_cancelled_call_of_a_group_ends():
     assert ray.get(behind, timeout=20) == "next"
 
 
-def test_groups_of_an_actor_that_shares_its_process_are_as_free():
+def test_groups_are_independent_in_a_shared_worker():
     actor_class = ray.remote(concurrency_groups={"slow": 1, "health": 1}, isolation="shared")(Async)
     actor, other = actor_class.remote(), actor_class.remote()
     working = actor.slow.remote()

@@ -1,4 +1,4 @@
-"""What a program finds out about its place, as Ray's programs ask for it."""
+"""Tests Ray's APIs for the runtime context, node addresses and object locations."""
 
 import os
 
@@ -9,7 +9,7 @@ import zray as ray
 from tests.waiting import wait_until
 
 
-def test_a_task_finds_its_place():
+def test_a_task_reads_its_runtime_context():
     @ray.remote
     def place():
         context = ray.get_runtime_context()
@@ -43,7 +43,7 @@ def test_a_task_is_sent_to_a_node_by_its_label():
         assert ray.get(chosen.remote(), timeout=20) == row["NodeID"]
 
 
-def test_what_init_returns_tells_where_the_node_is():
+def test_the_result_of_init_has_the_node_address():
     context = ray.init(ignore_reinit_error=True)
     assert "session_dir" in context
     assert context.get("no_such_key") is None
@@ -51,7 +51,7 @@ def test_what_init_returns_tells_where_the_node_is():
     assert dict(context) == context.address_info
 
 
-def test_an_error_has_its_traceback_by_rays_name():
+def test_a_task_error_has_traceback_str():
     @ray.remote
     def fails():
         raise KeyError("key")
@@ -61,7 +61,7 @@ def test_an_error_has_its_traceback_by_rays_name():
     assert "in fails" in caught.value.traceback_str
 
 
-def test_a_program_finds_out_where_its_objects_are(tmp_path):
+def test_get_object_locations_reports_nodes_and_sizes(tmp_path):
     made = tmp_path / "made"
 
     @ray.remote

@@ -1,8 +1,4 @@
-"""What hangs on remote functions, classes and handles, as Ray's programs use it.
-
-What    Older ways to call, graphs of calls, copies, methods as arguments, wrong arguments.
-Never   uses a name that Ray does not have.
-"""
+"""Tests Ray's APIs on remote functions, actor classes and handles, including DAGs."""
 
 import asyncio
 import copy
@@ -43,11 +39,11 @@ class Counter:
         return 2 * value
 
 
-def test_the_plain_class_is_found_for_unit_tests():
+def test_ray_metadata_exposes_the_undecorated_class():
     assert Counter.__ray_metadata__.modified_class(2).add(1) == 3
 
 
-def test_an_actor_makes_others_of_its_class():
+def test_an_actor_creates_actors_of_its_own_class():
     @ray.remote
     class Node:
         def grow(self, depth):
@@ -72,7 +68,7 @@ def test_a_graph_of_tasks_runs_when_it_is_executed():
     assert ray.get(graph.execute({"one": 1, "other": 2})) == 3, "items of the one argument"
 
 
-def test_a_graph_that_a_program_compiles_runs():
+def test_a_compiled_graph_runs():
     counter = Counter.remote()
     with InputNode() as given, pytest.warns(UserWarning, match="compiles no"):
         graph = counter.add.bind(given).experimental_compile(enable_asyncio=True)
@@ -87,7 +83,7 @@ def test_a_graph_that_a_program_compiles_runs():
         graph.visualize()
 
 
-def test_calls_of_an_actor_in_a_graph_run_in_the_order_they_were_written_in():
+def test_actor_calls_in_a_graph_run_in_bind_order():
     one, two = Counter.bind(10), Counter.bind(10)
     one.add.bind(2)
     one.add.bind(4)
@@ -111,14 +107,14 @@ class Alarm:
         return self.raised
 
 
-def test_an_attribute_hides_no_method():
+def test_an_attribute_does_not_shadow_a_method():
     alarm = ray.remote(Alarm).remote()
     for _ in range(2):
         assert ray.get(alarm.raised.remote()) is None
     assert ray.get(alarm.is_raised.remote()) is True
 
 
-def test_a_method_is_an_argument():
+def test_a_method_handle_can_be_an_argument():
     @ray.remote
     def work(report, value):
         return ray.get(report.remote(value))
@@ -131,7 +127,7 @@ def test_a_method_is_an_argument():
     assert ray.get(work.remote(report, 1)) == 9, "the method keeps its actor"
 
 
-def test_a_configuration_with_a_handle_is_copied():
+def test_a_handle_survives_copy_and_deepcopy():
     @dataclasses.dataclass
     class Config:
         counter: object
@@ -156,7 +152,7 @@ def test_a_configuration_with_a_handle_is_copied():
         ((1,), {"time": 2}, "unexpected keyword argument 'time'"),
     ],
 )
-def test_wrong_arguments_of_a_method_are_refused_at_the_call(args, kwargs, said):
+def test_invalid_method_arguments_are_rejected_at_the_call_site(args, kwargs, said):
     @ray.remote
     def calls(counter):
         counter.add.remote(*args, **kwargs)
@@ -170,7 +166,7 @@ def test_wrong_arguments_of_a_method_are_refused_at_the_call(args, kwargs, said)
     assert ray.get(counter.double.remote(4)) == 8
 
 
-def test_a_decorated_method_takes_what_its_decorator_takes():
+def test_a_decorated_method_has_the_signature_of_its_wrapper():
     def with_ten(method):
         @functools.wraps(method)
         def wrapper(self):
@@ -193,14 +189,14 @@ def test_a_pool_takes_methods_with_several_returns():
     assert list(halves) == [[2, 2], [2, 3], [3, 3]]
 
 
-def test_a_ref_is_a_future():
+def test_as_future_returns_an_awaitable():
     async def main():
         return await add.remote(1, 2).as_future()
 
     assert asyncio.run(main()) == 3
 
 
-def test_the_typed_environment():
+def test_the_RuntimeEnv_class_is_accepted():
     from zray.runtime_env import RuntimeEnv
 
     env = RuntimeEnv(env_vars={"MODE": "slow"})
@@ -218,13 +214,13 @@ def test_a_task_knows_the_address_of_its_node():
     assert ray.get(where.remote()) in {each["NodeManagerAddress"] for each in ray.nodes()}
 
 
-def test_rays_pickler():
+def test_the_cloudpickle_module_is_exported():
     from zray import cloudpickle
 
     assert cloudpickle.loads(cloudpickle.dumps(lambda x: x + 1))(1) == 2
 
 
-def test_a_future_may_be_made_before_its_loop_runs():
+def test_a_future_may_be_created_before_its_loop_runs():
     loop = asyncio.new_event_loop()
     asyncio.set_event_loop(loop)
     try:

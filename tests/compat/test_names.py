@@ -1,7 +1,4 @@
-"""Names that Ray's programs look up: ids, places, errors, modules.
-
-What    Each does what its name says, or says what zray has instead.
-"""
+"""Tests that names from Ray's API either work or explain zray's alternative."""
 
 import importlib
 import pickle
@@ -23,7 +20,7 @@ from zray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 from zray.util.serialization import register_serializer
 
 
-def test_annotations_name_the_class_of_an_actor():
+def test_actor_types_can_be_used_in_annotations():
     class Counter:
         def count(self):
             return 1
@@ -36,7 +33,7 @@ def test_annotations_name_the_class_of_an_actor():
     assert ray.get(count(made.remote()), timeout=20) == 1
 
 
-def test_a_task_is_sent_to_the_node_of_an_address():
+def test_the_node_ip_resource_selects_a_node():
     @ray.remote(num_cpus=0)
     def where():
         return ray.util.get_node_ip_address()
@@ -61,7 +58,7 @@ def test_tasks_run_in_the_placement_group_that_they_name():
         ray.util.remove_placement_group(group)
 
 
-def test_a_task_leaves_the_group_that_captures_it():
+def test_a_child_task_can_opt_out_of_a_capturing_group():
     @ray.remote(num_cpus=0)
     def group_id():
         return ray.get_runtime_context().get_placement_group_id()
@@ -85,14 +82,14 @@ def test_a_placement_group_has_its_id():
     ray.util.remove_placement_group(group)
 
 
-def test_only_strings_are_names():
+def test_names_must_be_strings():
     with pytest.raises(TypeError, match="takes a string"):
         ray.get_actor("name", namespace=5)
     with pytest.raises(TypeError, match="takes a name"):
         ray.util.get_placement_group(5)
 
 
-def test_names_are_found_in_the_modules_that_programs_import_them_from():
+def test_names_can_be_imported_from_rays_module_paths():
     assert InputNode is ray.dag.InputNode
     assert RuntimeEnv is ray.runtime_env.RuntimeEnv
     assert inspect_serializability is ray.util.inspect_serializability
@@ -108,14 +105,14 @@ def test_names_are_found_in_the_modules_that_programs_import_them_from():
 
 
 @pytest.mark.parametrize("call", [ray.get, ray.kill, lambda given: ray.get([given])])
-def test_what_is_no_ref_or_handle_has_a_wrong_value_and_type(call):
+def test_an_invalid_ref_or_handle_raises_both_value_error_and_type_error(call):
     with pytest.raises(ValueError, match=r"not 5|holds 5"):
         call(5)
     with pytest.raises(TypeError):
         call(5)
 
 
-def test_a_row_of_the_state_says_which_columns_it_has():
+def test_the_error_for_an_unknown_state_column_lists_the_columns():
     row = ray.util.state.list_nodes(timeout=10)[0]
     with pytest.raises(ray.exceptions.OptionError, match="at least 2 s"):
         ray.util.state.get_node(row["node_id"], timeout=1)
@@ -146,12 +143,12 @@ def test_a_task_asks_for_memory_by_the_byte():
     assert ray.get(large.remote(), timeout=20) == 64 << 20
 
 
-def test_what_ray_has_to_debug_pickles_says_what_does_so_here():
+def test_dumps_debug_points_to_inspect_serializability():
     with pytest.raises(AttributeError, match="inspect_serializability"):
         _ = cloudpickle.dumps_debug
 
 
-def test_a_value_of_another_type_is_a_type_error():
+def test_an_option_of_the_wrong_type_raises_type_error():
     for option in ("max_retries", "max_calls", "num_returns", "num_cpus"):
         with pytest.raises(TypeError, match=option):
             ray.remote(**{option: [1]})(test_a_task_asks_for_memory_by_the_byte)
@@ -159,7 +156,7 @@ def test_a_value_of_another_type_is_a_type_error():
         ray.remote(max_calls=-1)(test_a_task_asks_for_memory_by_the_byte)
 
 
-def test_a_freed_value_is_an_error_and_its_arrays_stay():
+def test_get_of_a_freed_object_raises_and_existing_arrays_stay_valid():
     ref = ray.put(np.ones(1_000_000))
     array, name = ray.get(ref), ref.hex()
     ray.internal.free([ref])
@@ -171,7 +168,7 @@ def test_a_freed_value_is_an_error_and_its_arrays_stay():
         ray.internal.free([1])
 
 
-def test_errors_have_their_fields_by_rays_names():
+def test_errors_have_rays_field_names():
     class Mine(Exception):
         error_msg = "mine"
 
@@ -188,7 +185,7 @@ def test_errors_have_their_fields_by_rays_names():
     assert ray.exceptions.ActorDiedError("it is dead").error_msg == "it is dead"
 
 
-def test_progress_bars_of_tasks_are_shown_here():
+def test_progress_bars_of_tasks_are_shown_at_the_driver():
     from zray.experimental import tqdm_ray
 
     @ray.remote
@@ -200,7 +197,7 @@ def test_progress_bars_of_tasks_are_shown_here():
         wait_until(lambda: said().count("work: 10/10 100 % it\n") == 2, what="both bars")
 
 
-def test_what_an_actor_prints_begins_with_what_its_class_calls_it(capfd):
+def test_actor_output_is_prefixed_with_its_repr(capfd):
     @ray.remote
     class Trainer:
         def __init__(self, index):
@@ -232,7 +229,7 @@ def test_what_an_actor_prints_begins_with_what_its_class_calls_it(capfd):
         ("zray.cross_language", "Python"),
     ],
 )
-def test_a_module_that_is_not_here_says_what_to_do(name, instead):
+def test_importing_an_unsupported_module_suggests_an_alternative(name, instead):
     with pytest.raises(ImportError, match=instead):
         importlib.import_module(name)
     package, _dot, module = name.rpartition(".")

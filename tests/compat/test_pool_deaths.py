@@ -1,4 +1,4 @@
-"""A dead actor leaves an ActorPool, and costs one call."""
+"""Tests that a dead actor is removed from an ActorPool and fails only one call."""
 
 import pytest
 
@@ -60,7 +60,7 @@ def test_a_map_fails_once_and_the_next_one_works(map_, living):
     assert sorted(map_(pool, echo, range(10))) == list(range(10))
 
 
-def test_the_death_of_another_actor_removes_nobody():
+def test_the_death_of_an_actor_outside_the_pool_removes_no_member():
     dead, living = actors(living=1, dead=1)
     pool = ActorPool([living])
     pool.submit(echo, echo(dead, 0))

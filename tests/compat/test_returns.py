@@ -1,7 +1,4 @@
-"""Generators whose items come together, and those that fail.
-
-What    num_returns="dynamic" and get() of a generator.
-"""
+"""Tests generators with dynamic, streaming and fixed numbers of returns."""
 
 import pytest
 
@@ -24,7 +21,7 @@ class Splits:
 
 
 @pytest.mark.parametrize("count", [0, 3])
-def test_one_ref_stands_for_all_items(count):
+def test_dynamic_returns_give_one_ref_for_all_items(count):
     task = ray.remote(num_returns="dynamic")(split)
     items = ray.get(task.remote(count))
     assert len(items) == count
@@ -37,7 +34,7 @@ def test_one_ref_stands_for_all_items(count):
     assert [ray.get(ref) for ref in again] == list(range(count))
 
 
-def test_one_ref_for_all_items_is_for_generators():
+def test_dynamic_returns_require_a_generator():
     with pytest.raises(ValueError, match="can only be used with generator functions"):
         ray.remote(num_returns="dynamic")(len)
 
@@ -51,7 +48,7 @@ def test_one_ref_for_all_items_is_for_generators():
         ray.get(both.remote(), timeout=20)
 
 
-def test_the_items_are_an_argument():
+def test_dynamic_returns_can_be_passed_as_an_argument():
     @ray.remote
     def total(items):
         first = next(items, None)
@@ -69,7 +66,7 @@ def test_the_last_ref_of_a_generator_that_fails_carries_the_error():
         ray.get(failed)
 
 
-def test_a_generator_is_called_again_after_an_error_that_is_retried(tmp_path):
+def test_a_dynamic_generator_is_retried_after_a_retryable_error(tmp_path):
     def once_more(path):
         yield 1
         if not path.exists():
@@ -80,7 +77,7 @@ def test_a_generator_is_called_again_after_an_error_that_is_retried(tmp_path):
     assert ray.get(list(ray.get(task.remote(tmp_path / "began")))) == [1]
 
 
-def test_a_generator_is_what_get_of_it_returns():
+def test_get_of_a_streaming_generator_returns_the_generator():
     made = ray.remote(split).remote(2)
     assert [ray.get(ref) for ref in ray.get(made)] == [0, 1]
 
@@ -98,21 +95,21 @@ class PlainSplits:
 
 @pytest.fixture(params=["task", PlainSplits, AsyncSplits])
 def splits(request):
-    """What calls split() with a number of returns."""
+    """Return a function that calls split() with a given num_returns."""
     if request.param == "task":
         return lambda returns, *args: ray.remote(split).options(num_returns=returns).remote(*args)
     actor = ray.remote(request.param).remote()
     return lambda returns, *args: actor.split.options(num_returns=returns).remote(*args)
 
 
-def test_what_a_generator_has_yielded_before_it_fails_is_there(splits):
+def test_items_yielded_before_a_failure_are_available(splits):
     *items, failed = splits("streaming", 2, True)
     assert ray.get(items) == [0, 1]
     with pytest.raises(KeyError, match="behind the last"):
         ray.get(failed)
 
 
-def test_of_several_returns_those_before_an_error_are_there(splits):
+def test_returns_yielded_before_a_failure_are_available(splits):
     first, second, *failed = splits(4, 2, True)
     assert ray.get([first, second], timeout=20) == [0, 1]
     for ref in failed:
@@ -121,7 +118,7 @@ def test_of_several_returns_those_before_an_error_are_there(splits):
     assert ray.get(splits(3, 3, False), timeout=20) == [0, 1, 2]
 
 
-def test_the_one_return_of_a_generator_is_its_first_value(splits):
+def test_a_generator_with_one_return_gives_its_first_value(splits):
     assert ray.get([splits(1, 1, False), splits(1, 3, False)], timeout=20) == [0, 0]
 
 
@@ -132,12 +129,12 @@ def test_fewer_values_than_returns_are_an_error(splits):
         ray.get(missing, timeout=20)
 
 
-def test_a_generator_that_goes_on_after_its_last_return_is_left_alone(splits):
+def test_values_beyond_num_returns_are_ignored(splits):
     assert ray.get(splits(2, 10**12, False), timeout=20) == [0, 1]
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_a_generator_is_finished_when_all_of_it_was_taken(fails):
+def test_a_generator_is_finished_once_all_items_are_consumed(fails):
     stream = ray.remote(split).remote(2, fails=fails)
     assert ray.wait([stream.completed()], timeout=20)[0]
     taken = []

@@ -1,7 +1,6 @@
-"""What a program's runtime_env puts around its tasks and actors.
+"""Tests runtime_env: working directories, modules, variables, hooks and packages.
 
-What    Folders, modules, zip files and packages. Packages are tiny wheels made here, so that no
-        test needs a network.
+The tests build tiny wheels, so they need no network.
 """
 
 import logging
@@ -18,7 +17,7 @@ import zray as ray
 
 
 def make_wheel(folder, name, version="1.0", text="VALUE = 1"):
-    """Write a wheel of one module; returns its path."""
+    """Write a wheel with one module and return its path."""
     folder.mkdir(exist_ok=True)
     path = folder / f"{name}-{version}-py3-none-any.whl"
     info = f"{name}-{version}.dist-info"
@@ -36,7 +35,7 @@ def make_wheel(folder, name, version="1.0", text="VALUE = 1"):
 
 @pytest.fixture
 def project(tmp_path):
-    """A folder as programs have it."""
+    """Return a typical project directory."""
     folder = tmp_path / "project"
     (folder / "inside").mkdir(parents=True)
     (folder / "rates_of_project.py").write_text("RATE = 7")
@@ -47,7 +46,7 @@ def project(tmp_path):
 
 @pytest.fixture
 def cache(tmp_path):
-    """Where environments of packages are kept, as env_vars say it."""
+    """Return env_vars that put the cache of package environments under tmp_path."""
     return {"XDG_CACHE_HOME": str(tmp_path / "cache")}
 
 
@@ -65,7 +64,7 @@ class Looks:
         return look.__wrapped__()
 
 
-def test_a_task_and_an_actor_run_in_a_copy_of_their_folder(project):
+def test_tasks_and_actors_run_in_a_copy_of_the_working_dir(project):
     env = {"working_dir": str(project), "excludes": ["*.log"]}
     rate, text, names, folder = ray.get(look.options(runtime_env=env).remote(), timeout=30)
     assert (rate, text) == (7, "some data")
@@ -75,14 +74,14 @@ def test_a_task_and_an_actor_run_in_a_copy_of_their_folder(project):
     assert ray.get(actor.look.remote(), timeout=30)[:2] == (rate, text)
 
 
-def test_a_folder_is_sent_as_it_is_when_a_function_is_first_called(project):
+def test_the_working_dir_is_uploaded_at_the_first_call_of_a_function(project):
     for rate in (7, 80):
         (project / "rates_of_project.py").write_text(f"RATE = {rate}")
         function = ray.remote(runtime_env={"working_dir": str(project)})(look.__wrapped__)
         assert ray.get(function.remote(), timeout=30)[0] == rate
 
 
-def test_a_folder_comes_as_a_zip_file_too(project, tmp_path):
+def test_the_working_dir_can_be_a_zip_file(project, tmp_path):
     path = tmp_path / "project.zip"
     with zipfile.ZipFile(path, "w") as archive:
         for name in ("rates_of_project.py", "inside/data.txt"):
@@ -91,7 +90,7 @@ def test_a_folder_comes_as_a_zip_file_too(project, tmp_path):
     assert ray.get(ref, timeout=30)[:2] == (7, "some data")
 
 
-def test_what_a_task_submits_has_around_it_what_the_task_has(project):
+def test_child_tasks_inherit_the_runtime_env(project):
     @ray.remote
     def outer():
         return ray.get(look.remote()), ray.get_runtime_context().runtime_env["env_vars"]
@@ -102,8 +101,8 @@ def test_what_a_task_submits_has_around_it_what_the_task_has(project):
     assert env_vars == env["env_vars"]
 
 
-def test_a_function_has_its_folder_also_where_another_task_calls_it(project):
-    """The folder is gone here before that: a task on another machine would not find it either."""
+def test_a_function_keeps_its_working_dir_when_another_task_calls_it(project):
+    """The directory is deleted first, because a task on another machine would not have it."""
     inner = ray.remote(runtime_env={"working_dir": str(project)})(look.__wrapped__)
     ref = ray.put(inner)
     shutil.rmtree(project)
@@ -115,7 +114,7 @@ def test_a_function_has_its_folder_also_where_another_task_calls_it(project):
     assert ray.get(outer.remote(ref), timeout=30)[0] == 7
 
 
-def test_a_variable_may_refer_to_one_of_the_node():
+def test_a_variable_can_expand_variables_of_the_node():
     env = {"env_vars": {"MINE": "${HOME}:${NOT_SET_ANYWHERE}:$HOME"}}
     ref = ray.remote(runtime_env=env)(lambda: os.environ["MINE"]).remote()
     assert ray.get(ref, timeout=30) == f"{os.environ['HOME']}::$HOME"
@@ -151,7 +150,7 @@ def test_variables_that_are_read_at_start_up_take_effect(project):
     assert ray.get(holder.nested.remote(), timeout=50) == ((5, 0, 2), (5, 0, 2))
 
 
-def test_variables_with_which_python_can_not_start_are_an_error():
+def test_variables_that_break_python_startup_raise_a_setup_error():
     ref = look.options(runtime_env={"env_vars": {"PYTHONHASHSEED": "often"}}).remote()
     with pytest.raises(ray.exceptions.RuntimeEnvSetupError, match="PYTHONHASHSEED must be"):
         ray.get(ref, timeout=50)
@@ -165,7 +164,7 @@ def test_a_child_process_in_another_directory_imports_from_the_working_dir(proje
     assert ray.get(child.remote(), timeout=50) == 0
 
 
-def test_modules_come_as_folders_files_and_wheels(tmp_path):
+def test_py_modules_accepts_directories_files_and_wheels(tmp_path):
     package = tmp_path / "package_of_folder"
     package.mkdir()
     (package / "__init__.py").write_text("from .part import NAME")
@@ -184,7 +183,7 @@ def test_modules_come_as_folders_files_and_wheels(tmp_path):
     assert ray.get(names.remote(), timeout=30) == ("folder", "file", "wheel")
 
 
-def test_a_hook_sets_each_process_up_before_anything_runs_there(tmp_path):
+def test_the_setup_hook_runs_first_in_each_process(tmp_path):
     logger, path = logging.getLogger("of_hook"), tmp_path / "hook_of_test.py"
     path.write_text("import logging\ndef set_up(): logging.getLogger('of_hook').setLevel(10)")
     by_name = {"py_modules": [path], "worker_process_setup_hook": "hook_of_test.set_up"}
@@ -208,7 +207,7 @@ def test_a_hook_sets_each_process_up_before_anything_runs_there(tmp_path):
     assert ray.get(level.remote(), timeout=30) == 0
 
 
-def test_a_hook_that_fails_is_told_by_whatever_needed_it():
+def test_a_failing_setup_hook_fails_every_task_that_needs_it():
     env = {"worker_process_setup_hook": lambda: 1 / 0}
     for _ in range(2):
         with pytest.raises(ray.exceptions.RuntimeEnvSetupError, match="ZeroDivisionError"):
@@ -216,8 +215,8 @@ def test_a_hook_that_fails_is_told_by_whatever_needed_it():
 
 
 @pytest.mark.parametrize("installer", ["pip", "uv"])
-def test_a_task_has_its_packages_before_those_of_its_node(tmp_path, cache, installer):
-    """psutil is loaded in every worker before its task begins."""
+def test_packages_of_a_task_take_precedence_over_those_of_the_node(tmp_path, cache, installer):
+    """Every worker has already imported psutil when its task starts."""
     wheels = [make_wheel(tmp_path, name) for name in ("tiny_package_of_test", "psutil")]
 
     @ray.remote(runtime_env={installer: wheels, "env_vars": cache})
@@ -307,7 +306,7 @@ def test_packages_are_installed_once_for_many(tmp_path, cache):
     assert len(set(ray.get([actor.where.remote() for actor in actors], timeout=50))) == 1
 
 
-def test_what_can_not_be_installed_is_an_error_with_the_installers_words(cache):
+def test_an_installation_error_includes_the_output_of_the_installer(cache):
     packages = {"packages": ["no-such-package-of-test"], "pip_install_options": ["--no-index"]}
     env = {"pip": packages, "env_vars": cache}
     for ref in (
@@ -321,7 +320,7 @@ def test_what_can_not_be_installed_is_an_error_with_the_installers_words(cache):
         assert "no-such-package-of-test" in str(caught.value)
 
 
-def test_packages_with_which_no_worker_could_begin_are_refused(tmp_path, cache):
+def test_packages_that_break_worker_startup_raise_a_setup_error(tmp_path, cache):
     wheel = make_wheel(tmp_path, "msgpack", text="raise RuntimeError('not for workers')")
     ref = look.options(runtime_env={"pip": [wheel], "env_vars": cache}).remote()
     with pytest.raises(ray.exceptions.RuntimeEnvSetupError, match="not for workers"):
@@ -341,6 +340,6 @@ def test_packages_with_which_no_worker_could_begin_are_refused(tmp_path, cache):
         ({"my_plugin": {}}, "has no 'my_plugin'"),
     ],
 )
-def test_what_can_not_be_had_is_refused_at_the_call(env, words):
+def test_an_invalid_runtime_env_is_rejected_at_the_call_site(env, words):
     with pytest.raises(ray.exceptions.RuntimeEnvSetupError, match=words):
         look.options(runtime_env=env).remote()

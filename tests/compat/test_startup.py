@@ -1,7 +1,4 @@
-"""How actors and workers begin, and until when a worker stays.
-
-What    async def __init__, what can't be loaded, how processes log, max_calls.
-"""
+"""Tests the startup and exit of actors and workers: async __init__, max_calls, logging."""
 
 import asyncio
 import json
@@ -39,13 +36,13 @@ def test_calls_wait_for_an_init_that_awaits(isolation):
 
 
 @pytest.mark.parametrize("isolation", ["process", "shared"])
-def test_an_init_that_awaits_and_fails_is_the_actors_end(isolation):
+def test_a_failing_async_init_kills_the_actor(isolation):
     actor = ray.remote(Slow).options(isolation=isolation).remote(5, ValueError("no such value"))
     with pytest.raises(ray.exceptions.ActorDiedError, match="no such value"):
         ray.get(actor.plain.remote(), timeout=20)
 
 
-def test_an_actor_ends_that_was_dropped_while_its_init_awaits(tmp_path):
+def test_an_actor_dropped_during_its_async_init_exits(tmp_path):
     began, ended, may_end = tmp_path / "began", tmp_path / "ended", tmp_path / "may_end"
 
     @ray.remote
@@ -64,8 +61,8 @@ def test_an_actor_ends_that_was_dropped_while_its_init_awaits(tmp_path):
     wait_until(ended.exists)
 
 
-def test_a_task_that_can_not_be_loaded_says_why():
-    """Also where it is the first of its worker."""
+def test_a_task_that_cannot_be_loaded_reports_the_reason():
+    """This includes the first task of a worker."""
     module = types.ModuleType("module_of_the_driver_only")
     exec("def function(): return 1", vars(module))
     sys.modules[module.__name__] = module
@@ -76,11 +73,11 @@ def test_a_task_that_can_not_be_loaded_says_why():
                 ray.get(ref, timeout=20)
     finally:
         del sys.modules[module.__name__]
-    # The next tasks of these workers run where their program does all the same.
+    # Later tasks on these workers still run in the driver's directory.
     assert set(ray.get(where.map(range(100)), timeout=20)) == {os.getcwd()}
 
 
-def test_a_worker_with_max_calls_stays_until_what_it_has_submitted_is_done(tmp_path):
+def test_a_worker_with_max_calls_stays_until_its_child_tasks_finish(tmp_path):
     may_end = tmp_path / "may_end"
 
     @ray.remote(num_cpus=0)
@@ -93,7 +90,7 @@ def test_a_worker_with_max_calls_stays_until_what_it_has_submitted_is_done(tmp_p
         return os.getpid(), inner.remote()
 
     pid, ref = ray.get(outer.remote(), timeout=20)
-    # The next task runs, so the worker of the first one was told to end.
+    # The next task runs, so the first task's worker has been told to exit.
     assert ray.get(outer.remote(), timeout=20)[0] != pid
     may_end.touch()
     assert ray.get(ref, timeout=20) != pid
@@ -125,7 +122,7 @@ def test_a_worker_with_max_calls_stays_until_its_actor_calls_have_run(tmp_path):
     wait_until(lambda: ray.get(sink.take.remote(), timeout=20) == 2 << 20, 20)
 
 
-def test_workers_that_end_take_nobody_along():
+def test_retiring_workers_do_not_lose_their_child_tasks():
     @ray.remote(num_cpus=0.1)
     def inner():
         return 1
@@ -153,7 +150,7 @@ logging.info("of the driver")
 """
 
 
-def test_all_processes_of_a_job_log_as_it_says():
+def test_logging_config_applies_to_all_processes_of_a_job():
     done = subprocess.run(
         [sys.executable, "-c", LOGS], capture_output=True, text=True, timeout=50, check=True
     )
@@ -166,7 +163,7 @@ def test_all_processes_of_a_job_log_as_it_says():
     assert "actor_id" not in driver
 
 
-def test_a_logging_config_that_says_nothing_known_is_refused():
+def test_an_invalid_logging_config_is_rejected():
     for wrong in ({"encoding": "XML"}, {"additional_log_standard_attrs": ["colour"]}):
         with pytest.raises(ValueError, match="LoggingConfig"):
             ray.LoggingConfig(**wrong)

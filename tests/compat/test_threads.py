@@ -1,7 +1,4 @@
-"""Numbers of threads: as many as a task or an actor holds CPUs.
-
-What    The variable that torch and others read, and numpy's own number.
-"""
+"""Tests that OMP_NUM_THREADS and numpy's thread count match the CPUs that are held."""
 
 import ctypes
 import os
@@ -12,7 +9,7 @@ import zray as ray
 
 
 def threads():
-    """Return what the variable says, and what OpenBLAS computes with where numpy has it."""
+    """Return OMP_NUM_THREADS, and OpenBLAS's thread count if numpy bundles it."""
     with open("/proc/self/maps") as file:
         paths = sorted({line.split()[-1] for line in file if "openblas" in line})
     ask = "scipy_openblas_get_num_threads64_"
@@ -26,13 +23,13 @@ class Asks:
     threads = staticmethod(threads)
 
 
-def test_a_task_computes_on_the_cpus_that_it_holds():
+def test_the_thread_count_of_a_task_matches_its_cpus():
     task = ray.remote(threads)
     for cpus in (1, 2, 1, 0.5):
         assert set(ray.get(task.options(num_cpus=cpus).remote())) == {max(1, int(cpus))}
 
 
-def test_an_actor_computes_on_the_cpus_that_it_holds():
+def test_the_thread_count_of_an_actor_matches_its_cpus():
     actor = ray.remote(Asks)
     for cpus in (0, 2):
         assert set(ray.get(actor.options(num_cpus=cpus).remote().threads.remote())) == {
@@ -40,7 +37,7 @@ def test_an_actor_computes_on_the_cpus_that_it_holds():
         }
 
 
-def test_a_number_that_the_user_has_set_stays():
+def test_a_thread_count_set_by_the_user_is_kept():
     task = ray.remote(runtime_env={"env_vars": {"OMP_NUM_THREADS": "3"}})(threads)
     assert ray.get(task.options(num_cpus=2).remote())[0] == 3
 

@@ -1,8 +1,4 @@
-"""The exception tree: shape, pickling, documentation, and errors that carry a user's exception.
-
-What    Walks every class of zray.errors, and drives TaskError as a worker and a caller would.
-Never   starts a process: errors are plain data.
-"""
+"""Tests the exception hierarchy, its pickling and docs, and TaskError's wrapping."""
 
 from __future__ import annotations
 
@@ -44,14 +40,14 @@ class Slotted(ValueError):
 
 
 class Unprintable(Exception):
-    """A user's exception that has no text."""
+    """A user's exception whose __str__ raises."""
 
     def __str__(self) -> str:
         raise OSError("no text")
 
 
 class Final(Exception):
-    """A user's exception that refuses subclasses of its user."""
+    """A user's exception that cannot be subclassed."""
 
     def __init_subclass__(cls) -> None:
         raise TypeError("final")
@@ -99,7 +95,7 @@ def test_every_class_says_who_acts_and_what_to_do(cls: type[ZrayError]) -> None:
     assert "What to do:" in text
 
 
-def test_the_drawing_at_the_top_is_the_tree() -> None:
+def test_the_diagram_in_the_module_docstring_matches_the_hierarchy() -> None:
     drawn: dict[str, str] = {}
     path: list[str] = []
     for line in (errors.__doc__ or "").splitlines():
@@ -145,7 +141,7 @@ def test_errors_that_ray_users_catch_by_a_builtin_are_that_builtin(
     assert issubclass(getattr(errors, name), builtin)
 
 
-def test_rays_names_are_our_classes() -> None:
+def test_rays_exception_names_are_aliases() -> None:
     assert exceptions.RayError is ZrayError
     assert exceptions.RayTaskError is TaskError
     assert exceptions.RayActorError is errors.ActorError
@@ -172,7 +168,7 @@ def test_a_task_error_is_caught_by_the_users_own_type_with_its_fields() -> None:
     assert type(error.cause) is Boom
 
 
-def test_the_text_has_headline_place_and_remote_traceback() -> None:
+def test_the_message_has_a_summary_location_and_remote_traceback() -> None:
     text = str(_caught(ValueError("bad shape\nsecond line")).as_instanceof_cause())
     assert text.startswith("f (pid 7, node abababab) raised ValueError: bad shape\n")
     assert "Traceback (most recent call last)" in text
@@ -228,7 +224,7 @@ def test_a_field_in_a_slot_is_read_from_the_cause() -> None:
     [SystemExit(3), GeneratorExit()],
     ids=lambda cause: type(cause).__name__,
 )
-def test_a_cause_that_would_end_the_caller_without_a_word_stays_a_plain_task_error(
+def test_a_cause_that_would_silently_exit_the_caller_stays_a_plain_task_error(
     cause: BaseException,
 ) -> None:
     error = _caught(cause)
@@ -241,14 +237,14 @@ def test_a_cause_that_would_end_the_caller_without_a_word_stays_a_plain_task_err
     [MemoryError("m"), KeyboardInterrupt(), StopIteration(1), CancelledError(), Final("no")],
     ids=lambda cause: type(cause).__name__,
 )
-def test_a_cause_that_its_caller_may_wait_for_is_caught_by_its_type(cause: BaseException) -> None:
+def test_other_special_causes_are_caught_by_their_own_type(cause: BaseException) -> None:
     error = _caught(cause).as_instanceof_cause()
     assert isinstance(error, type(cause))
     assert isinstance(error, TaskError)
     assert error.args == cause.args
 
 
-def test_the_users_fields_win_where_a_task_error_has_some_of_the_same_name() -> None:
+def test_user_fields_shadow_task_error_fields_of_the_same_name() -> None:
     cause: Any = ProcessLookupError("gone")
     cause.pid, cause.cause, cause.summary = 4242, "unknown", None
     error: Any = _caught(cause).as_instanceof_cause()
@@ -307,7 +303,7 @@ def test_frames_of_zray_are_left_out_and_users_kept() -> None:
     assert "errors.py" not in text.replace("test_errors.py", "")
 
 
-def test_each_traceback_is_that_of_python_however_often_a_place_has_raised() -> None:
+def test_tracebacks_match_pythons_when_the_same_line_raises_repeatedly() -> None:
     def divide(number: int) -> float:
         if number > 1:
             return [1 / number, number / 0][1]
@@ -342,7 +338,7 @@ def test_each_traceback_is_that_of_python_however_often_a_place_has_raised() -> 
 
 
 @pytest.mark.parametrize("kind", [Exception, AttributeError])
-def test_an_exception_that_takes_each_field_for_granted_has_a_traceback(kind: Any) -> None:
+def test_an_exception_with_a_broken_getattr_has_a_traceback(kind: Any) -> None:
     class Loose(kind):  # type: ignore[misc]
         def __getattr__(self, name: str) -> Any:
             return {"code": 1}[name]
@@ -355,7 +351,7 @@ def test_an_exception_that_takes_each_field_for_granted_has_a_traceback(kind: An
         assert f"{type(error).__name__}: boom" in text
 
 
-def test_an_internal_error_tells_its_story_and_whose_bug_it_is() -> None:
+def test_an_internal_error_shows_its_history_and_says_it_is_a_zray_bug() -> None:
     text = str(errors.InternalError("count is -1", story=("grant 3", "return 3", "return 3")))
     assert "this is a bug in zray" in text
     assert text.splitlines()[1:] == ["  grant 3", "  return 3", "  return 3"]

@@ -1,8 +1,4 @@
-"""Records behave as dataclasses with slots do.
-
-What    define() and frozen() beside dataclass().
-Never   looks at how long it takes: scripts/bench times init().
-"""
+"""Tests that define() and frozen() behave like dataclasses with slots."""
 
 from __future__ import annotations
 
@@ -37,7 +33,7 @@ class Nothing:
     pass
 
 
-def test_fields_are_given_by_place_or_name_and_have_defaults() -> None:
+def test_fields_are_positional_or_keyword_and_have_defaults() -> None:
     assert (Point(1).y, Point(1, 2).sum(), Point(y=3, x=1).sum()) == (0, 3, 4)
     with pytest.raises(TypeError, match="x"):
         Point()  # type: ignore[call-arg]
@@ -45,14 +41,14 @@ def test_fields_are_given_by_place_or_name_and_have_defaults() -> None:
         Point(1, z=2)  # type: ignore[call-arg]
 
 
-def test_records_are_equal_where_all_fields_are() -> None:
+def test_records_are_equal_if_all_fields_are() -> None:
     assert Point(1) == Point(1, 0)
     assert Point(1) != Point(1, 1)
     assert Point(1) != (1, 0, ())
     assert Nothing() == Nothing()
 
 
-def test_only_frozen_ones_have_a_hash() -> None:
+def test_only_frozen_records_are_hashable() -> None:
     assert {Key("a"): 1}[Key("a", 1)] == 1
     with pytest.raises(TypeError, match="unhashable"):
         hash(Point(1))

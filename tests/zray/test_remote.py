@@ -1,8 +1,4 @@
-"""Remote functions and actor classes before any node is there.
-
-What    Decorating, options, refusals, pickling: none of it starts zray.
-Never   starts a node: each test checks that none was.
-"""
+"""Tests decorating, configuring and pickling remote functions and classes, without a node."""
 
 import copy
 import inspect
@@ -42,7 +38,7 @@ def test_a_remote_function_looks_like_its_function():
     assert inspect.unwrap(work)(3) == 3
 
 
-def test_options_make_a_new_function_and_leave_the_old_one():
+def test_options_return_a_new_function_and_leave_the_original_unchanged():
     @zray.remote(num_cpus=2)
     def work():
         return 1
@@ -78,8 +74,8 @@ def test_a_builtin_that_hides_its_signature_takes_anything():
     assert zray.remote(max) is not None
 
 
-def test_options_of_the_same_values_are_the_same_function():
-    """A call in a loop declares it once; what may change is looked at each time."""
+def test_equal_options_return_the_same_function():
+    """A call in a loop registers the function once. Mutable options are compared every time."""
 
     @zray.remote
     def work():
@@ -102,7 +98,7 @@ def test_options_of_the_same_values_are_the_same_function():
     assert first is not third
     assert work.options(num_cpus=1)._options.num_cpus == 1
     with pytest.raises(zray.exceptions.OptionError):
-        work.options(num_cpus=True)  # It equals 1, and is no number of CPUs.
+        work.options(num_cpus=True)  # True equals 1, but is not a valid CPU count.
     errors = [ValueError]
     first = work.options(retry_exceptions=errors)
     errors.append(KeyError)
@@ -171,7 +167,7 @@ class Layered(Base):
         raise AssertionError("an instance's, not the class's")
 
 
-def test_a_wrapped_class_gives_what_the_class_has_by_its_name():
+def test_a_wrapped_class_exposes_the_attributes_of_the_class():
     model = zray.remote(Layered)
     assert (model.LAYERS, model.KIND, model.parse("4")) == (3, "base", 4)
     assert model.made(5).double == 10
@@ -186,7 +182,7 @@ def test_a_wrapped_class_gives_what_the_class_has_by_its_name():
         model.depth
 
 
-def test_what_is_set_by_a_wrapped_class_s_name_is_set_at_the_class():
+def test_setting_an_attribute_on_a_wrapped_class_sets_it_on_the_class():
     model = zray.remote(type("Counted", (Layered,), {"count": 0}))
     model.count += 1
     assert model.__wrapped__.count == 1
@@ -194,14 +190,14 @@ def test_what_is_set_by_a_wrapped_class_s_name_is_set_at_the_class():
     assert not hasattr(model.__wrapped__, "count")
 
 
-def test_methods_of_a_wrapped_class_travel_with_it_by_value():
-    # By name they would be another class's, and super() in them fail.
+def test_methods_of_a_wrapped_class_are_pickled_by_value():
+    # Pickled by reference they would belong to another class, and super() in them would fail.
     model = zray.remote(Layered)
     assert model.parse is not Layered.parse
     assert pickle.loads(cloudpickle.dumps(model.parse))("4") == 4
 
 
-def test_a_class_that_derives_from_a_wrapped_one_is_told_what_to_do():
+def test_subclassing_a_wrapped_class_suggests_zray_actor():
     @zray.remote
     class Plain:
         pass
@@ -212,7 +208,7 @@ def test_a_class_that_derives_from_a_wrapped_one_is_told_what_to_do():
             pass
 
 
-def test_remote_things_are_pickled_by_what_they_wrap():
+def test_remote_functions_and_classes_can_be_pickled():
     @zray.remote(num_cpus=3)
     def work(x):
         return x + 1
@@ -229,7 +225,7 @@ def test_remote_things_are_pickled_by_what_they_wrap():
     assert derived().value() == 4
 
 
-def test_names_of_ray_that_are_missing_say_why():
+def test_missing_ray_names_raise_with_a_reason():
     with pytest.raises(AttributeError, match="core only"):
         zray.tune
     with pytest.raises(AttributeError, match="no_such_name"):

@@ -1,8 +1,4 @@
-"""The Chrome trace made of scheduling events.
-
-What    trace_events(): spans, moments, lanes, order.
-Never   starts a node.
-"""
+"""Tests trace_events(), which converts scheduling events to a Chrome trace."""
 
 import json
 
@@ -49,7 +45,7 @@ def test_each_worker_has_a_lane_with_a_name():
     assert lanes[0] == "scheduler"
 
 
-def test_other_events_are_moments():
+def test_other_events_are_instant_events():
     trace = trace_events(
         [
             ["node_started", 5.0, {"node": "n", "resources": "{}"}],
@@ -62,7 +58,7 @@ def test_other_events_are_moments():
     assert actor["args"]["actor"] == TASK.hex()
 
 
-def test_spans_are_in_the_order_they_began_and_fit_into_json():
+def test_spans_are_sorted_by_start_time_and_json_serializable():
     trace = trace_events([executed("w", 9.0, 1.0), executed("w", 3.0, 0.0, function="")])
     spans = [each for each in trace if each["ph"] == "X"]
     assert [each["ts"] for each in spans] == [3e6, 9e6]
@@ -91,7 +87,7 @@ def test_a_call_of_an_actor_is_a_span_named_after_its_method():
     assert (span["ts"], span["dur"], span["args"]["failed"]) == (2e6, 5e5, True)
 
 
-def test_calls_that_ran_at_the_same_time_lie_in_lanes_of_their_own():
+def test_concurrent_calls_get_separate_lanes():
     events = [called("w", 2.0, 1.0), called("w", 1.0, 3.0), called("w", 3.5, 1.0)]
     lanes = [(lane, span["ts"]) for lane, span in spans_of(trace_events(events))]
     assert lanes == [
@@ -101,13 +97,13 @@ def test_calls_that_ran_at_the_same_time_lie_in_lanes_of_their_own():
     ]
 
 
-def test_calls_one_after_the_other_share_a_lane_though_a_double_is_not_exact():
+def test_sequential_calls_share_a_lane_despite_float_rounding():
     began = 1.7e9
     events = [called("w", began + at * 1e-4, 1e-4 + 5e-7) for at in range(50)]
     assert len({lane for lane, _span in spans_of(trace_events(events))}) == 1
 
 
-def test_what_a_worker_could_not_keep_is_a_moment_with_its_number():
+def test_dropped_events_appear_as_an_instant_event_with_their_count():
     fields = {"worker": "w", "pid": 41, "count": 12}
     (moment,) = [
         each for each in trace_events([["events_dropped", 5.0, fields]]) if each["ph"] == "i"
@@ -116,7 +112,7 @@ def test_what_a_worker_could_not_keep_is_a_moment_with_its_number():
     assert moment["s"] == "t"
 
 
-def test_a_worker_that_packs_nonsense_spoils_nobody_elses_trace():
+def test_malformed_events_are_skipped():
     short = ["call_executed", 1.0, {"task": TASK}]
     wrong = ["task_executed", 1.0, {**executed("w", 1.0, 1.0)[2], "started_at": "now"}]
     assert [
@@ -124,11 +120,11 @@ def test_a_worker_that_packs_nonsense_spoils_nobody_elses_trace():
     ] == [2e6]
 
 
-def test_no_events_make_a_trace_with_nothing_in_it():
+def test_no_events_give_an_empty_trace():
     assert {each["ph"] for each in trace_events([])} == {"M"}
 
 
-def test_each_node_is_a_process_and_a_lent_worker_is_its_own_nodes():
+def test_each_node_is_a_process_and_a_remote_worker_belongs_to_its_own_node():
     near, far = "aaaaaaaa00000000", "bbbbbbbb00000000"
     worker = "bbbbbbbb00000007"
     trace = trace_events(

@@ -1,8 +1,4 @@
-"""What the doctor makes of ports, keys, clocks and versions: facts in, findings out.
-
-What    Every judgement of zray/cli/doctor_checks.py, with facts made up here.
-Never   looks at this machine.
-"""
+"""Tests the doctor's checks of ports, keys, clocks and versions, with made-up facts."""
 
 from __future__ import annotations
 
@@ -40,7 +36,7 @@ def level_of(findings: list[Finding], check: str) -> str:
 # -- ports ---------------------------------------------------------------------------------------
 
 
-def test_a_port_that_somebody_has_is_a_failure_unless_it_is_a_node_of_ones_own() -> None:
+def test_a_port_in_use_is_a_failure_unless_an_own_node_holds_it() -> None:
     taken = PortFacts("port", "127.0.0.1", 6380, bind_error="address already in use")
     ours = PortFacts("bulk_port", "127.0.0.1", 6381, holder="/somewhere/node")
     first, second = judge_ports([taken, ours])
@@ -51,7 +47,7 @@ def test_a_port_that_somebody_has_is_a_failure_unless_it_is_a_node_of_ones_own()
     assert "/somewhere/node" in second.found
 
 
-def test_an_advertised_address_that_leads_elsewhere_is_a_warning() -> None:
+def test_an_unreachable_advertised_address_is_a_warning() -> None:
     facts = PortFacts("port", "0.0.0.0", 6380, advertised="gate:7000", echo_error="no answer")
     (finding,) = judge_ports([facts])
     assert finding.level == WARNING
@@ -61,7 +57,7 @@ def test_an_advertised_address_that_leads_elsewhere_is_a_warning() -> None:
     assert "gate:7000" in reached.found
 
 
-def test_one_number_for_both_ports_is_a_failure_and_zero_is_none() -> None:
+def test_one_number_for_both_ports_is_a_failure_unless_it_is_zero() -> None:
     def both(number: int) -> list[Finding]:
         return list(judge_ports([PortFacts(each, "::1", number) for each in ("port", "bulk_port")]))
 
@@ -78,7 +74,9 @@ def test_a_node_on_loopback_cannot_join_another_machine() -> None:
 @pytest.mark.parametrize(
     ("trouble", "level"), [("", OK), ("connection refused", FAILURE), (None, WARNING)]
 )
-def test_who_is_to_be_joined_lets_us_in_or_says_why_not(trouble: str | None, level: str) -> None:
+def test_a_join_target_is_reported_with_its_connection_result(
+    trouble: str | None, level: str
+) -> None:
     (finding,) = judge_joins([JoinFacts("10.0.0.7:6380", False, trouble)])
     assert finding.level == level
     assert "10.0.0.7:6380" in finding.found
@@ -93,7 +91,7 @@ def judged(own: OwnKey, *, is_authority: bool = False) -> Finding:
     return finding
 
 
-def test_keys_that_are_missing_are_a_failure_only_where_nobody_makes_them() -> None:
+def test_missing_keys_are_a_failure_unless_the_node_creates_them() -> None:
     missing = KeyFacts("/keys", "no cluster keys in /keys", is_missing=True)
     assert [each.level for each in judge_keys(missing)] == [FAILURE]
     made = KeyFacts("/keys", "no cluster keys in /keys", is_missing=True, will_create=True)
@@ -102,7 +100,7 @@ def test_keys_that_are_missing_are_a_failure_only_where_nobody_makes_them() -> N
     assert [each.level for each in judge_keys(unsafe)] == [FAILURE]
 
 
-def test_doing_without_keys_is_fine_on_loopback_and_a_failure_beyond() -> None:
+def test_running_without_keys_is_allowed_only_on_loopback() -> None:
     assert [each.level for each in judge_keys(KeyFacts(""))] == [OK]
     outside = KeyFacts("", "0.0.0.0 can be reached from other machines")
     assert [each.level for each in judge_keys(outside)] == [FAILURE]
@@ -120,14 +118,14 @@ def test_doing_without_keys_is_fine_on_loopback_and_a_failure_beyond() -> None:
         (OwnKey("node", "head", "valid", waiting=1), WARNING, "keys activate --role node"),
     ],
 )
-def test_a_key_counts_or_the_next_step_is_named(own: OwnKey, level: str, advice: str) -> None:
+def test_a_key_problem_comes_with_the_next_step(own: OwnKey, level: str, advice: str) -> None:
     finding = judged(own)
     assert finding.level == level
     assert advice in finding.advice
     assert bool(advice) == bool(finding.advice)
 
 
-def test_older_keys_that_count_still_are_for_the_authority_to_retire() -> None:
+def test_only_the_authority_is_warned_about_older_valid_keys() -> None:
     own = OwnKey("node", "head", "valid", older=1)
     assert judged(own).level == OK
     assert judged(own, is_authority=True).level == WARNING
@@ -152,14 +150,14 @@ def other(versions: dict[str, str] | None = None, clock_ahead_s: float = 0.0) ->
     )
 
 
-def test_nodes_that_agree_have_nothing_but_ok() -> None:
+def test_nodes_that_agree_pass_all_checks() -> None:
     findings = cluster(other())
     assert {each.level for each in findings} == {OK}
     assert {each.check for each in findings} == {"nodes", "addresses", "clocks", "versions"}
 
 
 @pytest.mark.parametrize(("ahead_s", "level"), [(0.4, OK), (-0.6, WARNING), (3600.0, WARNING)])
-def test_a_clock_that_is_off_is_named_with_by_how_much(ahead_s: float, level: str) -> None:
+def test_clock_skew_is_reported_with_its_size(ahead_s: float, level: str) -> None:
     findings = cluster(other(clock_ahead_s=ahead_s))
     assert level_of(findings, "clocks") == level
     (told,) = [each for each in findings if each.check == "clocks"]
@@ -182,19 +180,21 @@ def test_a_clock_that_is_off_is_named_with_by_how_much(ahead_s: float, level: st
         ("msgpack", "2.0.0", WARNING),
     ],
 )
-def test_versions_differ_where_it_matters(name: str, version: str, level: str) -> None:
+def test_only_significant_version_differences_are_reported(
+    name: str, version: str, level: str
+) -> None:
     findings = cluster(other({name: version}))
     assert level_of(findings, "versions") == level
     (told,) = [each for each in findings if each.check == "versions"]
     assert (f" {version[0]}" in told.found and "two" in told.found) == (level != OK)
 
 
-def test_a_node_that_does_not_say_its_versions_is_named() -> None:
+def test_a_node_without_version_info_is_a_warning() -> None:
     findings = cluster(NodeFacts("b", "two", unreachable={}))
     assert level_of(findings, "versions") == WARNING
 
 
-def test_an_address_that_is_not_reached_fails_unless_it_is_ones_own() -> None:
+def test_an_unreachable_address_is_a_failure_unless_it_is_the_own_one() -> None:
     away = NodeFacts("b", "two", versions=VERSIONS, unreachable={"10.0.0.8:6381": "no answer"})
     findings = cluster(away)
     assert level_of(findings, "addresses") == FAILURE
@@ -206,12 +206,12 @@ def test_an_address_that_is_not_reached_fails_unless_it_is_ones_own() -> None:
     assert level_of(list(judge_nodes([own])), "addresses") == WARNING
 
 
-def test_what_was_not_tried_is_not_said_to_be_reached() -> None:
+def test_untested_addresses_are_not_reported_as_reachable() -> None:
     untried = [NodeFacts("a", "one", is_local=True, versions=VERSIONS)]
     assert "addresses" not in {each.check for each in judge_nodes(untried)}
 
 
-def test_a_hundred_nodes_in_trouble_are_a_few_lines() -> None:
+def test_findings_for_a_hundred_failing_nodes_are_summarized() -> None:
     silent = [NodeFacts(str(i), "m", "SILENT", "it says nothing") for i in range(100)]
     off = [other(clock_ahead_s=9.0)] * 100
     away = [NodeFacts("c", "m", versions=VERSIONS, unreachable={"x:1": "no answer"})] * 100

@@ -1,4 +1,4 @@
-"""What `zray-node gcs` says a loss would cost."""
+"""Tests the fault tolerance summary of `zray-node gcs`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ from zray.cli.gcs import fault_tolerance
         (["leader", *["voter"] * 4], 2, "one more loss stops all writes"),
     ],
 )
-def test_what_a_loss_would_cost(roles: list[str], silent: int, said: str) -> None:
+def test_the_summary_says_how_many_voters_may_be_lost(
+    roles: list[str], silent: int, said: str
+) -> None:
     rows = [
         {"role": role, "silent_s": 9.0 if number >= len(roles) - silent else 0.1}
         for number, role in enumerate(roles)

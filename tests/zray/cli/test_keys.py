@@ -1,8 +1,4 @@
-"""`zray-node keys`: what it makes, says and refuses.
-
-What    The life of a cluster's keys from the command line, in text and JSON; no secret is printed.
-Never   starts a node.
-"""
+"""Tests the text and JSON output and the errors of `zray-node keys`."""
 
 from __future__ import annotations
 
@@ -23,7 +19,7 @@ def keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ClusterKeys:
 
 
 class Said:
-    """What a command printed, and how it ended."""
+    """The exit code and output of a command."""
 
     def __init__(self, code: int, out: str, err: str) -> None:
         self.code, self.out, self.err = code, out, err
@@ -40,7 +36,7 @@ def run(capsys: pytest.CaptureFixture[str]):
     return call
 
 
-def test_a_member_is_made_listed_changed_and_revoked(keys, run, tmp_path):
+def test_a_member_is_issued_listed_rotated_and_revoked(keys, run, tmp_path):
     said = run("issue", "worker-3", "--out", str(tmp_path / "w3"))
     assert said.code == 0
     assert f"scp -p {tmp_path}/w3/keys.json MACHINE:.zray/cluster/" in said.out
@@ -67,7 +63,7 @@ def test_one_key_of_a_member_is_revoked_by_its_text(keys, run, tmp_path):
     assert len(keys.acl.valid_keys("one")) == 1
 
 
-def test_the_head_changes_its_own_key_in_three_steps(keys, run):
+def test_the_head_rotates_its_key_in_three_steps(keys, run):
     old = keys.pair(Role.NODE).public
     assert "zray-node keys activate --role node" in run("add").out
     assert "zray-node keys retire head" in run("activate").out
@@ -111,21 +107,21 @@ def test_no_secret_is_ever_printed(keys, run, tmp_path):
         (["list", "--dir", "nowhere"], 1, "zray-node keygen"),
     ],
 )
-def test_what_can_not_be_done_says_why(keys, run, arguments, code, said):
+def test_invalid_commands_report_the_reason(keys, run, arguments, code, said):
     found = run(*arguments)
     assert found.code == code
     assert said in found.err
     assert "Traceback" not in found.err
 
 
-def test_keys_open_to_others_are_refused_with_the_remedy(keys, run):
+def test_keys_open_to_others_are_rejected_with_advice(keys, run):
     os.chmod(os.path.join(keys.directory, "keys.json"), 0o644)
     found = run("list")
     assert found.code == 1
     assert "chmod 0600" in found.err
 
 
-def test_without_a_folder_it_is_named_like_the_member(keys, run, tmp_path, monkeypatch):
+def test_the_output_directory_defaults_to_the_member_name(keys, run, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     assert run("issue", "shop", "--role", "caller").code == 0
     assert (tmp_path / "shop" / "caller.env").exists()

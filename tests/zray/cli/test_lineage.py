@@ -1,7 +1,6 @@
-"""How an object came to be, put together from what nodes say.
+"""Tests how an object's lineage is assembled and drawn, from handwritten lineage logs.
 
-What    Ledgers written by hand; what is drawn of them, and what is left out.
-Never   asks a node: tests/cluster/test_lineage.py does.
+tests/cluster/test_lineage.py covers real nodes.
 """
 
 from __future__ import annotations
@@ -51,7 +50,7 @@ def run(identity: bytes, name: str, **more: Any) -> dict[str, Any]:
     return row | more
 
 
-def test_a_task_is_tied_to_its_arguments_and_to_the_run_that_has_submitted_it() -> None:
+def test_a_task_links_to_its_arguments_and_its_parent() -> None:
     child = object_id(WORKER, 3)
     rows = [
         ["class", DRIVER, 0, "train"],
@@ -66,13 +65,13 @@ def test_a_task_is_tied_to_its_arguments_and_to_the_run_that_has_submitted_it() 
     assert [step.name for step in lineage.steps.values()] == ["step", "train", "train", ""]
 
 
-def test_the_second_return_of_a_task_is_made_by_the_same_task() -> None:
+def test_the_second_return_of_a_task_resolves_to_the_same_task() -> None:
     rows = [["class", DRIVER, 0, "two"], ["tasks", DRIVER, 0, 10, 1, []]]
     lineage = explained(of_driver(1 << 40 | 10), rows)
     assert [(step.id, step.name) for step in lineage.steps.values()] == [(of_driver(10), "two")]
 
 
-def test_a_call_comes_after_those_before_it_and_they_after_their_actor() -> None:
+def test_a_call_links_to_earlier_calls_and_finally_to_its_actor() -> None:
     actor = of_driver(5)
     rows = [["origins", DRIVER, packb([[5, "Sum", [1]], [8, [actor, "add"], [2]]]), 0]]
     lineage = explained(of_driver(8), rows)
@@ -88,7 +87,7 @@ def test_a_call_comes_after_those_before_it_and_they_after_their_actor() -> None
     assert "after 9 earlier calls" in tree(lineage)
 
 
-def test_of_two_actors_in_one_process_nobody_knows_whose_calls_came_before() -> None:
+def test_calls_are_not_linked_if_two_actors_share_the_process() -> None:
     lineage = explained(of_driver(8), [])
     for number in (5, 6):
         row = {"worker_id": WORKER.hex(), "class_name": "Sum", "actor_id": of_driver(number).hex()}
@@ -99,7 +98,7 @@ def test_of_two_actors_in_one_process_nobody_knows_whose_calls_came_before() -> 
     assert links(lineage, of_driver(8)) == []
 
 
-def test_a_large_lineage_is_cut_and_says_so() -> None:
+def test_a_large_lineage_is_truncated_with_a_notice() -> None:
     wide = [[0, [of_driver(number) for number in range(1, 101)]]]
     rows = [["class", DRIVER, 0, "join"], ["tasks", DRIVER, 0, 1000, 1, wide]]
     lineage = explained(of_driver(1000), rows)
@@ -112,7 +111,7 @@ def test_a_large_lineage_is_cut_and_says_so() -> None:
     assert "1 more steps are left out" in tree(lineage)
 
 
-def test_notes_of_a_broken_client_are_counted_and_the_others_read() -> None:
+def test_malformed_records_are_counted_and_the_others_are_read() -> None:
     rows = [
         ["origins", DRIVER, b"\xc1", 0],
         ["origins", DRIVER, packb([7]), 2],
@@ -125,7 +124,7 @@ def test_notes_of_a_broken_client_are_counted_and_the_others_read() -> None:
     assert "5 lineage records" in tree(lineage)
 
 
-def test_a_picture_has_a_box_for_each_step_and_none_upon_another() -> None:
+def test_the_svg_has_one_box_per_step_and_no_overlaps() -> None:
     rows = [
         ["class", DRIVER, 0, "<b> & co"],
         ["tasks", DRIVER, 0, 10, 4, [[3, [of_driver(11), of_driver(12)]], [2, [of_driver(11)]]]],

@@ -1,4 +1,4 @@
-"""Tests that arguments reach a worker as they were given, wherever their size puts them."""
+"""Tests that arguments reach a worker intact, inline, in a slab or as an object."""
 
 import threading
 
@@ -90,7 +90,7 @@ def test_arguments_are_a_snapshot(runtime, count, is_deferred):
         (SLAB_PART_BYTES_MAX, "object", "object"),
     ],
 )
-def test_the_size_decides_the_place(runtime, nbytes, of_task, of_actor_call):
+def test_the_size_decides_where_arguments_are_placed(runtime, nbytes, of_task, of_actor_call):
     for is_task, wanted in ((True, of_task), (False, of_actor_call)):
         values = placed(runtime, (bytes(nbytes),), {}, is_task=is_task).values
         place = "message" if isinstance(values, bytes) else "slab" if values.nbytes else "object"
@@ -115,7 +115,7 @@ def test_top_level_references_are_dependencies_and_nested_ones_are_named(runtime
         ((1,), {"config": [threading.Lock()]}, "kwargs['config'][0]"),
     ],
 )
-def test_an_unpicklable_argument_is_named_as_it_was_given(runtime, args, kwargs, path):
+def test_an_unpicklable_argument_is_named_by_its_path(runtime, args, kwargs, path):
     with pytest.raises(SerializationError) as caught:
         encode_arguments(runtime, args, kwargs)
     assert str(caught.value).startswith("an argument cannot be pickled (TypeError: ")

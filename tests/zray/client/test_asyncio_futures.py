@@ -1,8 +1,4 @@
-"""What `await ref` waits for: how often the loop is called, and who is told when it ends.
-
-What    awaited() over a scripted client, whose outcomes come from another thread.
-Never   opens a socket.
-"""
+"""Tests the futures behind `await ref`, with a fake client that completes them in a thread."""
 
 from __future__ import annotations
 
@@ -19,7 +15,7 @@ from zray.client.asyncio_futures import asyncio_future_of
 
 
 class Client(AllParts):
-    """One whose outcomes come when come() is called."""
+    """A fake client whose results arrive on demand."""
 
     def __init__(self) -> None:
         self.waiting: list[Callable[[], None]] = []
@@ -39,7 +35,7 @@ class Client(AllParts):
         return False
 
     def come(self) -> None:
-        """All outcomes come at once, in another thread."""
+        """Deliver all results at once, from another thread."""
         reader = threading.Thread(target=lambda: [callback() for callback in self.waiting])
         reader.start()
         reader.join()
@@ -57,18 +53,18 @@ class Client(AllParts):
 
 
 class Ref:
-    """One of a client."""
+    """A fake ObjectRef."""
 
     def __init__(self, client: Client, key: int) -> None:
         self.client, self.key = client, key
 
 
 def futures(client: Client, keys: range) -> list[asyncio.Future[Any]]:
-    """Await these in the running loop."""
+    """Return futures for these keys in the running loop."""
     return [asyncio_future_of(cast("Any", Ref(client, key))) for key in keys]
 
 
-def test_the_loop_is_called_once_for_all_that_has_come(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_loop_is_woken_once_for_a_batch_of_results(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         client, loop = Client(), asyncio.get_running_loop()
         calls: list[Callable[..., object]] = []
@@ -87,7 +83,7 @@ def test_the_loop_is_called_once_for_all_that_has_come(monkeypatch: pytest.Monke
     asyncio.run(main())
 
 
-def test_those_behind_an_interrupt_get_their_values_all_the_same() -> None:
+def test_futures_after_an_interrupted_one_still_get_their_values() -> None:
     client = Client()
     interrupts = [KeyboardInterrupt()]
 
@@ -109,7 +105,7 @@ def test_those_behind_an_interrupt_get_their_values_all_the_same() -> None:
         assert loop.run_until_complete(second) == 1
 
 
-def test_what_comes_for_a_loop_that_is_closed_counts_as_heard() -> None:
+def test_results_for_a_closed_loop_count_as_retrieved() -> None:
     client = Client()
 
     async def main() -> None:
@@ -120,7 +116,7 @@ def test_what_comes_for_a_loop_that_is_closed_counts_as_heard() -> None:
     assert client.heard_of == [0, 1, 2]
 
 
-def test_what_many_submit_in_one_turn_of_the_loop_leaves_together() -> None:
+def test_submissions_of_one_loop_iteration_are_flushed_together() -> None:
     async def main() -> None:
         client = Client()
         futures(client, range(3))

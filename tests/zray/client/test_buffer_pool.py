@@ -1,8 +1,4 @@
-"""The extents of a process: asked for ahead, each lent once, all of them given back.
-
-What    Extents and Questions as they are, on a stream whose other end has answered already.
-Never   touches shared memory.
-"""
+"""Tests a process's pool of extents: prefetching, reuse and returning them to the node."""
 
 from __future__ import annotations
 
@@ -28,7 +24,7 @@ SIZE = 1 << 20
 
 
 class Node(OfflineConnection):
-    """A client whose node replies when the test says so."""
+    """A client whose node's replies are scripted by the test."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -43,25 +39,25 @@ class Node(OfflineConnection):
         raise AssertionError(reason)
 
     def flush(self) -> None:
-        """Send what was asked ahead, and what is said to the node."""
+        """Send the prefetch requests and the other pending messages to the node."""
         with self.send_lock:
             packed, steps = self.rpc.queue.take_prefetches()
             self.rpc_stream.send([*self.session.outbox.calls, *packed], lambda: atomically(*steps))
         self.session.outbox.calls.clear()
 
     def take(self, nbytes: int) -> tuple[int, int, bool]:
-        """Take an extent, and name what is to lie in it."""
+        """Take an extent and assign it to an object."""
         taken = self.extents.take(nbytes)
         self.extents.assign_step(taken[0])()
         return taken
 
     def answer(self, value: object, refusal: bytes | None = None) -> None:
-        """Answer what is asked next, or was."""
+        """Write the node's reply to the pending or next request."""
         packed = frames.pack(messages.RPC_REPLY, refusal, value)
         self.theirs.sendall(struct.pack("<I", len(packed)) + packed)
 
     def heard(self) -> list[tuple[int, object]]:
-        """Return what the node has been told and asked: kind and first field."""
+        """Return the kind and first field of each message that the node has received."""
         data, found = b"", []
         try:
             while True:
@@ -84,7 +80,7 @@ def node() -> Iterator[Node]:
     node.theirs.close()
 
 
-def test_who_takes_the_last_idle_extent_has_more_before_it_needs_them(node: Node) -> None:
+def test_taking_the_last_idle_extent_prefetches_more(node: Node) -> None:
     node.answer([0, SIZE, True, [SIZE]])
     assert node.take(SIZE) == (0, SIZE, True)
     assert node.take(SIZE) == (SIZE, SIZE, False)
@@ -97,7 +93,7 @@ def test_who_takes_the_last_idle_extent_has_more_before_it_needs_them(node: Node
     assert node.heard() == [(messages.SPARES, SIZE)], "asked once more, without a wait"
 
 
-def test_where_nothing_was_lent_ahead_the_node_is_asked_and_waited_for(node: Node) -> None:
+def test_take_blocks_on_the_node_if_the_prefetch_was_empty(node: Node) -> None:
     node.answer([0, SIZE, True, [SIZE]])
     node.take(SIZE)
     node.take(SIZE)
@@ -107,7 +103,7 @@ def test_where_nothing_was_lent_ahead_the_node_is_asked_and_waited_for(node: Nod
     assert node.take(SIZE) == (7 * SIZE, SIZE, True)
 
 
-def test_a_question_that_has_not_left_is_answered_along_with_the_next(node: Node) -> None:
+def test_an_unsent_prefetch_is_sent_with_the_next_request(node: Node) -> None:
     node.answer([0, SIZE, True, [SIZE]])
     node.take(SIZE)
     node.take(SIZE)
@@ -117,7 +113,7 @@ def test_a_question_that_has_not_left_is_answered_along_with_the_next(node: Node
     assert node.take(SIZE) == (2 * SIZE, SIZE, False)
 
 
-def test_what_was_lent_ahead_and_is_unread_goes_back_where_memory_is_short(node: Node) -> None:
+def test_unread_prefetched_extents_are_returned_under_memory_pressure(node: Node) -> None:
     node.answer([0, SIZE, True, [SIZE]])
     node.take(SIZE)
     node.take(SIZE)
@@ -130,7 +126,7 @@ def test_what_was_lent_ahead_and_is_unread_goes_back_where_memory_is_short(node:
     assert node.heard() == [(messages.FREE, [3 * SIZE, 2 * SIZE])]
 
 
-def test_an_extent_that_was_not_named_is_given_back_by_the_next_call(node: Node) -> None:
+def test_an_unassigned_extent_is_returned_by_the_next_take(node: Node) -> None:
     node.answer([0, SIZE, True, [SIZE]])
     node.extents.take(SIZE)
     node.heard()
@@ -138,7 +134,7 @@ def test_an_extent_that_was_not_named_is_given_back_by_the_next_call(node: Node)
     assert node.heard() == [(messages.FREE, [0])]
 
 
-def test_a_refusal_is_raised_once(node: Node) -> None:
+def test_a_prefetch_error_is_raised_once(node: Node) -> None:
     node.answer([0, SIZE, True, [SIZE]])
     node.take(SIZE)
     node.take(SIZE)
@@ -150,7 +146,7 @@ def test_a_refusal_is_raised_once(node: Node) -> None:
     assert node.take(SIZE) == (5 * SIZE, SIZE, False)
 
 
-def test_who_looks_for_an_idle_extent_keeps_what_it_has_taken(node: Node) -> None:
+def test_take_idle_keeps_extents_that_are_already_taken(node: Node) -> None:
     extents = node.extents
     with node.lock:
         for offset in (0, SIZE):
@@ -164,8 +160,8 @@ def test_who_looks_for_an_idle_extent_keeps_what_it_has_taken(node: Node) -> Non
     assert node.rpc.queue.prefetches, "the node is asked for more"
 
 
-def test_nothing_is_asked_ahead_while_another_thread_waits_for_room(node: Node) -> None:
-    """The node would answer it first, and each would get the other's answer."""
+def test_no_prefetch_is_sent_while_another_thread_waits_for_space(node: Node) -> None:
+    """The node would reply to the prefetch first, and the two replies would be swapped."""
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(node.take, 2 * SIZE)
         assert wait_until(node.heard) == [(messages.ALLOCATE, 2 * SIZE)]

@@ -1,4 +1,4 @@
-"""The sender and the I/O thread: each message is sent once and in order."""
+"""Tests that the sender and the I/O thread send each message once and in order."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ WORKER, CALLER = b"worker-1", b"far-away"
 
 
 class Streams:
-    """The node's stream and the ways to peers; while the stream is written, somebody submits."""
+    """Fake RPC stream and transport. Writing to the stream queues another message."""
 
     unsent = False
 
@@ -25,7 +25,7 @@ class Streams:
 
     def send(self, peer: Any, *_frames: Any) -> bool:
         then = _frames[-1]
-        if type(peer) is list:  # Calls: meanwhile somebody else has a message.
+        if type(peer) is list:  # An RPC write: meanwhile another thread queues a message.
             self.session.outbox.message(WORKER, messages.PING)
         else:
             self.sent.append(peer)
@@ -35,7 +35,7 @@ class Streams:
 
 
 def test_a_message_added_while_calls_are_written_is_sent_once() -> None:
-    """It was sent by this flush and by the next one: tasks ran twice."""
+    """Regression: both this flush and the next sent it, so tasks ran twice."""
     client = OfflineClient()
     client.connection.rpc_stream = client.connection.transport = streams = Streams(client.session)
     client.session.outbox.call(messages.GOODBYE, False, True)
@@ -44,8 +44,8 @@ def test_a_message_added_while_calls_are_written_is_sent_once() -> None:
     assert streams.sent == [WORKER]
 
 
-def test_results_for_another_node_leave_before_the_node_hears_that_their_task_has_ended() -> None:
-    """A worker that stood still between the two had its caller run the task once more."""
+def test_remote_results_are_sent_before_the_node_is_told_that_the_task_finished() -> None:
+    """Regression: if a worker stalled between the two messages, its caller ran the task again."""
     left: list[str] = []
 
     def send(peer: bytes, _header: bytes, _payloads: Any, then: Any) -> None:
@@ -68,8 +68,8 @@ def test_results_for_another_node_leave_before_the_node_hears_that_their_task_ha
     assert left == ["results", "report", "results"]
 
 
-def test_a_finalizer_in_a_thread_that_reads_waits_for_no_sender() -> None:
-    """Who sends may wait for what the reading thread has locked: both waited for ever."""
+def test_a_finalizer_in_the_reader_thread_does_not_wait_for_the_send_lock() -> None:
+    """Regression: the sender waited for a lock of the reader thread, and the two deadlocked."""
     client = OfflineClient()
     client.connection.transport.is_held = True
     sending, over = threading.Event(), threading.Event()
@@ -90,14 +90,14 @@ def test_a_finalizer_in_a_thread_that_reads_waits_for_no_sender() -> None:
         sender.join()
 
 
-def test_who_was_woken_to_read_has_a_moment_to_begin() -> None:
-    """The background thread took the inbox again at once, and both ran in circles."""
+def test_a_follower_woken_to_read_gets_time_to_start() -> None:
+    """Regression: the I/O thread took over reading again immediately, and the two livelocked."""
     client = OfflineClient()
     client.session.needs_reader = ([1],)
     served: list[bool] = []
 
     def once(_poller: Any, serve: bool, _left_s: float | None) -> None:
-        if not served:  # Another thread comes while this one reads.
+        if not served:  # Another thread starts waiting while this one reads.
             gate = threading.Lock()
             gate.acquire()
             client.connection.followers.waiting[1] = (gate, None)
@@ -110,7 +110,7 @@ def test_who_was_woken_to_read_has_a_moment_to_begin() -> None:
     assert not client.connection.followers.waiting
 
 
-def test_a_worker_is_asked_for_what_a_long_task_holds_up_before_that_is_sent() -> None:
+def test_delayed_results_are_collected_before_the_flush() -> None:
     happened: list[str] = []
     client = OfflineClient()
     client.hooks.on_results_delayed = lambda: happened.append("asked")
@@ -123,7 +123,7 @@ def test_a_worker_is_asked_for_what_a_long_task_holds_up_before_that_is_sent() -
     client.periodic.run()
     assert happened == ["asked", "sent"]
     timers.arm()
-    timers.flush_began = math.inf  # Others send all the time.
+    timers.flush_began = math.inf  # Other threads flush constantly.
     client.periodic.run()
     assert timers.armed, "that may have been before"
     client.periodic.run()
@@ -131,7 +131,7 @@ def test_a_worker_is_asked_for_what_a_long_task_holds_up_before_that_is_sent() -
     assert happened == ["asked", "sent"] * 2, "others do not send what it holds up"
 
 
-def test_a_stream_of_calls_gathers_for_longer_and_nothing_else_waits_for_that() -> None:
+def test_the_flush_delay_grows_for_a_stream_of_calls_but_not_for_other_timers() -> None:
     client = OfflineClient()
     client.sender.flush = lambda: None
     timers = client.timers

@@ -1,8 +1,4 @@
-"""What a process says of itself: bounded, and never at the price of the thread that says it.
-
-What    install(), fit_to_message(), stack_of() around a runtime that only keeps what it was told.
-Never   opens a socket.
-"""
+"""Tests that a process's debug state is bounded in size and never crashes its thread."""
 
 import sys
 import threading
@@ -31,12 +27,12 @@ def asked(session, about=None):
     return state
 
 
-def test_an_account_that_fails_is_said_and_ends_no_thread():
+def test_a_failure_is_reported_in_the_state_and_not_raised():
     state = asked(session=None)
     assert "AttributeError" in state["error"]
 
 
-def test_what_is_said_fits_into_one_message_the_stacks_going_first():
+def test_stacks_are_dropped_first_to_fit_one_message():
     line = "x" * 1000
     threads = [{"name": "t", "stack": [line] * 30, "waits_for": []}] * 50
     held = [{"task": bytes(16), "name": "f", "actor": b"", "waits_for": []}] * 10

@@ -1,4 +1,4 @@
-"""What workers print reaches whatever this program has for a stdout, or is let go."""
+"""Tests that worker output is written to whatever streams the driver has, or dropped."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ def test_lines_go_to_the_stream_they_were_printed_to(capsys):
     assert capsys.readouterr() == ("(f 7) one\n(g 8) three\n", "(f 7) two\n")
 
 
-def test_a_stream_that_cannot_show_a_character_shows_its_number():
+def test_an_unencodable_character_is_escaped():
     stream = io.TextIOWrapper(io.BytesIO(), "ascii")
     write_lines(stream, ["… and 2 more"])
     assert stream.buffer.getvalue() == b"\\u2026 and 2 more\n"
 
 
-def test_a_reader_that_has_gone_is_no_error():
+def test_a_closed_or_broken_stream_is_not_an_error():
     class Gone(io.StringIO):
         def flush(self):
             raise BrokenPipeError

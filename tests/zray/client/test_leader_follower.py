@@ -1,8 +1,4 @@
-"""Threads that wait while another one reads: who is woken by what.
-
-What    Real threads behind Turns; wakes counted.
-Never   reads an inbox.
-"""
+"""Tests which follower threads are woken while a leader thread reads."""
 
 from __future__ import annotations
 
@@ -16,7 +12,7 @@ from zray.client.leader_follower import Followers
 
 
 class Waiter:
-    """A thread behind a gate."""
+    """A thread that waits as a follower."""
 
     def __init__(self, turns: Followers, key: Any, over: bool = False) -> None:
         self.woken = False
@@ -36,7 +32,7 @@ def turns() -> Followers:
     return Followers()
 
 
-def test_news_wake_whom_they_concern_and_who_waits_for_anything(turns: Followers) -> None:
+def test_a_result_wakes_its_own_waiters_and_wildcard_waiters(turns: Followers) -> None:
     one, two, any_ = Waiter(turns, 1), Waiter(turns, 2), Waiter(turns, None)
     turns.notify({1: b"here"})
     wait_until(lambda: one.woken and any_.woken)
@@ -46,23 +42,23 @@ def test_news_wake_whom_they_concern_and_who_waits_for_anything(turns: Followers
     wait_until(lambda: two.woken)
 
 
-def test_who_has_waited_longest_reads_next(turns: Followers) -> None:
+def test_the_longest_waiting_follower_reads_next(turns: Followers) -> None:
     first, second = Waiter(turns, 1), Waiter(turns, 2)
     turns.promote_next()
     wait_until(lambda: first.woken)
     assert not second.woken
     turns.promote_next()
     wait_until(lambda: second.woken)
-    turns.promote_next()  # Nobody is left: nothing to do.
+    turns.promote_next()  # No follower is left, so this does nothing.
     assert not len(turns.waiting)
 
 
-def test_nobody_waits_for_what_is_over(turns: Followers) -> None:
+def test_a_satisfied_wait_returns_immediately(turns: Followers) -> None:
     waiter = Waiter(turns, 1, over=True)
     wait_until(lambda: waiter.woken)
     assert not len(turns.waiting)
 
 
-def test_a_wait_ends_with_its_time(turns: Followers) -> None:
+def test_a_wait_times_out(turns: Followers) -> None:
     turns.wait(1, 0.01, lambda: False)
     assert not len(turns.waiting)

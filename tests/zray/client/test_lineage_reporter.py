@@ -1,4 +1,4 @@
-"""Notes of what was made of what, on their way to the node."""
+"""Tests how a client batches lineage records for its node."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ CALLER = b"a-caller"
 
 
 class Client:
-    """Keeps what it is told."""
+    """A fake client that records its timers and messages."""
 
     def __init__(self) -> None:
         self.due: list[float] = []
@@ -51,9 +51,7 @@ def origins(client: Client) -> LineageReporter:
     return LineageReporter(client, client)
 
 
-def test_they_leave_together_half_a_second_after_the_first(
-    client: Client, origins: LineageReporter
-) -> None:
+def test_records_are_sent_together_after_the_flush_delay(client: Client, origins: Origins) -> None:
     origins.record_call(7, (b"actor", "add"), (3, b"another's"))
     origins.record_leased_batch(batch_of(8, b"arguments"))
     assert client.due == [EVENTS_DELAY_S]
@@ -64,7 +62,7 @@ def test_they_leave_together_half_a_second_after_the_first(
     assert len(client.sent) == 2
 
 
-def test_a_run_that_goes_on_tells_of_what_it_has_submitted_since(
+def test_a_running_task_reports_its_children_incrementally(
     client: Client, origins: LineageReporter
 ) -> None:
     run = Execution(CALLER, 5, "f", ExecutionInfo({}, []))
@@ -74,13 +72,13 @@ def test_a_run_that_goes_on_tells_of_what_it_has_submitted_since(
     origins.send()
     children.append(13)
     origins.send()
-    run.number, run.children = 6, None  # The next one begins.
+    run.number, run.children = 6, None  # The next task starts.
     origins.send()
     parent = object_id(CALLER, 5)
     assert client.sent == [[parent, [11, 12]], [parent, [13]]]
 
 
-def test_what_is_too_much_is_left_out_and_counted(client: Client, origins: LineageReporter) -> None:
+def test_excess_records_are_dropped_and_counted(client: Client, origins: LineageReporter) -> None:
     for number in range(LINEAGE_CALLS_MAX):
         assert not origins.drop_if_full()
         origins.record_call(number, "C", (1,))
@@ -92,9 +90,7 @@ def test_what_is_too_much_is_left_out_and_counted(client: Client, origins: Linea
     assert client.dropped == 1 + LINEAGE_CALLS_MAX
 
 
-def test_of_tasks_that_go_to_a_leased_worker_together_each_has_its_own_refs(
-    client: Client, origins: LineageReporter
-) -> None:
+def test_each_task_of_a_leased_batch_reports_its_own_refs(client: Client, origins: Origins) -> None:
     one, other = (object_id(CALLER, number) for number in (1, 2))
     calls = [outcome.with_refs([one], b"\x80."), b"\x80.", outcome.with_refs([other], b"\x80.")]
     origins.record_leased_batch(batch_of(8, *calls))

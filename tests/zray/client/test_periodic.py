@@ -1,4 +1,4 @@
-"""The flush timer, and the steps of an event loop that drives a session."""
+"""Tests the flush timer, and the steps by which an event loop drives a session."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from zray.client import periodic, timers
 
 
 class Client(OfflineClient):
-    """Keeps the messages that have arrived, and those that were sent, in lists."""
+    """A client that keeps received and sent messages in lists."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -36,7 +36,7 @@ def client() -> Any:
     return Client()
 
 
-def test_a_turn_sends_what_has_gathered_and_needs_no_second_one(client):
+def test_one_iteration_flushes_the_pending_messages(client):
     client.gathered.append("a call")
     client.timers.arm()
     assert client.woken == [None]
@@ -46,15 +46,16 @@ def test_a_turn_sends_what_has_gathered_and_needs_no_second_one(client):
     assert client.timers.sleep_ms() is None
 
 
-def test_what_is_added_while_a_turn_sends_wakes_for_another_one(client):
+def test_a_message_added_during_a_flush_wakes_the_loop_again(client):
     client.timers.arm()
-    client.sender.flush = client.timers.arm  # Another thread submits, and says so, in that moment.
+    # Another thread submits and arms the timer during the flush.
+    client.sender.flush = client.timers.arm
     client.gathered.append("a call")
     client.periodic.end_iteration()
     assert client.woken == [None, None]
 
 
-def test_a_turn_that_is_over_leaves_messages(client):
+def test_reading_stops_at_the_deadline(client):
     client.arrived += ["one", "two", "three"]
     assert client.receiver.read_once(-math.inf) == 1
     assert client.arrived == ["two", "three"]
@@ -62,26 +63,26 @@ def test_a_turn_that_is_over_leaves_messages(client):
     assert client.arrived == []
 
 
-def test_nothing_is_read_where_another_thread_reads(client):
+def test_nothing_is_read_while_another_thread_reads(client):
     client.connection.read_lock = SimpleNamespace(acquire=lambda _blocking: False)
     client.arrived.append("one")
     assert client.receiver.read_once(math.inf) == 0
     assert client.arrived == ["one"]
 
 
-def test_others_who_send_do_not_send_what_a_long_task_holds_up(client):
-    """A node that takes back what waits behind it is answered at that very moment."""
+def test_delayed_results_are_sent_even_while_other_threads_flush_constantly(client):
+    """Those flushes, such as replies to the node's work stealing, do not include the results."""
     client.hooks.on_results_delayed = lambda: client.gathered.append("results")
     client.timers.arm_late()
-    client.timers.flush_began = math.inf  # Somebody sends all the time.
+    client.timers.flush_began = math.inf  # Another thread flushes constantly.
     for _ in range(2):
         client.periodic.run()
     assert client.sent == ["results"]
     assert not client.timers.armed
 
 
-def test_who_asks_between_two_looks_is_looked_after_twice(client):
-    """The first look may come while it still adds to what is to be sent."""
+def test_arming_between_two_ticks_gives_two_more_ticks(client):
+    """The first tick may come while the caller is still adding messages."""
     looks = []
     client.hooks.on_results_delayed = lambda: looks.append(client.timers.armed)
     client.timers.arm_late()
@@ -92,8 +93,8 @@ def test_who_asks_between_two_looks_is_looked_after_twice(client):
     assert looks == [1, 1, 0]
 
 
-def test_what_gathers_behind_a_flush_is_sent_though_looks_come_early(client, monkeypatch):
-    """What arrives makes us look again before the time to gather is over."""
+def test_messages_queued_after_a_flush_are_sent_despite_early_ticks(client, monkeypatch):
+    """Incoming messages trigger ticks before the flush delay has passed."""
     now = [100.0]
     for module in (periodic, timers):
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: now[0]))
@@ -108,8 +109,8 @@ def test_what_gathers_behind_a_flush_is_sent_though_looks_come_early(client, mon
     assert client.sent == ["a task"]
 
 
-def test_who_goes_on_submitting_as_a_long_flush_ends_is_no_new_stream(client, monkeypatch):
-    """It would send one task alone, and gather the next ones for a shorter time."""
+def test_a_submission_right_after_a_long_flush_continues_the_stream(client, monkeypatch):
+    """Otherwise the client would send one task alone and reset its flush delay."""
     now = [100.0]
     for module in (periodic, timers):
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: now[0]))

@@ -1,4 +1,4 @@
-"""What of a runtime_env is sent, and under which names."""
+"""Tests how the requirements of a runtime_env are read before they are uploaded."""
 
 from typing import Any, cast
 
@@ -8,18 +8,18 @@ from zray.client.runtime_env_upload import upload
 from zray.errors import RuntimeEnvSetupError
 
 NOBODY = cast(Any, None)
-"""No runtime: requirements are words."""
+"""No runtime is needed, because these requirements upload no files."""
 
 
 def listed(packages):
     return upload(NOBODY, {"uv": {"packages": packages}})["uv"]["packages"]
 
 
-def test_requirements_come_from_a_file_as_editors_save_it(tmp_path):
+def test_a_requirements_file_may_use_common_encodings(tmp_path):
     path = tmp_path / "requirements.txt"
     path.write_bytes("\ufeff# mine\r\nnumpy>=1\u00a0 # arrays\r\nurl/#sha256=1\r\n".encode())
     assert listed(str(path)) == ["numpy>=1", "url/#sha256=1"]
-    path.write_text("numpy", encoding="utf-16")  # As `pip freeze >` in PowerShell saves it.
+    path.write_text("numpy", encoding="utf-16")  # PowerShell's `pip freeze >` writes UTF-16.
     assert listed(str(path)) == ["numpy"]
     path.write_bytes(b"# coding: latin-1\nnumpy # \xe9")
     assert listed(str(path)) == ["numpy"]
@@ -30,7 +30,7 @@ def test_requirements_come_from_a_file_as_editors_save_it(tmp_path):
         listed(str(tmp_path))
 
 
-def test_files_that_requirements_name_are_sent_with_them(tmp_path, monkeypatch):
+def test_included_requirements_files_are_expanded(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "more").mkdir()
     (tmp_path / "all.txt").write_text(

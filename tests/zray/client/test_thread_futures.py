@@ -1,8 +1,4 @@
-"""Futures of concurrent.futures: who sends what they wait for.
-
-What    future_of() over a scripted client.
-Never   opens a socket.
-"""
+"""Tests when concurrent.futures futures flush their submissions, with a fake client."""
 
 from __future__ import annotations
 
@@ -16,7 +12,7 @@ from zray.client.thread_futures import future_of
 
 
 class Client(AllParts):
-    """One that counts when it sends, and whose outcomes come when it does."""
+    """A fake client that counts flushes and completes its futures on each one."""
 
     def __init__(self) -> None:
         self.hooks = Hooks()
@@ -46,7 +42,7 @@ class Client(AllParts):
         return int(ref.key)
 
 
-def test_many_futures_send_nothing_until_somebody_waits_for_one() -> None:
+def test_futures_do_not_flush_until_one_is_waited_for() -> None:
     client = Client()
     futures = [future_of(cast("Any", SimpleNamespace(client=client, key=key))) for key in range(9)]
     assert (client.armed, client.sent) == (9, 0)

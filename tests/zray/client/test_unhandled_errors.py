@@ -1,4 +1,4 @@
-"""What is printed of errors that nobody asked for: once a kind, with a count, and no noise."""
+"""Tests the printing of unhandled errors: once per kind, with a count."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def left(*found: bytes, was_raised: bool = False) -> list[tuple[str, bytes, bool
     return [("1d", each, was_raised) for each in found]
 
 
-def test_alike_errors_are_told_once_and_counted(capsys):
+def test_similar_errors_are_printed_once_and_counted(capsys):
     told = UnhandledErrorLog()
     told.log(left(*(raised(ValueError(f"number {n}")) for n in range(42))), 0.0)
     err = capsys.readouterr().err
@@ -38,7 +38,7 @@ def test_another_type_or_function_is_another_kind(capsys):
     assert capsys.readouterr().err.count("unhandled error") == 3
 
 
-def test_those_that_come_later_are_counted_at_times_and_at_the_end(capsys):
+def test_later_repeats_are_summarized_periodically_and_at_exit(capsys):
     told = UnhandledErrorLog()
     one = raised(ValueError("again"))
     told.log(left(one), 0.0)
@@ -54,7 +54,7 @@ def test_those_that_come_later_are_counted_at_times_and_at_the_end(capsys):
     assert capsys.readouterr().err == f"zray: … and 1 more like it: {headline}\n"
 
 
-def test_a_death_is_told_once_and_not_where_a_call_has_raised_it(capsys):
+def test_an_actor_death_is_printed_once_unless_a_call_has_raised_it(capsys):
     told = UnhandledErrorLog()
     died = raised(errors.ActorDiedError("its worker died"))
     told.log(left(died, was_raised=True), 0.0)
@@ -72,14 +72,14 @@ def test_a_death_is_told_once_and_not_where_a_call_has_raised_it(capsys):
         errors.ActorPlacementGroupRemovedError("its placement group was removed"),
     ],
 )
-def test_what_was_meant_is_not_told(capsys, error):
+def test_intentional_errors_are_not_printed(capsys, error):
     told = UnhandledErrorLog()
     told.log(left(raised(error)), 0.0)
     told.close()
     assert capsys.readouterr().err == ""
 
 
-def test_the_class_of_an_exception_is_not_asked(capsys):
+def test_the_exception_is_not_unpickled_for_printing(capsys):
     class Loud(Exception):
         def __setstate__(self, state):
             print("it was unpickled")
@@ -92,6 +92,6 @@ def test_the_class_of_an_exception_is_not_asked(capsys):
     assert "raised Loud: here" in err
 
 
-def test_bytes_that_are_no_error_are_told_as_such(capsys):
+def test_a_garbled_error_is_reported_as_garbled(capsys):
     UnhandledErrorLog().log(left(b"\2garbage"), 0.0)
     assert "arrived garbled" in capsys.readouterr().err

@@ -1,8 +1,6 @@
-"""Waits for some of many refs: what they return, and how often they look.
+"""Tests the results and the cost of wait() and as_completed(), with a scripted session.
 
-What    split() and Arrivals over a real session whose messages a scripted client hands in one by
-        one. Costs are counted in looks at outcomes, not in seconds.
-Never   opens a socket.
+Cost is measured in lookups of results, not in seconds.
 """
 
 from __future__ import annotations
@@ -31,7 +29,7 @@ THEIRS = b"another!" + bytes(7) + b"\1"
 
 
 class Looks(dict[Key, bytes]):
-    """Outcomes, and how often somebody looked at one."""
+    """A result table that counts its lookups."""
 
     count = 0
 
@@ -45,7 +43,7 @@ class Looks(dict[Key, bytes]):
 
 
 class Client(AllParts):
-    """A session to which the messages of ``inbox`` come one at a time, while somebody waits."""
+    """A session that handles the messages in ``inbox`` one at a time during a wait."""
 
     def __init__(self) -> None:
         self.session = Session(ME, NODE, lambda what, _reason: b"\x02" + what.encode())
@@ -115,7 +113,7 @@ def test_the_first_ready_ones_are_returned_in_order(client: Any) -> None:
     assert split(client, list(refs), _keys(refs), [], 3, None)[0] == refs[1:6:2]
 
 
-def test_a_wait_whose_time_is_over_returns_what_is_there(client: Any) -> None:
+def test_a_wait_that_times_out_returns_the_ready_refs(client: Any) -> None:
     refs = client.submit(5)
     _arrive(client, refs[3:4])
     ready, others = split(client, list(refs), _keys(refs), [], 2, 0.1)
@@ -148,7 +146,7 @@ def test_arrivals_come_in_the_order_of_their_outcomes(client: Any) -> None:
     arrivals.close()
 
 
-def test_arrivals_hold_no_ref_that_was_taken(client: Any) -> None:
+def test_arrivals_release_each_ref_that_was_taken(client: Any) -> None:
     refs = client.submit(3)
     keys = _keys(refs)
     arrivals = CompletionQueue(client)
@@ -162,10 +160,8 @@ def test_arrivals_hold_no_ref_that_was_taken(client: Any) -> None:
 
 
 @pytest.mark.parametrize("count", [500, 4_000])
-def test_each_of_many_results_is_looked_at_a_bounded_number_of_times(
-    client: Any, count: int
-) -> None:
-    """as_completed over n refs cost n looks for each message: 9 s for 10 000."""
+def test_each_result_is_looked_up_a_bounded_number_of_times(client: Any, count: int) -> None:
+    """Regression: as_completed over n refs did n lookups per message, 9 s for 10 000 refs."""
     refs = client.submit(count)
     arrivals = CompletionQueue(client)
     client.results.count = 0
@@ -179,7 +175,7 @@ def test_each_of_many_results_is_looked_at_a_bounded_number_of_times(
     arrivals.close()
 
 
-def test_a_wait_for_many_looks_at_all_refs_only_twice(client: Any) -> None:
+def test_a_wait_for_many_refs_takes_a_linear_number_of_lookups(client: Any) -> None:
     refs = client.submit(1_000)
     client.results.count = 0
     _arrive(client, refs[:900])
@@ -188,7 +184,7 @@ def test_a_wait_for_many_looks_at_all_refs_only_twice(client: Any) -> None:
     assert client.results.count <= 8 * 1_000
 
 
-def test_what_only_the_node_knows_is_asked_for_and_awaited(client: Any) -> None:
+def test_a_borrowed_ref_is_located_through_the_node(client: Any) -> None:
     client.session.references.restore(THEIRS)
     ref: ObjectRef[Any] = ObjectRef(client, THEIRS)
     ready, _others = split(client, [ref], [THEIRS], [], 1, 0.1)
@@ -200,7 +196,7 @@ def test_what_only_the_node_knows_is_asked_for_and_awaited(client: Any) -> None:
     assert split(client, [ref], [THEIRS], [], 1, 0.1)[0] == [ref]
 
 
-def test_a_watch_that_is_closed_is_forgotten(client: Any) -> None:
+def test_a_closed_watch_is_removed(client: Any) -> None:
     refs = client.submit(2)
     split(client, list(refs), _keys(refs), [], 1, 0.0)
     arrivals = CompletionQueue(client)
@@ -213,9 +209,7 @@ def test_a_watch_that_is_closed_is_forgotten(client: Any) -> None:
 
 
 @pytest.mark.parametrize("num_returns", [1, 2, 5])
-def test_a_short_look_at_a_few_refs_finds_what_a_long_one_does(
-    client: Any, num_returns: int
-) -> None:
+def test_the_fast_path_gives_the_result_of_the_general_path(client: Any, num_returns: int) -> None:
     refs = client.submit(20)
     _arrive(client, refs[1:12:2])
     while client.inbox:
@@ -224,14 +218,14 @@ def test_a_short_look_at_a_few_refs_finds_what_a_long_one_does(
     assert found == split(client, list(refs), _keys(refs), [], num_returns, None)
 
 
-def test_a_short_look_leaves_alone_what_takes_a_long_one(client: Any) -> None:
+def test_the_fast_path_declines_other_cases_without_side_effects(client: Any) -> None:
     refs = client.submit(4)
     _arrive(client, refs[:2])
     while client.inbox:
         client.read()
     ended: Any = ObjectRef(Client(), refs[0].key)  # type: ignore[arg-type]
     for given, num_returns in (
-        (refs, 3),  # Not here yet.
+        (refs, 3),  # Not ready yet.
         ([refs[0], refs[0]], 1),
         ([refs[0], object()], 1),
         ([ended, refs[0]], 1),

@@ -1,8 +1,4 @@
-"""Who may look at the page: each way in that is closed, by the head of a request.
-
-What    Guard with requests as browsers send them.
-Never   opens a socket.
-"""
+"""Tests the dashboard's checks of the token, Host header, method and fetch metadata."""
 
 import pytest
 
@@ -37,18 +33,18 @@ def test_data_needs_the_token_and_files_do_not():
         *("localhost:6390/page.js?", "localhost/page.js", "localhost:6390@evil.example", "[::1"),
     ],
 )
-def test_another_name_that_leads_here_is_refused_even_with_the_token(host):
+def test_a_foreign_host_header_is_rejected_even_with_the_token(host):
     assert refused("/live", SHOWN, host=host) == 421
     assert refused("/", host=host) == 421
 
 
-def test_names_are_told_from_ports_and_two_of_them_are_none():
+def test_the_port_is_ignored_and_duplicate_host_headers_are_rejected():
     for host in ("localhost:6390", "LOCALHOST", "[::1]:6390", "[::1]"):
         assert refused("/live", SHOWN, host=host) == 0
     assert refused("/live", SHOWN, ("host", "evil.example")) == 421
 
 
-def test_served_for_others_any_address_will_do_but_no_strange_name():
+def test_a_wildcard_bind_accepts_any_ip_address_but_no_unknown_name():
     for host in ("10.0.0.7:6390", "[fd00::7]:6390", "box.example"):
         assert refused("/live", SHOWN, host=host, guard=EVERYWHERE) == 0
     assert refused("/live", SHOWN, host="evil.example", guard=EVERYWHERE) == 421
@@ -60,7 +56,7 @@ def test_only_get_and_head_are_served(method):
     assert refused("/live", SHOWN, method="HEAD") == 0
 
 
-def test_other_sites_may_link_to_the_page_and_get_nothing_else():
+def test_other_sites_may_only_link_to_the_dashboard():
     other, visit = ("sec-fetch-site", "cross-site"), ("sec-fetch-dest", "document")
     assert refused("/", other, visit) == 0
     assert refused("/page.js", other, ("sec-fetch-dest", "script")) == 403
@@ -68,7 +64,7 @@ def test_other_sites_may_link_to_the_page_and_get_nothing_else():
     assert refused("/live", ("sec-fetch-site", "same-site"), SHOWN) == 403
 
 
-def test_the_page_is_in_no_frame():
+def test_the_dashboard_cannot_be_framed():
     for site in ("cross-site", "same-origin"):
         assert refused("/", ("sec-fetch-site", site), ("sec-fetch-dest", "iframe")) == 403
     assert "frame-ancestors 'none'" in HEADERS["content-security-policy"]

@@ -1,8 +1,4 @@
-"""What /metrics makes of what nodes say of programs' own figures.
-
-What    own() with rows as nodes have them, as text that Prometheus reads.
-Never   asks a node.
-"""
+"""Tests how /metrics merges the user metrics of nodes into Prometheus text."""
 
 import math
 import shutil
@@ -24,14 +20,14 @@ def lines(*nodes):
     return [line for line in text.splitlines() if not line.startswith("#")]
 
 
-def test_counters_of_nodes_are_summed_and_of_gauges_the_latest_counts():
+def test_counters_are_summed_across_nodes_and_the_latest_gauge_wins():
     one = [[COUNTER, "seen", "", [], [], [1.0], 5.0], [GAUGE, "last", "", [], [], [7.0], 5.0]]
     other = [[COUNTER, "seen", "", [], [], [2.0], 4.0], [GAUGE, "last", "", [], [], [3.0], 4.0]]
     expected = ["zray_seen_total 3.0", "zray_last 7.0"]
     assert lines(one, other) == lines(other, one) == expected, "whoever answers first"
 
 
-def test_a_metric_that_has_got_other_tags_keeps_the_series_apart():
+def test_a_metric_with_changed_tags_keeps_separate_series():
     before = [COUNTER, "seen", "", [], [], [1.0], 1.0]
     after = [[COUNTER, "seen", "", [["kind", kind]], [], [2.0], 2.0] for kind in "ab"]
     assert lines([before, *after]) == [
@@ -41,7 +37,7 @@ def test_a_metric_that_has_got_other_tags_keeps_the_series_apart():
     ]
 
 
-def test_a_histogram_that_has_got_other_boundaries_is_there_once():
+def test_a_histogram_with_changed_boundaries_appears_once():
     before = [HISTOGRAM, "sizes", "", [], [5.0], [1.0, 1.0, 9.0], 1.0]
     after = [HISTOGRAM, "sizes", "", [], [10.0], [1.0, 0.0, 3.0], 2.0]
     for rows in ([before, after], [after, before]):
@@ -53,7 +49,7 @@ def test_a_histogram_that_has_got_other_boundaries_is_there_once():
         ]
 
 
-def test_no_sum_falls_when_a_node_leaves_or_says_nothing():
+def test_a_counter_does_not_decrease_when_a_node_leaves_or_is_silent():
     growing = MonotonicCounters()
 
     def told(*counts, is_whole=True):
@@ -106,7 +102,7 @@ def checked(rows):
     return found
 
 
-def test_no_name_of_a_user_clashes_with_another():
+def test_user_metric_names_never_clash():
     names = ["actors", "user_actors", "total", "x", "x_total", "x_count", "x_sum", "x_bucket"]
     rows = [row(kind, name) for kind in (GAUGE, COUNTER) for name in names]
     for some in (rows, [*rows, row(HISTOGRAM, "x"), row(HISTOGRAM, "actors")]):

@@ -1,8 +1,4 @@
-"""What the page's process answers, without a port: the application is called as a server calls it.
-
-What    Files, headers, the bound on viewers, a node that is gone.
-Never   opens a socket.
-"""
+"""Tests the dashboard's routes by calling the ASGI application directly."""
 
 import asyncio
 
@@ -21,7 +17,7 @@ TOKEN = "right"
 
 
 class Viewers:
-    """As many as somebody says."""
+    """A fake set of subscribers with a given size."""
 
     def __init__(self, count):
         self.is_full = count >= VIEWERS_MAX
@@ -58,7 +54,7 @@ def ask(path, *, viewers=0, metrics=gone, shows=TOKEN):
     return sent[0]["status"], found, body.decode()
 
 
-def test_files_are_given_to_everybody_with_the_headers_that_guard_them():
+def test_static_files_need_no_token_and_have_security_headers():
     for path in FILES:
         status, headers, body = ask(path, shows="wrong")
         assert status == 200
@@ -68,23 +64,24 @@ def test_files_are_given_to_everybody_with_the_headers_that_guard_them():
     assert ask("/elsewhere")[0] == 404
 
 
-def test_one_viewer_too_many_is_told_so():
+def test_a_viewer_over_the_limit_gets_503():
     assert ask("/live", viewers=VIEWERS_MAX - 1)[::2] == (200, "data: {}\n\n")
     status, _headers, body = ask("/live", viewers=VIEWERS_MAX)
     assert status == 503
     assert str(VIEWERS_MAX) in body
 
 
-def test_metrics_of_a_node_that_is_gone_are_an_error_with_the_reason():
+def test_metrics_of_a_dead_node_are_an_error_with_the_reason():
     assert ask("/metrics")[::2] == (503, "no node answers there\n")
     assert ask("/metrics", metrics=lambda: (b"zray_nodes 1\n", "text/plain"))[2] == "zray_nodes 1\n"
 
 
-def test_the_page_asks_for_nothing_from_elsewhere():
+def test_the_dashboard_loads_no_external_resources():
     folder = routes.Path(routes.__file__).parent
     for name, _kind in FILES.values():
         text = (folder / name).read_text(encoding="utf-8")
-        text = text.replace("http://www.w3.org/", "")  # Names of SVG, which nobody fetches.
+        # XML namespace names, which are never fetched.
+        text = text.replace("http://www.w3.org/", "")
         assert "http:" not in text
         assert "https:" not in text
         assert "innerHTML" not in text

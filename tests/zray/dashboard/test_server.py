@@ -1,8 +1,4 @@
-"""How the page's process begins: its token, its certificate, its port.
-
-What    serve() as the command calls it, up to where it refuses.
-Never   serves, or opens a port.
-"""
+"""Tests the dashboard's token file and its startup checks."""
 
 import pytest
 
@@ -14,7 +10,7 @@ from zray import errors
 from zray.dashboard.server import TOKEN_FILE, load_token, serve
 
 
-def test_a_token_stays_and_an_empty_file_is_none(tmp_path):
+def test_the_token_is_reused_unless_its_file_is_empty(tmp_path):
     made = load_token(str(tmp_path))
     assert len(made) >= 32
     assert load_token(str(tmp_path)) == made
@@ -32,7 +28,7 @@ def test_a_token_stays_and_an_empty_file_is_none(tmp_path):
         ({"certificate": None, "key": None, "port": 70_000}, "up to 65535"),
     ],
 )
-def test_what_cannot_be_served_is_said_before_the_address_is(tmp_path, options, message):
+def test_invalid_options_fail_before_the_address_is_printed(tmp_path, options, message):
     given = {"port": 0, "host": "127.0.0.1", **options}
     with pytest.raises(errors.ZrayError, match=message):
         serve(str(tmp_path), on_listening=pytest.fail, **given)

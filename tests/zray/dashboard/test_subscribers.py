@@ -1,8 +1,4 @@
-"""Who looks at the page, and what that costs the node: nothing where nobody does.
-
-What    Viewers over a source that counts its questions, in an event loop.
-Never   opens a socket, or waits for a second: rounds are short here.
-"""
+"""Tests how the dashboard polls the node for its subscribers, with a fake source."""
 
 import asyncio
 import json
@@ -18,7 +14,7 @@ LIMIT_S = 10
 
 
 class Source:
-    """A node without anything, that may be made to stand still or to be gone."""
+    """An empty fake node that can stall or fail."""
 
     def __init__(self):
         self.looks = self.closed = 0
@@ -65,7 +61,7 @@ def within_limit(story):
     asyncio.run(asyncio.wait_for(story(), LIMIT_S))
 
 
-def test_nobody_looks_and_nothing_is_asked():
+def test_the_node_is_not_polled_without_subscribers():
     source = Source()
 
     async def story():
@@ -91,7 +87,7 @@ def test_nobody_looks_and_nothing_is_asked():
     within_limit(story)
 
 
-def test_who_looks_is_let_go_when_the_page_ends():
+def test_subscribers_are_disconnected_at_shutdown():
     async def story():
         seen = Subscribers(Source())
         quick, slow = seen.messages(), seen.messages()
@@ -105,7 +101,7 @@ def test_who_looks_is_let_go_when_the_page_ends():
     within_limit(story)
 
 
-def test_a_round_is_for_all_and_a_slow_reader_misses_some_and_then_gets_all_again():
+def test_subscribers_share_one_poll_and_a_slow_one_is_resynchronized():
     source = Source()
 
     async def story():
@@ -124,7 +120,7 @@ def test_a_round_is_for_all_and_a_slow_reader_misses_some_and_then_gets_all_agai
     within_limit(story)
 
 
-def test_a_node_that_stands_still_or_is_gone_is_told_of_until_it_answers():
+def test_a_stalled_or_dead_node_is_reported_until_it_answers():
     source = Source()
 
     async def story():
@@ -149,8 +145,8 @@ def test_a_node_that_stands_still_or_is_gone_is_told_of_until_it_answers():
     within_limit(story)
 
 
-def test_a_node_that_stood_still_for_long_is_asked_again_soon(monkeypatch):
-    monkeypatch.setattr(subscribers, "_DUTY_CYCLE_MAX", 1e-9)  # As if it had been days.
+def test_polling_resumes_soon_after_a_long_stall(monkeypatch):
+    monkeypatch.setattr(subscribers, "_DUTY_CYCLE_MAX", 1e-9)  # As if the stall had lasted for days.
     monkeypatch.setattr(subscribers, "PAUSE_S_MAX", 0.001)
 
     async def story():

@@ -1,8 +1,4 @@
-"""What the page shows, from answers of a node that are made up.
-
-What    Picture and Spans: sums, rates, reasons, bounds; what a browser gets of a huge cluster.
-Never   asks a node.
-"""
+"""Tests the dashboard's view model with made-up replies from a node."""
 
 import json
 
@@ -56,7 +52,7 @@ def found():
     }
 
 
-def test_a_function_has_what_ended_what_runs_and_what_waits(found):
+def test_a_function_row_has_done_running_and_waiting_counts(found):
     found["functions"] = rows(function("f", 10, 2, 5.0))
     found["live"] = {
         "counts": [
@@ -74,7 +70,7 @@ def test_a_function_has_what_ended_what_runs_and_what_waits(found):
     assert (second["name"], second["waiting"]) == ("g", 1)
 
 
-def test_rates_and_shares_come_from_two_rounds(found):
+def test_rates_and_utilization_come_from_two_polls(found):
     picture = ViewModel()
     found["functions"] = rows(function("f", 100))
     sections, _spans = picture.sections(found, 10.0)
@@ -88,7 +84,7 @@ def test_rates_and_shares_come_from_two_rounds(found):
     assert (picture.history[-1]["cpus"], picture.history[-1]["memory"]) == (3.0, 5)
 
 
-def test_who_waits_for_long_is_asked_about_and_has_a_reason(found):
+def test_a_long_wait_is_queried_and_shown_with_its_reason(found):
     picture = ViewModel()
     found["live"] = {
         "counts": [[["f", "NORMAL_TASK", "PENDING_NODE_ASSIGNMENT"], 3]],
@@ -115,14 +111,14 @@ def test_errors_of_the_last_minute_are_counted_and_older_ones_are_not(found):
     found |= {"errors": rows({"count": 9, "last_time_ms": 256_000}), "error_counts": [[group, 9]]}
     picture.sections(found, 256.0)
     assert picture.history[-1]["errors"] == 4
-    # One of a kind that was not among the newest rows until now, and had been raised often.
+    # A frequent kind of error that was not among the newest rows until now.
     found["errors"] = rows({"count": 900, "last_time_ms": 257_000}, is_cut=True)
     found["error_counts"] = [[group, 10]]
     picture.sections(found, 257.0)
     assert picture.history[-1]["errors"] == 5
 
 
-def test_what_was_seen_before_a_pause_is_not_of_the_last_minute(found):
+def test_counts_from_before_a_pause_do_not_enter_the_last_minute(found):
     picture = ViewModel()
     waits = [["f", "NORMAL_TASK", "PENDING_ARGS_AVAIL"], 1]
     found["live"] = {"counts": [waits], "oldest": [[None, "1"]]}
@@ -135,7 +131,7 @@ def test_what_was_seen_before_a_pause_is_not_of_the_last_minute(found):
     assert (last["rate"], last["errors"]) == (None, 0)
 
 
-def test_spans_are_by_one_clock_and_old_ones_go():
+def test_spans_are_corrected_for_clock_skew_and_old_ones_expire():
     spans = Spans()
     new = spans.add_events({NODE: [ran(103.0)], "bb": [ran(100.0, failed=True)]}, {NODE: 4.0})
     assert [(span[2], span[5]) for span in new] == [(99.0, 0), (100.0, 1)]
@@ -146,7 +142,7 @@ def test_spans_are_by_one_clock_and_old_ones_go():
     assert len(spans.recent) == 1
 
 
-def test_a_message_of_a_huge_cluster_is_below_a_mebibyte_and_its_counts_are_whole(found):
+def test_the_message_for_a_huge_cluster_is_under_a_mebibyte_with_exact_counts(found):
     found["status"]["nodes"] = [node(f"{number:016x}") for number in range(1000)]
     found["status"]["status_of"] = {}
     found["functions"] = rows(*(function("f" * 100 + str(n), n) for n in range(5000)))

@@ -1,8 +1,4 @@
-"""What is called in process(): in order, one by one, whoever raises.
-
-What    Callbacks alone; a turn is as long as the test says.
-Never   opens a socket.
-"""
+"""Tests the order, time budget and error handling of the callbacks that process() runs."""
 
 from __future__ import annotations
 
@@ -15,7 +11,7 @@ import pytest
 from zray.embedding.callbacks import Callbacks
 
 OVER = -math.inf
-"""The end of a turn that has none left for a second call."""
+"""A deadline that has passed, so only one callback runs."""
 
 
 @pytest.fixture
@@ -28,7 +24,7 @@ def callbacks(woken: list[None]) -> Callbacks:
     return Callbacks(lambda: woken.append(None))
 
 
-def test_calls_are_made_in_order_and_a_turn_that_is_over_leaves_the_rest(callbacks, woken):
+def test_callbacks_run_in_order_and_the_deadline_defers_the_rest(callbacks, woken):
     called: list[int] = []
     for n in range(3):
         callbacks.call_soon(called.append, n)
@@ -39,7 +35,7 @@ def test_calls_are_made_in_order_and_a_turn_that_is_over_leaves_the_rest(callbac
     assert (called, len(callbacks)) == ([0, 1, 2], 0)
 
 
-def test_one_that_raises_is_logged_and_one_that_ends_the_program_is_not_held_up(callbacks, caplog):
+def test_an_exception_is_logged_and_system_exit_propagates(callbacks, caplog):
     called: list[int] = []
     callbacks.call_soon([].pop)
     callbacks.call_soon(called.append, 1)
@@ -53,7 +49,7 @@ def test_one_that_raises_is_logged_and_one_that_ends_the_program_is_not_held_up(
     assert called == [1, 2]
 
 
-def test_a_callback_has_the_context_of_who_has_asked_for_it_and_a_name(callbacks):
+def test_a_callback_has_the_context_of_its_submitter_and_a_name(callbacks):
     name: ContextVar[str] = ContextVar("name", default="none")
     seen: list[tuple[str, str | None]] = []
 
@@ -70,7 +66,7 @@ def test_a_callback_has_the_context_of_who_has_asked_for_it_and_a_name(callbacks
     assert callbacks.running is None
 
 
-def test_who_watches_is_called_once_when_it_is_so_or_at_the_end(callbacks):
+def test_a_watcher_is_called_once_when_its_condition_holds_or_on_clear(callbacks):
     here: list[int] = []
     told: list[str] = []
     callbacks.call_when(lambda: bool(here), lambda: told.append("it is here"))
@@ -85,7 +81,7 @@ def test_who_watches_is_called_once_when_it_is_so_or_at_the_end(callbacks):
     assert told == ["it is here", "the end"]
 
 
-def test_who_hands_on_what_has_come_is_called_first_in_each_turn(callbacks):
+def test_the_first_hook_runs_first_in_each_iteration(callbacks):
     called: list[str] = []
     callbacks.after_read = lambda: called.append("first")
     callbacks.call_soon(called.append, "soon")

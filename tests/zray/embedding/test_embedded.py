@@ -1,8 +1,4 @@
-"""One turn of a session that a program's loop drives: what it looks at, and how often.
-
-What    Embedded on descriptors of its own, with a client that does as the test says.
-Never   starts a node.
-"""
+"""Tests what one process() call of an embedded session polls, with a fake client."""
 
 from __future__ import annotations
 
@@ -18,7 +14,7 @@ from zray.net.wakeup_fd import WakeupFd
 
 
 class _Lifeline(WakeupFd):
-    """What the node says comes this way."""
+    """A fake control channel."""
 
     __slots__ = ("socket",)
 
@@ -28,7 +24,7 @@ class _Lifeline(WakeupFd):
 
 
 class Client(AllParts):
-    """A session in whose inbox there is always one more message."""
+    """A fake client that always has one more message to read."""
 
     def __init__(self) -> None:
         self.wakeup, self.messages, self.control = WakeupFd(), WakeupFd(), _Lifeline()
@@ -57,7 +53,7 @@ class Client(AllParts):
     def sleep_ms(self) -> None: ...
 
 
-def test_a_line_of_calls_does_not_keep_away_what_the_node_says() -> None:
+def test_a_stream_of_calls_does_not_starve_the_control_channel() -> None:
     client: Any = Client()
     embedded = Embedded(client)
     embedded.process()
@@ -67,7 +63,7 @@ def test_a_line_of_calls_does_not_keep_away_what_the_node_says() -> None:
     assert client.read > read, "calls are read all the while"
 
 
-def test_what_is_due_in_time_is_looked_at_soon_after_calls_that_came_one_by_one() -> None:
+def test_periodic_work_is_deferred_briefly_after_a_single_call() -> None:
     client: Any = Client()
     embedded = Embedded(client)
     embedded.process()

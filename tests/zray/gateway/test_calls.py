@@ -1,8 +1,4 @@
-"""What the gateway does beside the answers that its page shows.
-
-What    Clients that leave, that do not read, and that try names; actors that end.
-Never   opens a socket: World plays the shell.
-"""
+"""Tests the gateway's state machine with departing and slow clients, bad names and deaths."""
 
 from __future__ import annotations
 
@@ -23,7 +19,7 @@ NOTHING = msgpack.packb([])
 
 
 class Shop:
-    """An actor that answers, waits, and makes much."""
+    """A test actor with quick, blocking and large-result methods."""
 
     def __init__(self) -> None:
         self.sold = 0
@@ -67,7 +63,7 @@ def statuses(answers: list[list[bytes]]) -> list[tuple[bytes, bytes]]:
 
 
 def kind(frames: list[bytes]) -> str:
-    """Return the type of the error in an answer."""
+    """Return the error type of a reply."""
     assert frames[2] == b"error", frames
     return str(msgpack.unpackb(frames[3])["type"])
 
@@ -75,7 +71,7 @@ def kind(frames: list[bytes]) -> str:
 # -- clients that leave ----------------------------------------------------------------------------
 
 
-def test_the_calls_of_a_client_that_has_gone_run_for_the_timeout_and_are_cancelled(world: World):
+def test_calls_of_a_departed_client_are_cancelled_after_the_timeout(world: World):
     world.say(TEA, call("shop.wait"))
     world.work()
     world.gateway.on_disconnected(TEA, 100.0)
@@ -88,7 +84,7 @@ def test_the_calls_of_a_client_that_has_gone_run_for_the_timeout_and_are_cancell
     assert not world.got
 
 
-def test_a_call_is_made_although_its_client_has_gone_before_the_actor_was_found(world: World):
+def test_a_call_runs_even_if_its_client_leaves_during_the_actor_lookup(world: World):
     world.say(TEA, call("shop.sell"))
     world.gateway.on_disconnected(TEA, 0.0)
     world.work()
@@ -96,7 +92,7 @@ def test_a_call_is_made_although_its_client_has_gone_before_the_actor_was_found(
     assert not world.got
 
 
-def test_who_comes_after_with_the_same_routing_id_gets_none_of_the_old_answers(world: World):
+def test_a_new_client_with_the_same_routing_id_gets_no_old_replies(world: World):
     world.say(TEA, call("shop.sell"), call("shop.wait", identity=b"2"))
     world.gateway.on_connected(TEA, 1.0)
     world.say(TEA, call("shop.sell", identity=b"2"))
@@ -106,7 +102,7 @@ def test_who_comes_after_with_the_same_routing_id_gets_none_of_the_old_answers(w
     assert not world.running
 
 
-def test_an_answer_that_was_on_its_way_is_not_for_who_takes_the_routing_id(world: World):
+def test_a_queued_reply_is_not_sent_to_a_new_client_with_the_same_routing_id(world: World):
     world.say(TEA, [b"ZR2", b"1", b"", b""])
     world.gateway.on_connected(TEA, 1.0)
     assert world.hear(TEA) == []
@@ -115,7 +111,7 @@ def test_an_answer_that_was_on_its_way_is_not_for_who_takes_the_routing_id(world
 # -- clients that do not read ----------------------------------------------------------------------
 
 
-def test_a_client_that_does_not_read_is_cut_and_the_others_are_answered(world: World):
+def test_a_client_that_does_not_read_is_disconnected_and_others_are_served(world: World):
     world.takes = lambda routing_id: routing_id != TEA
     megabytes = GATEWAY_UNREAD_BYTES_MAX >> 20
     for number in range(megabytes + 3):
@@ -134,7 +130,7 @@ def test_a_client_that_does_not_read_is_cut_and_the_others_are_answered(world: W
     assert statuses(world.hear(TEA)) == [(b"1", b"ok")]
 
 
-def test_a_client_that_reads_again_gets_all_in_order(world: World):
+def test_a_client_that_resumes_reading_gets_all_replies_in_order(world: World):
     room = 2
 
     def takes(_routing_id: bytes) -> bool:
@@ -162,7 +158,7 @@ def test_a_client_that_reads_again_gets_all_in_order(world: World):
     assert [frames[1] for frames in got] == [b"%d" % number for number in range(6)]
 
 
-def test_an_item_waits_while_its_client_has_not_read_all(world: World):
+def test_a_generator_pauses_while_its_client_has_unread_replies(world: World):
     world.say(TEA, call("shop.wait"))
     world.work()
     (running,) = world.running
@@ -173,7 +169,7 @@ def test_an_item_waits_while_its_client_has_not_read_all(world: World):
     assert world.gateway.must_pause(running)
 
 
-def test_items_wait_until_it_is_seen_whether_the_client_reads(world: World):
+def test_a_generator_pauses_after_a_large_item_until_it_is_delivered(world: World):
     world.say(TEA, call("shop.wait"))
     world.work()
     (running,) = world.running
@@ -188,7 +184,7 @@ def test_items_wait_until_it_is_seen_whether_the_client_reads(world: World):
 # -- names -----------------------------------------------------------------------------------------
 
 
-def test_the_log_says_why_a_name_is_refused_and_the_client_hears_one_text(world: World):
+def test_the_log_explains_a_rejected_name_and_the_client_gets_a_uniform_error(world: World):
     texts = set()
     names = [
         "bank.sell",
@@ -210,7 +206,7 @@ def test_the_log_says_why_a_name_is_refused_and_the_client_hears_one_text(world:
         assert reason in log
 
 
-def test_a_name_that_is_no_text_is_refused(world: World):
+def test_a_name_that_is_not_utf8_is_rejected(world: World):
     world.say(TEA, [b"ZR1", b"1", b"\xff\xfe.sell", NOTHING])
     (answer,) = world.hear(TEA)
     assert kind(answer) == "ActorNotFoundError"
@@ -225,39 +221,40 @@ def test_a_client_does_not_fill_the_log(world: World):
     assert world.gateway.refused == {"target": 100, "another protocol": 100}
 
 
-def test_a_member_calls_what_it_is_allowed_and_no_more():
+def test_a_member_can_call_only_allowed_methods():
     shop = Shop()
     exports = Exports(["shop", "bank"], {"till": ["shop.sell"]})
     world = World({"shop": shop}, exports)
     world.gateway.on_connected(TEA, 0.0, member="till")
     world.gateway.on_connected(RICE, 0.0, member="office")
-    for client in (RICE, TEA):  # What one has called before is not open to the other for it.
+    # A method that one member has called must not become available to the other.
+    for client in (RICE, TEA):
         world.say(client, call("shop.much", 1), call("shop.sell", identity=b"2"))
     assert statuses(world.hear(RICE)) == [(b"1", b"ok"), (b"2", b"ok")]
     assert sorted(statuses(world.hear(TEA))) == [(b"1", b"error"), (b"2", b"ok")]
 
 
-def test_one_method_is_exported_alone():
+def test_a_single_method_can_be_exported():
     world = World({"shop": Shop()}, Exports(["shop.sell"]))
     world.say(TEA, call("shop.sell"), call("shop.much", 1, identity=b"2"))
     assert sorted(statuses(world.hear(TEA))) == [(b"1", b"ok"), (b"2", b"error")]
 
 
 @pytest.mark.parametrize("name", ["", "shop.", ".sell", "shop._sell"])
-def test_what_nobody_could_call_is_not_exported(name: str):
+def test_an_uncallable_name_cannot_be_exported(name: str):
     with pytest.raises(errors.OptionError, match="can't be exported"):
         Exports([name])
 
 
-def test_what_is_not_exported_is_not_allowed():
+def test_an_allow_list_can_name_only_exported_actors():
     with pytest.raises(errors.OptionError, match="not exported"):
         Exports(["shop.sell"], {"till": ["bank"]})
 
 
-# -- actors that end, and nodes that do not answer -------------------------------------------------
+# -- dead actors and unavailable nodes -----------------------------------------------------------
 
 
-def test_an_actor_that_has_died_is_looked_for_again(world: World):
+def test_a_dead_actor_is_looked_up_again(world: World):
     world.say(TEA, call("shop.wait"))
     world.work()
     (running,) = world.running
@@ -272,7 +269,7 @@ def test_an_actor_that_has_died_is_looked_for_again(world: World):
     assert world.actors["shop"].sold == 1
 
 
-def test_an_old_death_does_not_make_the_new_actor_unknown():
+def test_a_stale_death_does_not_evict_the_new_actor():
     gateway = Gateway(Exports(["shop"]), timeout_s=60)
     gateway.on_connected(TEA, 0.0)
     gateway.on_messages([[TEA, *call("shop.sell", identity=b"%d" % number)] for number in range(2)])
@@ -291,7 +288,7 @@ def test_an_old_death_does_not_make_the_new_actor_unknown():
     gateway.check()
 
 
-def test_calls_hear_why_the_node_could_not_be_asked():
+def test_a_failed_lookup_is_reported_to_its_calls():
     gateway = Gateway(Exports(["shop"]), timeout_s=60)
     gateway.on_connected(TEA, 0.0)
     gateway.on_messages([[TEA, *call("shop.sell")]])
@@ -303,7 +300,7 @@ def test_calls_hear_why_the_node_could_not_be_asked():
     assert gateway.commands.lookups == ["shop", "shop"], "the next call asks again"
 
 
-def test_a_call_is_cancelled_while_its_actor_is_looked_for():
+def test_a_call_can_be_cancelled_during_the_actor_lookup():
     gateway = Gateway(Exports(["shop"]), timeout_s=60)
     gateway.on_connected(TEA, 0.0)
     gateway.on_messages([[TEA, *call("shop.sell")], [TEA, b"ZR1", b"1", b""]])
@@ -317,12 +314,12 @@ def test_a_call_is_cancelled_while_its_actor_is_looked_for():
 # -- values ----------------------------------------------------------------------------------------
 
 
-def test_an_item_that_is_no_data_ends_its_generator_with_one_error(world: World):
+def test_an_unserializable_item_ends_its_generator_with_one_error(world: World):
     world.say(TEA, call("shop.odd"))
     assert statuses(world.hear(TEA)) == [(b"1", b"item"), (b"1", b"error")]
 
 
-def test_a_generator_is_cancelled_when_nobody_can_read_its_items():
+def test_a_generator_is_cancelled_after_an_unserializable_item():
     gateway = Gateway(Exports(["shop"]), timeout_s=60)
     gateway.on_connected(TEA, 0.0)
     gateway.on_messages([[TEA, *call("shop.odd")]])
@@ -351,7 +348,7 @@ def test_the_arrays_of_a_refused_result_are_not_sent_with_the_error(world: World
         assert len(second) == 5, "one array"
 
 
-def test_more_arrays_than_a_call_takes_are_refused(world: World):
+def test_a_call_with_too_many_arrays_is_rejected(world: World):
     world.say(TEA, [*call("shop.sell"), *[b""] * (GATEWAY_BUFFERS_MAX + 1)])
     (answer,) = world.hear(TEA)
     assert kind(answer) == "SerializationError"
@@ -376,7 +373,7 @@ def test_more_arrays_than_a_call_takes_are_refused(world: World):
     ],
     ids=lambda arguments: repr(arguments[:8]),
 )
-def test_arguments_that_are_none_are_an_error_and_run_nothing(world: World, arguments: bytes):
+def test_malformed_arguments_are_an_error_and_run_nothing(world: World, arguments: bytes):
     world.say(TEA, [b"ZR1", b"1", b"shop.sell", arguments])
     (answer,) = world.hear(TEA)
     assert kind(answer) in ("SerializationError", "TypeError")

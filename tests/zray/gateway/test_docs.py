@@ -1,8 +1,7 @@
-"""docs/reference/gateway.md is the protocol: each row of its tables is played to the machine.
+"""Plays every row of the tables in docs/reference/gateway.md to the gateway's state machine.
 
-What    The actor is made from the page's own code. A row says what a client sends, and all that it
-        gets. The fourth frame is written as what its MessagePack means; … stands for any text.
-Never   has an answer of its own: whoever changes the protocol changes the page.
+The actor is built from the page's code. A row lists what a client sends and every reply that it
+gets. The fourth frame is written as its decoded MessagePack value, and … matches any text.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ CLIENT = b"\0client"
 
 
 class Raw(bytes):
-    """A frame that is not to be packed."""
+    """A frame that is sent without packing."""
 
 
 def ext(code: int, fields: list[Any]) -> msgpack.ExtType:
@@ -52,7 +51,7 @@ WORDS = {
 
 
 def rows(head: str) -> list[tuple[str, str]]:
-    """Return the first two cells of each row of the tables that begin with this word."""
+    """Return the first two cells of each row of the tables with this first heading."""
     found = [
         tuple(cell.strip() for cell in CELLS.split(line)[1:3])
         for name, lines in TABLE.findall(PAGE)
@@ -63,7 +62,7 @@ def rows(head: str) -> list[tuple[str, str]]:
 
 
 def meant(text: str) -> list[tuple[Any, ...]]:
-    """Return the messages of a cell, each as a tuple of what its frames mean."""
+    """Parse a cell into messages, each a tuple of decoded frames."""
     lines = [line for line in text.split("<br>") if line]
     assert all(line[0] == line[-1] == "`" for line in lines), f"{text}: one code span a message"
     texts = [ANY_TEXT.sub("'…'", line[1:-1]) for line in lines]
@@ -71,7 +70,7 @@ def meant(text: str) -> list[tuple[Any, ...]]:
 
 
 def sent(message: tuple[Any, ...]) -> list[list[bytes]]:
-    """Return the frames of a message as a client sends them; of several where ``each`` is in it."""
+    """Encode a message as a client sends it, or as several messages if it uses ``each``."""
     many = next((part for part in message if isinstance(part, range)), None)
     if many is not None:
         every = [[str(n) if part is many else part for part in message] for n in many]
@@ -81,7 +80,7 @@ def sent(message: tuple[Any, ...]) -> list[list[bytes]]:
 
 
 def value_place(message: tuple[Any, ...]) -> int:
-    """Return where the frame with MessagePack is; behind the last one where there is none."""
+    """Return the index of the MessagePack frame, or the number of frames if there is none."""
     at = 1 if message[0] == "" else 0
     return len(message) if message[at].startswith("MDPC") else at + 3
 
@@ -93,7 +92,7 @@ def frame(part: Any, is_value: bool) -> bytes:
 
 
 def read(frames: list[bytes], value_at: int) -> tuple[Any, ...]:
-    """Return what an answer's frames mean."""
+    """Decode the frames of a reply."""
     return tuple(
         msgpack.unpackb(each, strict_map_key=False)
         if at == value_at
@@ -105,7 +104,7 @@ def read(frames: list[bytes], value_at: int) -> tuple[Any, ...]:
 
 
 def fits(got: Any, pattern: Any) -> bool:
-    """Whether an answer is what the page says."""
+    """Return whether a reply matches the page's pattern."""
     if isinstance(pattern, str) and "…" in pattern:
         parts = map(re.escape, pattern.split("…"))
         return isinstance(got, str) and re.fullmatch(".+".join(parts), got, re.DOTALL) is not None
@@ -134,7 +133,7 @@ def ids(cells: list[tuple[str, str]]) -> list[str]:
 
 
 @pytest.mark.parametrize(("sends", "gets"), rows("you send"), ids=ids(rows("you send")))
-def test_a_client_gets_what_the_page_says(world: World, sends: str, gets: str):
+def test_a_client_gets_the_documented_replies(world: World, sends: str, gets: str):
     expected = meant(gets)
     for message in meant(sends):
         world.say(CLIENT, *sent(message))
@@ -149,7 +148,7 @@ def test_a_client_gets_what_the_page_says(world: World, sends: str, gets: str):
 
 
 @pytest.mark.parametrize(("returns", "gets"), rows("a method returns"))
-def test_a_result_becomes_what_the_page_says(world: World, returns: str, gets: str):
+def test_a_result_is_encoded_as_documented(world: World, returns: str, gets: str):
     value = eval(returns.strip("`"), dict(WORDS))
     world.actors["prices"] = type("Any", (), {"__call__": lambda self: value})()
     world.say(CLIENT, [b"ZR1", b"1", b"prices", b"\x90"])
@@ -160,7 +159,7 @@ def test_a_result_becomes_what_the_page_says(world: World, returns: str, gets: s
     assert all(map(fits, answer, pattern)), f"{answer}\nand not\n{pattern}"
 
 
-def test_every_table_of_the_page_is_played_but_the_one_of_frames():
+def test_every_table_except_the_frame_layout_is_tested():
     tables = re.findall(r"^\| (.*?) \|.*\n\| ---", PAGE, re.MULTILINE)
     assert sorted(tables) == ["a method returns", *["you send"] * 4, "| frames"]
     assert len(rows("you send")) > 20

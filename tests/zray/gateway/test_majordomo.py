@@ -1,4 +1,4 @@
-"""Clients of Majordomo at the gateway: what the page's table does not show."""
+"""Tests Majordomo clients of the gateway, beyond the documented examples."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def world() -> World:
     return World({"echo": Echo()}, Exports(["echo", "gone"]))
 
 
-def test_frames_go_both_ways_as_they_are(world: World):
+def test_frames_pass_unchanged_in_both_directions(world: World):
     world.say(b"a", [b"", b"MDPC01", b"echo", b"\0\xff", b""], [b"", b"MDPC01", b"echo", b"2"])
     assert world.hear(b"a") == [
         [b"", b"MDPC01", b"echo", b"\0\xff", b"", b"end"],
@@ -43,7 +43,7 @@ def test_frames_go_both_ways_as_they_are(world: World):
         (b"gone", "ActorNotFoundError"),
     ],
 )
-def test_what_has_no_reply_is_logged_and_not_answered(world: World, service: bytes, says: str):
+def test_an_error_is_logged_and_gets_no_reply(world: World, service: bytes, says: str):
     world.say(b"a", [b"MDPC02", b"\1", service, b"body"])
     assert world.hear(b"a") == []
     assert says in world.notes[-1]
@@ -53,18 +53,18 @@ def test_what_has_no_reply_is_logged_and_not_answered(world: World, service: byt
 @pytest.mark.parametrize(
     "frames", [[b"MDPC01"], [b"MDPC01", b"echo"], [b"MDPC02", b"\2", b"echo", b"1"], [b"MDPC02"]]
 )
-def test_what_is_no_request_is_dropped_and_counted(world: World, frames: list[bytes]):
+def test_a_malformed_request_is_dropped_and_counted(world: World, frames: list[bytes]):
     world.say(b"a", frames)
     assert world.hear(b"a") == []
     assert world.gateway.refused["another protocol"] == 1
 
 
-def test_an_actor_that_is_exported_and_not_there_is_no_service(world: World):
+def test_mmi_reports_404_for_a_missing_exported_actor(world: World):
     world.say(b"a", [b"", b"MDPC01", b"mmi.service", b"gone"])
     assert world.hear(b"a") == [[b"", b"MDPC01", b"mmi.service", b"404"]]
 
 
-def test_what_the_node_can_not_say_is_no_404(world: World):
+def test_mmi_does_not_report_404_for_a_failed_lookup(world: World):
     world.say(b"a", [b"", b"MDPC01", b"mmi.service", b"echo"])
     world.gateway.commands.lookups.clear()
     world.gateway.on_lookup_failed("echo", errors.ClusterError("the GCS does not answer"))

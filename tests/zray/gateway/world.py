@@ -1,8 +1,7 @@
-"""A gateway's machine between clients and plain Python objects, without a socket or a process.
+"""Drives the gateway's state machine with plain Python objects, without sockets.
 
-What    World obeys the machine's commands as its shell would: it finds actors, decodes arguments
-        with the reader of workers, runs methods, and takes the answers.
-Never   waits: a coroutine that does stays open until its call is cancelled.
+World acts as the I/O layer: it looks up actors, decodes arguments as a worker does, runs methods
+and collects replies. A coroutine that blocks stays open until its call is cancelled.
 """
 
 from __future__ import annotations
@@ -19,34 +18,34 @@ from zray.serialization import blob
 
 
 class World:
-    """One gateway; ``actors`` are the objects that live under names."""
+    """One gateway. ``actors`` maps names to objects."""
 
     def __init__(self, actors: dict[str, Any], exports: Exports, *, timeout_s: float = 60) -> None:
         self.actors = actors
         self.gateway = Gateway(exports, timeout_s=timeout_s)
         self.running: dict[Call, Any] = {}
-        """Calls whose methods wait."""
+        """Calls whose coroutines are blocked."""
         self.begun = 0
         self.notes: list[str] = []
         self.cuts: list[bytes] = []
         self.got: dict[bytes, list[list[bytes]]] = {}
-        """Messages that clients have, without the routing id."""
+        """The messages that each client has received, without the routing id."""
         self.takes: Callable[[bytes], bool] = lambda routing_id: True
-        """Whether a client's connection takes another message."""
+        """Whether a client's connection accepts another message."""
 
     def say(self, routing_id: bytes, *messages: list[bytes]) -> None:
-        """A client sends these messages at once."""
+        """Deliver these messages from a client in one batch."""
         if routing_id not in self.gateway.clients:
             self.gateway.on_connected(routing_id, 0.0)
         self.gateway.on_messages([[routing_id, *frames] for frames in messages])
 
     def hear(self, routing_id: bytes) -> list[list[bytes]]:
-        """Return what a client has been sent since the last time, once all has been done."""
+        """Run all pending work, and return the client's new messages."""
         self.work()
         return self.got.pop(routing_id, [])
 
     def work(self) -> None:
-        """Obey until there is nothing more to do."""
+        """Execute the state machine's commands until none are left."""
         gateway, commands = self.gateway, self.gateway.commands
         while commands.lookups or commands.calls or commands.cancels:
             finds, commands.lookups = commands.lookups, []
@@ -72,7 +71,7 @@ class World:
         self.gateway.on_actor_found(name, methods)
 
     def run(self, call: Call, data: bytes) -> None:
-        """Run a method as a worker does, up to where it waits."""
+        """Run a method as a worker does, until it returns or blocks."""
         assert call.method is not None
         try:
             args, kwargs = blob.decode(data)
@@ -91,7 +90,7 @@ class World:
             self.gateway.on_returned(call, value)
 
     def cancel(self, call: Call) -> None:
-        if call in self.running:  # Else it has ended.
+        if call in self.running:  # Otherwise the call has finished.
             self.running.pop(call).close()
             self.gateway.on_failed(call, errors.TaskCancelledError("cancelled while it ran"))
 
@@ -108,7 +107,7 @@ class World:
 
 
 def reported(error: Exception) -> errors.ZrayError:
-    """Return an error of a method as the caller gets it."""
+    """Wrap a method's exception as its caller would receive it."""
     if isinstance(error, errors.ZrayError):
         return error
     return errors.TaskError.from_exception(

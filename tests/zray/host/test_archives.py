@@ -1,4 +1,4 @@
-"""Folders as zip files, and folders again."""
+"""Tests packing directories into zip files and unpacking them."""
 
 import io
 import os
@@ -12,7 +12,7 @@ from zray.host import archives
 
 @pytest.fixture
 def project(tmp_path):
-    """A folder with what is sent, and what is not."""
+    """Return a directory with files to send and files to exclude."""
     folder = tmp_path / "project"
     for name in ("a.py", "inside/b.txt", "inside/c.log", "__pycache__/a.pyc", ".git/config"):
         path = folder / name
@@ -34,7 +34,7 @@ def _packed(contents):
     return file.getvalue()
 
 
-def test_a_folder_goes_without_what_its_owner_ignores(project):
+def test_ignored_and_excluded_files_are_left_out(project):
     found = archives.list_entries(str(project), excludes=["/a.py"])
     assert _names(found) == ["empty/", "inside/b.txt", "inside/c.log", "run.sh"]
     (project / ".gitignore").write_text("empty\n")
@@ -43,7 +43,7 @@ def test_a_folder_goes_without_what_its_owner_ignores(project):
     assert _names(found) == [".gitignore", "a.py", "inside/b.txt", "run.sh"]
 
 
-def test_no_source_of_patterns_includes_what_another_excludes(project):
+def test_no_pattern_source_can_reinclude_what_another_excludes(project):
     (project / ".gitignore").write_text("!*\nrun.sh\n")
     (project / ".rayignore").write_text("!*\n*.log\n")
     (project / "inside" / ".gitignore").write_text("!*\n")
@@ -74,7 +74,7 @@ def test_a_gitignore_can_be_ignored(project, monkeypatch):
     assert "a.py" in _names(archives.list_entries(str(project)))
 
 
-def test_a_link_is_followed_but_not_in_a_circle(project, tmp_path):
+def test_symlinks_are_followed_but_cycles_are_not(project, tmp_path):
     (tmp_path / "elsewhere.txt").write_text("there")
     (project / "linked.txt").symlink_to(tmp_path / "elsewhere.txt")
     (project / "inside" / "back").symlink_to(project)
@@ -83,7 +83,7 @@ def test_a_link_is_followed_but_not_in_a_circle(project, tmp_path):
     assert not any("back" in name for name in found)
 
 
-def test_equal_folders_are_equal_bytes_whenever_they_were_written(project):
+def test_equal_directories_give_equal_bytes_regardless_of_mtime(project):
     before = _packed(archives.list_entries(str(project)))
     os.utime(project / "a.py", (0, 0))
     assert _packed(archives.list_entries(str(project))) == before
@@ -91,7 +91,7 @@ def test_equal_folders_are_equal_bytes_whenever_they_were_written(project):
     assert _packed(archives.list_entries(str(project))) != before
 
 
-def test_a_folder_comes_out_as_it_went_in(project, tmp_path):
+def test_a_directory_round_trips(project, tmp_path):
     data = _packed(archives.list_entries(str(project), inside="module"))
     archives.unpack(io.BytesIO(data), str(tmp_path / "made"))
     made = tmp_path / "made" / "module"
@@ -102,7 +102,7 @@ def test_a_folder_comes_out_as_it_went_in(project, tmp_path):
 
 
 @pytest.mark.parametrize("name", ["../a.txt", "inside/../../a.txt", "/a.txt"])
-def test_an_archive_writes_nothing_outside_its_folder(name, tmp_path):
+def test_an_archive_cannot_write_outside_its_directory(name, tmp_path):
     file = io.BytesIO()
     with zipfile.ZipFile(file, "w") as archive:
         archive.writestr(name, "text")
@@ -111,7 +111,7 @@ def test_an_archive_writes_nothing_outside_its_folder(name, tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_link_in_an_archive_is_a_file(tmp_path):
+def test_a_symlink_in_an_archive_is_unpacked_as_a_file(tmp_path):
     file = io.BytesIO()
     with zipfile.ZipFile(file, "w") as archive:
         link = zipfile.ZipInfo("link")
@@ -122,7 +122,7 @@ def test_a_link_in_an_archive_is_a_file(tmp_path):
     assert not (tmp_path / "made" / "link").is_symlink()
 
 
-def test_too_much_is_refused_with_the_largest_file(project, monkeypatch):
+def test_the_error_for_an_oversized_package_names_the_largest_file(project, monkeypatch):
     monkeypatch.setattr(archives, "ENVIRONMENT_FILES_BYTES_MAX", 30)
     with pytest.raises(RuntimeEnvSetupError, match=r"Package size .*inside/b\.txt"):
         archives.list_entries(str(project))
@@ -133,6 +133,6 @@ def test_too_much_is_refused_with_the_largest_file(project, monkeypatch):
         archives.validate(data, "small.zip")
 
 
-def test_what_is_no_zip_file_is_refused():
+def test_a_file_that_is_not_a_zip_is_rejected():
     with pytest.raises(RuntimeEnvSetupError, match=r"mine\.zip can't be read as a zip file"):
         archives.validate(io.BytesIO(b"no zip file"), "mine.zip")

@@ -1,4 +1,4 @@
-"""Patterns of a .gitignore, judged as git judges them."""
+"""Tests that .gitignore patterns match as they do in git."""
 
 import os
 import shutil
@@ -41,11 +41,11 @@ from zray.host.gitignore import IgnorePatterns
         ("", "a", False, None),
     ],
 )
-def test_a_pattern_means_what_it_means_to_git(pattern, path, is_folder, verdict):
+def test_patterns_match_as_in_git(pattern, path, is_folder, verdict):
     assert IgnorePatterns([pattern]).match(path, is_directory=is_folder) is verdict
 
 
-def test_of_patterns_that_fit_the_last_one_counts():
+def test_the_last_matching_pattern_wins():
     ignored = IgnorePatterns(["*.txt", "!kept.txt"])
     assert ignored.match("a.txt", is_directory=False) is True
     assert ignored.match("kept.txt", is_directory=False) is False
@@ -81,7 +81,7 @@ def kept_by_zray(folder):
 
 @pytest.mark.skipif(shutil.which("git") is None, reason="git is the oracle")
 @pytest.mark.parametrize("inner", [b"", b"!a.log\n/keep.py\n"])
-def test_a_folder_keeps_the_files_that_git_keeps(tmp_path, monkeypatch, inner):
+def test_a_directory_keeps_the_same_files_as_git(tmp_path, monkeypatch, inner):
     for name in [name for name in os.environ if name.startswith("GIT_")]:
         monkeypatch.delenv(name)  # A hook's GIT_DIR would select another repository.
     subprocess.run(["git", "init", "-q", str(tmp_path)], check=True)

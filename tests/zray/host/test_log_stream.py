@@ -1,4 +1,4 @@
-"""The log of a node has a timestamp on each line, and survives a full disk."""
+"""Tests that a node's log timestamps each line and survives a full disk."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ def without_timestamps(text):
     return [re.fullmatch(pattern, line)[1] for line in text.splitlines()]
 
 
-def test_what_a_full_disk_does_not_take_is_lost_and_told_of_when_there_is_room(
+def test_lines_lost_to_a_full_disk_are_reported_once_there_is_space(
     tmp_path: Path,
 ) -> None:
-    # A device that is always full: a limit of this process would hold for its own output as well.
+    # Use /dev/full, because a file size limit would also apply to this process's own output.
     descriptor = os.open("/dev/full", os.O_WRONLY)
     stream = LogStream(descriptor)
     print("lost", file=stream, flush=True)
@@ -42,7 +42,7 @@ def test_what_a_full_disk_does_not_take_is_lost_and_told_of_when_there_is_room(
     os.close(descriptor)
 
 
-def test_it_can_stand_in_for_a_standard_stream(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_log_stream_can_replace_a_standard_stream(monkeypatch: pytest.MonkeyPatch) -> None:
     reader, writer = os.pipe()
     monkeypatch.setattr(sys, "stdout", LogStream(writer))
     print("one", 2, sep="\n", flush=True)

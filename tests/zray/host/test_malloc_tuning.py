@@ -1,7 +1,4 @@
-"""Freed memory stays with the process: the next block of its size costs no page faults.
-
-What    A program of its own, which counts its faults.
-"""
+"""Tests that freed memory is reused without page faults, in a separate process."""
 
 from __future__ import annotations
 
@@ -33,7 +30,7 @@ for count in 20, 400:
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="it is glibc that learns")
-def test_blocks_are_used_again_without_faults() -> None:
+def test_freed_blocks_are_reused_without_faults() -> None:
     kept, given_back = (
         [
             int(line)
@@ -64,7 +61,7 @@ print(int(Path("/proc/self/statm").read_text().split()[1]) * 4096)
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="others have no heaps of 64 MB")
-def test_what_a_thread_has_freed_goes_back() -> None:
+def test_memory_freed_by_a_thread_is_returned_to_the_system() -> None:
     command = [sys.executable, "-c", THREAD]
     used_bytes = int(subprocess.run(command, capture_output=True, check=True).stdout)
     assert used_bytes < 300 << 20, "it had 450 MB"

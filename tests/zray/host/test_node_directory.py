@@ -1,8 +1,4 @@
-"""What a node's directory tells those who come to it.
-
-What    The ids of processes that are to connect; whose the directory has to be.
-Never   starts a node.
-"""
+"""Tests a node's directory: process ids, permissions and the default location."""
 
 from __future__ import annotations
 
@@ -21,7 +17,7 @@ from zray.launch.node_address import check_accessible
 from zray.protocol.ids import node_id, node_of
 
 
-def test_a_process_gets_an_id_of_the_node_that_has_told_of_itself_there(tmp_path: Path) -> None:
+def test_a_new_process_id_encodes_the_node_of_the_directory(tmp_path: Path) -> None:
     node = node_id(b"home")
     (tmp_path / "node.json").write_text(json.dumps({"node": node.hex()}))
     made = {new_process_id(str(tmp_path)) for _ in range(20)}
@@ -31,7 +27,7 @@ def test_a_process_gets_an_id_of_the_node_that_has_told_of_itself_there(tmp_path
 
 
 @pytest.mark.parametrize("said", [None, "", "[]", "{}", '{"node": "xyz"}', '{"node": 7}'])
-def test_where_no_node_has_told_of_itself_the_error_says_what_to_start(
+def test_a_directory_without_a_valid_node_file_suggests_starting_a_node(
     tmp_path: Path, said: str | None
 ) -> None:
     if said is not None:
@@ -41,7 +37,7 @@ def test_where_no_node_has_told_of_itself_the_error_says_what_to_start(
 
 
 def volume(folder: Path, mode: int, *, had_a_node: bool = True) -> Path:
-    """Make a directory as a mounted volume may have it."""
+    """Create a directory with the permissions of a mounted volume."""
     folder.mkdir()
     if had_a_node:
         (folder / "node.lock").touch()
@@ -49,10 +45,10 @@ def volume(folder: Path, mode: int, *, had_a_node: bool = True) -> Path:
     return folder
 
 
-def test_a_nodes_directory_that_a_mount_has_opened_to_a_group_is_closed_again(
+def test_group_access_added_to_a_node_directory_by_a_mount_is_removed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """So does Kubernetes with all that is on a volume, where the pod has an fsGroup."""
+    """Kubernetes adds group access to everything on a volume if the pod has an fsGroup."""
     folder = volume(tmp_path / "node", 0o2770)
     assert prepare(str(folder)) == str(folder)
     assert folder.stat().st_mode & 0o777 == 0o700
@@ -60,7 +56,7 @@ def test_a_nodes_directory_that_a_mount_has_opened_to_a_group_is_closed_again(
 
 
 @pytest.mark.parametrize(("mode", "had_a_node"), [(0o777, True), (0o770, False)])
-def test_what_others_may_have_filled_is_refused(
+def test_a_directory_that_others_may_have_written_to_is_rejected(
     tmp_path: Path, mode: int, had_a_node: bool
 ) -> None:
     folder = volume(tmp_path / "node", mode, had_a_node=had_a_node)
@@ -70,7 +66,7 @@ def test_what_others_may_have_filled_is_refused(
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="only root makes directories of root")
-def test_the_root_of_a_volume_is_refused_with_a_folder_that_is_not(
+def test_the_root_of_a_volume_is_rejected_with_a_suggested_subdirectory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = volume(tmp_path / "volume", 0o2775)
@@ -79,7 +75,7 @@ def test_the_root_of_a_volume_is_refused_with_a_folder_that_is_not(
         prepare(str(folder))
 
 
-def test_a_long_temporary_folder_is_not_where_a_node_that_stays_lies(
+def test_a_persistent_node_avoids_a_long_temporary_directory(
     monkeypatch: pytest.MonkeyPatch, run_folder: Path
 ) -> None:
     monkeypatch.delenv("ZRAY_TMPDIR", raising=False)
@@ -90,7 +86,7 @@ def test_a_long_temporary_folder_is_not_where_a_node_that_stays_lies(
     assert Path(node_directory.default_directory()).parent == Path("/data")
 
 
-def test_the_folder_of_another_user_is_not_said_to_have_no_node(
+def test_the_directory_of_another_user_is_reported_as_inaccessible(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("os.access", lambda path, mode: path != str(tmp_path))
@@ -99,7 +95,7 @@ def test_the_folder_of_another_user_is_not_said_to_have_no_node(
     check_accessible(str(tmp_path / "nothing"))
 
 
-def test_who_joins_leaves_the_directory_of_a_dead_node_to_that(
+def test_a_joining_node_does_not_take_the_directory_of_its_dead_join_target(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("zray.net.addresses._source_address", lambda *_target: "10.0.0.8")

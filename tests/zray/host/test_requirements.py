@@ -1,4 +1,4 @@
-"""Requirements are rewritten by pip's rules for paths, so that another node can install them."""
+"""Tests that local paths in requirements are rewritten by pip's rules, for other nodes."""
 
 import pytest
 
@@ -61,7 +61,7 @@ def test_arguments_of_the_installer_are_rewritten_too(folder):
     assert Requirements().rewrite_arguments(given) == expected
 
 
-def test_only_archives_of_a_find_links_directory_are_sent_whatever_git_ignores(folder):
+def test_a_find_links_directory_sends_only_its_archives_even_if_git_ignores_them(folder):
     (folder / ".gitignore").write_text("*.whl")
     requirements = Requirements(["*.whl"])
     requirements.rewrite_lines(["-f ."])

@@ -1,8 +1,4 @@
-"""What a machine offers, read from machines built out of folders.
-
-What    cgroup v1 and v2, memory, GPUs by the driver's files and by nvidia-smi, and what users say.
-Never   depends on the machine it runs on, except to see that detection works there at all.
-"""
+"""Tests the detection of CPUs, memory and GPUs, with fake cgroup and driver files."""
 
 from __future__ import annotations
 
@@ -28,7 +24,7 @@ def _machine(root: Path, files: dict[str, str]) -> Path:
 
 
 def _gpus(*minors: int, devices: tuple[int, ...] | None = None) -> dict[str, str]:
-    """Files of a driver with these GPUs; only `devices` have a device file."""
+    """Return a driver's files for these GPUs. Only `devices` get a device file."""
     files = {f"dev/nvidia{minor}": "" for minor in (minors if devices is None else devices)}
     for place, minor in enumerate(minors):
         files[f"proc/driver/nvidia/gpus/0000:0{place}:00.0/information"] = (
@@ -37,7 +33,7 @@ def _gpus(*minors: int, devices: tuple[int, ...] | None = None) -> dict[str, str
     return files
 
 
-def test_without_cgroups_the_machine_counts(tmp_path: Path) -> None:
+def test_without_cgroups_the_resources_of_the_machine_count(tmp_path: Path) -> None:
     root = _machine(tmp_path, {})
     assert detect_cpus(root=root, cpu_count=8) == 8
     assert detect_memory_bytes(root=root) == 2048 * MIB
@@ -83,7 +79,7 @@ def test_inside_a_container_the_top_of_the_mounted_tree_counts(tmp_path: Path) -
     assert detect_memory_bytes(root=root) == 32 * MIB
 
 
-def test_a_limit_that_is_none_is_ignored(tmp_path: Path) -> None:
+def test_an_unlimited_cgroup_is_ignored(tmp_path: Path) -> None:
     root = _machine(
         tmp_path,
         {
@@ -97,7 +93,7 @@ def test_a_limit_that_is_none_is_ignored(tmp_path: Path) -> None:
     assert detect_memory_bytes(root=root) == 2048 * MIB
 
 
-def test_there_is_always_one_cpu(tmp_path: Path) -> None:
+def test_at_least_one_cpu_is_detected(tmp_path: Path) -> None:
     root = _machine(
         tmp_path,
         {"proc/self/cgroup": "0::/\n", "sys/fs/cgroup/cpu.max": "20000 100000"},
@@ -105,7 +101,7 @@ def test_there_is_always_one_cpu(tmp_path: Path) -> None:
     assert detect_cpus(root=root, cpu_count=4) == 1
 
 
-def test_odd_files_set_no_limit(tmp_path: Path) -> None:
+def test_malformed_files_set_no_limit(tmp_path: Path) -> None:
     root = _machine(
         tmp_path,
         {
@@ -122,7 +118,7 @@ def test_without_proc_the_system_is_asked_for_memory(tmp_path: Path) -> None:
     assert detect_memory_bytes(root=tmp_path) > 64 * MIB
 
 
-def test_this_machine_has_something() -> None:
+def test_detection_works_on_this_machine() -> None:
     assert 1 <= detect_cpus() <= len(os.sched_getaffinity(0))
     assert detect_memory_bytes() > 64 * MIB
 
@@ -159,7 +155,7 @@ def test_cuda_visible_devices_chooses_and_orders(
     assert detect_gpus(root=root, environ=environ) == expected
 
 
-def test_a_gpu_of_the_host_without_a_device_file_is_not_ours(tmp_path: Path) -> None:
+def test_a_gpu_without_a_device_file_is_not_counted(tmp_path: Path) -> None:
     root = _machine(tmp_path, _gpus(0, 1, 2, devices=(1,)))
     assert detect_gpus(root=root, environ={"PATH": ""}) == ("0",)
 
@@ -171,7 +167,7 @@ def _nvidia_smi(folder: Path, script: str) -> dict[str, str]:
     return {"PATH": str(folder)}
 
 
-def test_nvidia_smi_is_asked_where_the_driver_has_no_files(tmp_path: Path) -> None:
+def test_nvidia_smi_is_used_if_the_driver_has_no_files(tmp_path: Path) -> None:
     environ = _nvidia_smi(tmp_path, "echo GPU-aa; echo GPU-bb")
     assert detect_gpus(root=tmp_path, environ=environ) == ("0", "1")
     environ["CUDA_VISIBLE_DEVICES"] = "GPU-b"
@@ -185,9 +181,7 @@ def test_an_nvidia_smi_that_fails_means_no_gpu(tmp_path: Path) -> None:
     assert detect_gpus(root=tmp_path, environ=environ) == ()
 
 
-def test_an_nvidia_smi_that_hangs_costs_the_time_limit(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_hanging_nvidia_smi_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resources, "GPU_QUERY_TIMEOUT_S", 0.2)
     environ = _nvidia_smi(tmp_path, "exec /bin/sleep 600")
     started = time.monotonic()
@@ -195,7 +189,7 @@ def test_an_nvidia_smi_that_hangs_costs_the_time_limit(
     assert time.monotonic() - started < 10
 
 
-def test_what_is_detected_is_offered(tmp_path: Path) -> None:
+def test_detected_resources_are_offered(tmp_path: Path) -> None:
     root = _machine(tmp_path, _gpus(0, 1))
     found = node_resources(root=root, environ={"PATH": ""}, object_store_bytes=1024 * MIB)
     assert found.total["memory"] == 1024 * MIB * 10_000
@@ -203,7 +197,7 @@ def test_what_is_detected_is_offered(tmp_path: Path) -> None:
     assert (found.total["GPU"], found.gpu_ids) == (20_000, ("0", "1"))
 
 
-def test_what_is_given_wins(tmp_path: Path) -> None:
+def test_given_resources_override_detected_ones(tmp_path: Path) -> None:
     root = _machine(tmp_path, _gpus(0, 1))
     found = node_resources(
         num_cpus=64,
@@ -217,7 +211,7 @@ def test_what_is_given_wins(tmp_path: Path) -> None:
     assert found.gpu_ids == ("0",)
 
 
-def test_gpus_that_are_not_there_can_be_given_for_tests(tmp_path: Path) -> None:
+def test_nonexistent_gpus_can_be_declared_for_tests(tmp_path: Path) -> None:
     root = _machine(tmp_path, {})
     found = node_resources(num_gpus=2, root=root, environ={"PATH": ""})
     assert found.gpu_ids == ("0", "1")
@@ -232,7 +226,7 @@ def test_more_gpus_than_are_visible_are_refused(tmp_path: Path) -> None:
         node_resources(num_gpus=2, root=root, environ=environ)
 
 
-def test_devices_of_other_kinds_are_named_as_their_variable_does(tmp_path: Path) -> None:
+def test_other_accelerators_take_their_ids_from_their_environment_variable(tmp_path: Path) -> None:
     root = _machine(tmp_path, {})
     offered = {"TPU": 2, "HPU": 1, "NPU": 0.5, "disk": 3}
     environ = {"PATH": "", "TPU_VISIBLE_CHIPS": "4, 5,6"}

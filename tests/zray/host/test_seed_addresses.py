@@ -1,4 +1,4 @@
-"""The list of a cluster's voters beside its keys."""
+"""Tests the list of a cluster's voters that is stored beside its keys."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from zray.host.seed_addresses import load, save
 A, B, C, D = (f"tcp://10.0.0.{each}:6380" for each in range(1, 5))
 
 
-def test_who_was_a_voter_once_still_names_the_cluster(tmp_path: Path) -> None:
+def test_a_former_voter_still_identifies_the_cluster(tmp_path: Path) -> None:
     save(str(tmp_path), [A, B])
     save(str(tmp_path), [C, B])
     assert load(str(tmp_path), [A]) == [C, B, A]
@@ -17,7 +17,7 @@ def test_who_was_a_voter_once_still_names_the_cluster(tmp_path: Path) -> None:
     assert len(list(tmp_path.iterdir())) == 1
 
 
-def test_a_list_that_is_none_is_no_list(tmp_path: Path) -> None:
+def test_a_missing_or_malformed_list_is_empty(tmp_path: Path) -> None:
     assert load(str(tmp_path)) == []
     for text in ("{", '{"a": 1}', "3"):
         (tmp_path / "voters.json").write_text(text)

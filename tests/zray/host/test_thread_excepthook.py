@@ -1,7 +1,4 @@
-"""What becomes of a process when one of its threads dies of an error.
-
-What    Programs of their own: those of zray's threads take their process along.
-"""
+"""Tests that an uncaught exception in a zray thread exits the process."""
 
 from __future__ import annotations
 
@@ -28,7 +25,7 @@ print("goes on")
 @pytest.mark.parametrize(
     ("name", "status", "out"), [("zray-io", 70, ""), ("of-the-user", 0, "goes on\n")]
 )
-def test_a_thread_of_zray_takes_its_process_along_and_says_why(
+def test_only_an_exception_in_a_zray_thread_exits_the_process(
     name: str, status: int, out: str
 ) -> None:
     done = subprocess.run(

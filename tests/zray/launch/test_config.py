@@ -1,8 +1,4 @@
-"""Settings: who overrules whom, what is refused and how it is said.
-
-What    Precedence of code, variables and files; every parser; typos; the directory of a node.
-Never   starts a process.
-"""
+"""Tests the precedence, parsing and validation of settings, and node directories."""
 
 from __future__ import annotations
 
@@ -31,7 +27,7 @@ def project(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_code_overrules_variables_and_variables_overrule_the_file(project: Path) -> None:
+def test_code_overrides_variables_and_variables_override_the_file(project: Path) -> None:
     (project / "zray.toml").write_text('num_cpus = 1\nnum_gpus = 2\nnamespace = "file"\n')
     found = _resolve(
         project,
@@ -47,13 +43,13 @@ def test_code_overrules_variables_and_variables_overrule_the_file(project: Path)
     assert found.node() == {"num_cpus": 3, "num_gpus": 1}
 
 
-def test_a_falsy_value_given_in_code_is_given(project: Path) -> None:
+def test_a_falsy_value_given_in_code_overrides_the_file(project: Path) -> None:
     (project / "zray.toml").write_text("num_gpus = 2\nlog_to_driver = true\n")
     found = _resolve(project, {"num_gpus": 0, "log_to_driver": False})
     assert found.values == {"num_gpus": 0, "log_to_driver": False}
 
 
-def test_pyproject_is_read_and_found_from_a_folder_below(project: Path) -> None:
+def test_pyproject_is_found_from_a_subdirectory(project: Path) -> None:
     (project / "pyproject.toml").write_text(
         "[tool.zray]\nnum_cpus = 4\nresources = {license = 2}\n"
     )
@@ -69,7 +65,7 @@ def test_the_search_ends_at_the_root_of_the_repository(project: Path) -> None:
     assert _resolve(inner).values == {}
 
 
-def test_zray_toml_goes_before_pyproject_and_zray_config_before_both(project: Path) -> None:
+def test_zray_config_overrides_zray_toml_which_overrides_pyproject(project: Path) -> None:
     (project / "pyproject.toml").write_text("[tool.zray]\nnum_cpus = 4\n")
     (project / "zray.toml").write_text("num_cpus = 5\n")
     (project / "other.toml").write_text("num_cpus = 6\n")
@@ -130,7 +126,7 @@ def test_an_unknown_key_of_a_file_is_refused_with_a_suggestion(project: Path) ->
     assert str(project / "zray.toml") in str(caught.value)
 
 
-def test_the_users_own_file_is_the_last_to_be_asked(project: Path, tmp_path: Path) -> None:
+def test_the_user_config_file_has_the_lowest_precedence(project: Path, tmp_path: Path) -> None:
     (tmp_path / "zray").mkdir()
     (tmp_path / "zray" / "zray.toml").write_text('num_cpus = 1\nkeys = "mine"\nport = 7\n')
     (project / "zray.toml").write_text("num_cpus = 2\n")
@@ -171,12 +167,12 @@ def test_every_setting_of_a_cluster_is_taken_from_every_layer(
     assert _resolve(project, {name: text}).values == {name: value}
     assert _resolve(project, environ={f"ZRAY_{name.upper()}": text}).values == {name: value}
     (project / "zray.toml").write_text(f'{name} = "{text}"\n')
-    if name != "head":  # In a file it is true or false.
+    if name != "head":  # In a file, head is a boolean.
         assert _resolve(project).values == {name: value}
     assert _resolve(project, {name: text}).is_explicit(name)
 
 
-def test_a_wrong_value_is_refused_even_where_a_stronger_one_hides_it(project: Path) -> None:
+def test_an_invalid_value_is_rejected_even_if_it_is_overridden(project: Path) -> None:
     (project / "zray.toml").write_text("num_cpus = -1\n")
     with pytest.raises(OptionError, match="num_cpus=-1"):
         _resolve(project, {"num_cpus": 1})
@@ -203,14 +199,14 @@ def test_a_file_that_is_not_toml_is_refused(project: Path) -> None:
         ({"runtime_env": {"conda": "x"}}, "pip or uv"),
     ],
 )
-def test_init_refuses_what_it_does_not_honour(options: dict[str, Any], said: str) -> None:
+def test_init_rejects_unsupported_options(options: dict[str, Any], said: str) -> None:
     with pytest.raises(OptionError) as caught:
         zray.init(**options)
     assert said in str(caught.value)
     assert not zray.is_initialized()
 
 
-def test_options_of_ray_that_only_tune_are_taken_with_one_warning() -> None:
+def test_rays_tuning_options_are_accepted_with_one_warning() -> None:
     given = {"num_cpus": 1, "include_dashboard": True, "_system_config": {}, "dashboard_port": None}
     with pytest.warns(UserWarning, match="accepts include_dashboard, _system_config") as caught:
         left = config.drop_ignored_options(given, "zray.init()", callers=0)
@@ -219,17 +215,17 @@ def test_options_of_ray_that_only_tune_are_taken_with_one_warning() -> None:
     assert warning.filename == __file__
 
 
-def test_options_that_ray_calls_otherwise_are_honoured() -> None:
+def test_rays_names_for_options_are_translated() -> None:
     assert config.translate_ray_names({"object_spilling_directory": "/d", "_memory": 1}) == {
         "spill_directory": "/d",
         "memory": 1,
     }
 
 
-# -- the directory of a node -----------------------------------------------------------------------
+# -- node directories ----------------------------------------------------------------------------
 
 
-def test_a_held_directory_names_its_holder_until_it_is_given_back(tmp_path: Path) -> None:
+def test_a_locked_directory_reports_its_holder_until_it_is_released(tmp_path: Path) -> None:
     assert node_directory.running_pid(str(tmp_path)) is None
     held = node_directory.lock(str(tmp_path))
     assert node_directory.running_pid(str(tmp_path)) == os.getpid()
@@ -258,14 +254,14 @@ def test_the_last_node_is_remembered_for_this_user_alone(context: Path) -> None:
     assert not context.exists()
 
 
-def test_of_several_nodes_the_one_before_is_the_last_again_when_the_last_is_stopped(
+def test_stopping_the_last_node_makes_the_previous_live_one_the_last(
     context: Path, tmp_path: Path
 ) -> None:
     held = []
     for name in ("first", "second", "third"):
         (tmp_path / name).mkdir()
         node_address.register(str(tmp_path / name))
-        if name != "second":  # That one was killed.
+        if name != "second":  # The second node was killed.
             held.append(node_directory.lock(str(tmp_path / name)))
     try:
         assert node_address.registered() == [
@@ -289,7 +285,7 @@ CLUSTERS: list[tuple[dict[str, Any], dict[str, Any] | None]] = [
 
 
 @pytest.mark.parametrize(("given", "expected"), CLUSTERS)
-def test_settings_of_a_node_among_others(
+def test_cluster_settings_are_parsed(
     project: Path, given: dict[str, Any], expected: dict[str, Any] | None
 ) -> None:
     assert _resolve(project, given).cluster() == expected
@@ -313,14 +309,14 @@ def test_settings_of_a_node_among_others(
         ({"labells": "zone=a"}, "did you mean labels"),
     ],
 )
-def test_wrong_settings_of_a_node_among_others_are_refused(
+def test_invalid_cluster_settings_are_rejected(
     project: Path, given: dict[str, Any], said: str
 ) -> None:
     with pytest.raises(OptionError, match=said):
         _resolve(project, given).cluster()
 
 
-def test_what_is_typed_decides_between_head_and_join_of_a_file(project: Path) -> None:
+def test_an_explicit_head_or_join_overrides_the_file(project: Path) -> None:
     (project / "zray.toml").write_text('join = "a:1"\nport = 7\n[labels]\nzone = "a"\n')
     found = _resolve(project)
     assert found.cluster() == {"join": ["tcp://a:1"], "port": 7}
@@ -350,7 +346,7 @@ def test_a_damaged_context_file_remembers_nothing(context: Path, content: str) -
         node_address.resolve_address("auto")
 
 
-def test_a_stale_context_file_says_that_the_node_is_gone(context: Path, tmp_path: Path) -> None:
+def test_a_stale_context_file_reports_that_the_node_is_gone(context: Path, tmp_path: Path) -> None:
     context.write_text(json.dumps({"directory": str(tmp_path / "gone"), "pid": 1}))
     with pytest.raises(NodeStartError, match="is gone"):
         node_address.resolve_address("auto")
@@ -370,7 +366,7 @@ def test_addresses(tmp_path: Path) -> None:
     os.close(held)
 
 
-# -- files as people save them ---------------------------------------------------------------------
+# -- file encodings ------------------------------------------------------------------------------
 
 _TEXT = 'num_cpus = 3  # Kerne\nnamespace = "grün"\n'
 
@@ -379,7 +375,9 @@ _TEXT = 'num_cpus = 3  # Kerne\nnamespace = "grün"\n'
     "text", [_TEXT, "\ufeff" + _TEXT, _TEXT.replace("\n", "\r\n"), _TEXT.replace(" ", "\u00a0")]
 )
 @pytest.mark.parametrize("name", ["zray.toml", "pyproject.toml"])
-def test_a_file_says_the_same_however_it_was_saved(project: Path, text: str, name: str) -> None:
+def test_a_file_may_have_a_bom_crlf_or_non_breaking_spaces(
+    project: Path, text: str, name: str
+) -> None:
     if name == "pyproject.toml":
         mark = text[: text.startswith("\ufeff")]
         text = f"{mark}[tool.zray]\n{text.removeprefix(mark)}"
@@ -395,7 +393,7 @@ def test_a_file_says_the_same_however_it_was_saved(project: Path, text: str, nam
         (f"[zray]\n{_TEXT}".encode(), r"remove the line \[zray\]"),
     ],
 )
-def test_a_file_that_was_saved_otherwise_is_refused_with_the_cause(
+def test_a_file_with_a_wrong_encoding_or_header_is_rejected_with_the_cause(
     project: Path, data: bytes, said: str
 ) -> None:
     (project / "zray.toml").write_bytes(data)
@@ -403,12 +401,12 @@ def test_a_file_that_was_saved_otherwise_is_refused_with_the_cause(
         _resolve(project)
 
 
-def test_a_broken_pyproject_is_no_default(project: Path) -> None:
+def test_a_broken_pyproject_is_an_error(project: Path) -> None:
     (project / "pyproject.toml").write_text("[tool.zray]\nnum_cpus = 3,\n")
     with pytest.raises(OptionError, match="be read as TOML"):
         _resolve(project)
 
 
-def test_blanks_round_a_variable_mean_nothing(project: Path) -> None:
+def test_whitespace_around_a_variable_is_ignored(project: Path) -> None:
     environ = {"ZRAY_NUM_CPUS": " 3\r", "ZRAY_ADDRESS": "local\r", "ZRAY_MEMORY": " "}
     assert _resolve(project, environ=environ).values == {"num_cpus": 3, "address": "local"}

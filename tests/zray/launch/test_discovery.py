@@ -1,8 +1,4 @@
-"""Where a driver goes: every kind of address, and what is decided without one.
-
-What    find() and what it reads: remembered nodes, addresses, keys.
-Never   starts a process.
-"""
+"""Tests which node a driver connects to, for each kind of address and for none."""
 
 from __future__ import annotations
 
@@ -30,7 +26,7 @@ def folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def node(tmp_path: Path) -> Iterator[Callable[..., str]]:
-    """Make what a living node leaves to see: its lock, its report, its line in the context file."""
+    """Yield a factory of fake live nodes: a lock, a node.json and a context file entry."""
     held: list[int] = []
 
     def living(name: str, address: str | None = None) -> str:
@@ -49,7 +45,7 @@ def node(tmp_path: Path) -> Iterator[Callable[..., str]]:
 
 @pytest.fixture
 def port() -> Iterator[int]:
-    """Listen somewhere, so that somebody seems to be there."""
+    """Yield a listening port, so that a node appears to be there."""
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         listener.listen()
@@ -61,14 +57,14 @@ def find(given: dict[str, Any] | None = None, **driver: Any) -> discovery.NodeCh
     return discovery.choose_node(resolved, given or {})
 
 
-def test_without_anything_it_is_a_node_of_its_own() -> None:
+def test_without_an_address_or_node_the_driver_starts_its_own() -> None:
     place = find()
     assert place.directory is None
     assert place.settings == {}
     assert "no node of this user runs" in place.reason
 
 
-def test_without_an_address_it_is_the_last_living_node(
+def test_without_an_address_the_driver_uses_the_last_live_node(
     node: Callable[..., str], tmp_path: Path
 ) -> None:
     first = node("first")
@@ -84,15 +80,13 @@ def test_without_an_address_it_is_the_last_living_node(
     assert find(address="auto").directory == second
 
 
-def test_a_node_that_is_open_to_others_is_passed_by(
-    node: Callable[..., str], tmp_path: Path
-) -> None:
+def test_a_node_that_is_open_to_others_is_skipped(node: Callable[..., str], tmp_path: Path) -> None:
     first = node("first")
     os.chmod(node("second"), 0o777)
     assert find().directory == first
 
 
-def test_of_a_cluster_with_a_node_here_it_is_that_node(node: Callable[..., str]) -> None:
+def test_a_cluster_address_resolves_to_its_local_node(node: Callable[..., str]) -> None:
     node("lone")
     member = node("member", "tcp://127.0.0.1:7001")
     node("other", "tcp://127.0.0.1:7002")
@@ -102,7 +96,7 @@ def test_of_a_cluster_with_a_node_here_it_is_that_node(node: Callable[..., str])
         find({"object_store_memory": 1 << 30}, address="zray://127.0.0.1:7001")
 
 
-def test_who_names_keys_gets_a_node_of_its_own(
+def test_explicit_keys_give_the_driver_its_own_node(
     node: Callable[..., str], port: int, tmp_path: Path
 ) -> None:
     node("member", f"tcp://127.0.0.1:{port}")
@@ -113,10 +107,10 @@ def test_who_names_keys_gets_a_node_of_its_own(
 
 
 @pytest.mark.parametrize("exported", [Role.CLIENT, Role.GATEWAY, Role.NODE])
-def test_keys_of_the_surroundings_count_where_they_allow_less_than_the_node_here(
+def test_keys_from_the_environment_apply_if_they_allow_less_than_the_local_node(
     node: Callable[..., str], port: int, tmp_path: Path, exported: Role
 ) -> None:
-    """As `zray-node run --keys` gives them."""
+    """`zray-node run --keys` passes keys this way."""
     member = node("member", f"tcp://127.0.0.1:{port}")
     keys = ClusterKeys.create(str(tmp_path / "all")).export(str(tmp_path / "one"), exported)
     given = {"address": f"zray://127.0.0.1:{port}"}
@@ -128,7 +122,7 @@ def test_keys_of_the_surroundings_count_where_they_allow_less_than_the_node_here
         assert place.settings["cluster"]["key_role"] == exported
 
 
-def test_a_node_of_its_own_offers_nothing_and_says_how_it_is_reached(
+def test_the_node_of_a_remote_driver_has_no_resources_and_advertises_its_address(
     port: int, tmp_path: Path
 ) -> None:
     keys = ClusterKeys.create(str(tmp_path / "keys")).directory
@@ -157,7 +151,7 @@ def test_a_node_of_its_own_offers_nothing_and_says_how_it_is_reached(
     ("exported", "role"),
     [(Role.CLIENT, Role.CLIENT), (Role.GATEWAY, Role.GATEWAY), (Role.NODE, Role.CLIENT)],
 )
-def test_the_keys_say_what_a_driver_may_do(
+def test_the_keys_determine_the_role_of_a_driver(
     port: int, tmp_path: Path, exported: Role, role: Role
 ) -> None:
     keys = ClusterKeys.create(str(tmp_path / "all")).export(str(tmp_path / "one"), exported)
@@ -165,7 +159,7 @@ def test_the_keys_say_what_a_driver_may_do(
     assert (found["key_role"], found["role"]) == (exported, role)
 
 
-def test_without_keys_there_is_a_reason_or_a_cluster_without_any(port: int) -> None:
+def test_missing_keys_are_an_error_unless_keys_is_none_on_loopback(port: int) -> None:
     address = f"zray://127.0.0.1:{port}"
     with pytest.raises(SecurityError, match="ZRAY_KEYS"):
         find(address=address)
@@ -175,7 +169,7 @@ def test_without_keys_there_is_a_reason_or_a_cluster_without_any(port: int) -> N
         find(address=address, keys="none", driver_host="10.0.0.9")
 
 
-def test_of_several_addresses_one_is_enough(port: int) -> None:
+def test_one_reachable_address_of_several_is_enough(port: int) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         nobody = f"127.0.0.1:{taken.getsockname()[1]}"
@@ -205,6 +199,6 @@ def test_addresses_of_clusters(address: str, expected: list[str] | None) -> None
 @pytest.mark.parametrize(
     "address", ["ray://a:1", "zray://a", "zray://", "zray://a:0", "http://a:1"]
 )
-def test_addresses_of_no_known_form_are_refused(address: str) -> None:
+def test_malformed_addresses_are_rejected(address: str) -> None:
     with pytest.raises(OptionError, match="zray://HOST:PORT of any node"):
         node_address.cluster_endpoints(address)

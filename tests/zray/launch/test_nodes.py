@@ -1,8 +1,4 @@
-"""Where the directory of a node is made, and whether its node lives.
-
-What    Temporary folders that are too long for a socket, have odd names or can't be written to.
-Never   leaves a process or a folder.
-"""
+"""Tests where a node's directory is created, and the check whether its node is alive."""
 
 from __future__ import annotations
 
@@ -31,7 +27,7 @@ time.sleep(60)
 
 @pytest.fixture
 def asked_nothing(monkeypatch: pytest.MonkeyPatch) -> pytest.MonkeyPatch:
-    """Return a monkeypatch of a program that names no folder for its nodes."""
+    """Return a monkeypatch with ZRAY_TMPDIR unset."""
     monkeypatch.delenv("ZRAY_TMPDIR", raising=False)
     return monkeypatch
 
@@ -44,7 +40,7 @@ def _made_below(folder: str) -> bool:
         os.rmdir(made)
 
 
-def test_a_directory_lies_where_temporary_files_do(
+def test_a_node_directory_is_created_in_the_temporary_directory(
     asked_nothing: pytest.MonkeyPatch, run_folder: Path
 ) -> None:
     asked_nothing.setattr(tempfile, "tempdir", str(run_folder))
@@ -52,7 +48,7 @@ def test_a_directory_lies_where_temporary_files_do(
 
 
 @pytest.mark.parametrize("name", ["x" * IPC_PATH_BYTES_MAX, os.fsdecode(b"na\xffme")])
-def test_a_temporary_folder_that_takes_no_socket_is_passed_over(
+def test_a_temporary_directory_unsuitable_for_sockets_is_skipped(
     asked_nothing: pytest.MonkeyPatch, run_folder: Path, name: str
 ) -> None:
     asked_nothing.setattr(tempfile, "tempdir", str(run_folder / name))
@@ -60,7 +56,7 @@ def test_a_temporary_folder_that_takes_no_socket_is_passed_over(
     assert _made_below(str(run_folder))
 
 
-def test_a_folder_that_was_asked_for_is_used_or_refused_by_name(
+def test_an_explicit_directory_is_used_or_rejected_by_name(
     asked_nothing: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     asked_nothing.setenv("ZRAY_TMPDIR", "/tmp/" + "y" * IPC_PATH_BYTES_MAX)
@@ -71,8 +67,10 @@ def test_a_folder_that_was_asked_for_is_used_or_refused_by_name(
         nodes.new_directory(str(tmp_path / "file"))
 
 
-def test_a_node_says_in_full_where_it_is(monkeypatch: pytest.MonkeyPatch, run_folder: Path) -> None:
-    """Its program may go to another folder, and tells others where the node is."""
+def test_a_node_directory_is_an_absolute_path(
+    monkeypatch: pytest.MonkeyPatch, run_folder: Path
+) -> None:
+    """The driver may change directory, and it passes the path to other processes."""
     monkeypatch.chdir(run_folder)
     made = Path(nodes.new_directory("here"))
     made.rmdir()
@@ -80,7 +78,7 @@ def test_a_node_says_in_full_where_it_is(monkeypatch: pytest.MonkeyPatch, run_fo
     made.parent.rmdir()
 
 
-def test_a_node_that_was_killed_just_now_does_not_live(run_folder: Path) -> None:
+def test_a_node_that_was_just_killed_is_not_alive(run_folder: Path) -> None:
     folder = tempfile.mkdtemp(dir=run_folder)
     assert not nodes.is_node_alive(folder)
     command = [sys.executable, "-c", HOLDER, folder]
@@ -95,7 +93,7 @@ def test_a_node_that_was_killed_just_now_does_not_live(run_folder: Path) -> None
     wait_until(lambda: not nodes.is_node_alive(folder))
 
 
-def test_a_node_that_lacks_memory_from_the_start_says_so_in_a_line(run_folder: Path) -> None:
+def test_a_node_without_enough_memory_to_start_reports_that(run_folder: Path) -> None:
     program = """
 import resource
 import zray

@@ -1,7 +1,6 @@
-"""What a program has done to its process before init(): mended, or told of in a line.
+"""Tests the checks and repairs of the process's state before init().
 
-What    Programs of their own, since they close their streams and fill their tables of files.
-Never   starts a node.
+Tests that close streams or exhaust descriptors run in a subprocess.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from zray.launch import preflight
 
 
 def _run(program: str) -> str:
-    """Run a program that tells what it has found by its exit; returns its stderr."""
+    """Run a program, check that it succeeds, and return its stderr."""
     done = subprocess.run(
         [sys.executable, "-c", textwrap.dedent(program)],
         capture_output=True,
@@ -30,7 +29,7 @@ def _run(program: str) -> str:
     return done.stderr
 
 
-def test_closed_standard_streams_lead_nowhere() -> None:
+def test_closed_standard_streams_are_reopened_on_dev_null() -> None:
     _run(
         """
         import os
@@ -44,7 +43,7 @@ def test_closed_standard_streams_lead_nowhere() -> None:
     )
 
 
-def test_a_table_of_files_that_is_nearly_full_is_told_of_in_numbers() -> None:
+def test_a_nearly_full_descriptor_table_is_reported_with_its_limit() -> None:
     said = _run(
         """
         import resource, sys
@@ -73,7 +72,7 @@ def test_threads_of_gevent_are_refused_by_name(
         preflight.refuse_green_threads()
 
 
-def test_gevent_that_has_patched_neither_threads_nor_polls_is_welcome(
+def test_gevent_is_accepted_if_it_has_not_patched_threading_or_select(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     gevent = SimpleNamespace(is_module_patched=lambda name: name == "socket")

@@ -1,8 +1,4 @@
-"""Fixtures of links.
-
-What    Keys in a folder, both ends of a link, a link whose handshake is done.
-Never   leaves a descriptor or a thread behind.
-"""
+"""Fixtures for peer links: cluster keys, both ends of a link, and a connected link."""
 
 import pytest
 import zmq
@@ -13,7 +9,7 @@ from zray.net.curve import ClusterKeys
 
 @pytest.fixture(scope="session")
 def thread_that_frees():
-    """Start pyzmq's thread for what is not copied: it belongs to the process, not to a test."""
+    """Start pyzmq's process-wide zero-copy thread, so that it is not reported as a test's leak."""
     context = zmq.Context()
     one, other = context.socket(zmq.PAIR), context.socket(zmq.PAIR)
     one.bind("inproc://warm")

@@ -1,8 +1,4 @@
-"""An inbox and links to it in one process, for tests.
-
-What    Both ends, each in its own context, driven by one poll as a node's loop is.
-Never   leaves the loopback.
-"""
+"""Both ends of peer links in one process, on loopback, driven by one poll loop."""
 
 from __future__ import annotations
 
@@ -22,14 +18,14 @@ HERE, THERE, OTHER = b"node-aaa", b"node-bbb", b"node-ccc"
 
 
 def key_of_caller(path: str) -> KeyPair:
-    """Return the pair in a file that issue_caller() has made, as a program reads it."""
+    """Read the key pair from a file written by issue_caller()."""
     with open(path) as file:
         keys = dict(line.rstrip("\n").split("=", 1) for line in file)
     return KeyPair(*(keys[name].strip("'").encode() for name in ("CALLER_KEY", "CALLER_SECRET")))
 
 
 class Ends:
-    """An inbox and the links to it, served by one loop."""
+    """A receiving router and the links to it, served by one loop."""
 
     def __init__(self, keys, **options) -> None:
         self.keys = keys
@@ -56,7 +52,7 @@ class Ends:
         return made
 
     def raw(self, pair: KeyPair | None = None, name=b"", connect=True, **options):
-        """Return a DEALER as a client might make one, connected."""
+        """Return a plain DEALER socket, as a client might create it."""
         made = self.context().socket(zmq.DEALER)
         self._raw.append(made)
         for option, value in options.items():
@@ -97,7 +93,7 @@ class Ends:
         return [header for _sender, header, _payloads in self.messages]
 
     def assert_alive(self) -> None:
-        """Somebody honest gets in and is heard."""
+        """Assert that a legitimate peer can connect and deliver a message."""
         own = os.urandom(8)
         link = self.links(own)
         link.connect(b"alive", self.inbox.address)
@@ -105,7 +101,7 @@ class Ends:
         self.until(lambda: own in self.headers(), "a message of an honest node")
 
     def close(self) -> None:
-        """Close everything; a second time does nothing."""
+        """Close everything. Idempotent."""
         if self._poll.closed:
             return
         for each in self._raw:

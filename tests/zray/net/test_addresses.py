@@ -1,8 +1,4 @@
-"""Addresses of TCP ports: what is bound and what others are told.
-
-What    Advertised addresses in every form, and what counts as this machine alone.
-Never   opens a port.
-"""
+"""Tests advertised TCP addresses and loopback detection."""
 
 import pytest
 
@@ -25,6 +21,6 @@ def test_the_advertised_address_is_what_others_dial(advertise, told):
     assert advertised("127.0.0.1", 7, advertise) == told
 
 
-def test_the_loopback_is_an_address_and_not_a_name_somebody_resolves():
+def test_loopback_detection_does_not_resolve_names():
     assert all(map(is_loopback, ["127.0.0.1", "127.9.9.9", "::1", "[::1]", "localhost"]))
     assert not any(map(is_loopback, ["0.0.0.0", "::", "192.168.1.1", "localhost.example", ""]))

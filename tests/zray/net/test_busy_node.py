@@ -1,9 +1,4 @@
-"""What a process says to a node that does not read for a while stays, and comes in order.
-
-What    The mailbox, where ZeroMQ keeps some messages and the sender the others; the stream of
-        calls, where the sender waits.
-Never   starts a node.
-"""
+"""Tests that messages to a node that stops reading are kept and arrive in order."""
 
 from __future__ import annotations
 
@@ -25,7 +20,7 @@ BODY = bytes(64 * 1024)
 COUNT = 4 * RECEIVE_QUEUE_MESSAGES_MAX
 
 
-def test_messages_that_a_mailbox_has_no_room_for_stay_with_their_sender() -> None:
+def test_messages_beyond_the_high_water_mark_stay_with_the_sender() -> None:
     context = node_sockets.new_context()
     with tempfile.TemporaryDirectory() as directory:
         inbox = node_sockets.NodeRouter(context, node_sockets.ipc_endpoint(directory, "node"))
@@ -38,12 +33,12 @@ def test_messages_that_a_mailbox_has_no_room_for_stay_with_their_sender() -> Non
             process.connect_node(inbox.endpoint)
             for number in range(COUNT):
                 process.send(NODE, b"%d" % number, [BODY])
-            # The kernel has some besides: what it takes is no more than a few.
+            # The kernel buffers a few more messages.
             assert process.backlog_bytes > (COUNT - 2 * RECEIVE_QUEUE_MESSAGES_MAX) * len(BODY)
             heard: list[bytes] = []
 
             def all_heard() -> bool:
-                # One look moves what the kernel has room for, and that is three messages.
+                # One poll sends only what fits in the kernel's buffer, which is three messages.
                 before = -1
                 while before < len(heard) < COUNT:
                     before = len(heard)
@@ -61,7 +56,7 @@ def test_messages_that_a_mailbox_has_no_room_for_stay_with_their_sender() -> Non
             context.destroy(0)
 
 
-def test_who_calls_a_node_that_does_not_read_waits_and_loses_nothing() -> None:
+def test_an_rpc_sender_blocks_until_the_node_reads_and_loses_nothing() -> None:
     ours, theirs = socket.socketpair()
     calls, node = RpcStream(ours), Channel(theirs)
     said = [b"%d" % number + BODY for number in range(64)]
@@ -71,7 +66,7 @@ def test_who_calls_a_node_that_does_not_read_waits_and_loses_nothing() -> None:
     theirs.setblocking(False)
 
     def all_heard() -> bool:
-        # 4 MiB are more than the buffer of a socket has room for.
+        # 4 MiB exceed the socket buffer.
         assert caller.is_alive() or len(heard) > len(said) // 2
         heard.extend(node.drain()[0])
         return len(heard) == len(said)

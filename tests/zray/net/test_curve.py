@@ -1,8 +1,4 @@
-"""Cluster keys on disk: whose they are, who may read them, and how they change.
-
-What    Modes, refusals with their reasons, rotation step by step, what a client's folder lacks.
-Never   opens a port.
-"""
+"""Tests cluster key files: permissions, validation, rotation and revocation."""
 
 import json
 import os
@@ -42,7 +38,7 @@ def test_new_keys_are_readable_by_their_owner_only_whatever_the_umask(tmp_path):
     assert all(_mode(each) == 0o600 for each in (tmp_path / "keys").iterdir())
 
 
-def test_every_role_has_a_pair_of_its_own_and_is_a_member(keys):
+def test_every_role_has_its_own_key_pair_in_the_acl(keys):
     pairs = {role: keys.pair(role) for role in PEER_ROLES}
     assert len({pair.public for pair in pairs.values()}) == 3
     assert all(keys.role_of(pair.public) is role for role, pair in pairs.items())
@@ -50,20 +46,20 @@ def test_every_role_has_a_pair_of_its_own_and_is_a_member(keys):
     assert keys.role_of(make_pair().public) is None
 
 
-def test_a_secret_is_in_no_representation(keys):
+def test_secrets_do_not_appear_in_reprs(keys):
     pair = keys.pair(Role.NODE)
     assert pair.secret.decode() not in repr(pair)
     assert pair.secret.decode() not in repr(keys) + str(vars(keys))
 
 
 @pytest.mark.parametrize("mode", [0o640, 0o604, 0o620, 0o660])
-def test_a_file_open_to_others_is_refused_with_the_remedy(keys, mode):
+def test_a_file_open_to_others_is_rejected_with_advice(keys, mode):
     os.chmod(_file(keys), mode)
     with pytest.raises(SecurityError, match=r"keys\.json is open to others .*chmod 0600"):
         ClusterKeys.load(keys.directory)
 
 
-def test_a_folder_open_to_others_is_refused(keys):
+def test_a_directory_open_to_others_is_rejected(keys):
     os.chmod(keys.directory, 0o750)
     with pytest.raises(SecurityError, match=r"open to others .*chmod 0700"):
         ClusterKeys.load(keys.directory)
@@ -71,7 +67,7 @@ def test_a_folder_open_to_others_is_refused(keys):
         ClusterKeys.create(keys.directory)
 
 
-def test_a_folder_without_keys_says_where_to_get_them(tmp_path):
+def test_a_directory_without_keys_suggests_keygen(tmp_path):
     for path in (tmp_path, tmp_path / "nothing"):
         os.chmod(tmp_path, 0o700)
         with pytest.raises(SecurityError, match="zray-node keygen"):
@@ -121,7 +117,7 @@ def _broken(plain, how):
         "list",
     ],
 )
-def test_a_file_that_says_something_else_is_refused_and_the_old_table_stays(keys, how):
+def test_an_invalid_file_is_rejected_and_the_old_acl_is_kept(keys, how):
     member = keys.pair(Role.CLIENT).public
     with open(_file(keys)) as file:
         plain = json.load(file)
@@ -132,18 +128,18 @@ def test_a_file_that_says_something_else_is_refused_and_the_old_table_stays(keys
     with pytest.raises(SecurityError):
         keys.reload()
     with pytest.raises(SecurityError):
-        keys.reload()  # Not only the first time.
+        keys.reload()  # Every reload fails, not only the first.
     assert keys.role_of(member) is Role.CLIENT
 
 
-def test_half_a_file_is_refused(keys):
+def test_a_truncated_file_is_rejected(keys):
     with open(_file(keys), "r+") as file:
         file.truncate(100)
     with pytest.raises(SecurityError, match="not a valid cluster key file"):
         ClusterKeys.load(keys.directory)
 
 
-def test_another_process_sees_a_change_when_it_asks(keys):
+def test_another_process_sees_a_change_after_reload(keys):
     elsewhere = ClusterKeys.load(keys.directory)
     assert not elsewhere.reload()
     stranger = make_pair().public
@@ -155,13 +151,13 @@ def test_another_process_sees_a_change_when_it_asks(keys):
     assert not elsewhere.reload()
 
 
-def test_what_is_admitted_must_be_a_key(keys):
+def test_admit_rejects_an_invalid_key(keys):
     with pytest.raises(SecurityError, match="Z85"):
         keys.admit(b"x" * 39, Role.CLIENT)
 
 
 @pytest.mark.parametrize("role", PEER_ROLES)
-def test_a_rotation_has_three_steps_and_the_old_key_opens_nothing_after_the_last(keys, role):
+def test_the_old_key_is_invalid_after_the_three_steps_of_a_rotation(keys, role):
     old = keys.pair(role)
     new = keys.add(role)
     assert keys.pair(role) == old
@@ -179,13 +175,13 @@ def test_a_rotation_has_three_steps_and_the_old_key_opens_nothing_after_the_last
     assert keys.pair(role) == new
 
 
-def test_a_revoked_key_is_not_used_either(keys):
+def test_a_revoked_key_is_not_used_as_an_own_key(keys):
     keys.revoke(keys.pair(Role.GATEWAY).public)
     with pytest.raises(SecurityError, match="no valid gateway key"):
         keys.pair(Role.GATEWAY)
 
 
-def test_a_clients_folder_has_its_own_secret_and_no_other(keys, tmp_path):
+def test_a_client_directory_contains_only_its_own_secret(keys, tmp_path):
     folder = keys.export(str(tmp_path / "client"), Role.CLIENT)
     assert folder.pair(Role.CLIENT) == keys.pair(Role.CLIENT)
     assert folder.server_keys() == keys.server_keys()
@@ -198,21 +194,21 @@ def test_a_clients_folder_has_its_own_secret_and_no_other(keys, tmp_path):
     assert _mode(_file(folder)) == 0o600
 
 
-def test_keys_lie_below_the_home_of_the_user(monkeypatch, tmp_path):
+def test_keys_are_under_the_home_directory_by_default(monkeypatch, tmp_path):
     monkeypatch.setenv("HOME", str(tmp_path))
     assert default_directory() == str(tmp_path / ".zray" / "cluster")
     assert ClusterKeys.create().directory == default_directory()
 
 
-# -- members of their own --------------------------------------------------------------------------
+# -- per-member keys -----------------------------------------------------------------------------
 
 
 def _told(keys, member):
-    """Bring the list of the authority to another member, as links do."""
+    """Send the authority's ACL to another member, as a peer link does."""
     return member.apply_received(keys.acl.to_plain(), keys.pair(Role.NODE).public)
 
 
-def test_each_member_has_a_key_of_its_own_and_can_be_shut_out_alone(keys, tmp_path):
+def test_each_member_has_its_own_key_and_can_be_revoked_alone(keys, tmp_path):
     one = keys.issue("one", Role.NODE, str(tmp_path / "one"))
     two = keys.issue("two", Role.NODE, str(tmp_path / "two"))
     shown = {each.pair(Role.NODE).public for each in (keys, one, two)}
@@ -231,7 +227,7 @@ def test_each_member_has_a_key_of_its_own_and_can_be_shut_out_alone(keys, tmp_pa
         keys.revoke("one")
 
 
-def test_a_change_reaches_others_by_the_word_of_an_authority_alone(keys, tmp_path):
+def test_acl_updates_are_accepted_only_from_an_authority(keys, tmp_path):
     one = keys.issue("one", Role.NODE, str(tmp_path / "one"))
     two = keys.issue("two", Role.NODE, str(tmp_path / "two"))
     key = two.pair(Role.NODE).public
@@ -250,7 +246,7 @@ def test_a_change_reaches_others_by_the_word_of_an_authority_alone(keys, tmp_pat
     assert one.is_revoked(key), "an older list brings nobody back"
 
 
-def test_who_was_revoked_elsewhere_counts_no_more_though_more_was_changed_here(keys, tmp_path):
+def test_a_remote_revocation_wins_over_newer_local_changes(keys, tmp_path):
     (key,) = keys.issue("one", Role.NODE, str(tmp_path / "one")).acl.valid_keys("one")
     keys.apply_agreed(keys.acl)
     elsewhere = keys.acl.with_state([key], acl.KeyState.REVOKED)
@@ -263,7 +259,7 @@ def test_who_was_revoked_elsewhere_counts_no_more_though_more_was_changed_here(k
         assert each.acl.valid_keys("two")
 
 
-def test_a_list_of_another_cluster_is_none_of_ours(keys, tmp_path):
+def test_an_acl_of_another_cluster_is_rejected(keys, tmp_path):
     one = keys.issue("one", Role.NODE, str(tmp_path / "one"))
     other = ClusterKeys.create(str(tmp_path / "other"))
     with pytest.raises(SecurityError, match="another cluster"):
@@ -271,13 +267,13 @@ def test_a_list_of_another_cluster_is_none_of_ours(keys, tmp_path):
 
 
 @pytest.mark.parametrize("plain", [None, [], {}, 7, {"cluster": "c"}, {"keys": [[]]}])
-def test_what_is_no_list_is_refused(keys, plain):
+def test_a_malformed_acl_is_rejected(keys, plain):
     with pytest.raises(SecurityError, match="invalid key list"):
         keys.apply_received(plain, keys.pair(Role.NODE).public)
 
 
-def test_a_list_from_memory_outlives_an_older_file(keys, tmp_path):
-    """The folder may be read-only: then the list is kept for as long as the process lives."""
+def test_an_acl_in_memory_takes_precedence_over_an_older_file(keys, tmp_path):
+    """The directory may be read-only, in which case the ACL is kept only in memory."""
     one = keys.issue("one", Role.NODE, str(tmp_path / "one"))
     with open(_file(one)) as file:
         before = file.read()
@@ -289,7 +285,7 @@ def test_a_list_from_memory_outlives_an_older_file(keys, tmp_path):
     assert one.acl.version == keys.acl.version
 
 
-def test_keys_are_changed_where_the_tables_are(keys, tmp_path):
+def test_only_the_authority_can_change_keys(keys, tmp_path):
     one = keys.issue("one", Role.NODE, str(tmp_path / "one"))
     for change in (
         lambda: one.add(Role.NODE),
@@ -302,7 +298,7 @@ def test_keys_are_changed_where_the_tables_are(keys, tmp_path):
             change()
 
 
-def test_the_head_does_not_shut_itself_out(keys):
+def test_the_head_cannot_revoke_its_active_key(keys):
     for who in ("head", keys.pair(Role.NODE).public):
         with pytest.raises(SecurityError, match="activate another key first"):
             keys.revoke(who)
@@ -325,13 +321,13 @@ def test_a_member_gets_a_new_key_and_its_old_one_is_retired(keys, tmp_path):
 
 
 @pytest.mark.parametrize("name", ["", "a b", "x" * 65, "-n", "../up", "node", "gateway", "caller"])
-def test_a_name_that_is_none_is_refused(keys, tmp_path, name):
+def test_an_invalid_member_name_is_rejected(keys, tmp_path, name):
     with pytest.raises(SecurityError):
         keys.issue(name, Role.NODE, str(tmp_path / "made"))
     assert not (tmp_path / "made").exists()
 
 
-def test_a_caller_gets_three_keys_as_text_that_a_shell_reads(keys, tmp_path):
+def test_a_caller_gets_three_keys_as_shell_variables(keys, tmp_path):
     path = keys.issue_caller("shop", str(tmp_path / "shop"))
     script = f'. {path}; printf "%s\\n" "$GATEWAY_KEY" "$CALLER_KEY" "$CALLER_SECRET"'
     told = subprocess.run(["sh", "-c", script], capture_output=True, check=True).stdout.split()
@@ -344,7 +340,7 @@ def test_a_caller_gets_three_keys_as_text_that_a_shell_reads(keys, tmp_path):
     assert len(keys.acl.valid_keys("shop")) == 1
 
 
-def test_gateways_know_who_may_call_and_clients_do_not(keys, tmp_path):
+def test_gateways_know_caller_keys_and_clients_do_not(keys, tmp_path):
     keys.issue_caller("shop", str(tmp_path / "shop"))
     (shop,) = keys.acl.valid_keys("shop")
     assert keys.issue("web", Role.GATEWAY, str(tmp_path / "web")).role_of(shop) is Role.CALLER
@@ -357,7 +353,7 @@ def test_a_name_has_one_role(keys, tmp_path):
         keys.issue("one", Role.NODE, str(tmp_path / "again"))
 
 
-def test_a_list_that_is_full_forgets_those_that_count_no_more(keys, monkeypatch):
+def test_a_full_acl_evicts_revoked_keys(keys, monkeypatch):
     monkeypatch.setattr(acl, "KEYS_MAX", 5)
     stranger = make_pair().public
     keys.admit(stranger, Role.CLIENT, "gone")
@@ -369,7 +365,7 @@ def test_a_list_that_is_full_forgets_those_that_count_no_more(keys, monkeypatch)
         keys.admit(make_pair().public, Role.CLIENT, "one-more")
 
 
-def test_a_key_that_was_listed_once_is_not_listed_again(keys):
+def test_a_revoked_key_cannot_be_admitted_again(keys):
     key = make_pair().public
     keys.admit(key, Role.NODE, "stolen")
     keys.revoke("stolen")
@@ -377,7 +373,7 @@ def test_a_key_that_was_listed_once_is_not_listed_again(keys):
         keys.admit(key, Role.NODE, "harmless")
 
 
-def test_who_copies_a_new_file_meanwhile_wins(keys, tmp_path):
+def test_a_concurrent_replacement_of_the_key_file_is_not_overwritten(keys, tmp_path):
     _plain, seen = key_files.read(keys.directory)
     keys.admit(make_pair().public, Role.CLIENT, "laptop")
     assert not key_files.write(keys.directory, {}, replaces=seen)

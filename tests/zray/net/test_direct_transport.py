@@ -1,9 +1,4 @@
-"""Edges between two processes' ends in one process, and what a stranger can do to one.
-
-What    Messages of all sizes, long frames read into place, tokens, limits on whoever has shown
-        none, and the count of what a peer does not read.
-Never   starts a node.
-"""
+"""Tests direct channels, with both ends in one process: framing, tokens and buffering."""
 
 from __future__ import annotations
 
@@ -41,7 +36,7 @@ READY_ALONE = b"\x05READY"
 
 
 class Ends:
-    """Processes' ends of edges and mailboxes, below one directory."""
+    """A factory of direct transports whose sockets are in one directory."""
 
     def __init__(self, directory: str) -> None:
         self.directory = directory
@@ -58,7 +53,7 @@ class Ends:
         return made
 
     def connect(self, process: bytes) -> socket.socket:
-        """Connect to a process as a stranger does."""
+        """Open an unauthenticated connection to a process."""
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         sock.settimeout(10)
         sock.connect(os.path.join(self.directory, process.hex() + ".e"))
@@ -81,7 +76,7 @@ def ends() -> Iterator[Ends]:
 
 
 def arrives(receiver: DirectTransport, *others: DirectTransport) -> Message:
-    """Return the next message; the others write meanwhile what they have kept."""
+    """Return the receiver's next message, while the others flush their buffers."""
 
     def look() -> Message | None:
         for other in others:
@@ -113,7 +108,7 @@ HELLO = GREETING + frame(4, ready(TWO, tokens.token(SECRET, TWO)))
 # -- messages --------------------------------------------------------------------------------------
 
 
-def test_messages_of_both_directions_come_in_order(ends: Ends) -> None:
+def test_messages_arrive_in_order_in_both_directions(ends: Ends) -> None:
     one, two = ends(ONE), ends(TWO)
     one.connect(TWO, two.endpoint)
     for number in range(300):
@@ -126,7 +121,7 @@ def test_messages_of_both_directions_come_in_order(ends: Ends) -> None:
     assert not two.send(THREE, b"to nobody")
 
 
-def test_to_a_process_of_another_node_the_way_is_the_one_that_was_given(ends: Ends) -> None:
+def test_messages_to_another_node_use_the_forwarding_callback(ends: Ends) -> None:
     one = ends(ONE)
     assert not one.send(ELSEWHERE, b"header"), "nobody forwards"
     forwarded: list[tuple[bytes, list[bytes]]] = []
@@ -144,7 +139,7 @@ def test_to_a_process_of_another_node_the_way_is_the_one_that_was_given(ends: En
     assert forwarded == [(ELSEWHERE, [b"header", b"payload"])]
 
 
-def test_what_the_node_brings_of_others_comes_as_theirs_and_one_bad_message_spoils_no_other(
+def test_relayed_messages_keep_their_sender_and_a_malformed_one_affects_no_other(
     ends: Ends,
 ) -> None:
     one = ends(ONE)
@@ -162,7 +157,7 @@ def test_what_the_node_brings_of_others_comes_as_theirs_and_one_bad_message_spoi
         assert wait_until(look) == (ELSEWHERE, b"long", [bytes(3 << 20)])
         assert wait_until(look) == (ELSEWHERE, b"header", [b"payload"])
         assert one.malformed == 1
-        for size in (1, 1000):  # Each by itself, as what somebody waits for.
+        for size in (1, 1000):  # Sent one at a time, like replies to a synchronous caller.
             deliveries.send(ONE, one.endpoint, seal(ONE, ELSEWHERE, [b"alone", bytes(size)]))
             assert wait_until(look) == (ELSEWHERE, b"alone", [bytes(size)])
         deliveries.send(ONE, one.endpoint, [ONE + ELSEWHERE + bytes(4) + b"no message"])
@@ -183,7 +178,7 @@ def test_a_frame_of_any_size_arrives_whole(ends: Ends, size: int) -> None:
         assert arrives(two, one) == (ONE, b"header", [payload, b"behind"])
 
 
-def test_a_long_frame_is_read_into_place_and_not_copied_with_each_piece(
+def test_a_long_frame_is_read_in_place_without_repeated_copies(
     ends: Ends, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, two = ends(ONE), ends(TWO)
@@ -206,7 +201,7 @@ def test_a_long_frame_is_read_into_place_and_not_copied_with_each_piece(
 
 
 @pytest.mark.parametrize("pieces", [2, 3])
-def test_a_stream_says_the_same_wherever_it_is_cut(pieces: int) -> None:
+def test_parsing_does_not_depend_on_where_the_stream_is_split(pieces: int) -> None:
     long, longer = os.urandom(300), os.urandom(1000)
     said = [frame(1, b"one") + frame(0, long), frame(0, b""), frame(1, longer) + frame(0, b"x")]
     data = b"".join(said)
@@ -223,7 +218,7 @@ def test_a_stream_says_the_same_wherever_it_is_cut(pieces: int) -> None:
 
 
 def _take(one: DirectChannel, data: bytes, arrived: deque[Message]) -> None:
-    """Have an edge take a piece of a stream, as if the kernel had given it."""
+    """Feed a piece of a stream to a channel, as if it had been read from the socket."""
     one.inbound.received.append(data)
     one.parse(arrived, lambda _edge, first, last: _message(first, last))
 
@@ -233,14 +228,14 @@ def _message(first: list[bytes], last: bytes) -> Message:
     return ONE, header, payloads
 
 
-def test_a_frame_that_two_pieces_share_does_not_have_the_others_copied() -> None:
+def test_joining_a_split_frame_does_not_copy_the_other_frames() -> None:
     results = b"".join(frame(0, bytes(300)) for _ in range(100))
     pieces = direct_channel._join_reads([results[:100], results[100:]])
     assert [len(data) for data, _at in pieces] == [309, len(results) - 100]
     assert b"".join(data[at:] for data, at in pieces) == results
 
 
-def test_a_frame_beyond_the_limit_ends_the_edge(ends: Ends) -> None:
+def test_an_oversized_frame_closes_the_channel(ends: Ends) -> None:
     two = ends(ONE)
     with ends.connect(ONE) as sock:
         sock.sendall(HELLO + frame(0, b"fine"))
@@ -250,14 +245,14 @@ def test_a_frame_beyond_the_limit_ends_the_edge(ends: Ends) -> None:
     assert not two.knows(TWO)
 
 
-def test_a_message_of_endless_frames_ends_the_edge(ends: Ends) -> None:
+def test_a_message_with_too_many_frames_closes_the_channel(ends: Ends) -> None:
     one = ends(ONE)
     with ends.connect(ONE) as sock:
         sock.sendall(HELLO + frame(1, b"more") * 2000)
         wait_until(lambda: one.receive() is None and one.malformed == 1)
 
 
-# -- strangers -------------------------------------------------------------------------------------
+# -- unauthenticated peers -----------------------------------------------------------------------
 
 STRANGERS = {
     "no token": GREETING + frame(4, ready(TWO, b"")),
@@ -273,7 +268,9 @@ STRANGERS = {
 
 
 @pytest.mark.parametrize("said", STRANGERS.values(), ids=STRANGERS)
-def test_who_shows_no_token_is_refused_before_any_message(ends: Ends, said: bytes) -> None:
+def test_a_peer_without_a_valid_token_is_rejected_before_any_message(
+    ends: Ends, said: bytes
+) -> None:
     one = ends(ONE)
     with ends.connect(ONE) as sock:
         sock.sendall(said + frame(0, b"believe me"))
@@ -289,7 +286,7 @@ def test_who_shows_no_token_is_refused_before_any_message(ends: Ends, said: byte
     assert not one.knows(TWO)
 
 
-def test_the_way_to_a_process_is_not_taken_by_who_says_it_is_that_process(ends: Ends) -> None:
+def test_an_impostor_does_not_take_over_the_route_to_a_process(ends: Ends) -> None:
     one, two = ends(ONE), ends(TWO)
     with ends.connect(ONE) as sock:
         sock.sendall(GREETING + frame(4, ready(TWO, bytes(32))))
@@ -299,7 +296,7 @@ def test_the_way_to_a_process_is_not_taken_by_who_says_it_is_that_process(ends: 
     assert arrives(two) == (ONE, b"for you", [])
 
 
-def test_whoever_listens_at_a_process_s_place_is_not_believed(ends: Ends) -> None:
+def test_an_impostor_that_listens_at_the_address_of_a_process_is_rejected(ends: Ends) -> None:
     one, false_two = ends(ONE), ends(TWO, secret=b"another" * 4)
     one.connect(TWO, false_two.endpoint)
     one.send(TWO, b"for two")
@@ -324,7 +321,7 @@ def test_a_plain_zeromq_socket_with_the_token_is_a_peer(ends: Ends) -> None:
     dealer.close(0)
 
 
-def test_half_open_connections_keep_nobody_out(ends: Ends) -> None:
+def test_half_open_connections_do_not_lock_out_peers(ends: Ends) -> None:
     one, two = ends(ONE), ends(TWO)
     with contextlib.ExitStack() as stack:
         for _ in range(UNNAMED_CONNECTIONS_MAX + 20):
@@ -336,7 +333,9 @@ def test_half_open_connections_keep_nobody_out(ends: Ends) -> None:
         assert arrives(one) == (TWO, b"let me in", [])
 
 
-def test_who_shows_no_token_in_time_is_refused(ends: Ends, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_peer_that_sends_no_token_in_time_is_rejected(
+    ends: Ends, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(direct_transport, "HELLO_TIMEOUT_S", 0.03)
     one, two = ends(ONE), ends(TWO)
     two.connect(ONE, one.endpoint)
@@ -348,10 +347,10 @@ def test_who_shows_no_token_in_time_is_refused(ends: Ends, monkeypatch: pytest.M
     assert arrives(one) == (TWO, b"still here", [])
 
 
-def test_who_has_shown_its_token_while_nobody_looked_is_heard(
+def test_a_token_sent_in_time_is_accepted_even_if_it_is_read_late(
     ends: Ends, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An actor that had taken a caller in, and then ran for long, lost that caller's first call."""
+    """Regression: an actor that accepted a connection and then ran for long lost its first call."""
     monkeypatch.setattr(direct_transport, "HELLO_TIMEOUT_S", 0.01)
     one, two = ends(ONE), ends(TWO)
     two.connect(ONE, one.endpoint)
@@ -363,7 +362,7 @@ def test_who_has_shown_its_token_while_nobody_looked_is_heard(
     assert not one.malformed
 
 
-def test_what_was_read_when_a_look_was_cut_off_comes_though_another_thread_was_sending(
+def test_data_read_before_an_interrupt_is_delivered_while_another_thread_is_sending(
     ends: Ends, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, two = ends(ONE), ends(TWO)
@@ -386,10 +385,10 @@ def test_what_was_read_when_a_look_was_cut_off_comes_though_another_thread_was_s
     assert one.receive() == (TWO, b"second", [])
 
 
-# -- the mailbox -----------------------------------------------------------------------------------
+# -- messages from the node ----------------------------------------------------------------------
 
 
-def test_only_the_node_is_believed_at_the_mailbox(ends: Ends) -> None:
+def test_the_node_socket_accepts_only_the_node(ends: Ends) -> None:
     one = ends(ONE)
     numbers = itertools.count()
 
@@ -414,7 +413,7 @@ def test_only_the_node_is_believed_at_the_mailbox(ends: Ends) -> None:
     assert arrives(one) == (NODE, b"second", [b"payload"])
 
 
-def test_what_the_node_says_while_it_is_heard_needs_no_event_of_its_own(
+def test_a_node_message_read_together_with_another_needs_no_further_event(
     ends: Ends, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one = ends(ONE)
@@ -436,7 +435,7 @@ def test_what_the_node_says_while_it_is_heard_needs_no_event_of_its_own(
     assert one.receive() == (NODE, b"second", [])
 
 
-def test_the_node_is_heard_behind_all_that_a_peer_had_written_however_much_that_is(
+def test_a_node_message_is_delivered_after_all_data_that_a_peer_had_written(
     ends: Ends,
 ) -> None:
     one, two = ends(ONE), ends(TWO)
@@ -457,11 +456,11 @@ def test_the_node_is_heard_behind_all_that_a_peer_had_written_however_much_that_
     assert [arrives(one) for _ in expected] == expected
 
 
-# -- what the kernel refuses -----------------------------------------------------------------------
+# -- resource exhaustion -------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("refused", ["socket", "poll"])
-def test_what_is_sent_while_no_way_can_be_opened_leaves_in_order_once_one_can(
+def test_messages_sent_while_connect_fails_are_delivered_in_order_later(
     ends: Ends, monkeypatch: pytest.MonkeyPatch, refused: str
 ) -> None:
     one, two = ends(ONE), ends(TWO)
@@ -486,7 +485,7 @@ def test_what_is_sent_while_no_way_can_be_opened_leaves_in_order_once_one_can(
     assert [arrives(two, one)[1] for _ in range(3)] == [b"first", b"second", b"third"]
 
 
-def test_what_waits_for_a_way_leaves_by_the_one_that_the_peer_opens(
+def test_queued_messages_use_a_connection_that_the_peer_opens(
     ends: Ends, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, two = ends(ONE), ends(TWO)
@@ -507,7 +506,7 @@ def test_what_waits_for_a_way_leaves_by_the_one_that_the_peer_opens(
 
 
 @pytest.mark.parametrize("refused", ["accept", "poll"])
-def test_who_cannot_be_let_in_loses_no_message(
+def test_a_failed_accept_loses_no_message(
     ends: Ends, monkeypatch: pytest.MonkeyPatch, refused: str
 ) -> None:
     one, two = ends(ONE), ends(TWO)
@@ -527,10 +526,10 @@ def test_who_cannot_be_let_in_loses_no_message(
     assert not two.needs_retry
 
 
-# -- what is kept ----------------------------------------------------------------------------------
+# -- send buffers --------------------------------------------------------------------------------
 
 
-def test_what_a_peer_does_not_read_is_counted_until_it_does(ends: Ends) -> None:
+def test_unread_bytes_count_as_backlog_until_the_peer_reads_them(ends: Ends) -> None:
     one, two = ends(ONE), ends(TWO)
     one.connect(TWO, two.endpoint)
     payload = bytes(1 << 20)
@@ -543,7 +542,7 @@ def test_what_a_peer_does_not_read_is_counted_until_it_does(ends: Ends) -> None:
     assert (one.backlog_bytes, one.backlogged_channels) == (0, 0)
 
 
-def test_a_message_that_is_cut_off_leaves_while_another_peer_does_not_read(
+def test_an_interrupted_send_completes_while_another_peer_is_not_reading(
     ends: Ends, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, two, three = ends(ONE), ends(TWO), ends(THREE)
@@ -560,14 +559,14 @@ def test_a_message_that_is_cut_off_leaves_while_another_peer_does_not_read(
     assert arrives(three, one) == (ONE, b"first", [])
 
 
-def test_the_results_of_some_tasks_leave_though_nobody_reads_yet(ends: Ends) -> None:
+def test_a_few_hundred_kilobytes_are_sent_before_the_peer_reads(ends: Ends) -> None:
     one, two = ends(ONE), ends(TWO)
     one.connect(TWO, two.endpoint)
     one.send(TWO, b"header", [bytes(300_000)])
     assert one.backlog_bytes == 0
 
 
-def test_what_a_dead_peer_has_not_read_is_let_go(ends: Ends) -> None:
+def test_the_backlog_of_a_dead_peer_is_released(ends: Ends) -> None:
     one, two = ends(ONE), ends(TWO)
     one.connect(TWO, two.endpoint)
     one.send(TWO, b"header", [bytes(1 << 22)])

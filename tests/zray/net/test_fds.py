@@ -1,7 +1,4 @@
-"""Descriptors beyond the thousandth, and those that a forked child gives up.
-
-What    Real files and pipes of this process and a child of its.
-"""
+"""Tests high-numbered descriptors, and descriptors that a forked child releases."""
 
 from __future__ import annotations
 
@@ -17,17 +14,17 @@ from zray.store.segment import memory_file
 
 
 def _is_of(descriptor: int, file: int) -> bool:
-    """Whether two descriptors are of one file; one may be closed by now."""
+    """Return whether two descriptors refer to the same file. One may already be closed."""
     try:
         return os.path.sameopenfile(descriptor, file)
     except OSError:
         return False
 
 
-def test_a_forked_child_gives_up_a_file_by_all_its_numbers() -> None:
+def test_a_forked_child_releases_all_descriptors_of_a_file() -> None:
     file = memory_file()
     os.ftruncate(file, mmap.PAGESIZE)
-    mapping = mmap.mmap(file, mmap.PAGESIZE)  # It has a descriptor of its own.
+    mapping = mmap.mmap(file, mmap.PAGESIZE)  # mmap duplicates the descriptor.
     numbers = [each for each in map(int, os.listdir("/proc/self/fd")) if _is_of(each, file)]
     assert len(numbers) == 2
     mapping[:1] = b"x"

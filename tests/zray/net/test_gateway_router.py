@@ -1,7 +1,4 @@
-"""The port of a gateway: whose keys open it.
-
-What    A GatewayRouter on loopback, and DEALERs with keys as programs without zray have them.
-"""
+"""Tests which keys the gateway's port accepts, with plain DEALER sockets on loopback."""
 
 from __future__ import annotations
 
@@ -20,7 +17,7 @@ from zray.net.gateway_router import GatewayRouter
 
 
 class Door:
-    """A GatewayRouter, read whenever it has something."""
+    """A gateway port and its test clients."""
 
     def __init__(self, keys: ClusterKeys) -> None:
         self.port = GatewayRouter(keys, "tcp://127.0.0.1:0")
@@ -29,9 +26,9 @@ class Door:
         self._clients: list[zmq.Socket[bytes]] = []
 
     def says(self, pair: KeyPair, text: bytes) -> None:
-        """Somebody new connects with a key, and sends a message."""
+        """Connect a new client with a key, and send a message."""
         client = self._context.socket(zmq.DEALER)
-        self._clients.append(client)  # Who is not referred to is closed.
+        self._clients.append(client)  # An unreferenced socket would be closed.
         client.setsockopt(zmq.LINGER, 0)
         secure_client(client, pair, self.port.server_key.encode())
         client.connect(self.port.address)
@@ -64,7 +61,7 @@ def door(keys: ClusterKeys) -> Iterator[Door]:
     made.close()
 
 
-def test_callers_and_members_come_in_and_the_port_knows_whose_key_it_was(
+def test_the_port_accepts_callers_and_members_and_identifies_them(
     door: Door, keys: ClusterKeys, tmp_path: Path
 ):
     door.says(make_pair(), b"stranger")
@@ -78,7 +75,9 @@ def test_callers_and_members_come_in_and_the_port_knows_whose_key_it_was(
     }
 
 
-def test_a_caller_whose_key_is_revoked_is_cut(door: Door, keys: ClusterKeys, tmp_path: Path):
+def test_a_caller_whose_key_is_revoked_is_disconnected(
+    door: Door, keys: ClusterKeys, tmp_path: Path
+):
     for name in ("one", "two"):
         door.says(key_of_caller(keys.issue_caller(name, str(tmp_path / name))), name.encode())
     door.until(lambda: len(door.messages) == 2)
@@ -88,7 +87,7 @@ def test_a_caller_whose_key_is_revoked_is_cut(door: Door, keys: ClusterKeys, tmp
     assert [said[each] for each in door.port.left] == [b"one"]
 
 
-def test_a_gateway_with_a_key_of_its_own_shows_that_one(keys: ClusterKeys, tmp_path: Path):
+def test_a_gateway_with_its_own_key_presents_that_key(keys: ClusterKeys, tmp_path: Path):
     web = keys.issue("web", Role.GATEWAY, str(tmp_path / "web"))
     door = Door(web)
     try:

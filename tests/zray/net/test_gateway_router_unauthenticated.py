@@ -1,8 +1,4 @@
-"""The port for clients in any language: what it takes from whom.
-
-What    Clients that have not shown a key, and such that begin with much.
-Never   leaves the loopback.
-"""
+"""Tests the gateway port's limits on clients before and after authentication."""
 
 from __future__ import annotations
 
@@ -40,7 +36,7 @@ Connect = Callable[..., zmq.Socket[bytes]]
 
 @pytest.fixture
 def connect(port: GatewayRouter, keys: ClusterKeys) -> Iterator[Connect]:
-    """Make sockets as programs do that know the page of the protocol."""
+    """Yield a factory of sockets that follow the documented protocol."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     made: list[zmq.Socket[bytes]] = []
 
@@ -62,7 +58,7 @@ def connect(port: GatewayRouter, keys: ClusterKeys) -> Iterator[Connect]:
 
 
 def receive(port: GatewayRouter) -> list[list[bytes]]:
-    """Return the next messages, once there are any."""
+    """Wait for messages and return them."""
     received: list[list[bytes]] = []
 
     def any_came() -> bool:
@@ -74,7 +70,9 @@ def receive(port: GatewayRouter) -> list[list[bytes]]:
     return received
 
 
-def test_who_has_shown_no_key_is_cut_after_a_few_bytes(port: GatewayRouter, connect: Connect):
+def test_an_unauthenticated_client_is_disconnected_after_a_few_bytes(
+    port: GatewayRouter, connect: Connect
+):
     number = int(port.address.rpartition(":")[2])
     with socket.create_connection(("127.0.0.1", number)) as stranger:
         stranger.sendall(GREETING % b"CURVE".ljust(20, b"\0"))
@@ -90,7 +88,7 @@ def test_who_has_shown_no_key_is_cut_after_a_few_bytes(port: GatewayRouter, conn
     assert receive(port)[0][1:] == [b"hello"]
 
 
-def test_who_has_shown_its_key_may_begin_with_much(port: GatewayRouter, connect: Connect):
+def test_an_authenticated_client_may_start_with_a_large_message(port: GatewayRouter, connect: Connect):
     nbytes = 50 * tcp_connections.UNAUTHENTICATED_BYTES_MAX
     connect().send(bytes(nbytes))
     strangers = port._port._connections._unauthenticated
@@ -105,7 +103,7 @@ def test_who_has_shown_its_key_may_begin_with_much(port: GatewayRouter, connect:
     assert not port.refused
 
 
-def test_who_comes_with_the_routing_id_of_another_gets_none_of_its_answers(
+def test_a_client_that_reuses_a_routing_id_gets_no_replies_of_the_other(
     port: GatewayRouter, connect: Connect
 ):
     first = connect(ROUTING_ID=b"same")
@@ -116,7 +114,7 @@ def test_who_comes_with_the_routing_id_of_another_gets_none_of_its_answers(
     strangers = port._port._connections._unauthenticated
 
     def has_come() -> bool:
-        """Whether it has shown its key: libzmq has sent it a READY."""
+        """Return whether the second client is authenticated, so libzmq has sent it READY."""
         port.serve()
         port.receive(1)
         return any(tcp_connections._traffic(each)[0] > 300 for each in strangers)

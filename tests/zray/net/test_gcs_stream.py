@@ -1,8 +1,4 @@
-"""The streams between the GCS process and who uses it: whole messages, or news of their end.
-
-What    Both ends in this process; a hostile other end is a bare socket.
-Never   sleeps: whoever waits polls the descriptors.
-"""
+"""Tests the streams between the GCS process and its clients, with both ends in this process."""
 
 from __future__ import annotations
 
@@ -47,7 +43,7 @@ def peer(endpoint: GcsEndpoint) -> Iterator[GcsPeer]:
 
 
 def heard(endpoint: GcsEndpoint) -> tuple[bytes, list[bytes]] | None:
-    """Return the next message, when the descriptors say that there is one."""
+    """Poll the endpoint briefly and return its next message, if any."""
     assert endpoint.has_message() or select.select(endpoint.descriptors, [], [], 0.05)
     assert endpoint.poll_disconnects() == []
     return endpoint.receive()
@@ -89,7 +85,9 @@ def test_messages_go_both_ways_whole_and_in_order(endpoint: GcsEndpoint, peer: G
     assert not endpoint.send(b"nobody", b"frame")
 
 
-def test_a_large_message_passes_by_a_small_buffer(endpoint: GcsEndpoint, peer: GcsPeer) -> None:
+def test_a_large_message_passes_through_a_small_buffer(
+    endpoint: GcsEndpoint, peer: GcsPeer
+) -> None:
     large = os.urandom(1 << 10) * (20 << 10)
     assert peer.send(large)
     assert passed(endpoint, peer) == [large]
@@ -97,7 +95,7 @@ def test_a_large_message_passes_by_a_small_buffer(endpoint: GcsEndpoint, peer: G
     assert passed(endpoint, peer) == [large, b"end"]
 
 
-def test_who_does_not_read_is_refused_more_and_nothing_is_lost(
+def test_a_peer_that_does_not_read_causes_backpressure_and_loses_nothing(
     endpoint: GcsEndpoint, peer: GcsPeer
 ) -> None:
     peer.send(b"hello")
@@ -113,7 +111,7 @@ def test_who_does_not_read_is_refused_more_and_nothing_is_lost(
     assert endpoint.send(b"peer", b"again")
 
 
-def test_the_end_of_a_connection_is_told_once(endpoint: GcsEndpoint) -> None:
+def test_a_disconnect_is_reported_once(endpoint: GcsEndpoint) -> None:
     peer = GcsPeer(endpoint.endpoint, b"short")
     peer.send(b"last word")
     peer.close()
@@ -123,7 +121,7 @@ def test_the_end_of_a_connection_is_told_once(endpoint: GcsEndpoint) -> None:
     assert not endpoint.send(b"short", b"anything")
 
 
-def test_who_connects_anew_has_not_ended(endpoint: GcsEndpoint) -> None:
+def test_a_reconnect_is_not_reported_as_a_disconnect(endpoint: GcsEndpoint) -> None:
     first, second = (GcsPeer(endpoint.endpoint, b"same") for _ in range(2))
     first.send(b"1")
     assert wait_until(lambda: heard(endpoint)) == (b"same", [b"1"])
@@ -137,7 +135,7 @@ def test_who_connects_anew_has_not_ended(endpoint: GcsEndpoint) -> None:
     assert wait_until(lambda: broken(endpoint)) == [b"same"]
 
 
-def test_a_peer_finds_the_next_life_of_the_gcs(address: str) -> None:
+def test_a_peer_reconnects_to_a_restarted_gcs(address: str) -> None:
     peer = GcsPeer(address, b"early")
     assert not peer.send(b"nobody listens"), "it is not kept for somebody who may never come"
     for life in range(3):
@@ -149,7 +147,7 @@ def test_a_peer_finds_the_next_life_of_the_gcs(address: str) -> None:
     peer.close()
 
 
-def test_what_waits_has_a_moment_to_leave(address: str) -> None:
+def test_close_lingers_for_queued_messages(address: str) -> None:
     endpoint = GcsEndpoint(address)
     peer = GcsPeer(address, b"peer")
     peer.send(b"hello")
@@ -181,7 +179,7 @@ def test_what_waits_has_a_moment_to_leave(address: str) -> None:
     ],
     ids=repr,
 )
-def test_who_says_something_else_is_hung_up_on(
+def test_a_protocol_violation_closes_the_connection(
     endpoint: GcsEndpoint, peer: GcsPeer, words: bytes
 ) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as stranger:
@@ -204,7 +202,7 @@ def test_who_says_something_else_is_hung_up_on(
     assert wait_until(lambda: heard(endpoint)) == (b"peer", [b"others go on"])
 
 
-def test_what_could_be_reached_from_elsewhere_is_not_bound(run_folder: Path) -> None:
+def test_non_ipc_and_invalid_addresses_are_not_bound(run_folder: Path) -> None:
     with pytest.raises(NodeStartError, match="binds only ipc://"):
         GcsEndpoint("tcp://127.0.0.1:0")
     with pytest.raises(NodeStartError, match="shorter"):
@@ -217,7 +215,7 @@ frames = st.lists(st.binary(max_size=300), min_size=1, max_size=4)
 
 
 @given(st.lists(frames, max_size=12), st.lists(st.integers(1, 400), max_size=40))
-def test_messages_are_the_same_however_they_are_cut(
+def test_parsing_does_not_depend_on_where_the_stream_is_split(
     messages: list[list[bytes]], cuts: list[int]
 ) -> None:
     data = b"".join(map(pack_message, messages))
@@ -230,7 +228,7 @@ def test_messages_are_the_same_however_they_are_cut(
 
 
 @given(st.binary(max_size=200))
-def test_random_bytes_are_refused_or_wait(data: bytes) -> None:
+def test_random_bytes_are_rejected_or_buffered(data: bytes) -> None:
     unpacker = Unpacker()
     try:
         for message in unpacker.feed(data):

@@ -1,8 +1,4 @@
-"""Links between nodes: what arrives, from whom, and what is told when a connection ends.
-
-What    Order, streams, bounds for a peer that does not read, rotation of keys, addresses.
-Never   leaves the loopback.
-"""
+"""Tests peer links on loopback: delivery, reconnects, backpressure and key rotation."""
 
 import contextlib
 import itertools
@@ -20,7 +16,7 @@ from zray.net.node_sockets import new_context
 from zray.net.peer_dealers import LinkState
 from zray.net.peer_router import PeerRouter
 
-# -- what arrives ----------------------------------------------------------------------------------
+# -- delivery ------------------------------------------------------------------------------------
 
 
 def test_messages_arrive_whole_and_in_order_with_the_key_of_their_sender(ends, keys):
@@ -63,7 +59,7 @@ def test_without_keys_the_loopback_serves_this_machine(make_ends):
     assert ends.messages[0][0].key == b""
 
 
-def test_handshakes_are_answered_while_nobody_sends_a_message(ends, link):
+def test_handshakes_complete_without_any_message(ends, link):
     assert ends.states() == [LinkState.CONNECTED]
     assert not ends.messages
 
@@ -72,13 +68,13 @@ def test_handshakes_are_answered_while_nobody_sends_a_message(ends, link):
 
 
 def _cut_from_outside(ends) -> None:
-    """Reset every TCP connection of the inbox, as a middlebox does."""
+    """Reset every TCP connection of the receiving end, as a middlebox would."""
     connections = ends.inbox._port._connections
     for descriptor in list(connections._authenticated):
         connections.disconnect(descriptor, "test")
 
 
-def test_the_end_of_a_connection_is_told_at_once_on_both_sides(ends, link):
+def test_both_sides_detect_a_broken_connection_immediately(ends, link):
     link.send(THERE, b"before")
     ends.until(lambda: ends.messages)
     _cut_from_outside(ends)
@@ -93,7 +89,7 @@ def test_the_end_of_a_connection_is_told_at_once_on_both_sides(ends, link):
     assert first.stream != second.stream
 
 
-def test_a_peer_that_closes_is_told_at_once(make_ends):
+def test_a_peer_that_closes_is_detected_immediately(make_ends):
     here, there = make_ends(), make_ends()
     link = here.links()
     link.connect(THERE, there.inbox.address)
@@ -103,7 +99,7 @@ def test_a_peer_that_closes_is_told_at_once(make_ends):
     assert link.knows(THERE)
 
 
-def test_the_last_messages_come_before_the_news_that_their_sender_left(ends, link):
+def test_the_last_messages_arrive_before_the_disconnect_event(ends, link):
     for number in range(500):
         assert link.send(THERE, b"%d" % number, [bytes(1000)])
     link.close(linger_ms=5000)
@@ -112,7 +108,7 @@ def test_the_last_messages_come_before_the_news_that_their_sender_left(ends, lin
     assert ends.headers() == [b"%d" % number for number in range(500)]
 
 
-def test_they_do_even_where_both_come_between_two_looks(ends, link):
+def test_the_last_message_precedes_the_disconnect_even_within_one_poll(ends, link):
     link.send(THERE, b"first")
     ends.until(lambda: ends.messages)
     inbox, look = ends.inbox, ends.inbox._serve_control
@@ -131,7 +127,7 @@ def test_they_do_even_where_both_come_between_two_looks(ends, link):
     ends.until(lambda: ends.departed)
 
 
-def test_what_libzmq_dials_again_by_itself_is_refused(ends, keys):
+def test_an_automatic_reconnect_of_libzmq_is_rejected(ends, keys):
     name = HERE.hex().encode() + b".0123"
     first = ends.raw(keys.pair(Role.NODE), name)
     first.send(b"1")
@@ -147,7 +143,7 @@ def test_what_libzmq_dials_again_by_itself_is_refused(ends, keys):
     assert ends.headers() == [b"1", b"2"]
 
 
-def test_nothing_of_an_old_stream_comes_after_a_new_one(ends, keys):
+def test_no_message_of_an_old_stream_arrives_after_a_new_stream_starts(ends, keys):
     first = ends.raw(keys.pair(Role.NODE), HERE.hex().encode() + b".01")
     first.send(b"1")
     ends.until(lambda: ends.messages)
@@ -162,7 +158,7 @@ def test_nothing_of_an_old_stream_comes_after_a_new_one(ends, keys):
     assert b"too late" not in ends.headers()
 
 
-def test_a_peer_that_is_not_there_yet_gets_all_that_was_kept_for_it(make_ends, keys):
+def test_a_peer_that_starts_late_gets_all_queued_messages(make_ends, keys):
     ends = make_ends()
     with socket.create_server(("127.0.0.1", 0)) as reserved:
         port = reserved.getsockname()[1]
@@ -211,7 +207,7 @@ def test_a_dropped_peer_is_unknown(ends, link):
     assert ends.states() == [LinkState.CONNECTED]
 
 
-def test_links_that_are_dropped_in_the_middle_of_anything_hold_up_no_other(ends, link):
+def test_dropping_links_in_any_state_does_not_block_others(ends, link):
     steady = ends.links(OTHER)
     steady.connect(b"steady", ends.inbox.address)
     for number in range(100):
@@ -226,7 +222,7 @@ def test_links_that_are_dropped_in_the_middle_of_anything_hold_up_no_other(ends,
     ends.until(lambda: b"still here" in ends.headers())
 
 
-def test_what_leaves_and_comes_is_forgotten(ends, monkeypatch):
+def test_state_for_departed_peers_is_bounded(ends, monkeypatch):
     monkeypatch.setattr(peer_router, "_STREAMS_MAX", 3)
     for number in range(20):
         link = ends.links(bytes([number]))
@@ -276,7 +272,7 @@ def test_keys_rotate_while_messages_flow(ends, keys, link):
     assert b"too late" not in ends.headers()
 
 
-def test_a_port_shows_its_new_key_to_all_who_come_and_keeps_who_is_there(ends, keys, link):
+def test_a_port_presents_its_new_key_to_new_peers_and_keeps_existing_connections(ends, keys, link):
     assert link.send(THERE, b"before")
     ends.until(lambda: ends.messages)
     before = ends.inbox.server_key
@@ -286,7 +282,7 @@ def test_a_port_shows_its_new_key_to_all_who_come_and_keeps_who_is_there(ends, k
         new = keys.activate(Role.NODE)
         ends.inbox.tick()
         for number in range(10):
-            newcomer = ends.raw(new)  # It expects what the inbox shows now.
+            newcomer = ends.raw(new)  # Expects the server key that the port presents now.
             newcomer.send(b"%d" % number)
             ends.until(lambda number=number: ends.headers()[-1] == b"%d" % number)
         stale = ends.raw(connect=False)
@@ -301,7 +297,7 @@ def test_a_port_shows_its_new_key_to_all_who_come_and_keeps_who_is_there(ends, k
     assert not ends.departed
 
 
-def test_a_port_with_several_keys_behind_it_is_given_up_at_once(ends, keys):
+def test_a_port_that_served_several_keys_is_released_on_close(ends, keys):
     keys.add(Role.NODE)
     keys.activate(Role.NODE)
     ends.inbox.tick()
@@ -318,7 +314,7 @@ def test_a_port_with_several_keys_behind_it_is_given_up_at_once(ends, keys):
     wait_until(is_free)
 
 
-def test_who_shows_a_key_that_was_revoked_is_hung_up_on(ends, keys, tmp_path):
+def test_a_peer_with_a_revoked_server_key_is_disconnected(ends, keys, tmp_path):
     elsewhere = keys.issue("elsewhere", Role.NODE, str(tmp_path / "elsewhere"))
     there = Ends(elsewhere)
     try:
@@ -342,7 +338,7 @@ def test_who_shows_a_key_that_was_revoked_is_hung_up_on(ends, keys, tmp_path):
         there.close()
 
 
-def test_a_revoked_key_is_cut_at_the_next_sweep(ends, keys, tmp_path):
+def test_a_revoked_key_is_disconnected_at_the_next_sweep(ends, keys, tmp_path):
     client = keys.export(str(tmp_path / "client"), Role.CLIENT)
     link = ends.links(OTHER, client, Role.CLIENT)
     link.connect(THERE, ends.inbox.address)
@@ -357,7 +353,7 @@ def test_a_revoked_key_is_cut_at_the_next_sweep(ends, keys, tmp_path):
     ends.assert_alive()
 
 
-def test_nobody_new_gets_in_while_the_keys_cannot_be_read(ends, keys, link):
+def test_new_peers_are_rejected_while_the_keys_are_unreadable(ends, keys, link):
     path = os.path.join(keys.directory, "keys.json")
     os.chmod(path, 0o644)
     raw = ends.raw(make_pair())
@@ -390,7 +386,7 @@ def test_with_keys_all_addresses_may_be_bound(make_ends):
     ends.assert_alive()
 
 
-def test_a_port_that_is_taken_is_an_error_that_leaves_nothing_behind(ends, keys, no_leaks):
+def test_a_port_in_use_raises_and_leaks_nothing(ends, keys, no_leaks):
     context = new_context()
     try:
         with pytest.raises(OSError, match=rf"cannot bind tcp://127.0.0.1:{ends.inbox.port}"):

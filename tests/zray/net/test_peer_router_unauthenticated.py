@@ -1,8 +1,4 @@
-"""Who does not get in, and what a hostile peer can't do to those who are.
-
-What    Strangers without, with other and with revoked keys, floods, and members that misbehave.
-Never   leaves the loopback.
-"""
+"""Tests that a node's port rejects unauthorized peers and contains misbehaving members."""
 
 import os
 import resource
@@ -17,10 +13,12 @@ from zray.net import curve_router, peer_dealers, peer_router, tcp_connections
 from zray.net.curve import ClusterKeys, Role, make_pair
 from zray.net.peer_dealers import LinkState, PeerDealers
 
-# -- who does not get in ---------------------------------------------------------------------------
+# -- unauthorized peers --------------------------------------------------------------------------
 
 
-def test_a_stranger_who_knows_the_server_key_is_refused_and_told_why(ends, keys, tmp_path):
+def test_an_unknown_key_is_rejected_with_a_reason_even_if_it_knows_the_server_key(
+    ends, keys, tmp_path
+):
     stranger = ends.links(keys=ClusterKeys.create(str(tmp_path / "other")))
     stranger.connect(THERE, ends.inbox.address, keys.server_keys())
     assert stranger.send(THERE, b"let me in")
@@ -33,9 +31,7 @@ def test_a_stranger_who_knows_the_server_key_is_refused_and_told_why(ends, keys,
     assert len(ends.messages) == 1
 
 
-def test_a_link_that_was_refused_can_be_dialled_again_when_its_key_is_a_member(
-    ends, keys, tmp_path
-):
+def test_a_rejected_link_can_reconnect_once_its_key_is_admitted(ends, keys, tmp_path):
     theirs = ClusterKeys.create(str(tmp_path / "other"))
     newcomer = ends.links(OTHER, theirs)
     newcomer.connect(THERE, ends.inbox.address, keys.server_keys())
@@ -47,7 +43,7 @@ def test_a_link_that_was_refused_can_be_dialled_again_when_its_key_is_a_member(
     assert ends.messages[0][0].role is Role.CLIENT
 
 
-def test_an_impostor_of_a_node_is_told_nothing(ends):
+def test_no_message_is_sent_to_a_peer_with_the_wrong_server_key(ends):
     link = ends.links()
     link.connect(THERE, ends.inbox.address, [make_pair().public])
     assert link.send(THERE, b"secret")
@@ -56,7 +52,7 @@ def test_an_impostor_of_a_node_is_told_nothing(ends):
     assert not ends.messages
 
 
-def test_of_several_server_keys_the_right_one_is_found_and_nothing_is_lost(ends, keys):
+def test_a_link_tries_several_server_keys_and_loses_nothing(ends, keys):
     link = ends.links()
     link.connect(
         THERE, ends.inbox.address, [make_pair().public, make_pair().public, *keys.server_keys()]
@@ -69,13 +65,13 @@ def test_of_several_server_keys_the_right_one_is_found_and_nothing_is_lost(ends,
 
 def test_a_client_without_curve_is_refused(ends):
     ends.raw().send(b"hello")
-    # Both ends see at once that they do not match; it depends on who is quicker what is told.
+    # Both ends detect the mismatch at once, so the recorded reason depends on timing.
     ends.until(lambda: ends.inbox.refused.total())
     ends.assert_alive()
     assert len(ends.messages) == 1
 
 
-def test_the_key_of_a_caller_opens_no_port_of_a_node(ends, keys, tmp_path):
+def test_a_node_rejects_a_caller_key(ends, keys, tmp_path):
     caller = key_of_caller(keys.issue_caller("shop", str(tmp_path / "shop")))
     assert keys.role_of(caller.public) is Role.CALLER
     ends.raw(caller).send(b"hello")
@@ -84,7 +80,7 @@ def test_the_key_of_a_caller_opens_no_port_of_a_node(ends, keys, tmp_path):
     assert len(ends.messages) == 1
 
 
-def test_a_link_without_keys_is_told_that_keys_are_needed(ends):
+def test_a_link_without_keys_reports_that_keys_are_required(ends):
     link = PeerDealers(ends.context(), HERE, None)
     ends._links.append(link)
     link.connect(THERE, ends.inbox.address)
@@ -92,8 +88,8 @@ def test_a_link_without_keys_is_told_that_keys_are_needed(ends):
     assert "key" in ends.events[-1].reason
 
 
-def test_nobody_gets_in_where_no_handler_answers(make_ends, monkeypatch):
-    # Who asks a handler that is just being closed gets no refusal, but no answer either.
+def test_no_peer_is_accepted_without_a_zap_handler(make_ends, monkeypatch):
+    # A request to a ZAP handler that is being closed gets no reply, not even a rejection.
     monkeypatch.setattr(peer_router, "HELLO_TIMEOUT_S", 1.0)
     ends = make_ends()
     port = ends.inbox._port
@@ -113,7 +109,7 @@ def test_random_bytes_change_nothing(ends):
     assert len(ends.messages) == 1
 
 
-def test_a_handshake_that_takes_too_long_is_ended(make_ends, monkeypatch):
+def test_a_slow_handshake_times_out(make_ends, monkeypatch):
     monkeypatch.setattr(peer_router, "HELLO_TIMEOUT_S", 0.1)
     ends = make_ends()
     half_open = ends.tcp()
@@ -132,7 +128,7 @@ def many_descriptors():
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-def test_a_thousand_silent_connections_make_way_for_an_honest_one(ends, many_descriptors):
+def test_a_thousand_idle_connections_do_not_lock_out_a_legitimate_peer(ends, many_descriptors):
     before = psutil.Process().memory_info().rss
     for count in range(1000):
         ends.tcp()
@@ -144,7 +140,7 @@ def test_a_thousand_silent_connections_make_way_for_an_honest_one(ends, many_des
     assert psutil.Process().memory_info().rss - before < 100 * 2**20
 
 
-def test_members_count_too(make_ends):
+def test_members_count_towards_the_connection_limit(make_ends):
     ends = make_ends(connections_max=5)
     made = [ends.links(bytes([n])) for n in range(8)]
     for each in made:
@@ -153,7 +149,7 @@ def test_members_count_too(make_ends):
     ends.until(lambda: sum(each.is_connected(THERE) for each in made) == 5)
 
 
-def test_one_address_has_its_share_only(make_ends, monkeypatch):
+def test_connections_per_address_are_limited(make_ends, monkeypatch):
     monkeypatch.setattr(tcp_connections.ConnectionTracker.__init__, "__kwdefaults__", _SMALL)
     ends = make_ends()
     made = [ends.links(bytes([n])) for n in range(6)]
@@ -171,7 +167,7 @@ _SMALL = {
 }
 
 
-def test_a_stranger_who_sends_on_and_on_is_cut(ends):
+def test_an_unauthenticated_peer_that_keeps_sending_is_disconnected(ends):
     hostile = ends.tcp()
     greeting = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"CURVE".ljust(20, b"\0") + bytes(32)
     hostile.sendall(greeting + b"\x06" + struct.pack(">Q", 20_000_000) + bytes(100_000))
@@ -188,14 +184,14 @@ def test_a_stranger_who_sends_on_and_on_is_cut(ends):
 # -- members that misbehave ------------------------------------------------------------------------
 
 
-def test_a_message_without_end_is_cut(make_ends, monkeypatch):
+def test_an_endless_message_closes_the_connection(make_ends, monkeypatch):
     monkeypatch.setattr(tcp_connections, "UNFINISHED_BYTES_MAX", 4 * 2**20)
     ends = make_ends(None)
     hostile = ends.tcp()
     hostile.sendall(b"\xff" + bytes(8) + b"\x7f\x03\x00" + b"NULL".ljust(20, b"\0") + bytes(32))
     hostile.sendall(b"\x04\x1c\x05READY\x0bSocket-Type\x00\x00\x00\x06DEALER")
     answer = bytearray()
-    while b"READY" not in answer:  # Who speaks before it is refused.
+    while b"READY" not in answer:  # A peer that sends before READY is rejected.
         answer += hostile.recv(100)
     hostile.sendall(b"\x00\x05hello")
     ends.until(lambda: ends.messages)
@@ -230,7 +226,7 @@ def test_a_frame_over_the_limit_ends_its_connection_only(make_ends, keys, monkey
     assert len(ends.messages) == 2
 
 
-def test_a_message_larger_than_a_link_carries_is_refused_before_it_is_sent(ends, link):
+def test_an_oversized_message_is_rejected_before_it_is_sent(ends, link):
     with pytest.raises(LocalProtocolError, match="bulk port"):
         link.send(THERE, b"h", [bytes(peer_dealers.LINK_FRAME_BYTES_MAX + 1)])
     with pytest.raises(LocalProtocolError, match="bulk port"):
@@ -239,7 +235,7 @@ def test_a_message_larger_than_a_link_carries_is_refused_before_it_is_sent(ends,
     ends.until(lambda: ends.messages)
 
 
-def test_a_client_cannot_take_the_name_of_a_node_that_is_there(ends, keys, link):
+def test_a_client_cannot_take_the_name_of_a_connected_node(ends, keys, link):
     hostile = ends.raw(keys.pair(Role.CLIENT), HERE.hex().encode() + b".00")
     hostile.send(b"I am the node")
     ends.until(lambda: ends.inbox.refused["name of another"])
@@ -260,7 +256,7 @@ def test_a_node_takes_its_name_back_from_a_client(ends, keys):
     assert [sender.role for sender in ends.departed] == [Role.CLIENT]
 
 
-def test_a_node_is_not_believed_to_be_another_one(ends, keys, link, tmp_path):
+def test_a_node_cannot_impersonate_another_node(ends, keys, link, tmp_path):
     link.send(THERE, b"I am here")
     ends.until(lambda: ends.messages)
     other = keys.issue("other", Role.NODE, str(tmp_path / "other"))
@@ -273,7 +269,7 @@ def test_a_node_is_not_believed_to_be_another_one(ends, keys, link, tmp_path):
     assert not liar.knows(b"liar")
     assert ends.headers() == [b"I am here"]
     assert not ends.departed
-    # Nor after that one has left: its name was its own for its life.
+    # The name stays bound to its owner's key after the owner disconnects.
     link.drop(THERE)
     ends.until(lambda: ends.departed)
     liar.connect(b"liar", ends.inbox.address)
@@ -282,7 +278,9 @@ def test_a_node_is_not_believed_to_be_another_one(ends, keys, link, tmp_path):
     assert ends.headers() == [b"I am here"]
 
 
-def test_who_makes_up_names_makes_nobody_else_forgotten(ends, keys, link, tmp_path, monkeypatch):
+def test_a_flood_of_invented_names_does_not_evict_other_members(
+    ends, keys, link, tmp_path, monkeypatch
+):
     monkeypatch.setattr(curve_router, "_NAMES_MAX", 5)
     link.send(THERE, b"I am here")
     ends.until(lambda: ends.messages)
@@ -297,7 +295,7 @@ def test_who_makes_up_names_makes_nobody_else_forgotten(ends, keys, link, tmp_pa
     assert b"I am that one" not in ends.headers()
 
 
-def test_a_routing_id_says_nothing_of_who_it_is(ends, keys):
+def test_a_routing_id_does_not_determine_identity(ends, keys):
     first = ends.raw(keys.pair(Role.NODE), ROUTING_ID=b"chosen")
     first.send(b"1")
     ends.until(lambda: ends.messages)
@@ -312,7 +310,7 @@ def test_a_routing_id_says_nothing_of_who_it_is(ends, keys):
 
 
 @pytest.mark.parametrize("name", [b"zz", b"abc", b"." * 10, b"61" * 65, b"\xff\xfe"])
-def test_a_name_that_is_none_is_no_name(ends, keys, name):
+def test_a_malformed_name_is_treated_as_no_name(ends, keys, name):
     raw = ends.raw(keys.pair(Role.CLIENT), name)
     raw.send(b"hello")
     ends.until(lambda: ends.messages)

@@ -1,8 +1,4 @@
-"""The poller, and systems that have none.
-
-What    A process reports what is missing instead of an AttributeError somewhere.
-Never   needs another system than the one it runs on.
-"""
+"""Tests the poller, and its error on systems without epoll."""
 
 import os
 import select
@@ -26,7 +22,7 @@ def test_a_readable_descriptor_is_reported_until_it_is_read():
     os.close(writing)
 
 
-def test_a_system_without_epoll_is_told_what_is_missing(monkeypatch):
+def test_a_system_without_epoll_gets_a_clear_error(monkeypatch):
     monkeypatch.delattr(select, "epoll")
     with pytest.raises(NodeStartError, match="epoll"):
         new_poller()

@@ -1,4 +1,4 @@
-"""Streams to a node's processes: what was said while there was no descriptor for one arrives."""
+"""Tests the streams on which a node relays messages to its processes."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def listener(tmp_path: Path) -> Iterator[socket.socket]:
         yield made
 
 
-def test_messages_wait_for_a_descriptor_in_their_order(
+def test_messages_wait_in_order_for_a_free_descriptor(
     listener: socket.socket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def none_left(*_arguments: object) -> socket.socket:
@@ -52,7 +52,7 @@ def test_messages_wait_for_a_descriptor_in_their_order(
     ways.close()
 
 
-def test_what_is_to_come_behind_the_messages_of_others_waits_until_the_kernel_has_them(
+def test_a_callback_runs_only_after_earlier_messages_are_written_to_the_socket(
     listener: socket.socket, tmp_path: Path
 ) -> None:
     ways = RelaySender(NODE, b"secret", b"header")
@@ -79,7 +79,7 @@ def test_a_process_that_is_gone_is_not_waited_for(tmp_path: Path) -> None:
     ways.close()
 
 
-def test_the_last_descriptors_of_a_table_are_known_by_their_number(
+def test_descriptor_scarcity_is_detected_from_the_descriptor_number(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for limit, reserve, last in ((20_000, 256, 19_743), (256, 256, 191), (256, 64, 239)):

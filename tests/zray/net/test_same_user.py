@@ -1,8 +1,6 @@
-"""Unix sockets of a node take its own user alone, by the kernel's word.
+"""Tests that a node's unix sockets reject other users, based on peer credentials.
 
-What    Another user who has got at the socket in spite of the folder's mode is closed out before a
-        byte of it is read: at streams and edges, and at ZeroMQ's mailboxes. The folder itself.
-Never   needs more than root for a second user; without root a stand-in for the kernel's word.
+The tests that run a second user need root.
 """
 
 from __future__ import annotations
@@ -54,7 +52,7 @@ context.term()
 
 @pytest.fixture
 def folder() -> Iterator[Path]:
-    """Return a folder that others may enter, as no node's is."""
+    """Yield a directory that other users may enter, unlike a node's directory."""
     made = Path(tempfile.mkdtemp(dir="/tmp"))
     made.chmod(0o711)
     yield made
@@ -85,7 +83,7 @@ def test_a_stream_of_another_user_is_closed_before_it_is_read(folder: Path) -> N
         listener.close()
 
 
-def test_the_kernel_s_word_decides(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_same_user_checks_peer_credentials(monkeypatch: pytest.MonkeyPatch) -> None:
     one, other = socket.socketpair()
     with one, other:
         assert unix_stream.same_user(one)
@@ -96,7 +94,7 @@ def test_the_kernel_s_word_decides(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @as_root
-def test_a_mailbox_takes_nothing_of_another_user(folder: Path) -> None:
+def test_a_zeromq_socket_accepts_no_message_from_another_user(folder: Path) -> None:
     context = node_sockets.new_context()
     inbox = node_sockets.NodeRouter(context, f"ipc://{folder}/m")
     try:
@@ -113,7 +111,7 @@ def test_a_mailbox_takes_nothing_of_another_user(folder: Path) -> None:
         context.destroy(0)
 
 
-def test_a_node_s_sockets_lie_in_a_folder_of_its_user_alone() -> None:
+def test_the_sockets_of_a_node_are_in_a_private_directory() -> None:
     with zray.init(num_cpus=1):
         directory = Path(_global_state.runtime().connection.directory)
         assert stat.S_IMODE(directory.stat().st_mode) == 0o700

@@ -1,9 +1,4 @@
-"""A stream to the node: whatever is readable is read, whole messages come out, nothing is kept.
-
-What    Channel.drain() against messages cut anywhere, of sizes about that of one read; descriptors
-        that nobody asked for.
-Never   starts a process.
-"""
+"""Tests the framing of the unix stream to the node, and descriptor passing."""
 
 from __future__ import annotations
 
@@ -39,7 +34,7 @@ def framed(message: bytes) -> bytes:
 
 @given(st.lists(st.binary(max_size=20), max_size=5), st.data())
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=60)
-def test_messages_come_whole_wherever_they_are_cut(ends, messages, data):
+def test_messages_arrive_whole_wherever_the_stream_is_split(ends, messages, data):
     sock, channel = ends
     stream = b"".join(map(framed, messages))
     cuts = sorted(data.draw(st.lists(st.integers(0, len(stream)), max_size=4)))
@@ -55,7 +50,7 @@ def test_messages_come_whole_wherever_they_are_cut(ends, messages, data):
 
 
 @pytest.mark.parametrize("beside", [-1, 0, 1])
-def test_all_that_is_readable_is_read_where_a_message_is_as_long_as_one_read(ends, beside):
+def test_drain_reads_everything_if_a_message_exactly_fills_one_read(ends, beside):
     sock, channel = ends
     large = bytes(READ_BYTES - 4 + beside)
     sock.sendall(framed(large) + framed(b"behind it"))
@@ -64,7 +59,7 @@ def test_all_that_is_readable_is_read_where_a_message_is_as_long_as_one_read(end
     assert received == [large, b"behind it"]
 
 
-def test_one_message_longer_than_may_be_is_refused(ends):
+def test_an_oversized_message_is_rejected(ends):
     sock, channel = ends
     channel.message_bytes_max = 10
     sock.sendall(framed(bytes(10)))
@@ -74,7 +69,7 @@ def test_one_message_longer_than_may_be_is_refused(ends):
         channel.drain()
 
 
-def test_the_end_of_a_stream_is_told_behind_its_last_message(ends):
+def test_end_of_stream_is_reported_after_the_last_message(ends):
     sock, channel = ends
     sock.sendall(framed(b"last"))
     sock.close()
@@ -85,7 +80,7 @@ def test_the_end_of_a_stream_is_told_behind_its_last_message(ends):
     assert messages == [b"last"]
 
 
-def test_descriptors_that_nobody_asked_for_are_closed(ends):
+def test_unexpected_descriptors_are_closed(ends):
     sock, channel = ends
     reading, writing = os.pipe()
     try:
@@ -97,8 +92,8 @@ def test_descriptors_that_nobody_asked_for_are_closed(ends):
         os.close(reading)
 
 
-def test_descriptors_for_a_peer_that_is_dead_are_dropped_with_their_message():
-    """A worker killed between its HELLO and the WELCOME ended the node."""
+def test_descriptors_for_a_dead_peer_are_dropped_with_their_message():
+    """Regression: killing a worker between its HELLO and the WELCOME crashed the node."""
     ours, its = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
     its.close()
     ours.setblocking(False)

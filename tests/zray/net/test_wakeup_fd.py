@@ -1,7 +1,4 @@
-"""A wake that is closed while other threads set it.
-
-What    A real descriptor, and the files that get its number after it.
-"""
+"""Tests the wakeup descriptor, including a close that races with other threads."""
 
 from __future__ import annotations
 
@@ -12,7 +9,7 @@ from zray.net.poller import is_readable
 from zray.net.wakeup_fd import WakeupFd
 
 
-def test_it_is_readable_from_set_to_clear() -> None:
+def test_a_wakeup_is_readable_from_set_to_clear() -> None:
     wake = WakeupFd()
     assert not is_readable(wake.fileno(), 0.0)
     wake.set()
@@ -26,7 +23,7 @@ def test_it_is_readable_from_set_to_clear() -> None:
     assert wake.fileno() == -1
 
 
-def test_who_sets_it_as_it_is_closed_writes_to_nobodys_file(tmp_path) -> None:
+def test_a_set_that_races_with_close_never_writes_to_a_reused_descriptor(tmp_path) -> None:
     wakes = [WakeupFd() for _ in range(300)]
     failed: list[BaseException] = []
     at = 0
@@ -36,7 +33,7 @@ def test_who_sets_it_as_it_is_closed_writes_to_nobodys_file(tmp_path) -> None:
             while at < len(wakes):
                 wakes[at].set()
         except IndexError:
-            return  # The last one was closed between the two looks.
+            return  # The last one was closed between the check and the indexing.
         except OSError as error:
             failed.append(error)
 

@@ -1,8 +1,4 @@
-"""The options of tasks, actors and methods: defaults, what is refused and how it is said.
-
-What    The table against the three records, Ray's defaults, every kind of wrong value.
-Never   starts a process: options are plain data.
-"""
+"""Tests the defaults, validation and error messages of task, actor and method options."""
 
 from __future__ import annotations
 
@@ -40,7 +36,7 @@ def _refusal(record: Record, **given: Any) -> str:
 
 
 @pytest.mark.parametrize("target", RECORDS)
-def test_a_record_has_exactly_the_options_that_the_table_keeps_for_it(target: str) -> None:
+def test_each_record_has_exactly_the_options_that_the_table_lists_for_it(target: str) -> None:
     rows = [row for row in OPTIONS.values() if target in row.defaults and row.is_stored]
     assert {each.name for each in fields(RECORDS[target])} == {row.field for row in rows}
 
@@ -53,7 +49,7 @@ def test_every_default_passes_its_own_check_and_every_row_is_documented(row: Any
     assert row.kind
 
 
-def test_rays_defaults() -> None:
+def test_defaults_match_rays() -> None:
     task = TaskOptions.parse({})
     assert (task.num_cpus, task.max_retries, task.retry_exceptions) == (1, 3, False)
     assert (task.num_returns, task.calls_max, task.num_gpus) == (None, 0, 0)
@@ -65,12 +61,12 @@ def test_rays_defaults() -> None:
 
 def test_none_stands_for_the_default() -> None:
     every = dict.fromkeys((row.name for row in OPTIONS.values() if "task" in row.defaults), None)
-    # But for this one: it leaves the group of the caller.
+    # The exception: placement_group=None opts out of the caller's group.
     assert TaskOptions.parse(every) == TaskOptions.parse({"placement_group": None})
     assert TaskOptions.parse({"max_retries": 7}).merged({"max_retries": None}).max_retries == 3
 
 
-def test_merging_changes_what_is_given_and_keeps_the_rest() -> None:
+def test_merging_overrides_the_given_options_and_keeps_the_rest() -> None:
     first = TaskOptions.parse({"num_cpus": 2, "name": "a"})
     second = first.merged({"name": "b", "resources": {"disk": 1}})
     assert (second.num_cpus, second.name, second.resources) == (2, "b", {"disk": 1})
@@ -116,7 +112,7 @@ def test_a_request_is_in_units_without_zeros() -> None:
         ({"isolation": "shared"}, {}, {}),
     ],
 )
-def test_an_actor_needs_a_cpu_to_be_placed_and_none_to_live(
+def test_a_default_actor_needs_a_cpu_for_placement_but_holds_none(
     given: dict[str, Any], held: dict[str, int], placed: dict[str, int]
 ) -> None:
     options = ActorOptions.parse(given)
@@ -124,7 +120,7 @@ def test_an_actor_needs_a_cpu_to_be_placed_and_none_to_live(
     assert options.placement_request() == placed
 
 
-def test_numbers_of_numpy_count_as_numbers() -> None:
+def test_numpy_scalars_are_accepted_as_numbers() -> None:
     options = TaskOptions.parse({"num_cpus": np.float64(0.25), "max_retries": np.int64(2)})
     assert options.resource_request() == {"CPU": 2_500}
     assert type(options.max_retries) is int
@@ -136,7 +132,7 @@ def test_an_unknown_option_names_the_nearest() -> None:
     assert "there are" in _refusal(MethodOptions, zzz=1)
 
 
-def test_an_option_of_another_target_says_whose_it_is() -> None:
+def test_a_misplaced_option_names_its_valid_targets() -> None:
     assert _refusal(TaskOptions, max_restarts=1) == (
         "max_restarts is an option of actors, not of tasks"
     )
@@ -201,7 +197,7 @@ def test_a_wrong_value_is_refused_with_its_name_and_the_reason(
     ],
     ids=str,
 )
-def test_what_this_release_cannot_honour_is_refused(given: dict[str, Any]) -> None:
+def test_unsupported_options_are_rejected(given: dict[str, Any]) -> None:
     assert "not in this release" in _refusal(ActorOptions, **given)
 
 
@@ -216,11 +212,11 @@ def test_what_this_release_cannot_honour_is_refused(given: dict[str, Any]) -> No
     ],
     ids=str,
 )
-def test_a_placement_that_is_none_is_refused(given: dict[str, Any]) -> None:
+def test_an_invalid_placement_is_rejected(given: dict[str, Any]) -> None:
     assert next(iter(given)) in _refusal(TaskOptions, **given)
 
 
-def test_a_placement_is_told_to_the_node_as_one_row() -> None:
+def test_a_placement_is_encoded_as_one_row() -> None:
     affinity = NodeAffinitySchedulingStrategy("00112233" + "00" * 4, soft=True)
     labels = NodeLabelSchedulingStrategy({"zone": In("a", "b"), "gpu": DoesNotExist()})
     assert TaskOptions.parse({}).constraints is None
@@ -242,7 +238,7 @@ def test_a_placement_is_told_to_the_node_as_one_row() -> None:
     assert found.constraints == ["DEFAULT", b"", False, rules]
 
 
-def test_a_strategy_with_a_wrong_part_is_refused_where_it_is_made() -> None:
+def test_an_invalid_strategy_is_rejected_on_construction() -> None:
     with pytest.raises(OptionError, match="not a node id"):
         NodeAffinitySchedulingStrategy("head", soft=False)
     with pytest.raises(OptionError, match="condition"):
@@ -251,12 +247,12 @@ def test_a_strategy_with_a_wrong_part_is_refused_where_it_is_made() -> None:
         In()
 
 
-def test_a_shared_actor_is_not_placed() -> None:
+def test_a_shared_actor_cannot_have_a_scheduling_strategy() -> None:
     message = _refusal(ActorOptions, isolation="shared", scheduling_strategy="SPREAD")
     assert "into an existing process" in message
 
 
-def test_what_may_run_twice_is_no_generator_and_not_to_run_once() -> None:
+def test_speculate_requires_a_retryable_task_that_is_not_a_generator() -> None:
     assert TaskOptions.parse({"speculate": True}).speculate
     assert "max_retries=0" in _refusal(TaskOptions, speculate=True, max_retries=0)
     assert "generator" in _refusal(TaskOptions, speculate=True, num_returns="streaming")
@@ -268,7 +264,7 @@ def test_tensor_transport_is_refused() -> None:
     assert "not in this release" in _refusal(MethodOptions, tensor_transport="nccl")
 
 
-def test_values_of_ray_that_change_nothing_are_accepted() -> None:
+def test_no_op_values_from_ray_are_accepted() -> None:
     ActorOptions.parse(
         {
             "placement_group": "default",
@@ -299,7 +295,7 @@ def test_retry_exceptions_are_kept_as_a_tuple() -> None:
     assert options.retry_exceptions == (ValueError, OSError)
 
 
-def test_a_wrong_value_is_shown_short_and_may_be_unshowable() -> None:
+def test_an_invalid_value_is_abbreviated_and_may_have_a_broken_repr() -> None:
     class Mute:
         def __repr__(self) -> str:
             raise RuntimeError("no words")
@@ -314,7 +310,7 @@ def test_describe_has_a_row_for_each_option() -> None:
     assert rows["max_retries"][1:5] == ("integer >= -1", "3", "", "")
 
 
-def test_the_keywords_that_checkers_know_are_the_options_of_the_table() -> None:
+def test_the_keywords_in_the_type_stub_match_the_option_table() -> None:
     stub = Path(zray.__file__).with_name("signatures.pyi")
     classes = {
         node.name: node
@@ -341,12 +337,12 @@ def test_a_multiple_of_a_ten_thousandth_is_counted_exactly(units: int) -> None:
 
 
 @given(st.floats(min_value=0.001, max_value=1e6))
-def test_an_amount_is_never_counted_as_noticeably_more_than_it_says(amount: float) -> None:
+def test_converting_an_amount_to_units_never_rounds_up_noticeably(amount: float) -> None:
     assert amount - 1 / RESOURCE_UNITS < to_units(amount) / RESOURCE_UNITS <= amount + 1e-9
 
 
 @pytest.mark.parametrize("record", RECORDS.values())
-def test_a_record_that_was_stored_before_there_was_its_last_option_has_the_default(
+def test_a_record_pickled_before_its_last_option_existed_gets_the_default(
     record: Record,
 ) -> None:
     given = record.parse({"name": "mine"})
@@ -357,13 +353,13 @@ def test_a_record_that_was_stored_before_there_was_its_last_option_has_the_defau
     assert pickle.loads(pickle.dumps(stored)) == given
 
 
-def test_an_option_that_changes_no_result_is_taken_with_a_warning() -> None:
+def test_an_option_without_effect_is_accepted_with_a_warning() -> None:
     with pytest.warns(UserWarning, match="enable_task_events=False does nothing"):
         assert TaskOptions.parse({"enable_task_events": False}) == TaskOptions.parse({})
 
 
 @pytest.mark.parametrize("options", [{"survives": "node"}, {"checkpoint_every": 3}])
-def test_what_only_a_journal_can_do_needs_recovery(options: dict[str, Any]) -> None:
+def test_journal_options_require_recovery(options: dict[str, Any]) -> None:
     with pytest.raises(OptionError, match='needs recovery="replay" or "state"'):
         ActorOptions.parse(options)
     ActorOptions.parse({"recovery": "replay", **options})

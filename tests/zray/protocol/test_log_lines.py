@@ -1,8 +1,4 @@
-"""Names of lines: put before a text and taken off again.
-
-What    named() and split().
-Never   prints.
-"""
+"""Tests named() and split(), which add and remove the name prefix of a log line."""
 
 from __future__ import annotations
 
@@ -21,5 +17,5 @@ def test_a_line_without_a_name_stays_as_it_is(line: str) -> None:
     assert split(line) == ("", line)
 
 
-def test_a_name_cannot_end_the_line_or_itself() -> None:
+def test_separators_in_a_name_are_replaced_by_spaces() -> None:
     assert split(name_prefix("a\nb\x1fc\x1e") + "text") == ("a b c", "text")

@@ -1,9 +1,4 @@
-"""Messages between processes of two nodes: in pieces and whole again, whatever is cut off between.
-
-What    seal() and Reassembly against each other, with sources mixed and links that break off; what
-        is malformed is refused and spoils nothing else.
-Never   opens a socket.
-"""
+"""Tests the fragmentation and reassembly of messages that are relayed between nodes."""
 
 from __future__ import annotations
 
@@ -34,7 +29,7 @@ def opened(reassembly: Reassembly, *sealed: bytes) -> list[tuple[bytes, list[byt
 
 @pytest.fixture(scope="module", autouse=True)
 def short_pieces() -> object:
-    """Cut after a few bytes: what is tested does not depend on how many."""
+    """Use tiny fragments. The behavior does not depend on their size."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(relay, "ENVELOPE_BYTES_MAX", 16)
         yield
@@ -57,14 +52,14 @@ def test_messages_of_many_sources_come_whole_and_in_order(said, random):
 
 
 @given(messages, st.integers(0, 20), messages)
-def test_a_message_that_was_broken_off_is_forgotten_with_the_next_one(lost, count, frames):
+def test_a_truncated_message_is_discarded_when_the_next_one_starts(lost, count, frames):
     reassembly = Reassembly()
     cut = seal(TO, ONE, lost)[:-1][:count]
     assert opened(reassembly, *cut) == []
     assert opened(reassembly, *seal(TO, ONE, frames)) == [(ONE, frames)]
 
 
-def test_nothing_goes_on_with_a_message_that_another_one_has_ended():
+def test_a_fragment_of_a_superseded_message_is_rejected():
     reassembly = Reassembly()
     first, second, *_rest = seal(TO, ONE, [b"x" * 100])
     reassembly.add(first)
@@ -73,7 +68,7 @@ def test_nothing_goes_on_with_a_message_that_another_one_has_ended():
         reassembly.add(second)
 
 
-def test_a_gap_in_a_message_is_seen_and_the_next_message_is_whole():
+def test_a_gap_is_detected_and_the_next_message_arrives_whole():
     reassembly = Reassembly()
     first, _second, *rest = seal(TO, ONE, [b"x" * 100])
     assert reassembly.add(first) is None
@@ -83,7 +78,7 @@ def test_a_gap_in_a_message_is_seen_and_the_next_message_is_whole():
     assert opened(reassembly, *seal(TO, ONE, [b"y" * 100])) == [(ONE, [b"y" * 100])]
 
 
-def test_what_a_dead_process_had_begun_is_not_ended_by_another_one():
+def test_the_partial_message_of_a_dead_process_is_discarded():
     reassembly = Reassembly()
     begun = seal(TO, ONE, [b"x" * 100])
     reassembly.add(begun[0])
@@ -92,7 +87,7 @@ def test_what_a_dead_process_had_begun_is_not_ended_by_another_one():
         reassembly.add(begun[1])
 
 
-def test_a_message_without_end_is_given_up(monkeypatch):
+def test_an_endless_message_is_discarded(monkeypatch):
     monkeypatch.setattr(relay, "DIRECT_MESSAGE_BYTES_MAX", 100)
     reassembly = Reassembly()
     for number in range(6):
@@ -105,14 +100,14 @@ def test_a_message_without_end_is_given_up(monkeypatch):
 @pytest.mark.parametrize(
     "body", [b"", b"\xc1", b"\x90", b"\x01", b"\x91\x01", b"\x91\xa1a", b"\x92\xc4"]
 )
-def test_a_body_that_is_no_message_is_refused(body):
+def test_a_malformed_body_is_rejected(body):
     with pytest.raises(RemoteProtocolError):
         Reassembly().add(TO + ONE + bytes(4) + body)
     with pytest.raises(RemoteProtocolError):
         Reassembly().add((TO + ONE)[: len(body)])
 
 
-def test_an_envelope_is_its_sources_alone():
+def test_an_envelope_must_come_from_its_source():
     (envelope,) = seal(TO, ONE, [b"header"])
     assert destination_of(envelope) == TO
     assert destination_node(envelope) == HERE

@@ -1,4 +1,4 @@
-"""Roles: who may claim which, and that every message of links says who may send it."""
+"""Tests which roles a key may claim, and which roles may send each peer message."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def test_a_key_allows_its_own_role_and_lesser_ones() -> None:
     }
 
 
-def test_every_message_of_links_says_who_may_send_it() -> None:
+def test_every_peer_message_lists_its_allowed_senders() -> None:
     for row in PEER_ROWS.values():
         assert Role.NODE in row.senders
         if Role.GATEWAY in row.senders:
@@ -31,7 +31,7 @@ def test_every_message_of_links_says_who_may_send_it() -> None:
 @pytest.mark.parametrize(
     "kind", [peer_messages.WORKER_GRANTED, peer_messages.GCS_REPLY, peer_messages.FROM_WORKER]
 )
-def test_who_has_no_workers_speaks_of_none(kind: int) -> None:
+def test_a_client_may_not_send_node_only_messages(kind: int) -> None:
     assert Role.CLIENT not in PEER_ROWS[kind].senders
 
 
@@ -44,6 +44,6 @@ def test_who_has_no_workers_speaks_of_none(kind: int) -> None:
         messages.KILL_ACTOR,
     ],
 )
-def test_a_gateway_ships_no_code_no_task_and_no_value(kind: int) -> None:
+def test_a_gateway_may_not_send_code_tasks_or_values(kind: int) -> None:
     assert Role.CLIENT in PEER_ROWS[kind].senders
     assert Role.GATEWAY not in PEER_ROWS[kind].senders

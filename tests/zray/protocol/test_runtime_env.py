@@ -1,4 +1,4 @@
-"""A runtime_env as text among the variables of a process."""
+"""Tests the encoding of a runtime_env in a process's environment variables."""
 
 import math
 
@@ -12,7 +12,7 @@ from zray.protocol.runtime_env import (
 )
 
 
-def test_variables_add_up_and_other_parts_replace_each_other():
+def test_variables_are_merged_and_other_parts_are_replaced():
     first = merge_runtime_env({"A": "1"}, {"env_vars": {"B": "2"}, "pip": {"packages": ["x"]}})
     second = merge_runtime_env(first, {"env_vars": {"A": "3"}, "working_dir": "files:ab:cd"})
     assert {name: second[name] for name in "AB"} == {"A": "3", "B": "2"}
@@ -21,7 +21,7 @@ def test_variables_add_up_and_other_parts_replace_each_other():
     assert parts_of(third) == {"uv": {"packages": ["y"]}, "working_dir": "files:ab:cd"}
 
 
-def test_variables_alone_need_no_more_than_themselves():
+def test_plain_variables_need_no_extra_encoding():
     assert merge_runtime_env({"A": "1"}, {"env_vars": {"B": "2"}}) == {"A": "1", "B": "2"}
     assert parts_of({"A": "1"}) == {}
 
@@ -35,10 +35,10 @@ def test_variables_alone_need_no_more_than_themselves():
         ({"pip": {"packages": ["x"]}, "config": {"setup_timeout_seconds": -1}}, math.inf),
     ],
 )
-def test_packages_may_take_their_time(parts, seconds):
+def test_packages_extend_the_setup_timeout(parts, seconds):
     assert setup_timeout_s(merge_runtime_env({}, parts)) == seconds
 
 
 @pytest.mark.parametrize("text", ["", "{", "7", "null", '["pip"]', '{"pip": 1, "config": 2}'])
-def test_text_that_makes_no_sense_stops_no_node(text):
+def test_malformed_text_does_not_crash_the_node(text):
     assert setup_timeout_s({ENVIRONMENT_VARIABLE: text}) == 0

@@ -1,8 +1,4 @@
-"""What processes may tell their node: fields of the table of messages, without a node.
-
-What    Each field of each message to a node has a check of its own; where something is to run.
-Never   opens a socket.
-"""
+"""Tests the validators for the fields of the messages that processes send to their node."""
 
 from __future__ import annotations
 
@@ -16,7 +12,7 @@ from zray.protocol.task_validators import is_actor_spec, is_placement
 from zray.protocol.validators import anything
 
 READ_ELSEWHERE = {messages.HELLO, messages.FORWARD}
-"""By brokers/processes/handshake.py, and by its addresses."""
+"""HELLO is validated by brokers/processes/handshake.py, and FORWARD by its addresses."""
 GROUP = bytes(16)
 
 
@@ -41,7 +37,7 @@ def test_every_field_of_every_message_to_a_node_has_a_check() -> None:
         ["DEFAULT", b"", False, {}, None, {"zone": "!c"}],
     ],
 )
-def test_where_something_is_to_run(where: Any) -> None:
+def test_valid_placements_are_accepted(where: Any) -> None:
     assert is_placement(where)
 
 
@@ -63,7 +59,7 @@ def test_where_something_is_to_run(where: Any) -> None:
         ["DEFAULT", b"", False, {}, None, {}, 1],
     ],
 )
-def test_what_is_no_place_for_a_task_or_actor(where: Any) -> None:
+def test_invalid_placements_are_rejected(where: Any) -> None:
     assert not is_placement(where)
 
 
@@ -82,7 +78,7 @@ SERVED: dict[str, Any] = {
 }
 
 
-def test_what_a_program_serves_is_placed_kept_and_restarted_by_nobody() -> None:
+def test_a_served_actor_cannot_have_resources_placement_or_restarts() -> None:
     assert is_actor_spec(SERVED)
     for wrong in (
         {"restarts": 1},

@@ -1,8 +1,4 @@
-"""Arrays and scalars inside other values: as numpy would bring them back, and shorter.
-
-What    blob.encode and decode of containers with small arrays, and of numpy's scalars.
-Never   starts a process.
-"""
+"""Tests the serialization of numpy scalars, and of arrays inside other values."""
 
 from __future__ import annotations
 
@@ -33,7 +29,7 @@ SCALARS = [
 
 
 @pytest.mark.parametrize("scalar", SCALARS, ids=repr)
-def test_a_scalar_comes_back_bit_for_bit(scalar: Any) -> None:
+def test_a_scalar_round_trips_bit_for_bit(scalar: Any) -> None:
     back = through([scalar])[0]
     assert type(back) is type(scalar)
     assert back.dtype == scalar.dtype
@@ -41,7 +37,7 @@ def test_a_scalar_comes_back_bit_for_bit(scalar: Any) -> None:
 
 
 @given(hnp.arrays(dtype=hnp.scalar_dtypes(), shape=hnp.array_shapes(max_dims=3, max_side=9)))
-def test_any_array_in_a_tuple_comes_back_bit_for_bit(array: np.ndarray[Any, Any]) -> None:
+def test_any_array_in_a_tuple_round_trips_bit_for_bit(array: np.ndarray[Any, Any]) -> None:
     back, number = through((array, 5))
     assert number == 5
     assert (back.dtype, back.shape) == (array.dtype, array.shape)
@@ -49,20 +45,20 @@ def test_any_array_in_a_tuple_comes_back_bit_for_bit(array: np.ndarray[Any, Any]
     assert back.flags.writeable
 
 
-def test_an_array_that_is_there_twice_is_one_array() -> None:
+def test_an_array_that_occurs_twice_stays_one_object() -> None:
     array = np.arange(5)
     first, second, other = through([array, array, array.copy()])
     assert first is second
     assert other is not first
 
 
-def test_there_is_less_around_a_small_array_than_in_numpys_own_pickle() -> None:
+def test_a_small_array_has_less_overhead_than_in_numpys_pickle() -> None:
     array = np.arange(8)
     ours, numpys = blob.encode((array,)).nbytes, len(pickle.dumps((array,), 5))
     assert ours - array.nbytes < (numpys - array.nbytes) * 0.7
 
 
-def test_a_serializer_of_the_users_own_for_arrays_comes_first() -> None:
+def test_a_registered_array_serializer_takes_precedence() -> None:
     register_serializer(np.ndarray, serializer=list, deserializer=sorted)
     try:
         assert through((np.array([3, 1]),)) == ([1, 3],)
@@ -70,7 +66,7 @@ def test_a_serializer_of_the_users_own_for_arrays_comes_first() -> None:
         deregister_serializer(np.ndarray)
 
 
-def test_a_reader_needs_no_numpy_of_its_own_before() -> None:
+def test_a_reader_need_not_import_numpy_first() -> None:
     data = blob.to_bytes(blob.encode([np.arange(3)]))
     program = f"""
 import sys
@@ -85,7 +81,7 @@ assert blob.decode({data!r})[0].tolist() == [0, 1, 2]
 @pytest.mark.parametrize(
     "part", [np.transpose, lambda m: m[:, 1], lambda m: m[::-1, :2], lambda m: m.T[1:, ::2]]
 )
-def test_a_part_of_an_array_comes_back_as_numpy_would_have_it(rows: int, part: Any) -> None:
+def test_an_array_view_round_trips_as_with_numpys_pickle(rows: int, part: Any) -> None:
     array = part(np.arange(rows * 3.0).reshape(rows, 3))
     encoded, theirs = blob.encode([array]), pickle.loads(pickle.dumps(array, 5))
     (back,) = blob.decode(blob.to_bytes(encoded))

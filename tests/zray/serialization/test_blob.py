@@ -1,8 +1,4 @@
-"""Blobs: every value comes back, large memory is not copied, refs are reported.
-
-What    encode, to_bytes, write_into and decode against each other, over the types users send.
-Never   starts a process.
-"""
+"""Tests that blobs round-trip values, avoid copying large buffers and report refs."""
 
 from __future__ import annotations
 
@@ -29,7 +25,7 @@ from zray.serialization.reducers import deregister_serializer, register_serializ
 
 
 class Ref:
-    """Stands for ObjectRef: it notes itself when it is pickled."""
+    """A fake ObjectRef that records itself when it is pickled."""
 
     def __init__(self, number: int) -> None:
         self.number = number
@@ -41,13 +37,13 @@ class Ref:
 
 @pytest.fixture(autouse=True)
 def _short_way() -> Iterator[None]:
-    """Empty the table of reducers: what one test learns lengthens the way of the others."""
+    """Clear the custom reducers, which would send later tests down the slower path."""
     yield
     reducers.custom_reducers.clear()
 
 
 def through(value: Any, *, writable: bool = False) -> Any:
-    """Send a value through a blob, written in both ways, which must agree."""
+    """Round-trip a value, and check that to_bytes() and write_into() agree."""
     encoded = blob.encode(value)
     data = blob.to_bytes(encoded)
     written = memoryview(bytearray(encoded.nbytes))
@@ -58,7 +54,7 @@ def through(value: Any, *, writable: bool = False) -> Any:
 
 
 def _without_padding(data: bytes, encoded: blob.Encoded) -> bytes:
-    """Padding is not written: it may hold anything."""
+    """Remove the padding, which is not written and may contain anything."""
     if not encoded.buffers:
         return data
     kept = [data[: 16 + len(encoded.inband) + 8 * len(encoded.buffers)]]
@@ -94,7 +90,7 @@ def test_a_blob_with_buffers_has_the_layout_of_the_specification() -> None:
     assert data[start:] == second.tobytes()
 
 
-def test_the_memory_of_a_large_array_is_referred_to_and_not_copied() -> None:
+def test_a_large_array_is_not_copied() -> None:
     array = np.zeros(100_000)
     for value in (array, (array,), {"a": [array]}):
         encoded = blob.encode(value)
@@ -105,7 +101,7 @@ def test_the_memory_of_a_large_array_is_referred_to_and_not_copied() -> None:
     )
 
 
-def test_a_copy_by_two_threads_is_whole() -> None:
+def test_a_copy_by_two_threads_is_complete() -> None:
     array = np.arange((20 << 20) + 5, dtype="u4")
     assert (through(array) == array).all()
 
@@ -115,7 +111,7 @@ def test_small_buffers_go_in_band() -> None:
 
 
 @pytest.mark.parametrize("count", [10, 700, 9000])
-def test_every_array_can_be_written_to_and_the_blob_stays_as_it_is(count: int) -> None:
+def test_decoded_arrays_are_writable_and_the_blob_is_unchanged(count: int) -> None:
     for value in (np.arange(count), [np.arange(count)], {"a": np.arange(count)[::-1]}):
         data = blob.to_bytes(blob.encode(value))
         before = bytes(data)
@@ -127,7 +123,7 @@ def test_every_array_can_be_written_to_and_the_blob_stays_as_it_is(count: int) -
         assert data == before
 
 
-def test_arrays_are_views_of_a_blob_that_is_the_readers_own() -> None:
+def test_arrays_are_views_of_a_writable_blob() -> None:
     for value in (np.arange(9000), [np.arange(9000)]):
         data = bytearray(blob.to_bytes(blob.encode(value)))
         back = blob.decode(memoryview(data))
@@ -137,7 +133,7 @@ def test_arrays_are_views_of_a_blob_that_is_the_readers_own() -> None:
 
 
 @pytest.mark.parametrize("count", [10, 700, 9000])
-def test_an_array_that_its_owner_has_locked_stays_locked(count: int) -> None:
+def test_a_read_only_array_stays_read_only(count: int) -> None:
     locked = np.arange(count)
     locked.flags.writeable = False
     for value in (locked, [locked], {"a": locked}):
@@ -165,7 +161,7 @@ def test_a_lack_of_memory_for_a_copy_is_a_typed_error(monkeypatch: pytest.Monkey
     assert isinstance(caught.value, MemoryError)
 
 
-def test_a_lack_of_memory_while_pickling_is_no_fault_of_the_value() -> None:
+def test_a_memory_error_while_pickling_raises_out_of_memory_error() -> None:
     class Huge:
         def __reduce__(self) -> Any:
             raise MemoryError
@@ -174,7 +170,7 @@ def test_a_lack_of_memory_while_pickling_is_no_fault_of_the_value() -> None:
         blob.encode(Huge())
 
 
-def test_the_first_array_of_a_process_is_encoded_as_all_others_are() -> None:
+def test_the_first_array_of_a_process_is_encoded_like_later_ones() -> None:
     program = """
 import numpy as np
 from zray.serialization import blob
@@ -231,7 +227,7 @@ ARRAYS: dict[str, np.ndarray[Any, Any]] = {
 
 
 @pytest.mark.parametrize("name", ARRAYS)
-def test_every_kind_of_array_comes_back(name: str) -> None:
+def test_every_kind_of_array_round_trips(name: str) -> None:
     array = ARRAYS[name]
     for back in (through(array), through((array,))[0], through(array, writable=True)):
         assert back.dtype == array.dtype
@@ -246,12 +242,12 @@ def test_subclasses_and_metadata_of_arrays_survive() -> None:
     assert back.mask.sum() == 10
     assert type(through(np.arange(9000).view(np.recarray))) is np.recarray
     noted = np.zeros(9000, np.dtype("i4", metadata={"unit": "m"}))
-    through(np.zeros(9000, "i4"))  # It has an equal dtype, whose name is remembered.
+    through(np.zeros(9000, "i4"))  # Caches the name of an equal dtype.
     assert through(noted).dtype.metadata == {"unit": "m"}
 
 
 @given(hnp.arrays(dtype=hnp.scalar_dtypes(), shape=hnp.array_shapes(max_dims=4, max_side=20)))
-def test_any_array_comes_back_bit_for_bit(array: np.ndarray[Any, Any]) -> None:
+def test_any_array_round_trips_bit_for_bit(array: np.ndarray[Any, Any]) -> None:
     back = through(array)
     assert back.dtype == array.dtype
     assert back.shape == array.shape
@@ -275,7 +271,7 @@ nested = st.recursive(
 
 
 @given(nested)
-def test_any_nested_value_comes_back_with_its_types(value: Any) -> None:
+def test_any_nested_value_round_trips_with_its_types(value: Any) -> None:
     back = through(value)
     assert back == value
     assert repr(back) == repr(value)
@@ -289,7 +285,7 @@ def test_bytes_stay_bytes_and_bytearrays_stay_bytearrays(length: int) -> None:
         assert type(through(value)) is kind
 
 
-def test_dataframes_and_tables_come_back() -> None:
+def test_dataframes_and_tables_round_trip() -> None:
     pandas = pytest.importorskip("pandas")
     pyarrow = pytest.importorskip("pyarrow")
     frame = pandas.DataFrame({"a": np.arange(5000), "b": ["x", "y"] * 2500, "c": np.ones(5000)})
@@ -299,7 +295,7 @@ def test_dataframes_and_tables_come_back() -> None:
     assert blob.encode(table).buffers
 
 
-def test_a_part_of_a_table_travels_without_the_rest() -> None:
+def test_a_table_slice_is_sent_without_the_rest() -> None:
     pyarrow = pytest.importorskip("pyarrow")
     table = pyarrow.table({"a": np.arange(300_000), "b": ["x", None, "y"] * 100_000})
     for part in (table.slice(5, 10), table.to_batches()[0].slice(5, 10)):
@@ -309,7 +305,7 @@ def test_a_part_of_a_table_travels_without_the_rest() -> None:
     assert blob.encode(table).nbytes > table.nbytes
 
 
-def test_a_value_of_main_goes_by_value() -> None:
+def test_a_class_from_main_is_pickled_by_value() -> None:
     module = types.ModuleType("__main__")
     exec("class Point:\n  def double(self): return 2 * self.x", vars(module))
     point = vars(module)["Point"]()
@@ -323,7 +319,7 @@ def test_a_value_of_main_goes_by_value() -> None:
         sys.modules["__main__"] = main
 
 
-def test_lambdas_and_closures_go_by_value() -> None:
+def test_lambdas_and_closures_are_pickled_by_value() -> None:
     offset = 5
     assert through([lambda x: x + offset])[0](1) == 6
 
@@ -336,7 +332,7 @@ def test_refs_are_reported_in_order_wherever_they_are() -> None:
     assert through([first])[0].number == 1
 
 
-def test_a_value_encoded_inside_anothers_reduce_keeps_its_refs_to_itself() -> None:
+def test_a_nested_encode_collects_its_refs_separately() -> None:
     inner, outer = Ref(1), Ref(2)
     seen: list[blob.Encoded] = []
 
@@ -372,7 +368,7 @@ def test_threads_do_not_see_each_others_refs_and_buffers() -> None:
     assert wrong == []
 
 
-def test_what_cannot_be_pickled_is_named_by_its_path() -> None:
+def test_an_unpicklable_member_is_named_by_its_path() -> None:
     with pytest.raises(SerializationError, match=r"value\['a'\]\[1\]") as caught:
         blob.encode({"a": [1, threading.Lock()]})
     assert "lock" in str(caught.value)
@@ -385,11 +381,11 @@ def test_a_value_nested_too_deeply_is_an_error_and_not_a_crash() -> None:
         deep = [deep]
     with pytest.raises(SerializationError, match="nested"):
         blob.encode(deep)
-    while deep:  # Freeing it from the outside in spares the interpreter the recursion.
+    while deep:  # Free it from the outside in, to avoid deep recursion in the interpreter.
         deep = deep[0]
 
 
-def test_an_interrupt_while_pickling_passes_and_leaves_nothing_behind() -> None:
+def test_an_interrupt_while_pickling_propagates_and_leaves_no_state() -> None:
     class Interrupts:
         def __reduce__(self) -> tuple[Any, ...]:
             raise KeyboardInterrupt
@@ -432,7 +428,7 @@ def test_a_registered_serializer_is_used_at_any_depth_until_it_is_deregistered()
     try:
         back = through({"a": [Socketlike(80)], "b": lambda: 1, "c": np.zeros(9000)})
         assert back["a"][0].port == 80
-        with pytest.raises(TypeError):  # The user's own pickle knows nothing of it.
+        with pytest.raises(TypeError):  # Plain pickle does not use the registered serializer.
             pickle.dumps(Socketlike(80))
     finally:
         deregister_serializer(Socketlike)
@@ -440,14 +436,14 @@ def test_a_registered_serializer_is_used_at_any_depth_until_it_is_deregistered()
         blob.encode(Socketlike(80))
 
 
-def test_registering_nonsense_is_refused() -> None:
+def test_invalid_serializer_registrations_are_rejected() -> None:
     with pytest.raises(TypeError, match="class"):
         register_serializer(5, serializer=str, deserializer=int)  # type: ignore[arg-type]
     with pytest.raises(TypeError, match="callable"):
         register_serializer(int, serializer=5, deserializer=int)  # type: ignore[arg-type]
 
 
-def test_tensors_come_back_as_their_own_writable_copies() -> None:
+def test_tensors_round_trip_as_writable_copies() -> None:
     torch = pytest.importorskip("torch")
     tensor = torch.arange(10_000, dtype=torch.bfloat16)
     back = through([tensor])[0]
@@ -458,7 +454,7 @@ def test_tensors_come_back_as_their_own_writable_copies() -> None:
 
 
 @pytest.mark.parametrize("by_value", [False, True])
-def test_a_web_application_comes_back_with_its_state(by_value: bool) -> None:
+def test_a_web_application_round_trips_with_its_state(by_value: bool) -> None:
     applications = pytest.importorskip("starlette.applications")
     app = applications.Starlette()
     app.state.size = 5
@@ -468,7 +464,7 @@ def test_a_web_application_comes_back_with_its_state(by_value: bool) -> None:
     assert not by_value or back[1]().state.size == 5
 
 
-def test_a_pickler_that_is_used_again_keeps_nothing_alive() -> None:
+def test_a_reused_pickler_keeps_nothing_alive() -> None:
     class Kept:
         """Something with a finalizer."""
 
@@ -484,8 +480,8 @@ def test_a_pickler_that_is_used_again_keeps_nothing_alive() -> None:
         del globals()["Kept"]
 
 
-def test_a_value_is_pickled_while_another_one_is() -> None:
-    """What pickles by itself may ask for a blob of its own in the midst of it."""
+def test_encode_is_reentrant() -> None:
+    """A __reduce__ method may itself encode a blob."""
 
     class Nested(Ref):
         def __reduce__(self) -> tuple[Any, ...]:

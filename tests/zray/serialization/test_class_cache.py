@@ -1,4 +1,4 @@
-"""By-value classes and functions are sent once, and arrive as cloudpickle would deliver them."""
+"""Tests that by-value classes and functions are sent once, with cloudpickle's semantics."""
 
 from __future__ import annotations
 
@@ -178,7 +178,7 @@ print([eval(sys.argv[1], {"value": blob.decode(each)}) for each in data])
 
 
 class Keeper:
-    """Stands for a runtime: keeps the code that is to be found by its hash."""
+    """A fake runtime that stores code by its hash."""
 
     def __init__(self) -> None:
         self.code: dict[bytes, bytes] = {}
@@ -186,7 +186,7 @@ class Keeper:
     functions = property(lambda self: self)
 
     def put(self, identity: bytes, data: bytes) -> None:
-        if data.startswith(b"\x80"):  # The texts that code was made from are no classes.
+        if data.startswith(b"\x80"):  # Skips source texts, which are not pickles.
             self.code[identity] = data
 
     def fetch(self, identity: bytes) -> bytes:
@@ -206,7 +206,7 @@ def program() -> dict[str, Any]:
     """Return the variables of a program whose module is __main__."""
     variables: dict[str, Any] = {"__name__": "__main__"}
     main = sys.modules["__main__"]
-    # dataclasses and enum look into the module of a class while they make it.
+    # dataclasses and enum inspect a class's module while they create it.
     exec(PROGRAM, variables)
     assert sys.modules["__main__"] is main
     return variables
@@ -217,7 +217,7 @@ def sent(value: Any) -> bytes:
 
 
 def read_elsewhere(data: list[bytes], keeper: Keeper, expression: str) -> str:
-    """Return what an expression gives for each value, in a process that has none of its code."""
+    """Evaluate an expression for each value, in a process that has none of its code."""
     import pickle
 
     return subprocess.run(
@@ -251,7 +251,7 @@ def test_the_code_of_a_class_is_sent_once(keeper: Keeper, program: dict[str, Any
         ("[Empty()] * 2", "(value[0] is value[1]) + len(vars(value[0]))", 1),
     ],
 )
-def test_all_that_a_class_needs_goes_along(
+def test_a_class_is_sent_with_everything_it_needs(
     keeper: Keeper, program: dict[str, Any], make: str, expression: str, expected: int
 ) -> None:
     data = sent(eval(make, program))
@@ -276,7 +276,9 @@ def test_a_changed_attribute_or_global_variable_is_seen(
         assert read_elsewhere([one], keeper, "value.scaled()") == f"[{expected}]\n"
 
 
-def test_what_may_change_unseen_goes_by_value(keeper: Keeper, program: dict[str, Any]) -> None:
+def test_a_class_with_state_that_cannot_be_tracked_is_not_cached(
+    keeper: Keeper, program: dict[str, Any]
+) -> None:
     program["WithList"].items = [program["WithLock"].lock]
     with pytest.raises(SerializationError, match="lock"):
         sent(program["WithList"]())
@@ -313,7 +315,7 @@ def test_a_change_within_a_list_a_dict_or_an_object_is_seen(
     assert read_elsewhere(objects, keeper, "value.read()") == "[2.5, 3.5, 8.5]\n"
 
 
-def test_a_class_with_a_small_array_is_sent_once_and_anew_when_that_has_changed(
+def test_a_class_with_a_small_array_is_resent_only_when_the_array_changes(
     keeper: Keeper, program: dict[str, Any]
 ) -> None:
     with_list = program["WithList"]
@@ -337,7 +339,7 @@ def test_a_class_with_a_small_array_is_sent_once_and_anew_when_that_has_changed(
     ],
     ids=lambda each: type(each).__name__,
 )
-def test_values_of_libraries_that_never_change_keep_no_class_from_being_sent_once(
+def test_immutable_library_values_do_not_prevent_caching_a_class(
     keeper: Keeper, program: dict[str, Any], value: Any, is_sent_once: bool
 ) -> None:
     program["WithList"].items = value
@@ -346,7 +348,7 @@ def test_values_of_libraries_that_never_change_keep_no_class_from_being_sent_onc
 
 
 @pytest.mark.parametrize("wrap", [functools.lru_cache, zray.remote])
-def test_what_a_cached_or_remote_function_of_a_class_uses_is_seen(
+def test_changes_to_the_globals_of_a_cached_or_remote_function_are_seen(
     keeper: Keeper, program: dict[str, Any], wrap: Any
 ) -> None:
     program["WithList"].items = [wrap(program["scale"])]
@@ -358,7 +360,7 @@ def test_what_a_cached_or_remote_function_of_a_class_uses_is_seen(
     assert read_elsewhere(data, keeper, "value.items[0].__wrapped__(1)") == "[2, 2, 3]\n"
 
 
-def test_a_class_that_a_function_of_a_module_has_made_is_sent_once_when_it_comes_again(
+def test_a_local_class_is_cached_from_its_second_use(
     keeper: Keeper,
 ) -> None:
     rate = 2
@@ -377,7 +379,7 @@ def test_a_class_that_a_function_of_a_module_has_made_is_sent_once_when_it_comes
     assert type(blob.decode(data[-1])) is Local
 
 
-def test_what_a_reader_adds_to_a_list_of_a_class_is_gone_for_the_next_value(
+def test_a_readers_change_to_a_class_list_is_reset_for_the_next_value(
     keeper: Keeper, program: dict[str, Any]
 ) -> None:
     data = [sent(program["WithList"]())] * 3
@@ -394,9 +396,7 @@ def test_a_dataclass_whose_fields_have_factories_is_sent_once(
     assert read_elsewhere(data, keeper, expression) == "[(1, [2, 3]), (2, [2, 3])]\n"
 
 
-def test_an_exception_has_the_code_of_its_class_with_it(
-    keeper: Keeper, program: dict[str, Any]
-) -> None:
+def test_an_exception_carries_its_class_by_value(keeper: Keeper, program: dict[str, Any]) -> None:
     data = [dump_exception(program["RefusedError"](code, "no")) for code in (3, 4)]
     assert not keeper.code
     expression = "(value.code, str(value), type(value).__name__)"
@@ -414,10 +414,10 @@ def test_an_exception_whose_class_cannot_be_sent_arrives_as_its_ancestor(
     assert "its class" in error.__notes__[0]
 
 
-def test_a_class_that_changes_each_time_leaves_its_code_some_times_only(
+def test_a_constantly_changing_class_is_uploaded_a_bounded_number_of_times(
     keeper: Keeper, program: dict[str, Any]
 ) -> None:
-    """The GCS keeps what it gets for ever."""
+    """The GCS never deletes uploaded code."""
     data = []
     for step in range(100):
         program["Point"].STEP = step
@@ -426,13 +426,13 @@ def test_a_class_that_changes_each_time_leaves_its_code_some_times_only(
     assert read_elsewhere(data[-2:], keeper, "value.STEP") == "[98, 99]\n"
 
 
-def test_what_others_changed_of_a_class_stays_with_them(
+def test_changes_that_other_processes_made_to_a_class_do_not_affect_the_sender(
     keeper: Keeper, program: dict[str, Any]
 ) -> None:
     point = program["Point"](1)
     first = sent(point)
     program["Point"].STEP = 5
-    changed = sent(point)  # As a worker would that has changed it.
+    changed = sent(point)  # As a worker that has changed the class would send it.
     program["Point"].STEP = 1
     class_cache._sent_by_digest.clear()
     assert type(blob.decode(changed)) is program["Point"]
@@ -442,7 +442,7 @@ def test_what_others_changed_of_a_class_stays_with_them(
 def test_the_code_of_a_function_is_sent_once(keeper: Keeper, program: dict[str, Any]) -> None:
     source = "lambda x: call_scale(x) + Point(x).scaled()"
     function = eval(f"lambda: {source}", program)
-    data = [sent(function()), sent([function()])]  # Two functions of one code.
+    data = [sent(function()), sent([function()])]  # Two functions with the same code object.
     assert len(keeper.code) == 4, "three functions and a class"
     assert all(len(each) < 300 for each in data)
     assert read_elsewhere(data[:1] * 2, keeper, "value(2)") == "[9, 9]\n"
@@ -473,7 +473,7 @@ def test_a_function_is_new_at_each_load(
         ("countdown()", "(0, 'countdown.<locals>.down', None)"),
     ],
 )
-def test_functions_with_values_of_their_own_share_their_code(
+def test_functions_with_different_captured_values_share_their_code(
     keeper: Keeper, program: dict[str, Any], make: str, expected: str
 ) -> None:
     data = [sent(eval(make, program)) for _ in range(4)]
@@ -483,8 +483,8 @@ def test_functions_with_values_of_their_own_share_their_code(
     assert told == f"[{', '.join([expected] * 4)}]\n"
 
 
-def test_each_session_gets_the_text_that_code_was_made_from() -> None:
-    """Workers of the second one waited for it for ever."""
+def test_each_session_publishes_the_source_text() -> None:
+    """Regression: the second session's workers waited for the text forever."""
     texts = []
     for _ in range(2):
         kept: dict[bytes, bytes] = {}
@@ -499,19 +499,17 @@ def test_each_session_gets_the_text_that_code_was_made_from() -> None:
     assert texts[1] == texts[0]
 
 
-def test_a_function_keeps_the_text_that_it_was_given_about_itself(
-    keeper: Keeper, program: dict[str, Any]
-) -> None:
+def test_a_function_keeps_its_assigned_docstring(keeper: Keeper, program: dict[str, Any]) -> None:
     for number in range(4):
         function = program["adder"](number)
         function.__doc__ = f"Add {number}."
         assert blob.decode(sent(function)).__doc__ == f"Add {number}."
 
 
-def test_a_function_that_uses_the_variable_of_a_loop_leaves_its_code_once(
+def test_a_function_that_uses_a_loop_variable_is_uploaded_once(
     keeper: Keeper, program: dict[str, Any]
 ) -> None:
-    """The GCS keeps what it gets for ever, and workers would fetch it for each task."""
+    """The GCS never deletes uploaded code, and workers would fetch it for each task."""
     data = []
     for scale in range(6):
         program["SCALE"] = scale
@@ -521,10 +519,10 @@ def test_a_function_that_uses_the_variable_of_a_loop_leaves_its_code_once(
     assert [blob.decode(each)(2) for each in data] == [0, 2, 4, 6, 8, 10], "also where it is from"
 
 
-def test_functions_of_one_code_with_other_variables_are_told_apart(
+def test_functions_with_the_same_code_and_different_globals_are_distinguished(
     keeper: Keeper, program: dict[str, Any]
 ) -> None:
-    """A worker that had got one twice, changed in between, passed the second on for the first."""
+    """Regression: a worker that had received two versions forwarded the second as the first."""
     other: dict[str, Any] = {"__name__": "__main__"}
     exec(PROGRAM, other)
     other["SCALE"] = 3
@@ -532,10 +530,11 @@ def test_functions_of_one_code_with_other_variables_are_told_apart(
     assert read_elsewhere(data, keeper, "value(2)") == "[4, 6, 4]\n"
 
 
-def test_what_a_function_uses_and_what_came_later_is_seen(
+def test_late_globals_and_function_attributes_are_seen(
     keeper: Keeper, program: dict[str, Any]
 ) -> None:
-    sent(program["with_late"])  # It fails there, and its author sees why.
+    # LATE is not defined yet, so calling this copy would raise NameError.
+    sent(program["with_late"])
     program["LATE"] = 3
     data = [sent(program["with_late"]), sent(program["rated"])]
     program["rate"].value = 4
@@ -550,12 +549,12 @@ def test_a_class_may_name_one_that_does_not_exist_yet(
     assert read_elsewhere([data], keeper, "type(value).__name__") == "['Early']\n"
 
 
-def test_without_a_session_a_class_goes_by_value(program: dict[str, Any]) -> None:
+def test_without_a_session_a_class_is_pickled_by_value(program: dict[str, Any]) -> None:
     data = sent(program["Point"](3))
     assert read_elsewhere([data], Keeper(), "value.x") == "[3]\n"
 
 
-def test_classes_that_are_made_again_and_again_do_not_pile_up(
+def test_redefined_classes_do_not_accumulate(
     keeper: Keeper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import gc
@@ -565,7 +564,7 @@ def test_classes_that_are_made_again_and_again_do_not_pile_up(
     for cache in ("_sent", "_sent_by_digest"):
         monkeypatch.setattr(class_cache, cache, {})
     made = []
-    for _ in range(6):  # As a notebook does whose cell is run again.
+    for _ in range(6):  # As when a notebook cell is run again.
         variables: dict[str, Any] = {"__name__": "__main__"}
         exec(PROGRAM, variables)
         sent(variables["Point"](1))

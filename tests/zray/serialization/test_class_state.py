@@ -1,8 +1,4 @@
-"""Classes that come back by value: those made here stay as they are, others are brought up to date.
-
-What    must_leave() through the pickler by value.
-Never   starts a node.
-"""
+"""Tests that unpickling leaves local classes unchanged and updates foreign ones."""
 
 from __future__ import annotations
 
@@ -25,7 +21,7 @@ for limit in (1, 2):
 """
 
 
-def test_a_class_made_here_is_not_set_back_by_an_instance_that_returns() -> None:
+def test_a_returning_instance_does_not_revert_a_local_class() -> None:
     class Settings:
         limit = 1
 
@@ -39,7 +35,7 @@ def test_a_class_made_here_is_not_set_back_by_an_instance_that_returns() -> None
     assert (Settings.limit, Settings.read) == (2, read)
 
 
-def test_a_class_from_elsewhere_follows_what_is_changed_there() -> None:
+def test_a_foreign_class_follows_changes_made_by_its_sender() -> None:
     printed = subprocess.run([sys.executable, "-c", ELSEWHERE], capture_output=True, check=True)
     arrived: list[Any] = []
     rest = printed.stdout
@@ -47,7 +43,7 @@ def test_a_class_from_elsewhere_follows_what_is_changed_there() -> None:
         end = 4 + int.from_bytes(rest[:4], "little")
         arrived.append(pickle.loads(rest[4:end]))
         assert type(arrived[-1]).limit == len(arrived)
-        # To pass it on does not make it a class of this process.
+        # Forwarding the class does not make it a local class.
         pickle.loads(dump_by_value(arrived[-1]))
         rest = rest[end:]
     assert type(arrived[0]) is type(arrived[1])
@@ -76,8 +72,8 @@ sys.stdout.buffer.write(dump_by_value(values))
 """
 
 
-def test_values_with_slots_come_as_they_are_and_go_back() -> None:
-    """A class that was made again without its slots gave its values a __dict__."""
+def test_values_with_slots_round_trip_without_a_dict() -> None:
+    """Regression: a class recreated without its slots gave its instances a __dict__."""
     printed = subprocess.run([sys.executable, "-c", SLOTTED], capture_output=True, check=True)
     for data in (printed.stdout, dump_by_value(pickle.loads(printed.stdout))):
         point, one, below, empty = pickle.loads(data)

@@ -1,4 +1,4 @@
-"""Functions made anew share their code, and each gives what it would have given alone."""
+"""Tests that closures of one code object share a template and keep their own values."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def program() -> dict[str, Any]:
 
 
 def result(families: ClosureFamilies, function: Any, *args: Any) -> tuple[bytes, Any]:
-    """Return the id of the code that is sent, and what a worker makes of a call."""
+    """Return the id of the exported code, and the result of the call at a worker."""
     found = families.find(function)
     code, values = (function, ()) if found is None else (found[0].function, found[1])
     identity, data, _refs = export(code)
@@ -94,7 +94,7 @@ def test_defaults_may_be_given_by_position(program):
     assert [result(families, program["adding"](1), 10, 5)[1] for _ in range(3)] == [16] * 3
 
 
-def test_global_variables_are_what_they_were_when_the_function_was_sent(program):
+def test_global_variables_are_captured_when_the_function_is_sent(program):
     families = ClosureFamilies()
     for scale in range(6):
         program["SCALE"] = scale
@@ -119,12 +119,12 @@ def test_the_state_of_one_function_persists_between_its_calls(program):
     assert family.function(*values, 0) == first + 1
 
 
-def test_a_function_that_captures_much_is_exported(program):
+def test_a_function_with_large_captures_is_exported(program):
     families = ClosureFamilies()
     assert [families.find(program["of_a_table"](bytes(5000))) for _ in range(3)] == [None] * 3
 
 
-def test_one_that_readers_import_stands_for_no_other(monkeypatch):
+def test_an_importable_function_is_not_a_template_for_another(monkeypatch):
     module = ModuleType("some_module")
     monkeypatch.setitem(sys.modules, "some_module", module)
     made = []
@@ -138,7 +138,7 @@ def test_one_that_readers_import_stands_for_no_other(monkeypatch):
     assert found[2] is None
 
 
-def test_equal_code_of_another_program_is_not_taken_for_it(program):
+def test_equal_code_from_another_program_does_not_share_a_template(program):
     other: dict[str, Any] = {"__name__": "__main__"}
     exec(compile(PROGRAM, "<string>", "exec"), other)
     program["TABLE"], families = 1, ClosureFamilies()

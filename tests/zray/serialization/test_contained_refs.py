@@ -1,8 +1,4 @@
-"""Collectors: per thread, nesting, and an error where nobody collects.
-
-What    start, stop and note.
-Never   starts a process.
-"""
+"""Tests the per-thread collectors that record refs during pickling."""
 
 from __future__ import annotations
 
@@ -15,7 +11,7 @@ from zray.errors import SerializationError
 from zray.serialization import contained_refs
 
 
-def test_a_ref_pickled_outside_of_zray_is_an_error_that_says_what_to_do() -> None:
+def test_a_ref_pickled_outside_zray_raises_with_advice() -> None:
     with pytest.raises(SerializationError, match=r"'ref' was pickled outside .* zray\.put"):
         contained_refs.record("ref")
 
@@ -31,7 +27,7 @@ def test_an_inner_collector_hides_the_outer_one_until_it_stops() -> None:
     assert not contained_refs.open_collectors
 
 
-def test_a_collector_ends_with_its_function_though_nobody_stopped_it() -> None:
+def test_a_collector_ends_with_its_function_even_without_stop() -> None:
     def interrupted() -> None:
         contained_refs.start()
         contained_refs.record(1)
@@ -45,7 +41,7 @@ def test_a_collector_ends_with_its_function_though_nobody_stopped_it() -> None:
     assert not contained_refs.open_collectors
 
 
-def test_a_collector_is_of_one_thread() -> None:
+def test_a_collector_is_thread_local() -> None:
     refused: list[Exception] = []
 
     def note_elsewhere() -> None:
@@ -62,7 +58,7 @@ def test_a_collector_is_of_one_thread() -> None:
     assert len(refused) == 1
 
 
-def test_what_a_function_has_at_hand_goes_when_it_ends() -> None:
+def test_a_collector_does_not_keep_the_locals_of_its_function_alive() -> None:
     class Value:
         pass
 

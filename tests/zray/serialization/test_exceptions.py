@@ -1,8 +1,4 @@
-"""Exceptions: the caller catches the type that the task raised.
-
-What    encode_exception and decode_exception over kind and unkind exceptions.
-Never   starts a process.
-"""
+"""Tests that an exception reaches its caller with its type, fields and traceback."""
 
 from __future__ import annotations
 
@@ -108,7 +104,7 @@ def fail_with_fields() -> None:
     raise WithFields("bad", 21)
 
 
-def test_the_error_is_a_task_error_and_of_the_users_type_with_its_fields_and_methods() -> None:
+def test_the_error_is_both_a_task_error_and_the_users_type_with_its_fields() -> None:
     error = through(raised_by(fail_with_fields), pid=42, node_id="ab" * 8)
     assert isinstance(error, TaskError)
     assert isinstance(error, WithFields)
@@ -118,7 +114,7 @@ def test_the_error_is_a_task_error_and_of_the_users_type_with_its_fields_and_met
     assert (error.pid, error.node_id, error.function_name) == (42, "ab" * 8, "module.function")
 
 
-def test_the_text_carries_the_remote_traceback_of_the_users_frames_and_the_place() -> None:
+def test_the_message_has_the_remote_user_traceback_and_the_location() -> None:
     text = str(through(raised_by(fail_with_fields), pid=42, node_id="ab" * 8))
     assert "in fail_with_fields" in text
     assert 'raise WithFields("bad", 21)' in text
@@ -154,7 +150,7 @@ def test_the_chain_of_causes_is_kept() -> None:
     assert error.cause.__cause__ is error.__cause__
 
 
-def test_what_was_raised_while_handling_is_kept_as_context() -> None:
+def test_the_exception_context_is_kept() -> None:
     def fail() -> None:
         try:
             raise KeyError("row")
@@ -192,7 +188,7 @@ def _raise_from(error: BaseException, cause: BaseException) -> None:
     ids=lambda error: type(error).__name__,
 )
 @pytest.mark.filterwarnings("ignore:Implicitly cleaning up <HTTPError:ResourceWarning")
-def test_an_exception_arrives_whatever_its_init_takes(error: Exception) -> None:
+def test_an_exception_arrives_regardless_of_its_init_signature(error: Exception) -> None:
     arrived = through(raised_by(lambda: _raise(error)))
     assert isinstance(arrived, type(error))
     assert repr(arrived.args) == repr(error.args)
@@ -202,13 +198,13 @@ def test_an_exception_arrives_whatever_its_init_takes(error: Exception) -> None:
     assert not hasattr(arrived, "__notes__")
 
 
-def test_no_init_runs_on_the_way() -> None:
+def test_decoding_does_not_call_init() -> None:
     Counted.made = 0
     error = through(raised_by(lambda: _raise(Counted())))
     assert (error.number, Counted.made) == (1, 1)
 
 
-def test_what_cannot_be_pickled_is_left_out_and_named() -> None:
+def test_unpicklable_fields_are_left_out_and_named() -> None:
     error: Any = HoldsLock()
     error.args = ("busy", threading.Lock())
     error.sizes, error.places = [1, 2], {"here": [threading.Lock()]}
@@ -225,7 +221,7 @@ def test_what_cannot_be_pickled_is_left_out_and_named() -> None:
     assert "args[1] (" in lost
 
 
-def test_an_exception_deep_inside_another_loses_no_more_than_it_must() -> None:
+def test_a_nested_exception_loses_only_its_unpicklable_fields() -> None:
     error = ValueError("many", {"last": [HoldsLock()]})
     error.__cause__ = RuntimeError()
     holder = ExceptionGroup("group", [error])
@@ -236,7 +232,7 @@ def test_an_exception_deep_inside_another_loses_no_more_than_it_must() -> None:
     assert type(inner.__cause__) is RuntimeError
 
 
-def test_an_exception_that_holds_itself_arrives() -> None:
+def test_a_self_referencing_exception_arrives() -> None:
     error: Any = HoldsLock()
     error.args = (error, [error])
     error.itself = {"error": error}
@@ -244,12 +240,12 @@ def test_an_exception_that_holds_itself_arrives() -> None:
     assert arrived.cause.itself["error"] is arrived.cause
 
 
-def test_its_own_reduce_is_followed_where_it_brings_the_exception_back() -> None:
+def test_a_custom_reduce_is_used_if_it_restores_the_exception() -> None:
     arrived = through(raised_by(lambda: _raise(MakesItsLock())))
     assert arrived.lock.acquire(blocking=False)
 
 
-def test_a_compiled_exception_that_only_its_own_reduce_can_make_arrives() -> None:
+def test_a_compiled_exception_that_needs_its_own_reduce_arrives() -> None:
     pydantic = pytest.importorskip("pydantic")
     model = pydantic.create_model("Model", size=(int, ...))
     arrived: Any = through(raised_by(lambda: model(size="large")))
@@ -258,7 +254,7 @@ def test_a_compiled_exception_that_only_its_own_reduce_can_make_arrives() -> Non
     assert arrived.cause.errors()[0]["loc"] == ("size",)
 
 
-def test_of_a_class_that_cannot_be_sent_its_nearest_ancestor_arrives() -> None:
+def test_an_exception_with_an_unpicklable_class_arrives_as_its_nearest_ancestor() -> None:
     guard = threading.Lock()
 
     class Guarded(KeyError):
@@ -271,7 +267,7 @@ def test_of_a_class_that_cannot_be_sent_its_nearest_ancestor_arrives() -> None:
     assert "its class" in arrived.__notes__[0]
 
 
-def test_what_cannot_be_read_back_here_is_a_serialization_error_that_says_why() -> None:
+def test_an_undecodable_exception_becomes_a_serialization_error_with_the_reason() -> None:
     data = encode_exception(raised_by(fail_with_fields), where="f")
     arrived = decode_exception(data.replace(b"WithFields", b"WithFielts"))
     assert isinstance(arrived, TaskError)
@@ -299,7 +295,7 @@ def test_refs_in_an_exception_are_left_out() -> None:
 
 
 @pytest.mark.parametrize("error", [SystemExit(3), GeneratorExit()])
-def test_what_would_end_the_caller_without_a_word_is_a_plain_task_error(
+def test_an_exception_that_would_silently_exit_the_caller_is_a_plain_task_error(
     error: BaseException,
 ) -> None:
     arrived = through(raised_by(lambda: _raise(error)))
@@ -307,7 +303,7 @@ def test_what_would_end_the_caller_without_a_word_is_a_plain_task_error(
     assert type(arrived.cause) is type(error)
 
 
-def test_zrays_own_errors_arrive_as_themselves_with_a_note_of_where() -> None:
+def test_zrays_own_errors_arrive_unwrapped_with_a_note_of_their_origin() -> None:
     died = ActorDiedError("it is gone", actor_id="77", reason="killed")
     arrived = through(raised_by(lambda: _raise(died)))
     assert type(arrived) is ActorDiedError
@@ -316,7 +312,7 @@ def test_zrays_own_errors_arrive_as_themselves_with_a_note_of_where() -> None:
     assert not hasattr(died, "__notes__")
 
 
-def test_an_error_of_zrays_family_may_have_fields_that_cannot_be_pickled() -> None:
+def test_a_zray_error_subclass_may_have_unpicklable_fields() -> None:
     class Odd(ZrayError):
         def __init__(self) -> None:
             super().__init__("odd")
@@ -346,7 +342,7 @@ def test_garbled_bytes_are_a_serialization_error() -> None:
         decode_exception(b"nonsense")
 
 
-def test_a_registered_serializer_says_what_arrives() -> None:
+def test_a_registered_serializer_applies_to_exceptions() -> None:
     register_serializer(
         WithFields, serializer=str, deserializer=lambda _text: WithFields("from the serializer", 7)
     )

@@ -1,8 +1,4 @@
-"""Exported code: runs where it is loaded, is named by its content, says what it captures.
-
-What    export and load.
-Never   starts a process.
-"""
+"""Tests exporting and loading functions: content ids, captures and size limits."""
 
 from __future__ import annotations
 
@@ -20,7 +16,7 @@ from zray.serialization import contained_refs, functions, reducers
 
 
 class Ref:
-    """Stands for ObjectRef."""
+    """A fake ObjectRef."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         contained_refs.record(self)
@@ -56,7 +52,7 @@ def test_a_capture_that_cannot_be_pickled_is_named() -> None:
         functions.export(lambda: lock)
 
 
-def test_a_large_capture_is_warned_of_and_a_huge_one_refused(
+def test_a_large_capture_warns_and_a_huge_one_is_rejected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     table = b"x" * 3_000_000
@@ -69,13 +65,13 @@ def test_a_large_capture_is_warned_of_and_a_huge_one_refused(
         functions.export(lambda: table)
 
 
-def test_code_that_needs_a_missing_module_says_so() -> None:
+def test_a_missing_module_is_named_in_the_error() -> None:
     data = pickle.dumps(functions.export, 5).replace(b"functions", b"functionz")
     with pytest.raises(SerializationError, match="functionz"):
         functions.load(data)
 
 
-def test_a_cached_function_of_main_travels_by_value():
+def test_a_cached_function_of_main_is_pickled_by_value():
     source = (
         "import functools, sys\n"
         "from zray.serialization import functions\n"
@@ -89,7 +85,7 @@ def test_a_cached_function_of_main_travels_by_value():
 
 
 def brought(program: str) -> Any:
-    """Return what a program calls `sent`, as a worker gets it."""
+    """Run a program and return its variable `sent`, as a worker would receive it."""
     write = "\nimport sys\nfrom zray.serialization import functions\n"
     write += "sys.stdout.buffer.write(functions.export(sent)[1])\n"
     command = [sys.executable, "-c", textwrap.dedent(program) + write]
@@ -113,7 +109,7 @@ def test_a_class_of_main_may_have_cached_properties():
     assert sent() == (42, 1, "What it has learnt.")
 
 
-def test_a_function_of_main_may_choose_by_the_type_of_its_argument():
+def test_a_function_of_main_may_use_singledispatch():
     sent = brought("""
         import functools
         @functools.singledispatch
@@ -127,7 +123,7 @@ def test_a_function_of_main_may_choose_by_the_type_of_its_argument():
     assert (sent(2), sent(True), sent([])) == ("a number", "a number", "another")
 
 
-def test_types_that_main_defines_travel_with_what_is_annotated():
+def test_typing_objects_from_main_are_pickled_with_their_annotations():
     sent = brought("""
         from collections.abc import Callable
         from typing import Generic, NewType, ParamSpec, TypeVar, TypeVarTuple
@@ -149,7 +145,7 @@ def test_types_that_main_defines_travel_with_what_is_annotated():
     assert functions.load(functions.export(sent)[1])(int, "7")[0] == 7
 
 
-def test_code_keeps_the_name_of_its_file_whatever_cloudpickle_gives_it():
+def test_code_keeps_its_file_name_regardless_of_cloudpickle():
     def outer() -> Any:
         return lambda: None
 

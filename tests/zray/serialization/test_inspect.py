@@ -1,8 +1,4 @@
-"""Inspection: the innermost member at fault is named, wherever it hides.
-
-What    inspect_serializability and culprits.
-Never   starts a process.
-"""
+"""Tests that inspect_serializability() names the innermost unpicklable member."""
 
 from __future__ import annotations
 
@@ -68,13 +64,13 @@ def test_the_innermost_culprit_is_named(value: Any, path: str) -> None:
     assert culprits(value, "v") == [path]
 
 
-def test_a_global_that_a_function_by_value_uses_is_named() -> None:
+def test_an_unpicklable_global_of_a_by_value_function_is_named() -> None:
     for code in ("lambda: LOCK", "lambda: lambda: LOCK"):
         function = eval(code, {"LOCK": LOCK})
         assert culprits(function, "f") == ["f (global variable LOCK)"]
 
 
-def test_a_value_that_refers_to_itself_ends_the_search() -> None:
+def test_the_search_terminates_on_a_self_referencing_value() -> None:
     loop: dict[str, Any] = {"lock": LOCK}
     loop["self"] = loop
     assert culprits(loop, "v") == ["v['lock']"]
@@ -91,7 +87,7 @@ def test_the_report_says_what_is_at_fault_and_what_to_do() -> None:
     assert "register_serializer" in file.getvalue()
 
 
-def test_what_can_be_pickled_is_reported_as_such(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_picklable_value_is_reported_as_such(capsys: pytest.CaptureFixture[str]) -> None:
     assert inspect_serializability([1, 2], name="numbers") == (True, set())
     assert capsys.readouterr().out == "numbers can be pickled.\n"
 
@@ -101,5 +97,5 @@ def test_depth_bounds_the_search() -> None:
 
 
 def test_listing_members_does_not_run_the_getattr_of_an_object():
-    """ctypes.cdll loads a library for each attribute that it is asked for."""
+    """ctypes.cdll loads a library on each attribute access."""
     assert isinstance(list(members(ctypes.cdll)), list)

@@ -1,4 +1,4 @@
-"""A sequence of values gives a receiver what plain cloudpickle gives it."""
+"""Tests that a receiver sees a sequence of values exactly as with plain cloudpickle."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def encode(value: Any) -> bytes:
 
 
 def receive(sequence: list[tuple[bytes, str]], code: dict[bytes, bytes]) -> list[Any]:
-    """Load each value in one new process, and return what its expression gives there."""
+    """Load all values in one new process, and return the results of their expressions."""
     command = [sys.executable, "-c", RECEIVER]
     done = subprocess.run(command, input=pickle.dumps((sequence, code)), capture_output=True)
     assert done.returncode == 0, done.stderr.decode()

@@ -1,4 +1,4 @@
-"""Data: what goes through comes back the same, and no bytes make a reader call anything."""
+"""Tests that the data-only codec round-trips values and never executes its input."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from zray.serialization.safe_codec import encode_data
 
 
 class Canary:
-    """Whoever unpickles it sings."""
+    """Records whether it has been unpickled."""
 
     sang = False
 
@@ -50,7 +50,7 @@ VALUES = st.recursive(
 
 
 @given(VALUES)
-def test_values_come_back_with_their_types(value: Any) -> None:
+def test_values_round_trip_with_their_types(value: Any) -> None:
     encoded = encode_data(value)
     assert is_data(encoded)
     found = blob.decode(encoded)
@@ -60,7 +60,7 @@ def test_values_come_back_with_their_types(value: Any) -> None:
 
 @pytest.mark.parametrize("dtype", ["i1", "<u8", ">f4", "?", "c16", "S3", "U5", "M8[s]", "m8[ns]"])
 @pytest.mark.parametrize("shape", [(), (0,), (3, 2), (2, 1, 2)])
-def test_arrays_come_back_beside_what_holds_them(dtype: str, shape: tuple[int, ...]) -> None:
+def test_nested_arrays_round_trip(dtype: str, shape: tuple[int, ...]) -> None:
     array = np.ones(shape, "i8").astype(dtype)
     found = blob.decode(encode_data({"a": (array, array.T)}))["a"]
     assert found[0].dtype == array.dtype
@@ -72,14 +72,14 @@ def test_arrays_come_back_beside_what_holds_them(dtype: str, shape: tuple[int, .
     assert blob.decode(encode_data([array]), writable=True)[0].flags.writeable
 
 
-def test_a_scalar_of_numpy_stays_one() -> None:
+def test_a_numpy_scalar_keeps_its_type() -> None:
     found = blob.decode(encode_data(np.float32(1.5)))
     assert type(found) is np.float32
     assert found == 1.5
 
 
 class Level(enum.IntEnum):
-    """A subclass of what is data."""
+    """A subclass of a supported type."""
 
     LOW = 1
 
@@ -97,16 +97,16 @@ class Level(enum.IntEnum):
     ],
     ids=repr,
 )
-def test_what_is_no_data_is_refused_by_its_name(value: Any) -> None:
+def test_an_unsupported_type_is_rejected(value: Any) -> None:
     with pytest.raises(SerializationError, match="only data can be sent here"):
         encode_data(value)
 
 
-def test_a_bytearray_comes_as_bytes() -> None:
+def test_a_bytearray_is_decoded_as_bytes() -> None:
     assert blob.decode(encode_data([bytearray(b"ab")])) == [b"ab"]
 
 
-def test_what_refers_to_itself_is_refused() -> None:
+def test_a_self_referencing_value_is_rejected() -> None:
     endless: list[Any] = []
     endless.append(endless)
     with pytest.raises(SerializationError):
@@ -145,10 +145,11 @@ def _array(*fields: Any) -> bytes:
         _blob(b"\x91" * 100_000),
         _blob(b""),
         _blob(b"\xdd\xff\xff\xff\xff"),
-        _blob(b"\xc7\x0c\xff" + bytes(4) + b"\x7f" + b"\xff" * 7),  # A time without a year.
+        # A timestamp that is out of range.
+        _blob(b"\xc7\x0c\xff" + bytes(4) + b"\x7f" + b"\xff" * 7),
     ],
 )
-def test_no_bytes_of_data_make_a_reader_unpickle_or_crash(malicious: bytes) -> None:
+def test_malicious_input_never_makes_a_reader_unpickle_or_crash(malicious: bytes) -> None:
     assert is_data(malicious)
     with pytest.raises(SerializationError):
         blob.decode(malicious)
@@ -157,7 +158,7 @@ def test_no_bytes_of_data_make_a_reader_unpickle_or_crash(malicious: bytes) -> N
     assert not Canary.sang
 
 
-def test_tuples_in_tuples_without_end_are_refused() -> None:
+def test_deeply_nested_tuples_are_rejected() -> None:
     nested = msgpack.packb(None)
     for _ in range(3000):
         nested = msgpack.packb(msgpack.ExtType(0, nested))

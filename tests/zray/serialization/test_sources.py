@@ -1,8 +1,4 @@
-"""Texts of files: published once, shown where they are not, never in the way of code.
-
-What    publish and bring, with a dict in the place of a cluster.
-Never   starts a process.
-"""
+"""Tests that source text is published once, and that code runs without it."""
 
 from __future__ import annotations
 
@@ -22,7 +18,7 @@ from zray.serialization import functions, sources
 
 @pytest.fixture
 def kept(monkeypatch: pytest.MonkeyPatch) -> dict[bytes, bytes]:
-    """Stand for the cluster's memory; the process knows no text yet."""
+    """Return a fake GCS table of source texts, and reset this process's caches."""
     texts: dict[bytes, bytes] = {}
     monkeypatch.setattr(sources, "_texts", {})
     monkeypatch.setattr(sources, "_requested", {})
@@ -35,7 +31,7 @@ def kept(monkeypatch: pytest.MonkeyPatch) -> dict[bytes, bytes]:
 
 
 def run_file(path: Path, text: str) -> dict[str, Any]:
-    """Run a program whose functions are to travel by value."""
+    """Run a program whose functions will be pickled by value."""
     path.write_text(text)
     names: dict[str, Any] = {"__name__": "__main__"}
     exec(compile(text, str(path), "exec"), names)
@@ -43,13 +39,13 @@ def run_file(path: Path, text: str) -> dict[str, Any]:
 
 
 def elsewhere(monkeypatch: pytest.MonkeyPatch, fetch: Callable[[bytes], bytes]) -> None:
-    """Go on as a process that has seen none of it."""
+    """Continue as a process that has not seen any source text."""
     linecache.clearcache()
     monkeypatch.setattr(sources, "_texts", {})
     monkeypatch.setattr(sources, "_fetch", fetch)
 
 
-def test_a_text_is_shown_where_its_file_is_not(
+def test_source_is_available_without_its_file(
     kept: dict[bytes, bytes], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "program.py"
@@ -63,7 +59,7 @@ def test_a_text_is_shown_where_its_file_is_not(
     assert inspect.getsource(two) == "def two():\n    return '\x0c\u2028'\n"
 
 
-def test_a_file_that_was_edited_and_run_again_is_published_anew(
+def test_an_edited_file_is_published_again(
     kept: dict[bytes, bytes], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "program.py"
@@ -75,7 +71,7 @@ def test_a_file_that_was_edited_and_run_again_is_published_anew(
     assert len(kept) == 2
 
 
-def test_code_runs_without_a_text_that_is_not_to_be_had(
+def test_code_runs_if_its_source_cannot_be_fetched(
     kept: dict[bytes, bytes], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def gone(_identity: bytes) -> bytes:
@@ -99,7 +95,7 @@ def test_a_program_that_came_through_a_pipe_is_not_read_again(
     assert not kept
 
 
-def test_code_without_a_text_travels_all_the_same(kept: dict[bytes, bytes]) -> None:
+def test_code_without_source_can_be_sent(kept: dict[bytes, bytes]) -> None:
     names: dict[str, Any] = {"__name__": "__main__"}
     exec("def one(): return 1", names)
     assert functions.load(functions.export(names["one"])[1])() == 1

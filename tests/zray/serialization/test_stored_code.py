@@ -1,4 +1,4 @@
-"""Classes and functions in the forms that earlier releases have stored are still read."""
+"""Tests that classes and functions pickled by earlier releases can still be loaded."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A tensor arrives as it does with plain pickle, and sending leaves the original alone."""
+"""Tests that a tensor arrives as with plain pickle, and that the original is unchanged."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def test_a_column_does_not_carry_its_matrix() -> None:
     assert blob.encode(grid(1000, 1000)[:, 0]).nbytes < 5000
 
 
-def test_tied_weights_stay_tied_and_gradients_stay_behind() -> None:
+def test_tied_weights_stay_tied_and_gradients_are_not_sent() -> None:
     model = torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.Linear(3, 3))
     model[1].weight = model[0].weight
     model(grid(3)).sum().backward()

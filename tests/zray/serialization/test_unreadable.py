@@ -1,8 +1,4 @@
-"""What can't be rebuilt is named by its place in the value.
-
-What    unreadable(), by itself and through blob.decode.
-Never   starts a process.
-"""
+"""Tests that a member that cannot be unpickled is named by its path in the value."""
 
 from __future__ import annotations
 
@@ -42,7 +38,7 @@ class Needy(dict[int, int]):
 
 
 def refusal(data: bytes, what: str = "value") -> str:
-    """Unpickle what can't be, and return what is said of it."""
+    """Unpickle data that must fail, and return the error message."""
     with pytest.raises(Exception) as caught:
         pickle.loads(data)
     told = unpickling_error(data, caught.value, what)
@@ -65,12 +61,12 @@ def test_a_member_that_cannot_be_rebuilt_is_named(value: Any, why: str, path: st
     assert path in text
 
 
-def test_a_class_that_is_not_here_is_named() -> None:
+def test_a_missing_class_is_named() -> None:
     data = pickle.dumps({"deep": [Unsettable()]}, 5).replace(b"Unsettable", b"Unsettably")
     assert "value['deep'][0] (tests" in refusal(data)
 
 
-def test_arguments_are_named_as_the_call_has_them() -> None:
+def test_arguments_are_named_by_position_or_keyword() -> None:
     assert "args[1] (" in refusal(pickle.dumps((0, Unmakeable()), 5), "args")
     assert "kwargs['x'] (" in refusal(pickle.dumps([(0,), {"x": Unmakeable()}], 5), "args")
 
@@ -79,7 +75,7 @@ def test_garbled_bytes_have_no_members() -> None:
     assert "at fault" not in refusal(b"\x80\x05garbled")
 
 
-def test_a_blob_says_the_same_and_lets_errors_of_zray_pass() -> None:
+def test_blob_decode_names_the_member_and_passes_zray_errors_through() -> None:
     with pytest.raises(SerializationError, match=r"value\[0\] \("):
         blob.decode(pickle.dumps([Unmakeable()], 5))
     ended = NotInitializedError("ended")

@@ -1,8 +1,6 @@
-"""Calls to actors: their order, what a death does to them, what comes back late.
+"""Tests the order of actor calls, their fate after a death, and late replies.
 
-What    Events into ActorCalls, messages out of its outbox; ends with check(). A Hypothesis machine
-        plays an actor that dies and restarts at any moment.
-Never   opens a socket.
+A Hypothesis state machine simulates an actor that dies and restarts at any moment.
 """
 
 from __future__ import annotations
@@ -41,7 +39,7 @@ SECOND = 1 << 40
 
 
 class Client:
-    """Actor calls with their outbox, and one actor."""
+    """An actor submitter with its outbox and one actor."""
 
     def __init__(self) -> None:
         self.outbox = Outbox()
@@ -65,15 +63,15 @@ class Client:
         self.calls.state_changed(ACTOR, "ALIVE", worker, "endpoint", incarnation, DIED)
 
     def restarts(self, incarnation: int, *, begun: int | None = None) -> None:
-        """The life before this one is over: calls up to ``begun`` had begun in it."""
+        """Report a restart. The previous incarnation had started the calls up to ``begun``."""
         self.calls.state_changed(ACTOR, "RESTARTING", None, None, incarnation, DIED, begun)
 
     def sent(self) -> list[tuple[bytes, int]]:
-        """Return (worker, number) of the calls that have left since the last look."""
+        """Return (worker, number) for each call sent since the last check."""
         return [(worker, row[1]) for worker, row in self.sent_rows()]
 
     def sent_rows(self) -> list[tuple[bytes, list[Any]]]:
-        """Return (worker, call) of those that have left since the last look."""
+        """Return (worker, call) for each call sent since the last check."""
         if self.calls.dirty:
             self.calls.flush()
         queued = self.outbox.messages[:]
@@ -95,9 +93,7 @@ def client() -> Iterator[Client]:
 
 
 @pytest.mark.parametrize("routes", [1, 2])
-def test_what_has_waited_for_an_actor_goes_in_messages_of_a_bounded_size(
-    client: Client, routes: int
-) -> None:
+def test_queued_calls_are_sent_in_messages_of_bounded_size(client: Client, routes: int) -> None:
     large = b"x" * (CALLS_BYTES_MAX // 8)
     if routes == 2:
         other = client.calls.route(ME + bytes(7) + b"\x0a")
@@ -115,9 +111,7 @@ def test_what_has_waited_for_an_actor_goes_in_messages_of_a_bounded_size(
 
 
 @pytest.mark.parametrize("routes", [1, 2])
-def test_of_many_small_calls_a_message_brings_no_more_than_a_loop_has_time_for(
-    client: Client, routes: int
-) -> None:
+def test_the_number_of_calls_per_message_is_bounded(client: Client, routes: int) -> None:
     for number in range(1, routes):
         other = client.calls.route(ME + bytes(7) + b"\x0a")
         client.calls.state_changed(other.actor, "ALIVE", W1, "endpoint", 0, DIED)
@@ -130,14 +124,14 @@ def test_of_many_small_calls_a_message_brings_no_more_than_a_loop_has_time_for(
     assert [row[1] for each in rows for row in each if row[0] == ACTOR] == made
 
 
-def test_to_another_node_more_calls_go_together(client: Client) -> None:
+def test_batches_to_another_node_are_larger(client: Client) -> None:
     client.lives(NODE[:4] + b"near")
     near = client.route.batch_size
     client.lives(b"far-away")
     assert near < client.route.batch_size <= CALLS_MAX
 
 
-def test_a_later_handle_of_a_dead_actor_hears_of_its_end_after_an_interrupt(client: Client) -> None:
+def test_a_later_handle_of_a_dead_actor_sees_the_death_after_an_interrupt(client: Client) -> None:
     client.calls.state_changed(ACTOR, DEAD, None, None, 0, DIED)
     old = client.call(ready=False)
     client.route = client.calls.route(ACTOR)
@@ -149,7 +143,7 @@ def test_a_later_handle_of_a_dead_actor_hears_of_its_end_after_an_interrupt(clie
     assert client.results == {old: DIED, new: DIED}
 
 
-def test_calls_wait_until_it_is_known_where_the_actor_lives(client: Client) -> None:
+def test_calls_wait_until_the_location_of_the_actor_is_known(client: Client) -> None:
     numbers = [client.call() for _ in range(3)]
     assert client.sent() == []
     assert client.calls.statistics()["waiting_for_place"] == 3
@@ -157,7 +151,7 @@ def test_calls_wait_until_it_is_known_where_the_actor_lives(client: Client) -> N
     assert client.sent() == [(W1, number) for number in numbers]
 
 
-def test_a_call_whose_arguments_are_not_ready_holds_back_those_behind_it(client: Client) -> None:
+def test_a_call_waiting_for_arguments_blocks_later_calls(client: Client) -> None:
     client.lives()
     first, second = client.call(ready=False), client.call()
     assert client.sent() == []
@@ -165,8 +159,8 @@ def test_a_call_whose_arguments_are_not_ready_holds_back_those_behind_it(client:
     assert client.sent() == [(W1, first), (W1, second)]
 
 
-def test_a_held_call_that_failed_holds_nobody_back(client: Client) -> None:
-    """Found by simulation (seed 8): calls behind two held ones never left."""
+def test_a_call_whose_argument_failed_does_not_block_later_calls(client: Client) -> None:
+    """Found by simulation (seed 8): calls after two waiting ones were never sent."""
     client.lives()
     first, second, third = client.call(ready=False), client.call(ready=False), client.call()
     client.calls.argument_failed(client.route, second, BOOM)
@@ -175,7 +169,7 @@ def test_a_held_call_that_failed_holds_nobody_back(client: Client) -> None:
     assert client.results == {second: BOOM}
 
 
-def test_a_call_whose_worker_has_died_waits_for_what_the_node_says_of_its_actor(
+def test_a_call_whose_worker_died_waits_for_the_actor_state_from_the_node(
     client: Client,
 ) -> None:
     client.lives()
@@ -187,10 +181,10 @@ def test_a_call_whose_worker_has_died_waits_for_what_the_node_says_of_its_actor(
     assert client.results == {number: DIED}
 
 
-def test_where_only_the_way_to_an_actor_was_lost_its_calls_go_there_once_more(
+def test_calls_are_resent_if_only_the_connection_to_the_actor_was_lost(
     client: Client,
 ) -> None:
-    """Its worker knows them by their numbers, so retries have no part in it."""
+    """The worker deduplicates calls by number, so this does not count as a retry."""
     client.lives()
     numbers = [client.call(), client.call(retries=-1), client.call()]
     client.sent()
@@ -205,7 +199,7 @@ def test_where_only_the_way_to_an_actor_was_lost_its_calls_go_there_once_more(
     assert client.sent() == []
 
 
-def test_calls_wait_here_while_their_worker_does_not_keep_up(client: Client) -> None:
+def test_calls_wait_at_the_caller_under_backpressure(client: Client) -> None:
     client.lives()
     first = client.call()
     assert client.sent() == [(W1, first)]
@@ -217,10 +211,10 @@ def test_calls_wait_here_while_their_worker_does_not_keep_up(client: Client) -> 
     assert client.sent() == [(W1, number) for number in held]
 
 
-def test_what_waits_for_one_actor_of_a_lost_node_does_not_keep_back_the_others(
+def test_backpressure_is_cleared_when_an_actor_of_that_worker_is_lost(
     client: Client,
 ) -> None:
-    """Nobody may ever say that their worker has caught up."""
+    """The worker's node is gone, so the notice that it has caught up may never come."""
     client.lives()
     other = client.calls.route(bytes(15) + b"\x08")
     client.calls.state_changed(other.actor, "ALIVE", W1, "endpoint", 0, DIED)
@@ -231,7 +225,7 @@ def test_what_waits_for_one_actor_of_a_lost_node_does_not_keep_back_the_others(
     assert client.sent() == [(W1, held)]
 
 
-def test_a_reply_that_comes_before_a_call_leaves_again_keeps_it_here(client: Client) -> None:
+def test_a_reply_that_arrives_before_the_resend_prevents_it(client: Client) -> None:
     client.lives()
     number = client.call()
     client.sent()
@@ -241,7 +235,7 @@ def test_a_reply_that_comes_before_a_call_leaves_again_keeps_it_here(client: Cli
     assert client.sent() == []
 
 
-def test_calls_that_had_not_begun_go_to_the_next_life_once_and_in_order(client: Client) -> None:
+def test_unstarted_calls_reach_the_restarted_actor_once_and_in_order(client: Client) -> None:
     client.lives()
     first, second, third = client.call(), client.call(), client.call()
     client.sent()
@@ -253,7 +247,7 @@ def test_calls_that_had_not_begun_go_to_the_next_life_once_and_in_order(client: 
     assert client.sent() == [(W2, second), (W2, third), (W2, fourth)]
 
 
-def test_a_call_to_an_idle_actor_that_had_died_unheard_is_not_lost(client: Client) -> None:
+def test_a_call_to_an_idle_actor_whose_death_was_not_yet_known_is_not_lost(client: Client) -> None:
     client.lives()
     number = client.call()
     client.sent()
@@ -263,8 +257,8 @@ def test_a_call_to_an_idle_actor_that_had_died_unheard_is_not_lost(client: Clien
     assert client.sent() == [(W2, number)]
 
 
-def test_no_call_goes_to_a_life_that_is_over_whose_news_come_late(client: Client) -> None:
-    """zray.kill() has returned before it was read that the killed life had begun."""
+def test_no_call_goes_to_a_killed_incarnation_whose_alive_notice_is_late(client: Client) -> None:
+    """zray.kill() returns before the caller has read that the killed incarnation started."""
     client.calls.incarnation_ended(ACTOR, 0)
     number = client.call()
     client.lives(incarnation=0)
@@ -275,15 +269,15 @@ def test_no_call_goes_to_a_life_that_is_over_whose_news_come_late(client: Client
     client.calls.on_replies([number], [ONE], special=False)
     client.calls.incarnation_ended(ACTOR, 1)
     another = client.call()
-    client.lives(incarnation=1)  # Once more: it is told of each change.
+    client.lives(incarnation=1)  # A duplicate: the caller is notified of every change.
     assert client.sent() == []
     client.lives(incarnation=2)
     assert client.sent() == [(W1, another)]
     assert client.results == {number: ONE}
 
 
-def test_what_had_begun_in_a_life_says_nothing_of_an_older_one(client: Client) -> None:
-    """The news of two deaths may come as one: nobody knows what had begun before the first."""
+def test_the_progress_of_one_incarnation_says_nothing_about_an_older_one(client: Client) -> None:
+    """Two deaths may be reported as one, so the progress before the first is unknown."""
     client.lives()
     number = client.call()
     client.sent()
@@ -306,7 +300,7 @@ def test_calls_that_may_be_retried_go_first_to_the_next_incarnation(client: Clie
     assert client.sent() == [(W1, second), (W1, third)]
 
 
-def test_a_call_that_was_cancelled_does_not_run_in_the_next_life(client: Client) -> None:
+def test_a_cancelled_call_does_not_run_after_a_restart(client: Client) -> None:
     client.lives()
     first, second = client.call(retries=-1), client.call(retries=-1)
     client.sent()
@@ -317,7 +311,7 @@ def test_a_call_that_was_cancelled_does_not_run_in_the_next_life(client: Client)
     assert client.sent() == [(W2, second)]
 
 
-def test_a_cancelled_call_does_not_run_though_whoever_ends_it_is_cut_off(
+def test_a_cancelled_call_does_not_run_even_if_its_cleanup_is_interrupted(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client.lives()
@@ -336,7 +330,7 @@ def test_a_cancelled_call_does_not_run_though_whoever_ends_it_is_cut_off(
 
 
 class Looks(dict[int, ActorRoute]):
-    """Calls under way, and how often somebody looked for one."""
+    """A table of pending calls that counts its lookups."""
 
     count = 0
 
@@ -345,7 +339,7 @@ class Looks(dict[int, ActorRoute]):
         return super().__contains__(key)
 
 
-def test_to_cancel_many_calls_costs_a_few_looks_for_each(client: Client) -> None:
+def test_cancelling_many_calls_takes_a_constant_number_of_lookups_each(client: Client) -> None:
     numbers = range(100, 1100)
     by_number = client.calls.by_number = Looks(dict.fromkeys(numbers, client.route))
     for number in numbers:
@@ -356,7 +350,7 @@ def test_to_cancel_many_calls_costs_a_few_looks_for_each(client: Client) -> None
     assert client.calls.cancelled == {7: b"cancelled"}, "those that are over are forgotten"
 
 
-def test_calls_that_had_not_left_are_not_lost_with_the_worker(client: Client) -> None:
+def test_unsent_calls_are_not_lost_with_the_worker(client: Client) -> None:
     client.lives()
     number = client.call()
     client.calls.process_died(W1)
@@ -364,8 +358,8 @@ def test_calls_that_had_not_left_are_not_lost_with_the_worker(client: Client) ->
     assert client.sent() == [(W2, number)]
 
 
-def test_an_actor_that_restarts_where_it_was_has_lost_its_calls_too(client: Client) -> None:
-    """Found by simulation (seed 3343): shared actors, killed with restart, never answered."""
+def test_a_restart_in_the_same_worker_also_loses_sent_calls(client: Client) -> None:
+    """Found by simulation (seed 3343): shared actors killed with a restart never replied."""
     client.lives()
     number, again = client.call(), client.call(retries=1)
     client.sent()
@@ -374,8 +368,8 @@ def test_an_actor_that_restarts_where_it_was_has_lost_its_calls_too(client: Clie
     assert client.sent() == [(W1, again)]
 
 
-def test_an_actor_that_moved_unheard_has_lost_its_calls_too(client: Client) -> None:
-    """Found by simulation (seed 6936): its end and its new place came in one message."""
+def test_a_move_without_a_restart_notice_also_loses_sent_calls(client: Client) -> None:
+    """Found by simulation (seed 6936): the death and the new location came in one message."""
     client.lives()
     number, again = client.call(), client.call(retries=1)
     client.sent()
@@ -384,7 +378,7 @@ def test_an_actor_that_moved_unheard_has_lost_its_calls_too(client: Client) -> N
     assert client.sent() == [(W2, again)]
 
 
-def test_a_late_reply_ends_a_call_that_was_to_be_sent_again(client: Client) -> None:
+def test_a_late_reply_completes_a_call_that_was_due_for_a_retry(client: Client) -> None:
     """Found by simulation (seed 905)."""
     client.lives()
     number = client.call(retries=3)
@@ -396,7 +390,7 @@ def test_a_late_reply_ends_a_call_that_was_to_be_sent_again(client: Client) -> N
     assert client.results == {number: ONE}
 
 
-def test_a_reply_after_the_failure_is_given_up(client: Client) -> None:
+def test_a_reply_after_the_failure_is_released(client: Client) -> None:
     client.lives()
     number = client.call()
     client.calls.process_died(W1)
@@ -408,7 +402,7 @@ def test_a_reply_after_the_failure_is_given_up(client: Client) -> None:
     assert client.references.unwanted == [client.references.id_of(number)]
 
 
-def test_what_has_arrived_of_several_returns_stays(client: Client) -> None:
+def test_returns_that_have_arrived_survive_a_restart(client: Client) -> None:
     client.lives()
     number = client.call(returns=2)
     client.sent()
@@ -417,7 +411,7 @@ def test_what_has_arrived_of_several_returns_stays(client: Client) -> None:
     assert client.results == {number: ONE, SECOND + number: DIED}
 
 
-def test_a_dead_actor_refuses_at_once(client: Client) -> None:
+def test_calls_to_a_dead_actor_fail_immediately(client: Client) -> None:
     early = client.call()
     client.calls.state_changed(ACTOR, DEAD, None, None, 1 << 30, DIED)
     late = client.call()
@@ -425,19 +419,20 @@ def test_a_dead_actor_refuses_at_once(client: Client) -> None:
     assert not client.calls.routes
 
 
-def test_a_call_that_waits_for_its_argument_holds_back_its_own_group(client: Client) -> None:
+def test_a_call_waiting_for_its_argument_blocks_only_its_own_group(client: Client) -> None:
     client.lives()
     waits, behind = client.call("m@slow", ready=False), client.call("m@slow")
     others = [client.call("m@quick"), client.call()]
     assert [number for _worker, number in client.sent()] == others
     client.calls.arguments_ready(client.route, waits, b"arguments")
     assert [row[1:2] + row[5:] for _worker, row in client.sent_rows()] == [
-        [waits, waits],  # Its worker has had higher numbers: this is no duplicate.
+        # The worker has seen higher numbers, so this marks the call as no duplicate.
+        [waits, waits],
         [behind, waits],
     ]
 
 
-def test_a_call_that_waits_for_its_argument_holds_back_none_where_there_is_no_order(
+def test_a_call_waiting_for_its_argument_blocks_nothing_on_an_unordered_actor(
     client: Client,
 ) -> None:
     client.lives()
@@ -449,7 +444,7 @@ def test_a_call_that_waits_for_its_argument_holds_back_none_where_there_is_no_or
 
 
 class CallsMachine(RuleBasedStateMachine):
-    """An actor behind a worker that runs what it gets, in order, and dies at any moment."""
+    """Models an actor whose worker runs calls in order and may die at any moment."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -459,15 +454,16 @@ class CallsMachine(RuleBasedStateMachine):
         self.inbox: list[list[Any]] = []
         self.executed: list[int] = []
         self.last, self.late = 0, LateCalls()
-        """As a worker knows duplicates."""
+        """The worker's state for detecting duplicates."""
         self.lines: dict[int, str] = {}
         self.runs: dict[int, int] = {}
         self.retries: dict[int, int] = {}
         self.unready: list[int] = []
         self.begun: int | None = 0
-        """The highest number that had begun in the life that ended last; None: nobody knows."""
+        """The highest call number that the last dead incarnation had started, or None if unknown.
+        """
         self.unlucky: set[int] = set()
-        """Calls that may end with their actor: they had begun, or nobody knows."""
+        """Calls that may fail with their actor, because they had or may have started."""
 
     @initialize(has_order=st.booleans())
     def is_sync_or_not(self, has_order: bool) -> None:
@@ -547,14 +543,14 @@ class CallsMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.worker is not None)
     @rule(tell=st.booleans(), known=st.booleans())
     def dies(self, tell: bool, known: bool = False) -> None:
-        """The node's words: of the process, and of the actor's next state, now or as it lives."""
+        """Kill the worker, and report either the process's death or the actor's restart."""
         if self.worker is None:
             return
         self.take()
         self.incarnation += 1
         self.begun = max(self.executed, default=0) if known else None
         sent = {row[1] for row in self.inbox}
-        if known:  # Only how far it has come: who was overtaken may have begun.
+        if known:  # Only the highest started number is known, so overtaken calls may have started.
             self.unlucky.update(number for number in sent if number <= (self.begun or 0))
         else:
             self.unlucky.update(sent)
@@ -577,7 +573,7 @@ class CallsMachine(RuleBasedStateMachine):
             assert self.retries[number] < 0 or count <= self.retries[number] + 1
 
     def teardown(self) -> None:
-        """The actor lives on: every call ends."""
+        """Let the actor live, and check that every call completes."""
         for number in self.unready:
             self.client.calls.arguments_ready(self.client.route, number, b"arguments")
         if self.worker is None:
@@ -607,7 +603,7 @@ TestCallsMachine.settings = settings(max_examples=150, stateful_step_count=40, d
     ],
     ids=["alone", "together", "another node", "a program"],
 )
-def test_a_call_that_leaves_alone_brings_the_holds_of_its_large_arguments(
+def test_a_call_sent_alone_transfers_the_references_of_its_large_arguments(
     client: Client, worker: bytes, calls: list[list[int]], transfers: list[list[int]]
 ) -> None:
     references = client.references
@@ -631,7 +627,7 @@ def test_a_call_that_leaves_alone_brings_the_holds_of_its_large_arguments(
         assert sent(client.outbox, messages.TRANSFER_REFS) == [[worker, identities]] * len(wanted)
 
 
-def test_more_calls_go_together_the_more_have_no_outcome(client: Client) -> None:
+def test_the_batch_size_grows_with_the_number_of_pending_calls(client: Client) -> None:
     client.lives(NODE[:4] + b"near")
     sizes = []
     for _ in range(8):
@@ -642,7 +638,7 @@ def test_more_calls_go_together_the_more_have_no_outcome(client: Client) -> None
     assert sizes == [64, 100, 200, 300, 400, 500, 512, 512]
 
 
-def test_a_program_that_serves_objects_gets_no_more_calls_together(client: Client) -> None:
+def test_the_batch_size_does_not_grow_for_a_served_actor(client: Client) -> None:
     client.lives(external_process_id(NODE, b"near"))
     for _ in range(4000):
         client.call()
@@ -651,7 +647,7 @@ def test_a_program_that_serves_objects_gets_no_more_calls_together(client: Clien
 
 
 @pytest.mark.parametrize("among", ["none", "over", "twice", "two returns", "another actor's"])
-def test_many_replies_end_their_calls_and_no_others(client, among):
+def test_a_batch_of_replies_completes_only_its_own_calls(client, among):
     client.lives()
     client.references.waiting = ([None],)
     numbers = [client.call() for _ in range(40)]
@@ -675,7 +671,7 @@ def test_many_replies_end_their_calls_and_no_others(client, among):
     assert client.calls.by_number.keys() == client.route.pending.keys() == left
 
 
-def test_many_late_replies_keep_their_calls_from_being_sent_again(client):
+def test_a_batch_of_late_replies_prevents_resends(client):
     client.lives()
     numbers = [client.call(retries=1) for _ in range(40)]
     client.sent()

@@ -1,8 +1,4 @@
-"""What a session says of its objects, tasks and calls to people who ask what waits.
-
-What    account.about() and account.held() in each state that a task or call passes through.
-Never   opens a socket.
-"""
+"""Tests the debug state that a session reports for its objects, tasks and calls."""
 
 from tests.argument_records import record
 from zray.protocol import outcome
@@ -27,7 +23,7 @@ def about(session, number):
     return debug_state.describe_object(session, object_id(PROCESS, number))
 
 
-def test_a_task_is_gathered_then_the_nodes_then_ready():
+def test_a_task_goes_from_gathering_to_submitted_to_ready():
     session, task_class = new_session()
     number = session.tasks.submit(task_class, b"", None)
     assert about(session, number) == {"state": "GATHERING", "name": "work"}
@@ -39,7 +35,7 @@ def test_a_task_is_gathered_then_the_nodes_then_ready():
     assert about(session, number)["how"] == "error"
 
 
-def test_a_task_without_its_arguments_names_them():
+def test_a_waiting_task_lists_its_missing_arguments():
     session, task_class = new_session()
     awaited = session.tasks.submit(task_class, b"", None)
     session.flush()
@@ -58,7 +54,7 @@ def test_a_task_without_its_arguments_names_them():
     assert about(session, number)["state"] == "SUBMITTED"
 
 
-def test_of_many_that_wait_a_bounded_number_is_named_and_all_are_counted():
+def test_the_list_of_waiting_tasks_is_bounded_but_counts_all():
     session, task_class = new_session()
     awaited = session.tasks.submit(task_class, b"", None)
     session.flush()
@@ -73,7 +69,7 @@ def call(session, route, arguments=b""):
     return number
 
 
-def test_a_call_waits_for_its_actors_place_and_then_is_at_its_worker():
+def test_a_call_waits_for_the_actor_location_and_then_is_sent():
     session, _task_class = new_session()
     route = session.actors.route(ACTOR)
     first, second = call(session, route), call(session, route)
@@ -83,7 +79,7 @@ def test_a_call_waits_for_its_actors_place_and_then_is_at_its_worker():
     assert (said["state"], said["worker"], said["ahead"]) == ("SENT", WORKER, 1)
 
 
-def test_a_call_behind_one_without_arguments_names_that_one():
+def test_a_blocked_call_names_the_call_that_blocks_it():
     session, _task_class = new_session()
     route = session.actors.route(ACTOR)
     first, second = call(session, route, None), call(session, route)
@@ -92,7 +88,7 @@ def test_a_call_behind_one_without_arguments_names_that_one():
     assert said["waits_for"] == [object_id(PROCESS, first)]
 
 
-def test_what_nobody_here_has_heard_of_is_unknown():
+def test_an_unknown_id_is_reported_as_unknown():
     session, _task_class = new_session()
     assert about(session, 77) == {"state": "UNKNOWN"}
     assert debug_state.describe_object(session, b"somebody-elses--") == {"state": "UNKNOWN"}

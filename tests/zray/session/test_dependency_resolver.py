@@ -143,7 +143,7 @@ def tick(client, times=4):
         client.session.resolver.tick()
 
 
-def test_a_task_takes_the_values_of_nested_references_along(client):
+def test_a_task_inlines_the_values_of_nested_references(client):
     first, second = client.submit(), client.submit()
     number = with_nested(client, first, second)
     client.arrive(second, TWO)
@@ -155,7 +155,7 @@ def test_a_task_takes_the_values_of_nested_references_along(client):
 
 
 @pytest.mark.parametrize("found", [BOOM, PLACE])
-def test_a_nested_error_or_large_value_stays_behind_and_the_task_runs(client, found):
+def test_a_nested_error_or_large_value_is_not_inlined_and_the_task_runs(client, found):
     inside = client.submit()
     number = with_nested(client, inside)
     client.arrive(inside, found)
@@ -163,7 +163,7 @@ def test_a_nested_error_or_large_value_stays_behind_and_the_task_runs(client, fo
     assert number not in client.session.results
 
 
-def test_a_task_leaves_once_without_a_late_value(client):
+def test_a_task_is_sent_once_without_a_late_value(client):
     quick, late = client.submit(), client.submit()
     number = with_nested(client, quick, late)
     client.arrive(quick, ONE)
@@ -177,7 +177,7 @@ def test_a_task_leaves_once_without_a_late_value(client):
     assert nested_values(client, number) is None
 
 
-def test_tasks_keep_waiting_while_the_oldest_ones_leave(client):
+def test_tasks_keep_waiting_while_older_ones_are_being_sent(client):
     insides = [client.submit() for _ in range(5)]
     numbers = [with_nested(client, each) for each in insides]
     for inside in insides[:-1]:
@@ -186,7 +186,7 @@ def test_tasks_keep_waiting_while_the_oldest_ones_leave(client):
     assert nested_values(client, numbers[-1]) is None
 
 
-def test_finished_foreign_and_numerous_references_are_no_soft_dependencies(client):
+def test_finished_foreign_and_numerous_references_are_not_soft_dependencies(client):
     here = client.submit()
     client.arrive(here, ONE)
     assert sent_record(client, with_nested(client, here, object_id(b"another!", 1)))

@@ -1,8 +1,6 @@
-"""References of one process: what is counted here, and what the node is told of it.
+"""Tests a process's reference counts and the messages that it sends to the node.
 
-What    Events into References, calls and messages out of its outbox; ends with check(). Random
-        orders against a real directory are tests/property/test_references_machine.py's.
-Never   opens a socket.
+tests/property/test_references_machine.py covers random orders against a real object directory.
 """
 
 from __future__ import annotations
@@ -32,7 +30,7 @@ THEIRS = object_id(OTHER, 5)
 
 
 class Client:
-    """References with their outbox."""
+    """A reference counter with its outbox."""
 
     def __init__(self) -> None:
         self.outbox = Outbox()
@@ -44,13 +42,13 @@ class Client:
         self.references.register_private = lambda number, _held: self.registered.append(number)
 
     def drop(self, *keys: Key) -> list[list[Any]]:
-        """Drop references; returns the fields of what the node is told."""
+        """Drop references, and return the messages for the node."""
         self.references.garbage.extend(keys)
         self.references.collect()
         return self.told()
 
     def told(self) -> list[list[Any]]:
-        """Return [kind, *fields] of what the node was told since the last look."""
+        """Return [kind, *fields] of each message for the node since the last check."""
         return taken(self.outbox)
 
 
@@ -66,16 +64,14 @@ def client() -> Iterator[Client]:
     made.references.check()
 
 
-def test_the_node_hears_nothing_of_a_private_object(client: Client) -> None:
+def test_a_private_object_causes_no_message_to_the_node(client: Client) -> None:
     client.results[1] = PLAIN
     assert client.drop(1) == []
     assert not client.results
 
 
 @pytest.mark.parametrize("other", ["none", "counted", "stored", "pending", "shared"])
-def test_many_that_are_dropped_together_are_settled_like_each_alone(
-    client: Client, other: str
-) -> None:
+def test_a_bulk_drop_behaves_like_individual_drops(client: Client, other: str) -> None:
     references, numbers = client.references, range(1, 601)
     client.results.update(dict.fromkeys(numbers, PLAIN))
     left: set[Key] = set()
@@ -105,7 +101,7 @@ def test_a_private_extent_is_freed_with_its_last_reference(client: Client) -> No
     assert client.freed == [1]
 
 
-def test_an_array_over_an_object_keeps_it(client: Client) -> None:
+def test_a_view_keeps_its_object_alive(client: Client) -> None:
     client.results[1] = STORED
     gone = client.references.view_opened(1)
     client.drop(1)
@@ -165,7 +161,7 @@ def test_a_pending_reference_is_published_when_its_outcome_arrives(client: Clien
     ]
 
 
-def test_a_pending_reference_is_published_for_others_when_nobody_here_wants_it(
+def test_a_shared_pending_result_is_published_after_its_local_reference_is_dropped(
     client: Client,
 ) -> None:
     client.references.share(1)
@@ -176,14 +172,14 @@ def test_a_pending_reference_is_published_for_others_when_nobody_here_wants_it(
     assert not client.results
 
 
-def test_an_outcome_nobody_waits_for_is_not_kept(client: Client) -> None:
+def test_an_unreferenced_result_is_not_kept(client: Client) -> None:
     client.drop(1)
     client.references.arrived(1, PLAIN)
     client.references.collect()
     assert not client.results
 
 
-def test_a_stored_result_is_given_up_once(client: Client) -> None:
+def test_a_stored_result_is_released_once(client: Client) -> None:
     client.references.arrived(1, STORED)
     client.references.duplicate_arrived(1, STORED)
     assert client.drop(1) == [[messages.REMOVE_REF, [], [mine(1)]]]
@@ -191,18 +187,18 @@ def test_a_stored_result_is_given_up_once(client: Client) -> None:
     assert client.drop() == [[messages.REMOVE_REF, [], [mine(1)]]]
 
 
-def test_a_result_with_references_inside_is_given_up_like_a_stored_one(client: Client) -> None:
+def test_a_result_with_nested_references_is_released_like_a_stored_one(client: Client) -> None:
     client.references.arrived(1, outcome.with_refs([THEIRS], PLAIN))
     assert client.results[1] == PLAIN
     assert client.drop(1) == [[messages.REMOVE_REF, [], [mine(1)]]]
 
 
-def test_an_error_gives_up_what_an_execution_before_it_may_have_made(client: Client) -> None:
+def test_an_error_releases_the_results_of_earlier_attempts(client: Client) -> None:
     client.references.arrived(1, ERROR)
     assert client.drop() == [[messages.REMOVE_REF, [], [mine(1)]]]
 
 
-def test_a_stored_result_needs_no_word_to_be_shared(client: Client) -> None:
+def test_sharing_a_stored_result_needs_no_message(client: Client) -> None:
     client.references.arrived(1, STORED)
     client.references.share(1)
     assert client.told() == []
@@ -217,7 +213,7 @@ def test_a_private_object_is_registered_when_it_escapes(client: Client) -> None:
     assert client.freed == []
 
 
-def test_the_first_reference_to_anothers_object_takes_a_hold(client: Client) -> None:
+def test_only_the_first_reference_to_a_borrowed_object_is_reported(client: Client) -> None:
     client.references.restore(THEIRS)
     client.references.restore(THEIRS)
     assert client.told() == [[messages.ADD_REF, [THEIRS], False]]
@@ -225,7 +221,7 @@ def test_the_first_reference_to_anothers_object_takes_a_hold(client: Client) -> 
     assert client.drop(THEIRS) == [[messages.REMOVE_REF, [[THEIRS, 1]], []]]
 
 
-def test_an_own_reference_that_comes_home_late_waits_for_its_own_outcome(client: Client) -> None:
+def test_an_own_reference_that_returns_after_a_drop_waits_for_its_result(client: Client) -> None:
     client.references.share(1)
     client.drop(1)
     client.references.restore(1)
@@ -234,8 +230,8 @@ def test_an_own_reference_that_comes_home_late_waits_for_its_own_outcome(client:
     assert client.results == {1: PLAIN}
 
 
-def test_an_argument_that_was_fetched_does_not_cost_a_reference(client: Client) -> None:
-    """A worker that has the ref already fetches the value for one more task, and drops that."""
+def test_fetching_an_argument_does_not_lose_an_existing_reference(client: Client) -> None:
+    """A worker that already has the ref fetches the value for another task, then drops it."""
     client.references.restore(THEIRS)
     client.references.ref_granted(THEIRS, STORED)
     client.told()
@@ -243,7 +239,7 @@ def test_an_argument_that_was_fetched_does_not_cost_a_reference(client: Client) 
     assert client.drop(THEIRS) == [[messages.REMOVE_REF, [[THEIRS, 2]], []]]
 
 
-def test_a_place_is_forgotten_unless_it_is_in_use(client: Client) -> None:
+def test_a_location_is_unpinned_unless_it_is_in_use(client: Client) -> None:
     client.references.arrived(1, STORED)
     client.references.arrived(2, STORED)
     client.references.view_opened(2)
@@ -256,7 +252,7 @@ def test_a_place_is_forgotten_unless_it_is_in_use(client: Client) -> None:
 
 @pytest.mark.parametrize("asks_again", [False, True])
 def test_a_location_from_before_a_release_is_ignored(client: Client, asks_again: bool) -> None:
-    """The node has freed that extent at the release, and another object may lie there."""
+    """The node freed that extent on release, and another object may be there now."""
     references = client.references
     references.restore(THEIRS)
     references.locate(THEIRS)
@@ -277,10 +273,10 @@ def test_an_actors_handle_is_counted_and_never_awaited(client: Client) -> None:
     assert not client.references.dropped_pending
 
 
-def test_who_is_interrupted_as_a_ref_arrives_keeps_no_lock(
+def test_an_interrupt_while_restoring_a_ref_leaves_no_lock_held(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Ctrl-C comes while it waits for the lock, and is served once it has that."""
+    """Ctrl-C arrives while the thread waits for the lock, and is handled once it has the lock."""
     lock, begun, waits = RepairingLock(), threading.Event(), threading.Lock()
     lock.repair = lambda: None
     session = SimpleNamespace(references=client.references)
@@ -299,7 +295,7 @@ def test_who_is_interrupted_as_a_ref_arrives_keeps_no_lock(
     begun.wait()
     interval, handler = sys.getswitchinterval(), signal.getsignal(signal.SIGINT)
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    sys.setswitchinterval(60)  # The other thread goes on when this one waits.
+    sys.setswitchinterval(60)  # The other thread runs only when this one blocks.
     try:
         waits.release()
         with pytest.raises(KeyboardInterrupt):
@@ -320,7 +316,7 @@ def test_who_is_interrupted_as_a_ref_arrives_keeps_no_lock(
         lambda references: references.duplicate_arrived(7, STORED),
     ],
 )
-def test_a_value_does_not_move_to_shared_memory_where_the_node_may_know_another(
+def test_a_value_is_not_moved_to_the_store_if_the_node_may_know_another_copy(
     client: Client, before: Any
 ) -> None:
     moved: list[int] = []

@@ -1,8 +1,4 @@
-"""The session's door: arguments that are not ready, deaths, generators.
-
-What    Messages into Session, messages out of its outbox; ends with check().
-Never   opens a socket.
-"""
+"""Tests Session's message handling: pending arguments, worker deaths and generators."""
 
 from __future__ import annotations
 
@@ -43,7 +39,7 @@ class Client:
         self.session.after_arrival()
 
     def arrive(self, number: int, found: bytes) -> None:
-        """The outcome of a task arrives."""
+        """Deliver the result of a task."""
         self.handle(
             WORKER, messages.RESULTS, number, 0, 1, True, 0, payloads=(msgpack.packb([found]),)
         )
@@ -54,7 +50,7 @@ class Client:
         return number
 
     def hold(self, *keys: int) -> int:
-        """Submit a task that takes these as arguments; returns its number."""
+        """Submit a task that takes these objects as arguments, and return its number."""
         slots = {key: [position] for position, key in enumerate(keys)}
         return self.session.resolver.submit_task(self.function, record(), slots, None)
 
@@ -70,7 +66,7 @@ def client() -> Iterator[Client]:
     made.session.check()
 
 
-def test_a_task_leaves_when_its_last_argument_is_here(client: Client) -> None:
+def test_a_task_is_submitted_when_its_last_argument_arrives(client: Client) -> None:
     first, second = client.submit(), client.submit()
     client.sent(messages.SUBMIT)
     client.hold(first, second)
@@ -80,7 +76,7 @@ def test_a_task_leaves_when_its_last_argument_is_here(client: Client) -> None:
     assert len(client.sent(messages.SUBMIT)) == 1
 
 
-def test_the_middle_tasks_of_many_chains_leave_together(client: Client) -> None:
+def test_the_middle_tasks_of_many_chains_are_sent_as_one_batch(client: Client) -> None:
     firsts = [client.submit() for _ in range(5)]
     middles = []
     for first in firsts:
@@ -95,7 +91,7 @@ def test_the_middle_tasks_of_many_chains_leave_together(client: Client) -> None:
 
 
 @pytest.mark.parametrize("payloads", [(msgpack.packb([ONE, TWO]),), (ONE, TWO)])
-def test_outcomes_come_in_a_list_or_each_by_itself(
+def test_results_arrive_as_one_list_or_as_separate_payloads(
     client: Client, payloads: tuple[bytes, ...]
 ) -> None:
     tasks = client.session.tasks
@@ -106,7 +102,7 @@ def test_outcomes_come_in_a_list_or_each_by_itself(
 
 
 @pytest.mark.parametrize(("listed", "payloads"), [([ONE], ()), ([], (ONE,))])
-def test_replies_have_outcomes_in_a_list_or_behind_it(
+def test_replies_carry_results_inline_or_as_payloads(
     client: Client, listed: list[bytes], payloads: tuple[bytes, ...]
 ) -> None:
     number = client.submit()
@@ -123,7 +119,7 @@ def test_a_task_has_its_name_wherever_it_waits(client: Client) -> None:
 
 
 def test_an_argument_that_failed_fails_the_whole_chain_at_once(client: Client) -> None:
-    """Found by simulation (seed 60): the last of the chain waited for ever."""
+    """Found by simulation (seed 60): the last task of the chain waited forever."""
     first = client.submit()
     second = client.hold(first)
     third = client.hold(second)
@@ -132,8 +128,8 @@ def test_an_argument_that_failed_fails_the_whole_chain_at_once(client: Client) -
     assert not client.session.resolver.waiting
 
 
-def test_a_held_call_lies_in_the_outbox_when_its_argument_has_arrived(client: Client) -> None:
-    """Found by simulation (seed 253): the shell looks there, and nowhere else."""
+def test_a_waiting_call_is_in_the_outbox_once_its_argument_arrives(client: Client) -> None:
+    """Found by simulation (seed 253): the I/O layer checks only the outbox."""
     from zray.session.routes import ActorCall
 
     session = client.session
@@ -163,7 +159,7 @@ def test_an_error_among_the_items_of_a_map_does_not_end_the_others(client: Clien
 # -- deaths --------------------------------------------------------------------------------------
 
 
-def test_after_a_death_the_node_is_asked_what_it_does_not_have(client: Client) -> None:
+def test_after_a_death_the_session_reconciles_its_tasks_with_the_node(client: Client) -> None:
     number = client.submit()
     client.sent(messages.SUBMIT)
     client.handle(NODE, messages.PROCESS_DIED, WORKER, "killed")
@@ -176,16 +172,16 @@ def test_after_a_death_the_node_is_asked_what_it_does_not_have(client: Client) -
     assert client.session.results == {number: b"\x02task"}
 
 
-def test_the_question_travels_behind_what_it_asks_about(client: Client) -> None:
-    """Found by simulation (seed 159): it overtook a submission, which then ran twice."""
+def test_a_reconcile_request_is_sent_after_the_submissions_that_it_covers(client: Client) -> None:
+    """Found by simulation (seed 159): the request overtook a submission, which then ran twice."""
     client.submit()
     client.session.reconcile()
     kinds = [frames.unpack(header)[1] for _peer, header, _p in client.session.outbox.messages]
     assert kinds == [messages.SUBMIT, messages.RECONCILE]
 
 
-def test_a_death_while_the_node_is_asked_does_not_send_a_task_twice(client: Client) -> None:
-    """Found by simulation (seed 16933): two answers missed it, and it ran twice."""
+def test_a_death_during_reconciliation_does_not_submit_a_task_twice(client: Client) -> None:
+    """Found by simulation (seed 16933): two replies listed the task as missing, so it ran twice."""
     number = client.submit()
     client.sent(messages.SUBMIT)
     client.handle(NODE, messages.PROCESS_DIED, WORKER, "killed")
@@ -200,8 +196,8 @@ def test_a_death_while_the_node_is_asked_does_not_send_a_task_twice(client: Clie
     assert client.sent(messages.RECONCILE) == [[[[number, 0, 1]]]]
 
 
-def test_what_a_dead_worker_has_made_goes_unless_we_have_word_of_it(client: Client) -> None:
-    """Found by simulation (seed 11386): the second execution's result stayed for ever."""
+def test_orphaned_results_are_released_unless_the_session_uses_them(client: Client) -> None:
+    """Found by simulation (seed 11386): the result of the second attempt leaked."""
     read, dropped = client.submit(), client.submit()
     client.arrive(read, outcome.stored(4096, 100))
     client.arrive(dropped, outcome.stored(8192, 100))
@@ -212,7 +208,7 @@ def test_what_a_dead_worker_has_made_goes_unless_we_have_word_of_it(client: Clie
 
 
 @pytest.mark.parametrize("again", [ONE, BOOM, outcome.stored(4096, 100)])
-def test_what_a_dead_worker_has_made_for_a_task_that_runs_again_waits_for_its_outcome(
+def test_an_orphaned_result_of_a_retried_task_is_kept_until_the_retry_finishes(
     client: Client, again: bytes
 ) -> None:
     number = client.submit()
@@ -229,8 +225,8 @@ def test_what_a_dead_worker_has_made_for_a_task_that_runs_again_waits_for_its_ou
     assert not client.session.references.orphaned
 
 
-def test_items_that_a_dead_worker_has_made_for_nobody_go_at_once(client: Client) -> None:
-    """Found by simulation (seed 1874): the consumer has gone, and the generator runs again."""
+def test_orphaned_items_of_a_closed_generator_are_released_immediately(client: Client) -> None:
+    """Found by simulation (seed 1874): the consumer is gone, and the generator is retried."""
     generates = client.session.tasks.register_class(TaskSpec(b"g", "g", {}, -1, 1, None, 64, {}, 0))
     number = client.session.tasks.submit(generates, b"", None)
     stream = client.session.streams.start(number)
@@ -241,7 +237,7 @@ def test_items_that_a_dead_worker_has_made_for_nobody_go_at_once(client: Client)
     assert client.sent(messages.REMOVE_REF) == [[[], [item]]]
 
 
-def test_items_of_a_map_that_a_dead_worker_had_stored_go_when_others_come(client: Client) -> None:
+def test_orphaned_map_items_are_released_when_other_results_arrive(client: Client) -> None:
     batch = submit_map(client.session, client.function, 3)
     stored = [object_id(ME, batch.first + item) for item in range(3)]
     client.handle(NODE, messages.ORPHANED_RESULTS, stored)
@@ -250,7 +246,9 @@ def test_items_of_a_map_that_a_dead_worker_had_stored_go_when_others_come(client
     assert set(given_up) == set(stored[1:])
 
 
-def test_the_reply_of_an_actors_next_life_may_be_another(client: Client) -> None:
+def test_an_orphaned_reply_is_released_when_a_restarted_actor_replies_differently(
+    client: Client,
+) -> None:
     from zray.session.routes import ActorCall
 
     session = client.session
@@ -266,7 +264,7 @@ def test_the_reply_of_an_actors_next_life_may_be_another(client: Client) -> None
     assert client.sent(messages.REMOVE_REF) == [[[], [second]]]
 
 
-def test_only_the_node_is_believed_about_deaths_and_failures(client: Client) -> None:
+def test_only_the_node_is_trusted_about_deaths_and_failures(client: Client) -> None:
     number = client.submit()
     client.handle(WORKER, messages.TASK_FAILED, number, [0], BOOM)
     client.handle(WORKER, messages.PROCESS_DIED, WORKER, "a lie")
@@ -277,7 +275,7 @@ def test_only_the_node_is_believed_about_deaths_and_failures(client: Client) -> 
 # -- actors whose arguments come late ------------------------------------------------------------
 
 
-def test_an_actors_arguments_follow_when_they_are_here(client: Client) -> None:
+def test_actor_arguments_are_sent_when_they_are_ready(client: Client) -> None:
     session = client.session
     argument = client.submit()
     route = session.actors.route(object_id(ME, session.tasks.take_numbers()))
@@ -290,7 +288,7 @@ def test_an_actors_arguments_follow_when_they_are_here(client: Client) -> None:
     assert arguments == record(entries={0: (object_id(ME, argument), ONE)}).pack()
 
 
-def test_an_actor_whose_argument_failed_is_dead_for_all(client: Client) -> None:
+def test_a_failed_argument_kills_the_actor_for_all_callers(client: Client) -> None:
     session = client.session
     argument = client.submit()
     route = session.actors.route(object_id(ME, session.tasks.take_numbers()))
@@ -312,8 +310,8 @@ def test_items_of_a_generator_are_objects_in_order(client: Client) -> None:
     assert client.session.results[return_number(5, 1)] == ONE
 
 
-def test_a_consumer_that_has_caught_up_says_so(client: Client) -> None:
-    """Found by simulation: with a backlog below 8 the generator waited for ever."""
+def test_a_consumer_that_has_caught_up_sends_an_acknowledgement(client: Client) -> None:
+    """Found by simulation: with a backlog below 8, the generator waited forever."""
     stream = client.session.streams.start(5)
     client.handle(WORKER, messages.YIELDED, 5, 0, ONE)
     client.handle(WORKER, messages.YIELDED, 5, 1, TWO)
@@ -323,7 +321,7 @@ def test_a_consumer_that_has_caught_up_says_so(client: Client) -> None:
     assert client.sent(messages.CONSUMED) == [[5, 2]]
 
 
-def test_a_second_execution_repeats_nothing(client: Client) -> None:
+def test_a_retried_generator_does_not_repeat_items(client: Client) -> None:
     stream = client.session.streams.start(5)
     client.handle(WORKER, messages.YIELDED, 5, 0, ONE)
     client.handle(WORKER, messages.YIELDED, 5, 0, TWO)
@@ -332,7 +330,7 @@ def test_a_second_execution_repeats_nothing(client: Client) -> None:
     assert client.sent(messages.CONSUMED) == [[5, 1]]
 
 
-def test_an_abandoned_generator_is_stopped_and_its_items_go(client: Client) -> None:
+def test_an_abandoned_generator_is_stopped_and_its_items_are_released(client: Client) -> None:
     stream = client.session.streams.start(5)
     client.handle(WORKER, messages.YIELDED, 5, 0, outcome.stored(4096, 100))
     client.session.streams.close(stream)
@@ -342,7 +340,7 @@ def test_an_abandoned_generator_is_stopped_and_its_items_go(client: Client) -> N
     assert not client.session.results
 
 
-def test_items_that_a_dying_worker_made_and_did_not_send_are_given_up(client: Client) -> None:
+def test_unsent_items_of_a_dead_worker_are_released(client: Client) -> None:
     stream = client.session.streams.start(5)
     client.handle(WORKER, messages.YIELDED, 5, 0, ONE)
     first, second, third = (object_id(ME, return_number(5, index)) for index in (1, 2, 3))
@@ -355,8 +353,8 @@ def test_items_that_a_dying_worker_made_and_did_not_send_are_given_up(client: Cl
 
 
 @pytest.mark.parametrize("kind", ["one task takes all", "a task for each", "a callback for each"])
-def test_a_pending_argument_costs_as_much_for_each_of_many(client: Client, kind: str) -> None:
-    """Each message made the session look at all that is awaited: the square of it."""
+def test_resolving_pending_arguments_takes_linear_time(client: Client, kind: str) -> None:
+    """Regression: each message scanned everything that was awaited, which took quadratic time."""
 
     def seconds(count: int) -> float:
         numbers = [client.submit() for _ in range(count)]
@@ -367,7 +365,7 @@ def test_a_pending_argument_costs_as_much_for_each_of_many(client: Client, kind:
                 client.hold(number)
             elif kind == "a callback for each":
                 client.session.callbacks[number] = [lambda: None]
-        # Those that never come are awaited all the time.
+        # These results stay pending during the whole measurement.
         absent = [client.submit() for _ in range(count)]
         client.hold(*absent)
         began = time.thread_time()

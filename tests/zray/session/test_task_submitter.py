@@ -1,8 +1,4 @@
-"""Submitted tasks: batches, numbers, outcomes once and again, retries.
-
-What    Events into Tasks, messages out of its outbox; ends with check().
-Never   opens a socket.
-"""
+"""Tests the task submitter: batching, numbering, duplicate results and retries."""
 
 from __future__ import annotations
 
@@ -26,7 +22,7 @@ def client() -> Iterator[Client]:
     made.references.check()
 
 
-def test_tasks_of_a_class_leave_as_one_message(client: Client) -> None:
+def test_tasks_of_one_class_are_sent_as_one_message(client: Client) -> None:
     client.submit(3)
     (((peer, header, payloads)),) = client.outbox.messages
     assert peer == NODE
@@ -34,7 +30,7 @@ def test_tasks_of_a_class_leave_as_one_message(client: Client) -> None:
     assert msgpack.unpackb(payloads[0]) == [b"arguments"] * 3
 
 
-def test_numbers_are_consecutive_whatever_comes_between(client: Client) -> None:
+def test_task_numbers_stay_consecutive_around_other_allocations(client: Client) -> None:
     numbers = [client.tasks.submit(client.plain, b"", None) for _ in range(2)]
     taken = client.tasks.take_numbers()
     numbers.append(client.tasks.submit(client.plain, b"", None))
@@ -43,13 +39,13 @@ def test_numbers_are_consecutive_whatever_comes_between(client: Client) -> None:
     assert taken > BATCH_TASKS_MAX
 
 
-def test_a_full_batch_leaves_by_itself(client: Client) -> None:
+def test_a_full_batch_is_sent_without_a_flush(client: Client) -> None:
     for _ in range(BATCH_TASKS + 1):
         client.tasks.submit(client.plain, b"", None)
     assert [rows[0][2] for (rows,) in client.sent(messages.SUBMIT)] == [BATCH_TASKS]
 
 
-def test_batches_are_larger_as_long_as_their_tasks_are_quick(client: Client) -> None:
+def test_batches_are_larger_for_quick_tasks(client: Client) -> None:
     def sizes_after(each_us: float) -> list[int]:
         client.plain.record_duration(each_us, 1000)
         client.outbox.messages.clear()
@@ -61,8 +57,8 @@ def test_batches_are_larger_as_long_as_their_tasks_are_quick(client: Client) -> 
     assert sizes_after(100) == [BATCH_TASKS] * (BATCH_TASKS_MAX // BATCH_TASKS)
 
 
-def test_a_batch_has_the_same_large_arguments_elsewhere(client: Client) -> None:
-    """Its node sends it near them, so a task with others begins a batch of its own."""
+def test_tasks_of_a_batch_have_the_same_remote_inputs(client: Client) -> None:
+    """The node places a batch near its inputs, so a task with other inputs starts a new batch."""
     near, far = [b"object-1"], [b"object-2"]
     for inputs in (near, near, far, ()):
         client.tasks.submit(client.plain, b"arguments", None, inputs)
@@ -71,7 +67,7 @@ def test_a_batch_has_the_same_large_arguments_elsewhere(client: Client) -> None:
     assert [(row[2], row[7:]) for row in rows] == [(2, [near]), (1, [far]), (1, [])]
 
 
-def test_tasks_that_become_ready_together_leave_as_one_batch(client: Client) -> None:
+def test_tasks_that_become_ready_together_are_sent_as_one_batch(client: Client) -> None:
     first = client.tasks.take_numbers(6)
     for number in (first + 2, first, first + 1, first + 4):
         client.tasks.ready[number] = client.plain, b"arguments", None, ()
@@ -82,11 +78,11 @@ def test_tasks_that_become_ready_together_leave_as_one_batch(client: Client) -> 
     assert not client.tasks.ready
 
 
-def test_what_was_cut_off_while_it_was_made_ready_is_submitted_once(client: Client) -> None:
+def test_a_ready_task_is_submitted_once_after_an_interrupt(client: Client) -> None:
     number = client.tasks.take_numbers()
     client.tasks.ready[number] = client.plain, b"arguments", None, ()
-    client.tasks.repair_after_interrupt()  # An exception from outside came before close_ready().
-    # Another one comes before the first is known to have left.
+    client.tasks.repair_after_interrupt()  # An asynchronous exception arrived before close_ready().
+    # A second task becomes ready before the first is known to be sent.
     client.tasks.ready[client.tasks.take_numbers()] = client.plain, b"arguments", None, ()
     client.tasks.ready[number] = client.tasks.ready[number + 1]
     client.tasks.close_ready()
@@ -102,13 +98,13 @@ def test_outcomes_may_come_in_parts_and_in_any_order(client: Client) -> None:
     assert not client.tasks.batches
 
 
-def test_several_returns_are_objects_of_their_own(client: Client) -> None:
+def test_each_return_is_a_separate_object(client: Client) -> None:
     batch = client.submit(1, client.double)
     client.arrive(batch, 0, ONE, TWO)
     assert client.results == {1: ONE, (1 << 40) + 1: TWO}
 
 
-def test_the_first_outcome_stands(client: Client) -> None:
+def test_the_first_result_wins(client: Client) -> None:
     batch = client.submit(2)
     client.arrive(batch, 0, ONE)
     client.arrive(batch, 0, TWO, TWO)
@@ -116,7 +112,7 @@ def test_the_first_outcome_stands(client: Client) -> None:
     assert client.results == {1: ONE, 2: TWO}
 
 
-def test_a_result_that_comes_after_the_end_is_given_up(client: Client) -> None:
+def test_a_result_that_arrives_after_completion_is_released(client: Client) -> None:
     batch = client.submit()
     client.arrive(batch, 0, ONE)
     client.arrive(batch, 0, outcome.stored(4096, 100), special=True)
@@ -130,8 +126,8 @@ def test_more_outcomes_than_tasks_are_refused(client: Client) -> None:
         client.arrive(batch, 1, ONE, ONE)
 
 
-def test_two_executions_of_a_map_may_be_cut_differently(client: Client) -> None:
-    """Found by simulation (seed 628): items of an abandoned map stayed for ever."""
+def test_two_attempts_of_a_map_may_be_split_differently(client: Client) -> None:
+    """Found by simulation (seed 628): the items of an abandoned map leaked."""
     batch = client.submit_map(4)
     client.tasks.map_arrived(batch.first, 0, 2, b"ab")
     client.tasks.abandon([batch], frozenset())
@@ -140,7 +136,7 @@ def test_two_executions_of_a_map_may_be_cut_differently(client: Client) -> None:
     assert not client.results
 
 
-def test_an_item_that_is_looked_at_becomes_an_object(client: Client) -> None:
+def test_a_watched_map_item_becomes_an_object(client: Client) -> None:
     batch = client.submit_map(3)
     early = client.tasks.materialize_item(batch, 0)
     client.tasks.map_arrived(batch.first, 0, 3, b"abc")
@@ -150,13 +146,11 @@ def test_an_item_that_is_looked_at_becomes_an_object(client: Client) -> None:
 
 
 @pytest.mark.parametrize("others", [0, 9])
-def test_outcomes_of_an_abandoned_map_that_nobody_refers_to_are_given_up(
-    client: Client, others: int
-) -> None:
-    """However many other outcomes are here."""
+def test_unreferenced_results_of_an_abandoned_map_are_released(client: Client, others: int) -> None:
+    """The behavior must not depend on how many other results the session has."""
     batch, results = client.submit_map(4), client.results
     results.update({bytes((number,)): b"v" for number in range(others)})
-    for item in (1, 3):  # Outcomes of their own, as errors are.
+    for item in (1, 3):  # Items with separate results, such as errors.
         results[batch.first + item] = b"v"
     client.tasks.abandon([batch], frozenset({3}))
     assert list(client.references.garbage) == [batch.first + 1], "somebody refers to the last one"
@@ -166,8 +160,8 @@ def test_outcomes_of_an_abandoned_map_that_nobody_refers_to_are_given_up(
 # -- retries -------------------------------------------------------------------------------------
 
 
-def test_each_task_has_retries_of_its_own(client: Client) -> None:
-    """One crash that loses two parts of a batch is one retry for each task, not two for all."""
+def test_each_task_has_its_own_retry_count(client: Client) -> None:
+    """A crash that loses two parts of a batch costs each task one retry, not two."""
     batch = client.submit(10)
     client.sent(messages.SUBMIT)
     assert client.tasks.retry(batch, 0, 3) == []
@@ -177,7 +171,7 @@ def test_each_task_has_retries_of_its_own(client: Client) -> None:
     assert [rows[0][3:5] for (rows,) in client.sent(messages.SUBMIT)] == [[3, 5], [8, 10]]
 
 
-def test_a_task_that_may_not_run_again_is_said_to_be_spent(client: Client) -> None:
+def test_a_task_without_retries_left_is_reported_as_exhausted(client: Client) -> None:
     batch = client.submit(1, client.double)
     assert client.tasks.retry(batch, 0, 1) == [(0, 1)]
     client.tasks.fail_item(batch, 0, ERROR)
@@ -191,7 +185,7 @@ def test_a_failed_task_keeps_the_outcome_it_had(client: Client) -> None:
     assert client.results == {1: ONE}
 
 
-def test_what_the_node_should_have_is_what_is_not_done(client: Client) -> None:
+def test_unfinished_lists_the_ranges_without_a_result(client: Client) -> None:
     batch = client.submit(5)
     client.arrive(batch, 1, ONE, ONE)
     assert client.tasks.unfinished() == [[1, 0, 1], [1, 3, 5]]

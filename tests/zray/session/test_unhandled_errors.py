@@ -1,4 +1,4 @@
-"""Which errors somebody has asked for, and which are left to be told of."""
+"""Tests the tracking of errors that were never retrieved."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def drop(unheard: UnhandledErrorTracker, keys: Iterable[Key], *, is_here: bool =
             unheard.dropped(key, is_here=is_here)
 
 
-def test_an_error_whose_last_reference_goes_is_left():
+def test_an_error_is_reported_when_its_last_reference_is_dropped():
     unheard = UnhandledErrorTracker()
     unheard.record(1, ERROR)
     assert left(unheard) == []
@@ -29,7 +29,7 @@ def test_an_error_whose_last_reference_goes_is_left():
     assert left(unheard) == [], "it is told of once"
 
 
-def test_an_error_that_was_raised_is_not():
+def test_a_retrieved_error_is_not_reported():
     unheard = UnhandledErrorTracker()
     unheard.record(1, ERROR)
     unheard.mark_retrieved(1, ERROR)
@@ -48,7 +48,7 @@ def test_the_returns_of_one_task_are_one_failure():
     assert left(unheard) == [ERROR]
 
 
-def test_who_asks_for_one_return_has_asked_for_the_task():
+def test_retrieving_one_return_handles_the_error_of_the_task():
     unheard = UnhandledErrorTracker()
     numbers = [return_number(7, index) for index in range(3)]
     for number in numbers:
@@ -58,7 +58,7 @@ def test_who_asks_for_one_return_has_asked_for_the_task():
     assert left(unheard) == []
 
 
-def test_the_first_error_of_several_stands_for_those_that_come_later_too():
+def test_the_first_error_of_a_get_also_handles_later_ones():
     unheard = UnhandledErrorTracker()
     unheard.record(1, ERROR)
     unheard.mark_all_retrieved([1, 2, 3, 4], {1, 4})
@@ -66,12 +66,12 @@ def test_the_first_error_of_several_stands_for_those_that_come_later_too():
     drop(unheard, [2, 3], is_here=False)
     unheard.record(2, OTHER)
     drop(unheard, [2])
-    drop(unheard, [3])  # It was a value.
+    drop(unheard, [3])  # This result was a value.
     assert left(unheard) == []
     assert not unheard.keys, "nothing is remembered for ever"
 
 
-def test_the_first_error_of_a_map_stands_for_all_of_it():
+def test_the_first_error_of_a_map_handles_the_whole_map():
     unheard = UnhandledErrorTracker()
     for number in (10, 11, 30):
         unheard.record(number, ERROR)
@@ -81,14 +81,14 @@ def test_the_first_error_of_a_map_stands_for_all_of_it():
     assert left(unheard) == [ERROR], "that of 30, which is not of the map"
 
 
-def test_an_error_passed_on_within_a_value_is_its_new_holders():
+def test_the_error_of_a_shared_ref_is_left_to_its_borrower():
     unheard = UnhandledErrorTracker()
     unheard.record(1, ERROR)
     unheard.dropped(1, is_here=True, is_shared=True)
     assert left(unheard) == []
 
 
-def test_at_the_end_all_that_nobody_asked_for_is_left():
+def test_all_unretrieved_errors_are_reported_at_exit():
     unheard = UnhandledErrorTracker()
     unheard.record(1, ERROR)
     unheard.record(2, OTHER)
@@ -97,7 +97,7 @@ def test_at_the_end_all_that_nobody_asked_for_is_left():
     assert left(unheard) == [OTHER]
 
 
-def test_an_alarm_rings_for_its_own_and_looks_at_errors_alone():
+def test_an_alarm_fires_for_its_own_keys_and_checks_only_errors():
     looks = 0
 
     class Keys(frozenset[int]):
@@ -118,12 +118,12 @@ def test_an_alarm_rings_for_its_own_and_looks_at_errors_alone():
     assert looks == 2
 
 
-def test_what_was_passed_on_before_it_failed_is_its_new_holders_too():
+def test_the_error_of_a_ref_shared_before_it_failed_is_left_to_its_borrower():
     unheard = UnhandledErrorTracker()
     unheard.passed_on(1)
     unheard.record(1, ERROR)
     drop(unheard, [1])
     unheard.passed_on(2)
-    drop(unheard, [2])  # It was a value.
+    drop(unheard, [2])  # This result was a value.
     assert left(unheard) == []
     assert not unheard.keys

@@ -86,7 +86,7 @@ def test_a_synchronous_caller_bypasses_the_node(client):
     assert client.tasks.unfinished() == []
 
 
-def test_a_round_is_split_among_the_leases(client):
+def test_a_batch_is_split_among_the_leases(client):
     client.lease(WORKER, OTHER)
     first = client.submit(5).first
     assert [run[3:5] for run in client.sent(messages.RUN)] == [[first, 3], [first + 3, 2]]
@@ -100,7 +100,7 @@ def test_tiny_tasks_stay_in_one_batch(client):
 
 
 @pytest.mark.parametrize(("count", "each_us"), [(BATCH_TASKS, 10), (41, TASK_US), (2, 50_000)])
-def test_much_work_goes_to_the_node_and_returns_the_leases(client, count, each_us):
+def test_a_large_backlog_goes_to_the_node_and_returns_the_leases(client, count, each_us):
     client.lease(WORKER, OTHER)
     batch = client.submit(count, client.function(each_us))
     assert (batch.count, batch.target, batch.sent) == (count, None, True)
@@ -431,7 +431,7 @@ def test_each_task_gets_exactly_one_outcome_in_random_runs():
 @pytest.mark.parametrize("hook", ["tracer", "profiler"])
 @pytest.mark.slow
 def test_an_asynchronous_exception_at_any_point_loses_and_repeats_no_task(hook):
-    """The test interrupts each kind of event at the first and last visit of each place."""
+    """Interrupts each kind of event at the first and last visit of each code location."""
     interruptions = {}
     for seed in range(24):
         recorded = LeaseCluster(seed, records_places=hook)

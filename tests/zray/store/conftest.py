@@ -1,4 +1,4 @@
-"""What tests of the store share: the notes of a node's workers."""
+"""Fixture for the table in which a node's workers record their started calls."""
 
 from __future__ import annotations
 

@@ -1,9 +1,4 @@
-"""What a dead worker had noted of tasks that must not run twice.
-
-What    AtMostOnceWriter into a region, and what StartedCallsFile reads of it; a child that is
-        killed.
-Never   runs a task.
-"""
+"""Tests the records that a worker keeps in shared memory for at-most-once tasks."""
 
 from __future__ import annotations
 
@@ -33,7 +28,7 @@ def test_the_running_item_and_unsent_outcomes_are_known(table: StartedCallsFile)
     assert table.read_at_most_once(region) == AtMostOnceRecord(CALLER, 1 << 61, 6, True, ended)
 
 
-def test_what_has_been_sent_needs_no_note(table: StartedCallsFile) -> None:
+def test_sent_results_are_cleared_from_the_records(table: StartedCallsFile) -> None:
     region = table.allocate()
     notes = notes_in(table, region)
     notes.start_range(CALLER, 1, 0)
@@ -54,7 +49,7 @@ def test_the_latest_range_replaces_the_one_before(table: StartedCallsFile) -> No
         notes.record_start(low)
 
 
-def test_an_outcome_without_room_is_refused_and_the_others_stay(table: StartedCallsFile) -> None:
+def test_a_result_that_does_not_fit_is_rejected_and_the_others_are_kept(table: StartedCallsFile) -> None:
     region = table.allocate()
     notes = notes_in(table, region)
     notes.start_range(CALLER, 1, 0)
@@ -68,7 +63,7 @@ def test_an_outcome_without_room_is_refused_and_the_others_stay(table: StartedCa
     assert notes.record_outcomes(CALLER, 1, 2, bytes(AREA_BYTES // 2))
 
 
-def test_what_a_killed_process_has_noted_stays_until_its_region_is_given_back(
+def test_the_records_of_a_killed_process_survive_until_its_region_is_released(
     table: StartedCallsFile,
 ) -> None:
     region = table.allocate()
@@ -85,7 +80,7 @@ def test_what_a_killed_process_has_noted_stays_until_its_region_is_given_back(
     assert table.read_at_most_once(region) == AtMostOnceRecord(bytes(8), 0, 0, False, [])
 
 
-def test_who_has_no_region_takes_notes_that_nobody_reads(table: StartedCallsFile) -> None:
+def test_a_worker_without_a_region_records_nothing(table: StartedCallsFile) -> None:
     notes = notes_in(table, -1)
     notes.start_range(CALLER, 1, 0)
     assert notes.record_outcomes(CALLER, 1, 0, b"outcome")

@@ -1,9 +1,4 @@
-"""How much memory is left: by fake machines made of folders, and by the real one.
-
-What    The least of all limits, for control groups of both versions; memory that is only cached is
-        left, shared memory is not; what looks are saved.
-Never   changes a control group.
-"""
+"""Tests the available memory calculation with fake /proc and cgroup (v1 and v2) files."""
 
 from __future__ import annotations
 
@@ -17,7 +12,7 @@ MIB = 1 << 20
 
 
 class Machine:
-    """A folder that looks like /, with as much as the test says."""
+    """A fake root directory with configurable memory figures."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -50,13 +45,13 @@ def machine(tmp_path: Path) -> Machine:
     return Machine(tmp_path)
 
 
-def test_without_groups_the_machine_counts(machine: Machine) -> None:
+def test_without_cgroups_the_memory_of_the_machine_counts(machine: Machine) -> None:
     assert machine.left_mib() == 6 << 10
     machine.swap(100)
     assert machine.left_mib() == (6 << 10) + 100
 
 
-def test_the_least_of_all_levels_up_to_the_root_counts(machine: Machine) -> None:
+def test_the_lowest_limit_of_all_cgroup_ancestors_counts(machine: Machine) -> None:
     machine.write("proc/self/cgroup", "0::/pods/mine")
     machine.group_v2("pods/mine", "max", 10)
     machine.group_v2("pods", 1000 * MIB, 900)
@@ -71,7 +66,7 @@ def test_the_least_of_all_levels_up_to_the_root_counts(machine: Machine) -> None
     assert machine.left_mib() == 90
 
 
-def test_groups_of_the_first_version_are_understood(machine: Machine) -> None:
+def test_cgroup_v1_is_supported(machine: Machine) -> None:
     machine.write("proc/self/cgroup", "5:cpu,cpuacct:/x\n4:memory:/docker/abc\n0::/")
     folder = "sys/fs/cgroup/memory/docker"
     machine.write(f"{folder}/memory.limit_in_bytes", 9223372036854771712)
@@ -89,7 +84,7 @@ def test_groups_of_the_first_version_are_understood(machine: Machine) -> None:
     assert machine.left_mib() == 155
 
 
-def test_a_reserve_stays_and_the_shortage_names_the_limit(machine: Machine) -> None:
+def test_a_reserve_is_kept_and_the_error_names_the_limit(machine: Machine) -> None:
     machine.write("proc/self/cgroup", "0::/mine")
     machine.group_v2("mine", 800 * MIB, 500)
     room = AvailableMemory(machine.root)
@@ -99,18 +94,18 @@ def test_a_reserve_stays_and_the_shortage_names_the_limit(machine: Machine) -> N
     assert room.shortage(100 * MIB, reserves=2) == ""
 
 
-def test_a_small_part_of_what_is_left_is_not_looked_at_again(machine: Machine) -> None:
+def test_small_requests_reuse_the_last_reading(machine: Machine) -> None:
     machine.write("proc/self/cgroup", "0::/mine")
     machine.group_v2("mine", 8000 * MIB, 0)
     room = AvailableMemory(machine.root)
     assert room.shortage(MIB) == ""
     machine.group_v2("mine", 8000 * MIB, 7999)
-    assert room.shortage(MIB) == ""  # A moment later nobody looks.
+    assert room.shortage(MIB) == ""  # Uses the cached reading.
     assert room.shortage(100 * MIB) != ""
     assert room.shortage(MIB) != ""
 
 
-def test_odd_and_missing_files_set_no_limit(tmp_path: Path) -> None:
+def test_malformed_and_missing_files_set_no_limit(tmp_path: Path) -> None:
     assert AvailableMemory(tmp_path).shortage(1 << 60) == ""
     machine = Machine(tmp_path)
     machine.write("proc/meminfo", "MemTotal:\nrubbish")

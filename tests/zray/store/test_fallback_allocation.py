@@ -1,9 +1,4 @@
-"""Objects that lie on disk: what is written there in parts is read as one.
-
-What    DiskExtents on a real file; system calls that write less than they were given, and a full
-        disk.
-Never   hands out extents: that is the node's.
-"""
+"""Tests objects that are allocated on disk, with short writes and a full disk."""
 
 from __future__ import annotations
 
@@ -27,7 +22,7 @@ def disk(tmp_path):
 
 
 @pytest.mark.parametrize("bytes_max", [1 << 30, 5])
-def test_parts_follow_each_other_however_little_is_written_at_a_time(disk, monkeypatch, bytes_max):
+def test_parts_are_written_contiguously_despite_short_writes(disk, monkeypatch, bytes_max):
     real = os.pwritev
 
     def some(descriptor, parts, at):
@@ -40,7 +35,7 @@ def test_parts_follow_each_other_however_little_is_written_at_a_time(disk, monke
     assert bytes(disk.map_extent(ON_DISK + 8192, len(whole))) == whole
 
 
-def test_a_full_disk_is_an_error_that_says_so(disk, monkeypatch):
+def test_a_full_disk_raises_out_of_disk_error(disk, monkeypatch):
     def refuse(*_):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 

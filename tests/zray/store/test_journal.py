@@ -1,4 +1,4 @@
-"""The journal of an actor as a file: what is there after a kill, a cut, damage and a copy."""
+"""Tests an actor's journal file under kills, compaction, corruption and replication."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_records_are_read_as_they_were_written(path: str) -> None:
     assert list(read_journal(path)) == [*records, (7, b"later")]
 
 
-def test_a_record_in_parts_is_one_like_others(path: str) -> None:
+def test_a_record_written_in_parts_reads_like_any_other(path: str) -> None:
     written = Journal(path, create=True)
     large = bytes(range(256)) * 10_000
     written.append(1, b"before")
@@ -69,10 +69,8 @@ def test_a_record_in_parts_is_one_like_others(path: str) -> None:
     ]
 
 
-def test_a_record_may_be_larger_than_32_bits_say(
-    path: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    large, write = mmap.mmap(-1, 5 << 30), os.pwrite  # Nobody touches its pages.
+def test_a_record_may_exceed_4_gib(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    large, write = mmap.mmap(-1, 5 << 30), os.pwrite  # Its pages are never touched.
 
     def reserve(descriptor: int, begin: int, nbytes: int) -> None:
         os.truncate(descriptor, max(os.fstat(descriptor).st_size, begin + nbytes))
@@ -95,7 +93,7 @@ def test_a_record_may_be_larger_than_32_bits_say(
     assert len(found[4]) == 5 << 30
 
 
-def test_what_follows_goes_into_a_new_file_that_takes_the_place_of_the_old_one(path: str) -> None:
+def test_a_large_checkpoint_goes_to_a_new_file_that_replaces_the_old_one(path: str) -> None:
     written = Journal(path, create=True)
     written.append(1, b"before")
     written.cells[DONE] = 5
@@ -110,7 +108,7 @@ def test_what_follows_goes_into_a_new_file_that_takes_the_place_of_the_old_one(p
 
 
 @pytest.mark.parametrize("fails", [1, 2, 3])
-def test_there_is_no_new_file_where_there_is_no_room(
+def test_no_new_file_is_started_on_a_full_disk(
     path: str, monkeypatch: pytest.MonkeyPatch, fails: int
 ) -> None:
     written, reserve, left = Journal(path, create=True), os.posix_fallocate, [fails]
@@ -130,14 +128,14 @@ def test_there_is_no_new_file_where_there_is_no_room(
     assert os.listdir(os.path.dirname(path)) == [os.path.basename(path)]
 
 
-def test_a_large_checkpoint_reads_as_a_small_one(path: str) -> None:
+def test_a_large_checkpoint_reads_like_a_small_one(path: str) -> None:
     written = Journal(path, create=True)
     fields = (3, {b"caller": 2}, [], b"streams")
     written.append_parts(CHECKPOINT, large_checkpoint(fields, [b"st", b"ate"], is_final=True))
     assert JournalContents(written.records()).checkpoint == [*fields, b"state", True]
 
 
-def test_who_is_killed_has_written_all_that_it_said(path: str) -> None:
+def test_a_killed_writer_has_written_every_record_that_it_marked_done(path: str) -> None:
     for _ in range(5):
         command = [sys.executable, "-c", WRITER, path]
         with subprocess.Popen(command, stdout=subprocess.PIPE) as writer:
@@ -151,7 +149,9 @@ def test_who_is_killed_has_written_all_that_it_said(path: str) -> None:
         assert len(records) - 1 <= done <= len(records)
 
 
-def test_what_no_reader_needs_is_cut_off(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compaction_drops_the_records_before_the_checkpoint(
+    path: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(journal, "_COMPACT_BYTES", 1 << 20)
     written = Journal(path, create=True)
     for _ in range(40):
@@ -166,7 +166,7 @@ def test_what_no_reader_needs_is_cut_off(path: str, monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize("fails", [1, 2, 3, 4])
-def test_a_journal_stays_long_where_there_is_no_room_to_cut_it(
+def test_compaction_is_skipped_on_a_full_disk(
     path: str, monkeypatch: pytest.MonkeyPatch, fails: int
 ) -> None:
     monkeypatch.setattr(journal, "_COMPACT_BYTES", 1 << 20)
@@ -196,7 +196,7 @@ def test_a_journal_stays_long_where_there_is_no_room_to_cut_it(
 
 
 @pytest.mark.parametrize("at", [-1, -8, -30])
-def test_a_damaged_record_is_no_record(path: str, at: int) -> None:
+def test_a_corrupt_record_raises(path: str, at: int) -> None:
     written = Journal(path, create=True)
     written.append(1, b"whole")
     begin = written.append(1, b"y" * 30)
@@ -210,7 +210,9 @@ def test_a_damaged_record_is_no_record(path: str, at: int) -> None:
         next(records)
 
 
-def test_a_full_disk_leaves_it_as_it_was(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_disk_leaves_the_journal_unchanged(
+    path: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     written = Journal(path, create=True)
     written.append(1, b"before")
 
@@ -237,14 +239,14 @@ def test_a_full_disk_leaves_it_as_it_was(path: str, monkeypatch: pytest.MonkeyPa
     assert found == [b"before", b"small", b"after"]
 
 
-def test_another_file_is_no_journal(path: str) -> None:
+def test_a_file_that_is_not_a_journal_is_rejected(path: str) -> None:
     Path(path).write_bytes(bytes(10_000))
     with pytest.raises(DamagedJournalError, match="not a journal"):
         Journal(path, create=False)
 
 
-def test_a_copy_follows_part_by_part(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """And is whole after each last part, also where the journal was cut meanwhile."""
+def test_a_replica_is_updated_part_by_part(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The replica is complete after each final part, even across a compaction."""
     monkeypatch.setattr(journal, "_COMPACT_BYTES", 1 << 20)
     written, copy = Journal(path, create=True), f"{path}.there"
     file = end = 0
@@ -259,16 +261,17 @@ def test_a_copy_follows_part_by_part(path: str, monkeypatch: pytest.MonkeyPatch)
             file, end = part.file, part.begin + len(part.data)
             if part.page:
                 break
-            if turn > 1:  # Half of it is no journal: the last whole one stays in its place.
+            # A partial update is not visible: the last complete replica stays readable.
+            if turn > 1:
                 list(read_journal(copy))
         assert part.done == turn
         assert list(read_journal(copy)) == list(read_journal(path))
 
 
-def test_a_copy_of_a_file_that_was_cut_twice_begins_anew(
+def test_replication_restarts_after_two_compactions(
     path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The second file may have the inode of the first one."""
+    """The second new file may reuse the inode of the original."""
     monkeypatch.setattr(journal, "_COMPACT_BYTES", 1 << 20)
     written, copy = Journal(path, create=True), f"{path}.there"
     written.append(1, bytes(900_000))
@@ -285,7 +288,7 @@ def test_a_copy_of_a_file_that_was_cut_twice_begins_anew(
 
 
 @pytest.mark.parametrize("steps", [0, 1])
-def test_who_was_killed_while_it_made_a_journal_has_left_none(
+def test_a_writer_killed_during_creation_leaves_no_journal(
     path: str, monkeypatch: pytest.MonkeyPatch, steps: int
 ) -> None:
     assert not journal_exists(path)

@@ -1,8 +1,4 @@
-"""Memory behind files: step by step, whatever signals come, and with an error where there is none.
-
-What    commit() on real files in memory and on a small mount.
-Never   leaves a mount or a timer behind.
-"""
+"""Tests commit(), which allocates a memfd's pages, under signals and on a full mount."""
 
 from __future__ import annotations
 
@@ -37,7 +33,7 @@ def allocated_bytes(descriptor: int) -> int:
 
 
 class Interrupted:
-    """The C library of a kernel that takes everything back when a signal comes: before 5.17."""
+    """Fake libc for kernels before 5.17, where a signal rolls back the whole fallocate."""
 
     def __init__(self, bytes_between_signals: int) -> None:
         self.between = bytes_between_signals
@@ -53,7 +49,7 @@ class Interrupted:
 
 
 @pytest.mark.parametrize("between", [100 * MIB, 3 * MIB, 5000])
-def test_signals_that_come_all_the_time_do_not_keep_it_from_ending(
+def test_commit_completes_under_constant_signals(
     monkeypatch: pytest.MonkeyPatch, between: int
 ) -> None:
     library = Interrupted(between)
@@ -67,13 +63,13 @@ def test_signals_that_come_all_the_time_do_not_keep_it_from_ending(
     assert library.calls - len(library.done) < 20
 
 
-def test_a_timer_that_interrupts_a_real_file_does_no_harm(file: int) -> None:
+def test_commit_of_a_real_file_survives_timer_signals(file: int) -> None:
     with timer(lambda: None, 0.002, every_s=0.002):
         commit(file, 0, 256 * MIB)
     assert allocated_bytes(file) == 256 * MIB
 
 
-def test_what_a_signal_handler_raises_ends_it(file: int) -> None:
+def test_an_exception_from_a_signal_handler_aborts_commit(file: int) -> None:
     def interrupt() -> None:
         raise KeyboardInterrupt
 
@@ -87,7 +83,7 @@ def test_what_a_signal_handler_raises_ends_it(file: int) -> None:
 
 @contextlib.contextmanager
 def timer(act: Callable[[], None], after_s: float, every_s: float = 0.0) -> Iterator[None]:
-    """Call act() in the main thread, once or every so often, as signals do."""
+    """Call act() from a signal handler, once or periodically."""
     before = signal.signal(signal.SIGALRM, lambda *_: act())
     signal.setitimer(signal.ITIMER_REAL, after_s, every_s)
     try:
@@ -97,7 +93,7 @@ def timer(act: Callable[[], None], after_s: float, every_s: float = 0.0) -> Iter
         signal.signal(signal.SIGALRM, before)
 
 
-def test_a_part_that_is_none_of_the_file_is_refused_by_a_sealed_one() -> None:
+def test_commit_beyond_the_end_of_a_sealed_file_fails() -> None:
     made = Segment.create(MIB)
     with pytest.raises(OSError, match="no memory for") as caught:
         commit(made.fds()[0], MIB, MIB)
@@ -105,10 +101,10 @@ def test_a_part_that_is_none_of_the_file_is_refused_by_a_sealed_one() -> None:
     made.close()
 
 
-def test_a_full_mount_is_the_typed_error_of_a_full_store(
+def test_a_full_mount_raises_object_store_full_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As /dev/shm of 64 MB in a container, where the system has no files without a mount."""
+    """Models a container's 64 MB /dev/shm on a system without memfd."""
     mounted = subprocess.run(
         ["mount", "-t", "tmpfs", "-o", "size=8m", "tmpfs", str(tmp_path)],
         capture_output=True,

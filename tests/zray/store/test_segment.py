@@ -1,8 +1,4 @@
-"""The segment: shared bytes, errors instead of signals, memory given and taken back.
-
-What    Segment in this process and in forked children. tests/zray/store/test_views.py has views.
-Never   leaves memory behind: nothing of a segment has a name.
-"""
+"""Tests the shared-memory segment: sharing, sealing, prefaulting and allocation errors."""
 
 from __future__ import annotations
 
@@ -32,7 +28,7 @@ def segment() -> Iterator[Segment]:
 
 
 def attached(segment: Segment) -> Segment:
-    """Attach as another process would, through descriptors of its own."""
+    """Attach as another process would, with separate descriptors."""
     rw_fd, ro_fd = segment.fds()
     return Segment.attach(os.dup(rw_fd), os.dup(ro_fd), segment.capacity_bytes)
 
@@ -41,7 +37,7 @@ def allocated_bytes(segment: Segment) -> int:
     return os.fstat(segment.fds()[0]).st_blocks * 512
 
 
-def test_what_one_process_writes_another_reads(segment: Segment) -> None:
+def test_writes_are_visible_through_another_attachment(segment: Segment) -> None:
     other = attached(segment)
     other.writable(4096, 5)[:] = b"hello"
     assert bytes(segment.readable(4096, 5)) == b"hello"
@@ -61,7 +57,7 @@ def test_a_new_segment_takes_no_memory(segment: Segment) -> None:
         pytest.param(0, errno.ENOSYS, False, id="no-memfd-at-all"),
     ],
 )
-def test_a_kernel_that_refuses_a_memory_file_gives_what_it_has(
+def test_a_segment_falls_back_if_the_kernel_rejects_memfd_create(
     monkeypatch: pytest.MonkeyPatch, refused: int, code: int, is_sealed: bool
 ) -> None:
     create = _syscalls.memfd_create
@@ -82,7 +78,7 @@ def test_a_kernel_that_refuses_a_memory_file_gives_what_it_has(
     segment.close()
 
 
-def test_a_lack_of_descriptors_is_told_and_not_worked_around(
+def test_descriptor_exhaustion_raises_instead_of_falling_back(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def refusing(name: str, flags: int) -> int:
@@ -93,7 +89,7 @@ def test_a_lack_of_descriptors_is_told_and_not_worked_around(
         Segment.create(MIB)
 
 
-def test_the_shared_mapping_cannot_be_written_to(segment: Segment) -> None:
+def test_the_read_only_mapping_cannot_be_written_to(segment: Segment) -> None:
     view = segment.readable(0, 4096)
     assert view.readonly
     array = np.frombuffer(view, "u1")
@@ -131,7 +127,7 @@ def test_a_lack_of_memory_is_an_error_and_not_a_signal(
     assert (caught.value.wanted_bytes, caught.value.capacity_bytes) == (MIB, 8 * MIB)
 
 
-def test_no_address_space_is_a_typed_error(
+def test_exhausted_address_space_raises_a_typed_error(
     segment: Segment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: object) -> None:
@@ -144,12 +140,12 @@ def test_no_address_space_is_a_typed_error(
         segment.map_all()
 
 
-def test_a_commit_beyond_the_end_is_an_error_and_not_a_growth(segment: Segment) -> None:
+def test_a_commit_beyond_the_end_fails_and_does_not_grow_the_file(segment: Segment) -> None:
     with pytest.raises(OSError, match=r"not permitted|too large"):
         segment.commit(8 * MIB, MIB)
 
 
-def test_a_forked_child_reads_and_does_not_write(segment: Segment) -> None:
+def test_a_forked_child_can_read_but_not_write(segment: Segment) -> None:
     segment.writable(0, 5)[:] = b"mommy"
     child = os.fork()
     if not child:
@@ -177,7 +173,7 @@ def test_prefault_commits_from_the_start_and_reports_its_progress(segment: Segme
         segment.prefault(MIB)
 
 
-def test_prefault_stops_when_it_is_told_to() -> None:
+def test_prefault_can_be_stopped() -> None:
     large = Segment.create(64 * MIB)
     stepped = threading.Event()
     stop = threading.Event()

@@ -1,8 +1,4 @@
-"""What a dead worker had begun: its notes, as its node reads them.
-
-What    Notes into a region, and what StartedCallsFile reads of it; a child that is killed.
-Never   runs an actor.
-"""
+"""Tests the table from which a node learns which calls a dead worker had started."""
 
 from __future__ import annotations
 
@@ -24,7 +20,7 @@ def notes_in(table: StartedCallsFile, region: int) -> StartedCallsWriter:
     return StartedCallsWriter(table.descriptor, region)
 
 
-def test_the_last_call_that_has_begun_is_known_of_each_caller_and_actor(
+def test_the_last_started_call_is_recorded_per_actor_and_caller(
     table: StartedCallsFile,
 ) -> None:
     region = table.allocate()
@@ -38,7 +34,7 @@ def test_the_last_call_that_has_begun_is_known_of_each_caller_and_actor(
     }
 
 
-def test_what_a_killed_process_has_noted_stays(table: StartedCallsFile) -> None:
+def test_the_records_of_a_killed_process_survive(table: StartedCallsFile) -> None:
     region = table.allocate()
     child = os.fork()
     if child == 0:
@@ -58,7 +54,7 @@ def test_a_region_is_empty_for_the_next_worker(table: StartedCallsFile) -> None:
     assert table.read(region) == {}
 
 
-def test_the_place_of_an_actor_that_has_ended_is_used_again(table: StartedCallsFile) -> None:
+def test_the_slot_of_a_finished_actor_is_reused(table: StartedCallsFile) -> None:
     region = table.allocate()
     notes = notes_in(table, region)
     place = notes.open(ACTOR, CALLER)
@@ -68,7 +64,7 @@ def test_the_place_of_an_actor_that_has_ended_is_used_again(table: StartedCallsF
     assert table.read(region) == {OTHER: {SECOND: 0}}
 
 
-def test_where_some_had_no_room_nobody_knows_what_had_begun(
+def test_after_an_overflow_the_started_calls_are_unknown(
     table: StartedCallsFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(started_calls, "_ENTRIES_MAX", 3)
@@ -81,7 +77,7 @@ def test_where_some_had_no_room_nobody_knows_what_had_begun(
     assert table.read(region) is None
 
 
-def test_a_worker_without_a_region_takes_notes_that_nobody_reads(table: StartedCallsFile) -> None:
+def test_a_worker_without_a_region_records_nothing(table: StartedCallsFile) -> None:
     assert {table.allocate() for _ in range(started_calls.REGIONS)} == set(
         range(started_calls.REGIONS)
     )
@@ -93,7 +89,7 @@ def test_a_worker_without_a_region_takes_notes_that_nobody_reads(table: StartedC
     assert table.allocate() == -1
 
 
-def test_notes_are_read_where_no_descriptor_is_left(table: StartedCallsFile) -> None:
+def test_records_can_be_read_without_a_free_descriptor(table: StartedCallsFile) -> None:
     region = table.allocate()
     notes = notes_in(table, region)
     notes.numbers[notes.open(ACTOR, CALLER)] = 3

@@ -1,9 +1,4 @@
-"""Views of the segment: everybody may write to his own, nobody sees it, each end is told once.
-
-What    Readers in this process, in forked children and over an interpreter's end; and what they do
-        where the kernel offers less: no page map, no address space, too many views.
-Never   leaves memory behind: nothing of a segment has a name.
-"""
+"""Tests copy-on-write views of the segment: private writes, release and fallbacks."""
 
 from __future__ import annotations
 
@@ -49,7 +44,7 @@ def array_of(segment: Segment, offset: int = 0, nbytes: int = MIB) -> Any:
 
 
 def private_bytes(array: Any) -> int:
-    """Return how much of an array is memory of this process's own."""
+    """Return the private (anonymous) bytes of the mapping that contains an array."""
     address = array.__array_interface__["data"][0]
     with Path("/proc/self/smaps").open() as file:
         inside = False
@@ -64,7 +59,7 @@ def private_bytes(array: Any) -> int:
 
 
 @on_linux
-def test_a_view_may_be_written_to_and_nobody_else_sees_it(segment: Segment) -> None:
+def test_writes_to_a_view_are_private(segment: Segment) -> None:
     one, two = array_of(segment), array_of(segment)
     one[:] = 1
     two[5] = 2
@@ -76,12 +71,12 @@ def test_a_view_may_be_written_to_and_nobody_else_sees_it(segment: Segment) -> N
 
 @on_linux
 @pytest.mark.parametrize("size", [1, 4096, 4097, 3 * MIB])
-def test_what_was_written_goes_with_the_array(segment: Segment, size: int) -> None:
+def test_written_pages_are_discarded_with_the_array(segment: Segment, size: int) -> None:
     array = array_of(segment, 0, size)
     assert int(array.sum()) == 7 * size
     array[-1] = 1
     other = array_of(segment, 3 * MIB, 10)
-    assert private_bytes(other) == PAGE_BYTES  # It lies in the same mapping.
+    assert private_bytes(other) == PAGE_BYTES  # Both arrays are in the same mapping.
     del array
     assert private_bytes(other) == 0
     assert int(array_of(segment, 0, size)[-1]) == 7
@@ -112,7 +107,7 @@ def test_a_write_by_another_thread_is_noticed_too(segment: Segment) -> None:
 
 
 @on_linux
-def test_an_extent_that_was_cut_anew_shows_its_new_bytes(segment: Segment) -> None:
+def test_a_reallocated_extent_shows_its_new_bytes(segment: Segment) -> None:
     array = array_of(segment, 0, 2 * MIB)
     array[:] = 1
     del array
@@ -122,12 +117,13 @@ def test_an_extent_that_was_cut_anew_shows_its_new_bytes(segment: Segment) -> No
 
 
 @on_linux
-def test_without_a_page_map_every_view_counts_as_written_to(
+def test_without_a_page_map_every_view_counts_as_dirty(
     segment: Segment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cow_mapping.WriteDetector, "has_written", lambda *_: False)  # It lies.
+    # A page map that reports no writes.
+    monkeypatch.setattr(cow_mapping.WriteDetector, "has_written", lambda *_: False)
     array = array_of(segment)
-    assert segment.readers._detector.count_faults() == -1  # And was found out.
+    assert segment.readers._detector.count_faults() == -1  # The false page map was detected.
     monkeypatch.undo()
     array[:] = 1
     del array
@@ -135,11 +131,11 @@ def test_without_a_page_map_every_view_counts_as_written_to(
 
 
 @on_linux
-def test_where_nothing_can_be_dropped_nobody_reads_there_again(
+def test_a_mapping_whose_pages_cannot_be_dropped_is_not_reused(
     segment: Segment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Locked:
-        """As madvise does after mlockall."""
+        """Fails madvise, as after mlockall."""
 
         def __getattr__(self, name: str) -> Any:
             return (lambda *_: -1) if name == "madvise" else getattr(libc(), name)
@@ -154,7 +150,7 @@ def test_where_nothing_can_be_dropped_nobody_reads_there_again(
 
 
 @pytest.mark.parametrize("why", ["too many", "no address space"])
-def test_where_there_is_no_overlay_each_view_is_a_copy(
+def test_without_a_copy_on_write_mapping_each_view_is_a_copy(
     segment: Segment, monkeypatch: pytest.MonkeyPatch, why: str
 ) -> None:
     def refuse(*_: Any) -> None:
@@ -168,7 +164,7 @@ def test_where_there_is_no_overlay_each_view_is_a_copy(
     encoded = blob.encode([np.arange(9000), np.ones((20, 1000))])
     blob.write_into(encoded, segment.writable(0, encoded.nbytes))
     one, two = blob.decode(segment.readers.view(0, encoded.nbytes, lambda: released.append(1)))
-    assert released == [1]  # Nobody needs the extent any more.
+    assert released == [1]  # The copy no longer needs the extent.
     one[0] = two[0, 0] = 5
     assert blob.decode(segment.readers.view(0, encoded.nbytes))[0][0] == 0
 
@@ -186,7 +182,7 @@ def test_no_memory_for_a_copy_is_a_typed_error(
 
 
 @on_linux
-def test_a_kept_view_shows_the_next_reader_what_it_showed_at_first(segment: Segment) -> None:
+def test_a_cached_view_is_reset_for_the_next_reader(segment: Segment) -> None:
     kept = segment.readers.cache(segment.readers.view(0, MIB))
     assert kept is not None
     for _ in range(3):
@@ -198,7 +194,7 @@ def test_a_kept_view_shows_the_next_reader_what_it_showed_at_first(segment: Segm
 
 
 @on_linux
-def test_a_kept_view_is_nobody_elses_while_its_last_reader_has_an_array(segment: Segment) -> None:
+def test_a_cached_view_is_not_reused_while_an_array_refers_to_it(segment: Segment) -> None:
     released: list[int] = []
     kept = segment.readers.cache(segment.readers.view(0, MIB, lambda: released.append(1)))
     assert kept is not None
@@ -213,7 +209,7 @@ def test_a_kept_view_is_nobody_elses_while_its_last_reader_has_an_array(segment:
 
 
 @on_linux
-def test_a_kept_view_that_cannot_be_put_right_is_given_up(
+def test_a_cached_view_that_cannot_be_reset_is_dropped(
     segment: Segment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kept = segment.readers.cache(segment.readers.view(0, MIB))
@@ -223,12 +219,12 @@ def test_a_kept_view_that_cannot_be_put_right_is_given_up(
     assert kept.reuse() is None
 
 
-def test_a_copy_is_not_kept(segment: Segment, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_copy_is_not_cached(segment: Segment, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(views, "OVERLAYS_MAX", 0)
     assert segment.readers.cache(segment.readers.view(0, MIB)) is None
 
 
-def test_views_beyond_the_bound_are_right_too(
+def test_views_beyond_the_mapping_limit_are_correct(
     segment: Segment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(views, "OVERLAYS_MAX", 3)
@@ -259,7 +255,7 @@ def test_release_is_called_once_when_the_last_derived_array_is_gone(segment: Seg
     assert released == ["gone"]
 
 
-def test_a_value_without_arrays_is_released_at_once(segment: Segment) -> None:
+def test_a_value_without_arrays_is_released_immediately(segment: Segment) -> None:
     released: list[int] = []
     encoded = blob.encode(list(range(1000)))
     blob.write_into(encoded, segment.writable(0, encoded.nbytes))
@@ -342,12 +338,12 @@ def test_a_forked_child_keeps_its_arrays_and_reports_nothing(segment: Segment) -
     assert released == []
     assert int(array[0]) == 7
     del view, array
-    # A thread that hears of the child's end holds the view as well, until it has its turn.
+    # The thread that watches for the child's exit also holds the view, until it is scheduled.
     wait_until(lambda: released == [1], what="the view to go after the child")
 
 
 @pytest.mark.parametrize("can_wait", [True, False], ids=["told of its end", "no descriptor left"])
-def test_what_a_forked_child_reads_stays_until_it_has_ended(
+def test_the_views_of_a_forked_child_are_pinned_until_it_exits(
     segment: Segment, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, can_wait: bool
 ) -> None:
     def refuse() -> None:
@@ -361,7 +357,7 @@ def test_what_a_forked_child_reads_stays_until_it_has_ended(
     child = os.fork()
     if not child:
         try:
-            os.closerange(3, ours)  # As a daemon does.
+            os.closerange(3, ours)  # As a daemon would.
             os.closerange(ours + 1, 1024)
             (tmp_path / "closed").touch()
             os.read(ours, 1)
@@ -383,7 +379,7 @@ def test_what_a_forked_child_reads_stays_until_it_has_ended(
         views._kept_forever.clear()
 
 
-def test_arrays_alive_at_the_end_of_the_interpreter_make_no_noise() -> None:
+def test_arrays_alive_at_interpreter_exit_print_no_errors() -> None:
     program = """
 import numpy as np
 from zray.store.segment import Segment
@@ -405,7 +401,7 @@ writable = segment.writable(0, 10)
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_an_extent_of_no_bytes_is_refused(segment: Segment) -> None:
+def test_an_empty_extent_is_rejected(segment: Segment) -> None:
     with pytest.raises(ValueError, match="no bytes"):
         segment.readers.view(0, 0)
 
@@ -432,7 +428,7 @@ def test_without_file_locks_each_view_is_a_copy(
 
 
 @on_linux
-def test_a_view_that_another_thread_opens_during_a_fork_is_kept_for_the_child(
+def test_a_view_opened_during_a_fork_is_pinned_for_the_child(
     segment: Segment,
 ) -> None:
     segment.readers.before_fork()
@@ -446,7 +442,7 @@ def test_a_view_that_another_thread_opens_during_a_fork_is_kept_for_the_child(
 @pytest.mark.parametrize("unlocks", [False, True])
 @pytest.mark.parametrize("view_first", [False, True])
 @pytest.mark.parametrize("flags", [1, 2, 3, 7], ids=["current", "future", "both", "on fault"])
-def test_views_are_right_after_mlockall(flags: int, view_first: bool, unlocks: bool) -> None:
+def test_views_are_correct_after_mlockall(flags: int, view_first: bool, unlocks: bool) -> None:
     program = f"""
 import ctypes, numpy, sys
 from zray.store.segment import Segment

@@ -1,4 +1,4 @@
-"""How ranks of a node connect, with real streams, in threads of this process."""
+"""Tests how the ranks of a node connect, with real sockets and one thread per rank."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from zray.util.collective.bootstrap import _connect
 from zray.util.collective.rendezvous import RankInfo
 
 
-def test_no_program_that_a_rank_starts_inherits_the_memory_of_its_group():
+def test_the_group_memory_descriptor_is_not_inheritable():
     listeners = [socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) for _ in range(2)]
     people = []
     for rank, listener in enumerate(listeners):

@@ -1,8 +1,4 @@
-"""Ranks of one node with their real memory and streams, each in a thread of this process.
-
-What    Waking, time limits, and what the others are told when one leaves in the midst.
-Never   starts a node.
-"""
+"""Tests wakeups, timeouts and failures among ranks of one node, with one thread per rank."""
 
 from __future__ import annotations
 
@@ -58,7 +54,7 @@ def ranks() -> Iterator[list[Communicator]]:
 
 
 def together(ranks: list[Communicator], act: Callable[[Communicator], Any]) -> list[Any]:
-    """Have all ranks act at once; returns their results, or what they raised."""
+    """Run a function on all ranks concurrently, and return their results or errors."""
 
     def acted(member: Communicator) -> Any:
         try:
@@ -71,7 +67,7 @@ def together(ranks: list[Communicator], act: Callable[[Communicator], Any]) -> l
 
 
 def summed(member: Communicator, count: int = 100_000) -> float:
-    """Return the sum of 1 from every rank, after it has slept and woken for it."""
+    """Allreduce an array of ones and return the sum."""
     values = np.ones(count, "f4")
     ways = SingleNode(member)
     member.perform(lambda: ways.allreduce(values, np.add, f"sum of {count}"), "sum")
@@ -79,11 +75,11 @@ def summed(member: Communicator, count: int = 100_000) -> float:
     return float(values[0])
 
 
-def test_they_reduce_again_and_again(ranks: list[Communicator]):
+def test_ranks_reduce_repeatedly(ranks: list[Communicator]):
     assert together(ranks, lambda member: [summed(member) for _ in range(50)]) == [[3.0] * 50] * 3
 
 
-def test_a_disagreement_is_refused_for_all_and_the_group_goes_on(ranks: list[Communicator]):
+def test_a_mismatch_fails_on_all_ranks_and_the_group_stays_usable(ranks: list[Communicator]):
     found = together(ranks, lambda member: summed(member, 10 + (member.group.rank == 1)))
     assert all(isinstance(each, CallMismatchError) for each in found)
     assert "rank 1 calls sum of 11, and rank 0 sum of 10" in str(found[0])
@@ -107,7 +103,7 @@ def test_a_pair_sends_while_the_third_does_something_else(ranks: list[Communicat
     assert together(ranks, summed) == [3.0] * 3
 
 
-def test_who_does_not_come_ends_the_group_for_all_and_hears_so_later():
+def test_a_late_rank_breaks_the_group_and_gets_the_error_when_it_arrives():
     ranks = members(SHORT_S)
     found = together(ranks[:2], summed)
     found.append(together(ranks[2:], summed)[0])
@@ -118,7 +114,7 @@ def test_who_does_not_come_ends_the_group_for_all_and_hears_so_later():
         member.leave()
 
 
-def test_an_exception_in_the_midst_is_told_to_the_others(ranks: list[Communicator]):
+def test_an_exception_during_an_operation_is_reported_to_the_other_ranks(ranks: list[Communicator]):
     def act(member: Communicator) -> Any:
         if member.group.rank != 1:
             return summed(member)
@@ -132,7 +128,7 @@ def test_an_exception_in_the_midst_is_told_to_the_others(ranks: list[Communicato
         assert "left sum with IndexError: pop from empty list" in str(each)
 
 
-def test_who_has_left_is_missed_only_when_needed(ranks: list[Communicator]):
+def test_a_departed_rank_is_detected_at_the_next_operation(ranks: list[Communicator]):
     assert together(ranks, summed) == [3.0] * 3
     ranks[1].leave()
     found = together([ranks[0], ranks[2]], summed)
@@ -140,7 +136,7 @@ def test_who_has_left_is_missed_only_when_needed(ranks: list[Communicator]):
     assert "rank 1 has left the group" in str(found[0])
 
 
-def test_a_rank_that_was_interrupted_anywhere_goes_on_in_its_next_group():
+def test_a_rank_interrupted_at_any_point_can_be_used_in_its_next_group():
     def interrupt(_number: int, _frame: Any) -> None:
         raise KeyboardInterrupt
 

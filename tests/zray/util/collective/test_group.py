@@ -1,4 +1,4 @@
-"""What a rank says of its group: who differs, who is lost, and since when."""
+"""Tests how a rank reports mismatched calls and late or dead ranks."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_the_rank_that_differs_from_most_is_named(group: GroupState):
     assert not group.has_ended
 
 
-def test_what_other_nodes_refused_is_said_as_it_came(group: GroupState):
+def test_an_error_from_another_node_is_passed_on_unchanged(group: GroupState):
     with pytest.raises(CallMismatchError, match=r"^rank 9 is odd$"):
         group.check_agreement([0, 1], [f"{MISMATCH_PREFIX}rank 9 is odd", "barrier"])
 
@@ -37,7 +37,7 @@ def test_a_late_rank_is_named_with_the_others(group: GroupState):
     assert "rank 1 did not come to allreduce within 0.5 s, nor did rank 2" in str(error)
 
 
-def test_the_last_words_of_a_rank_tell_the_others_whose_fault_it_was(group: GroupState):
+def test_the_final_message_of_a_rank_tells_the_others_which_rank_was_at_fault(group: GroupState):
     group.on_timeout([2], "allreduce", limit_s=0.5)
     other = GroupState("policy", rank=1, size=3)
     other.on_rank_lost(0, group.exit_reason)
@@ -45,14 +45,14 @@ def test_the_last_words_of_a_rank_tell_the_others_whose_fault_it_was(group: Grou
     assert str(other.error()) == str(group.error())
 
 
-def test_who_goes_without_a_word_has_died_and_the_first_reason_stays(group: GroupState):
+def test_a_rank_that_leaves_silently_counts_as_dead_and_the_first_cause_is_kept(group: GroupState):
     group.on_rank_lost(1, "")
     group.on_timeout([2], "allreduce", limit_s=0.5)
     assert group.error().rank == 1
     assert "rank 1 has died" in str(group.error())
 
 
-def test_a_roll_is_whole_when_all_have_come():
+def test_a_roster_is_complete_when_all_ranks_have_joined():
     roll = Arrivals([0, 2, 5])
     roll.add(5, "c")
     roll.add(0, "a")
@@ -60,7 +60,7 @@ def test_a_roll_is_whole_when_all_have_come():
     given = ["b"]
     roll.add(2, given)
     assert roll.all_payloads == ["a", given, "c"]
-    roll.remove(2, ["other"])  # Not what stands there: somebody else came in its place.
+    roll.remove(2, ["other"])  # Not the current entry: another process has taken over this rank.
     assert roll.missing == []
     roll.remove(2, given)
     assert roll.missing == [2]

@@ -1,4 +1,4 @@
-"""The actor in which ranks meet, without a process around it: its methods run in one event loop."""
+"""Tests the rendezvous actor in one event loop, without a process."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from zray.util.collective.rendezvous import Assignment, Membership, RankExit, Ra
 
 
 def person(rank: int, call: int = 0) -> RankInfo:
-    """Return a rank; each call to join has an address of its own."""
+    """Return the info of a rank. Each join attempt has its own address."""
     return RankInfo(rank, f"worker{rank}", "", "node", f"{rank}.{call}")
 
 
 @pytest.fixture
 def place(monkeypatch: pytest.MonkeyPatch) -> Any:
-    """Return the actor, which has ranks ask again at once."""
+    """Return the actor, configured so that ranks poll again immediately."""
     monkeypatch.setattr(rendezvous, "_JOIN_POLL_S", 0.001)
     return rendezvous._Rendezvous()
 
@@ -30,7 +30,7 @@ def all_live(monkeypatch: pytest.MonkeyPatch, *, but: str = "") -> None:
     monkeypatch.setattr(rendezvous, "_is_alive_async", lives)
 
 
-def test_who_was_interrupted_comes_again_even_to_another_size(
+def test_an_interrupted_rank_can_rejoin_even_with_another_world_size(
     place: Any, monkeypatch: pytest.MonkeyPatch
 ):
     all_live(monkeypatch)
@@ -47,9 +47,7 @@ def test_who_was_interrupted_comes_again_even_to_another_size(
     asyncio.run(meet())
 
 
-def test_the_dead_do_not_say_how_many_ranks_a_group_has(
-    place: Any, monkeypatch: pytest.MonkeyPatch
-):
+def test_a_dead_rank_does_not_fix_the_world_size(place: Any, monkeypatch: pytest.MonkeyPatch):
     async def meet() -> None:
         all_live(monkeypatch)
         assert await place.join("g", person(0), size=2, limit_s=9) is None
@@ -62,18 +60,18 @@ def test_the_dead_do_not_say_how_many_ranks_a_group_has(
     asyncio.run(meet())
 
 
-def test_nobody_is_late_while_the_last_one_looks_whether_all_live(
+def test_no_rank_times_out_during_the_liveness_check_of_the_last_joiner(
     place: Any, monkeypatch: pytest.MonkeyPatch
 ):
     async def meet() -> None:
         first = asyncio.create_task(place.join("g", person(0), size=2, limit_s=0.001))
 
         async def lives(_other: RankInfo) -> bool:
-            await asyncio.wait([first])  # So long that the time of the first one is over.
+            await asyncio.wait([first])  # Waits until the first rank's timeout has expired.
             return True
 
         monkeypatch.setattr(rendezvous, "_is_alive_async", lives)
-        await asyncio.sleep(0)  # The first one comes.
+        await asyncio.sleep(0)  # Lets the first rank join.
         life = await place.join("g", person(1), size=2, limit_s=9)
         assert isinstance(life, Membership)
         assert first.result() is None
@@ -82,7 +80,7 @@ def test_nobody_is_late_while_the_last_one_looks_whether_all_live(
     asyncio.run(meet())
 
 
-def test_the_end_of_a_group_does_not_take_the_one_made_in_its_place(place: Any):
+def test_ending_a_group_does_not_remove_its_replacement(place: Any):
     async def meet() -> None:
         made = Assignment(size=1, rank=0, limit_ms=9)
         await place.declare("g", {"actor": made})
@@ -94,9 +92,7 @@ def test_the_end_of_a_group_does_not_take_the_one_made_in_its_place(place: Any):
     asyncio.run(meet())
 
 
-def test_a_group_in_use_is_remembered_longer_than_newer_ones(
-    place: Any, monkeypatch: pytest.MonkeyPatch
-):
+def test_groups_are_evicted_in_lru_order(place: Any, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(rendezvous, "_GROUPS_MAX", 2)
 
     async def ask(life: Membership) -> Any:

@@ -1,8 +1,6 @@
-"""The steps of collective operations, run in any order that the ranks' meetings allow.
+"""Simulates the shared-memory collective algorithms under random interleavings.
 
-What    A simulation: each rank goes on at random up to where it has to meet the others. All
-        operations, types and some sizes, with results against numpy.
-Never   starts a process or a thread.
+Each rank advances at random up to its next barrier. The results are compared with numpy.
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ Steps = Iterator[None]
 
 
 class Ranks:
-    """Some ranks with small lanes, so that few elements take many rounds."""
+    """Simulated ranks with small buffers, so that a few elements take many rounds."""
 
     def __init__(
         self, size: int, seed: int, reaches: Sequence[ProcessVmReader | None] = ()
@@ -38,7 +36,7 @@ class Ranks:
         self.lanes = [Lanes(memory, place, size, reaches[place]) for place in range(size)]
 
     def run(self, make: Callable[[int, Lanes], Steps]) -> None:
-        """Have all ranks take their steps; each goes on when all have come as far."""
+        """Step the ranks in random order; a rank passes a barrier once all have reached it."""
         running = {place: make(place, lanes) for place, lanes in enumerate(self.lanes)}
         rounds = [lanes.round for lanes in self.lanes]
         while running:
@@ -52,13 +50,13 @@ class Ranks:
 
 
 def arrays(dtype: str, count: int, size: int) -> list[Any]:
-    """Return an array for each rank, of numbers that differ."""
+    """Return a different random array for each rank."""
     made = np.random.default_rng(count + size)
     return [(made.random(count) * 2 + 1).astype(dtype) for _ in range(size)]
 
 
 def reduced(given: Sequence[Any], op: ReduceOp) -> Any:
-    """Return what numpy makes of the arrays, in the order of the ranks."""
+    """Reduce the arrays with numpy, in rank order."""
     total = given[0].copy()
     for array in given[1:]:
         UFUNCS[op](total, array, out=total)
@@ -67,7 +65,7 @@ def reduced(given: Sequence[Any], op: ReduceOp) -> Any:
 
 @pytest.mark.parametrize("size", [1, 2, 3, 8])
 @pytest.mark.parametrize("op", ReduceOp)
-def test_reductions_are_numpys_for_all_types_and_sizes(size: int, op: ReduceOp, monkeypatch: Any):
+def test_reductions_match_numpy_for_all_dtypes_and_sizes(size: int, op: ReduceOp, monkeypatch: Any):
     monkeypatch.setattr(shm_algorithms, "FULL_REDUCE_BYTES_MAX", 64)
     ranks = Ranks(size, seed=size)
     for dtype in TYPES:
@@ -92,12 +90,12 @@ def test_reductions_are_numpys_for_all_types_and_sizes(size: int, op: ReduceOp, 
 
 
 def reaching(size: int) -> list[ProcessVmReader]:
-    """Return what reads the memory of ranks that are all in this process."""
+    """Return cross-process memory readers for ranks that all live in this process."""
     return [ProcessVmReader([os.getpid()] * size) for _ in range(size)]
 
 
 @pytest.mark.parametrize("size", [2, 3, 8])
-def test_arrays_that_are_reduced_where_they_lie_are_as_numpy_has_them(size: int, monkeypatch: Any):
+def test_reductions_by_direct_memory_reads_match_numpy(size: int, monkeypatch: Any):
     monkeypatch.setattr(shm_algorithms, "PEER_READ_BYTES_MIN", 1)
     monkeypatch.setattr(shm_algorithms, "_READ_BYTES", 96)
     ranks = Ranks(size, seed=size, reaches=reaching(size))
@@ -111,7 +109,7 @@ def test_arrays_that_are_reduced_where_they_lie_are_as_numpy_has_them(size: int,
     assert all(lanes.peer_reader.is_allowed for lanes in ranks.lanes)
 
 
-def test_where_one_rank_can_t_read_from_another_all_use_the_lanes(monkeypatch: Any):
+def test_all_ranks_fall_back_to_buffers_if_one_cannot_read_from_another(monkeypatch: Any):
     monkeypatch.setattr(shm_algorithms, "PEER_READ_BYTES_MIN", 1)
     reaches = reaching(3)
     reaches[1] = ProcessVmReader([os.getpid(), os.getpid(), 0])
@@ -124,7 +122,7 @@ def test_where_one_rank_can_t_read_from_another_all_use_the_lanes(monkeypatch: A
     assert [lanes.peer_reader.is_allowed for lanes in ranks.lanes] == [False] * 3
 
 
-def test_memory_that_can_be_read_no_more_is_an_error_and_no_wrong_sum(monkeypatch: Any):
+def test_a_failed_direct_read_raises_instead_of_giving_a_wrong_sum(monkeypatch: Any):
     monkeypatch.setattr(shm_algorithms, "PEER_READ_BYTES_MIN", 1)
     ranks = Ranks(2, seed=1, reaches=reaching(2))
     own = arrays("f4", 900, 2)
@@ -135,7 +133,7 @@ def test_memory_that_can_be_read_no_more_is_an_error_and_no_wrong_sum(monkeypatc
 
 
 @pytest.mark.parametrize("size", [1, 2, 5])
-def test_what_is_copied_comes_whole(size: int):
+def test_broadcast_and_allgather_copy_data_intact(size: int):
     ranks = Ranks(size, seed=size)
     for dtype in ("i1", "f8", "M8[s]", "U3"):
         for count in (0, 1, 300, 2500):
@@ -173,7 +171,7 @@ def test_each_rank_gets_its_part_of_a_reducescatter_even_in_place(size: int):
         assert all(np.array_equal(own[at][at], expected[at]) for at in range(size)), count
 
 
-def test_who_is_quick_does_not_write_where_others_still_read():
+def test_a_fast_rank_does_not_overwrite_data_that_others_still_read():
     size = 4
     for seed in range(200):
         ranks = Ranks(size, seed)
