@@ -1,14 +1,34 @@
-"""The tests of zray: folders mirror the tree, or name a kind of test.
+"""zray's test suites.
 
-What    zray/ brokers/ actors/   one file a module; machines only, no sockets
-        property/ transcripts/   Hypothesis against models; messages as reviewed text
-        sim/                     the real machines on a virtual clock and a seeded network
-        cluster/ chaos/          real processes; and what is left when they are killed
-        whitebox/                real processes plus internals; cluster/, multinode/, chaos/ and
-                                 compat/ use only public names and the adapter probes.py
-        house/                   sizes, arrows, packaging, messages, docs: the style, as tests
-        conftest.py (limits, fixtures), waiting.py (wait_until), leaks.py, watchdog.py,
-        outbox.py (what a client's machines want sent)
-Never   sleeps for a fixed time: tests.waiting.wait_until polls a condition up to a deadline;
-        measures: scripts/bench does.
+Unit and model tests:
+    zray/, brokers/, actors/  unit tests that mirror the source tree
+    property/       Hypothesis state machines, checked against reference models
+    sim/            deterministic simulation on a virtual clock and a seeded network
+
+End-to-end tests, which use only public names and the adapter probes.py:
+    cluster/        real processes on one node
+    multinode/      several real nodes on this machine
+    compat/         compatibility with programs written for Ray
+    chaos/          random kills under load
+
+Other tests with real processes:
+    whitebox/       end-to-end tests that need internals
+    faults/         injected system call failures, full disks and corrupted files
+    netns/          network partitions in network namespaces
+    differential/   random programs, compared with a sequential reference
+    smoke/          short programs that run on every supported platform
+    clients/        the documented gateway clients in C, Node.js and Python
+    demo/           the CartPole demo
+
+Checks of the project:
+    house/          style, import layers, packaging, released names and docs
+    typing/         the public API under mypy and pyright
+    deploy/         the Kubernetes, Slurm, ssh and systemd launchers
+    scripts/        the development scripts
+    mutants/        known bugs that scripts/mutants injects, each with a test that catches it
+
+The modules in this directory are shared helpers. slow.py selects the tests of
+`scripts/test --slow`, and guarantees.toml lists the tests of each documented guarantee.
+Tests poll with waiting.wait_until() instead of sleeping for a fixed time. Benchmarks belong in
+scripts/bench.
 """

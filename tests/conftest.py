@@ -1,7 +1,6 @@
-"""Fixtures and limits that every test shares.
+"""Fixtures and limits for all tests: the watchdog, the leak check and a temporary directory.
 
-What    a time limit with stacks, the leak check, the seed of simulations, a folder of this run.
-Never   imports zray: a test of the house must run in a tree whose code does not import.
+This module must not import zray, so that tests/house can run when the package fails to import.
 """
 
 from __future__ import annotations
@@ -23,12 +22,11 @@ from tests.slow import is_slow
 from tests.watchdog import time_limit
 
 STDERR = pytest.StashKey[TextIO]()
-# Unix socket paths end at 107 bytes, and macOS puts 50 of them into TMPDIR.
+# Unix socket paths are limited to 107 bytes, and TMPDIR on macOS already takes 50.
 SHORT_TMP = Path("/tmp") if Path("/tmp").is_dir() else Path(tempfile.gettempdir())
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add --seed, for the simulation, --every-fault and --elsewhere."""
     parser.addoption("--seed", type=int, default=None, help="replay one seed of tests/sim")
     parser.addoption(
         "--every-fault", action="store_true", help="tests/faults: each call in turn, no sample"
@@ -39,12 +37,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Keep the terminal's stderr, since descriptor 2 will be captured; name the mark of nodes."""
+    """Save the terminal's stderr before pytest captures it, and register the markers."""
     config.stash[STDERR] = os.fdopen(os.dup(2), "w")
-    # A run in the background of a script ignores SIGINT, and so would all that the tests start.
+    # A background job of a shell script ignores SIGINT, and its children would inherit that.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
-    # Here and not in tests/cluster: pytest reads that folder's conftest too late for a mark.
+    # pytest reads the conftest of tests/cluster too late to register markers there.
     config.addinivalue_line("markers", "node(**options): of init() for the fixtures of that name")
     config.addinivalue_line("markers", "any_driver: `node` is embedded, then reached by zray://")
     config.addinivalue_line("markers", "on_the_node(reason): left out for a zray:// driver")
@@ -61,7 +59,6 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 
 def pytest_unconfigure(config: pytest.Config) -> None:
-    """Close what pytest_configure opened."""
     if STDERR in config.stash:
         config.stash[STDERR].close()
         del config.stash[STDERR]
@@ -69,18 +66,18 @@ def pytest_unconfigure(config: pytest.Config) -> None:
 
 @pytest.fixture(scope="session")
 def seed(request: pytest.FixtureRequest) -> int | None:
-    """Return the seed asked for on the command line; None: the tests choose their own."""
+    """Return the value of --seed, or None if the tests should choose their own seeds."""
     value: int | None = request.config.getoption("--seed")
     return value
 
 
 @pytest.fixture(scope="session", autouse=True)
 def run_folder() -> Iterator[Path]:
-    """Give this run a temporary folder of its own, so that its leaks can be told from others'."""
+    """Give this run its own temporary directory, so the leak check ignores concurrent runs."""
     folder = Path(tempfile.mkdtemp(prefix="zt", dir=SHORT_TMP))
     before = {name: os.environ.get(name) for name in ("TMPDIR", "XDG_RUNTIME_DIR")}
     was, tempfile.tempdir = tempfile.gettempdir(), str(folder)
-    # pytest keeps the last runs' folders for a look after a failure: those stay where they were.
+    # pytest keeps tmp_path directories for debugging, so they must outlive this directory.
     os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", was)
     os.environ.update(dict.fromkeys(before, str(folder)))
     try:
@@ -97,7 +94,7 @@ def run_folder() -> Iterator[Path]:
 
 @pytest.fixture
 def no_leaks(run_folder: Path) -> Iterator[Snapshot]:
-    """Fail the test if it leaves a descriptor, thread, process, segment or session folder."""
+    """Fail the test if it leaks a descriptor, thread, process, segment or session directory."""
     before = Snapshot.take(run_folder)
     yield before
     before.assert_returned()
@@ -113,9 +110,9 @@ def _limit_s(item: pytest.Item) -> float:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    """Put the watchdog round set-up, call and tear-down of each test."""
+    """Run each test's setup, call and teardown under the watchdog."""
     limit_s = _limit_s(item)
-    # A debugger, or --timeout=0, means that somebody is looking at it.
+    # A debugger or --timeout=0 disables the watchdog.
     if limit_s <= 0 or sys.gettrace() is not None:
         return (yield)
     with time_limit(item.nodeid, limit_s, item.config.stash[STDERR]):

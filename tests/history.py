@@ -1,15 +1,14 @@
-"""Whether what clients of a key-value table were told could have happened one after the other.
+"""A linearizability checker for the histories of key-value clients.
 
-What    Operation is a call with its times and its answer, as a client saw them; fault_in() looks
-        for an order in which each call takes effect at one moment between its begin and its end,
-        and says which answer none explains. A call without an answer has happened at any later
-        time, or never. Each key is looked at by itself: the order of a whole is one of each part.
-Never   needs a clock of its own, or knows how the table works.
+fault_in() searches for an order in which each operation takes effect at one instant between its
+invocation and its response. An operation without a response may take effect at any later time, or
+never. Linearizability is compositional, so each key is checked separately.
 
-The search goes from answer to answer and keeps every state that the key may be in, with the calls
-under way that it has taken to have happened ("Testing for linearizability", G. Lowe, 2017). Two
-rules keep that small. A state that needs fewer of the unanswered calls is as good as one that needs
-more, and replaces it. A call that has changed nothing, by its answer, happens as soon as it can.
+The search is just-in-time linearization (G. Lowe, "Testing for linearizability", 2017). At each
+response it keeps every possible configuration: a value, and the pending operations that are already
+linearized. Two rules prune the search. A configuration that needs a subset of another's unanswered
+operations replaces the other. An operation whose response shows that it changed nothing is
+linearized as early as possible.
 """
 
 from __future__ import annotations
@@ -23,21 +22,21 @@ from math import inf
 from typing import Any
 
 Value = Any
-"""What a key has; None: it is not there."""
+"""The value of a key; None means that the key is absent."""
 
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """One call of one client.
+    """One operation of one client.
 
     Args:
-        client: who called; it is only told.
-        name: a row of EFFECTS.
-        key: what it is about.
-        arguments: the rest of them.
-        begin: when it was made.
-        end: when the answer was there; inf: there was none.
-        result: the answer.
+        client: the client's name, for reports only.
+        name: a key of EFFECTS.
+        key: the key that the operation accesses.
+        arguments: the remaining arguments.
+        begin: the time of the invocation.
+        end: the time of the response, or inf if there was none.
+        result: the response.
     """
 
     client: str
@@ -56,14 +55,16 @@ EFFECTS: dict[str, Callable[..., tuple[Value, Value]]] = {
     "delete": lambda state: (state is not None, None),
     "swap": lambda state, old, new: (state == old, new if state == old else state),
 }
-"""(state, arguments) -> (answer, next state). add keeps what is there; swap compares and sets."""
+"""Maps (state, arguments) to (response, next state). add is put-if-absent; swap is compare-and-set.
+"""
 
 _Place = tuple[Value, frozenset[int]]
-"""A state, and the numbers of the calls that are under way and were taken to have happened."""
+"""A configuration: a value, and the indices of the pending operations that are already linearized.
+"""
 
 
 def fault_in(history: Iterable[Operation]) -> str:
-    """Return which answer can't be explained, "" where all can."""
+    """Describe the first response that violates linearizability, or return "" if none does."""
     keys: dict[str, list[Operation]] = defaultdict(list)
     for operation in history:
         keys[operation.key].append(operation)
@@ -79,8 +80,8 @@ def fault_in(history: Iterable[Operation]) -> str:
 
 
 def _first_wrong(operations: list[Operation]) -> Operation | None:
-    """Return the first call of one key whose answer has no explanation."""
-    # What begins when another one ends may have come before it: clocks are not that good.
+    """Return the first operation on one key that cannot be linearized."""
+    # Clocks have limited resolution, so operations with equal timestamps count as concurrent.
     moments = sorted(
         (at, is_end, number)
         for number, one in enumerate(operations)
@@ -101,7 +102,7 @@ def _first_wrong(operations: list[Operation]) -> Operation | None:
 
 
 def _with(places: set[_Place], number: int, under_way: dict[int, Operation]) -> set[_Place]:
-    """Return where a key may be once this call has happened; it is forgotten then."""
+    """Return the configurations in which operation `number` is linearized, without its index."""
     unanswered = {each for each, one in under_way.items() if one.end == inf}
     known: dict[tuple[Value, frozenset[int]], list[frozenset[int]]] = defaultdict(list)
     found: set[_Place] = set()
@@ -124,7 +125,7 @@ def _with(places: set[_Place], number: int, under_way: dict[int, Operation]) -> 
 
     for state, done in sorted(places, key=lambda place: len(place[1])):
         reach(state, done)
-    while left:  # Those that need the fewest calls first.
+    while left:  # Configurations with the fewest linearized operations come first.
         *_order, (state, done) = heappop(left)
         if number in done:
             found.add((state, done - {number}))

@@ -1,7 +1,6 @@
-"""What a test must give back: descriptors, threads, child processes, shared memory, files.
+"""Detects leaked descriptors, threads, child processes, shared memory and files.
 
-What    Snapshot.take() before, .assert_returned() after: what is new and stays fails the test.
-Never   looks outside this process, its children and the folders given: other runs share /dev/shm.
+Call Snapshot.take() before a test and assert_returned() after it.
 """
 
 from __future__ import annotations
@@ -21,27 +20,27 @@ RETURN_TIMEOUT_S = 10.0
 
 
 def open_descriptors(pid: int | None = None) -> Counter[str]:
-    """Return how often each target is open; numbers are reused, so targets are what counts.
+    """Count the open descriptors by target, because descriptor numbers are reused.
 
     Args:
-        pid: of the process that has them open; None: this one.
+        pid: the process to inspect; None means this process.
     """
     folder = Path(f"/proc/{pid or 'self'}/fd")
-    if not folder.is_dir():  # macOS: only the number of descriptors is known
+    if not folder.is_dir():  # On macOS, only the total is available.
         return Counter({"descriptor": psutil.Process(pid).num_fds()})
     targets: Counter[str] = Counter()
     for link in folder.iterdir():
         try:
             target = os.readlink(link)
         except OSError:
-            continue  # the descriptor of this very listing
-        # Sockets and pipes carry an inode of their own: the kind is what comes and goes.
+            continue  # This was the descriptor of the directory listing.
+        # Each socket and pipe has a unique inode, so count them by kind.
         targets[target.split(":[", 1)[0]] += 1
     return targets
 
 
 def command_of(process: psutil.Process) -> list[str]:
-    """Return the words of a process's command; none once it is gone, as it may be by now."""
+    """Return a process's command line, or an empty list if it has exited."""
     try:
         return process.cmdline()
     except psutil.NoSuchProcess:
@@ -49,7 +48,7 @@ def command_of(process: psutil.Process) -> list[str]:
 
 
 def children() -> dict[int, str]:
-    """Return pid -> command of every living descendant; zombies count, nobody reaped them."""
+    """Map each descendant's pid to its command. Unreaped zombies count as leaks too."""
     found: dict[int, str] = {}
     for child in psutil.Process().children(recursive=True):
         try:
@@ -60,14 +59,14 @@ def children() -> dict[int, str]:
 
 
 def files_of_zray(folders: tuple[Path, ...]) -> set[str]:
-    """Return the paths that zray made in /dev/shm and in ``folders``."""
+    """Return the paths that zray has created in /dev/shm and in ``folders``."""
     names = {str(path) for path in SHM.glob("*zray*")} if SHM.is_dir() else set()
     return names.union(str(path) for folder in folders for path in folder.glob("*zray*"))
 
 
 @dataclass
 class Snapshot:
-    """What this process held at one moment."""
+    """The resources of this process at one moment."""
 
     folders: tuple[Path, ...] = ()
     descriptors: Counter[str] = field(default_factory=Counter)
@@ -77,7 +76,7 @@ class Snapshot:
 
     @classmethod
     def take(cls, *folders: Path) -> Snapshot:
-        """Look now. ``folders`` are those where sessions keep their files."""
+        """Take a snapshot. ``folders`` are the directories in which sessions keep their files."""
         return cls(
             folders,
             open_descriptors(),
@@ -87,7 +86,7 @@ class Snapshot:
         )
 
     def leaked(self) -> list[str]:
-        """Return a line for everything that is here now and was not then."""
+        """Describe each resource that exists now and is not in the snapshot."""
         now = Snapshot.take(*self.folders)
         lines = [
             f"{count} more open: {target}"
@@ -103,7 +102,7 @@ class Snapshot:
         return lines
 
     def assert_returned(self, timeout_s: float = RETURN_TIMEOUT_S) -> None:
-        """Fail with the list of leaks, if any is left after ``timeout_s`` of patience."""
+        """Fail with the list of leaks if any remain after ``timeout_s``."""
         try:
             wait_until(lambda: not self.leaked(), timeout_s)
         except AssertionError:

@@ -162,7 +162,7 @@ class LeaseCluster:
             self._finish(b"somebody", *self.node_queue.pop(0))
 
     def requeue(self):
-        """A worker is stuck in its current task and requeues all tasks behind it."""
+        """Make a worker stall in its current task and requeue all later tasks."""
         if worker := self._some_worker(busy=True):
             running, *behind = queue = self.workers[worker]
             first, item, high = running

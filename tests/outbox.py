@@ -1,8 +1,4 @@
-"""What a client's machines have put into their outbox, read back.
-
-What    taken() empties an outbox into [kind, *fields]; sent() keeps one kind of them.
-Never   reads payloads: who needs those looks into outbox.messages.
-"""
+"""Decodes the messages in a session's outbox. Payloads are left out; see outbox.messages."""
 
 from __future__ import annotations
 
@@ -13,7 +9,7 @@ from zray.session.outbox import Outbox
 
 
 def taken(outbox: Outbox) -> list[list[Any]]:
-    """Return [kind, *fields] of all that lies in the outbox, calls first, and empty it."""
+    """Empty the outbox, and return [kind, *fields] for its RPCs and then its messages."""
     calls, outbox.calls = outbox.calls, []
     queued, outbox.messages = outbox.messages, []
     packed = [*calls, *(header for _peer, header, _payloads in queued)]
@@ -21,5 +17,5 @@ def taken(outbox: Outbox) -> list[list[Any]]:
 
 
 def sent(outbox: Outbox, kind: int) -> list[list[Any]]:
-    """Return the fields of the messages and calls of a kind since the last look."""
+    """Empty the outbox, and return the fields of its RPCs and messages of one kind."""
     return [fields for each, *fields in taken(outbox) if each == kind]

@@ -1,7 +1,6 @@
-"""What this program prints while its threads do, for tests that look at it again and again.
+"""Captures output for tests that poll it while other threads print.
 
-What    log_forwarder() yields what was written to stdout and stderr so far.
-Never   loses a line: capfd and capsys lose what another thread prints while they are read.
+capfd and capsys lose the lines that another thread prints while the test reads them.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from collections.abc import Callable, Iterator
 
 @contextlib.contextmanager
 def printed() -> Iterator[Callable[[], str]]:
-    """Keep what is printed: call what this yields to see it."""
+    """Capture stdout and stderr, and yield a function that returns the output so far."""
     kept = io.StringIO()
     with contextlib.redirect_stdout(kept), contextlib.redirect_stderr(kept):
         yield kept.getvalue

@@ -1,4 +1,4 @@
-"""The folders and files that `scripts/test --slow` runs, and plain `scripts/test` leaves out.
+"""The directories and files that `scripts/test --slow` runs and plain `scripts/test` skips.
 
 A single slow test in any other file has @pytest.mark.slow.
 """

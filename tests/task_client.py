@@ -1,8 +1,4 @@
-"""A client's tasks without its sockets.
-
-What    Tasks with its outbox and two functions, for tests that feed it events.
-Never   opens a socket.
-"""
+"""A client's task submitter without sockets, for tests that feed it events."""
 
 from __future__ import annotations
 
@@ -20,7 +16,7 @@ ONE, TWO, ERROR = b"\x80one", b"\x80two", b"\x02boom"
 
 
 class Client:
-    """Tasks with its outbox, and two functions."""
+    """A task submitter with its outbox and two task classes."""
 
     def __init__(self) -> None:
         self.outbox = Outbox()
@@ -54,5 +50,5 @@ class Client:
         self.tasks.results_arrived(batch.first, low, count, list(outcomes), special)
 
     def sent(self, kind: int) -> list[list[Any]]:
-        """Return the fields of the messages and calls of a kind since the last look."""
+        """Empty the outbox, and return the fields of its RPCs and messages of one kind."""
         return sent(self.outbox, kind)

@@ -1,8 +1,4 @@
-"""Waiting for a condition, with a deadline: the only wait that tests use.
-
-What    wait_until(condition, timeout_s) polls and returns what the condition returned.
-Never   gives up silently: past the deadline it fails and says what it saw last.
-"""
+"""Polls a condition until a deadline. Tests use this instead of fixed sleeps."""
 
 import time
 from collections.abc import Callable
@@ -18,13 +14,13 @@ def wait_until(
     what: str = "",
     interval_s: float = 0.005,
 ) -> T:
-    """Call ``condition`` until it returns something true, and return that.
+    """Call ``condition`` until it returns a true value, and return that value.
 
     Args:
-        condition: called without arguments; what it raises is not caught.
+        condition: called without arguments; its exceptions propagate.
         timeout_s: seconds until the wait fails with AssertionError.
-        what: what is waited for, in words, for the failure's message.
-        interval_s: seconds before the second call; doubles up to a tenth of a second.
+        what: describes the condition in the failure message.
+        interval_s: the first polling interval, which doubles up to 0.1 s.
     """
     deadline = time.monotonic() + timeout_s
     while not (seen := condition()):

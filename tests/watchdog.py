@@ -1,9 +1,8 @@
-"""A test's time limit, with the stacks of every thread and what every child process is doing.
+"""Complements pytest-timeout with diagnostics for child processes and a hard time limit.
 
-What    pytest-timeout fails the test from a signal and prints this process's threads. Two things
-        it cannot do are here: just before, say what the child processes do; and well after,
-        end a run whose main thread is in C code that no signal interrupts.
-Never   sends a signal to a process that would die of it, or to one that is not our child.
+pytest-timeout fails a test from a signal handler and prints the threads of this process. Shortly
+before that, the watchdog reports what each child process is doing. Well after it, the watchdog ends
+a run whose main thread is stuck in C code, where no signal handler can run.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ AFTER_LIMIT_S = 20.0
 
 
 def catches(pid: int, number: signal.Signals) -> bool:
-    """Return whether process ``pid`` has a handler for the signal: to others it is deadly."""
+    """Return whether a process has a handler for the signal. Without one, the signal kills it."""
     try:
         status = Path(f"/proc/{pid}/status").read_text()
     except OSError:
@@ -35,7 +34,7 @@ def catches(pid: int, number: signal.Signals) -> bool:
 
 
 def describe_children(out: TextIO) -> None:
-    """Write a line on each descendant, and ask those that can to print their stacks."""
+    """Write one line per descendant, and request stack dumps from those that handle SIGUSR1."""
     for child in psutil.Process().children(recursive=True):
         try:
             line = f"{child.pid} {child.status()} {' '.join(child.cmdline())[:200]}"
@@ -43,7 +42,7 @@ def describe_children(out: TextIO) -> None:
             where = waits.read_text() if waits.exists() else "?"
             asked = catches(child.pid, signal.SIGUSR1)
             if asked:
-                # zray's processes answer with faulthandler, on their stderr.
+                # zray's processes dump their stacks to stderr with faulthandler.
                 os.kill(child.pid, signal.SIGUSR1)
         except (psutil.NoSuchProcess, ProcessLookupError, PermissionError):
             continue
@@ -53,12 +52,12 @@ def describe_children(out: TextIO) -> None:
 
 @contextmanager
 def time_limit(name: str, limit_s: float, last_words: TextIO) -> Iterator[None]:
-    """Watch over one test that pytest-timeout ends after ``limit_s`` seconds.
+    """Watch one test that pytest-timeout ends after ``limit_s`` seconds.
 
     Args:
-        name: the test, for the report.
-        limit_s: its limit in seconds.
-        last_words: a file that pytest does not capture: what is captured dies with the run.
+        name: the test's name, for the report.
+        limit_s: the test's time limit in seconds.
+        last_words: a file that pytest does not capture, because a hard exit loses captured output.
     """
     out = sys.__stderr__ or sys.stderr
 

@@ -1,10 +1,8 @@
-"""Actors with a journal and those who call them die at random: no call is lost, or runs twice.
+"""Kills journaled actors and their callers at random, and checks that each call runs once.
 
-What    Callers add rows (who, number) to a log, and each reply is the position of the row. They are
-        the program itself, tasks that run again, and actors that come back. At the end the rows of
-        each caller are there once and in order, and each reply says where its row lies.
-        ``python -m tests.chaos.callers --seeds 0-20 --seconds 10`` for the long run.
-Never   kills the program or the node.
+The driver, retried tasks and a restarting actor append numbered rows to a log, and each reply is
+the row's position. At the end, each caller's rows must appear once and in order, and each reply
+must match. For a long run, use ``python -m tests.chaos.callers --seeds 0-20 --seconds 10``.
 """
 
 from __future__ import annotations
@@ -30,7 +28,7 @@ Row = tuple[str, int]
 
 
 class Log:
-    """Each reply is the position of the row that the call has added."""
+    """An append-only log whose calls return the position of their row."""
 
     def __init__(self) -> None:
         self.rows: list[Row] = []
@@ -40,11 +38,11 @@ class Log:
         return len(self.rows) - 1
 
     def add_large(self, who: str, number: int) -> tuple[int, bytes]:
-        """Do as add() does, with an outcome that lies in shared memory."""
+        """Like add(), but with a result that goes to shared memory."""
         return self.add(who, number), bytes(LARGE_BYTES)
 
     def add_and_refer(self, who: str, number: int) -> list[Any]:
-        """Do as add() does, with an outcome that refers to an object."""
+        """Like add(), but with a result that contains a reference."""
         return [zray.put(self.add(who, number))]
 
     def all(self) -> list[Row]:
@@ -55,7 +53,7 @@ class Log:
 
 
 def call(log: Any, who: str, numbers: range) -> list[int]:
-    """Add rows, most of them by calls that are under way together; returns their positions."""
+    """Append rows, mostly with pipelined calls, and return their positions."""
     refs = []
     for number in numbers:
         if number % 10 == 3:
@@ -70,13 +68,13 @@ def call(log: Any, who: str, numbers: range) -> list[int]:
 
 @zray.remote(max_retries=-1, num_cpus=0)
 def task(log: Any, who: str, count: int, folder: str) -> list[int]:
-    """Call from a task, which says where it runs."""
+    """Append rows from a task, which first records its pid."""
     Path(folder, who).write_text(str(os.getpid()))
     return call(log, who, range(count))
 
 
 class Relay:
-    """Calls from an actor with a journal, and remembers what it was answered."""
+    """A journaled actor that appends rows and remembers the replies."""
 
     def __init__(self, log: Any) -> None:
         self.log = log
@@ -98,10 +96,10 @@ class Round:
     """One log and its callers.
 
     Args:
-        seed: of what happens when.
-        seconds: for which callers come.
-        recovery: of the actors.
-        isolation: of them.
+        seed: seeds the workload and the kills.
+        seconds: the duration of the round.
+        recovery: the actors' recovery option.
+        isolation: the actors' isolation option.
     """
 
     def __init__(
@@ -116,7 +114,7 @@ class Round:
         self.replies: dict[str, list[int]] = {"driver": [], "relay": []}
 
     def run(self) -> None:
-        """Let callers call and die."""
+        """Run the callers, and kill processes at random."""
         end = time.monotonic() + self._seconds
         tasks = 0
         with tempfile.TemporaryDirectory(prefix="zrt") as folder:
@@ -129,7 +127,7 @@ class Round:
                 own = self.replies["driver"]
                 own += call(self.log, "driver", range(len(own), len(own) + count))
                 for _ in range(self._random.randrange(3)):
-                    time.sleep(self._random.random() * PAUSE_S)  # When it dies is chance.
+                    time.sleep(self._random.random() * PAUSE_S)  # Randomizes the time of the kill.
                     self._kill(names, folder)
                 self.replies.update(zip(names, zray.get(refs, timeout=GET_S), strict=True))
                 zray.get(forwarded, timeout=GET_S)
@@ -148,7 +146,7 @@ class Round:
                 self.kills[victim] += 1
 
     def faults(self) -> Iterator[str]:
-        """Yield what is not as it was promised."""
+        """Yield a description of each violation."""
         rows = zray.get(self.log.all.remote(), timeout=GET_S)
         for who, positions in self.replies.items():
             numbers = [number for caller, number in rows if caller == who]
@@ -161,7 +159,7 @@ class Round:
 
 
 def main() -> int:
-    """Run rounds until one is wrong."""
+    """Run rounds until one fails."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", default="0-4", help="first-last")
     parser.add_argument("--seconds", type=float, default=10.0)
@@ -169,7 +167,8 @@ def main() -> int:
     given = parser.parse_args()
     first, _to, last = given.seeds.partition("-")
     isolation = "shared" if given.shared else "process"
-    with zray.init(num_cpus=1 if given.shared else 3):  # So many workers would share them.
+    # With one CPU, shared actors use one worker.
+    with zray.init(num_cpus=1 if given.shared else 3):
         for seed in range(int(first), int(last or first) + 1):
             recovery = ("replay", "state")[seed % 2]
             made = Round(seed, seconds=given.seconds, recovery=recovery, isolation=isolation)

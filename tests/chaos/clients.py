@@ -1,10 +1,9 @@
-"""Clients of the key-value table, who write down what they ask and what they are told.
+"""Key-value clients that record their operations for the linearizability check.
 
-What    ``python -m tests.chaos.clients DIRECTORY FILE SEED`` asks the node of a directory, from
-        several threads, until its standard input ends. Each line of the file is an operation of
-        tests/history.py. All clients use the same few keys, others in each window of some seconds.
-        Where their node is gone they connect again until somebody is there.
-Never   takes an error for an answer: such a call may have happened.
+``python -m tests.chaos.clients DIRECTORY FILE SEED`` uses the node in DIRECTORY from several
+threads until stdin closes, and reconnects if the node dies. Each line of FILE is an operation of
+tests/history.py. All clients share a few keys, which change with each time window. A failed
+operation is recorded as unanswered, because it may have taken effect.
 """
 
 from __future__ import annotations
@@ -30,12 +29,12 @@ AGAIN_S = 0.1
 
 
 def window_of(operation: Operation) -> int:
-    """Return in which window a call was made."""
+    """Return the time window in which an operation started."""
     return int(operation.key.partition(".")[0])
 
 
 def read(lines: list[bytes]) -> list[Operation]:
-    """Return the operations in some lines of a file."""
+    """Parse the operations in lines of a history file."""
     rows = [json.loads(line) for line in lines]
     return [
         Operation(client, name, key, tuple(arguments), begin, inf if end is None else end, result)
@@ -44,12 +43,12 @@ def read(lines: list[bytes]) -> list[Operation]:
 
 
 class Client:
-    """One thread.
+    """One client thread.
 
     Args:
-        name: of the client, which no other one has.
-        file: where its operations go.
-        pause_s: how long it waits between two calls, on average.
+        name: the client's unique name.
+        file: the history file.
+        pause_s: the mean time between operations.
     """
 
     def __init__(self, name: str, file: TextIO, pause_s: float) -> None:
@@ -58,13 +57,13 @@ class Client:
         self._numbers = count()
 
     def run(self, is_over: threading.Event) -> None:
-        """Ask until it is over, or the node is lost."""
+        """Issue operations until the run ends or the node is lost."""
         while not is_over.wait(self._luck.expovariate(1 / self._pause_s)):
             if not self._ask():
                 is_over.set()
 
     def _ask(self) -> bool:
-        """Make one call; returns whether there is still somebody to ask."""
+        """Issue one operation, and return whether the node is still reachable."""
         begin = time.monotonic()
         key = f"{int(begin / WINDOW_S)}.{self._luck.randrange(KEYS)}"
         name = self._luck.choice(("put", "put", "add", "add", "get", "get", "get", "delete"))
@@ -74,7 +73,7 @@ class Client:
             result = self._result(name, key, *arguments)
             end = time.monotonic()
         except GcsError:
-            pass  # Its node is there, and the GCS was not in time.
+            pass  # The node is alive, but the GCS timed out.
         except ClusterError:
             is_there = False
         row = [self.name, name, key, arguments, begin, end, result]
@@ -92,7 +91,7 @@ class Client:
 
 
 def main() -> None:
-    """Run some clients of one node, again and again."""
+    """Run several clients against one node, and reconnect when necessary."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("directory")
     parser.add_argument("file")

@@ -1,10 +1,8 @@
-"""An hour of faults under a program that has a result, which must be that of a calm run.
+"""Runs a program under faults for an hour, and compares its output with a fault-free run.
 
-What    The rounds of tests/chaos/voters.py with the program of tests/chaos/laps.py beside them.
-        When the time is over the same program runs as many laps on three new machines to which
-        nothing happens, and each line must be the same.
-        ``python -m tests.chaos.hour --seconds 3600`` is the run whose numbers are in the docs.
-Never   compares how long something took.
+The program of laps.py runs during the fault rounds of voters.py. It then runs the same number of
+laps on three fresh nodes without faults, and every line must match. The figures in the docs come
+from ``python -m tests.chaos.hour --seconds 3600``.
 """
 
 from __future__ import annotations
@@ -23,16 +21,16 @@ from tests.chaos.machines import Machines
 from tests.chaos.voters import Voters
 
 LAP_S = 180.0
-"""A lap takes no longer, whatever happens."""
+"""The time limit of one lap, even during faults."""
 
 
 class Laps:
-    """The program, as it runs on some machines.
+    """The program of laps.py, running in a subprocess.
 
     Args:
-        machines: that it is to use.
-        path: where its lines go.
-        options: of the program.
+        machines: the cluster to run on.
+        path: the file for its output.
+        options: its command-line options.
     """
 
     def __init__(self, machines: Machines, path: Path, *options: str) -> None:
@@ -44,11 +42,11 @@ class Laps:
         self._length, self._at = 0, time.monotonic()
 
     def lines(self) -> list[dict[str, Any]]:
-        """Return what each lap has come to."""
+        """Return the result of each finished lap."""
         return [json.loads(line) for line in self._path.read_text().splitlines()]
 
     def check(self) -> None:
-        """Raise AssertionError where it has failed, or stands still."""
+        """Raise AssertionError if the program has failed or stalled."""
         assert not self._program.poll(), "the program has failed"
         now, length = time.monotonic(), len(self.lines())
         if length > self._length:
@@ -56,7 +54,7 @@ class Laps:
         assert now - self._at < LAP_S, f"lap {length} does not end"
 
     def finish(self) -> list[dict[str, Any]]:
-        """Wait for its end; returns its lines."""
+        """Wait for the program to exit, and return its results."""
         while self._program.poll() is None:
             self.check()
             try:
@@ -67,13 +65,12 @@ class Laps:
         return self.lines()
 
     def kill(self) -> None:
-        """End it as it is."""
         self._program.kill()
         self._program.wait()
 
 
 def faulty(given: argparse.Namespace, path: Path, folder: Path) -> list[dict[str, Any]]:
-    """Return the lines of the program while things befall its machines."""
+    """Run the program during faults, and return its results."""
     voters = Voters(given.seed, folder, pause_s=given.pause)
     laps = Laps(
         voters.machines, path, "--seconds", str(given.seconds), "--pause", str(given.lap_pause)
@@ -95,7 +92,7 @@ def faulty(given: argparse.Namespace, path: Path, folder: Path) -> list[dict[str
 
 
 def calm(length: int, path: Path, folder: Path) -> list[dict[str, Any]]:
-    """Return so many lines of the program while nothing happens."""
+    """Run `length` laps without faults, and return the results."""
     machines = Machines(folder)
     laps = Laps(machines, path, "--laps", str(length))
     try:
@@ -106,7 +103,7 @@ def calm(length: int, path: Path, folder: Path) -> list[dict[str, Any]]:
 
 
 def main() -> int:
-    """Run both, and compare."""
+    """Run with and without faults, and compare the results."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=3600.0)
     parser.add_argument("--seed", type=int, default=1)

@@ -1,10 +1,10 @@
-"""A program whose result does not depend on which machines die under it.
+"""A deterministic program whose output must not depend on node failures.
 
-What    ``python -m tests.chaos.laps ADDRESS --keys FOLDER --laps N`` goes round and round: tasks
-        and the program itself call actors with journals, some of which were made on other nodes;
-        arrays are made from arrays that were made long ago; each lap writes a key. After each lap
-        it prints what came of it, and a sum of all laps before: always the same of the same lap.
-Never   makes what the guarantees except: a value that only one node has and nobody can make again.
+In each lap, the driver and its tasks call journaled actors, some of which other nodes own. Tasks
+derive arrays from much older ones, and the driver writes a key. Each lap prints its results and a
+running digest. The program relies only on state that zray guarantees to recover.
+
+Run it with ``python -m tests.chaos.laps ADDRESS --keys DIRECTORY --laps N``.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ from zray.util import kv
 GET_S = 120.0
 ARRAY_ITEMS = 100_000
 CHAIN = 8
-"""So many arrays are made one from the other."""
+"""The length of each chain of derived arrays."""
 TASKS = 3
 CALLS = 12
 LOG_CHARACTERS = 6000
 
 
 class _Account:
-    """Adds up what it is told, and looks that no call of a caller is missing or comes twice."""
+    """Sums amounts, and asserts that no caller's call is missing or repeated."""
 
     def __init__(self) -> None:
         self.total = 0
@@ -53,7 +53,7 @@ class _Account:
 
 @zray.remote(num_cpus=0)
 def _opened(options: dict[str, Any]) -> Any:
-    """Make an account from wherever this runs, so that its home is there."""
+    """Create an account from a task, so that the task's node owns it."""
     account = Account.options(**options).remote()
     zray.get(account.read.remote())
     return account
@@ -87,11 +87,10 @@ def _sum_of(array: Any) -> int:
 
 @zray.remote(num_cpus=0.1, max_retries=-1)
 def _submitted(step: int) -> list[Any]:
-    """Submit from a task, whose node has then made the references."""
+    """Submit nested tasks, so that this task's node owns the results."""
     refs = [grown.remote(begun.remote(), step + each) for each in range(2)]
-    zray.wait(
-        refs, num_returns=len(refs)
-    )  # Until its argument is there a task is known here alone.
+    # Only this worker knows of a task that still waits for its argument.
+    zray.wait(refs, num_returns=len(refs))
     return refs
 
 
@@ -105,7 +104,7 @@ submitted: Any = _submitted
 
 
 class Program:
-    """What it has from one lap to the next."""
+    """The state that is carried from one lap to the next."""
 
     def __init__(self) -> None:
         lasting = [{"recovery": each, "survives": "node"} for each in ("replay", "state")]
@@ -115,7 +114,7 @@ class Program:
         self.digest = b""
 
     def lap(self, number: int) -> dict[str, Any]:
-        """Go round once; returns what came of it."""
+        """Run one lap, and return its results."""
         first = number * CALLS
         found: dict[str, Any] = {"lap": number}
         paid = [pay.remote(self.accounts, f"task {each}", first) for each in range(TASKS)]
@@ -140,7 +139,7 @@ class Program:
         return {**found, "all": self.digest.hex()[:16]}
 
     def _brief(self, number: int) -> int:
-        """Use an actor whose journal is lost with its node: a program begins anew with another."""
+        """Use an actor that dies with its node, and start over with a new one if it does."""
         while True:
             account = Account.options(recovery="replay").remote()
             calls = [account.add.remote("program", each, number) for each in range(CALLS)]
@@ -163,7 +162,8 @@ def main() -> None:
     end = time.monotonic() + given.seconds
     with (
         zray.init(given.address, keys=given.keys, log_to_driver=False),
-        # Its own node's, which ends with it; open, it can be read even then.
+        # The log of the driver's own node is deleted with that node, but an open file stays
+        # readable.
         Path(probes.node_directory(), "node.log").open() as log,
     ):
         try:

@@ -1,8 +1,7 @@
-"""A driver under load: tasks, nested tasks, actors, large objects, generators, maps, at random.
+"""A driver that runs a random mix of tasks, actors, large objects, generators and maps.
 
-What    Runs ``python -m tests.chaos.load SEED SECONDS`` as a driver of the node ZRAY_ADDRESS names.
-        Every get must end within its limit, in the right value or in a typed error.
-Never   counts on anything to survive.
+``python -m tests.chaos.load SEED SECONDS`` connects to the node in ZRAY_ADDRESS. Every get must
+return the correct value or a typed error within its timeout.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from zray.errors import GetTimeoutError, InternalError, NodeDiedError, ZrayError
 GET_TIMEOUT_S = 40.0
 LARGE_BYTES = 400_000
 WORK_S = 0.003
-"""How long a task takes that is to be caught in the act."""
+"""The duration of a task that a kill should be able to hit."""
 
 
 @zray.remote
@@ -68,7 +67,7 @@ def fragile(x):
 
 
 class Plain:
-    """What both kinds of actors do."""
+    """The class of both the plain and the restarting actor."""
 
     def __init__(self):
         self.last = 0
@@ -90,14 +89,14 @@ Restarting: Any = zray.remote(max_restarts=-1, max_task_retries=-1)(Plain)
 
 
 class Load:
-    """One driver's random work."""
+    """One driver's random workload."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
         self.outcomes: Counter[str] = Counter()
 
     def expect(self, ref: Any, right: Any) -> None:
-        """Get one ref: right(value) must hold, or its error be a typed one."""
+        """Get a reference. Either right(value) must hold, or the error must be a typed one."""
         try:
             value = zray.get(ref, timeout=GET_TIMEOUT_S)
         except (GetTimeoutError, InternalError, NodeDiedError):
@@ -124,13 +123,13 @@ class Load:
         self.expect(refs, lambda values: values == [i * i for i in range(1000)])
 
     def nesting(self) -> None:
-        """Tasks that wait for tasks."""
+        """Run tasks that wait for other tasks."""
         refs = [nested.remote(self.random.randrange(4), i) for i in range(6)]
         for i, ref in enumerate(refs):
             self.expect(ref, lambda value, i=i: i <= value < i + 4)
 
     def large(self) -> None:
-        """Objects in shared memory, made by and passed to tasks."""
+        """Pass objects in shared memory to and from tasks."""
         x = self.random.randrange(251)
         mine = zray.put(np.full(LARGE_BYTES, x, "u1"))
         made = [array_of.remote(x) for _ in range(4)]
@@ -139,7 +138,7 @@ class Load:
             self.expect(ref, lambda array: bool((array == x).all()))
 
     def containers(self) -> None:
-        """References inside of results."""
+        """Get references that are nested in results."""
         x = self.random.randrange(251)
 
         def check(found: list[Any]) -> bool:
@@ -150,7 +149,7 @@ class Load:
         self.expect(refs_to.remote(x), check)
 
     def generators(self) -> None:
-        """Generators, read to the end or abandoned."""
+        """Read a generator to its end, or abandon it."""
         count, x = self.random.randrange(1, 20), self.random.randrange(100)
         stream = items.remote(count, x)
         try:
@@ -164,7 +163,7 @@ class Load:
             self.outcomes[type(error).__name__] += 1
 
     def actors(self) -> None:
-        """Actors that die with their worker, and one that comes back."""
+        """Call an actor that dies with its worker, and one that restarts."""
         actor = Mortal.remote()
         back = Restarting.remote()
         refs = [actor.add.remote(i) for i in range(30)]
@@ -177,19 +176,19 @@ class Load:
         self.expect(large, lambda array: bool((array == 7).all()))
 
     def once(self) -> None:
-        """Tasks that may not run again."""
+        """Run tasks without retries."""
         refs = [fragile.remote(i) for i in range(10)]
         for i, ref in enumerate(refs):
             self.expect(ref, lambda value, i=i: value == i)
 
     def forgotten(self) -> None:
-        """Work that nobody waits for."""
+        """Submit tasks, and drop their references."""
         for i in range(10):
             array_of.remote(i)
             nap.remote(i)
 
     def run(self, seconds: float) -> None:
-        """Do a random one of these until the time is over."""
+        """Run random workloads until the time is up."""
         kinds = [
             self.tasks,
             self.map,
@@ -207,7 +206,7 @@ class Load:
 
 
 def main() -> None:
-    """Run one load; exit status 0 where every get ended as it must."""
+    """Run one load. The exit status is 0 if every get was correct."""
     seed, seconds = int(sys.argv[1]), float(sys.argv[2])
     zray.init(log_to_driver=False)
     print("ready", flush=True)

@@ -1,9 +1,6 @@
-"""Three nodes that share the cluster's tables, as machines that lose power, hang and come back.
+"""Three voter nodes, treated as machines that can lose power, hang and restart.
 
-What    Machines starts them by zray-node, each in a directory of its own. A machine is all that
-        runs for its directory: power_off() kills it at once, stand_still() stops it, start() is
-        the command that it always had. kill_gcs() ends one process of it alone.
-Never   touches a process of another directory.
+A machine is the set of processes that use one node directory.
 """
 
 from __future__ import annotations
@@ -30,16 +27,16 @@ ROOT = Path(__file__).parents[2]
 SMALL = ("--json", "--object-store-memory", "128MiB", "--num-cpus", "1")
 START_S = 60.0
 WHOLE_S = 120.0
-"""So long a machine may take to come back, and the others to have it among them."""
+"""The time limit for a machine to restart and rejoin the cluster."""
 
 
 class Machine:
-    """See the module's docstring.
+    """One node and all of its processes.
 
     Args:
-        place: with the folder of all.
-        name: of its directory.
-        options: of the command that starts it.
+        place: the parent of all node directories.
+        name: the name of this node's directory.
+        options: the options of `zray-node start`.
     """
 
     def __init__(self, place: Place, name: str, *options: str) -> None:
@@ -49,27 +46,27 @@ class Machine:
         self.address = ""
 
     def start(self) -> None:
-        """Run its command; returns when it has joined."""
+        """Start the node, and wait until it has joined."""
         command = ("start", "--dir", self.directory, *SMALL, *self._options)
         done = self._place.run(*command, timeout_s=START_S)
         assert done.returncode == 0, f"{self.name} does not start: {done.stdout}{done.stderr}"
         self.address = str(json.loads(done.stdout)["address"])
 
     def power_off(self) -> None:
-        """Kill all that it runs."""
-        self._signal(signal.SIGSTOP)  # Else some would see others die.
+        """Kill all of the machine's processes."""
+        self._signal(signal.SIGSTOP)  # Stop all first, so that none sees another die.
         self._signal(signal.SIGKILL)
 
     def stand_still(self) -> None:
-        """Stop all that it runs."""
+        """Pause all of the machine's processes."""
         self._signal(signal.SIGSTOP)
 
     def go_on(self) -> None:
-        """Let it run again."""
+        """Resume all of the machine's processes."""
         self._signal(signal.SIGCONT)
 
     def kill_gcs(self) -> None:
-        """Kill the process that has the tables."""
+        """Kill only the GCS process."""
         with contextlib.suppress(ProcessLookupError):
             os.kill(gcs_pid(self.directory), signal.SIGKILL)
 
@@ -79,13 +76,13 @@ class Machine:
                 process.send_signal(number)
 
     def roles(self) -> dict[str, str]:
-        """Return who shares the tables, by address; nothing while nobody answers."""
+        """Return each GCS member's role by address, or {} if the node does not answer."""
         with contextlib.suppress(ClusterError):
             return {row["address"]: row["role"] for row in probes.voters(self.directory)}
         return {}
 
     def status(self) -> dict[str, Any]:
-        """Return what its node says of itself; nothing while it does not answer."""
+        """Return the node's status, or {} if it does not answer."""
         with contextlib.suppress(ClusterError):
             found: dict[str, Any] = ask("status", address=self.directory)
             return found
@@ -93,7 +90,7 @@ class Machine:
 
 
 class Machines:
-    """All three, the first of which has begun the cluster."""
+    """A cluster of three machines, of which the first starts as the head."""
 
     def __init__(self, folder: Path) -> None:
         self.place = Place(folder)
@@ -109,12 +106,12 @@ class Machines:
         self.await_whole()
 
     def run(self, module: str, *arguments: str, out: Any = None) -> subprocess.Popen[bytes]:
-        """Start a program of these tests beside the machines.
+        """Start a test program in a subprocess.
 
         Args:
-            module: its name.
-            arguments: of its command.
-            out: a file for what it prints.
+            module: the program's module name.
+            arguments: its command-line arguments.
+            out: the file for its stdout.
         """
         command = [sys.executable, "-m", module, *arguments]
         env = {**self.place.env, "PYTHONPATH": str(ROOT)}
@@ -122,11 +119,11 @@ class Machines:
 
     @property
     def keys(self) -> str:
-        """Folder of the cluster's keys."""
+        """The directory of the cluster's keys."""
         return str(self.place.folder / ".zray" / "cluster")
 
     def leader(self) -> Machine | None:
-        """Return which one leads, as any of them knows."""
+        """Return the leader according to any machine that knows one."""
         for one in self.all:
             roles = one.roles()
             for each in self.all:
@@ -135,7 +132,7 @@ class Machines:
         return None
 
     def is_whole(self) -> bool:
-        """Return whether all vote, all know each other, and each has a successor."""
+        """Return whether every machine sees three voters and has a successor."""
         roles = [sorted(one.roles().values()) for one in self.all]
         if roles != [["leader", "voter", "voter"]] * len(self.all):
             return False
@@ -143,11 +140,11 @@ class Machines:
         return all(each.get("successor") for each in seen)
 
     def await_whole(self) -> None:
-        """Wait until it is."""
+        """Wait until the cluster has fully recovered."""
         wait_until(self.is_whole, WHOLE_S, what="three voters", interval_s=0.05)
 
     def close(self) -> None:
-        """End them, however they are."""
+        """Stop all machines, including paused ones."""
         for one in self.all:
             one.go_on()
         self.place.close()

@@ -1,9 +1,8 @@
-"""Rounds of random death: a node that stays, a driver under load, kill -9 at a random moment.
+"""Kills workers and drivers of a persistent node at random, and checks for leaks.
 
-What    Each round runs one driver (tests/chaos/load.py), kills workers, and in every third round
-        the driver itself; then the node must be as it was: no process, descriptor, file, object,
-        byte of shared memory or queued task is left, and the driver must have ended well.
-Never   looks at processes of other nodes.
+Each round runs the driver of load.py and kills workers. Every third round also kills the driver.
+Afterwards no process, descriptor, file, object, shared memory or queued task may remain, and a
+driver that was not killed must have succeeded.
 """
 
 from __future__ import annotations
@@ -47,7 +46,7 @@ class Chaos:
         report = self.place.start("--num-cpus", str(NUM_CPUS), "--object-store-memory", "128MiB")
         self.process = psutil.Process(report["pid"])
         self.kills = 0
-        # The first driver warms everything up, so that what is left later is a leak.
+        # The first driver warms the node up, so that any later growth is a leak.
         self._drive(0, kill=0, kill_driver=False)
         try:
             wait_until(self._settled, SETTLE_TIMEOUT_S)
@@ -57,7 +56,7 @@ class Chaos:
         self.descriptors = open_descriptors(self.process.pid)
 
     def close(self) -> None:
-        """End the node and remove its folder."""
+        """Stop the node, and remove its directory."""
         self.process.terminate()
         self.place.await_no_process()
         self.folder.cleanup()
@@ -65,7 +64,7 @@ class Chaos:
     # -- one round -------------------------------------------------------------------------------
 
     def round(self, number: int) -> str:
-        """Run one round; returns a line about it. Raises AssertionError where something is off."""
+        """Run one round, and return a summary line. Raises AssertionError on failure."""
         kill_driver = number % 3 == 2
         report = self._drive(
             self.random.randrange(1 << 30),
@@ -133,7 +132,7 @@ class Chaos:
                 return [child.pid for child in zygote.children()]
         return []
 
-    # -- what is left ----------------------------------------------------------------------------
+    # -- leak checks -----------------------------------------------------------------------------
 
     def _status(self) -> dict[str, Any]:
         status: dict[str, Any] = ask("status", address=self.directory)
@@ -178,7 +177,7 @@ class Chaos:
         )
 
     def _difference(self) -> dict[str, Any]:
-        """Return what differs from the beginning; a worker more or less has its own share."""
+        """Return the differences from the baseline, with an allowance for each extra worker."""
         before, now = self.baseline, self._traces()
         more = now["processes"] - before["processes"]
         allowed = {"files": FILES_OF_A_WORKER, "descriptors": DESCRIPTORS_OF_A_WORKER}

@@ -1,7 +1,6 @@
-"""No call of an actor with a journal is lost or runs twice, whoever dies.
+"""Tests that random kills neither lose nor repeat a call to a journaled actor.
 
-What    A few seconds here; ``python -m tests.chaos.callers`` for the long run.
-Never   hides a seed: a failure names it.
+For a long run, use ``python -m tests.chaos.callers``.
 """
 
 import pytest
@@ -17,7 +16,7 @@ SECONDS = 4.0
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("recovery", ["replay", "state"])
 @pytest.mark.parametrize("isolation", ["process", "shared"])
-def test_each_reply_is_where_its_row_lies(no_leaks, seed, recovery, isolation):
+def test_each_reply_matches_the_position_of_its_row(no_leaks, seed, recovery, isolation):
     with zray.init(num_cpus=3 if isolation == "process" else 1):  # One worker for both actors.
         seed = seed if seed is not None else 1
         made = Round(seed, seconds=SECONDS, recovery=recovery, isolation=isolation)

@@ -1,7 +1,6 @@
-"""Kill -9 at random points under load, and nothing is left behind.
+"""Tests that random kills under load cause no leaks and no hangs.
 
-What    8 rounds here; ``python -m tests.chaos.rounds --rounds 200`` for the long run.
-Never   hides a seed: a failure names it.
+For a long run, use ``python -m tests.chaos.rounds --rounds 200``.
 """
 
 import pytest
@@ -14,7 +13,7 @@ ROUNDS = 8
 @pytest.mark.chaos
 @pytest.mark.slow
 @pytest.mark.timeout(150)
-def test_random_deaths_leave_no_trace_and_no_get_hangs(no_leaks, seed):
+def test_random_kills_leak_nothing_and_no_get_hangs(no_leaks, seed):
     chaos = Chaos(seed if seed is not None else 1)
     try:
         for number in range(ROUNDS):

@@ -1,7 +1,6 @@
-"""Three machines share the cluster's tables, and the leader's is switched off under its clients.
+"""Tests that the key-value store stays linearizable while GCS voters fail.
 
-What    Two rounds here; ``python -m tests.chaos.voters --seconds 600`` for the long run.
-Never   hides a seed: a failure names it.
+For a long run, use ``python -m tests.chaos.voters --seconds 600``.
 """
 
 from __future__ import annotations
@@ -15,13 +14,13 @@ from tests.chaos.voters import Voters
 from tests.leaks import Snapshot
 
 ROUNDS = 2
-"""Of seed 1: the leader's machine is switched off, then another leader's process is killed."""
+"""With seed 1, the leader's machine loses power, and then the next leader's process is killed."""
 
 
 @pytest.mark.chaos
 @pytest.mark.slow
 @pytest.mark.timeout(150)
-def test_what_clients_of_three_voters_see_has_an_order(
+def test_the_history_of_clients_of_three_voters_is_linearizable(
     run_folder: Path, no_leaks: Snapshot, seed: int | None
 ) -> None:
     with tempfile.TemporaryDirectory(prefix="v", dir=run_folder) as folder:

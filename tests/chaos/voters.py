@@ -1,11 +1,9 @@
-"""Rounds of faults under three voters, with clients whose history must have an order.
+"""Injects faults into three GCS voters, and checks the clients' history for linearizability.
 
-What    Each round one machine is switched off, stands still for longer than a lease, or loses its
-        GCS process; the leader is the victim half of the time. Clients on all three write, read,
-        add and delete the same keys meanwhile. What they saw is judged by tests/history.py, and how
-        long those of the other machines had to wait is told.
-        ``python -m tests.chaos.voters --seconds 600 --seed 1`` for the long run.
-Never   takes a second machine while one is not back: a majority is what is promised for.
+In each round one machine loses power, is paused for longer than a lease, or loses its GCS process.
+The leader is the preferred victim, and the cluster recovers fully between rounds, so a quorum
+always exists. Clients on all three machines use the same keys, and tests/history.py checks their
+history. For a long run, use ``python -m tests.chaos.voters --seconds 600 --seed 1``.
 """
 
 from __future__ import annotations
@@ -32,7 +30,7 @@ KINDS = ("off", "off", "still", "gcs")
 
 
 class Histories:
-    """What all clients have written down, judged window by window."""
+    """The histories of all clients, checked one time window at a time."""
 
     def __init__(self) -> None:
         self._files: dict[Path, int] = {}
@@ -40,17 +38,17 @@ class Histories:
         self._reached: dict[str, float] = {}
         self.counts: Counter[str] = Counter()
         self.recent: list[Operation] = []
-        """Since the last look at them."""
+        """The operations since the last latency report."""
 
     def add(self, path: Path) -> None:
-        """Follow one more file."""
+        """Follow another history file."""
         self._files[path] = 0
 
     def judge(self, *, is_over: bool = False) -> None:
-        """Look at every window that all clients have left; raises AssertionError where it is wrong.
+        """Check each window that all clients have finished. Raises AssertionError on a violation.
 
         Args:
-            is_over: nobody writes any more.
+            is_over: whether the clients have stopped, so that all windows are complete.
         """
         for path, at in self._files.items():
             lines = _lines_since(path, at)
@@ -68,7 +66,7 @@ class Histories:
 
 
 def _lines_since(path: Path, at: int) -> list[bytes]:
-    """Return the whole lines behind a place of a file that grows."""
+    """Return the complete lines of a growing file after an offset."""
     if not path.exists():
         return []
     with path.open("rb") as file:
@@ -77,7 +75,7 @@ def _lines_since(path: Path, at: int) -> list[bytes]:
 
 
 class Voters:
-    """Three machines, their clients, and what befalls them."""
+    """Three machines, their clients, and the fault injector."""
 
     def __init__(self, seed: int, folder: Path, *, pause_s: float, threads: int = 2) -> None:
         self.luck = random.Random(seed)
@@ -85,7 +83,7 @@ class Voters:
         self.histories = Histories()
         self.faults: Counter[str] = Counter()
         self.waits_s: list[float] = []
-        """The longest one of each round."""
+        """The longest client latency of each round."""
         self._clients: list[subprocess.Popen[bytes]] = []
         for one in self.machines.all:
             path = folder / f"{one.name}.history"
@@ -95,7 +93,7 @@ class Voters:
             self._clients.append(self.machines.run("tests.chaos.clients", *what, *pace))
 
     def round(self) -> str:
-        """Let one thing happen; returns a line about it."""
+        """Inject one fault, wait for recovery, and return a summary line."""
         victim = self.luck.choice(self.machines.all)
         leader = self.machines.leader()
         if leader is not None and self.luck.random() < 0.5:
@@ -126,7 +124,7 @@ class Voters:
             victim.start()
 
     def _longest(self, victim: Machine, began: float) -> float:
-        """Return the longest wait of a client of another machine since then."""
+        """Return the longest latency since `began` among the clients on the other machines."""
         recent, self.histories.recent = self.histories.recent, []
         others = [
             one.end - one.begin
@@ -136,7 +134,7 @@ class Voters:
         return max(others, default=0.0)
 
     def summary(self) -> str:
-        """Return what has happened, in numbers."""
+        """Return the statistics of the run."""
         counts = self.histories.counts
         answered = sum(counts.values()) - counts["unanswered"]
         middle = statistics.median(self.waits_s or [0.0])
@@ -147,7 +145,7 @@ class Voters:
         )
 
     def close(self) -> None:
-        """End all; what clients have written is judged to its end."""
+        """Stop the clients and the machines."""
         for one in self._clients:
             assert one.stdin is not None
             one.stdin.close()
@@ -157,7 +155,7 @@ class Voters:
 
 
 def main() -> int:
-    """Run rounds until the time is over."""
+    """Run rounds until the time is up."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=60.0)
     parser.add_argument("--seed", type=int, default=1)

@@ -1,9 +1,4 @@
-"""The clients of docs/how-to/any-language.md, as they stand there.
-
-What    CLIENTS: by its heading on the page, each client's program, the commands that build and run
-        it, and what it prints. lacking() is for what this machine has not installed.
-Never   installs anything.
-"""
+"""Extracts, builds and runs the example clients of docs/how-to/any-language.md."""
 
 from __future__ import annotations
 
@@ -24,22 +19,22 @@ from tests.house.test_readme import BLOCK
 
 PAGE = ROOT / "docs" / "how-to" / "any-language.md"
 ENDPOINT = "tcp://127.0.0.1:7070"
-"""Where the page has the gateway."""
+"""The gateway's endpoint in the page."""
 PACKAGES = Path(__file__).with_name("node_modules")
 RUN_TIMEOUT_S = 30
 
 
 @dataclass(frozen=True)
 class Client:
-    """One client of the page.
+    """One example client.
 
     Args:
-        name: of its file.
-        main: the line that its own calls begin with; what is before it can be used by others.
-        install: what has to be done where it can't be built or run.
-        program: its text.
-        commands: that build and run it.
-        printed: what it prints.
+        name: its file name.
+        main: the text at which the example calls begin. The code before it is reusable.
+        install: the advice to show if the client cannot be built or run.
+        program: its source code.
+        commands: the commands that build and run it.
+        printed: its expected output.
     """
 
     name: str
@@ -50,13 +45,13 @@ class Client:
     printed: str
 
     def build(self, folder: Path, *, endpoint: str, main: str = "", limit_ms: int = 5000) -> None:
-        """Write the program for a gateway elsewhere, and do what comes before it can run.
+        """Write the program with another endpoint, and run its build commands.
 
         Args:
-            folder: where to.
-            endpoint: of the gateway.
-            main: to be run in place of the page's calls.
-            limit_ms: how long a call waits for its answer.
+            folder: the target directory.
+            endpoint: the gateway's endpoint.
+            main: code that replaces the example calls.
+            limit_ms: the timeout of each call.
         """
         text = self.program.replace(ENDPOINT, endpoint).replace("5000", str(limit_ms))
         if main:
@@ -75,7 +70,7 @@ class Client:
 
     @contextmanager
     def running(self, folder: Path, before: str = "true") -> Iterator[subprocess.Popen[str]]:
-        """Run what was built, in the shell that has run ``before``."""
+        """Run the built client in a shell, after the command ``before``."""
         with self._start(f"{before}; exec {self.commands[-1]}", folder) as process:
             try:
                 yield process
@@ -95,7 +90,7 @@ class Client:
 
 
 def lacking(install: str) -> NoReturn:
-    """Skip the test, or fail it on a machine that has to run them all."""
+    """Skip the test because a tool is missing, or fail it in CI."""
     reason = f"this client can't be built or run here: {install}"
     if os.environ.get("CI"):
         pytest.fail(reason)

@@ -1,7 +1,6 @@
-"""Clients in other languages call an actor, and are not misled by answers that come too late.
+"""Tests the example clients of docs/how-to/any-language.md.
 
-What    The programs of docs/how-to/any-language.md, built and run as the page says: against the
-        node, the actor and the gateway that it starts, and against a ROUTER that is late.
+They run against the gateway that the page starts, and against a ROUTER that replies late.
 """
 
 from __future__ import annotations
@@ -31,9 +30,9 @@ pytestmark = pytest.mark.cluster
 
 LINES_MAX = 59
 GUARDED_ENDPOINT = "tcp://10.0.0.7:7070"
-"""Where the page has the gateway that asks for keys; here it is on loopback as well."""
+"""The page's endpoint for the gateway with keys. The tests replace it with a loopback address."""
 LATE = {
-    # Each calls with 1, 2, 3 … until one is answered, and says how many it has given up.
+    # Each client calls with 1, 2, 3, … until it gets a reply, and prints a line per timeout.
     "C": """
 int main(void) {
     context = zmq_ctx_new();
@@ -72,7 +71,7 @@ while price is None:
 
 @pytest.fixture(scope="module")
 def place(run_folder: Path) -> Iterator[Place]:
-    """Return a folder for what the page starts, with a home of its own."""
+    """Return a Place with its own HOME for the processes that the page starts."""
     made = Place(Path(tempfile.mkdtemp(prefix="c", dir=run_folder)))
     made.env["HOME"] = str(made.folder)
     made.env["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{made.env['PATH']}"
@@ -84,7 +83,7 @@ def place(run_folder: Path) -> Iterator[Place]:
 
 @pytest.fixture(scope="module")
 def endpoint(place: Place) -> str:
-    """Start the node, the actor and the gateway of the page; returns where that is."""
+    """Start the page's node, actor and gateway, and return the gateway's endpoint."""
     (_py, program), (_sh, commands), *_ = BLOCK.findall(PAGE.read_text(encoding="utf-8"))
     place.program(program, "prices.py")
     return started(place, commands, ENDPOINT)
@@ -92,14 +91,14 @@ def endpoint(place: Place) -> str:
 
 @pytest.fixture(scope="module")
 def guarded_endpoint(place: Place, endpoint: str) -> str:
-    """Start the gateway that asks for keys, beside the open one; returns where it is."""
+    """Start a second gateway that requires keys, and return its endpoint."""
     section = PAGE.read_text(encoding="utf-8").partition("\n## Keys\n")[2]
     (_sh, commands), *_ = BLOCK.findall(section)
     return started(place, f"zray-node keygen\n{commands}", GUARDED_ENDPOINT)
 
 
 def started(place: Place, commands: str, endpoint: str) -> str:
-    """Run commands, the last of which is a gateway's and stays; returns where clients find it."""
+    """Run commands, of which the last starts a gateway, and return its endpoint."""
     port = free_port()
     there = f"tcp://127.0.0.1:{port}"
     assert endpoint in commands
@@ -132,7 +131,7 @@ def assert_prints_what_the_page_says(client: Client, folder: Path, before: str =
 
 
 @pytest.mark.parametrize("language", CLIENTS)
-def test_a_client_calls_an_actor_and_prints_what_the_page_says(
+def test_a_client_calls_an_actor_and_prints_the_documented_output(
     language: str, endpoint: str, tmp_path: Path
 ):
     client = CLIENTS[language]
@@ -141,7 +140,7 @@ def test_a_client_calls_an_actor_and_prints_what_the_page_says(
 
 
 @pytest.mark.parametrize("language", CLIENTS)
-def test_a_client_shows_its_key_where_the_gateway_asks_for_one(
+def test_a_client_authenticates_to_a_gateway_that_requires_keys(
     language: str, guarded_endpoint: str, place: Place, tmp_path: Path
 ):
     client = CLIENTS[language]
@@ -150,7 +149,7 @@ def test_a_client_shows_its_key_where_the_gateway_asks_for_one(
     assert_prints_what_the_page_says(client, tmp_path, f"set -a; . {variables}; set +a")
 
 
-def test_a_client_without_a_key_gets_no_answer_where_one_is_asked_for(
+def test_a_client_without_a_key_gets_no_reply_from_a_gateway_that_requires_keys(
     guarded_endpoint: str, tmp_path: Path
 ):
     client = CLIENTS["C"]
@@ -166,9 +165,7 @@ def test_a_client_has_less_than_60_lines(language: str):
 
 
 @pytest.mark.parametrize("language", CLIENTS)
-def test_an_answer_that_is_late_is_not_taken_for_that_of_the_next_call(
-    language: str, tmp_path: Path
-):
+def test_a_late_reply_is_not_mistaken_for_the_reply_to_the_next_call(language: str, tmp_path: Path):
     endpoint = f"tcp://127.0.0.1:{free_port()}"
     client = CLIENTS[language]
     client.build(tmp_path, endpoint=endpoint, main=LATE[language], limit_ms=400)
@@ -178,7 +175,7 @@ def test_an_answer_that_is_late_is_not_taken_for_that_of_the_next_call(
         context.socket(zmq.ROUTER) as router,
     ):
         assert process.stdout is not None
-        assert process.stdout.readline() == "no answer\n"  # There is no gateway.
+        assert process.stdout.readline() == "no answer\n"  # No gateway is running yet.
         router.linger, router.rcvtimeo = 1000, RUN_TIMEOUT_S * 1000
         router.bind(endpoint)
         late, soon = router.recv_multipart(), router.recv_multipart()

@@ -1,7 +1,6 @@
-"""The CartPole demonstration: its mathematics in this process, its program in a real one.
+"""Tests the CartPole demo: its math in this process, and the program in a subprocess.
 
-What    Gradient, advantages, determinism and files first; then runs of it with its options.
-Never   compares times, and never trains to the real target: scripts/demo does that.
+No test trains to the real target; scripts/demo does that.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ MODULES = ("policy", "rollout", "learner", "plot")
 
 @pytest.fixture(scope="module")
 def cartpole() -> SimpleNamespace:
-    """The demonstration's modules."""
+    """Return the demo's modules."""
     return SimpleNamespace(**{name: import_module(f"zray.demo.{name}") for name in MODULES})
 
 
@@ -44,7 +43,7 @@ def environment() -> dict[str, str]:
     return os.environ | {"PYTHONPATH": os.pathsep.join(path)}
 
 
-def test_one_seed_gives_one_policy_and_another_seed_another(cartpole: SimpleNamespace) -> None:
+def test_the_seed_determines_the_initial_policy(cartpole: SimpleNamespace) -> None:
     policy = cartpole.policy
     assert policy.digest(policy.initial_weights(3)) == policy.digest(policy.initial_weights(3))
     assert policy.digest(policy.initial_weights(3)) != policy.digest(policy.initial_weights(4))
@@ -95,12 +94,12 @@ def test_advantages_have_mean_zero_and_reward_the_longer_episode(
     assert short.max() < 0.0 < long[:3].min()
 
 
-def test_episodes_of_one_length_have_no_advantage(cartpole: SimpleNamespace) -> None:
+def test_episodes_of_equal_length_have_no_advantage(cartpole: SimpleNamespace) -> None:
     for advantage in cartpole.learner.advantages([np.ones(5), np.ones(5)]):
         np.testing.assert_array_equal(advantage, np.zeros(5))
 
 
-def test_an_episode_depends_on_its_seed_alone_and_not_on_the_one_before(
+def test_an_episode_depends_only_on_its_seed(
     cartpole: SimpleNamespace,
 ) -> None:
     play, weights = cartpole.rollout.play, cartpole.policy.initial_weights(0)
@@ -176,7 +175,7 @@ def test_program_gives_the_same_curve_on_one_node_and_on_three(tmp_path: Path) -
 
 
 @pytest.mark.cluster
-def test_program_stops_with_0_at_the_target_and_prints_plain_lines_into_a_pipe(
+def test_program_exits_with_0_at_the_target_and_prints_plain_text_to_a_pipe(
     tmp_path: Path,
 ) -> None:
     done = run("--target", "15", "--out", str(tmp_path))
@@ -186,7 +185,7 @@ def test_program_stops_with_0_at_the_target_and_prints_plain_lines_into_a_pipe(
     assert "\x1b" not in done.stdout
 
 
-def test_program_refuses_to_run_on_no_node(tmp_path: Path) -> None:
+def test_program_rejects_zero_nodes(tmp_path: Path) -> None:
     done = run("--nodes", "0", "--out", str(tmp_path / "never"))
     assert done.returncode == 2
     assert "--nodes" in done.stderr
@@ -204,7 +203,7 @@ def test_program_ends_with_130_when_interrupted(tmp_path: Path) -> None:
     ) as program:
         try:
             assert program.stdout is not None
-            # The line of generation 0, after the header: the run is well under way by then.
+            # Wait for the header and for generation 0, so that training has started.
             program.stdout.readline()
             program.stdout.readline()
             program.send_signal(signal.SIGINT)

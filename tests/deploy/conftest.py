@@ -1,8 +1,4 @@
-"""A folder with fake commands for each test of the launchers.
-
-What    The fixture `play`.
-Never   starts a node.
-"""
+"""The fixture that gives each launcher test a directory with fake commands."""
 
 from pathlib import Path
 
@@ -13,5 +9,5 @@ from tests.deploy.fakes import Play, new_play
 
 @pytest.fixture
 def play(tmp_path: Path) -> Play:
-    """Return a play in a folder of its own."""
+    """Return a Play in a new directory."""
     return new_play(tmp_path / "play")

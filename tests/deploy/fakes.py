@@ -1,8 +1,7 @@
-"""Commands of other machines, played on this one: what a launcher calls, and what it finds there.
+"""Fake commands for testing the launchers without other machines or real nodes.
 
-What    A folder of small scripts for PATH, a log that each writes its command line to, and a check
-        of `zray-node` command lines against the real options.
-Never   starts a node, or reaches another machine.
+Each fake is a small script on PATH that logs its command line. check_command_line() validates the
+logged `zray-node` commands against the real options.
 """
 
 from __future__ import annotations
@@ -21,8 +20,8 @@ from zray.cli.commands import app
 DEPLOY = ROOT / "scripts" / "deploy"
 RUN_TIMEOUT_S = 30
 
-# What stands for zray-node notes "HOST zray-node WORD…", plays a node as a file while it runs, and
-# knows a cluster by the number of these files.
+# The fake zray-node logs "HOST zray-node WORD…". It represents each running node by a file, and
+# reports the number of these files as the cluster size.
 NODE = r"""
 me=${HOST:-here}
 printf '%s zray-node %s\n' "$me" "$*" >>"$PLAY/log"
@@ -51,18 +50,18 @@ esac
 
 @dataclass
 class Play:
-    """A folder with fake commands, and what was run of them."""
+    """A directory with fake commands and the log of their invocations."""
 
     folder: Path
 
     def command(self, name: str, body: str) -> None:
-        """Add a command to PATH, in bash."""
+        """Add a bash script to PATH."""
         path = self.folder / "bin" / name
         path.write_text(f"#!/usr/bin/env bash\nset -eu\n{body}", encoding="utf-8")
         path.chmod(0o755)
 
     def environment(self, **more: str) -> dict[str, str]:
-        """Return the variables of a process that finds these commands first."""
+        """Return an environment in which the fake commands come first on PATH."""
         return {
             "PATH": f"{self.folder / 'bin'}{os.pathsep}{os.environ['PATH']}",
             "HOME": str(self.folder / "home"),
@@ -73,7 +72,7 @@ class Play:
         }
 
     def run(self, *command: object, **more: str) -> subprocess.CompletedProcess[str]:
-        """Run a command to its end, whatever its exit code."""
+        """Run a command, without checking its exit code."""
         return subprocess.run(
             [str(word) for word in command],
             env=self.environment(**more),
@@ -86,12 +85,12 @@ class Play:
 
     @property
     def log(self) -> list[str]:
-        """Return the lines that the commands have written, in their order."""
+        """Return the logged command lines in order."""
         path = self.folder / "log"
         return path.read_text(encoding="utf-8").splitlines() if path.exists() else []
 
     def told(self, word: str) -> list[str]:
-        """Return the lines "HOST zray-node WORD…" with this command; of all, where it is ""."""
+        """Return the logged `zray-node WORD…` lines; an empty `word` matches all."""
         return [line for line in self.log if line.partition(" ")[2].startswith(f"zray-node {word}")]
 
     @property
@@ -101,7 +100,7 @@ class Play:
 
 
 def new_play(folder: Path) -> Play:
-    """Make the folder of a play, with zray-node in it."""
+    """Create a Play with the fake zray-node."""
     for name in ("bin", "home", "tmp", "nodes"):
         (folder / name).mkdir(parents=True)
     play = Play(folder)
@@ -110,7 +109,7 @@ def new_play(folder: Path) -> Play:
 
 
 def check_command_line(words: list[str]) -> None:
-    """Raise click's UsageError where the real zray-node has no such command or option."""
+    """Raise click's UsageError if the real zray-node lacks the command or an option."""
     assert words[0] == "zray-node"
     group = typer.main.get_command(app)
     command = group.commands[words[1]]  # type: ignore[attr-defined]
@@ -118,7 +117,7 @@ def check_command_line(words: list[str]) -> None:
 
 
 def check_shell(script: Path) -> None:
-    """Judge a script without running it: bash's own reading, and shellcheck where there is one."""
+    """Check a script with `bash -n`, and with shellcheck if it is installed."""
     said = subprocess.run(["bash", "-n", str(script)], capture_output=True, text=True, check=False)
     assert said.returncode == 0, said.stderr
     if shutil.which("shellcheck"):

@@ -1,8 +1,7 @@
-"""The Kubernetes manifest: what refers to something refers to something that is there.
+"""Checks the Kubernetes manifest for consistency, without a Kubernetes cluster.
 
-What    Names, labels, ports, mounts and probes against each other; the two shell programs in it
-        are run with what stands for zray-node.
-Never   needs Kubernetes.
+Names, labels, ports, mounts and probes must agree. The two embedded shell scripts run against a
+fake zray-node.
 """
 
 from __future__ import annotations
@@ -43,19 +42,19 @@ def objects() -> dict[str, Any]:
 
 @pytest.fixture
 def pod(objects) -> dict[str, Any]:
-    """Return the pod of the StatefulSet."""
+    """Return the StatefulSet's pod spec."""
     template: dict[str, Any] = objects["StatefulSet"]["spec"]["template"]["spec"]
     return template
 
 
 @pytest.fixture
 def node(pod) -> dict[str, Any]:
-    """Return the container with the node."""
+    """Return the container that runs the node."""
     (found,) = pod["containers"]
     return found
 
 
-def test_service_set_and_policy_mean_the_same_pods(objects):
+def test_the_service_the_statefulset_and_the_policy_select_the_same_pods(objects):
     spec = objects["StatefulSet"]["spec"]
     labels = spec["template"]["metadata"]["labels"].items()
     service = objects["Service"]
@@ -77,7 +76,7 @@ def test_service_set_and_policy_mean_the_same_pods(objects):
     assert spec["serviceName"] == service["metadata"]["name"]
 
 
-def test_pods_have_names_before_they_are_ready_and_none_waits_for_another(objects):
+def test_pods_get_dns_names_before_they_are_ready_and_start_in_parallel(objects):
     assert objects["Service"]["spec"]["clusterIP"] == "None"
     assert objects["Service"]["spec"]["publishNotReadyAddresses"] is True
     assert objects["StatefulSet"]["spec"]["podManagementPolicy"] == "Parallel"
@@ -92,7 +91,7 @@ def test_the_ports_of_service_container_and_command_are_the_same(objects, node):
     assert f':{ports["control"]}"' in script, "those that join dial the control port"
 
 
-def test_only_nodes_reach_nodes_on_whatever_port(objects):
+def test_the_network_policy_admits_only_nodes_on_any_port(objects):
     (rule,) = objects["NetworkPolicy"]["spec"]["ingress"]
     assert set(rule) == {"from"}, "the GCS has a port of its own, beside those of the Service"
     assert objects["NetworkPolicy"]["spec"]["policyTypes"] == ["Ingress"]
@@ -107,7 +106,7 @@ def test_every_mount_has_a_volume_and_every_volume_a_mount(objects, pod):
     assert mounts == volumes
 
 
-def test_the_secret_is_the_one_that_the_page_tells_to_make_and_lies_in_no_file(objects, pod):
+def test_the_secret_matches_the_documented_command_and_is_not_in_the_manifest(objects, pod):
     assert "Secret" not in objects
     (secret,) = [each["secret"] for each in pod["volumes"] if "secret" in each]
     made = f"kubectl create secret generic {secret['secretName']} --from-file=keys.json="
@@ -118,7 +117,7 @@ def test_the_secret_is_the_one_that_the_page_tells_to_make_and_lies_in_no_file(o
     assert not [each for each in node["volumeMounts"] if each["name"] in names]
 
 
-def test_all_probes_ask_the_node_that_the_pod_starts(node):
+def test_all_probes_query_the_node_that_the_pod_starts(node):
     directory = _value(shlex.split(node["command"][-1].replace("\\\n", " ")), "--dir")
     for probe in PROBES:
         words = node[probe]["exec"]["command"]
@@ -131,7 +130,7 @@ def test_all_probes_ask_the_node_that_the_pod_starts(node):
     assert alive["periodSeconds"] * alive["failureThreshold"] >= 120
 
 
-def test_a_pod_has_no_more_rights_than_it_needs(pod):
+def test_a_pod_runs_with_least_privilege(pod):
     assert pod["securityContext"]["runAsNonRoot"] is True
     assert pod["automountServiceAccountToken"] is False
     for container in [*pod["initContainers"], *pod["containers"]]:
@@ -139,7 +138,7 @@ def test_a_pod_has_no_more_rights_than_it_needs(pod):
         assert container["securityContext"]["capabilities"] == {"drop": ["ALL"]}
 
 
-def test_variables_that_kubernetes_makes_of_service_names_are_no_settings(pod, node):
+def test_service_link_variables_cannot_become_zray_settings(pod, node):
     assert pod["enableServiceLinks"] is False
     from zray.launch.config import SETTINGS
 
@@ -148,7 +147,7 @@ def test_variables_that_kubernetes_makes_of_service_names_are_no_settings(pod, n
     assert {name.removeprefix("ZRAY_").lower() for name in names} <= set(SETTINGS)
 
 
-def test_the_pod_has_time_to_end_in_order(pod):
+def test_the_pod_has_time_to_shut_down_gracefully(pod):
     from zray.protocol.limits import SHUTDOWN_GRACE_S
 
     assert pod["terminationGracePeriodSeconds"] > 5 * SHUTDOWN_GRACE_S
@@ -182,7 +181,7 @@ def test_the_first_pod_is_the_head_and_the_others_join_it(play, objects, node, n
 
 
 def _copier(pod: dict[str, Any], play: Play) -> tuple[list[str], Path, Path]:
-    """Return the command that copies keys, its source and its target, inside the play."""
+    """Return the key copier's command, source and target, redirected into the Play."""
     (container,) = pod["initContainers"]
     assert container["restartPolicy"] == "Always"
     source, target = play.folder / "secret", play.folder / "run"
@@ -194,7 +193,7 @@ def _copier(pod: dict[str, Any], play: Play) -> tuple[list[str], Path, Path]:
     return [shell, options, script], source, target / "keys"
 
 
-def test_keys_become_such_as_a_node_takes_and_follow_the_secret(play, pod, node):
+def test_the_key_copier_writes_loadable_keys_and_follows_the_secret(play, pod, node):
     command, source, target = _copier(pod, play)
     keys = ClusterKeys.create(str(play.folder / "made"))
     source.mkdir()

@@ -1,9 +1,4 @@
-"""The pages on clusters: what they name exists.
-
-What    Tests, files, constants and messages of docs/explanation/{threat-model,cluster}.md and the
-        how-tos of scripts/deploy are looked for in the tree.
-Never   judges whether what is said of them is true.
-"""
+"""Checks that the files, constants and messages named in the cluster docs exist."""
 
 from __future__ import annotations
 
@@ -31,7 +26,7 @@ def text_of(name: str) -> str:
 
 
 def quoted(text: str) -> set[str]:
-    """Return what stands between single backticks, without code blocks."""
+    """Return the inline code spans of a page."""
     return set(re.findall(r"`([^`\n]+)`", re.sub(r"```.*?```", "", text, flags=re.DOTALL)))
 
 
@@ -48,7 +43,7 @@ def test_every_file_that_a_page_names_exists(page):
     assert lost == []
 
 
-def test_every_bound_that_the_threat_model_names_is_in_the_code():
+def test_every_limit_that_the_threat_model_names_is_in_the_code():
     named = {
         word for word in quoted(text_of("threat-model.md")) if re.fullmatch(r"_?[A-Z_]{8,}", word)
     }
@@ -58,13 +53,13 @@ def test_every_bound_that_the_threat_model_names_is_in_the_code():
     assert lost == []
 
 
-def test_every_message_that_the_map_names_is_in_the_tables_and_it_names_those_of_links():
+def test_the_docs_name_only_existing_messages_and_every_peer_message():
     text = "\n".join(map(text_of, CLUSTER))
     own = {name for name in vars(peer_messages) if name.isupper() and name[0] != "_"}
     own = {name for name in own if type(getattr(peer_messages, name)) is int}
     links = own - {row.name for row in MESSAGES}
     known = own | {row.name for row in MESSAGES}
-    # Constants are quoted, messages are not.
+    # The docs put constants in backticks, but not messages.
     named = set(re.findall(r"\b[A-Z]{2,}(?:_[A-Z]+)+\b", re.sub("`[^`\n]*`", "", text)))
     assert sorted(named - known) == []
     missing = {name for name in links if not re.search(rf"\b{name}\b", text)}

@@ -1,9 +1,4 @@
-"""What all files for launching have in common: they read well, and a page says how to use them.
-
-What    Syntax, the rules that keep a shell script from doing harm, and the links between the
-        scripts and docs/how-to/deploy-*.md.
-Never   runs a script.
-"""
+"""Checks the deployment scripts for syntax errors, unsafe constructs and links to their docs."""
 
 from __future__ import annotations
 
@@ -35,13 +30,13 @@ HARMFUL = {
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_a_script_is_right_as_far_as_bash_and_shellcheck_can_tell(name):
+def test_a_script_passes_bash_and_shellcheck(name):
     check_shell(DEPLOY / name)
     assert os.access(DEPLOY / name, os.X_OK)
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_a_script_stops_at_its_first_error_and_does_nothing_harmful(name):
+def test_a_script_stops_at_its_first_error_and_has_no_unsafe_constructs(name):
     text = (DEPLOY / name).read_text(encoding="utf-8")
     lines = text.splitlines()
     assert lines[0] == "#!/usr/bin/env bash"
@@ -57,7 +52,7 @@ def test_a_script_stops_at_its_first_error_and_does_nothing_harmful(name):
     assert max(map(len, lines)) <= 100
 
 
-def test_every_file_has_a_page_that_names_it_and_names_its_page():
+def test_every_deployment_file_and_its_page_link_to_each_other():
     there = {path.relative_to(DEPLOY).parts[0] for path in walk(DEPLOY)}
     assert there == set(HOW_TO)
     for name, page in HOW_TO.items():
@@ -72,6 +67,6 @@ def _units(folder: Path) -> list[Path]:
     return [path for path in walk(folder) if path.suffix == ".service"]
 
 
-def test_the_list_of_pages_has_these():
+def test_the_how_to_index_lists_the_deployment_pages():
     listed = (ROOT / "docs" / "how-to" / "README.md").read_text(encoding="utf-8")
     assert [page for page in HOW_TO.values() if f"({page})" not in listed] == []

@@ -1,8 +1,4 @@
-"""The Slurm script, with srun and scontrol played on this machine.
-
-What    Order of head, members and driver, exit codes, and that nothing is left in any case.
-Never   needs Slurm.
-"""
+"""Tests the Slurm script against fake srun and scontrol commands."""
 
 from __future__ import annotations
 
@@ -17,7 +13,7 @@ from tests.deploy.fakes import DEPLOY, RUN_TIMEOUT_S, Play, check_command_line
 from tests.waiting import wait_until
 
 SCRIPT = DEPLOY / "slurm.sh"
-# One process a host at once, as the real one.
+# Like the real srun, this starts one process per host in parallel.
 SRUN = r"""
 printf 'srun %s\n' "$*" >>"$PLAY/log"
 hosts=""
@@ -51,14 +47,14 @@ SCONTROL = r"""
 
 @pytest.fixture
 def slurm(play: Play) -> Play:
-    """Return a play with Slurm's commands in it."""
+    """Return a Play with fake Slurm commands."""
     play.command("srun", SRUN)
     play.command("scontrol", SCONTROL)
     return play
 
 
 def job(play: Play, hosts: str, **more: str) -> dict[str, str]:
-    """Return the variables that Slurm gives the script of a job; it runs on the first node."""
+    """Return the environment that Slurm gives a job script, which runs on the first host."""
     return {
         "SLURM_JOB_ID": "70001",
         "SLURM_JOB_NODELIST": hosts,
@@ -82,7 +78,7 @@ def test_the_others_join_the_head_before_the_program_runs_and_all_stop_after_it(
     assert slurm.nodes == []
 
 
-def test_every_node_tells_its_own_name_and_all_have_the_same_ports_and_keys(slurm):
+def test_every_node_advertises_its_own_name_and_uses_the_same_ports_and_keys(slurm):
     slurm.run(SCRIPT, "program.py", **job(slurm, "a1,b2"))
     head, member = (line.split()[3:] for line in slurm.told("start"))
 
@@ -99,7 +95,7 @@ def test_every_node_tells_its_own_name_and_all_have_the_same_ports_and_keys(slur
     assert made.split()[-1] == value(head, "--keys")
 
 
-def test_each_host_gets_one_node_whatever_number_of_tasks_the_job_has(slurm):
+def test_each_host_gets_one_node_regardless_of_the_jobs_task_count(slurm):
     done = slurm.run(SCRIPT, "program.py", **job(slurm, "a1,b2", SLURM_NTASKS="8"))
     assert done.returncode == 0, done.stderr
     assert len(slurm.told("start")) == 2
@@ -107,13 +103,13 @@ def test_each_host_gets_one_node_whatever_number_of_tasks_the_job_has(slurm):
     assert "#SBATCH --ntasks" not in SCRIPT.read_text()
 
 
-def test_one_node_is_a_cluster_too(slurm):
+def test_a_job_with_one_host_works(slurm):
     done = slurm.run(SCRIPT, "program.py", **job(slurm, "a1"))
     assert done.returncode == 0, done.stderr
     assert len(slurm.told("start")) == 1
 
 
-def test_the_jobs_exit_code_is_the_programs(slurm):
+def test_the_job_exits_with_the_programs_exit_code(slurm):
     done = slurm.run(SCRIPT, "program.py", **job(slurm, "a1,b2", PROGRAM="exit 7"))
     assert done.returncode == 7
     assert slurm.nodes == []
@@ -137,7 +133,7 @@ def test_a_node_that_does_not_start_ends_the_job_at_once(slurm):
     assert slurm.nodes == []
 
 
-def test_the_end_of_the_time_limit_ends_the_program_and_the_nodes(slurm):
+def test_sigterm_at_the_time_limit_stops_the_program_and_the_nodes(slurm):
     process = subprocess.Popen(
         [str(SCRIPT), "program.py"],
         env=slurm.environment(**job(slurm, "a1,b2", PROGRAM='touch "$PLAY/runs"; exec sleep 60')),
@@ -156,10 +152,10 @@ def test_the_end_of_the_time_limit_ends_the_program_and_the_nodes(slurm):
     assert slurm.nodes == []
     assert list((slurm.folder / "home").iterdir()) == []
     with pytest.raises(ProcessLookupError):
-        os.killpg(process.pid, 0)  # Nothing of the job's session is left.
+        os.killpg(process.pid, 0)  # No process of the job remains.
 
 
-def test_two_jobs_on_one_host_have_ports_of_their_own(slurm):
+def test_two_jobs_on_one_host_use_different_ports(slurm):
     for number in ("70001", "70002"):
         slurm.run(SCRIPT, "program.py", **job(slurm, "a1") | {"SLURM_JOB_ID": number})
     ports = [word for line in slurm.told("start") for word in line.split() if word.isdigit()]
@@ -167,14 +163,14 @@ def test_two_jobs_on_one_host_have_ports_of_their_own(slurm):
     assert all(1024 < int(port) < 32768 for port in ports)
 
 
-def test_without_a_program_it_says_how_it_is_called(slurm):
+def test_the_script_prints_its_usage_without_a_program(slurm):
     done = slurm.run(SCRIPT)
     assert done.returncode == 2
     assert "sbatch --nodes" in done.stderr
     assert slurm.log == []
 
 
-def test_every_command_line_is_one_that_zray_node_knows(slurm):
+def test_every_command_line_is_valid_for_zray_node(slurm):
     slurm.run(SCRIPT, "program.py", "--epochs", "3", **job(slurm, "a1,b2"))
     for line in slurm.told(""):
         check_command_line(shlex.split(line)[1:])

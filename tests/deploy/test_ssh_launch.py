@@ -1,8 +1,4 @@
-"""The ssh launcher, with ssh and scp that run on this machine what they are given.
-
-What    What a dry run prints is what is run, keys arrive closed to others, failures are named.
-Never   opens a connection.
-"""
+"""Tests the ssh launcher against fake ssh and scp commands that run locally."""
 
 from __future__ import annotations
 
@@ -14,7 +10,7 @@ import pytest
 from tests.deploy.fakes import DEPLOY, Play, check_command_line
 
 SCRIPT = DEPLOY / "ssh-launch"
-# Each host has a home of its own, and a user who lets others read what is made without care.
+# Each fake host has its own home directory and a permissive umask.
 SSH = r"""
 while :; do
   case "$1" in
@@ -58,7 +54,7 @@ h3 --advertise 10.0.0.3
 
 @pytest.fixture
 def fleet(play: Play) -> Play:
-    """Return a play with three hosts."""
+    """Return a Play with three hosts."""
     play.command("ssh", SSH)
     play.command("scp", SCP)
     (play.folder / "home" / "hosts.txt").write_text(HOSTS, encoding="utf-8")
@@ -66,7 +62,7 @@ def fleet(play: Play) -> Play:
 
 
 def commands(play: Play) -> list[str]:
-    """Return what was run of ssh and scp, and of zray-node on this machine."""
+    """Return the logged ssh, scp and local zray-node commands."""
     return [
         line.removeprefix("here ")
         for line in play.log
@@ -101,7 +97,7 @@ def test_a_dry_run_prints_what_up_will_do_and_does_nothing(fleet):
 
 
 @pytest.mark.parametrize("action", ["up", "status", "keys", "down"])
-def test_what_is_run_is_what_the_dry_run_has_printed(fleet, action):
+def test_a_real_run_matches_its_dry_run(fleet, action):
     options = ("--keys", "keys", "--dir", "/var/tmp/a node", "--head-address", "head.internal")
     if action != "up":
         fleet.run(SCRIPT, "up", "hosts.txt", *options)
@@ -124,7 +120,7 @@ def test_up_starts_the_head_before_the_others_and_down_ends_it_last(fleet):
     assert fleet.nodes == []
 
 
-def test_the_words_of_a_host_reach_zray_node_as_they_stand_in_the_file(fleet):
+def test_host_options_reach_zray_node_verbatim(fleet):
     fleet.run(SCRIPT, "up", "hosts.txt")
     (line,) = [line for line in fleet.told("start") if line.startswith("h2 ")]
     assert line.endswith(' --num-cpus 8 --resources {"license":2}')
@@ -140,13 +136,13 @@ def test_the_words_of_a_host_reach_zray_node_as_they_stand_in_the_file(fleet):
     ],
     ids=["Windows", "returns alone", "byte-order mark", "no-break spaces"],
 )
-def test_a_file_of_hosts_means_the_same_however_an_editor_saves_it(fleet, saved):
+def test_the_hosts_file_tolerates_other_line_endings_a_bom_and_no_break_spaces(fleet, saved):
     plain = fleet.run(SCRIPT, "up", "hosts.txt", "--dry-run")
     (fleet.folder / "home" / "hosts.txt").write_bytes(saved)
     assert fleet.run(SCRIPT, "up", "hosts.txt", "--dry-run").stdout == plain.stdout
 
 
-def test_a_file_of_hosts_in_utf_16_is_refused_with_what_to_do(fleet):
+def test_a_hosts_file_in_utf_16_is_rejected_with_advice(fleet):
     (fleet.folder / "home" / "hosts.txt").write_text(HOSTS, encoding="utf-16")
     done = fleet.run(SCRIPT, "up", "hosts.txt")
     assert done.returncode == 2
@@ -154,11 +150,11 @@ def test_a_file_of_hosts_in_utf_16_is_refused_with_what_to_do(fleet):
     assert fleet.log == []
 
 
-def test_keys_arrive_closed_to_others_and_are_replaced_in_one_step(fleet):
+def test_keys_are_copied_with_private_permissions_and_replaced_atomically(fleet):
     assert fleet.run(SCRIPT, "up", "hosts.txt", "--keys", "keys").returncode == 0
     own = fleet.folder / "home" / "keys" / "keys.json"
     own.write_text("rotated", encoding="utf-8")
-    own.chmod(0o640)  # Whatever it is here.
+    own.chmod(0o640)  # The local mode must not matter.
     assert fleet.run(SCRIPT, "keys", "hosts.txt", "--keys", "keys").returncode == 0
     for host in ("h1", "h2", "h3"):
         folder = fleet.folder / "hosts" / host / ".zray" / "cluster"
@@ -169,13 +165,13 @@ def test_keys_arrive_closed_to_others_and_are_replaced_in_one_step(fleet):
     assert len(fleet.told("keygen")) == 1
 
 
-def test_keys_that_are_there_are_used(fleet):
+def test_existing_keys_are_reused(fleet):
     fleet.run("zray-node", "keygen", "--dir", "keys")
     assert fleet.run(SCRIPT, "up", "hosts.txt", "--keys", "keys").returncode == 0
     assert len(fleet.told("keygen")) == 1
 
 
-def test_a_host_that_fails_is_named_and_the_others_are_up(fleet):
+def test_a_failing_host_is_reported_and_the_others_start(fleet):
     path = fleet.folder / "home" / "hosts.txt"
     path.write_text("h1\nh2 --fails\nh3\n", encoding="utf-8")
     done = fleet.run(SCRIPT, "up", "hosts.txt")
@@ -185,7 +181,7 @@ def test_a_host_that_fails_is_named_and_the_others_are_up(fleet):
     assert fleet.nodes == ["h1", "h3"]
 
 
-def test_nobody_joins_where_the_head_does_not_start(fleet):
+def test_no_node_joins_if_the_head_does_not_start(fleet):
     (fleet.folder / "home" / "hosts.txt").write_text("h1 --fails\nh2\n", encoding="utf-8")
     done = fleet.run(SCRIPT, "up", "hosts.txt")
     assert done.returncode == 1
@@ -207,7 +203,7 @@ def test_nobody_joins_where_the_head_does_not_start(fleet):
         (("keys", "hosts.txt", "--keys", "nowhere"), "has no keys.json"),
     ],
 )
-def test_wrong_usage_is_said_and_nothing_is_run(fleet, words, said):
+def test_a_usage_error_is_reported_and_nothing_runs(fleet, words, said):
     home = fleet.folder / "home"
     (home / "empty.txt").write_text("# nobody\n", encoding="utf-8")
     (home / "dash.txt").write_text("-oProxyCommand=reboot\n", encoding="utf-8")
@@ -217,7 +213,7 @@ def test_wrong_usage_is_said_and_nothing_is_run(fleet, words, said):
     assert fleet.log == []
 
 
-def test_every_command_line_is_one_that_zray_node_knows(fleet):
+def test_every_command_line_is_valid_for_zray_node(fleet):
     for action in ("up", "status", "down"):
         fleet.run(SCRIPT, action, "hosts.txt", "--dir", "node")
     lines = fleet.told("")

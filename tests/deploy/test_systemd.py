@@ -1,8 +1,4 @@
-"""The systemd units: right for systemd itself where it is here, and for this release's zray-node.
-
-What    `systemd-analyze verify`; what each unit starts, asks and sets, parsed.
-Never   needs a running systemd, or installs a unit.
-"""
+"""Checks the systemd units with `systemd-analyze verify` and against zray-node's options."""
 
 from __future__ import annotations
 
@@ -25,7 +21,7 @@ Unit = dict[str, list[str]]
 
 
 def read(name: str) -> Unit:
-    """Return the settings of a unit: "Section.Name" to its values, continued lines joined."""
+    """Parse a unit into a map from "Section.Name" to its values."""
     text = (FOLDER / name).read_text(encoding="utf-8").replace("\\\n", " ")
     section = ""
     found: Unit = {}
@@ -40,7 +36,7 @@ def read(name: str) -> Unit:
 
 
 def settings_of(name: str) -> dict[str, str]:
-    """Return the variables of a file of them."""
+    """Return the variables of an environment file, including those that are commented out."""
     lines = (FOLDER / name).read_text(encoding="utf-8").splitlines()
     return dict(
         line.split("=", 1)
@@ -51,13 +47,13 @@ def settings_of(name: str) -> dict[str, str]:
 
 @pytest.fixture(params=UNITS)
 def unit(request: pytest.FixtureRequest) -> Unit:
-    """Return one unit after the other."""
+    """Return each unit in turn."""
     return read(request.param)
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="there is no systemd here")
 @pytest.mark.parametrize("name", UNITS)
-def test_systemd_finds_nothing_to_complain_of(name, tmp_path: Path):
+def test_systemd_analyze_accepts_the_unit(name, tmp_path: Path):
     stand_in = tmp_path / "zray-node"
     stand_in.write_text("#!/bin/sh\n", encoding="utf-8")
     stand_in.chmod(0o755)
@@ -99,7 +95,7 @@ def test_a_unit_is_active_when_its_own_node_answers(unit):
     assert subprocess.run(["sh", "-n", "-c", script], check=False).returncode == 0
 
 
-def test_what_a_unit_needs_lies_in_a_folder_of_its_user_alone(unit):
+def test_a_unit_keeps_its_state_in_a_private_directory(unit):
     (state,) = unit["Service.StateDirectory"]
     assert unit["Service.StateDirectoryMode"] == ["0700"]
     assert unit["Service.UMask"] == ["0077"]
@@ -110,7 +106,7 @@ def test_what_a_unit_needs_lies_in_a_folder_of_its_user_alone(unit):
         assert words[words.index(option) + 1].startswith(f"/var/lib/{state}/")
 
 
-def test_a_unit_is_started_again_and_ended_in_order(unit):
+def test_a_unit_restarts_on_failure_and_stops_gracefully(unit):
     assert unit["Service.Restart"] == ["on-failure"]
     assert unit["Service.KillMode"] == ["mixed"]
     assert unit["Service.OOMPolicy"] == ["continue"]
@@ -118,17 +114,17 @@ def test_a_unit_is_started_again_and_ended_in_order(unit):
     assert unit["Service.LimitCORE"] == ["0"]
 
 
-def test_the_two_exclude_each_other():
+def test_the_two_units_conflict_with_each_other():
     assert read(UNITS[0])["Unit.Conflicts"] == [UNITS[1]]
     assert read(UNITS[1])["Unit.Conflicts"] == [UNITS[0]]
 
 
-def test_only_who_joins_must_be_told_whom():
+def test_only_the_joining_unit_requires_an_environment_file():
     assert read("zray-head.service")["Service.EnvironmentFile"] == ["-/etc/zray/node.env"]
     assert read("zray-node.service")["Service.EnvironmentFile"] == ["/etc/zray/node.env"]
 
 
-def test_all_variables_are_settings_with_good_values(unit):
+def test_all_variables_are_valid_settings(unit):
     set_here = dict(
         pair.split("=", 1) for line in unit["Service.Environment"] for pair in line.split()
     )

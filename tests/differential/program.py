@@ -154,7 +154,7 @@ def make_closure(value):
 
 
 def versions(value, count):
-    """Yield one object again and again, with a write after each yield."""
+    """Yield the same object repeatedly, and write to it after each yield."""
     for _ in range(count):
         yield value
         mutate(value)
@@ -271,7 +271,7 @@ class Step:
         return random_value(self.rng, size, shape)
 
     def stream(self, counts=(3, 30, 200, 1500)):
-        """Return a label and values that are all alike, because fast paths depend on history."""
+        """Return a label and a series of similar values, because fast paths depend on history."""
         size = random_size(self.rng)
         shape = self.rng.choice((*SHAPES, "box", "scalar"))
         count = max(3, min(self.rng.choice(counts), STREAM_BYTES // (size + 1)))
@@ -563,7 +563,7 @@ def sentinels(step):
 
 
 def full_store(step):
-    """Hold more objects than a small store has room for, then read them back."""
+    """Hold more objects than fit into a small store, then read them back."""
     task = step.task(echo)
     sources = step.rng.choices((step.put, task.remote), k=40)
     refs = [source(step.value(step.rng.randint(MIB // 2, 3 * MIB // 2))) for source in sources]

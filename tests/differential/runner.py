@@ -59,7 +59,7 @@ class Case:
 
 
 def run(case):
-    """Return a report of what went wrong, or "" where the cluster behaved like the reference."""
+    """Return a failure report, or "" if the cluster behaved like the reference."""
     expected, crash = _run_program(case, None)
     if crash:
         problems = [f"the reference run failed: {crash}"]

@@ -82,7 +82,7 @@ def mutate(value):
 
 
 def describe(value):
-    """Return short text that differs where types, contents or aliasing inside a value differ."""
+    """Return a short text that reflects a value's types, contents and internal aliasing."""
     text = _describe(value, {})
     return text if len(text) <= _TEXT_MAX else f"{text[:100]}... {_checksum(text.encode())}"
 

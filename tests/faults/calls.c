@@ -1,10 +1,8 @@
-/* Calls to the kernel that fail, or take their time, when a test says so.
+/* An LD_PRELOAD library that makes selected system calls fail or stall. For tests only.
 
-   What    Preloaded into every process that a test starts. The page `FAULTS_PAGE` is shared with
-           the test, which writes there which calls of which process are to fail, and reads how many
-           were looked at. Where nothing is to fail a call costs one look at that page.
-   Caller  tests/faults/injection.py, which builds it and says what the fields mean.
-   Never   is part of the product. */
+   The file in FAULTS_PAGE is a page that is shared with the test. The test writes there which calls
+   of which process should fail, and reads how many calls matched. When no fault is armed, a call
+   costs one read of that page. injection.py builds this library and documents the fields. */
 
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -51,7 +49,7 @@ __attribute__((constructor)) static void begin(void) {
     if (found != MAP_FAILED) page = found;
 }
 
-/* Whether this call is to fail; errno says why. `path` or `file` is what it is about. */
+/* Return whether this call on `path` or `file` should fail, and set errno if so. */
 static int fails(int call, const char *path, int file) {
     if (!page || !(__atomic_load_n(&page->calls, __ATOMIC_ACQUIRE) & call)) return 0;
     if (page->pid && page->pid != getpid()) return 0;
@@ -136,14 +134,14 @@ CALL(FORK, "", -1, pid_t, fork, (void), ())
 CALL(f < 0 ? 0 : MAP, NULL, f, void *, mmap, (void *a, size_t n, int p, int s, int f, off_t o), (a, n, p, s, f, o))
 CALL(f < 0 ? 0 : MAP, NULL, f, void *, mmap64, (void *a, size_t n, int p, int s, int f, off64_t o), (a, n, p, s, f, o))
 
-/* Only another descriptor needs room. */
+/* Only adding a descriptor allocates memory, so other operations never fail. */
 int epoll_ctl(int epoll, int operation, int file, struct epoll_event *event) {
     static int (*real)(int, int, int, struct epoll_event *);
     if (!real) real = (int (*)(int, int, int, struct epoll_event *))dlsym(RTLD_NEXT, "epoll_ctl");
     return operation == EPOLL_CTL_ADD && fails(WATCH, "", -1) ? -1 : real(epoll, operation, file, event);
 }
 
-/* A second number for a file; the other commands pass through as they are. */
+/* Only the commands that duplicate a descriptor can fail; the others pass through. */
 #define CONTROL(name)                                                       \
     int name(int file, int command, ...) {                                  \
         static int (*real)(int, int, void *);                               \
@@ -158,7 +156,7 @@ int epoll_ctl(int epoll, int operation, int file, struct epoll_event *event) {
 CONTROL(fcntl)
 CONTROL(fcntl64)
 
-/* These return their error. */
+/* These functions return the error number instead of setting errno. */
 int pthread_create(pthread_t *t, const pthread_attr_t *a, void *(*f)(void *), void *argument) {
     static int (*real)(pthread_t *, const pthread_attr_t *, void *(*)(void *), void *);
     if (!real) real = (int (*)(pthread_t *, const pthread_attr_t *, void *(*)(void *), void *))

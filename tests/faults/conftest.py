@@ -1,8 +1,4 @@
-"""What tests of faults share: the means to let calls fail.
-
-What    faults: no call fails before the test says so. Nodes that the test starts, by init() or by
-        a command, are reached by it.
-"""
+"""The fixture that injects system call failures into the processes that a test starts."""
 
 from __future__ import annotations
 
@@ -20,7 +16,7 @@ __all__ = ["own_node", "place"]
 def faults(
     run_folder: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> Faults:
-    """Return what lets calls fail in the processes that this test starts."""
+    """Return the fault injector. No call fails until the test asks for it."""
     made = Faults(run_folder, every=request.config.getoption("--every-fault"))
     for name, value in made.env.items():
         monkeypatch.setenv(name, value)

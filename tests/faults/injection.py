@@ -1,16 +1,14 @@
-"""Faults of the outside: calls to the kernel that fail, in processes that a test starts.
+"""Injects system call failures into child processes through an LD_PRELOAD library.
 
-What    Faults makes the environment for such processes; fail() says which of their calls fail from
-        now on, heal() that none does. It reaches what Python code calls and what C code does, LMDB
-        and libzmq among them, at any moment of a process that runs already::
+fail() selects the calls that fail from now on, and heal() ends the failures. A shared page controls
+the library (calls.c), so this works on running processes and on C code such as LMDB and libzmq. The
+test's own process is not affected::
 
-            def test_a_full_disk(faults):
-                with zray.init(num_cpus=1):  # or a process with faults.env
-                    faults.fail("write", "room", error=errno.ENOSPC, under=folder)
-                    ...  # what must hold while the disk is full
-                    faults.heal()
-
-Never   fails a call of the test's own process.
+    def test_a_full_disk(faults):
+        with zray.init(num_cpus=1):  # or a process with faults.env
+            faults.fail("write", "room", error=errno.ENOSPC, under=folder)
+            ...  # assertions while the disk is full
+            faults.heal()
 """
 
 from __future__ import annotations
@@ -44,11 +42,15 @@ CALLS = {
     "wait": 16384,
     "thread": 32768,
 }
-"""Kinds of calls. room: ftruncate, fallocate; name: rename, unlink, mkdir; socket: all that makes
-descriptors but open and accept; send and receive: of sockets; watch: what an epoll is made and told
-by; wait: epoll_wait and poll; map: of files, for without memory of its own Python can't even tell
-that a thread has not started. (libzmq ends its process where accept() finds none left, so a node
-keeps some in reserve: zray/net/fds.py.) A call that the C library makes for itself is none.
+"""The kinds of calls.
+
+"room" is ftruncate and fallocate; "name" is rename, unlink and mkdir; "socket" is every call other
+than open and accept that creates a descriptor; "send" and "receive" are socket I/O; "watch" creates
+or changes an epoll; "wait" is epoll_wait and poll. "map" covers only files, because without
+anonymous memory Python cannot even report that a thread failed to start.
+
+Calls within the C library are not intercepted. libzmq aborts if accept() runs out of descriptors,
+so a node keeps some in reserve (zray/net/fds.py).
 """
 
 ALWAYS = 1 << 60
@@ -58,11 +60,11 @@ _COUNTS_AT = struct.calcsize("=4i2q")
 
 
 class Faults:
-    """Which calls fail; one for a test.
+    """The fault injector of one test.
 
     Args:
-        folder: for the shared page and the library.
-        every: whether steps() leaves none out.
+        folder: the directory for the shared page and the library.
+        every: whether steps() yields every number instead of a sample.
     """
 
     def __init__(self, folder: Path, *, every: bool = False) -> None:
@@ -72,12 +74,12 @@ class Faults:
         with page.open("r+b") as file:
             self._page = mmap.mmap(file.fileno(), mmap.PAGESIZE)
         self.env = {"LD_PRELOAD": str(library), "FAULTS_PAGE": str(page)}
-        """For the processes whose calls are to fail, and all that they start."""
+        """The environment for the processes whose calls should fail. Their children inherit it."""
 
     def steps(self, count: int) -> Iterator[int]:
-        """Yield how many calls are to succeed before one fails: 0, 1, 2, 3, 5, 8, and so on.
+        """Yield the numbers of calls to let through before one fails: 0, 1, 2, 3, 5, 8, ...
 
-        With --every-fault it is each number below count.
+        With --every-fault, yield every number below `count`.
         """
         step, last = 0, 1
         while step < count:
@@ -95,19 +97,18 @@ class Faults:
         count: int = ALWAYS,
         delay_s: float = 0.0,
     ) -> None:
-        """Let calls fail from now on, and no others.
+        """Make the matching calls fail from now on, in place of any earlier selection.
 
         Args:
-            calls: their kinds, see CALLS.
-            error: an errno; 0: they succeed, after `delay_s`.
-            under: only what is about files whose paths begin so. Without it writes to sockets and
-                pipes fail as well.
-            program: only in processes whose command line has this: "brokers node", "brokers gcs",
-                "actors zygote" (and the workers, which are forked from it).
-            pid: only in this process.
-            skip: so many succeed before the first that fails.
-            count: so many fail.
-            delay_s: each takes so much longer.
+            calls: the kinds of calls; see CALLS.
+            error: the errno, or 0 to let the calls succeed after `delay_s`.
+            under: a path prefix to match. Without it, writes to sockets and pipes fail too.
+            program: a substring of the command line to match: "brokers node", "brokers gcs", or
+                "actors zygote" (which includes the workers).
+            pid: the only process to match.
+            skip: the number of matching calls that succeed first.
+            count: the number of calls that fail.
+            delay_s: the delay added to each affected call.
         """
         self.heal()
         kinds = sum(CALLS[call] for call in calls)
@@ -115,15 +116,15 @@ class Faults:
         text = (os.fsencode(under), program.encode())
         packed = _PAGE.pack(0, *fields, *text)
         self._page[4 : len(packed)] = packed[4:]
-        self._page[:4] = kinds.to_bytes(4, "little")  # Last: from here on it is true.
+        self._page[:4] = kinds.to_bytes(4, "little")  # Written last, because it enables the fault.
 
     def heal(self) -> None:
-        """Let every call succeed again; the counts stay until the next fail()."""
+        """Let every call succeed again. The counts remain until the next fail()."""
         self._page[:4] = bytes(4)
 
     @contextmanager
     def failing(self, *calls: str, **how: object) -> Iterator[None]:
-        """Let calls fail in a block; the arguments are those of fail()."""
+        """Make calls fail within a block. The arguments are those of fail()."""
         self.fail(*calls, **how)  # type: ignore[arg-type]
         try:
             yield
@@ -132,17 +133,17 @@ class Faults:
 
     @property
     def seen(self) -> int:
-        """How many calls fitted since the last fail(), the failed ones among them."""
+        """The number of matching calls since the last fail(), including the failed ones."""
         return int(_COUNTS.unpack_from(self._page, _COUNTS_AT)[0])
 
     @property
     def failed(self) -> int:
-        """How many of them have failed."""
+        """The number of calls that have failed since the last fail()."""
         return int(_COUNTS.unpack_from(self._page, _COUNTS_AT)[1])
 
 
 def _built(folder: Path) -> Path:
-    """Return the library to preload, built once a folder; skips the test where that can't be."""
+    """Build the preload library once per directory, or skip the test if that is impossible."""
     compiler = shutil.which("cc")
     if compiler is None or os.uname().sysname != "Linux":
         pytest.skip("faults are injected by a preloaded library: that needs Linux and cc")

@@ -1,4 +1,4 @@
-"""Files that are not what was written: a node and a GCS start again without them, and say so."""
+"""Tests that a node and its GCS detect, report and recover from corrupted tables."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ print([number for number in range(50) if kv.get(f"key-{number}") != b"value %d "
 @pytest.mark.parametrize(
     ("tables", "options"), [("gcs", ()), ("cluster-gcs", ("--head",))], ids=["alone", "head"]
 )
-def test_a_damaged_value_is_refused_and_the_next_start_takes_over_all_others(
+def test_a_corrupt_value_is_rejected_and_the_next_start_salvages_all_others(
     place: Place, tables: str, options: tuple[str, ...]
 ) -> None:
     place.start(*options)

@@ -1,8 +1,6 @@
-"""A disk that is really full: a small one of its own, for one driver and its node.
+"""Tests a node on a disk that is really full.
 
-What    The program runs in a mount namespace, where a tmpfs of 20 MB has all files of the node. It
-        is filled to the last byte, and gets room again.
-Never   touches a disk that anybody else sees.
+The program runs in a private mount namespace, with the node's files on a 20 MB tmpfs.
 """
 
 from __future__ import annotations
@@ -64,7 +62,7 @@ PROGRAM = textwrap.dedent(
 )
 
 
-def test_a_node_lives_through_a_full_disk_and_all_that_was_new_meanwhile_works(
+def test_a_node_survives_a_full_disk_and_code_registered_meanwhile_keeps_working(
     run_folder: Path,
 ) -> None:
     if os.getuid() != 0 or shutil.which("unshare") is None:

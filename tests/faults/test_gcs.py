@@ -1,9 +1,6 @@
-"""Every call of the GCS process to the disk fails or hangs in turn; the cluster notices a wait.
+"""Tests the cluster when disk calls of the GCS process fail or hang.
 
-What    A call that fails once, a disk that is full for longer than a process puts up with, and one
-        that lets go of no call: whoever asks has a value or a typed error, running actors go on,
-        and afterwards everything works.
-Never   waits for a time.
+Requests must complete, running actors must continue, and everything must work afterwards.
 """
 
 from __future__ import annotations
@@ -41,7 +38,7 @@ class _Counter:
 
 
 Counter: Any = _Counter
-"""mypy sees a class where the decorator has made another thing of it."""
+"""Typed as Any, because mypy does not see that the decorator replaces the class."""
 
 
 @pytest.fixture
@@ -59,13 +56,14 @@ def cluster(faults: Faults, no_leaks: Snapshot) -> Iterator[Cluster]:
 
 
 def gcs_processes(head: TestNode) -> list[psutil.Process]:
-    """Return the GCS process of a head and its standby."""
+    """Return a head's GCS process and its standby."""
     return [each for each in psutil.Process(head.pid).children() if "gcs" in command_of(each)]
 
 
 def put_and_get() -> None:
-    """Store a value in the cluster's table, and find it."""
-    key = f"key-{os.getpid()}-{next(_serial)}"  # A task counts in a process of its own.
+    """Write a new key, and read it back."""
+    # The pid is needed because each worker has its own counter.
+    key = f"key-{os.getpid()}-{next(_serial)}"
     assert kv.put(key, b"value") is True, "done twice"
     assert kv.get(key) == b"value"
 
@@ -75,7 +73,7 @@ def put_and_get() -> None:
     [("write", errno.ENOSPC), ("sync", errno.EIO), ("write", errno.EINTR)],
     ids=lambda each: str(each),
 )
-def test_a_write_that_fails_once_is_done_once(
+def test_a_write_that_fails_once_is_applied_exactly_once(
     cluster: Cluster, faults: Faults, call: str, error: int
 ) -> None:
     folder = f"{cluster.nodes[0].directory}/cluster-gcs"
@@ -86,7 +84,7 @@ def test_a_write_that_fails_once_is_done_once(
         put_and_get()
 
 
-def test_a_full_disk_costs_no_actor_and_no_process_for_good(
+def test_the_gcs_recovers_from_a_full_disk_and_no_actor_is_lost(
     cluster: Cluster, faults: Faults
 ) -> None:
     counter = Counter.remote()
@@ -108,7 +106,7 @@ def test_a_full_disk_costs_no_actor_and_no_process_for_good(
     assert zray.get(counter.add.remote(), timeout=10) == next(calls)
 
 
-def test_a_process_whose_disk_hangs_is_replaced_before_anything_is_lost(
+def test_a_gcs_process_whose_disk_hangs_is_replaced_before_leases_expire(
     cluster: Cluster, faults: Faults
 ) -> None:
     counter = Counter.remote()
@@ -120,7 +118,7 @@ def test_a_process_whose_disk_hangs_is_replaced_before_anything_is_lost(
     assert zray.get(counter.add.remote(), timeout=10) == 2
 
 
-def test_a_process_that_is_stopped_is_replaced_and_running_actors_do_not_notice(
+def test_a_paused_gcs_process_is_replaced_and_running_actors_continue(
     cluster: Cluster,
 ) -> None:
     counter = Counter.remote()

@@ -1,10 +1,7 @@
-"""The GCS process is killed at every call to its disk; each write has happened once.
+"""Tests that each write is applied exactly once when the GCS is killed in any disk call.
 
-What    A call hangs, and the process in it is killed: at the write to the log, at the wait for the
-        disk, while its tables take over what the log has, while a file is made or deleted. Each key
-        is put once and may not be overwritten, so the answer "it was new" tells of a write that was
-        done twice, and a missing key of one that was lost.
-Never   waits for a time.
+The test makes one call hang and kills the process in it. Each key is put once without overwrite, so
+the reply reveals a duplicate write, and a missing key reveals a lost one.
 """
 
 from __future__ import annotations
@@ -21,19 +18,19 @@ from tests.faults.injection import Faults
 CALLS = ("write", "sync", "room", "name")
 STEPS_MAX = 60
 VALUE = bytes(300_000)
-"""Some of them fill a file of the log."""
+"""A few of these fill one log file."""
 
 
 @pytest.fixture
 def gcs(faults: Faults, run_folder: Path) -> Iterator[GcsProcess]:
-    """Start a GCS whose calls can hang."""
+    """Start a GCS process with fault injection."""
     process = GcsProcess(run_folder)
     yield process
     faults.heal()
     process.close()
 
 
-def test_each_write_happens_once_whichever_call_to_the_disk_is_the_last(
+def test_each_write_is_applied_once_when_the_gcs_is_killed_in_any_disk_call(
     gcs: GcsProcess, faults: Faults
 ) -> None:
     one = Driven(gcs.endpoint)

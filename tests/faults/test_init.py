@@ -1,7 +1,4 @@
-"""init() in a program that the kernel refuses something: a typed error, and nothing left open.
-
-What    The program's own calls fail, one after the other; then its next init() works.
-"""
+"""Tests that init() raises a typed error and leaks no descriptor when a system call fails."""
 
 from __future__ import annotations
 
@@ -33,7 +30,7 @@ print(len(os.listdir("/proc/self/fd")) - before)
         ("open", errno.ENOSPC, 0, "{folder}/zray-"),
     ],
 )
-def test_what_the_kernel_refuses_is_told_in_a_line_and_the_next_init_works(
+def test_a_failed_system_call_gives_a_clear_error_and_the_next_init_works(
     faults, place, call, error, skip, under
 ):
     place.env |= faults.env

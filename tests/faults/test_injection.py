@@ -1,4 +1,4 @@
-"""The means that other tests rest on: a call fails where, when and as often as it was said."""
+"""Tests the fault injector itself: only the selected calls fail."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ def _run(*arguments: str) -> list[str]:
     return subprocess.run(command, capture_output=True, text=True, check=True).stdout.split()
 
 
-def test_the_nth_write_below_a_folder_fails_and_no_other(faults: Faults, tmp_path: Path) -> None:
+def test_only_the_selected_writes_under_a_directory_fail(faults: Faults, tmp_path: Path) -> None:
     faults.fail("write", error=errno.ENOSPC, under=tmp_path, skip=1, count=2)
     assert _run(_WRITES, str(tmp_path / "file")) == ["1", "28", "28", "1"]
     assert (faults.seen, faults.failed) == (4, 2)
 
 
-def test_other_programs_other_folders_and_healed_ones_see_no_fault(
+def test_other_programs_other_directories_and_calls_after_heal_are_unaffected(
     faults: Faults, tmp_path: Path
 ) -> None:
     whole = ["1", "1", "1", "1"]
@@ -44,7 +44,7 @@ def test_other_programs_other_folders_and_healed_ones_see_no_fault(
     assert _run(_WRITES, str(tmp_path / "file")) == whole
 
 
-def test_lmdb_is_reached_too(faults: Faults, tmp_path: Path) -> None:
+def test_faults_reach_lmdb(faults: Faults, tmp_path: Path) -> None:
     program = """
 import lmdb, sys
 with lmdb.open(sys.argv[1]) as store:

@@ -1,4 +1,4 @@
-"""Copies of journals on disks without room: replies and the next life wait, and nothing is lost."""
+"""Tests journal replicas on full disks: replies and restarts wait, and nothing is lost."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ NODE = "brokers node"
 
 @pytest.fixture
 def cluster(faults: Faults, no_leaks: Snapshot) -> Iterator[Cluster]:
-    """Start the driver's node, and one where its actors live."""
+    """Start the driver's node, and another node for its actors."""
     with Cluster() as made:
         made.add_node(num_cpus=1)
         made.add_node(num_cpus=1, resources={"there": 1})
@@ -34,7 +34,9 @@ def fill(faults: Faults, node: TestNode) -> None:
     faults.fail("write", "room", error=errno.ENOSPC, program=NODE, under=node.directory)
 
 
-def test_replies_wait_for_room_at_home_and_why_says_so(cluster: Cluster, faults: Faults) -> None:
+def test_replies_wait_for_free_space_on_the_owner_node_and_why_explains_it(
+    cluster: Cluster, faults: Faults
+) -> None:
     log: Any = Log.options(survives="node").remote()
     assert zray.get(log.add.remote(0), timeout=20) == 0
     fill(faults, cluster.nodes[0])
@@ -48,9 +50,7 @@ def test_replies_wait_for_room_at_home_and_why_says_so(cluster: Cluster, faults:
     assert zray.get(log.all.remote(), timeout=30) == [0, 1, 2]
 
 
-def test_the_next_life_waits_for_room_for_what_it_begins_with(
-    cluster: Cluster, faults: Faults
-) -> None:
+def test_a_restart_waits_for_free_space_for_the_journal(cluster: Cluster, faults: Faults) -> None:
     log: Any = Log.options(survives="node").remote()
     assert zray.get([log.add.remote(each) for each in range(3)], timeout=20) == [0, 1, 2]
     last = host_of(cluster, log)

@@ -1,9 +1,7 @@
-"""Every call of a node to the outside fails in turn; who asked is told, and the node lives on.
+"""Fails each kind of system call in a node, first once and then persistently.
 
-What    One node goes through all kinds of calls: each of them once, and all of them for a while.
-        Allowed are a value and a typed error to who asked. Afterwards everything works, what was
-        first called meanwhile as well.
-Never   waits for a time; looks at what a failure says beyond its type (the tests of its part do).
+Each request must return its value or a typed error, and the node must survive. Afterwards
+everything must work, including the functions that were first used during the fault.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ from zray.util import kv
 NODE = "brokers node"
 STEPS_MAX = 30
 ROUND_S = 0.7
-"""Longer than a node gathers what it writes; it brings that to disk every second."""
+"""Longer than the node's write buffering. The node syncs to disk once per second."""
 ANSWER_S = 20.0
 _serial = itertools.count()
 
@@ -49,7 +47,7 @@ class _Named:
 
 
 Named: Any = _Named
-"""mypy sees a class where the decorator has made another thing of it."""
+"""Typed as Any, because mypy does not see that the decorator replaces the class."""
 
 
 def _task(number: int) -> Any:
@@ -63,7 +61,7 @@ def _task(number: int) -> Any:
 
 
 def everything() -> list[tuple[str, Callable[[], Any], Any]]:
-    """Return what a program asks of a node: its name, the question, and the right answer."""
+    """Return the requests to try, as (name, call, expected result)."""
     number = next(_serial)
     key, name = f"key-{number}", f"actor-{number}"
     actors: list[Any] = []
@@ -84,7 +82,7 @@ def everything() -> list[tuple[str, Callable[[], Any], Any]]:
 
 
 def ask_everything() -> list[str]:
-    """Ask all, and return what was neither answered rightly nor refused with a type."""
+    """Run all requests, and describe those with neither the right result nor an expected error."""
     wrong = []
     for name, ask, answer in everything():
         try:
@@ -92,7 +90,7 @@ def ask_everything() -> list[str]:
         except (zray.exceptions.NodeDiedError, zray.exceptions.GetTimeoutError) as error:
             wrong.append(f"{name}: {type(error).__name__}: {error}")
         except (zray.exceptions.ZrayError, IndexError):
-            continue  # IndexError: there is no actor to end.
+            continue  # IndexError: there is no actor to kill.
         else:
             if found != answer and name != "get":
                 wrong.append(f"{name}: {found!r}")
@@ -101,14 +99,14 @@ def ask_everything() -> list[str]:
 
 @pytest.fixture
 def node(faults: Faults, place: Place) -> str:
-    """Start a node that stays, whose calls can fail; returns its directory."""
+    """Start a persistent node with fault injection, and return its directory."""
     place.env.update(faults.env)
     place.start()
     return str(place.node)
 
 
 def drive(node: str, faults: Faults, round_s: float) -> list[str]:
-    """Ask everything as a new driver, which has new files, until a call has failed."""
+    """Repeat the requests until a call has failed. A new driver makes the node open new files."""
     with zray.init(node, log_to_driver=False):
         deadline = time.monotonic() + round_s
         while not (wrong := ask_everything()):
@@ -118,8 +116,10 @@ def drive(node: str, faults: Faults, round_s: float) -> list[str]:
 
 
 @pytest.mark.parametrize(("call", "error"), FAULTS, ids=lambda each: str(each))
-def test_any_call_of_a_node_may_fail(node: str, faults: Faults, call: str, error: int) -> None:
-    """The files of the node only: its sockets are never full, and their descriptors are others."""
+def test_a_node_survives_the_failure_of_any_system_call(
+    node: str, faults: Faults, call: str, error: int
+) -> None:
+    """File faults are limited to the node's directory, because sockets never give these errors."""
     under = "" if call == "socket" else node
     round_s = 2 * ROUND_S if call == "sync" else ROUND_S
     for step in faults.steps(STEPS_MAX):
@@ -128,7 +128,7 @@ def test_any_call_of_a_node_may_fail(node: str, faults: Faults, call: str, error
         if faults.failed == 0:
             break
     assert step, "nothing was tested"
-    # A call that is always interrupted is none, and without descriptors work waits for workers.
+    # Permanent EINTR is unrealistic, and without descriptors the tasks wait for workers.
     if error != errno.EINTR and call != "socket":
         faults.fail(call, error=error, program=NODE, under=under)
         assert drive(node, faults, round_s) == [], f"every {call} fails"

@@ -1,10 +1,7 @@
-"""Every call of workers and drivers to the outside fails in turn; who asked is told, others go on.
+"""Fails each kind of system call in workers and drivers, one call at a time.
 
-What    A program makes tasks, actors, gets and puts, of small values and of arrays of 1 MB, while
-        one call of a kind fails: the first, the second, and so on. Allowed are the value and a
-        typed error to who asked. The same session then does all of it without an error. What is
-        short for a while is waited for.
-Never   waits for a time; looks at what a failure says beyond its type.
+A program uses tasks, actors, gets and puts, with small values and 1 MB arrays. Each operation must
+return its value or a typed error, and the same session must then work without errors.
 """
 
 from __future__ import annotations
@@ -130,31 +127,31 @@ FAULTS = [
 
 
 class Driver:
-    """The program above, which does what it is told."""
+    """Controls PROGRAM through its stdin."""
 
     def __init__(self, child: subprocess.Popen[str]) -> None:
         self.child = child
         self.pid = child.pid
 
     def tell(self, what: str) -> list[list[object]]:
-        """Return what has failed: its name, whether with a type, and the error."""
+        """Run a command, and return its failures as [name, whether it is typed, error]."""
         self.begin(what)
         return self.result()
 
     def begin(self, what: str) -> None:
-        """Say what to do; result() returns what tell() does."""
+        """Start a command without waiting for it."""
         assert self.child.stdin is not None
         print(what, file=self.child.stdin, flush=True)
 
     def result(self) -> list[list[object]]:
-        """Wait until it is done."""
+        """Wait for the command, and return its failures."""
         told: list[list[object]] = json.loads(line_of(self.child))
         return told
 
 
 @pytest.fixture
 def driver(faults: Faults, place: Place) -> Iterator[Driver]:
-    """Start a node that stays and a driver, whose calls can fail."""
+    """Start a persistent node and a driver, both with fault injection."""
     place.env.update(faults.env)
     place.start()
     yield Driver(place.launch(PROGRAM, str(ANSWER_S)))
@@ -164,10 +161,10 @@ def driver(faults: Faults, place: Place) -> Iterator[Driver]:
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("process", ["worker", "driver"])
 @pytest.mark.parametrize(("call", "error"), FAULTS, ids=lambda each: str(each))
-def test_any_call_of_a_process_may_fail(
+def test_workers_and_drivers_survive_the_failure_of_any_system_call(
     driver: Driver, faults: Faults, process: str, call: str, error: int
 ) -> None:
-    assert driver.tell("init") == driver.tell("end") == []  # Now all it needs is imported.
+    assert driver.tell("init") == driver.tell("end") == []  # Completes all lazy imports.
     wrong = []
     for step in faults.steps(STEPS_MAX):
         if process == "worker":
@@ -203,7 +200,7 @@ def test_any_call_of_a_process_may_fail(
     ],
     ids=lambda each: str(each),
 )
-def test_what_workers_are_short_of_for_a_while_is_waited_for(
+def test_workers_retry_during_a_temporary_resource_shortage(
     driver: Driver, faults: Faults, call: str, error: int
 ) -> None:
     assert driver.tell("init") == []

@@ -1,11 +1,9 @@
-"""One of three voters is killed at each call to its disk, and before each word to the others.
+"""Tests that each write is applied exactly once when a voter is killed in a system call.
 
-What    A call of the leader or of a follower hangs, and the process in it is killed: at the write
-        to the log, at the wait for the disk, before the acknowledgement and before the answer,
-        while the tables take over what the log has, while a file is made, while a copy of the
-        tables takes the place of its own. Each key is put once and may not be overwritten, so the
-        answer "it was new" tells of a write that was done twice, and a missing key of a lost one.
-Never   waits for a time.
+The test makes a disk call or a send of the leader or of a follower hang, and kills the process in
+it. This covers log appends, syncs, acknowledgements, checkpoints and snapshot installation. Each
+key is put once without overwrite, so the reply reveals a duplicate write, and a missing key reveals
+a lost one.
 """
 
 from __future__ import annotations
@@ -24,25 +22,25 @@ __all__ = ["places"]
 DISK = ("write", "sync", "room", "name")
 STEPS_MAX = 20
 VALUE = bytes(600_000)
-"""Some of them fill a file of the log."""
+"""A few of these fill one log file."""
 
 BOUNDARIES = (
     ("write", WAL_DIRECTORY, 0),
     ("send", "", 0),
     ("sync", WAL_DIRECTORY, 0),
-    ("room", WAL_DIRECTORY, 0),  # A file is made.
+    ("room", WAL_DIRECTORY, 0),  # Creates a log file.
     ("write", "data.mdb", 0),
-    ("name", WAL_DIRECTORY, 0),  # A file is removed.
+    ("name", WAL_DIRECTORY, 0),  # Removes a log file.
     ("send", "", 1),
     ("sync", "data.mdb", 0),
 )
-"""The call before which a voter is killed, what it is about, and how many such calls succeed."""
+"""The crash points, as (call, path, number of matching calls that succeed first)."""
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(150)]
 
 
 class Writer:
-    """It puts keys, each once, and remembers which."""
+    """Puts unique keys, and records the replies."""
 
     def __init__(self, places: Places) -> None:
         self.places = places
@@ -50,7 +48,7 @@ class Writer:
         self.answers: dict[bytes, list[object]] = {}
 
     def until_hanging(self, faults: Faults) -> None:
-        """Put keys until a call hangs; the last one may be unanswered."""
+        """Put keys until a call hangs. The last put may be unanswered."""
         while not faults.failed:
             key = b"%d" % next(self.numbers)
             answer = self.answers[key] = []
@@ -59,7 +57,7 @@ class Writer:
                 self.places.step()
 
     def check(self) -> None:
-        """Wait for all answers, and look that each key is there and was put once."""
+        """Wait for all replies, and check that each key exists and was put once."""
         deadline = time.monotonic() + WAIT_S
         while not all(self.answers.values()):
             assert time.monotonic() < deadline, "a write is not answered"
@@ -69,7 +67,7 @@ class Writer:
 
 
 def kill(places: Places, victim: Place, faults: Faults) -> None:
-    """Kill a voter in its call, and start it again."""
+    """Kill a voter in its hanging call, and restart it."""
     places.lose(victim)
     faults.heal()
     victim.process.start()
@@ -77,7 +75,7 @@ def kill(places: Places, victim: Place, faults: Faults) -> None:
 
 
 def await_whole(places: Places) -> None:
-    """Wait until three vote and have all."""
+    """Wait until all three are voters and have caught up."""
     deadline = time.monotonic() + WAIT_S
     while True:
         rows = places.ask("VOTERS")
@@ -86,10 +84,10 @@ def await_whole(places: Places) -> None:
             return
 
 
-def test_each_write_happens_once_whichever_voter_is_killed_and_where(
+def test_each_write_is_applied_once_when_any_voter_is_killed_at_any_crash_point(
     faults: Faults, places: Places, request: pytest.FixtureRequest
 ) -> None:
-    """At one boundary the leader, at the next a follower; with --every-fault both at each."""
+    """The victim alternates between leader and follower. --every-fault tries both everywhere."""
     every = request.config.getoption("--every-fault")
     cases = [(*one, leads) for leads in (True, False) for one in BOUNDARIES]
     if not every:
@@ -109,7 +107,7 @@ def test_each_write_happens_once_whichever_voter_is_killed_and_where(
     writer.check()
 
 
-def test_a_voter_that_is_killed_while_it_takes_over_the_tables_has_all_in_the_end(
+def test_a_voter_that_is_killed_while_it_installs_a_snapshot_catches_up(
     faults: Faults, places: Places
 ) -> None:
     keys = [b"%d" % number for number in range(8)]

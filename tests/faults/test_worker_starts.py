@@ -1,7 +1,4 @@
-"""Workers that can't be started for a while: those who wait for them get them later.
-
-What    The zygote's fork() fails, with the node and its other workers going on.
-"""
+"""Tests that tasks wait while the zygote's fork() fails, and run when it works again."""
 
 from __future__ import annotations
 
@@ -22,11 +19,11 @@ def test_a_worker_that_cannot_be_forked_now_is_forked_later(faults):
         faults.fail("fork", error=errno.EAGAIN, program="actors zygote")
         workers = zygote.children()
         for worker in workers:
-            worker.kill()  # Each of them is missed, and so as many starts fail at a time.
-        # Else the task goes to one dead worker after the other, and has no retry left.
+            worker.kill()  # The node replaces all of them, so several forks fail at once.
+        # Otherwise the task would spend its retries on dead workers.
         wait_until(lambda: {each.pid for each in workers}.isdisjoint(worker_pids()))
         late = double.remote(21)
-        # As often as workers may die while they start: nobody is to blame here.
+        # Reach the limit for workers that die at startup, which must not apply to failed forks.
         half = WORKER_STARTS_FAILED_MAX // 2
         wait_until(lambda: faults.failed >= half, 30.0, what="a node that tries again")
         faults.fail("fork", error=errno.ENOMEM, program="actors zygote")

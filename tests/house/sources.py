@@ -1,7 +1,6 @@
-"""The project's own files, read and parsed once for all tests of the house.
+"""The project's Python files, read and parsed once for all tests in tests/house.
 
-What    ROOT, python_files(), Source with path, text, lines and syntax tree.
-Never   follows the links zray/brokers and zray/actors: their files are seen once, where they lie.
+The symlinks zray/brokers and zray/actors are not followed, so each file appears once.
 """
 
 from __future__ import annotations
@@ -27,22 +26,22 @@ class Source:
 
     @cached_property
     def tree(self) -> ast.Module:
-        """Return the syntax tree, parsed for the first who asks: some tests read only the text."""
+        """Return the syntax tree. It is parsed lazily, because some tests need only the text."""
         return ast.parse(self.text, str(self.path))
 
     @cached_property
     def nodes(self) -> list[ast.AST]:
-        """Return what the tree consists of."""
+        """Return all nodes of the syntax tree."""
         return list(ast.walk(self.tree))
 
     @property
     def name(self) -> str:
-        """Return the path from the project's root, for messages."""
+        """Return the path relative to the project root."""
         return str(self.path.relative_to(ROOT))
 
     @property
     def module(self) -> str:
-        """Return the dotted name it is imported by: zray.brokers.node for brokers/node.py."""
+        """Return the dotted module name, such as zray.brokers.node for brokers/node.py."""
         parts = list(self.path.relative_to(ROOT).with_suffix("").parts)
         if parts[0] in ("brokers", "actors"):
             parts.insert(0, "zray")
@@ -52,12 +51,12 @@ class Source:
 
     @property
     def docstring(self) -> str:
-        """Return the module's docstring, or an empty one."""
+        """Return the module's docstring, or ""."""
         return ast.get_docstring(self.tree, clean=False) or ""
 
 
 def walk(folder: Path) -> Iterator[Path]:
-    """Yield the files under ``folder``, without links, caches and hidden folders."""
+    """Yield the files under ``folder``, skipping symlinked, cache and hidden directories."""
     for place, folders, files in os.walk(folder):
         folders[:] = sorted(
             name
@@ -77,7 +76,7 @@ def _files_in(folder: str) -> tuple[Source, ...]:
 
 
 def python_files(*folders: str) -> list[Source]:
-    """Return every Python file of the named top-level folders, all of them by default."""
+    """Return the Python files of the given top-level directories, or of all by default."""
     return [source for folder in folders or FOLDERS for source in _files_in(folder)]
 
 

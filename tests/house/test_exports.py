@@ -1,8 +1,4 @@
-"""What `import zray` gives, and what it costs.
-
-What    __all__ is what the module has, in one place; importing it is quick and loads nothing big.
-Never   measures in this process: its modules are loaded already.
-"""
+"""Tests the names that `import zray` exports, and the cost of the import."""
 
 from __future__ import annotations
 
@@ -18,7 +14,7 @@ from tests.house.sources import ROOT, report
 
 IMPORT_S_MAX = 0.1
 RUNS = 5
-# Each costs more than all of zray: a broker or a script that only asks for help pays none of it.
+# Each of these takes longer to import than zray, and a broker or --help should not pay for them.
 LAZY = (
     *("asyncio", "cloudpickle", "concurrent.futures", "lmdb", "multiprocessing", "numpy"),
     *("pathspec", "psutil", "rich", "typer", "zmq"),
@@ -34,7 +30,7 @@ def run(code: str) -> str:
     return done.stdout
 
 
-def test_every_exported_name_is_there_and_listed_once():
+def test_every_exported_name_exists_and_is_listed_once():
     import zray
 
     assert list(zray.__all__) == sorted(set(zray.__all__)), "keep __all__ sorted, each name once"
@@ -51,7 +47,7 @@ def test_an_unknown_name_is_an_attribute_error():
         zray.no_such_name
 
 
-def test_the_version_is_that_of_the_project():
+def test_the_version_matches_pyproject():
     import zray
 
     project = (ROOT / "pyproject.toml").read_text(encoding="utf-8")
@@ -61,7 +57,7 @@ def test_the_version_is_that_of_the_project():
 
 
 def test_importing_zray_takes_less_than_a_tenth_of_a_second():
-    """Best of five: the question is what the import costs, not what else the machine does."""
+    """The best of five runs counts, to filter out other load on the machine."""
     code = "import time; t = time.perf_counter(); import zray; print(time.perf_counter() - t)"
     seconds = min(float(run(code)) for _ in range(RUNS))
     assert seconds < IMPORT_S_MAX, f"import zray took {seconds:.3f} s"
@@ -75,7 +71,7 @@ def test_importing_zray_loads_no_heavy_library():
 
 
 def test_every_name_that_a_stored_pickle_can_contain_still_loads():
-    """Journals, lineage logs and backups outlive a release, and name what their values use."""
+    """Journals, lineage logs and backups outlive a release, and their pickles use these names."""
     problems = []
     for line in (ROOT / "tests/house/stored_names.txt").read_text().split():
         module, name = line.split(":")
@@ -87,7 +83,7 @@ def test_every_name_that_a_stored_pickle_can_contain_still_loads():
 
 
 @pytest.mark.parametrize("package", ["brokers", "actors"])
-def test_a_half_of_zray_refuses_to_be_imported_by_its_folder_name(package: str):
+def test_brokers_and_actors_cannot_be_imported_as_top_level_packages(package: str):
     code = f"import {package}"
     done = subprocess.run(
         [sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=False

@@ -1,8 +1,7 @@
-"""Imports go one way: the layers of docs/explanation/architecture.md, checked.
+"""Checks the import rules of docs/explanation/architecture.md on the syntax trees.
 
-What    Reads every import of zray, brokers and actors from the syntax tree: layers, the two
-        halves that meet only in messages, the libraries only one place may touch, purity.
-Never   imports what it judges.
+The rules cover the layers, the separation of brokers and actors, the libraries that only one
+package may use, and the purity of the state machines.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from functools import cache
 
 from tests.house.sources import PACKAGES, Source, python_files, report
 
-# From the floor up. A module imports its own row and the rows above it in this list.
+# The layers, lowest first. A module may import from its own layer and from earlier ones.
 LAYERS: tuple[tuple[str, ...], ...] = (
     ("zray._syscalls",),
     (
@@ -29,7 +28,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("zray._ray_ids",),
     (
         *("zray.session*", "zray.options*", "zray.serialization*", "zray.store*"),
-        "zray.util.scheduling_strategies",  # Values of an option, under Ray's name for them.
+        "zray.util.scheduling_strategies",  # Option values, at Ray's import path.
     ),
     ("zray.host*", "zray.net*"),
     ("zray.client*", "zray.refs"),
@@ -56,22 +55,21 @@ LAYERS: tuple[tuple[str, ...], ...] = (
         "zray.demo*",
     ),
 )
-# The rooms of zray.brokers, from the roof down: a room imports only what stands behind it here. The
-# files beside them tie them together, and stand above all.
+# The packages of zray.brokers, highest first. Each may import only later ones. The top-level
+# modules of zray.brokers connect them, and may import all.
 ROOMS = (
     *("state_api", "placement_groups", "actor_manager", "scheduling", "gcs_client", "objects"),
     *("lineage", "telemetry", "peers", "gcs", "processes", "storage", "raft", "resources"),
     "transfer",
 )
-# What the two halves may see of zray: never each other, and a broker neither the client nor
-# anything that unpickles. The layout of the shared segment is one for both its sides.
+# Brokers and actors must not import each other. A broker also must not import the client or
+# anything that unpickles. Both sides share the layout of the store's segment.
 BROKERS_MAY = (
     *("zray.brokers", "zray.protocol", "zray.net", "zray.errors", "zray._records"),
-    "zray.serialization.exceptions",  # To encode errors of the node itself; it decodes none.
+    "zray.serialization.exceptions",  # Only to encode the node's own errors.
     *("zray.store", "zray.host", "zray._syscalls"),
 )
-# A program that serves objects runs their calls as a worker does; who looks into the past of an
-# actor runs them once more.
+# These run actor calls outside a worker: served objects, and the replay command.
 RUN_CALLS = ("zray.embedding", "zray.cli.replay")
 ACTORS_MAY_NOT = ("zray.brokers", "zray.cli", "zray.launch.nodes", "zray.testing")
 
@@ -84,15 +82,15 @@ PURE = (
     "zray.serialization.safe_codec",
     "zray.util.scheduling_strategies",
 )
-# In the rooms of zray.brokers the map of each says which of its files are pure (P).
+# In zray.brokers, each package's docstring marks its pure modules with P.
 IMPURE_LIBRARIES = {
     *("asyncio", "datetime", "fcntl", "lmdb", "mmap", "multiprocessing", "os", "pathlib"),
     *("random", "secrets", "select", "selectors", "shutil", "signal", "socket", "subprocess"),
     *("tempfile", "threading", "time", "uuid", "zmq"),
 }
-# Paths only: a remote traceback leaves out the frames of zray, which it knows by their folder.
+# Only for paths: remote tracebacks omit zray's frames, which are recognized by directory.
 ALLOWED = {("zray._exception_fields", "os")}
-# The one place for each: everything else would be a second owner of sockets or of tables.
+# Each library is confined to one package, so that sockets and tables have a single owner.
 ONLY_IN = {"zmq": "zray.net", "lmdb": "zray.brokers.storage"}
 
 
@@ -116,7 +114,7 @@ def modules() -> frozenset[str]:
 
 
 def is_in(module: str, package: str) -> bool:
-    """Return whether ``module`` is ``package`` or lies in it."""
+    """Return whether ``module`` is ``package`` or one of its submodules."""
     return module == package or module.startswith(package + ".")
 
 
@@ -130,7 +128,7 @@ def _absolute(source: Source, node: ast.ImportFrom) -> str:
 
 
 def _lines_for_types(source: Source) -> set[int]:
-    """Return the lines under `if TYPE_CHECKING`: they name types and load nothing."""
+    """Return the lines under `if TYPE_CHECKING`, which load nothing at run time."""
     return {
         number
         for node in source.nodes
@@ -142,7 +140,7 @@ def _lines_for_types(source: Source) -> set[int]:
 
 @cache
 def imports() -> tuple[Import, ...]:
-    """Return every import of every module, those inside functions too."""
+    """Return every import of every module, including those inside functions."""
     found = []
     for source in python_files(*PACKAGES):
         types = _lines_for_types(source)
@@ -162,14 +160,14 @@ def imports() -> tuple[Import, ...]:
 
 
 def layer_of(module: str) -> int | None:
-    """Return the number of a module's row in LAYERS, None where it has none."""
+    """Return the index of a module's layer, or None if it has none."""
     for number, row in enumerate(LAYERS):
         if any(fnmatch(module, pattern) for pattern in row):
             return number
     return None
 
 
-def test_every_module_has_a_place_in_the_layers():
+def test_every_module_is_assigned_to_a_layer():
     problems = [
         f"{module}: give it a row in LAYERS of {__file__.rpartition('/')[2]}"
         for module in sorted(modules())
@@ -192,14 +190,14 @@ def test_imports_point_to_the_same_layer_or_a_lower_one():
 
 
 def room_of(module: str) -> int | None:
-    """Return the number of a module's room in ROOMS, -1 above them, None outside zray.brokers."""
+    """Return the index of a module's package in ROOMS, -1 above them, or None outside brokers."""
     if not is_in(module, "zray.brokers"):
         return None
     name = module.removeprefix("zray.brokers").lstrip(".").partition(".")[0]
     return ROOMS.index(name) if name in ROOMS else -1
 
 
-def test_rooms_import_only_what_stands_below_them():
+def test_broker_packages_import_only_lower_packages():
     found = set()
     for each in imports():
         here, there = room_of(each.source.module), room_of(each.target)
@@ -216,7 +214,7 @@ def test_rooms_import_only_what_stands_below_them():
 
 
 def circle_in(arrows: set[tuple[str, str]]) -> list[str]:
-    """Return modules of which each imports the next, and the last is the first; [] for none."""
+    """Return an import cycle, with its first module repeated at the end, or []."""
     left: dict[str, set[str]] = {}
     for source, target in arrows:
         left.setdefault(source, set()).add(target)
@@ -232,20 +230,20 @@ def circle_in(arrows: set[tuple[str, str]]) -> list[str]:
     return [*way[way.index(following) :], following]
 
 
-def test_no_modules_import_each_other_in_a_circle():
-    """Whoever reads one module of a circle has to read them all, and none is made alone."""
+def test_there_are_no_import_cycles():
+    """The modules of a cycle cannot be read or tested separately."""
     found = {(each.source.module, each.target) for each in imports() if each.target in modules()}
     circle = circle_in({(source, target) for source, target in found if source != target})
     assert not circle, f"a circle, counting imports for types: {' -> '.join(circle)}"
 
 
-def test_a_circle_is_found_behind_modules_that_are_in_none():
+def test_the_cycle_finder_skips_modules_outside_the_cycle():
     ways = {("a", "b"), ("b", "c"), ("c", "d"), ("d", "b"), ("d", "e")}
     assert circle_in(ways) == ["b", "c", "d", "b"]
     assert circle_in(ways - {("d", "b")}) == []
 
 
-def test_brokers_see_only_the_protocol_and_the_sockets():
+def test_brokers_import_only_the_allowed_parts_of_zray():
     problems = [
         str(found)
         for found in imports()
@@ -266,8 +264,8 @@ def test_actors_never_import_brokers_or_what_starts_them():
     assert not problems, report(problems)
 
 
-def test_nothing_imports_the_two_halves_but_themselves():
-    """They are started by module name; user code that imported them would share their state."""
+def test_other_packages_do_not_import_brokers_or_actors():
+    """They are started by module name. User code that imported them would share their state."""
     problems = [
         str(found)
         for found in imports()
@@ -280,13 +278,13 @@ def test_nothing_imports_the_two_halves_but_themselves():
     assert not problems, report(problems)
 
 
-def test_the_two_halves_are_imported_by_their_name_in_zray():
-    """Under its folder's name the same file would be a second module with classes of its own."""
+def test_brokers_and_actors_are_imported_through_zray():
+    """A top-level import would load the same file as a second module with distinct classes."""
     problems = [str(found) for found in imports() if found.target.split(".")[0] in PACKAGES[1:]]
     assert not problems, report(problems)
 
 
-def test_one_package_owns_each_library_with_a_lifetime():
+def test_zmq_and_lmdb_are_each_confined_to_one_package():
     problems = [
         f"{found}; only {owner} may"
         for found in imports()
@@ -298,7 +296,7 @@ def test_one_package_owns_each_library_with_a_lifetime():
 
 @cache
 def _pure_in_rooms() -> frozenset[str]:
-    """Return the modules that the maps of their packages mark with P."""
+    """Return the modules that their package's docstring marks with P."""
     return frozenset(
         f"{source.module}.{name}"
         for source in python_files("brokers")
@@ -311,7 +309,7 @@ def _is_pure(module: str) -> bool:
     return module in _pure_in_rooms() or any(fnmatch(module, pattern) for pattern in PURE)
 
 
-def test_machines_have_no_clock_no_socket_no_dice():
+def test_state_machines_import_no_clock_io_or_randomness():
     problems = [
         str(found)
         for found in imports()
@@ -322,7 +320,7 @@ def test_machines_have_no_clock_no_socket_no_dice():
     assert not problems, report(problems)
 
 
-def test_machines_import_machines_only():
+def test_state_machines_import_only_pure_modules():
     problems = [
         f"{found}, a shell"
         for found in imports()
@@ -334,7 +332,7 @@ def test_machines_import_machines_only():
     assert not problems, report(problems)
 
 
-def test_the_walk_sees_the_tree_it_judges():
-    """A wrong root would make every other test of this file pass on nothing."""
+def test_the_checks_see_the_real_source_tree():
+    """With a wrong root, every other test in this file would pass vacuously."""
     assert {"zray.errors", "zray.brokers", "zray.actors"} <= modules()
     assert any(found.target == "zmq" for found in imports())

@@ -25,7 +25,7 @@ SUFFIXES = (".py", ".md", ".sh", ".yaml", ".service", ".html", ".js")
         ("pip install 'zray[page] @ git+URL'", False),
     ],
 )
-def test_the_pattern_tells_a_name_from_a_path(text, is_by_name):
+def test_the_pattern_distinguishes_a_name_from_a_path(text, is_by_name):
     assert bool(BY_NAME.search(text)) == is_by_name
 
 

@@ -1,8 +1,4 @@
-"""The table of messages against the code that sends and reads them, and against its page.
-
-What    Kinds are unique, rows complete, every message has a sender and a receiver in the code.
-Never   opens a socket.
-"""
+"""Checks the message tables against the code that uses them and against the generated docs."""
 
 from __future__ import annotations
 
@@ -28,7 +24,7 @@ def test_no_two_messages_share_a_kind_or_a_name():
     assert len({row.name for row in EVERY}) == len(EVERY)
 
 
-def test_every_row_names_known_roles_and_says_what_the_message_is_for():
+def test_every_message_has_known_roles_and_a_description():
     problems = [
         f"{row.name}: {row.channel} from {row.sender} to {row.receiver}: {row.text!r}"
         for row in EVERY
@@ -42,7 +38,7 @@ def test_every_row_names_known_roles_and_says_what_the_message_is_for():
     assert not problems, report(problems)
 
 
-def test_every_kind_is_a_constant_with_the_name_of_its_row():
+def test_every_kind_has_a_constant_with_the_name_of_its_message():
     problems = [
         f"{row.name} = {row.kind}, the constant says {getattr(module, row.name, None)}"
         for module, table in ((messages, MESSAGES), (peer_messages, PEER_MESSAGES))
@@ -53,7 +49,7 @@ def test_every_kind_is_a_constant_with_the_name_of_its_row():
 
 
 def _mentions(folder: str) -> set[str]:
-    """Return the constants of the table that the code of one folder uses."""
+    """Return the message constants that the code in one directory uses."""
     names = {row.name for row in EVERY}
     used: set[str] = set()
     for source in python_files(folder):
@@ -67,7 +63,7 @@ def _mentions(folder: str) -> set[str]:
     return used & names
 
 
-def test_every_message_is_used_by_the_code_of_both_its_ends():
+def test_every_message_is_used_by_its_sender_and_its_receiver():
     folders = {"node": {"brokers"}, "zygote": {"actors"}, "driver": {"zray"}}
     folders |= {role: {"zray", "actors"} for role in ("client", "worker", "process")}
     folders["node or lease holder"] = {"brokers", "zray"}
@@ -83,11 +79,11 @@ def test_every_message_is_used_by_the_code_of_both_its_ends():
     assert not problems, report(problems)
 
 
-def test_every_message_of_a_process_to_its_node_has_one_rule():
+def test_every_message_from_a_process_to_its_node_has_one_handler():
     from zray.brokers.handlers.process_messages import MESSAGE_HANDLERS
     from zray.brokers.handlers.process_rpc import notification_handlers, request_handlers
 
-    # What a stream begins with, and what is passed on unread.
+    # HELLO is handled by the handshake, and FORWARD is relayed without being parsed.
     read_before = [messages.HELLO, messages.FORWARD]
     ruled = [
         *notification_handlers(Mock()),
@@ -100,14 +96,14 @@ def test_every_message_of_a_process_to_its_node_has_one_rule():
         for row in MESSAGES
         if row.channel in ("mailbox", "calls") and row.receiver in ("node", "process")
     ]
-    kinds.remove(messages.RPC_REPLY)  # The node's own.
+    kinds.remove(messages.RPC_REPLY)  # Only the node sends it.
     assert sorted(ruled) == sorted(kinds)
 
 
-def test_every_message_of_a_link_is_sent_and_has_a_rule():
-    """Both its ends are the same code, so it is named once where it goes and once where it comes.
+def test_every_peer_message_is_sent_and_has_a_handler():
+    """Both ends run the same code, so each message needs a send site and a handler there.
 
-    A message of processes that a node sends on has no row of its own in the table of links.
+    A process message that a node forwards has no row in the table of peer messages.
     """
     from zray.brokers.handlers.peer_messages import member_handlers, open_handlers
 
@@ -120,7 +116,7 @@ def test_every_message_of_a_link_is_sent_and_has_a_rule():
     sent: set[str] = set()
     for source in python_files("brokers"):
         read: list[ast.AST] = list(source.nodes)
-        if source.name == "brokers/handlers/peer_messages.py":  # Its tables name those that come.
+        if source.name == "brokers/handlers/peer_messages.py":  # Skip its handler tables.
             read = [each for call in read if isinstance(call, ast.Call) for each in call.args]
         sent |= {each.attr for each in read if isinstance(each, ast.Attribute)}
         sent |= {each.id for each in read if isinstance(each, ast.Name)}
@@ -128,7 +124,7 @@ def test_every_message_of_a_link_is_sent_and_has_a_rule():
     assert not problems, report(sorted(problems))
 
 
-def test_the_generated_pages_are_those_of_the_code():
+def test_the_generated_pages_are_up_to_date():
     checked = subprocess.run(
         [sys.executable, "scripts/docs_generate.py", "--check"],
         cwd=ROOT,

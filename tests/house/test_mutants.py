@@ -1,4 +1,4 @@
-"""Each fault of tests/mutants has its place in the code, and its test exists."""
+"""Checks that each mutant in tests/mutants still applies to the code and names an existing test."""
 
 from pathlib import Path
 
@@ -11,7 +11,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.name)
-def test_each_fault_has_one_place_and_a_test(fault: Fault) -> None:
+def test_each_mutant_matches_the_code_once_and_has_a_test(fault: Fault) -> None:
     assert (ROOT / fault.file).read_text().count(fault.before) == 1
     file, _colons, name = fault.test.split()[0].partition("::")
     assert f"def {name.partition('[')[0]}" in (ROOT / file).read_text()

@@ -1,7 +1,7 @@
-"""What is in the packages that users install: zray, whole, and nothing beside it.
+"""Tests the contents of the sdist and the wheel, and an installation from the wheel.
 
-What    Builds sdist, wheel, and wheel from sdist of a copy of the project; unpacks and imports.
-Never   builds in the project itself: a build/ folder left there would leak into the next wheel.
+The builds use a copy of the project, because a leftover build/ directory would leak into the next
+wheel.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ class Built:
 
     @property
     def wheels(self) -> tuple[Path, Path]:
-        """Return both wheels: a build tool may make either."""
+        """Return both wheels, because a build tool may produce either."""
         return self.wheel, self.wheel_of_sdist
 
 
 def build(kind: str, project: Path, target: Path) -> Path:
-    """Call the build backend in ``project``; needs no network, because all it needs is here."""
+    """Call the build backend in ``project`` directly, which needs no network."""
     target.mkdir(parents=True, exist_ok=True)
     done = subprocess.run(
         [sys.executable, "-c", HOOK, kind, str(target)],
@@ -55,7 +55,7 @@ def build(kind: str, project: Path, target: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def built(tmp_path_factory: pytest.TempPathFactory) -> Built:
-    """Build the archives from a copy that has only what git would have."""
+    """Build the archives from a clean copy of the sources."""
     place = tmp_path_factory.mktemp("packaging")
     project = place / "project"
     project.mkdir()
@@ -71,7 +71,7 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Built:
     sdist = build("sdist", project, place / "sdist")
     wheel = build("wheel", project, place / "wheel")
     with tarfile.open(sdist) as archive:
-        # extractall(filter=) came with 3.11.4; where there is no filter, none is asked for.
+        # Extraction filters need Python 3.11.4 or later.
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(place / "unpacked")
     (unpacked,) = (place / "unpacked").iterdir()
@@ -80,7 +80,7 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Built:
 
 @pytest.fixture(scope="module")
 def installed(built: Built, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Unpack the wheel into a folder of its own: what pip does, less the dependencies."""
+    """Unpack the wheel into a new directory, as pip would, but without the dependencies."""
     target = tmp_path_factory.mktemp("installed")
     with zipfile.ZipFile(built.wheel) as archive:
         archive.extractall(target)
@@ -88,7 +88,7 @@ def installed(built: Built, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def run_installed(installed: Path, code: str) -> subprocess.CompletedProcess[str]:
-    """Run ``code`` where the unpacked wheel is found first."""
+    """Run ``code`` with the unpacked wheel first on the path."""
     return subprocess.run(
         [sys.executable, "-c", code],
         cwd=installed.parent,
@@ -100,7 +100,7 @@ def run_installed(installed: Path, code: str) -> subprocess.CompletedProcess[str
 
 
 @pytest.mark.parametrize("name", ["brokers", "actors"])
-def test_the_two_folders_are_linked_into_zray(name: str):
+def test_brokers_and_actors_are_symlinked_into_zray(name: str):
     link = ROOT / "zray" / name
     assert link.is_symlink(), "a copy would be a second module; git must keep the link"
     assert os.readlink(link) == f"../{name}"
@@ -129,11 +129,10 @@ def test_every_module_is_in_each_wheel_as_a_file(built: Built):
 
 
 def is_package(path: Path) -> bool:
-    """Return whether ``path`` is the file of a package."""
     return path.name == "__init__.py"
 
 
-def test_a_wheel_made_from_the_sdist_is_the_same_wheel(built: Built):
+def test_the_wheel_built_from_the_sdist_is_identical(built: Built):
     contents = []
     for wheel in built.wheels:
         with zipfile.ZipFile(wheel) as archive:
@@ -143,7 +142,7 @@ def test_a_wheel_made_from_the_sdist_is_the_same_wheel(built: Built):
     assert contents[0] == contents[1]
 
 
-def test_a_wheel_carries_licence_types_and_the_command(built: Built):
+def test_a_wheel_contains_the_license_the_type_marker_and_the_entry_point(built: Built):
     with zipfile.ZipFile(built.wheel) as archive:
         names = archive.namelist()
         (entry_points,) = [name for name in names if name.endswith("entry_points.txt")]
@@ -152,7 +151,7 @@ def test_a_wheel_carries_licence_types_and_the_command(built: Built):
     assert "zray/py.typed" in names
 
 
-def test_an_installed_zray_brings_its_brokers_and_actors(installed: Path):
+def test_an_installed_zray_includes_brokers_and_actors(installed: Path):
     done = run_installed(
         installed, "import zray.brokers, zray.actors; print(zray.brokers.__file__)"
     )
@@ -161,7 +160,7 @@ def test_an_installed_zray_brings_its_brokers_and_actors(installed: Path):
 
 
 @pytest.mark.parametrize("kind", ["ssh", "slurm", "kubernetes", "systemd"])
-def test_an_installed_zray_brings_its_launchers(installed: Path, tmp_path: Path, kind: str):
+def test_an_installed_zray_includes_the_launchers(installed: Path, tmp_path: Path, kind: str):
     words = [sys.executable, "-m", "zray.cli", "launch", kind]
     place = {"cwd": tmp_path, "env": {**os.environ, "PYTHONPATH": str(installed)}}
     done = subprocess.run(words, capture_output=True, text=True, check=False, **place)
@@ -183,7 +182,7 @@ def test_an_installed_zray_runs_the_first_program_of_the_readme(installed: Path)
     assert done.stdout == printed
 
 
-def test_an_installed_zray_brings_its_demonstration(installed: Path, tmp_path: Path):
+def test_an_installed_zray_includes_the_demo(installed: Path, tmp_path: Path):
     words = ["--target", "15", "--out", str(tmp_path)]
     code = f"import runpy, sys; sys.argv[1:] = {words}"
     done = run_installed(installed, f"{code}; runpy.run_module('zray.demo', run_name='__main__')")
@@ -192,13 +191,13 @@ def test_an_installed_zray_brings_its_demonstration(installed: Path, tmp_path: P
 
 
 @pytest.mark.parametrize("name", ["brokers", "actors"])
-def test_an_installed_zray_leaves_a_users_names_alone(installed: Path, name: str):
+def test_an_installed_zray_adds_no_top_level_brokers_or_actors(installed: Path, name: str):
     done = run_installed(installed, f"import {name}")
     assert done.returncode != 0
     assert f"No module named '{name}'" in done.stderr
 
 
-def test_a_users_own_actors_folder_works_beside_zray(installed: Path, tmp_path: Path):
+def test_a_users_own_actors_package_works_beside_zray(installed: Path, tmp_path: Path):
     folder = tmp_path / "actors"
     folder.mkdir()
     (folder / "billing.py").write_text("RATE = 7\n")

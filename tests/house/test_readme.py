@@ -1,9 +1,8 @@
-"""The README and the tutorial: short enough, links that lead somewhere, programs that run.
+"""Checks the links of the README and the docs, and runs their examples.
 
-What    The python blocks of a page are run one after another as one program; a text block behind
-        one of them is what it prints, where "..." stands for what differs from run to run. The
-        README's commands run as well, against its program; those that install are run elsewhere.
-Never   installs anything, or touches the user's own node.
+The python blocks of a page run in order as one program. A text block after one of them is its
+expected output, in which "..." matches anything. The README's shell commands run too, except those
+that other tests cover.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ RUN_TIMEOUT_S = 50
 BLOCK = re.compile(r"^```(\w*)[^\n]*\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r"\[[^\]]*\]\(([^)#\s]+)[^)]*\)")
 SEPARATOR = "\x1e"
-# Commands that make an environment or train for a minute: who runs them instead.
+# Commands that are too slow or invasive to run here, and the tests that cover them.
 RUN_ELSEWHERE = {
     "scripts/demo": "tests/demo/test_cartpole.py",
     "scripts/test": "scripts/test",
@@ -40,7 +39,7 @@ MATCHES = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
 
 
 def pages() -> list[Path]:
-    """Return the pages for people, README first."""
+    """Return all documentation pages, with the README first."""
     return [README, *(path for path in walk(ROOT / "docs") if path.suffix == ".md")]
 
 
@@ -92,7 +91,7 @@ def test_every_link_leads_to_a_file():
 @pytest.mark.cluster
 @pytest.mark.parametrize("name", pages_with_programs())
 @pytest.mark.slow
-def test_the_programs_of_a_page_run_and_print_what_it_says(name: str, tmp_path: Path):
+def test_the_programs_of_a_page_run_and_print_the_documented_output(name: str, tmp_path: Path):
     if not (ROOT / "brokers" / "node.py").exists():
         pytest.skip("brokers/node.py is not written yet")
     blocks = programs(ROOT / name)
@@ -125,7 +124,7 @@ def commands(page: Path) -> list[list[str]]:
     ]
 
 
-def test_every_command_of_the_readme_that_is_not_run_here_is_run_by_another_test():
+def test_every_readme_command_is_covered_here_or_by_another_test():
     there = {command: test for command, test in RUN_ELSEWHERE.items() if (ROOT / test).exists()}
     assert there == RUN_ELSEWHERE
     run_here = [block for block in commands(README) if not set(block) & set(RUN_ELSEWHERE)]

@@ -31,7 +31,7 @@ MODULES = (
 
 
 def public_names() -> list[str]:
-    """Return all lines of this tree."""
+    """Return the current public names, in the format of released_names.txt."""
     found = {line for module in MODULES for line in _of_module(module)}
     from zray.cli.commands import app
 
@@ -92,7 +92,7 @@ def _of_command(name: str, command: Any) -> Iterator[str]:
         yield from _of_command(f"{name} {each}", below)
 
 
-def test_no_name_parameter_or_flag_of_the_last_release_is_gone():
+def test_every_released_name_parameter_and_flag_still_exists():
     released = RELEASED.read_text().splitlines()
     assert len(released) > 100
     gone = sorted(set(released) - set(public_names()))

@@ -12,8 +12,8 @@ FUNCTION_LINES_MAX = 70
 COLUMNS_MAX = 100
 PUBLIC_NAMES_MAX = 12
 
-# These modules are tables, a machine's events and commands, or the API as Ray has it: as long as
-# the list of what exists.
+# These modules are tables, a state machine's events and commands, or Ray's API, so their size
+# follows from what they list.
 TABLES = {
     *("brokers/scheduling/types.py", "brokers/objects/types.py"),
     *("zray/api.py", "zray/errors.py", "zray/protocol/messages.py", "zray/protocol/outcome.py"),
@@ -31,7 +31,7 @@ PLACES = re.compile(r"/wo" r"rk/|/ro" r"ot/|/ho" r"me/\w")
 
 
 def functions(source: Source) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]:
-    """Yield every function and method of a file, nested ones too."""
+    """Yield every function and method of a file, including nested ones."""
     for node in source.nodes:
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             yield node
@@ -72,7 +72,7 @@ def test_every_module_begins_with_a_sentence():
     assert not problems, report(problems)
 
 
-def test_a_package_has_a_map_of_all_its_files():
+def test_a_package_docstring_lists_all_of_its_modules():
     problems = []
     for source in python_files(*PACKAGES):
         if source.path.name != "__init__.py":
@@ -83,7 +83,7 @@ def test_a_package_has_a_map_of_all_its_files():
             if (path.suffix == ".py" and path.name != "__init__.py")
             or (path.is_dir() and (path / "__init__.py").exists())
         }
-        # A map may name a module with or without its suffix; links have a map of their own.
+        # The suffix is optional. Symlinked packages have their own docstrings.
         unnamed = [
             name
             for name in sorted(siblings)
@@ -134,7 +134,7 @@ def test_nothing_is_marked_as_unfinished():
 
 
 def test_no_error_is_swallowed():
-    """A handler of everything that does nothing hides bugs, zray's first of all."""
+    """A catch-all handler that does nothing hides bugs."""
     problems = []
     for source in python_files(*PACKAGES, "scripts"):
         for node in source.nodes:
@@ -167,7 +167,7 @@ def _is_call_of(node: ast.Call, name: str) -> bool:
 
 
 def test_no_test_sleeps_for_a_fixed_time():
-    """wait_until is quicker where the machine is quick and still right where it is slow."""
+    """wait_until is faster on a fast machine, and still correct on a slow one."""
     problems = [
         f"{source.name}:{node.lineno}: a fixed sleep; tests.waiting.wait_until polls a condition"
         for source in python_files("tests")
@@ -181,7 +181,7 @@ def test_no_test_sleeps_for_a_fixed_time():
     assert not problems, report(problems)
 
 
-def test_no_file_names_a_place_on_somebodys_machine():
+def test_no_file_contains_a_developers_local_path():
     texts = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "CHANGELOG.md"]
     texts += [path for path in walk(ROOT / "docs") if path.suffix in (".md", ".svg")]
     texts += [source.path for source in python_files()]

@@ -10,7 +10,7 @@ from tests.cluster.nodes import COMMAND
 
 
 def printed(*command: str) -> Any:
-    """Return what a command prints; it has to succeed."""
+    """Run a command that must succeed, and return its JSON output."""
     done = subprocess.run(
         [*COMMAND, *command, "--json"], capture_output=True, text=True, timeout=60, check=False
     )

@@ -1,12 +1,4 @@
-"""What tests of several nodes share: clusters on this machine, and places for zray-node.
-
-What    cluster: an empty zray.testing.Cluster for one test, after which nothing of it is left.
-        two_nodes: one for all tests of a module, with a driver: the first node has 1 CPU, the
-        second 2 CPUs, 2 of the resource "far" and the label zone=b.
-        place: a folder for one test's nodes, started by zray-node, with a home of its own.
-        Every test below this folder has the mark "cluster".
-Never   lets a process or a file of a test outlive it; writes keys into the user's home.
-"""
+"""Fixtures for tests with several real nodes on this machine."""
 
 from __future__ import annotations
 
@@ -27,7 +19,7 @@ HERE = Path(__file__).parent
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark every test of this folder, so that -m knows them all."""
+    """Give every test in this directory the marker "cluster"."""
     for item in items:
         if HERE in item.path.parents:
             item.add_marker(pytest.mark.cluster)
@@ -35,7 +27,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.fixture
 def cluster(no_leaks: Snapshot) -> Iterator[Cluster]:
-    """Return an empty cluster; the fixture users get, with a look for leaks behind it."""
+    """Return an empty zray.testing.Cluster, and check for leaks after the test."""
     with Cluster() as made:
         yield made
 
@@ -52,7 +44,7 @@ def two_nodes() -> Iterator[Cluster]:
 
 @pytest.fixture
 def place(run_folder: Path, no_leaks: Snapshot) -> Iterator[Place]:
-    """Return a fresh Place; what a test has left running there is killed."""
+    """Return a Place for zray-node with its own HOME, and kill its processes after the test."""
     made = Place(Path(tempfile.mkdtemp(prefix="p", dir=run_folder)))
     made.env["HOME"] = str(made.folder)
     yield made

@@ -1,9 +1,6 @@
-"""What stands between two nodes in tests: a forwarder of TCP connections that can be cut.
+"""A TCP proxy that can reset or stall the connections to a node.
 
-What    Forwarder listens on a port of its own and passes on what comes to a port of a node, both
-        ways; a node behind it is told to others by the forwarder's address. cut() resets what is
-        open; deaf() takes in what comes and passes nothing on, as a cable that is pulled.
-Never   looks at what it carries; leaves a thread or socket behind.
+The node advertises the proxy's address, so all of its inbound connections pass through it.
 """
 
 from __future__ import annotations
@@ -21,7 +18,7 @@ _RESET = struct.pack("ii", 1, 0)
 
 
 def free_port(host: str = "127.0.0.1") -> int:
-    """Return a port that nobody listens at now."""
+    """Return a port that is currently unused."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family) as probe:
         probe.bind((host, 0))
@@ -29,12 +26,12 @@ def free_port(host: str = "127.0.0.1") -> int:
 
 
 class Forwarder:
-    """One port that leads to another one. A context manager, or close() it."""
+    """Forwards a local port to a target port. Use it as a context manager, or call close()."""
 
     def __init__(self, port: int, *, host: str = "127.0.0.1") -> None:
         self._target = (host, port)
         self.opened = 0
-        """Connections that were made so far."""
+        """The number of connections opened so far."""
         self._writers: set[asyncio.StreamWriter] = set()
         self._loop = asyncio.new_event_loop()
         self._passes = asyncio.Event()
@@ -67,7 +64,7 @@ class Forwarder:
             self._writers.discard(sink)
 
     def _do(self, step: Callable[[], Any]) -> None:
-        """Do something in the loop's thread, and wait until it is done."""
+        """Run a function in the loop's thread, and wait for it."""
         done = threading.Event()
 
         def do() -> None:
@@ -78,7 +75,7 @@ class Forwarder:
         assert done.wait(10)
 
     def cut(self) -> None:
-        """Reset every connection; new ones are let through."""
+        """Reset all open connections, but keep accepting new ones."""
         self._do(self._abort)
 
     def _abort(self) -> None:
@@ -90,15 +87,15 @@ class Forwarder:
         self._writers.clear()
 
     def deaf(self) -> None:
-        """Pass nothing on, and keep what comes."""
+        """Stop forwarding, and hold the data back."""
         self._do(self._passes.clear)
 
     def hear(self) -> None:
-        """Pass on what was kept, and what comes."""
+        """Resume forwarding, starting with the held data."""
         self._do(self._passes.set)
 
     def close(self) -> None:
-        """End it all."""
+        """Close all connections, and stop the thread."""
         self._do(self._server.close)
         self._do(self._passes.set)
         self._do(self._abort)
@@ -112,7 +109,7 @@ class Forwarder:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        await asyncio.sleep(0)  # Transports close their sockets a turn later.
+        await asyncio.sleep(0)  # Transports close their sockets in the next loop iteration.
 
     def __enter__(self) -> Self:
         return self

@@ -1,9 +1,4 @@
-"""What tests of placement groups share: tasks and actors that say where they are, and waits.
-
-What    here, group_here, child_group, never_ends and Resident run in groups; the functions below
-        them ask what has become of one.
-Never   makes a group.
-"""
+"""Tasks, actors and helpers that the placement group tests share."""
 
 from __future__ import annotations
 
@@ -28,7 +23,7 @@ def group_here() -> PlacementGroup | None:
 
 @zray.remote
 def child_group() -> tuple[PlacementGroup | None, PlacementGroup | None]:
-    """The group of a child that says nothing, and of one that wants none."""
+    """Return the groups of a child with default options and of a child that opts out."""
     none = PlacementGroupSchedulingStrategy(None)
     refs = [group_here.remote(), group_here.options(scheduling_strategy=none).remote()]
     inherited, escaped = zray.get(refs, timeout=WAIT_S)

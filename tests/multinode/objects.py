@@ -1,9 +1,4 @@
-"""What tests of objects between nodes run on the nodes, and ask them.
-
-What    Tasks and actors that make, read, keep and hand on large arrays; at() sends them to a node;
-        received(), large_objects() and await_nothing_left() look at nodes from outside.
-Never   sleeps.
-"""
+"""Tasks, actors and helpers that the tests of object transfer share."""
 
 from __future__ import annotations
 
@@ -18,7 +13,7 @@ from zray.testing import Cluster, TestNode
 
 MB = 1 << 20
 FREED_S = 1.0
-"""Objects are gone everywhere so long after the last reference."""
+"""The time within which all nodes must free an object after its last reference is dropped."""
 
 
 @zray.remote(num_cpus=0.1)
@@ -33,7 +28,7 @@ def ones(count: int) -> np.ndarray[Any, Any]:
 
 @zray.remote(num_cpus=0.1)
 class Keeper:
-    """Keeps references that it is handed inside of lists."""
+    """Stores the references that it receives in lists."""
 
     def __init__(self) -> None:
         self.kept: list[Any] = []
@@ -43,7 +38,7 @@ class Keeper:
         return len(refs)
 
     def hand_on(self, other: Any) -> int:
-        """Hand all on to another one, and forget them."""
+        """Pass all references to another Keeper, and drop them."""
         count: int = zray.get(other.keep.remote(self.kept))
         self.kept = []
         return count
@@ -67,7 +62,7 @@ def received(node: TestNode) -> int:
 
 
 def large_objects(cluster: Cluster) -> list[Any]:
-    """Return what any node knows of, of objects that are not inline."""
+    """Return the stored objects of all nodes, without the inline ones."""
     return [
         (node.node_id, row)
         for node in cluster.nodes

@@ -1,8 +1,7 @@
-"""Actors whose home is lost go on under its successor.
+"""Tests that actors fail over to the successor when their owner node dies.
 
-What    Tasks on a node make actors, which live there or elsewhere, and that node is killed. It is
-        neither the head nor the driver's.
-Never   sleeps.
+Tasks on the victim node create the actors, which run there or on another node. The victim is
+neither the head nor the driver's node.
 """
 
 from __future__ import annotations
@@ -56,7 +55,7 @@ def near(node: TestNode) -> NodeAffinitySchedulingStrategy:
 
 
 def successor_of(cluster: Cluster, node: TestNode) -> TestNode:
-    """Return the node that takes over what a node has, once the GCS knows it."""
+    """Wait until a node has a successor, and return it."""
 
     def found() -> TestNode | None:
         successor = asked(node, "status")["cluster"]["successor"]
@@ -67,7 +66,7 @@ def successor_of(cluster: Cluster, node: TestNode) -> TestNode:
 
 @pytest.mark.parametrize("recovery", ["replay", "state"])
 @pytest.mark.parametrize("at_home", [True, False])
-def test_an_actor_survives_its_home(cluster: Cluster, recovery: str, at_home: bool) -> None:
+def test_an_actor_survives_its_owner_node(cluster: Cluster, recovery: str, at_home: bool) -> None:
     cluster.add_node(num_cpus=1)
     home, other = (cluster.add_node(num_cpus=1) for _ in range(2))
     with zray.init(cluster.address):
@@ -88,7 +87,9 @@ def test_an_actor_survives_its_home(cluster: Cluster, recovery: str, at_home: bo
 
 
 @pytest.mark.parametrize("recovery", ["replay", "state"])
-def test_actors_that_share_a_worker_survive_their_home(cluster: Cluster, recovery: str) -> None:
+def test_actors_that_share_a_worker_survive_their_owner_node(
+    cluster: Cluster, recovery: str
+) -> None:
     cluster.add_node(num_cpus=1)
     home, _other = (cluster.add_node(num_cpus=1) for _ in range(2))
     with zray.init(cluster.address):
@@ -106,7 +107,7 @@ def test_actors_that_share_a_worker_survive_their_home(cluster: Cluster, recover
 
 
 @pytest.mark.parametrize("at_home", [True, False])
-def test_a_detached_actor_outlives_its_home_and_keeps_its_name(
+def test_a_detached_actor_outlives_its_owner_node_and_keeps_its_name(
     cluster: Cluster, at_home: bool
 ) -> None:
     cluster.add_node(num_cpus=1)
@@ -114,7 +115,7 @@ def test_a_detached_actor_outlives_its_home_and_keeps_its_name(
     place = near(home if at_home else other)
     with zray.init(cluster.address):
         options = {"name": "lasts", "lifetime": "detached", "max_restarts": 1}
-        # Nobody knows whether a call had begun that left before the loss was heard of.
+        # A call sent before the death is detected may have started, so it needs retries.
         options |= {"max_task_retries": -1, "scheduling_strategy": place}
         log = zray.get(make.options(scheduling_strategy=near(home)).remote(options), timeout=20)
         assert zray.get(log.add.remote(1), timeout=20) == 1
@@ -130,7 +131,7 @@ def test_a_detached_actor_outlives_its_home_and_keeps_its_name(
         assert zray.get(Log.options(name="lasts").remote().add.remote(1), timeout=20) == 0
 
 
-def test_an_actor_is_found_by_its_name_while_its_home_is_taken_over(cluster: Cluster) -> None:
+def test_an_actor_is_found_by_name_during_the_failover_of_its_owner_node(cluster: Cluster) -> None:
     cluster.add_node(num_cpus=1)
     home = cluster.add_node(num_cpus=1)
     with zray.init(cluster.address):
@@ -141,8 +142,8 @@ def test_an_actor_is_found_by_its_name_while_its_home_is_taken_over(cluster: Clu
         assert zray.get(zray.get_actor("kept").add.remote(2), timeout=30) == 2
 
 
-def test_an_actor_survives_its_home_and_the_successor_of_that(cluster: Cluster) -> None:
-    """Neither of the two is the driver's, so their places among the nodes are tried for."""
+def test_an_actor_survives_its_owner_node_and_then_the_successor(cluster: Cluster) -> None:
+    """Neither victim may be the driver's node, so nodes are added until such a pair exists."""
     first = cluster.add_node(num_cpus=1)
     others = [cluster.add_node(num_cpus=1) for _ in range(3)]
     with zray.init(cluster.address):
@@ -161,7 +162,7 @@ def test_an_actor_survives_its_home_and_the_successor_of_that(cluster: Cluster) 
 
 
 @pytest.mark.parametrize("survives", [True, False])
-def test_a_node_that_is_drained_hands_over_the_actors_made_there(
+def test_a_drained_node_hands_over_the_actors_that_it_owns(
     cluster: Cluster, survives: bool
 ) -> None:
     cluster.add_node(num_cpus=1)
@@ -171,7 +172,7 @@ def test_a_node_that_is_drained_hands_over_the_actors_made_there(
         options = {"name": "moves", "lifetime": "detached", **lasting}
         log = zray.get(make.options(scheduling_strategy=near(home)).remote(options), timeout=20)
         assert zray.get(log.add.remote(1), timeout=20) == 1
-        cluster.add_node(num_cpus=1)  # Who survives a node needs a second one.
+        cluster.add_node(num_cpus=1)  # survives="node" needs a second node.
         cluster.remove_node(home)
         cluster.wait_for_nodes(2)
         again: Any = zray.get_actor("moves")

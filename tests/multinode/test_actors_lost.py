@@ -1,8 +1,4 @@
-"""What becomes of actors, and of their names, when a node is lost.
-
-What    A node dies under an idle actor that may restart; a node that is the home of a named actor.
-Never   sleeps.
-"""
+"""Tests actors and their names when the executing node or the owner node dies."""
 
 from __future__ import annotations
 
@@ -34,10 +30,10 @@ class _Named:
 
 
 Named: Any = _Named
-"""mypy sees a class where the decorator has made another thing of it."""
+"""Typed as Any, because mypy does not see that the decorator replaces the class."""
 
 
-def test_the_next_call_of_an_idle_actor_whose_node_died_is_answered(cluster: Cluster) -> None:
+def test_an_idle_actor_whose_node_died_restarts_and_answers_the_next_call(cluster: Cluster) -> None:
     cluster.add_node(num_cpus=1)
     others = [cluster.add_node(num_cpus=1, resources={"there": 1}) for _ in range(2)]
     with zray.init(cluster.address):
@@ -50,7 +46,7 @@ def test_the_next_call_of_an_idle_actor_whose_node_died_is_answered(cluster: Clu
         assert zray.get(zray.get_actor("moves").call.remote(), timeout=20) == 1
 
 
-def test_the_fencing_token_grows_also_where_the_next_life_is_on_another_node(
+def test_the_fencing_token_increases_when_an_actor_restarts_on_another_node(
     cluster: Cluster,
 ) -> None:
     cluster.add_node(num_cpus=1)
@@ -65,7 +61,7 @@ def test_the_fencing_token_grows_also_where_the_next_life_is_on_another_node(
         assert zray.get(actor.token.remote(), timeout=20) == 2
 
 
-def test_a_name_is_free_again_after_its_home_has_died(cluster: Cluster) -> None:
+def test_a_name_is_free_again_after_the_owner_node_dies(cluster: Cluster) -> None:
     cluster.add_node(num_cpus=1)
     other = cluster.add_node(num_cpus=1, resources={"there": 1})
     with zray.init(cluster.address):

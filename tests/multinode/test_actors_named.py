@@ -1,9 +1,4 @@
-"""Named and restarting actors on several nodes: what one node says of them is true on all.
-
-What    A name taken again from any node while its last handle goes; kill() of an actor that another
-        node hosts, or is the home of; a worker that dies under an idle actor.
-Never   sleeps but inside actors.
-"""
+"""Tests that all nodes agree on actor names, kills and restarts."""
 
 from __future__ import annotations
 
@@ -39,19 +34,19 @@ class _Named:
 
 
 Named: Any = _Named
-"""mypy sees a class where the decorator has made another thing of it."""
+"""Typed as Any, because mypy does not see that the decorator replaces the class."""
 
 
 @zray.remote(num_cpus=0)
 def uses(name: str, options: dict[str, Any]) -> int:
-    """Take the actor of a name, or make it, use it and let it go."""
+    """Get or create a named actor, call it, and drop the handle."""
     actor = Named.options(name=name, get_if_exists=True, **options).remote()
     return int(zray.get(actor.call.remote(), timeout=20))
 
 
 @zray.remote(num_cpus=0)
 def makes_and_kills(name: str, options: dict[str, Any]) -> int:
-    """Make an actor of a name that must be free, and end it."""
+    """Create an actor under a name that must be free, call it, and kill it."""
     actor = Named.options(name=name, **options).remote()
     count = int(zray.get(actor.call.remote(), timeout=20))
     zray.kill(actor)
@@ -60,7 +55,6 @@ def makes_and_kills(name: str, options: dict[str, Any]) -> int:
 
 @zray.remote(num_cpus=0)
 def has(name: str) -> bool:
-    """Whether an actor of this name is found."""
     try:
         zray.get_actor(name)
     except ValueError:
@@ -88,7 +82,7 @@ THERE: dict[str, Any] = {"resources": {"there": 0.1}}
 
 @pytest.mark.parametrize("asker", [HERE, THERE], ids=["from here", "from there"])
 @pytest.mark.parametrize("host", [HERE, THERE], ids=["lives here", "lives there"])
-def test_a_named_actor_is_taken_again_while_its_last_handle_goes(
+def test_get_if_exists_works_while_the_last_handle_is_being_dropped(
     two: Cluster, host: dict[str, Any], asker: dict[str, Any]
 ) -> None:
     name = f"taken {host} {asker}"
@@ -99,7 +93,7 @@ def test_a_named_actor_is_taken_again_while_its_last_handle_goes(
         del actor
 
 
-def test_tasks_of_all_nodes_take_a_named_actor_and_drop_it(two: Cluster) -> None:
+def test_tasks_on_all_nodes_get_and_drop_a_named_actor_concurrently(two: Cluster) -> None:
     where = (HERE, THERE)
     tasks = [
         uses.options(**where[number % 2]).remote("churn", where[number // 2 % 2])
@@ -109,9 +103,7 @@ def test_tasks_of_all_nodes_take_a_named_actor_and_drop_it(two: Cluster) -> None
 
 
 @pytest.mark.parametrize("host", [HERE, THERE], ids=["lives here", "lives there"])
-def test_a_name_is_free_everywhere_when_kill_has_returned(
-    two: Cluster, host: dict[str, Any]
-) -> None:
+def test_a_name_is_free_on_all_nodes_when_kill_returns(two: Cluster, host: dict[str, Any]) -> None:
     for _ in range(ROUNDS):
         actor = Named.options(name="killed", **host).remote()
         assert zray.get(actor.call.remote(), timeout=20) == 1
@@ -121,7 +113,7 @@ def test_a_name_is_free_everywhere_when_kill_has_returned(
         assert zray.get(makes_and_kills.options(**THERE).remote("killed", host), timeout=20) == 1
 
 
-def test_an_actor_that_another_node_kills_is_dead_here_and_its_name_free(two: Cluster) -> None:
+def test_a_kill_from_another_node_ends_the_actor_and_frees_its_name(two: Cluster) -> None:
     for _ in range(ROUNDS):
         actor = Named.options(name="far").remote()
         assert zray.get(actor.call.remote(), timeout=20) == 1
@@ -143,7 +135,7 @@ def test_the_name_of_an_actor_whose_init_fails_is_free(two: Cluster, host: dict[
         assert zray.get(makes_and_kills.options(**THERE).remote("fails", host), timeout=20) == 1
 
 
-def test_the_next_call_of_an_idle_actor_whose_process_died_elsewhere_is_answered(
+def test_an_idle_remote_actor_whose_process_died_answers_the_next_call(
     two: Cluster,
 ) -> None:
     actor = Named.options(max_restarts=-1, **THERE).remote()

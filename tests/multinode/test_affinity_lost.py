@@ -1,9 +1,4 @@
-"""Tasks and actors that may run on one node only, and that node dies.
-
-What    What runs there, what is queued for it and what is submitted after it: a typed error that
-        names the node, and nothing that waits for ever. Soft affinity goes elsewhere.
-Never   sleeps but inside tasks.
-"""
+"""Tests tasks and actors with node affinity when their node dies."""
 
 from __future__ import annotations
 
@@ -29,7 +24,7 @@ from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 @pytest.fixture
 def victim(cluster: Cluster) -> TestNode:
-    """Return the second of two nodes; the driver is at the first one."""
+    """Return the second of two nodes. The driver is on the first."""
     cluster.add_node(num_cpus=1)
     second = cluster.add_node(num_cpus=2)
     zray.init(cluster.address)
@@ -42,7 +37,7 @@ def at(task: Any, node: TestNode, *, soft: bool = False, **options: Any) -> Any:
 
 
 @pytest.mark.parametrize("way", ["killed", "stopped in order"])
-def test_what_runs_and_waits_there_fails_with_the_nodes_name(
+def test_tasks_with_hard_affinity_fail_with_an_error_that_names_the_dead_node(
     cluster: Cluster, victim: TestNode, tmp_path: Path, way: str
 ) -> None:
     name = victim.node_id
@@ -51,7 +46,7 @@ def test_what_runs_and_waits_there_fails_with_the_nodes_name(
     wait_until(lambda: begun(tmp_path) == {0, 1}, 20)
     queued = [at(marks_and_waits, victim).remote(str(tmp_path), 2 + item) for item in range(5)]
     dependent = at(here, victim).remote()
-    zray.get(here.remote(), timeout=20)  # What came before it is at the node.
+    zray.get(here.remote(), timeout=20)  # The earlier tasks have now reached the node.
     assert begun(tmp_path) == {0, 1}
     if way == "killed":
         cluster.kill_node(victim)
@@ -69,7 +64,7 @@ def test_what_runs_and_waits_there_fails_with_the_nodes_name(
     assert begun(tmp_path) == {0, 1}
 
 
-def test_actors_that_live_and_wait_there_die_with_the_nodes_name(
+def test_actors_with_hard_affinity_die_with_an_error_that_names_the_dead_node(
     cluster: Cluster, victim: TestNode
 ) -> None:
     name = victim.node_id
@@ -88,7 +83,7 @@ def test_actors_that_live_and_wait_there_die_with_the_nodes_name(
             zray.get(ref, timeout=30)
 
 
-def test_soft_affinity_to_a_node_that_dies_goes_on_elsewhere(
+def test_tasks_with_soft_affinity_move_to_another_node_when_theirs_dies(
     cluster: Cluster, victim: TestNode, tmp_path: Path
 ) -> None:
     refs = [at(marks_and_waits, victim, soft=True).remote(str(tmp_path), item) for item in range(6)]

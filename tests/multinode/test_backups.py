@@ -1,8 +1,4 @@
-"""A cluster that ends, and others that begin with its tables: of a backup, of what one node has.
-
-What    The commands as people type them.
-Never   sleeps.
-"""
+"""Tests the commands that restore a cluster from a backup or from one voter's tables."""
 
 from __future__ import annotations
 
@@ -30,13 +26,13 @@ def refused(place: Place, *command: str) -> str:
 
 
 def kill(node: dict[str, Any]) -> None:
-    """A machine is gone."""
+    """Kill a node and its GCS process, as a machine failure would."""
     for pid in (node["pid"], gcs_pid(node["directory"])):
         os.kill(pid, signal.SIGKILL)
 
 
 def look(directory: str, *, anew: str) -> None:
-    """The values are there, and the name of what had run is free."""
+    """Check that the values were restored, and that the old actor's name is free."""
     with zray.init(directory, namespace="n", log_to_driver=False):
         assert kv.get("large") == LARGE
         assert kv.get("small") == b"1"
@@ -45,7 +41,7 @@ def look(directory: str, *, anew: str) -> None:
 
 
 @pytest.mark.timeout(150)
-def test_a_cluster_begins_anew_from_a_backup_or_from_what_one_node_has(place: Place) -> None:
+def test_a_cluster_is_restored_from_a_backup_or_from_one_voter(place: Place) -> None:
     head = start(place, "head", "--head")
     one, two = (start(place, name, "--join", head["address"], "--voter") for name in ("one", "two"))
     wait_until(lambda: sorted(roles(one["directory"]).values()) == ["leader", "voter", "voter"], 20)
@@ -73,7 +69,7 @@ def test_a_cluster_begins_anew_from_a_backup_or_from_what_one_node_has(place: Pl
     other = start(place, "anew", "--head", "--restore", file)
     look(other["directory"], anew="from a backup")
     join = ("start", "--dir", one["directory"], *SMALL, "--join", other["address"], "--voter")
-    place.run(*join)  # It may lead its own cluster for a moment, before it hears of the other one.
+    place.run(*join)  # It may briefly lead its own cluster before it detects the other.
     log = Path(one["directory"], "node.log")
     wait_until(lambda: "begin in a new directory" in log.read_text(), 20, what="it to be refused")
     assert place.run("stop", "--all").returncode == 0

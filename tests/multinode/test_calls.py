@@ -1,9 +1,4 @@
-"""Calls of actors on other nodes: in order for each caller, however much is said at once.
-
-What    Bursts that are larger than a message or a link may be, many callers and actors at a time,
-        replies that are large.
-Never   measures: scripts/bench/remote_call.py does.
-"""
+"""Tests the delivery and order of calls to remote actors under load."""
 
 from __future__ import annotations
 
@@ -13,7 +8,7 @@ import zray
 from zray.testing import Cluster
 
 LARGE = b"x" * 60_000
-"""As large as an argument may be that goes with its call."""
+"""An argument near the limit for inlining in a call."""
 
 
 @zray.remote(num_cpus=0)
@@ -36,17 +31,17 @@ class Recorder(zray.Actor):
 
 
 def recorder(**resources: float) -> Any:
-    """Return an actor of its own, wherever these resources are."""
+    """Create a Recorder on a node with these resources."""
     return Recorder.options(resources=resources).remote()
 
 
-def test_calls_that_waited_for_an_actor_arrive_though_together_they_are_larger_than_a_message(
+def test_queued_calls_are_delivered_when_their_total_exceeds_the_message_size_limit(
     two_nodes: Cluster,
 ) -> None:
     blockers = [recorder(far=1) for _ in range(2)]
     zray.get([blocker.of.remote("") for blocker in blockers])
     late = recorder(far=1)
-    count = 1500  # 90 MB: a link takes messages of 64.
+    count = 1500  # 90 MB in total; a link's message limit is 64 MiB.
     refs = [late.note.remote("driver", number, LARGE) for number in range(count)]
     for blocker in blockers:
         zray.kill(blocker)
@@ -55,7 +50,7 @@ def test_calls_that_waited_for_an_actor_arrive_though_together_they_are_larger_t
     zray.kill(late)
 
 
-def test_every_caller_keeps_its_order_while_many_call_the_same_actor_from_both_nodes(
+def test_each_callers_order_is_kept_when_callers_on_both_nodes_share_an_actor(
     two_nodes: Cluster,
 ) -> None:
     target = recorder(far=1)
@@ -73,7 +68,7 @@ def test_every_caller_keeps_its_order_while_many_call_the_same_actor_from_both_n
         zray.kill(each)
 
 
-def test_replies_of_many_actors_elsewhere_arrive_at_once(two_nodes: Cluster) -> None:
+def test_concurrent_replies_from_many_remote_actors_all_arrive(two_nodes: Cluster) -> None:
     actors = [recorder(far=0.1) for _ in range(10)]
     refs = [actor.ballast.remote(50_000) for actor in actors for _ in range(50)]
     assert {len(reply) for reply in zray.get(refs, timeout=60)} == {50_000}

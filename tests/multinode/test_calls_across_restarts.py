@@ -1,9 +1,7 @@
-"""Calls of an actor while it starts again on another node: the order of each caller holds.
+"""Tests that each caller's order is kept while an actor restarts on another node.
 
-What    Callers on several nodes number their calls, three hundred at a time, until the actor has
-        had a second life: its node is killed in between, and drained. It writes down what runs,
-        in which life.
-Never   sleeps but inside actors.
+Callers on several nodes send numbered calls in bursts while the actor's node is killed or drained.
+The actor logs each call with its incarnation.
 """
 
 from __future__ import annotations
@@ -29,7 +27,7 @@ CALLERS = ("near", "far", "third")
 
 @zray.remote(num_cpus=0, resources={"home": 1}, max_restarts=3)
 class Writer(zray.Actor):
-    """Writes down whose calls come, in which life."""
+    """Logs the incarnation, caller and number of each call."""
 
     def __init__(self, path: str) -> None:
         self.file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
@@ -46,7 +44,7 @@ class Writer(zray.Actor):
 
 @zray.remote(num_cpus=0)
 class Caller(zray.Actor):
-    """Calls without waiting, then tells which calls came to their end."""
+    """Sends bursts of calls, and reports which succeeded."""
 
     def call(self, writer: Any, who: str, over: str) -> tuple[int, list[int]]:
         return ended(writer, who, over)
@@ -54,7 +52,7 @@ class Caller(zray.Actor):
 
 @zray.remote(num_cpus=0, max_restarts=-1)
 class Killed(zray.Actor):
-    """Is killed by who calls it."""
+    """An actor that its caller kills repeatedly."""
 
     def add(self, number: int) -> int:
         return number + 1
@@ -62,7 +60,7 @@ class Killed(zray.Actor):
 
 @zray.remote(num_cpus=0, resources={"far": 1})
 class Killer(zray.Actor):
-    """Kills an actor whose home is another node, and calls it."""
+    """Kills and then calls an actor that another node owns."""
 
     def kill(self, actor: Any, times: int) -> int:
         number = 0
@@ -73,7 +71,7 @@ class Killer(zray.Actor):
 
 
 def ended(writer: Any, who: str, over: str) -> tuple[int, list[int]]:
-    """Call in bursts until a file is there: returns how many, and what came back."""
+    """Call in bursts until the file `over` exists. Return the call count and the results."""
     found: list[int] = []
     called = 0
     last = False
@@ -95,7 +93,7 @@ def lines(path: Path) -> list[list[str]]:
 
 @pytest.mark.parametrize("retries", [0, -1])
 @pytest.mark.parametrize("way", ["killed", "drained"])
-def test_each_callers_calls_run_in_order_in_each_life(
+def test_each_incarnation_runs_each_callers_calls_in_order(
     cluster: Cluster, tmp_path: Path, retries: int, way: str
 ) -> None:
     cluster.add_node(num_cpus=1, resources={"near": 1})
@@ -128,7 +126,7 @@ def test_each_callers_calls_run_in_order_in_each_life(
         for numbers in ran[who].values():
             assert numbers == list(range(numbers[0], numbers[-1] + 1)), (who, numbers)
         assert back == sorted(back)
-        # A later life goes on where an earlier one was, or with what that did not finish.
+        # The next incarnation continues without a gap, and may repeat unfinished calls.
         for before, after in itertools.pairwise(ran[who].values()):
             assert after[0] <= before[-1] + 1 or retries == 0, (who, before[-1], after[0])
         if retries:

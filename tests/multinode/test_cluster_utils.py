@@ -1,7 +1,4 @@
-"""Several nodes as the tests of Ray's programs start them.
-
-What    zray.cluster_utils.Cluster, and the address "auto".
-"""
+"""Tests zray.cluster_utils.Cluster and the address "auto", as Ray's test suites use them."""
 
 from __future__ import annotations
 
@@ -24,10 +21,10 @@ def waits() -> None:
     threading.Event().wait()
 
 
-def test_a_cluster_of_rays_tests_is_found_and_loses_nodes_at_once(
+def test_address_auto_finds_the_cluster_and_remove_node_acts_immediately(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))  # What it remembers is of this test.
+    monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))  # Isolates the context file.
     cluster = Cluster()
     assert cluster.address is None
     try:

@@ -1,8 +1,4 @@
-"""Collective operations between actors of three nodes.
-
-What    Two nodes have two ranks each, the third has one: results, refusals, deaths.
-Never   measures.
-"""
+"""Tests collective operations between five ranks on three nodes."""
 
 from __future__ import annotations
 
@@ -52,11 +48,11 @@ def ranks(three_nodes: Cluster) -> Iterator[list[Any]]:
 
 
 @pytest.mark.parametrize("count", [1, 20_000])
-def test_every_operation_gives_each_rank_what_numpy_would(ranks: list[Any], count: int) -> None:
+def test_every_operation_matches_numpy_on_each_rank(ranks: list[Any], count: int) -> None:
     check_operations(on_all(ranks, each_operation, count), count)
 
 
-def test_calls_that_differ_are_refused_for_all_and_change_no_array(ranks: list[Any]) -> None:
+def test_mismatched_calls_fail_on_all_ranks_and_change_no_array(ranks: list[Any]) -> None:
     def differs(odd: int, operation: str) -> tuple[str, float]:
         rank = col.get_rank()
         array = np.full(3 + (rank == odd), rank)
@@ -68,7 +64,7 @@ def test_calls_that_differ_are_refused_for_all_and_change_no_array(ranks: list[A
             return str(error), np.ptp([array, *gathered]) + array[0] - rank
         return "", 0
 
-    for odd in (2, 3):  # Alone on its node, and not.
+    for odd in (2, 3):  # Rank 2 is alone on its node; rank 3 is not.
         for operation in ("allreduce", "reduce", "broadcast", "allgather"):
             for text, changed in on_all(ranks, differs, odd, operation):
                 assert f"rank {odd} calls {operation}" in text
@@ -78,7 +74,7 @@ def test_calls_that_differ_are_refused_for_all_and_change_no_array(ranks: list[A
 
 
 @pytest.mark.parametrize("victim", [2, 3], ids=["first of its node", "another"])
-def test_a_killed_rank_is_named_on_all_nodes_and_the_group_can_be_made_again(
+def test_all_ranks_report_a_killed_rank_and_the_group_can_be_recreated(
     ranks: list[Any], victim: int
 ) -> None:
     def without_end() -> None:

@@ -1,9 +1,7 @@
-"""Nodes, workers and drivers that die while one works for the other.
+"""Tests the deaths of nodes, workers and drivers during spillback.
 
-What    kill -9 of a node that has lent its workers, of one that has borrowed some, of a worker
-        that is lent; a node that is stopped; a driver that leaves. Tasks run again or fail as
-        their options say, actors start elsewhere, and nobody keeps what is nobody's.
-Never   sleeps but inside tasks: what changes by itself is waited for.
+Tasks must be retried or fail as their options specify, actors must restart on other nodes, and all
+resources must be released.
 """
 
 from __future__ import annotations
@@ -28,7 +26,7 @@ POLL_S = 0.01
 
 @zray.remote
 def marks_and_waits(folder: str, item: int) -> str:
-    """Say that the task has begun, then wait for leave to end."""
+    """Record that the task has started, then wait for the file "go"."""
     Path(folder, f"{item}.{os.getpid()}").touch()
     while not Path(folder, "go").exists():
         time.sleep(POLL_S)
@@ -65,7 +63,7 @@ def is_idle(node: TestNode) -> bool:
 
 @pytest.fixture
 def three(cluster: Cluster) -> Cluster:
-    """Return a cluster of three nodes; the driver is at the first one."""
+    """Return a cluster of three nodes, with the driver on the first."""
     cluster.add_node(num_cpus=1)
     cluster.add_node(num_cpus=2, resources={"far": 2})
     cluster.add_node(num_cpus=2, resources={"far": 2})
@@ -73,7 +71,7 @@ def three(cluster: Cluster) -> Cluster:
     return cluster
 
 
-def test_tasks_of_a_node_that_is_killed_run_again_elsewhere(three: Cluster, tmp_path: Path) -> None:
+def test_tasks_of_a_killed_node_are_retried_on_other_nodes(three: Cluster, tmp_path: Path) -> None:
     refs = [marks_and_waits.remote(str(tmp_path), item) for item in range(5)]
     wait_until(lambda: begun(tmp_path) == set(range(5)), 20)
     victim = three.nodes[1]
@@ -85,7 +83,7 @@ def test_tasks_of_a_node_that_is_killed_run_again_elsewhere(three: Cluster, tmp_
     wait_until(lambda: all(map(is_idle, three.nodes)))
 
 
-def test_a_task_that_may_not_run_twice_fails_with_its_node(three: Cluster, tmp_path: Path) -> None:
+def test_a_task_without_retries_fails_when_its_node_dies(three: Cluster, tmp_path: Path) -> None:
     task = marks_and_waits.options(resources={"far": 1}, max_retries=0)
     refs = [task.remote(str(tmp_path), item) for item in range(4)]
     try:
@@ -107,9 +105,7 @@ def test_a_task_that_may_not_run_twice_fails_with_its_node(three: Cluster, tmp_p
     assert (survived, lost) == (2, 2)
 
 
-def test_a_worker_that_is_lent_is_killed_and_its_task_runs_again(
-    three: Cluster, tmp_path: Path
-) -> None:
+def test_a_task_is_retried_when_its_remote_worker_is_killed(three: Cluster, tmp_path: Path) -> None:
     ref = marks_and_waits.options(resources={"far": 1}).remote(str(tmp_path), 0)
     wait_until(lambda: begun(tmp_path) == {0}, 20)
     (mark,) = tmp_path.iterdir()
@@ -119,7 +115,7 @@ def test_a_worker_that_is_lent_is_killed_and_its_task_runs_again(
     assert zray.get(ref, timeout=20) != three.nodes[0].node_id
 
 
-def test_a_node_that_had_borrowed_workers_is_killed_and_they_are_free_again(
+def test_remote_workers_are_released_when_the_node_that_leased_them_dies(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     cluster.add_node(num_cpus=1)
@@ -137,13 +133,13 @@ def test_a_node_that_had_borrowed_workers_is_killed_and_they_are_free_again(
     with pytest.raises(ClusterError):
         zray.get(refs, timeout=20)
     zray.shutdown()
-    # What is free there serves another driver, from another node.
+    # A driver on another node can use the released resources.
     with zray.init(cluster.address):
         refs = [here.options(resources={"far": 1}).remote() for _ in range(4)]
         assert set(zray.get(refs, timeout=20)) == {lender.node_id}
 
 
-def test_a_node_that_is_stopped_does_not_hold_up_what_others_can_do(
+def test_a_paused_node_does_not_block_work_that_other_nodes_can_run(
     three: Cluster, tmp_path: Path
 ) -> None:
     refs = [marks_and_waits.remote(str(tmp_path), item) for item in range(5)]
@@ -151,7 +147,7 @@ def test_a_node_that_is_stopped_does_not_hold_up_what_others_can_do(
     stopped = three.nodes[2]
     os.kill(stopped.pid, signal.SIGSTOP)
     try:
-        # What is asked for now goes to the nodes that answer, however long the other one sleeps.
+        # New work goes to the responsive nodes, however long the pause lasts.
         (tmp_path / "go").touch()
         began = time.monotonic()
         where = zray.get(refs, timeout=30)
@@ -163,7 +159,7 @@ def test_a_node_that_is_stopped_does_not_hold_up_what_others_can_do(
         os.kill(stopped.pid, signal.SIGCONT)
 
 
-def test_an_actor_starts_again_on_another_node_when_its_own_dies(three: Cluster) -> None:
+def test_an_actor_restarts_on_another_node_when_its_node_dies(three: Cluster) -> None:
     actor = Resident.options(  # type: ignore[attr-defined]
         resources={"far": 1}, max_restarts=2, max_task_retries=5
     ).remote()
@@ -175,7 +171,7 @@ def test_an_actor_starts_again_on_another_node_when_its_own_dies(three: Cluster)
     assert second != first
 
 
-def test_an_actor_that_may_not_start_again_dies_with_its_node(three: Cluster) -> None:
+def test_an_actor_without_restarts_dies_with_its_node(three: Cluster) -> None:
     actor = Resident.options(resources={"far": 1}).remote()  # type: ignore[attr-defined]
     first = zray.get(actor.node.remote(), timeout=20)
     three.kill_node(next(node for node in three.nodes if node.node_id == first))
@@ -183,7 +179,7 @@ def test_an_actor_that_may_not_start_again_dies_with_its_node(three: Cluster) ->
         zray.get(actor.node.remote(), timeout=30)
 
 
-def test_what_a_lost_task_had_submitted_elsewhere_ends_with_it(
+def test_remote_children_of_a_task_end_when_the_parents_node_dies(
     three: Cluster, tmp_path: Path
 ) -> None:
     folder = str(tmp_path)
@@ -207,7 +203,7 @@ def test_what_a_lost_task_had_submitted_elsewhere_ends_with_it(
     wait_until(lambda: is_idle(third), 20)
 
 
-def test_nothing_of_a_driver_that_is_gone_goes_on_elsewhere(three: Cluster, tmp_path: Path) -> None:
+def test_remote_work_of_a_driver_ends_when_the_driver_exits(three: Cluster, tmp_path: Path) -> None:
     for item in range(4):
         marks_and_waits.options(resources={"far": 1}).remote(str(tmp_path), item)
     actor = Resident.options(resources={"far": 0.0001}).remote()  # type: ignore[attr-defined]

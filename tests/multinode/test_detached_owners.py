@@ -103,7 +103,7 @@ class Service:
 
 @pytest.mark.parametrize("isolation", ["process", "shared"])
 @pytest.mark.usefixtures("deployer")
-def test_what_a_detached_actor_creates_outlives_the_driver_and_ends_with_the_actor(
+def test_children_of_a_detached_actor_outlive_the_driver_and_end_with_the_actor(
     nodes: Cluster, tmp_path: Path, isolation: str
 ) -> None:
     options = {"name": "service", "lifetime": "detached", "isolation": isolation}
@@ -175,7 +175,7 @@ def deploy() -> None:
     zray.get(model.report.remote())
 
 
-def test_the_arguments_of_a_detached_actor_outlive_the_node_that_it_was_created_on(
+def test_the_arguments_of_a_detached_actor_outlive_the_node_that_created_it(
     cluster: Cluster,
 ) -> None:
     cluster.add_node(num_cpus=1)

@@ -1,8 +1,4 @@
-"""zray-node doctor among nodes: ports, keys, clocks and versions of a cluster that runs.
-
-What    The command as it is typed, beside real nodes, and before one is started.
-Never   sets a clock, or binds anything but loopback.
-"""
+"""Tests the checks of `zray-node doctor` for ports, keys, clocks and versions on real nodes."""
 
 from __future__ import annotations
 
@@ -22,7 +18,7 @@ Findings = dict[str, list[dict[str, str]]]
 
 
 def doctor(place: Place, *arguments: str, ok: bool = True, **env: str) -> Findings:
-    """Return what it finds by check; fails where the exit code is another one."""
+    """Run doctor, assert its exit code, and return its findings by check."""
     done = place.run("doctor", "--json", *arguments, env=env)
     report: dict[str, Any] = json.loads(done.stdout)
     assert done.returncode == (0 if ok else 1), report
@@ -39,7 +35,7 @@ def problems(place: Place, directory: str) -> list[str]:
     return found
 
 
-def test_doctor_finds_a_running_cluster_whole_and_leaves_no_trace_in_it(place: Place) -> None:
+def test_doctor_reports_a_healthy_cluster_and_leaves_no_trace_in_it(place: Place) -> None:
     head = start(place, "a", "--head")
     start(place, "b", "--join", head["address"])
     for directory in (head["directory"], str(place.folder / "b")):
@@ -53,7 +49,7 @@ def test_doctor_finds_a_running_cluster_whole_and_leaves_no_trace_in_it(place: P
     assert place.run("stop", "--all").returncode == 0
 
 
-def test_doctor_tries_the_way_in_before_a_node_is_started(place: Place) -> None:
+def test_doctor_checks_ports_keys_and_joining_before_a_node_starts(place: Place) -> None:
     ports = [free_port(), free_port()]
     given = ("--port", str(ports[0]), "--bulk-port", str(ports[1]))
     found = doctor(place, "--head", *given)
@@ -77,7 +73,7 @@ def test_doctor_tries_the_way_in_before_a_node_is_started(place: Place) -> None:
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
-def test_doctor_tells_of_ports_that_are_taken_and_of_ways_that_lead_elsewhere(
+def test_doctor_reports_used_ports_and_misdirected_advertised_addresses(
     place: Place, host: str
 ) -> None:
     if host == "::1" and not has_ipv6():
@@ -94,7 +90,7 @@ def test_doctor_tells_of_ports_that_are_taken_and_of_ways_that_lead_elsewhere(
             assert "do not arrive here" in elsewhere["port"][0]["found"]
 
 
-def test_doctor_follows_what_is_advertised_to_a_port_of_ours(place: Place) -> None:
+def test_doctor_accepts_an_advertised_address_that_forwards_to_its_port(place: Place) -> None:
     port = free_port()
     forwarder = Forwarder(port)
     try:
@@ -106,8 +102,8 @@ def test_doctor_follows_what_is_advertised_to_a_port_of_ours(place: Place) -> No
         forwarder.close()
 
 
-def test_doctor_names_a_node_whose_bulk_port_is_not_reached(place: Place) -> None:
-    """As with a firewall that lets only one of the two ports through."""
+def test_doctor_reports_a_node_whose_bulk_port_is_unreachable(place: Place) -> None:
+    """Simulates a firewall that opens only one of the two ports."""
     head = start(place, "a", "--head")
     shut = f"127.0.0.1:{free_port()}"
     start(place, "b", "--join", head["address"], "--bulk-advertise", shut)
@@ -118,7 +114,7 @@ def test_doctor_names_a_node_whose_bulk_port_is_not_reached(place: Place) -> Non
     assert place.run("stop", "--all").returncode == 0
 
 
-def test_doctor_tells_of_keys_that_others_can_read_and_of_rotations(place: Place) -> None:
+def test_doctor_reports_readable_keys_and_unfinished_rotations(place: Place) -> None:
     folder = place.folder / ".zray" / "cluster"
     assert place.run("keygen").returncode == 0
     assert doctor(place, "--head")["node key"][0]["level"] == "ok"
@@ -138,10 +134,10 @@ def test_doctor_tells_of_keys_that_others_can_read_and_of_rotations(place: Place
     assert "chmod 0600" in row["found"]
 
 
-def test_doctor_names_the_nodes_whose_python_and_clock_are_others(
+def test_doctor_reports_nodes_with_a_different_python_version_or_clock(
     place: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Another interpreter and another clock, stood for by a module that the node imports first."""
+    """A sitecustomize module fakes the version and the clock."""
     head = start(place, "a", "--head")
     Path(place.folder, "sitecustomize.py").write_text(
         "import platform, time\n"

@@ -1,9 +1,4 @@
-"""A node that leaves, and what becomes of what it did and had.
-
-What    zray-node drain and Cluster.remove_node(): running tasks end, actors with restarts start
-        again elsewhere, sole copies stay to be had; what cannot move is named, and keeps the node.
-Never   sleeps.
-"""
+"""Tests draining a node with `zray-node drain`."""
 
 from __future__ import annotations
 
@@ -70,7 +65,9 @@ def is_leaving(node: TestNode) -> bool:
     return row["State"] == "DRAINING"
 
 
-def test_tasks_end_actors_move_and_sole_copies_stay(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_drain_finishes_tasks_moves_actors_and_preserves_sole_copies(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     first = cluster.add_node(num_cpus=1)
     second = cluster.add_node(num_cpus=1, resources={"second": 1})
     third = cluster.add_node(num_cpus=1)
@@ -104,7 +101,7 @@ def holder(refs: list[Any]) -> list[Any]:
     return [*refs, np.ones(MB)]
 
 
-def test_what_cannot_move_is_named_and_the_node_stays_and_works_on(cluster: Cluster) -> None:
+def test_a_drain_that_cannot_move_an_actor_reports_it_and_keeps_the_node(cluster: Cluster) -> None:
     first = cluster.add_node(num_cpus=0)
     second = cluster.add_node(num_cpus=2)
     with zray.init(cluster.address):
@@ -126,7 +123,7 @@ def at_any() -> str:
     return zray.get_runtime_context().get_node_id()
 
 
-def test_a_node_that_leaves_is_given_nothing_more(cluster: Cluster) -> None:
+def test_a_draining_node_receives_no_new_tasks(cluster: Cluster) -> None:
     first = cluster.add_node(num_cpus=1)
     second = cluster.add_node(num_cpus=1)
     with zray.init(cluster.address):
@@ -139,7 +136,7 @@ def test_a_node_that_leaves_is_given_nothing_more(cluster: Cluster) -> None:
 
 
 class _Connected:
-    """A driver of a node, in a process of its own: the node waits for it."""
+    """A driver in a subprocess, which keeps its node's drain waiting."""
 
     def __init__(self, node: TestNode) -> None:
         program = f"import zray, sys; zray.init({node.directory!r}); print(1, flush=True); input()"
@@ -155,7 +152,9 @@ class _Connected:
         self._process.communicate(b"\n", timeout=30)
 
 
-def test_an_actor_with_a_copy_moves_when_its_node_is_drained(cluster: Cluster) -> None:
+def test_an_actor_with_a_replicated_journal_moves_when_its_node_is_drained(
+    cluster: Cluster,
+) -> None:
     first = cluster.add_node(num_cpus=1)
     others = [cluster.add_node(num_cpus=1, resources={"there": 1}) for _ in range(2)]
     with zray.init(cluster.address):

@@ -1,8 +1,4 @@
-"""An object that a program serves, called from another node.
-
-What    small calls, and arguments that have to come from there first.
-Never   lets the program wait for them.
-"""
+"""Tests calls from another node to an object that an embedded program serves."""
 
 from __future__ import annotations
 
@@ -40,7 +36,7 @@ def drive(embedded: Any, is_over: Callable[[], bool]) -> None:
             embedded.process()
 
 
-def test_arguments_on_another_node_are_brought_while_the_loop_goes_on(cluster: Cluster) -> None:
+def test_remote_arguments_are_fetched_without_blocking_the_programs_loop(cluster: Cluster) -> None:
     cluster.add_node(num_cpus=1)
     cluster.add_node(num_cpus=1, resources={"far": 1})
     with zray.embed(cluster.address, namespace="default") as embedded:

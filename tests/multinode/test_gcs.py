@@ -1,9 +1,4 @@
-"""What all nodes share through the GCS, and what becomes of it when a process of it dies.
-
-What    Names and key-value pairs from any node, the GCS process killed under work, nodes killed,
-        stopped and cut off.
-Never   sleeps: what changes by itself is waited for.
-"""
+"""Tests cluster-wide names and key-value pairs, and failures of the GCS process and of nodes."""
 
 from __future__ import annotations
 
@@ -54,11 +49,11 @@ class _Counter:
 
 
 Counter: Any = _Counter
-"""mypy sees a class where the decorator has made another thing of it."""
+"""Typed as Any, because mypy does not see that the decorator replaces the class."""
 
 
 def on(node: TestNode, program: str) -> str:
-    """Run a program as a driver of another node; returns the last line it prints."""
+    """Run a program as a driver on a node, and return the last line of its output."""
     done = subprocess.run(
         [sys.executable, "-c", HERE + textwrap.dedent(program), node.directory],
         capture_output=True,
@@ -71,7 +66,7 @@ def on(node: TestNode, program: str) -> str:
 
 
 def kill_gcs(head: TestNode) -> int:
-    """Kill the GCS process; returns the pid it had."""
+    """Kill the GCS process, and return its pid."""
     pid = gcs_pid(head)
     os.kill(pid, signal.SIGKILL)
     return pid
@@ -87,14 +82,14 @@ def known_to(node: TestNode) -> int:
 
 @pytest.fixture
 def pair(cluster: Cluster) -> Cluster:
-    """Return a cluster of a head and another node, with a driver at the head."""
+    """Return a cluster of a head and another node, with a driver on the head."""
     cluster.add_node(num_cpus=1)
     cluster.add_node(num_cpus=1)
     zray.init(cluster.address, namespace="shared")
     return cluster
 
 
-# ------------------------------------------------------------------------------- from any node
+# -- access from any node ------------------------------------------------------------------------
 
 
 def test_an_actor_named_on_one_node_is_found_on_another(pair: Cluster) -> None:
@@ -107,7 +102,7 @@ def test_an_actor_named_on_one_node_is_found_on_another(pair: Cluster) -> None:
     assert on(pair.nodes[1], "print(list_named_actors())") == "['counter']"
 
 
-def test_a_name_has_one_holder_in_the_whole_cluster(pair: Cluster) -> None:
+def test_an_actor_name_is_unique_in_the_cluster(pair: Cluster) -> None:
     make = """
         @zray.remote(num_cpus=0)
         class Other:
@@ -123,7 +118,7 @@ def test_a_name_has_one_holder_in_the_whole_cluster(pair: Cluster) -> None:
     zray.kill(counter)
     wait_until(lambda: list_named_actors() == [])
     assert on(pair.nodes[1], make) == "True"
-    # It died with its driver, and its name with it, though this node has never seen it.
+    # The other driver's actor died with it, which frees the name on this node too.
     wait_until(lambda: list_named_actors() == [])
     again = Counter.options(name="one").remote()
     assert zray.get(again.add.remote(1), timeout=20) == 1
@@ -131,7 +126,7 @@ def test_a_name_has_one_holder_in_the_whole_cluster(pair: Cluster) -> None:
         Counter.options(name="one").remote()
 
 
-def test_a_name_that_nobody_has_is_not_found(pair: Cluster) -> None:
+def test_an_unknown_name_is_not_found(pair: Cluster) -> None:
     del pair
     with pytest.raises(ValueError, match="nobody"):
         zray.get_actor("nobody")
@@ -160,7 +155,7 @@ def test_keys_and_values_are_the_same_on_every_node(pair: Cluster) -> None:
         kv.put("k" * 600, b"")
 
 
-def test_a_node_that_joins_late_finds_what_is_there(pair: Cluster) -> None:
+def test_a_node_that_joins_late_sees_existing_names_and_keys(pair: Cluster) -> None:
     counter = Counter.options(name="early").remote()
     kv.put("early", b"1")
     late = pair.add_node(num_cpus=1)
@@ -178,7 +173,7 @@ def step(number: int) -> int:
     return number
 
 
-def test_work_does_not_notice_that_the_gcs_process_is_killed(pair: Cluster) -> None:
+def test_work_continues_when_the_gcs_process_is_killed(pair: Cluster) -> None:
     counter = Counter.options(name="counter").remote()
     assert zray.get(counter.add.remote(1), timeout=20) == 1
     kv.put("before", b"1")
@@ -197,7 +192,7 @@ def test_work_does_not_notice_that_the_gcs_process_is_killed(pair: Cluster) -> N
     assert all("is gone" not in log(node) for node in pair.nodes)
 
 
-def test_what_is_asked_while_the_gcs_is_down_is_answered_when_it_is_back(pair: Cluster) -> None:
+def test_requests_made_while_the_gcs_is_down_are_answered_after_its_restart(pair: Cluster) -> None:
     for number in range(3):
         kill_gcs(pair.nodes[0])
         assert kv.put(f"key{number}", b"")
@@ -206,7 +201,7 @@ def test_what_is_asked_while_the_gcs_is_down_is_answered_when_it_is_back(pair: C
     assert kv.keys("key") == [b"key0", b"key1", b"key2"]
 
 
-def test_the_gcs_ends_with_the_head_however_that_ends(cluster: Cluster) -> None:
+def test_the_gcs_process_exits_when_the_head_is_stopped_or_killed(cluster: Cluster) -> None:
     for graceful in (True, False):
         head = cluster.add_node(num_cpus=1)
         process = psutil.Process(gcs_pid(head))
@@ -217,7 +212,7 @@ def test_the_gcs_ends_with_the_head_however_that_ends(cluster: Cluster) -> None:
 # ------------------------------------------------------------------------------------ nodes die
 
 
-def test_a_killed_node_is_known_to_be_dead_at_once(pair: Cluster) -> None:
+def test_a_killed_node_is_declared_dead_immediately(pair: Cluster) -> None:
     third = pair.add_node(num_cpus=1)
     made = "Counter.options(name='far', lifetime='detached').remote()"
     program = f"""
@@ -240,7 +235,7 @@ def test_a_killed_node_is_known_to_be_dead_at_once(pair: Cluster) -> None:
         zray.get(far.add.remote(1), timeout=20)
 
 
-def test_a_node_that_stands_still_is_dead_within_three_seconds_and_comes_back_as_another_one(
+def test_a_paused_node_is_declared_dead_in_three_seconds_and_rejoins_with_a_new_id(
     pair: Cluster,
 ) -> None:
     still = pair.nodes[1]

@@ -1,8 +1,7 @@
-"""The GCS through the head's port: its process, the link and nodes die with commands under way.
+"""Tests that GCS commands proxied by the head run exactly once despite faults.
 
-What    Drivers at a node that is not the head write keys that must be new, each exactly once, while
-        the GCS process is killed, the link to the head is reset or carries nothing for a while.
-Never   sleeps but where a cable is pulled for a time.
+A driver on another node writes unique keys while the GCS process is killed, or the link to the head
+is reset or stalled.
 """
 
 from __future__ import annotations
@@ -30,11 +29,11 @@ from zray.util import kv, list_named_actors
 
 WRITERS = 6
 PULLED_S = 0.7
-"""A cable is pulled for so long: less than a lease lasts, also where the machine is busy."""
+"""The length of a network stall, which must be shorter than a lease even on a busy machine."""
 
 
 class Writing:
-    """Threads that put keys of their own, one after the other, each of which must be new."""
+    """Threads that keep writing unique keys, and record any duplicate or error."""
 
     def __init__(self) -> None:
         self.counts = [0] * WRITERS
@@ -57,7 +56,7 @@ class Writing:
             self.counts[number] += 1
 
     def goes_on(self, more: int = 20) -> None:
-        """Return when every thread has written some more."""
+        """Wait until every thread has written `more` additional keys."""
         goal = [count + more for count in self.counts]
         wait_until(
             lambda: (
@@ -70,7 +69,7 @@ class Writing:
         assert not self.wrong
 
     def end(self) -> None:
-        """Stop, and look whether all is there."""
+        """Stop the threads, and check that all keys exist."""
         self._stopping.set()
         for thread in self._threads:
             thread.join(40)
@@ -93,12 +92,12 @@ def writing() -> Iterator[Callable[[], Writing]]:
 
 @dataclass
 class Pair:
-    """A head and a node that joined it, each behind a forwarder of its control port."""
+    """A head and a second node, each with a forwarder in front of its control port."""
 
     forwarder: Forwarder
-    """Of the head."""
+    """The head's forwarder."""
     back: Forwarder
-    """Of the node."""
+    """The second node's forwarder."""
     head: str
     node: str
     process: psutil.Process
@@ -109,7 +108,7 @@ class Pair:
     def nodes(self) -> list[int]:
         found = []
         for directory in (self.head, self.node):
-            # One that begins another life is not there for a moment.
+            # A node is briefly unreachable while it restarts.
             with contextlib.suppress(zray.errors.ClusterError):
                 found.append(int(ask("cluster", address=directory)["nodes"]))
         return found
@@ -134,7 +133,7 @@ def pair(place: Place) -> Iterator[Pair]:
             place.run("stop", "--dir", directory)
 
 
-def test_commands_under_way_happen_once_though_the_gcs_is_killed(
+def test_commands_in_flight_run_once_when_the_gcs_is_killed(
     cluster: Cluster, writing: Callable[[], Writing]
 ) -> None:
     head, node = cluster.add_node(num_cpus=1), cluster.add_node(num_cpus=1)
@@ -149,7 +148,7 @@ def test_commands_under_way_happen_once_though_the_gcs_is_killed(
     assert all("is gone" not in log(each) for each in cluster.nodes)
 
 
-def test_a_session_outlives_the_link_to_the_head(
+def test_a_gcs_session_survives_a_reset_of_the_link_to_the_head(
     pair: Pair, writing: Callable[[], Writing]
 ) -> None:
     zray.init(pair.node)
@@ -168,7 +167,7 @@ def test_a_session_outlives_the_link_to_the_head(
     assert pair.process.status() != psutil.STATUS_ZOMBIE
 
 
-def test_a_cable_that_is_pulled_for_a_moment_costs_that_moment(
+def test_a_brief_network_stall_only_delays_commands(
     pair: Pair, writing: Callable[[], Writing]
 ) -> None:
     zray.init(pair.node)
@@ -185,7 +184,7 @@ def test_a_cable_that_is_pulled_for_a_moment_costs_that_moment(
     assert "is gone" not in pair.log(pair.node) + pair.log(pair.head)
 
 
-def test_a_node_that_was_declared_dead_hears_so_when_the_way_is_open_again(pair: Pair) -> None:
+def test_a_node_that_was_declared_dead_learns_it_when_the_partition_heals(pair: Pair) -> None:
     for forwarder in (pair.forwarder, pair.back):
         forwarder.deaf()
     began = time.monotonic()
@@ -193,14 +192,13 @@ def test_a_node_that_was_declared_dead_hears_so_when_the_way_is_open_again(pair:
     assert time.monotonic() - began < 3.5
     for forwarder in (pair.forwarder, pair.back):
         forwarder.hear()
-    # By itself it would end this life when its lease has been over for ten seconds.
+    # Without the notification, it would restart only 10 s after its lease expired.
     wait_until(lambda: "restarts as a new node" in pair.log(pair.node), 8)
     assert "lease at the GCS expired" not in pair.log(pair.node)
     wait_until(lambda: pair.nodes() == [2, 2], 20)
 
 
-def test_the_gcs_is_told_at_once_of_a_node_that_was_killed(cluster: Cluster) -> None:
-    """Its lease would last longer than this waits."""
+def test_the_gcs_learns_of_a_killed_node_before_its_lease_expires(cluster: Cluster) -> None:
     cluster.add_node(num_cpus=1)
     victim = cluster.add_node(num_cpus=1)
     zray.init(cluster.address, namespace="shared")
@@ -220,7 +218,7 @@ def test_the_gcs_is_told_at_once_of_a_node_that_was_killed(cluster: Cluster) -> 
     assert known_to(cluster.nodes[0]) == 1
 
 
-def test_a_value_larger_than_a_link_s_frame_goes_to_the_gcs_and_back(cluster: Cluster) -> None:
+def test_a_value_larger_than_a_link_frame_round_trips_through_the_gcs(cluster: Cluster) -> None:
     cluster.add_node(num_cpus=1)
     node = cluster.add_node(num_cpus=1)
     zray.init(node.directory)

@@ -1,8 +1,4 @@
-"""Sets of strings have one order in all workers of a cluster.
-
-What    Real nodes: joined, started again, without keys, and with a PYTHONHASHSEED of the user.
-Never   compares with the order in this process: its seed is its own.
-"""
+"""Tests that all workers of a cluster share a hash seed, and so iterate sets in the same order."""
 
 from __future__ import annotations
 
@@ -43,7 +39,7 @@ def orders(cluster: Cluster) -> list[list[str]]:
 
 
 def order_at(place: Place) -> Any:
-    """Start the node of a place; return the order of a set there, and the seed."""
+    """Start a node, and return the set order and the hash seed of its workers."""
     place.start()
     return json.loads(place.drive(PROGRAM))
 
@@ -54,24 +50,24 @@ def test_a_set_of_strings_has_the_same_order_on_every_node(cluster: Cluster) -> 
     assert first != sorted(first, key=int), "these strings have an order without a seed, too"
 
 
-def test_the_same_holds_for_nodes_without_keys(no_leaks: object) -> None:
+def test_set_order_is_the_same_on_nodes_without_keys(no_leaks: object) -> None:
     with Cluster(keys=False) as cluster:
         first, second = orders(cluster)
     assert first == second
 
 
-def test_another_cluster_has_another_order(cluster: Cluster) -> None:
+def test_another_cluster_has_a_different_set_order(cluster: Cluster) -> None:
     with Cluster() as other:
         assert orders(cluster)[0] != orders(other)[0]
 
 
-def test_a_node_that_is_started_again_has_the_order_it_had(place: Place) -> None:
+def test_a_restarted_node_keeps_its_set_order(place: Place) -> None:
     before = order_at(place)
     assert place.run("stop", "--dir", str(place.node)).returncode == 0
     assert order_at(place) == before
 
 
-def test_a_seed_that_the_user_has_set_stays(place: Place) -> None:
+def test_a_hash_seed_set_by_the_user_is_kept(place: Place) -> None:
     place.env["PYTHONHASHSEED"] = "7"
     _order, seed = order_at(place)
     assert seed == "7"

@@ -1,10 +1,4 @@
-"""Keys of a live cluster: made, changed and taken away while tasks run.
-
-What    Every key of the cluster is rotated under an actor on another node that must not notice; one
-        node of three is shut out, and the others go on without it; a new key reaches nodes that
-        have never seen the folder it was made in.
-Never   leaves the loopback.
-"""
+"""Tests revoking a node's key while the cluster runs."""
 
 from __future__ import annotations
 
@@ -21,19 +15,19 @@ from zray.testing import Cluster, TestNode
 
 @zray.remote
 class Counter:
-    """Counts calls: a restart would begin anew."""
+    """Counts calls, which reveals a restart."""
 
     def __init__(self) -> None:
         self.count = 0
 
     def add(self, data: bytes) -> tuple[int, int]:
-        """Return how often it was called, and how much it was given."""
+        """Return the call count and the size of the argument."""
         self.count += 1
         return self.count, len(data)
 
 
 def change_keys(*arguments: str) -> Any:
-    """Run `zray-node keys` and return what it prints."""
+    """Run `zray-node keys`, and return its output."""
     return printed("keys", *arguments)
 
 
@@ -49,7 +43,7 @@ def says(node: Any, text: str) -> bool:
     return text in log_of(node)
 
 
-def test_one_node_is_shut_out_and_the_others_go_on(cluster: Cluster) -> None:
+def test_revoking_a_key_disconnects_one_node_and_the_others_continue(cluster: Cluster) -> None:
     cluster.add_node()
     lost = cluster.add_node(resources={"lost": 1})
     cluster.add_node(resources={"kept": 1})

@@ -1,8 +1,4 @@
-"""Copies of lineage on other nodes: there while the job runs, sealed with a node's death.
-
-What    Real nodes, one of them killed; what each keeps for the others is read from their status.
-Never   sleeps.
-"""
+"""Tests the replication of lineage to other nodes, and the sealing of a dead node's replica."""
 
 from __future__ import annotations
 
@@ -46,7 +42,7 @@ def is_copied(node: TestNode, keeper: TestNode) -> bool:
     return bool(rows) and sum(row["records"] for row in rows) == written > 0
 
 
-def test_another_node_keeps_what_a_job_submits_until_it_ends(cluster: Cluster) -> None:
+def test_lineage_is_replicated_until_its_job_ends(cluster: Cluster) -> None:
     first, second = cluster.add_node(num_cpus=2), cluster.add_node(num_cpus=1)
     with zray.init(cluster.address):
         assert sum(zray.get([leaf.remote(n) for n in range(500)], timeout=60)) == 124750
@@ -57,7 +53,7 @@ def test_another_node_keeps_what_a_job_submits_until_it_ends(cluster: Cluster) -
     wait_until(lambda: not copies_of(first, second), 10, what="the copy to go with its job")
 
 
-def test_how_an_object_of_a_dead_node_came_to_be_is_read_from_a_copy(cluster: Cluster) -> None:
+def test_the_lineage_of_a_dead_nodes_object_is_read_from_the_replica(cluster: Cluster) -> None:
     first, second = (cluster.add_node(num_cpus=2, resources={each: 1}) for each in ("a", "b"))
     with zray.init(cluster.address):
         submitter = at(Submitter, "b").remote()
@@ -74,7 +70,9 @@ def test_how_an_object_of_a_dead_node_came_to_be_is_read_from_a_copy(cluster: Cl
         assert step["links"] == links
 
 
-def test_the_copy_of_a_dead_node_is_sealed_and_one_is_made_elsewhere(cluster: Cluster) -> None:
+def test_a_nodes_death_seals_its_replica_and_moves_the_replicas_that_it_held(
+    cluster: Cluster,
+) -> None:
     first, second, third = (
         cluster.add_node(num_cpus=2, resources={name: 1}) for name in ("first", "second", "third")
     )
@@ -94,6 +92,6 @@ def test_the_copy_of_a_dead_node_is_sealed_and_one_is_made_elsewhere(cluster: Cl
             what="the copy to be sealed",
         )
         assert copies_of(second, keeper)[0]["records"] == records
-        # What the dead node kept for others is kept by the one that is left.
+        # The surviving node takes over the replicas that the dead node held.
         assert sum(zray.get([leaf.remote(n) for n in range(100)], timeout=60)) == 4950
         wait_until(lambda: is_copied(first, third), 10, what="a copy at the node that is left")

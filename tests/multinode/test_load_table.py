@@ -1,9 +1,4 @@
-"""The load table through the GCS: who hears of whom, and what happens while nobody does.
-
-What    Nodes whose room changes, looked at from other nodes; a GCS process that stands still or is
-        killed while tasks look for a place.
-Never   sleeps but inside tasks: what changes by itself is waited for.
-"""
+"""Tests the distribution of the load table, and scheduling while the GCS is unavailable."""
 
 from __future__ import annotations
 
@@ -27,7 +22,7 @@ POLL_S = 0.01
 
 @zray.remote(num_cpus=1)
 def waits(folder: str) -> str:
-    """Wait for leave to end; returns the node it ran on."""
+    """Wait for the file "go", and return the node id."""
     Path(folder, f"begun-{os.getpid()}").touch()
     while not Path(folder, "go").exists():
         time.sleep(POLL_S)
@@ -35,7 +30,7 @@ def waits(folder: str) -> str:
 
 
 def free_cpus(seen_by: TestNode, node: TestNode) -> float:
-    """Return the free CPUs of a node as another one has them in its load table."""
+    """Return a node's free CPUs according to another node's load table."""
     rows: list[dict[str, Any]] = ask("nodes", address=seen_by.directory)
     (row,) = [row for row in rows if row["NodeID"] == node.node_id]
     return float(row["Available"].get("CPU", 0.0))
@@ -49,7 +44,7 @@ def three(cluster: Cluster) -> Cluster:
     return cluster
 
 
-def test_each_node_hears_of_room_that_is_taken_and_free_again(
+def test_every_node_sees_resources_being_acquired_and_released(
     three: Cluster, tmp_path: Path
 ) -> None:
     _head, second, third = three.nodes
@@ -63,7 +58,7 @@ def test_each_node_hears_of_room_that_is_taken_and_free_again(
     assert free_cpus(second, third) == 2.0
 
 
-def test_a_new_gcs_process_knows_the_rows_again(three: Cluster, tmp_path: Path) -> None:
+def test_the_load_table_is_rebuilt_after_a_gcs_restart(three: Cluster, tmp_path: Path) -> None:
     head, second, third = three.nodes
     before = kill_gcs(head)
     wait_until(lambda: gcs_pid(head) != before, 20)
@@ -73,8 +68,8 @@ def test_a_new_gcs_process_knows_the_rows_again(three: Cluster, tmp_path: Path) 
     assert zray.get(task, timeout=20) == third.node_id
 
 
-def test_work_finds_its_places_while_the_gcs_stands_still(three: Cluster, tmp_path: Path) -> None:
-    """The table is as it was: who asks in vain is told how it is there now."""
+def test_tasks_spill_to_other_nodes_while_the_gcs_is_paused(three: Cluster, tmp_path: Path) -> None:
+    """The load table is stale, so the nodes learn each other's load from rejected requests."""
     assert zray.get(waits_not.remote(), timeout=20)
     os.kill(gcs_pid(three.nodes[0]), signal.SIGSTOP)
     try:
@@ -86,7 +81,7 @@ def test_work_finds_its_places_while_the_gcs_stands_still(three: Cluster, tmp_pa
         last = tmp_path / "last"
         last.mkdir()
         refs = [waits.remote(str(last)) for _ in range(6)]
-        # All six at once: each node has found out that the others have room again.
+        # All six run at once only if the nodes have learned that the others are free again.
         wait_until(lambda: len(list(last.iterdir())) == 6, 20, what="work on every node")
         assert [free_here(node) for node in three.nodes] == [0.0] * 3
         (last / "go").touch()
@@ -95,7 +90,7 @@ def test_work_finds_its_places_while_the_gcs_stands_still(three: Cluster, tmp_pa
         os.kill(gcs_pid(three.nodes[0]), signal.SIGCONT)
 
 
-def test_who_is_refused_learns_what_is_free_there_without_the_gcs(
+def test_a_rejected_worker_request_updates_the_load_table_without_the_gcs(
     three: Cluster, tmp_path: Path
 ) -> None:
     head, *others = three.nodes
@@ -105,7 +100,7 @@ def test_who_is_refused_learns_what_is_free_there_without_the_gcs(
         refs = [waits.remote(str(tmp_path)) for _ in range(7)]
         for node in others:
             wait_until(lambda node=node: free_here(node) == 0.0, 20)  # type: ignore[misc]
-            # No row of it has been published: it said so when it was asked for one more worker.
+            # The GCS has published nothing, so this came with the rejection.
             wait_until(lambda node=node: free_cpus(head, node) == 0.0, 20)  # type: ignore[misc]
         (tmp_path / "go").touch()
         assert len(zray.get(refs, timeout=30)) == 7

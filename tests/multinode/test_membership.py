@@ -1,9 +1,6 @@
-"""Nodes that stand still, are killed or come back, and a GCS that is stopped, killed, killed again.
+"""Tests failure detection, fencing and rejoining when nodes or the GCS are paused or killed.
 
-What    In which time who is told of what; that an actor stands still with its lease, whether its
-        node does or not; that others do not wait; that the cluster is whole again afterwards.
-        Cables are pulled in tests/netns.
-Never   sleeps but for as long as something is to stand still.
+Network partitions are tested in tests/netns.
 """
 
 from __future__ import annotations
@@ -43,7 +40,7 @@ LONG_S = 4.5
 
 @zray.remote(num_cpus=0)
 class _Ticker:
-    """It counts, and writes down when it ran, also between two calls."""
+    """A counter whose background thread logs timestamps for as long as the process runs."""
 
     def __init__(self, folder: str = "") -> None:
         self.count = 0
@@ -95,14 +92,14 @@ def known_to(node: TestNode) -> int:
 
 
 def host_of(cluster: Cluster, actor: Any) -> tuple[TestNode, int]:
-    """Return the node where an actor lives, and the pid of its worker."""
+    """Return an actor's executing node and the pid of its worker."""
     identity, pid = zray.get(actor.where.remote(), timeout=20)
     return next(node for node in cluster.nodes if node.node_id == identity), pid
 
 
 @contextlib.contextmanager
 def stopped(pid: int) -> Iterator[float]:
-    """Let a process stand still; yields since when."""
+    """Pause a process with SIGSTOP, and yield the start time of the pause."""
     os.kill(pid, signal.SIGSTOP)
     try:
         yield time.monotonic()
@@ -113,7 +110,7 @@ def stopped(pid: int) -> Iterator[float]:
 
 @pytest.fixture
 def three(cluster: Cluster) -> Cluster:
-    """Return a head, where the driver is, and two nodes with the resource "far"."""
+    """Return a cluster of a head with the driver, and two nodes with the resource "far"."""
     cluster.add_node(num_cpus=1)
     for _ in range(2):
         cluster.add_node(num_cpus=1, resources={"far": 1})
@@ -121,10 +118,10 @@ def three(cluster: Cluster) -> Cluster:
     return cluster
 
 
-# ---------------------------------------------------------------------------- nodes that are killed
+# -- killed nodes --------------------------------------------------------------------------------
 
 
-def test_a_killed_node_is_reported_as_soon_as_its_connections_end(cluster: Cluster) -> None:
+def test_a_killed_node_is_reported_as_soon_as_its_connections_close(cluster: Cluster) -> None:
     cluster.add_node(num_cpus=1)
     told: list[float] = []
     for round_ in range(3):
@@ -141,14 +138,14 @@ def test_a_killed_node_is_reported_as_soon_as_its_connections_end(cluster: Clust
         wait_until(lambda: known_to(cluster.nodes[0]) == 1, 3)
         zray.shutdown()
     print("told after", [f"{each * 1000:.1f} ms" for each in told])
-    # The quickest: a machine that runs other tests too is late at times.
+    # Use the fastest round, because a loaded machine can delay any single one.
     assert min(told) < 0.1
 
 
-# ------------------------------------------------------------------------- nodes that stand still
+# -- paused nodes --------------------------------------------------------------------------------
 
 
-def test_a_node_that_stands_still_for_a_second_goes_on_as_if_nothing_had_been(
+def test_a_node_that_is_paused_for_a_second_continues_unaffected(
     three: Cluster, tmp_path: Path
 ) -> None:
     actor = Ticker.options(resources={"far": 1}).remote(str(tmp_path))
@@ -162,7 +159,7 @@ def test_a_node_that_stands_still_for_a_second_goes_on_as_if_nothing_had_been(
     three.wait_for_nodes(3)
 
 
-def test_actors_of_a_node_process_that_stands_still_stand_still_before_others_replace_them(
+def test_actors_of_a_paused_node_are_fenced_before_they_are_replaced(
     three: Cluster, tmp_path: Path
 ) -> None:
     actor = Ticker.options(resources={"far": 1}, max_restarts=1, max_task_retries=3).remote(
@@ -175,7 +172,7 @@ def test_actors_of_a_node_process_that_stands_still_stand_still_before_others_re
         replaced_s = time.monotonic() - began
         successor, pid = host_of(three, actor)
         assert successor is not host
-        # Its worker was not stopped by this test: only its node process was.
+        # The test paused only the node process, so fencing has stopped this worker.
         assert psutil.Process(old_pid).status() == psutil.STATUS_STOPPED
         assert max(ticks(tmp_path, old_pid)) < min(ticks(tmp_path, pid))
         wait_until(lambda: [known_to(each) for each in (three.nodes[0], successor)] == [2, 2], 5)
@@ -187,7 +184,7 @@ def test_actors_of_a_node_process_that_stands_still_stand_still_before_others_re
     print(f"replaced after {replaced_s:.2f} s")
 
 
-def test_what_a_node_that_stands_still_does_not_read_neither_grows_nor_holds_up_others(
+def test_calls_to_a_paused_node_use_bounded_memory_and_do_not_delay_other_calls(
     three: Cluster,
 ) -> None:
     near, far = (Ticker.options(resources={"far": 1}).remote() for _ in range(2))
@@ -195,7 +192,7 @@ def test_what_a_node_that_stands_still_does_not_read_neither_grows_nor_holds_up_
     zray.get(near.add.remote(), timeout=20)
     head = psutil.Process(three.nodes[0].pid)
     before = head.memory_info().rss
-    load = np.zeros(8000)  # 64 kB go with the call.
+    load = np.zeros(8000)  # 64 kB, which is inlined in the call.
     with stopped(host.pid):
         times: list[float] = []
         pending, most = [], 0
@@ -223,9 +220,7 @@ def test_what_a_node_that_stands_still_does_not_read_neither_grows_nor_holds_up_
 # ----------------------------------------------------------------------------------------- the GCS
 
 
-def test_a_gcs_that_stands_still_is_replaced_before_an_actor_does(
-    three: Cluster, tmp_path: Path
-) -> None:
+def test_a_paused_gcs_is_replaced_before_actors_are_fenced(three: Cluster, tmp_path: Path) -> None:
     actor = Ticker.options(resources={"far": 1}).remote(str(tmp_path))
     _host, pid = host_of(three, actor)
     before = [node.node_id for node in three.nodes]
@@ -240,9 +235,7 @@ def test_a_gcs_that_stands_still_is_replaced_before_an_actor_does(
 
 
 @pytest.mark.timeout(120)
-def test_work_does_not_notice_a_gcs_that_is_killed_again_and_again(
-    three: Cluster, tmp_path: Path
-) -> None:
+def test_work_continues_while_the_gcs_is_killed_repeatedly(three: Cluster, tmp_path: Path) -> None:
     actor = Ticker.options(resources={"far": 1}, name="steady").remote(str(tmp_path))
     _host, pid = host_of(three, actor)
     before = [node.node_id for node in three.nodes]
@@ -303,7 +296,7 @@ def test_work_does_not_notice_a_gcs_that_is_killed_again_and_again(
 
 
 @pytest.mark.timeout(120)
-def test_a_head_that_is_started_again_finds_the_others_as_they_were(
+def test_a_restarted_head_finds_the_other_nodes_and_their_actors_intact(
     place: Place, tmp_path: Path
 ) -> None:
     def start(name: str, *options: str) -> dict[str, Any]:
@@ -319,7 +312,7 @@ def test_a_head_that_is_started_again_finds_the_others_as_they_were(
     only = ("--num-cpus", "1", "--resources", '{"here": 1}')
     one = start("one", "--join", head["address"], *only)
     with zray.init(one["directory"], namespace="n", log_to_driver=False):
-        # Not on the head: a worker there may be ready sooner.
+        # Keep the actor off the head, where a worker may be ready sooner.
         kept = Ticker.options(name="kept", lifetime="detached", resources={"here": 1})
         actor = kept.remote(str(tmp_path))
         assert zray.get(actor.add.remote(), timeout=20) == 1
@@ -342,7 +335,7 @@ def test_a_head_that_is_started_again_finds_the_others_as_they_were(
     assert place.run("stop", "--all").returncode == 0
 
 
-def test_a_node_that_is_told_to_end_between_two_lives_ends(cluster: Cluster) -> None:
+def test_sigterm_stops_a_node_that_is_restarting(cluster: Cluster) -> None:
     cluster.add_node(num_cpus=1)
     node = cluster.add_node(num_cpus=1)
     log = Path(node.directory, "node.log")

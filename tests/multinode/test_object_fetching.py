@@ -1,9 +1,4 @@
-"""Why objects come to a node, and when they do not have to.
-
-What    wait(fetch_local=False) and arguments that are only passed on move nothing; arguments of a
-        task come side by side, those of tasks behind it ahead of time.
-Never   sleeps.
-"""
+"""Tests when a node fetches an object, and when it does not need to."""
 
 from __future__ import annotations
 
@@ -20,7 +15,7 @@ from zray.testing import Cluster, TestNode
 
 @pytest.fixture(scope="module")
 def three_nodes() -> Iterator[Cluster]:
-    """Start three nodes: each has a resource by which tasks are sent to it."""
+    """Start three nodes, each with a custom resource for pinning tasks to it."""
     with Cluster() as made:
         for name in ("first", "second", "third"):
             made.add_node(num_cpus=1, resources={name: 4})
@@ -30,7 +25,7 @@ def three_nodes() -> Iterator[Cluster]:
 
 @pytest.fixture(autouse=True)
 def nothing_left(three_nodes: Cluster) -> Iterator[None]:
-    """Look, after each test, whether all it made is gone."""
+    """Check after each test that all of its objects were freed."""
     yield
     await_nothing_left(three_nodes)
 
@@ -44,7 +39,7 @@ def pulls(node: TestNode, purpose: str) -> int:
     return int(asked(node, "status")["cluster"]["transfers"][f"pulls_{purpose}"])
 
 
-def test_a_wait_that_does_not_fetch_moves_nothing(three_nodes: Cluster) -> None:
+def test_wait_without_fetch_local_transfers_nothing(three_nodes: Cluster) -> None:
     maker = at(Maker, "second").remote()
     (ref,) = zray.get(maker.make.remote(4 * MB), timeout=30)
     before = received(three_nodes.nodes[0])
@@ -57,7 +52,7 @@ def test_a_wait_that_does_not_fetch_moves_nothing(three_nodes: Cluster) -> None:
     zray.kill(maker)
 
 
-def test_a_wait_that_does_not_fetch_waits_for_what_is_still_being_made(
+def test_wait_without_fetch_local_waits_for_pending_results(
     three_nodes: Cluster,
 ) -> None:
     maker = at(Maker, "third").remote()
@@ -68,7 +63,7 @@ def test_a_wait_that_does_not_fetch_waits_for_what_is_still_being_made(
     zray.kill(maker)
 
 
-def test_an_argument_from_elsewhere_is_passed_on_and_not_fetched(three_nodes: Cluster) -> None:
+def test_the_submitter_does_not_fetch_a_remote_argument(three_nodes: Cluster) -> None:
     maker = at(Maker, "second").remote()
     (ref,) = zray.get(maker.make.remote(4 * MB), timeout=30)
     first, _second, third = three_nodes.nodes
@@ -79,7 +74,9 @@ def test_an_argument_from_elsewhere_is_passed_on_and_not_fetched(three_nodes: Cl
     zray.kill(maker)
 
 
-def test_what_was_asked_for_its_place_can_be_got_afterwards(three_nodes: Cluster) -> None:
+def test_an_object_can_be_fetched_after_it_was_passed_on_as_an_argument(
+    three_nodes: Cluster,
+) -> None:
     maker = at(Maker, "second").remote()
     (ref,) = zray.get(maker.make.remote(4 * MB), timeout=30)
     later = at(total, "third").remote(ref)
@@ -88,12 +85,13 @@ def test_what_was_asked_for_its_place_can_be_got_afterwards(three_nodes: Cluster
     zray.kill(maker)
 
 
-def test_arguments_come_as_arguments_and_those_of_tasks_behind_ahead_of_time(
+def test_task_arguments_are_pulled_as_arguments_or_prefetched(
     three_nodes: Cluster,
 ) -> None:
     third = three_nodes.nodes[2]
     alone = sum_all.options(resources={"third": 4})
-    zray.get([alone.remote() for _ in range(60)], timeout=60)  # Such a task is quick, it learns.
+    # The scheduler learns that these tasks are short.
+    zray.get([alone.remote() for _ in range(60)], timeout=60)
     before = {each: pulls(third, each) for each in ("get", "argument", "prefetch")}
     refs = [zray.put(np.full(MB, n, dtype=np.uint8)) for n in range(40)]
     found = zray.get([alone.remote(ref, refs[0]) for ref in refs], timeout=60)

@@ -1,8 +1,7 @@
-"""What an actor with survives="node" has made, holds or was given outlives its node.
+"""Tests that the objects of an actor with survives="node" outlive the actor's node.
 
-What    Large values, which no task could make again: put, returned, or taken as arguments. The
-        node that the actor lives on is killed; it is neither the head nor the driver's.
-Never   sleeps.
+The objects are large, and no task can reconstruct them. The killed node is neither the head nor the
+driver's node.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ class _Store:
         return len(self.refs)
 
     def pass_on(self, keeper: Any, value: int) -> None:
-        """Pass on what it has just made, and never return."""
+        """Pass new objects to another actor, and never return."""
         array = np.full(MB, value, dtype=np.uint8)
         keeper.keep.remote([zray.put(array)], zray.put(array))
         Event().wait()
@@ -88,14 +87,14 @@ made: Any = _made
 
 @pytest.fixture
 def hosts(cluster: Cluster) -> Cluster:
-    """Return three nodes, the driver's and two for actors."""
+    """Return a cluster with the driver's node and two nodes for actors."""
     cluster.add_node(num_cpus=1)
     for _ in range(2):
         successor_of(cluster, cluster.add_node(num_cpus=1, resources={"there": 1}))
     return cluster
 
 
-def test_what_an_actor_has_put_outlives_its_node(hosts: Cluster) -> None:
+def test_objects_that_an_actor_has_put_outlive_its_node(hosts: Cluster) -> None:
     with zray.init(hosts.address):
         store = Store.options(**THERE).remote()
         assert zray.get([store.keep.remote(each) for each in (3, 4)], timeout=20) == [1, 2]
@@ -105,8 +104,8 @@ def test_what_an_actor_has_put_outlives_its_node(hosts: Cluster) -> None:
         assert zray.get(store.all.remote(), timeout=30) == (0, [3, 4])
 
 
-def test_what_an_actor_passes_on_outlives_its_node(hosts: Cluster) -> None:
-    """The call goes on when its node is lost, and so has no reply."""
+def test_objects_that_an_actor_passes_to_another_outlive_its_node(hosts: Cluster) -> None:
+    """The call is still running when the node dies, so no reply triggers the replication."""
     with zray.init(hosts.address):
         keeper = Keeper.remote()
         store = Store.options(**THERE).remote()
@@ -133,8 +132,8 @@ def test_a_large_result_of_an_actor_outlives_its_node(hosts: Cluster) -> None:
         await_nothing_left(hosts)
 
 
-def test_what_an_actor_was_given_is_there_for_its_next_life(hosts: Cluster) -> None:
-    """Nobody else refers to it when the node is lost."""
+def test_an_actors_arguments_are_available_after_its_restart(hosts: Cluster) -> None:
+    """Only the actor references them when its node dies."""
     with zray.init(hosts.address):
         store = Store.options(**THERE).remote()
         kept = [zray.put(np.full(MB, each, dtype=np.uint8)) for each in (7, 8)]
@@ -147,8 +146,8 @@ def test_what_an_actor_was_given_is_there_for_its_next_life(hosts: Cluster) -> N
         assert zray.get(store.all.remote(), timeout=30) == (16, [7, 8])
 
 
-def test_what_an_actor_refers_to_outlives_its_home(hosts: Cluster) -> None:
-    """It lives where it was made, and so did what it holds."""
+def test_objects_that_an_actor_references_outlive_its_owner_node(hosts: Cluster) -> None:
+    """The actor runs on its owner node, which also stores the objects."""
     home = hosts.nodes[1]
     with zray.init(hosts.address):
         options = {"scheduling_strategy": near(home)}

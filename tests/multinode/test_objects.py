@@ -1,8 +1,6 @@
-"""Objects between real nodes: what is transferred, what is not, what is freed.
+"""Tests the transfer and release of objects between real nodes.
 
-What    Large arrays both ways, results that stay where they were made, references passed on
-        between three nodes, broadcasts. What is lost: test_objects_lost.py.
-Never   sleeps: what the nodes tell of themselves is waited for.
+Object loss is tested in test_objects_lost.py.
 """
 
 from __future__ import annotations
@@ -31,7 +29,7 @@ LARGE = 100 * MB
 
 @pytest.fixture(scope="module")
 def three_nodes() -> Iterator[Cluster]:
-    """Start three nodes: each has a resource by which tasks are sent to it."""
+    """Start three nodes, each with a custom resource for pinning tasks to it."""
     with Cluster() as made:
         for name in ("first", "second", "third"):
             made.add_node(num_cpus=2, resources={name: 4})
@@ -41,13 +39,13 @@ def three_nodes() -> Iterator[Cluster]:
 
 @pytest.fixture(autouse=True)
 def nothing_left(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Look, after each test on the shared nodes, whether all it made is gone."""
+    """Check after each test on the shared nodes that all of its objects were freed."""
     yield
     if "three_nodes" in request.fixturenames:
         await_nothing_left(request.getfixturevalue("three_nodes"))
 
 
-def test_an_array_goes_there_and_another_comes_back(three_nodes: Cluster) -> None:
+def test_large_arrays_are_transferred_in_both_directions(three_nodes: Cluster) -> None:
     array = np.ones(LARGE, dtype=np.uint8)
     assert zray.get(at(total, "second").remote(array), timeout=60) == LARGE
     back = zray.get(at(ones, "second").remote(LARGE), timeout=60)
@@ -55,7 +53,7 @@ def test_an_array_goes_there_and_another_comes_back(three_nodes: Cluster) -> Non
     assert int(back[0]) == int(back[-1]) == 1
 
 
-def test_a_result_that_is_used_where_it_was_made_is_not_transferred(three_nodes: Cluster) -> None:
+def test_a_result_that_is_used_on_its_own_node_is_not_transferred(three_nodes: Cluster) -> None:
     before = [received(node) for node in three_nodes.nodes]
     ref = at(ones, "second").remote(LARGE)
     assert zray.get(at(total, "second").remote(ref), timeout=60) == LARGE
@@ -64,8 +62,7 @@ def test_a_result_that_is_used_where_it_was_made_is_not_transferred(three_nodes:
     await_nothing_left(three_nodes)
 
 
-def test_two_other_nodes_hand_an_object_to_each_other(three_nodes: Cluster) -> None:
-    """Its home only counts: the value goes from the second to the third."""
+def test_a_transfer_between_two_nodes_bypasses_the_owner_node(three_nodes: Cluster) -> None:
     ref = at(ones, "second").remote(10 * MB)
     home = three_nodes.nodes[0]
     before = received(home)
@@ -73,7 +70,7 @@ def test_two_other_nodes_hand_an_object_to_each_other(three_nodes: Cluster) -> N
     assert received(home) == before
 
 
-def test_a_value_of_middle_size_comes_with_the_answer_where_it_is(three_nodes: Cluster) -> None:
+def test_a_mid_sized_value_is_inlined_in_the_location_reply(three_nodes: Cluster) -> None:
     def along(node: TestNode) -> int:
         return int(asked(node, "status")["cluster"]["transfers"]["values_along_bytes"])
 
@@ -88,7 +85,7 @@ def test_a_value_of_middle_size_comes_with_the_answer_where_it_is(three_nodes: C
     assert along(home) - before[0] == received(home) - before[1] >= 500_000
 
 
-def test_a_reference_survives_being_handed_on_by_who_drops_it(three_nodes: Cluster) -> None:
+def test_a_reference_stays_valid_when_its_sender_drops_it(three_nodes: Cluster) -> None:
     one, other = at(Keeper, "second").remote(), at(Keeper, "third").remote()
     for _ in range(20):
         ref = zray.put(np.ones(MB, dtype=np.uint8))
@@ -100,7 +97,7 @@ def test_a_reference_survives_being_handed_on_by_who_drops_it(three_nodes: Clust
     zray.kill(other)
 
 
-def test_an_object_is_broadcast_to_all(three_nodes: Cluster) -> None:
+def test_a_broadcast_transfers_an_object_once_per_node(three_nodes: Cluster) -> None:
     first, second, third = three_nodes.nodes
     before = received(first)
     ref = zray.put(np.ones(LARGE, dtype=np.uint8))
@@ -118,7 +115,7 @@ def test_an_object_is_broadcast_to_all(three_nodes: Cluster) -> None:
         zray.kill(keeper)
 
 
-def test_an_object_goes_everywhere_within_a_second(three_nodes: Cluster) -> None:
+def test_an_object_is_freed_on_all_nodes_within_a_second(three_nodes: Cluster) -> None:
     ref = zray.put(np.ones(10 * MB, dtype=np.uint8))
     keepers = [at(Keeper, name).remote() for name in ("second", "third")]
     zray.get([keeper.keep.remote([ref]) for keeper in keepers], timeout=20)

@@ -1,8 +1,4 @@
-"""Objects that cannot be had: of nodes that were killed, and where there is no room.
-
-What    Each test has a cluster of its own, and kills or fills one of its nodes.
-Never   sleeps.
-"""
+"""Tests objects on nodes that are killed or whose store is full."""
 
 from __future__ import annotations
 
@@ -19,7 +15,7 @@ from zray import errors
 from zray.testing import Cluster
 
 
-def test_what_only_a_killed_node_had_is_lost(cluster: Cluster) -> None:
+def test_an_object_whose_only_copy_was_on_a_killed_node_is_lost(cluster: Cluster) -> None:
     cluster.add_node(num_cpus=1)
     victim = cluster.add_node(num_cpus=1, resources={"second": 1})
     with zray.init(cluster.address):
@@ -30,7 +26,7 @@ def test_what_only_a_killed_node_had_is_lost(cluster: Cluster) -> None:
             zray.get(ref, timeout=20)
 
 
-def test_a_copy_outlives_the_node_that_made_it(cluster: Cluster) -> None:
+def test_a_copy_outlives_the_node_that_created_the_object(cluster: Cluster) -> None:
     cluster.add_node(num_cpus=1)
     victim = cluster.add_node(num_cpus=1, resources={"second": 1})
     cluster.add_node(num_cpus=1, resources={"third": 1})
@@ -43,8 +39,8 @@ def test_a_copy_outlives_the_node_that_made_it(cluster: Cluster) -> None:
         assert zray.get(ref, timeout=20).nbytes == 10 * MB
 
 
-def test_what_a_dead_nodes_process_owned_is_its_owners_death(cluster: Cluster) -> None:
-    """The victim's worker puts an object, and the driver gets no more than its reference."""
+def test_an_object_owned_by_a_process_on_a_dead_node_raises_owner_died(cluster: Cluster) -> None:
+    """A worker on the victim puts an object, and the driver fetches only its reference."""
     cluster.add_node(num_cpus=1)
     victim = cluster.add_node(num_cpus=1, resources={"second": 1})
     with zray.init(cluster.address):
@@ -55,8 +51,10 @@ def test_what_a_dead_nodes_process_owned_is_its_owners_death(cluster: Cluster) -
             zray.get(ref, timeout=20)
 
 
-def test_copies_make_way_and_what_is_larger_than_the_store_goes_to_disk(cluster: Cluster) -> None:
-    """The second node's store holds two of the arrays; those that are not used make way."""
+def test_copies_are_evicted_and_an_object_larger_than_the_store_goes_to_disk(
+    cluster: Cluster,
+) -> None:
+    """The second node's store holds only two of the arrays."""
     cluster.add_node(num_cpus=1)
     small = cluster.add_node(num_cpus=1, resources={"second": 4}, object_store_memory=32 * MB)
     with zray.init(cluster.address):
@@ -69,8 +67,8 @@ def test_copies_make_way_and_what_is_larger_than_the_store_goes_to_disk(cluster:
         assert zray.get(task, timeout=20) == 40 * MB, "it is larger than that store"
 
 
-def test_results_that_were_spilled_are_restored_for_who_reads_them(cluster: Cluster) -> None:
-    """They are kept where they were made, and more than fit there."""
+def test_spilled_results_are_restored_for_a_remote_reader(cluster: Cluster) -> None:
+    """The results stay on the node that created them, and exceed its store."""
     cluster.add_node(num_cpus=1)
     small = cluster.add_node(num_cpus=1, resources={"second": 4}, object_store_memory=32 * MB)
     with zray.init(cluster.address):
@@ -82,7 +80,7 @@ def test_results_that_were_spilled_are_restored_for_who_reads_them(cluster: Clus
         wait_until(lambda: asked(small, "status")["store"]["spill_bytes"] == 0, 2.0)
 
 
-def test_the_bulk_port_is_the_one_that_was_asked_for(place: Place) -> None:
+def test_a_node_uses_the_configured_bulk_port(place: Place) -> None:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]

@@ -1,8 +1,4 @@
-"""What tasks and actors print on other nodes reaches the terminal of their driver.
-
-What    Lines of workers elsewhere, marked with their node; none of them at another driver.
-Never   reads the log of a node: what a user sees is judged.
-"""
+"""Tests that the output of remote tasks and actors reaches their driver."""
 
 from __future__ import annotations
 
@@ -37,7 +33,7 @@ PROGRAM = textwrap.dedent("""
 """)
 
 
-def test_what_is_printed_on_another_node_is_shown_by_its_driver_alone(two_nodes: Cluster) -> None:
+def test_remote_output_is_shown_only_by_its_own_driver(two_nodes: Cluster) -> None:
     far = next(node for node in two_nodes.nodes if node.node_id != two_nodes.nodes[0].node_id)
     drivers = {
         word: subprocess.Popen(

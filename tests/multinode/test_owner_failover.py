@@ -1,8 +1,6 @@
-"""Objects outlive the node of the process that owned them.
+"""Tests that objects outlive their owner node.
 
-What    Real nodes, one of which is killed: its workers had submitted tasks and put values, and
-        others have the references.
-Never   sleeps.
+Workers on the victim node submit tasks and put values, and other processes hold the references.
 """
 
 from __future__ import annotations
@@ -31,7 +29,7 @@ def small(value: int) -> int:
 
 @zray.remote(num_cpus=0.1)
 def submits(count: int) -> list[Any]:
-    """Submit tasks from where this runs, and return their refs."""
+    """Submit tasks from this worker, wait for them, and return their references."""
     refs = [small.remote(number) for number in range(count)]
     refs += [filled.remote(number) for number in range(count)]
     refs.append(added.remote(added.remote(filled.remote(1), 2), 3))
@@ -41,7 +39,7 @@ def submits(count: int) -> list[Any]:
 
 @zray.remote(num_cpus=0.1)
 def hands_out(number: int) -> list[Any]:
-    """Submit a task, and hand its reference out before it can have run."""
+    """Submit tasks, and return their references before they can have run."""
     return [small.remote(number), filled.remote(number), zray.put(number)]
 
 
@@ -51,15 +49,17 @@ def puts(value: int) -> list[Any]:
 
 
 def await_copy(node: TestNode, *others: TestNode) -> None:
-    """Wait until another node has all that was submitted at this one."""
+    """Wait until another node has replicated all of this node's lineage."""
     wait_until(
         lambda: any(is_copied(node, each) for each in others), what="the lineage to be copied"
     )
 
 
 @pytest.mark.parametrize("more", [0, 2])
-def test_what_tasks_of_a_dead_node_had_submitted_is_made_again(cluster: Cluster, more: int) -> None:
-    """Alone with the driver's node that is the successor, else it may be another one."""
+def test_results_of_tasks_submitted_on_a_dead_node_are_reconstructed(
+    cluster: Cluster, more: int
+) -> None:
+    """With two nodes the successor is the driver's node. With more it may be another."""
     first, victim = cluster.add_node(num_cpus=1), cluster.add_node(num_cpus=1)
     others = [first, *(cluster.add_node(num_cpus=1) for _ in range(more))]
     with zray.init(cluster.address):
@@ -71,20 +71,20 @@ def test_what_tasks_of_a_dead_node_had_submitted_is_made_again(cluster: Cluster,
         assert [int(zray.get(ref, timeout=20)[-1]) for ref in refs[3:]] == [0, 1, 2, 6]
 
 
-def test_a_reference_that_leaves_at_the_last_moment_is_good(cluster: Cluster) -> None:
-    """Nothing is waited for: neither the node's successor, nor the copy of its lineage."""
+def test_a_reference_returned_just_before_its_owner_node_dies_is_valid(cluster: Cluster) -> None:
+    """The test waits for neither a successor nor the replication of lineage."""
     cluster.add_node(num_cpus=1)
     with zray.init(cluster.address):
         victim = cluster.add_node(num_cpus=1)
         refs = [zray.get(on(hands_out, victim).remote(each), timeout=20) for each in range(20)]
-        os.kill(victim.pid, signal.SIGKILL)  # At once: kill_node() looks for its processes first.
+        os.kill(victim.pid, signal.SIGKILL)  # Sooner than kill_node(), which lists processes first.
         cluster.kill_node(victim)
         for number, (one, large, put) in enumerate(refs):
             assert zray.get([one, put], timeout=20) == [number + 1, number]
             assert int(zray.get(large, timeout=20)[-1]) == number
 
 
-def test_a_copy_of_a_put_value_outlives_the_node_of_its_owner(cluster: Cluster) -> None:
+def test_a_copy_of_a_put_value_outlives_its_owner_node(cluster: Cluster) -> None:
     _first, victim = cluster.add_node(num_cpus=1), cluster.add_node(num_cpus=1)
     third = cluster.add_node(num_cpus=1)
     with zray.init(cluster.address):
@@ -98,7 +98,7 @@ def test_a_copy_of_a_put_value_outlives_the_node_of_its_owner(cluster: Cluster) 
         assert zray.get(small_one, timeout=20) == 7
 
 
-def test_what_is_lost_for_good_says_why(cluster: Cluster) -> None:
+def test_the_error_for_an_unrecoverable_object_gives_the_reason(cluster: Cluster) -> None:
     _first, victim = cluster.add_node(num_cpus=1), cluster.add_node(num_cpus=1)
     with zray.init(cluster.address):
         successor_of(cluster, victim)
@@ -109,8 +109,8 @@ def test_what_is_lost_for_good_says_why(cluster: Cluster) -> None:
         assert zray.get(small_one, timeout=20) == 7
 
 
-def test_a_node_that_leaves_hands_its_objects_over(cluster: Cluster) -> None:
-    """Nobody could make the large value again."""
+def test_a_drained_node_hands_over_its_objects(cluster: Cluster) -> None:
+    """The large value is a put, so it cannot be reconstructed."""
     _first, leaving = cluster.add_node(num_cpus=1), cluster.add_node(num_cpus=1)
     with zray.init(cluster.address):
         successor_of(cluster, leaving)

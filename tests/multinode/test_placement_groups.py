@@ -1,8 +1,6 @@
-"""Placement groups over three nodes: reserved all or none, used, removed.
+"""Tests the reservation, use and removal of placement groups on three nodes.
 
-What    Programs as they are written for Ray: where bundles are, what runs in them, names and ends.
-        After each of them every resource is free again.
-Never   sleeps but inside tasks: what changes by itself is waited for.
+After each test, all resources must be free again.
 """
 
 from __future__ import annotations
@@ -60,16 +58,16 @@ def three_nodes() -> Iterator[Cluster]:
 def nothing_is_left(request: pytest.FixtureRequest) -> Iterator[None]:
     yield
     if "three_nodes" in request.fixturenames:
-        for left in placement_group_table():  # Of a test that failed: the next one is not to.
+        for left in placement_group_table():  # Clean up after a failed test.
             remove_placement_group(PlacementGroup(bytes.fromhex(left)))
         wait_until(all_free, WAIT_S)
         wait_until(lambda: placement_group_table() == {}, WAIT_S)
 
 
-# -- where bundles are -----------------------------------------------------------------------------
+# -- bundle placement ----------------------------------------------------------------------------
 
 
-def test_strict_spread_is_a_node_each_and_tasks_run_where_their_bundle_is(three_nodes: Cluster):
+def test_strict_spread_uses_one_node_per_bundle_and_tasks_follow_their_bundle(three_nodes: Cluster):
     group = placement_group([{"CPU": 1}] * 3, strategy="STRICT_SPREAD")
     assert zray.get(group.ready(), timeout=WAIT_S) == group
     where = nodes_of(group)
@@ -81,14 +79,14 @@ def test_strict_spread_is_a_node_each_and_tasks_run_where_their_bundle_is(three_
     remove_placement_group(group)
 
 
-def test_strict_pack_is_one_node(three_nodes: Cluster):
+def test_strict_pack_uses_one_node(three_nodes: Cluster):
     group = placement_group([{"CPU": 1}, {"CPU": 1, "far": 1}], strategy="STRICT_PACK")
     assert group.wait(WAIT_S)
     assert set(nodes_of(group)) == {three_nodes.nodes[2].node_id}
     remove_placement_group(group)
 
 
-def test_bundles_go_where_their_labels_say(three_nodes: Cluster):
+def test_bundles_follow_their_label_selectors(three_nodes: Cluster):
     group = placement_group([{"CPU": 1}] * 2, bundle_label_selector=[{"zone": "b"}, {"zone": "!b"}])
     assert group.wait(WAIT_S)
     first, second = nodes_of(group)
@@ -96,7 +94,7 @@ def test_bundles_go_where_their_labels_say(three_nodes: Cluster):
     remove_placement_group(group)
 
 
-def test_a_group_that_does_not_fit_now_waits_and_takes_nothing(three_nodes: Cluster):
+def test_a_group_that_does_not_fit_yet_waits_and_reserves_nothing(three_nodes: Cluster):
     first = placement_group([{"CPU": 2}] * 2, strategy="STRICT_SPREAD")
     assert first.wait(WAIT_S)
     second = placement_group([{"CPU": 2}] * 2, strategy="STRICT_SPREAD")
@@ -109,7 +107,7 @@ def test_a_group_that_does_not_fit_now_waits_and_takes_nothing(three_nodes: Clus
     remove_placement_group(second)
 
 
-def test_a_group_that_no_nodes_could_hold_says_so(three_nodes: Cluster):
+def test_an_infeasible_group_reports_the_reason(three_nodes: Cluster):
     group = placement_group([{"CPU": 1}] * 4, strategy="STRICT_SPREAD")
     problem = placement_group_table(group)["problem"]
     assert "needs 4 different nodes" in problem
@@ -118,7 +116,7 @@ def test_a_group_that_no_nodes_could_hold_says_so(three_nodes: Cluster):
         zray.get(group.ready(), timeout=WAIT_S)
 
 
-# -- what runs in them -----------------------------------------------------------------------------
+# -- tasks and actors in groups ------------------------------------------------------------------
 
 
 def test_tasks_without_an_index_use_every_bundle_and_no_more(three_nodes: Cluster):
@@ -138,7 +136,7 @@ def test_tasks_without_an_index_use_every_bundle_and_no_more(three_nodes: Cluste
     remove_placement_group(group)
 
 
-def test_actors_live_in_their_bundles(three_nodes: Cluster):
+def test_actors_run_in_their_bundles(three_nodes: Cluster):
     group = placement_group([{"CPU": 1}] * 3, strategy="SPREAD")
     actors = [
         Resident.options(  # type: ignore[attr-defined]
@@ -151,13 +149,13 @@ def test_actors_live_in_their_bundles(three_nodes: Cluster):
     assert zray.available_resources()["CPU"] == 3, "what they hold is the group's"
     for actor in actors:
         zray.kill(actor)
-    # The bundles are free again for others of the group.
+    # Other work in the group can now use the bundles.
     there = here.options(scheduling_strategy=placed(group, 2))
     assert zray.get(there.remote(), timeout=WAIT_S) == nodes_of(group)[2]
     remove_placement_group(group)
 
 
-def test_children_run_in_the_group_where_it_captures_them(three_nodes: Cluster):
+def test_child_tasks_run_in_the_group_if_it_captures_them(three_nodes: Cluster):
     group = placement_group([{"CPU": 1}] * 2, strategy="STRICT_SPREAD")
     captures = child_group.options(scheduling_strategy=placed(group, captures=True))
     assert zray.get(captures.remote(), timeout=WAIT_S) == (group, None)
@@ -167,14 +165,14 @@ def test_children_run_in_the_group_where_it_captures_them(three_nodes: Cluster):
     remove_placement_group(group)
 
 
-def test_a_task_that_waits_for_children_in_its_bundle_lends_them_its_cpu(three_nodes: Cluster):
+def test_a_blocked_task_releases_its_bundles_cpu_to_its_children(three_nodes: Cluster):
     group = placement_group([{"CPU": 1}])
     nested = child_group.options(scheduling_strategy=placed(group, 0, captures=True))
     assert zray.get(nested.remote(), timeout=WAIT_S) == (group, None)
     remove_placement_group(group)
 
 
-def test_the_options_of_old_programs_do_the_same(three_nodes: Cluster):
+def test_the_legacy_placement_group_options_work(three_nodes: Cluster):
     group = placement_group([{"CPU": 1}] * 2, strategy="STRICT_SPREAD")
     old = group_here.options(placement_group=group, placement_group_bundle_index=1)
     assert zray.get(old.remote(), timeout=WAIT_S) == group
@@ -183,7 +181,7 @@ def test_the_options_of_old_programs_do_the_same(three_nodes: Cluster):
         here.options(placement_group_bundle_index=1)
 
 
-def test_what_no_bundle_could_hold_is_refused(three_nodes: Cluster):
+def test_a_task_that_fits_no_bundle_is_rejected(three_nodes: Cluster):
     group = placement_group([{"CPU": 1}, {"CPU": 1}])
     with pytest.raises(TaskUnschedulableError, match="no bundle"):
         here.options(num_cpus=2, scheduling_strategy=placed(group)).remote()
@@ -192,7 +190,7 @@ def test_what_no_bundle_could_hold_is_refused(three_nodes: Cluster):
     remove_placement_group(group)
 
 
-# -- names and ends --------------------------------------------------------------------------------
+# -- names and removal ---------------------------------------------------------------------------
 
 
 def test_a_group_is_found_by_its_name_until_it_is_removed(three_nodes: Cluster):
@@ -209,7 +207,7 @@ def test_a_group_is_found_by_its_name_until_it_is_removed(three_nodes: Cluster):
     remove_placement_group(again)
 
 
-def test_what_runs_in_a_removed_group_ends_with_an_error_that_says_so(three_nodes: Cluster):
+def test_removing_a_group_fails_its_tasks_and_actors_with_a_specific_error(three_nodes: Cluster):
     group = placement_group([{"CPU": 2}] * 3, strategy="STRICT_SPREAD")
     assert group.wait(WAIT_S)
     running = [
@@ -248,7 +246,7 @@ def makes_a_group(detached: bool) -> PlacementGroup:
     return made
 
 
-def test_a_group_that_a_task_makes_is_its_jobs(three_nodes: Cluster):
+def test_a_group_created_by_a_task_outlives_the_task(three_nodes: Cluster):
     there = makes_a_group.options(label_selector={"zone": "b"})
     group = zray.get(there.remote(False), timeout=WAIT_S)
     place = here.options(scheduling_strategy=placed(group))

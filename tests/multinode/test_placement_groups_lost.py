@@ -1,8 +1,6 @@
-"""Placement groups when something dies: drivers, nodes in the middle of a reservation, the GCS.
+"""Tests placement groups when a driver, a node or the GCS dies.
 
-What    After kill -9 of any of them every group is whole or waits for room, and in the end every
-        resource is free.
-Never   sleeps: what changes by itself is waited for.
+Each group must end up complete or pending, and no resource may leak.
 """
 
 from __future__ import annotations
@@ -57,7 +55,7 @@ def test_a_group_ends_with_its_driver_and_a_detached_one_does_not(cluster: Clust
         wait_until(all_free, WAIT_S)
 
 
-def test_the_bundle_of_a_killed_node_is_placed_anew_with_what_lived_there(cluster: Cluster):
+def test_a_killed_nodes_bundle_is_rescheduled_with_its_actor(cluster: Cluster):
     bring_up(cluster, 3)
     with zray.init(cluster.address):
         wait_until(lambda: living_nodes() == 3)
@@ -92,7 +90,7 @@ def test_the_bundle_of_a_killed_node_is_placed_anew_with_what_lived_there(cluste
 
 
 @pytest.mark.parametrize("round_", range(3))
-def test_kill_9_of_a_node_while_groups_are_made_leaks_nothing(cluster: Cluster, round_: int):
+def test_killing_a_node_during_group_creation_leaks_nothing(cluster: Cluster, round_: int):
     """Any node but the head may be the coordinator, a participant, or both."""
     bring_up(cluster, 4)
     with zray.init(cluster.address):
@@ -142,7 +140,7 @@ def test_groups_of_a_driver_whose_node_is_killed_are_removed(cluster: Cluster):
         driver.stdout.close()
 
 
-def test_groups_are_made_and_removed_while_the_gcs_starts_again(cluster: Cluster):
+def test_groups_are_created_and_removed_while_the_gcs_restarts(cluster: Cluster):
     head, *_others = bring_up(cluster, 3)
     with zray.init(cluster.address):
         wait_until(lambda: living_nodes() == 3)

@@ -1,8 +1,6 @@
-"""Two TCP ports a node: which they are, what others are told of them, IPv4 and IPv6.
+"""Tests a node's two TCP ports and its advertised addresses, over IPv4 and IPv6.
 
-What    Nodes started by zray-node, by zray.toml and by code; behind forwarders that stand for NAT
-        and services; over ::1.
-Never   binds anything but loopback.
+Forwarders on the loopback interface simulate NAT.
 """
 
 from __future__ import annotations
@@ -36,7 +34,7 @@ def has_ipv6() -> bool:
 
 
 def start(place: Place, name: str, *arguments: str, **env: str) -> dict[str, Any]:
-    """Start a node in a folder of this name; returns what it reports."""
+    """Start a node in a directory of this name, and return its report."""
     folder = str(place.folder / name)
     done = place.run("start", "--dir", folder, *arguments, *START, env=env)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -50,13 +48,13 @@ def about(directory: str) -> dict[str, Any]:
 
 
 def listening(pid: int) -> set[int]:
-    """Return the TCP ports that a process listens at."""
+    """Return the TCP ports on which a process listens."""
     found = psutil.Process(pid).net_connections(kind="tcp")
     return {each.laddr.port for each in found if each.status == psutil.CONN_LISTEN}
 
 
 def works(directory: str) -> None:
-    """Run a task, move objects both ways and ask the GCS, as a driver at this node."""
+    """As a driver on this node, run tasks, transfer objects both ways and query the GCS."""
     with zray.init(directory, log_to_driver=False):
         made = at(ones, "second").remote(10 * MB)
         assert zray.get(made, timeout=20).nbytes == 10 * MB
@@ -66,7 +64,7 @@ def works(directory: str) -> None:
         assert kv.get("key") == b"value"
 
 
-def test_a_node_listens_at_its_two_ports_and_the_gcs_at_none(place: Place) -> None:
+def test_a_node_listens_on_two_ports_and_the_gcs_on_none(place: Place) -> None:
     ports = [free_port(), free_port()]
     given = ("--port", str(ports[0]), "--bulk-port", str(ports[1]))
     head = start(place, "a", "--head", *given)
@@ -79,8 +77,8 @@ def test_a_node_listens_at_its_two_ports_and_the_gcs_at_none(place: Place) -> No
     assert place.run("stop", "--all").returncode == 0
 
 
-def test_nodes_behind_other_addresses_are_reached_by_what_they_advertise(place: Place) -> None:
-    """As behind NAT or a service: the outside port is another one, of both ports."""
+def test_nodes_behind_nat_are_reached_at_their_advertised_addresses(place: Place) -> None:
+    """Both external ports differ from the bound ones."""
     ports = [free_port() for _ in range(4)]
     forwarders = [Forwarder(port) for port in ports]
     try:
@@ -109,7 +107,7 @@ def test_nodes_behind_other_addresses_are_reached_by_what_they_advertise(place: 
 
 @pytest.mark.skipif(not has_ipv6(), reason="this machine has no ::1")
 @pytest.mark.parametrize("keys", [(), ("--keys", "none")])
-def test_all_of_it_works_over_ipv6(place: Place, keys: tuple[str, ...]) -> None:
+def test_a_cluster_works_over_ipv6(place: Place, keys: tuple[str, ...]) -> None:
     head = start(place, "a", "--head", "--host", "::1", *keys)
     assert head["address"].startswith("[::1]:")
     resources = ("--resources", '{"second": 2}')
@@ -125,7 +123,7 @@ def test_all_of_it_works_over_ipv6(place: Place, keys: tuple[str, ...]) -> None:
     ("variable", "value"),
     [("ZRAY_BULK_ADVERTISE", "[::1]:x"), ("ZRAY_ADVERTISE", "a:70000"), ("ZRAY_BULK_PORT", "-1")],
 )
-def test_an_address_that_is_none_is_refused_before_a_node_starts(
+def test_an_invalid_address_is_rejected_before_a_node_starts(
     place: Place, variable: str, value: str
 ) -> None:
     done = place.run("start", "--head", env={variable: value})

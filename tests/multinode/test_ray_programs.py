@@ -1,8 +1,6 @@
-"""The ordinary Ray programs, unchanged, on three nodes of which the driver's has no CPU.
+"""Runs the programs of tests/cluster/test_ray_programs.py on three nodes.
 
-What    Every program of tests/cluster/test_ray_programs.py again: here each of its tasks and actors
-        runs on another node than its driver, so each call, result and reference crosses a link.
-Never   has a second copy of a program.
+The driver's node has no CPUs, so every call, result and reference crosses a peer link.
 """
 
 from collections.abc import Callable, Iterator
@@ -23,7 +21,7 @@ PROGRAMS = {
 
 @pytest.fixture(scope="module")
 def three_nodes() -> Iterator[Cluster]:
-    """Start three nodes that all programs share, and connect to the one that can run nothing."""
+    """Start three shared nodes, and connect to the one without CPUs."""
     with Cluster() as made:
         made.add_node(num_cpus=0)
         made.add_node(num_cpus=2, resources={"licence": 2})
@@ -34,6 +32,6 @@ def three_nodes() -> Iterator[Cluster]:
 
 @pytest.mark.usefixtures("three_nodes")
 @pytest.mark.parametrize("program", PROGRAMS.values(), ids=PROGRAMS)
-def test_program_runs_elsewhere(program: Callable[..., Any], request: pytest.FixtureRequest):
+def test_program_runs_on_remote_nodes(program: Callable[..., Any], request: pytest.FixtureRequest):
     wanted = program.__code__.co_varnames[: program.__code__.co_argcount]
     program(**{name: request.getfixturevalue(name) for name in wanted})

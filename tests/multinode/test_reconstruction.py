@@ -1,8 +1,4 @@
-"""Objects that are lost with a node are made again, and whoever waits gets the value.
-
-What    Real nodes, one of which is killed: it alone has had what tasks had made.
-Never   sleeps.
-"""
+"""Tests lineage reconstruction after the death of the node that had the only copies."""
 
 from __future__ import annotations
 
@@ -32,34 +28,35 @@ def added(array: np.ndarray[Any, Any], value: int) -> np.ndarray[Any, Any]:
 
 
 def on(thing: Any, node: TestNode) -> Any:
-    """Return a task that runs on this node while that is there."""
+    """Return a task or actor class with soft affinity to a node."""
     strategy = NodeAffinitySchedulingStrategy(node.node_id, soft=True)
     return thing.options(scheduling_strategy=strategy)
 
 
 @contextmanager
 def full(node: TestNode) -> Generator[None]:
-    """Keep a node's one CPU: else it takes what is meant for another one that is slow to begin."""
+    """Occupy a node's only CPU, so that it cannot take tasks meant for a slower node."""
     there = NodeAffinitySchedulingStrategy(node.node_id, soft=False)
     keeper = Keeper.options(num_cpus=1, scheduling_strategy=there).remote()
     zray.get(keeper.__ray_ready__.remote(), timeout=20)
     yield
-    # A result may be here before the node knows. It would try that task again, and not count it.
+    # The driver can get a result before its node knows of it. The node would then retry the task
+    # instead of counting a reconstruction.
     wait_until(lambda: not asked(node, "tasks"), what="the node to hear that all have ended")
     zray.kill(keeper)
 
 
 def made_again(node: TestNode) -> int:
-    """Return how many tasks a node had run again for what was lost."""
+    """Return the number of tasks that a node has rerun for reconstruction."""
     return int(asked(node, "status")["object_counts"]["made_again"])
 
 
 def large(node: TestNode) -> int:
-    """Return how many large objects a node has entries of."""
+    """Return the number of large objects in a node's directory."""
     return sum(row["bytes"] >= MB for row in asked(node, "objects"))
 
 
-def test_a_result_is_made_again_when_its_node_is_killed(cluster: Cluster) -> None:
+def test_a_result_is_reconstructed_when_its_node_is_killed(cluster: Cluster) -> None:
     first, victim = cluster.add_node(num_cpus=1), cluster.add_node(num_cpus=1)
     with zray.init(cluster.address):
         with full(first):
@@ -74,8 +71,8 @@ def test_a_result_is_made_again_when_its_node_is_killed(cluster: Cluster) -> Non
         wait_until(lambda: made_again(first) == 1)
 
 
-def test_inputs_that_are_gone_are_made_first(cluster: Cluster) -> None:
-    """Of a chain the last result is held alone, and all of it was on the node that dies."""
+def test_lost_inputs_are_reconstructed_first(cluster: Cluster) -> None:
+    """The whole chain ran on the victim, and only its last result is still referenced."""
     first, victim = cluster.add_node(num_cpus=1), cluster.add_node(num_cpus=1)
     with zray.init(cluster.address):
         with full(first):
@@ -93,8 +90,8 @@ def summed(refs: list[Any]) -> np.ndarray[Any, Any]:
     return np.full(MB, sum(int(zray.get(ref)[0]) for ref in refs), dtype=np.uint8)
 
 
-def test_inputs_that_were_dropped_are_there_when_a_task_runs_again(cluster: Cluster) -> None:
-    """A put value, a result of a leased worker, and refs inside of a list: the task needs all."""
+def test_dropped_inputs_are_available_for_reconstruction(cluster: Cluster) -> None:
+    """The inputs are a put value, a leased worker's result, and references nested in a list."""
     first, victim = cluster.add_node(num_cpus=1), cluster.add_node(num_cpus=1)
     with zray.init(cluster.address):
         put = zray.put(np.full(MB, 1, dtype=np.uint8))
@@ -108,7 +105,8 @@ def test_inputs_that_were_dropped_are_there_when_a_task_runs_again(cluster: Clus
             zray.wait(refs, num_returns=3, timeout=20, fetch_local=False)
         del put, leased, inner
         cluster.kill_node(victim)
-        # What a dead node held counts a moment longer: then the put value and three lost ones.
+        # A dead node's references count a little longer. Then the put value and the three lost
+        # objects remain.
         wait_until(lambda: large(first) == 4, what="the inputs that tasks had made to go")
         assert [int(zray.get(ref, timeout=20)[-1]) for ref in refs] == [11, 22, 12]
         wait_until(lambda: made_again(first) == 5, what="three, and two inputs, to be counted")
@@ -119,10 +117,10 @@ def spread_out(weights: Any, value: int) -> np.ndarray[Any, Any]:
     return np.full(100_000, weights[0] + value, dtype=np.uint8)
 
 
-def test_tasks_with_names_are_made_again_of_weights_that_their_node_alone_had(
+def test_named_tasks_are_reconstructed_from_an_inline_argument_that_was_dropped(
     cluster: Cluster,
 ) -> None:
-    """The weights are too small for a store, and most tasks do no more than name them."""
+    """The weights are too small for the store, and most tasks carry only their id."""
     first, victim = cluster.add_node(num_cpus=1), cluster.add_node(num_cpus=1)
     with zray.init(cluster.address):
         weights = zray.put(np.full(60_000, 100, dtype=np.uint8))
@@ -132,7 +130,7 @@ def test_tasks_with_names_are_made_again_of_weights_that_their_node_alone_had(
             refs = [there.options(name=f"task {i}").remote(weights, i) for i in range(40)]
             zray.wait(refs, num_returns=len(refs), timeout=20, fetch_local=False)
         del weights
-        zray.get(filled.remote(0, 1), timeout=20)  # The node hears that they were dropped.
+        zray.get(filled.remote(0, 1), timeout=20)  # Flushes the release to the node.
         cluster.kill_node(victim)
         assert zray.get(refs[-1], timeout=20)[-1] == 139
         names = {each["name"] for each in zray.timeline() if each["ph"] == "X"}
@@ -150,7 +148,7 @@ def several(count: int) -> Any:
         yield np.full(MB, number, dtype=np.uint8)
 
 
-def test_maps_generators_and_several_returns_are_made_again(cluster: Cluster) -> None:
+def test_maps_generators_and_multiple_returns_are_reconstructed(cluster: Cluster) -> None:
     first, victim = cluster.add_node(num_cpus=1), cluster.add_node(num_cpus=1)
     with zray.init(cluster.address):
         with full(first):
@@ -164,12 +162,12 @@ def test_maps_generators_and_several_returns_are_made_again(cluster: Cluster) ->
         assert [int(zray.get(ref, timeout=20)[-1]) for ref in kept] == [1, 4]
         assert int(zray.get(other, timeout=20)[-1]) == 11
         assert [int(zray.get(ref, timeout=20)[-1]) for ref in made] == [0, 1, 2, 3]
-        # A result is here before its node has counted the run.
+        # A result arrives before the node counts the run.
         wait_until(lambda: made_again(first) >= 1)
         assert made_again(first) <= 4, "what nobody refers to is not made"
 
 
-def test_what_can_not_be_made_again_says_why(cluster: Cluster) -> None:
+def test_the_error_for_an_unreconstructable_object_gives_the_reason(cluster: Cluster) -> None:
     first, victim = (
         cluster.add_node(num_cpus=1),
         cluster.add_node(num_cpus=1, resources={"far": 1}),
@@ -202,7 +200,7 @@ class Submitter:
         return [ref]
 
 
-def test_an_object_is_made_again_though_its_owner_has_ended(cluster: Cluster) -> None:
+def test_an_object_is_reconstructed_after_its_owner_has_exited(cluster: Cluster) -> None:
     first, victim = cluster.add_node(num_cpus=1), cluster.add_node(num_cpus=1)
     with zray.init(cluster.address):
         submitter = on(Submitter, first).remote()

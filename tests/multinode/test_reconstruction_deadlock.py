@@ -1,8 +1,7 @@
-"""What makes a lost object again begins though tasks that wait for it hold what it needs.
+"""Tests that reconstruction starts even if the tasks that wait for it hold its resources.
 
-What    Real nodes, each with one seat. One is killed that alone had the object; the other one's
-        seat is held by who waits for it.
-Never   sleeps.
+Each node has one unit of "seat". The node with the object is killed, and the waiting task holds the
+other node's unit.
 """
 
 from __future__ import annotations
@@ -53,7 +52,7 @@ class Reader:
 
 @pytest.fixture
 def victim(cluster: Cluster) -> Iterator[TestNode]:
-    """Return the second of two nodes that have a seat each; the driver is at the first one."""
+    """Return the second of two nodes that each have one "seat". The driver is on the first."""
     cluster.add_node(num_cpus=2, resources=SEAT)
     node = cluster.add_node(num_cpus=2, resources=SEAT)
     with zray.init(cluster.address):
@@ -61,7 +60,7 @@ def victim(cluster: Cluster) -> Iterator[TestNode]:
 
 
 def made_at(node: TestNode) -> Any:
-    """Return the last one of a chain of objects that only this node has."""
+    """Return the last object of a chain that only this node stores."""
     strategy = NodeAffinitySchedulingStrategy(node.node_id, soft=True)
     ref = filled.options(scheduling_strategy=strategy).remote(1)
     for _ in range(3):
@@ -70,7 +69,7 @@ def made_at(node: TestNode) -> Any:
     return ref
 
 
-def test_a_task_that_waits_in_get_lends_all_to_what_it_waits_for(
+def test_a_task_blocked_in_get_releases_its_resources_for_reconstruction(
     cluster: Cluster, victim: TestNode, tmp_path: Path
 ) -> None:
     ref = made_at(victim)
@@ -83,8 +82,10 @@ def test_a_task_that_waits_in_get_lends_all_to_what_it_waits_for(
     assert zray.get([found, behind], timeout=20) == [7, 7]
 
 
-def test_what_runs_on_other_nodes_lends_all_too(cluster: Cluster, tmp_path: Path) -> None:
-    """The driver's node, which has made the object and runs the task, has no seat itself."""
+def test_a_blocked_remote_task_releases_its_resources_for_reconstruction(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    """The driver's node owns the object and the task, but has no "seat" itself."""
     cluster.add_node(num_cpus=1)
     cluster.add_node(num_cpus=2, resources=SEAT)
     with zray.init(cluster.address):
@@ -98,7 +99,7 @@ def test_what_runs_on_other_nodes_lends_all_too(cluster: Cluster, tmp_path: Path
         assert zray.get(found, timeout=20) == 7
 
 
-def test_a_task_that_waits_for_its_argument_lends_all_to_what_makes_it(
+def test_a_task_waiting_for_an_argument_releases_its_resources_for_reconstruction(
     cluster: Cluster, victim: TestNode
 ) -> None:
     ref = made_at(victim)
@@ -106,7 +107,7 @@ def test_a_task_that_waits_for_its_argument_lends_all_to_what_makes_it(
     assert zray.get([first_of.remote(ref) for _ in range(3)], timeout=20) == [7, 7, 7]
 
 
-def test_an_actor_that_waits_lends_all_to_what_it_waits_for(
+def test_a_blocked_actor_releases_its_resources_for_reconstruction(
     cluster: Cluster, victim: TestNode
 ) -> None:
     ref = made_at(victim)

@@ -1,7 +1,6 @@
-"""Actors that come back as they were when the node that they lived on is lost.
+"""Tests the recovery of journaled actors after the death of their executing node.
 
-What    With survives="node" their home has the journal; without it the error says what would help.
-Never   sleeps.
+With survives="node", the owner node has a replica of the journal.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ def host_of(cluster: Cluster, actor: Any) -> Any:
 
 
 @pytest.mark.parametrize("recovery", ["replay", "state"])
-def test_an_actor_survives_the_node_it_lived_on(cluster: Cluster, recovery: str) -> None:
+def test_an_actor_survives_its_executing_node(cluster: Cluster, recovery: str) -> None:
     cluster.add_node(num_cpus=1)
     for _ in range(2):
         cluster.add_node(num_cpus=1, resources={"there": 1})
@@ -65,8 +64,8 @@ def test_an_actor_survives_the_node_it_lived_on(cluster: Cluster, recovery: str)
         assert zray.get(log.all.remote(), timeout=20) == list(range(600))
 
 
-def test_a_checkpoint_does_not_give_queued_calls_each_others_arguments(cluster: Cluster) -> None:
-    """The journal fetches arguments of queued calls early, and a checkpoint released them."""
+def test_a_checkpoint_does_not_mix_up_the_arguments_of_queued_calls(cluster: Cluster) -> None:
+    """Regression: a checkpoint released the arguments that the journal had prefetched."""
 
     @zray.remote(num_cpus=0, recovery="replay", checkpoint_every=5, **THERE)
     class Reader:
@@ -83,7 +82,7 @@ def test_a_checkpoint_does_not_give_queued_calls_each_others_arguments(cluster: 
             assert zray.get(refs, timeout=30) == list(range(200))
 
 
-def test_without_a_second_node_an_actor_waits_for_one_and_why_says_so(cluster: Cluster) -> None:
+def test_an_actor_waits_for_a_second_node_and_why_explains_it(cluster: Cluster) -> None:
     cluster.add_node(num_cpus=1, resources={"there": 1})
     with zray.init(cluster.address):
         log = Log.options(survives="node", name="lasts", lifetime="detached").remote()
@@ -95,7 +94,9 @@ def test_without_a_second_node_an_actor_waits_for_one_and_why_says_so(cluster: C
         zray.kill(log)
 
 
-def test_who_lives_on_a_lost_node_without_a_copy_is_dead_and_says_why(cluster: Cluster) -> None:
+def test_an_actor_without_a_journal_replica_dies_with_its_node_and_the_error_explains_it(
+    cluster: Cluster,
+) -> None:
     cluster.add_node(num_cpus=1)
     for _ in range(2):
         cluster.add_node(num_cpus=1, resources={"there": 1})
@@ -128,7 +129,7 @@ late: Any = _late
 Keeper: Any = _Keeper
 
 
-def test_what_an_actor_on_another_node_refers_to_survives_its_worker(
+def test_references_held_by_a_remote_actor_survive_its_worker(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     cluster.add_node(num_cpus=1)
@@ -141,8 +142,10 @@ def test_what_an_actor_on_another_node_refers_to_survives_its_worker(
         assert zray.get(keeper.finish.remote(), timeout=30) == (300_000, 3)
 
 
-def test_what_a_lost_life_has_told_others_stands(cluster: Cluster) -> None:
-    """The actor calls another one while it runs, and its node is lost at any time."""
+def test_calls_that_an_actor_made_before_its_node_died_are_not_lost_or_repeated(
+    cluster: Cluster,
+) -> None:
+    """The node dies at an arbitrary point while the actor is calling another actor."""
     cluster.add_node(num_cpus=1)
     for _ in range(2):
         cluster.add_node(num_cpus=1, resources={"there": 1})

@@ -54,5 +54,5 @@ def test_stored_pickles_find_the_modules_that_they_name(restored):
     assert isinstance(load("ref"), zray.ObjectRef)
     assert [type(ref) for ref in load("dynamic returns")] == [zray.ObjectRef] * 2
     assert load("actor id").hex() in repr(load("handle"))
-    with pytest.raises(zray.exceptions.ActorDiedError):  # A backup has no living actors.
+    with pytest.raises(zray.exceptions.ActorDiedError):  # A backup has no live actors.
         zray.get(load("method").remote(1), timeout=30)

@@ -1,8 +1,7 @@
-"""A driver anywhere: zray://HOST:PORT, with a node of its own that has no resources.
+"""Tests remote drivers, which connect with zray://HOST:PORT.
 
-What    That programs run the same, leave nothing behind, find a node of theirs where there is
-        one, and hear soon and clearly why they cannot connect.
-Never   uses keys or the context file of the user.
+A remote driver starts its own node without resources, unless a node of the cluster already runs on
+its machine.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ from zray.testing import Cluster
 
 @pytest.fixture
 def nodes(cluster: Cluster) -> Cluster:
-    """Start two nodes that end with the test."""
+    """Start two nodes for one test."""
     cluster.add_node(num_cpus=2)
     cluster.add_node(num_cpus=1, resources={"far": 1})
     return cluster
@@ -40,7 +39,7 @@ def nodes(cluster: Cluster) -> Cluster:
 
 @pytest.fixture(scope="module")
 def standing() -> Iterator[Cluster]:
-    """Start a node for those who do not get in."""
+    """Start a shared node for the tests of failed connections."""
     with Cluster() as made:
         made.add_node(num_cpus=1)
         yield made
@@ -84,7 +83,7 @@ def total(array: Any) -> tuple[float, str]:
     return float(array.sum()), str(zray.get_runtime_context().get_node_id())
 
 
-def test_programs_run_on_the_nodes_of_the_cluster_and_not_here(
+def test_tasks_run_on_the_clusters_nodes_and_never_on_the_drivers_node(
     connect: Callable[..., Any], nodes: Cluster
 ) -> None:
     began = time.monotonic()
@@ -98,7 +97,7 @@ def test_programs_run_on_the_nodes_of_the_cluster_and_not_here(
     found = zray.get([total.remote(large) for _ in range(6)], timeout=30)
     assert {value for value, _node in found} == {float(1 << 20)}
     assert {node for _value, node in found} <= known
-    # A task that needs nothing would fit anywhere.
+    # A task without resource requirements would also fit on the driver's node.
     assert zray.get(total.options(num_cpus=0).remote(large), timeout=30)[1] in known
     far = zray.get(total.options(resources={"far": 1}).remote(large), timeout=30)
     assert far[1] == nodes.nodes[1].node_id
@@ -122,7 +121,9 @@ def _fails() -> None:
     raise LookupError("as it should")
 
 
-def test_actors_names_keys_values_nested_tasks_and_errors(connect: Callable[..., Any]) -> None:
+def test_actors_names_kv_nested_tasks_and_errors_work_from_a_remote_driver(
+    connect: Callable[..., Any],
+) -> None:
     connect(namespace="elsewhere")
     actor: Any = Counter.options(name="named", num_cpus=0).remote(1)
     assert zray.get(actor.add.remote(2), timeout=30) == 3
@@ -151,10 +152,10 @@ def _added(counter: Any) -> int:
     return int(zray.get(counter.add.remote(1)))
 
 
-def test_a_worker_may_die_whose_actor_others_call(
+def test_a_remote_drivers_actor_restarts_while_other_nodes_call_it(
     connect: Callable[..., Any], nodes: Cluster
 ) -> None:
-    """The driver's node has made the actor, and has to tell the other nodes without a lie."""
+    """The driver's node owns the actor, and its notifications must pass the peers' validation."""
     connect()
     lasting = {"max_restarts": -1, "max_task_retries": -1, "resources": {"far": 0.1}}
     actor: Any = Counter.options(num_cpus=0, **lasting).remote()
@@ -166,10 +167,10 @@ def test_a_worker_may_die_whose_actor_others_call(
     assert "shut out" not in Path(nodes.nodes[0].directory, "node.log").read_text()
 
 
-def test_a_node_that_comes_back_as_another_one_serves_the_driver(
+def test_a_node_that_rejoins_with_a_new_id_serves_a_remote_driver(
     connect: Callable[..., Any], nodes: Cluster
 ) -> None:
-    """In its next life it looks for the nodes that it knew, and a driver is none."""
+    """A restarted node reconnects to its former peers, which must exclude the driver's node."""
     connect()
     head, far = nodes.nodes
     old = far.node_id
@@ -187,7 +188,9 @@ def test_a_node_that_comes_back_as_another_one_serves_the_driver(
     )
 
 
-def test_nothing_is_left_when_the_driver_ends(connect: Callable[..., Any], nodes: Cluster) -> None:
+def test_nothing_leaks_when_a_remote_driver_exits(
+    connect: Callable[..., Any], nodes: Cluster
+) -> None:
     directory = connect().address
     (node,) = [
         each for each in psutil.Process().children() if directory in " ".join(command_of(each))
@@ -229,7 +232,7 @@ except zray.errors.NameTakenError:
 """
 
 
-def test_a_detached_actor_outlives_the_driver_that_made_it(
+def test_a_detached_actor_outlives_the_remote_driver_that_created_it(
     place: Place, nodes: Cluster, connect: Callable[..., Any]
 ) -> None:
     assert nodes.keys is not None
@@ -284,7 +287,9 @@ sys.stdin.readline()
 
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGINT])
-def test_what_a_killed_driver_held_is_free_again(place: Place, nodes: Cluster, how: int) -> None:
+def test_the_resources_of_a_killed_driver_are_released(
+    place: Place, nodes: Cluster, how: int
+) -> None:
     assert nodes.keys is not None
     child = place.launch(WAITS, address_of(nodes), nodes.keys, embedded=True)
     assert line_of(child) == "2"
@@ -298,7 +303,7 @@ def test_what_a_killed_driver_held_is_free_again(place: Place, nodes: Cluster, h
 
 
 @pytest.mark.usefixtures("no_leaks")
-def test_ipv6(place: Place) -> None:
+def test_a_remote_driver_connects_over_ipv6(place: Place) -> None:
     try:
         with socket.socket(socket.AF_INET6) as probe:
             probe.bind(("::1", 0))
@@ -314,11 +319,11 @@ def test_ipv6(place: Place) -> None:
         assert zray.get(_made.remote(1 << 20), timeout=30).nbytes == 8 << 20
 
 
-# -- who cannot connect ----------------------------------------------------------------------------
+# -- failed connections --------------------------------------------------------------------------
 
 
 def refused(address: str, within_s: float = 25.0, **options: Any) -> str:
-    """Return what init() says; it says so in time, and starts nothing that stays."""
+    """Return the error from init(), and check that it is prompt and leaks no process."""
     began, before = time.monotonic(), set(psutil.Process().children())
     with pytest.raises((errors.NodeStartError, errors.SecurityError)) as caught:
         zray.init(address, **options)
@@ -328,7 +333,7 @@ def refused(address: str, within_s: float = 25.0, **options: Any) -> str:
     return f"{type(caught.value).__name__}: {caught.value}"
 
 
-def test_nobody_there(no_leaks: Snapshot) -> None:
+def test_init_fails_if_nothing_listens_on_the_port(no_leaks: Snapshot) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         port = taken.getsockname()[1]
@@ -337,7 +342,7 @@ def test_nobody_there(no_leaks: Snapshot) -> None:
     assert "zray-node status" in said
 
 
-def test_somebody_else_there(standing: Cluster) -> None:
+def test_init_fails_if_another_program_listens_on_the_port(standing: Cluster) -> None:
     with socket.socket() as other:
         other.bind(("127.0.0.1", 0))
         other.listen()
@@ -345,13 +350,13 @@ def test_somebody_else_there(standing: Cluster) -> None:
     assert "has answered for" in said or "not a zray port" in said
 
 
-def test_no_keys(standing: Cluster, tmp_path: Path) -> None:
+def test_init_fails_if_the_keys_are_missing(standing: Cluster, tmp_path: Path) -> None:
     said = refused(address_of(standing), keys=str(tmp_path / "missing"))
     assert said.startswith("SecurityError")
     assert "ZRAY_KEYS" in said
 
 
-def test_keys_of_another_cluster(standing: Cluster, tmp_path: Path) -> None:
+def test_init_fails_with_the_keys_of_another_cluster(standing: Cluster, tmp_path: Path) -> None:
     other = str(tmp_path / "other")
     printed("keygen", "--dir", other)
     said = refused(address_of(standing), keys=other)
@@ -359,27 +364,27 @@ def test_keys_of_another_cluster(standing: Cluster, tmp_path: Path) -> None:
     assert "keys of the same cluster" in said
 
 
-def test_keys_where_the_cluster_has_none(standing: Cluster) -> None:
+def test_init_fails_without_keys_if_the_cluster_requires_them(standing: Cluster) -> None:
     assert "does not let this driver join" in refused(address_of(standing), keys="none")
 
 
-def test_a_cluster_that_cannot_reach_the_driver(standing: Cluster) -> None:
+def test_init_fails_if_the_cluster_cannot_reach_the_driver(standing: Cluster) -> None:
     with socket.socket() as silent:
-        silent.bind(("127.0.0.1", 0))  # Bound, and not listening: nobody gets through to it.
+        silent.bind(("127.0.0.1", 0))  # Bound but not listening, so connections are refused.
         address = f"127.0.0.1:{silent.getsockname()[1]}"
         said = refused(address_of(standing), 30.0, keys=standing.keys, driver_advertise=address)
     assert f"must be able to connect to {address}" in said
     assert "driver_advertise" in said
 
 
-def test_settings_of_a_node_are_not_for_a_driver_elsewhere(standing: Cluster) -> None:
+def test_a_remote_driver_rejects_node_settings(standing: Cluster) -> None:
     for options in ({"num_cpus": 1}, {"labels": {"a": "b"}}, {"resources": {"x": 1}}):
         with pytest.raises(errors.OptionError, match="which has its settings already"):
             zray.init(address_of(standing), keys=standing.keys, **options)
     assert not zray.is_initialized()
 
 
-# -- a node of the user's own ----------------------------------------------------------------------
+# -- using a local node --------------------------------------------------------------------------
 
 SHOWS = """
 import os, sys, zray
@@ -398,13 +403,13 @@ def test_a_node_of_the_cluster_on_this_machine_is_used(place: Place) -> None:
     by_head = place.drive(SHOWS, env={"ZRAY_ADDRESS": head["driver"]})
     assert by_head.split()[2] == "2"
     assert by_head.split()[0] in (head["directory"], other["directory"])
-    # Named by another node than the one that it is attached to.
+    # Now use the other node's address.
     place.run("stop", "--dir", head["directory"])
     wait_until(lambda: place.run("status", "--json", env={"ZRAY_ADDRESS": ""}).returncode == 0)
     localhost = other["driver"].replace("127.0.0.1", "localhost")
     by_other = place.drive(SHOWS, env={"ZRAY_ADDRESS": localhost})
     assert by_other.split()[:2] == [other["directory"], other["node"]]
-    # The command line means the same node by that address.
+    # The command line resolves that address to the same node.
     shown = place.run("status", "--json", env={"ZRAY_ADDRESS": other["driver"]})
     assert other["node"] in shown.stdout
     assert place.run("stop", "--all").returncode == 0
@@ -413,7 +418,7 @@ def test_a_node_of_the_cluster_on_this_machine_is_used(place: Place) -> None:
     assert "no node of the cluster" in gone.stderr
 
 
-def test_without_an_address_it_is_the_last_node_that_runs_and_else_one_of_its_own(
+def test_without_an_address_init_uses_the_last_running_node_or_starts_its_own(
     place: Place,
 ) -> None:
     env = {"ZRAY_ADDRESS": ""}
@@ -423,7 +428,7 @@ def test_without_an_address_it_is_the_last_node_that_runs_and_else_one_of_its_ow
     assert not place.drive(own, env=env).startswith(str(place.node))
     local = "import zray; print(zray.init('local', object_store_memory=100<<20).address)"
     assert not place.drive(local, env=env).startswith(str(place.node))
-    # Killed, it leaves its line in the context file, and nobody waits for it.
+    # A killed node leaves a stale entry in the context file, which init() must skip.
     pid = place.ask()["pid"]
     os.kill(pid, signal.SIGKILL)
     wait_until(lambda: not psutil.pid_exists(pid) or psutil.Process(pid).status() == "zombie")

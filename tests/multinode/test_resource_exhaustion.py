@@ -1,8 +1,4 @@
-"""Nodes without room: a full disk under the head, descriptors that run out.
-
-What    What goes on meanwhile, who is told what, and that all is well when there is room again.
-Never   fills a disk but one of its own.
-"""
+"""Tests a head with a full disk, and nodes that run out of file descriptors."""
 
 from __future__ import annotations
 
@@ -28,7 +24,7 @@ from zray.util import kv
 DISK = "24m"
 STEP_S = 0.1
 PUTS = 24
-"""Of half a megabyte each: more than the log of the GCS has room for, which it reserves ahead."""
+"""The number of 500 kB writes, which together exceed the GCS log's preallocated space."""
 
 
 @zray.remote(num_cpus=0, resources={"far": 0.01})
@@ -51,7 +47,7 @@ def next_of(number: int) -> int:
 
 @pytest.fixture
 def small_disk(place: Place) -> Iterator[Path]:
-    """Return a folder with little room; skip where none can be made."""
+    """Return a directory on a small tmpfs, or skip the test if mounting fails."""
     folder = place.folder / "disk"
     folder.mkdir(mode=0o700)
     command = ["mount", "-t", "tmpfs", "-o", f"size={DISK},mode=0700", "none", str(folder)]
@@ -67,7 +63,7 @@ def small_disk(place: Place) -> Iterator[Path]:
 
 
 def fill(folder: Path) -> Path:
-    """Leave no room in a folder; returns the file that takes it."""
+    """Fill a directory's file system, and return the file that takes the space."""
     path = folder / "fill"
     with path.open("wb", buffering=0) as file:
         size = 1 << 16
@@ -80,15 +76,13 @@ def fill(folder: Path) -> Path:
 
 
 def put_much(told: list[Any]) -> None:
-    """Write more than the GCS has room for; `told` gets the answers."""
+    """Write more than the GCS has space for, and append the replies to `told`."""
     for _ in range(PUTS):
         told.append(kv.put("key", bytes(500_000)))
 
 
 @pytest.mark.timeout(120)
-def test_a_full_disk_under_the_head_stops_what_is_to_be_durable_and_nothing_else(
-    place: Place, small_disk: Path
-) -> None:
+def test_a_full_disk_on_the_head_blocks_only_durable_writes(place: Place, small_disk: Path) -> None:
     options = ("--num-cpus", "1")
     head = start(place, "--head", "--dir", str(small_disk / "head"), *options)
     start(
@@ -111,7 +105,7 @@ def test_a_full_disk_under_the_head_stops_what_is_to_be_durable_and_nothing_else
 
         putting = threading.Thread(target=put)
         putting.start()
-        # Long enough for the GCS process to give up, and to be started again, more than once.
+        # This is long enough for the GCS process to give up and restart several times.
         until = time.monotonic() + 12.0
         number = 1
         while time.monotonic() < until:
@@ -132,7 +126,9 @@ def test_a_full_disk_under_the_head_stops_what_is_to_be_durable_and_nothing_else
 
 @pytest.mark.slow
 @pytest.mark.timeout(120)
-def test_who_waits_for_a_full_disk_is_told_that_it_is_full(place: Place, small_disk: Path) -> None:
+def test_a_write_that_times_out_on_a_full_disk_reports_the_cause(
+    place: Place, small_disk: Path
+) -> None:
     head = start(place, "--head", "--dir", str(small_disk / "head"), "--num-cpus", "1")
     with zray.init(head["directory"], log_to_driver=False):
         filling = fill(small_disk)
@@ -143,7 +139,7 @@ def test_who_waits_for_a_full_disk_is_told_that_it_is_full(place: Place, small_d
 
 
 @pytest.mark.parametrize("which", [0, 1])
-def test_a_node_whose_descriptors_run_out_starts_no_more_workers_and_goes_on(
+def test_a_node_that_runs_low_on_descriptors_stops_forking_workers_and_continues(
     cluster: Cluster, which: int
 ) -> None:
     head = cluster.add_node(num_cpus=1)
@@ -163,7 +159,7 @@ def test_a_node_whose_descriptors_run_out_starts_no_more_workers_and_goes_on(
         if node is other:
             wait_until(lambda: "few descriptors are left" in log.read_text(), 20)
         assert zray.get([counter.add.remote() for _ in range(10)], timeout=20)[-1] == 11
-        # What is left is enough for another node.
+        # The remaining descriptors suffice for another node to join.
         third = cluster.add_node(num_cpus=1)
     finally:
         resource.prlimit(node.pid, resource.RLIMIT_NOFILE, before)

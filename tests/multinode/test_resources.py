@@ -1,8 +1,6 @@
-"""What all nodes have, what of it is free, and requests that only another one meets.
+"""Tests nodes(), cluster_resources(), available_resources() and requests for remote resources.
 
-What    nodes, cluster_resources, available_resources. What changes with the nodes is in
-        test_resources_change.py.
-Never   sleeps: what changes by itself is waited for.
+Nodes that join or die are tested in test_resources_change.py.
 """
 
 from __future__ import annotations
@@ -25,10 +23,10 @@ class Holder:
         return str(zray.get_runtime_context().get_node_id())
 
 
-HOLDER: Any = Holder  # As the decorator leaves it: type checkers see the plain class.
+HOLDER: Any = Holder  # Type checkers see the undecorated class.
 
 
-def test_nodes_has_a_row_for_each(two_nodes: Cluster) -> None:
+def test_nodes_returns_one_row_per_node(two_nodes: Cluster) -> None:
     rows = zray.nodes()
     assert [row["NodeID"] for row in rows] == [node.node_id for node in two_nodes.nodes]
     assert [row["Directory"] for row in rows] == [node.directory for node in two_nodes.nodes]
@@ -47,7 +45,7 @@ def test_resources_are_the_sums_over_all_nodes(two_nodes: Cluster) -> None:
     wait_until(lambda: zray.available_resources() == totals)
 
 
-def test_what_an_actor_holds_on_another_node_is_not_available(two_nodes: Cluster) -> None:
+def test_resources_held_by_a_remote_actor_are_not_available(two_nodes: Cluster) -> None:
     actor: Any = HOLDER.options(resources={"far": 2}, num_cpus=1).remote()
     assert zray.get(actor.node.remote(), timeout=20) == two_nodes.nodes[1].node_id
     wait_until(lambda: "far" not in zray.available_resources())
@@ -65,5 +63,5 @@ def ask_for(name: str) -> str:
     return str(zray.get(where_it_runs.options(resources={name: 1}).remote(), timeout=20))
 
 
-def test_a_task_may_ask_for_what_another_node_has(two_nodes: Cluster) -> None:
+def test_a_nested_task_can_request_another_nodes_resource(two_nodes: Cluster) -> None:
     assert zray.get(ask_for.remote("far"), timeout=30) == two_nodes.nodes[1].node_id

@@ -1,9 +1,4 @@
-"""What can run when nodes come and go, and what is said of what can not.
-
-What    Requests that need one node with all of it, that are met once such a node has joined, that
-        can be met no more after one has died.
-Never   sleeps: what changes by itself is waited for.
-"""
+"""Tests requests that become feasible or infeasible as nodes join and die."""
 
 from __future__ import annotations
 
@@ -29,13 +24,13 @@ class Holder:
         return str(zray.get_runtime_context().get_node_id())
 
 
-HOLDER: Any = Holder  # As the decorator leaves it: type checkers see the plain class.
+HOLDER: Any = Holder  # Type checkers see the undecorated class.
 
 
-def test_what_no_node_has_waits_for_one_that_does_and_says_so(
+def test_an_infeasible_request_warns_and_waits_for_a_suitable_node(
     cluster: Cluster, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """All of a request must be on one node."""
+    """A single node must satisfy the whole request."""
     cluster.add_node(num_cpus=1, resources={"a": 1})
     cluster.add_node(num_cpus=1, resources={"b": 1})
     both: dict[str, float] = {"a": 1, "b": 1}
@@ -57,7 +52,7 @@ def test_what_no_node_has_waits_for_one_that_does_and_says_so(
         assert zray.get([task, call], timeout=20) == [late.node_id] * 2
 
 
-def test_status_says_when_what_waits_can_run_nowhere_any_more(cluster: Cluster) -> None:
+def test_status_reports_a_pending_task_that_has_become_infeasible(cluster: Cluster) -> None:
     cluster.add_node(num_cpus=1)
     other = cluster.add_node(num_cpus=1, resources={"far": 1})
     with zray.init(cluster.address):

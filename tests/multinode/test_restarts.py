@@ -1,4 +1,4 @@
-"""Nodes that restart in their old directories, and what ended actors leave in them."""
+"""Tests named actors when nodes restart in their old directories."""
 
 from __future__ import annotations
 
@@ -38,8 +38,8 @@ def is_alive_at(node_id: str) -> bool:
 
 
 @pytest.mark.timeout(150)
-def test_a_name_is_found_on_every_node_round_after_round(place: Place) -> None:
-    """Each of two nodes is the other's successor, so the actor returns to a former home."""
+def test_a_named_actor_is_found_on_every_node_after_repeated_failovers(place: Place) -> None:
+    """Each node is the other's successor, so the actor returns to a former owner node."""
     options: dict[str, tuple[str, ...]] = {"head": ("--head", "--grace-s", "600")}
     nodes = {"head": start(place, "head", *options["head"])}
     options["other"] = ("--join", nodes["head"]["address"])

@@ -1,9 +1,4 @@
-"""Where tasks and actors of one driver run in a cluster, and that all they can do works there.
-
-What    Work spreads over nodes, goes where an option says, submits more work, yields, is cancelled
-        and retired from there as from here; what is borrowed goes back.
-Never   sleeps but inside tasks: what changes by itself is waited for.
-"""
+"""Tests spillback, scheduling strategies, and the behavior of tasks and actors on remote nodes."""
 
 from __future__ import annotations
 
@@ -73,33 +68,33 @@ class Plain:
 # -- spreading -------------------------------------------------------------------------------------
 
 
-def test_what_waits_here_runs_where_there_is_room(two_nodes: Cluster) -> None:
+def test_queued_tasks_spill_to_a_node_with_free_cpus(two_nodes: Cluster) -> None:
     began = time.monotonic()
     where = Counter(zray.get([here_after.remote(0.1) for _ in range(30)], timeout=30))
-    # One CPU here and two there: alone the first node would need 3 s.
+    # The nodes have one and two CPUs. The first node alone would need 3 s.
     assert time.monotonic() - began < 2.0
     assert set(where) == {node.node_id for node in two_nodes.nodes}
 
 
-def test_tasks_handed_to_a_worker_at_once_are_taken_back_for_another_node(
+def test_tasks_pipelined_to_a_local_worker_are_stolen_for_another_node(
     two_nodes: Cluster,
 ) -> None:
-    # So few that all of them are with the one local worker before anybody knows they are long.
+    # With so few tasks, all reach the local worker before their duration is known.
     began = time.monotonic()
     where = set(zray.get([here_after.remote(0.5) for _ in range(3)], timeout=30))
     assert time.monotonic() - began < 1.4
     assert len(where) == 2
 
 
-def test_borrowed_workers_go_back_when_nothing_is_left(two_nodes: Cluster) -> None:
+def test_remote_workers_are_returned_when_the_queue_is_empty(two_nodes: Cluster) -> None:
     zray.get([here_after.remote(0.05) for _ in range(12)], timeout=30)
     wait_until(lambda: zray.available_resources() == zray.cluster_resources())
 
 
-# -- where an option says --------------------------------------------------------------------------
+# -- scheduling strategies -----------------------------------------------------------------------
 
 
-def test_affinity_to_a_node_is_kept(two_nodes: Cluster) -> None:
+def test_tasks_and_actors_follow_node_affinity(two_nodes: Cluster) -> None:
     for node in two_nodes.nodes:
         strategy = NodeAffinitySchedulingStrategy(node.node_id, soft=False)
         refs = [here.options(scheduling_strategy=strategy).remote() for _ in range(8)]
@@ -109,7 +104,7 @@ def test_affinity_to_a_node_is_kept(two_nodes: Cluster) -> None:
         zray.kill(actor)
 
 
-def test_a_label_selector_is_kept_by_tasks_and_actors(two_nodes: Cluster) -> None:
+def test_tasks_and_actors_follow_a_label_selector(two_nodes: Cluster) -> None:
     second = two_nodes.nodes[1].node_id
     labels = NodeLabelSchedulingStrategy({"zone": In("a", "b")})
     refs = [
@@ -124,7 +119,7 @@ def test_a_label_selector_is_kept_by_tasks_and_actors(two_nodes: Cluster) -> Non
     zray.kill(actor)
 
 
-def test_a_soft_condition_on_labels_is_met_where_it_can_be(two_nodes: Cluster) -> None:
+def test_a_soft_label_condition_is_met_if_possible(two_nodes: Cluster) -> None:
     second = two_nodes.nodes[1].node_id
     wish = NodeLabelSchedulingStrategy({}, soft={"zone": In("b")})
     assert zray.get(here.options(scheduling_strategy=wish).remote(), timeout=20) == second
@@ -143,7 +138,7 @@ def here_with(_value: bytes) -> str:
     return str(zray.get_runtime_context().get_node_id())
 
 
-def test_a_task_goes_to_its_large_argument(two_nodes: Cluster) -> None:
+def test_a_task_runs_on_the_node_that_has_its_large_argument(two_nodes: Cluster) -> None:
     first, second = (node.node_id for node in two_nodes.nodes)
     large, small = makes_bytes.remote(16 << 20), makes_bytes.remote(150 << 10)
     zray.wait([large, small], num_returns=2, timeout=30, fetch_local=False)
@@ -153,7 +148,7 @@ def test_a_task_goes_to_its_large_argument(two_nodes: Cluster) -> None:
     assert zray.get(here_with.remote(large), timeout=20) == first, "it is here as well by now"
 
 
-def test_hard_affinity_to_a_node_that_is_not_there_fails(two_nodes: Cluster) -> None:
+def test_hard_affinity_to_an_unknown_node_fails(two_nodes: Cluster) -> None:
     hard = NodeAffinitySchedulingStrategy(NOBODY, soft=False)
     with pytest.raises(TaskUnschedulableError, match="not alive"):
         zray.get(here.options(scheduling_strategy=hard).remote(), timeout=20)
@@ -162,13 +157,13 @@ def test_hard_affinity_to_a_node_that_is_not_there_fails(two_nodes: Cluster) -> 
         zray.get(actor.node.remote(), timeout=20)
 
 
-def test_soft_affinity_to_a_node_that_is_not_there_runs_anywhere(two_nodes: Cluster) -> None:
+def test_soft_affinity_to_an_unknown_node_runs_anywhere(two_nodes: Cluster) -> None:
     soft = NodeAffinitySchedulingStrategy(NOBODY, soft=True)
     found = zray.get(here.options(scheduling_strategy=soft).remote(), timeout=20)
     assert found in {node.node_id for node in two_nodes.nodes}
 
 
-def test_spread_goes_round_the_nodes(two_nodes: Cluster) -> None:
+def test_spread_distributes_tasks_and_actors_evenly(two_nodes: Cluster) -> None:
     spread = here.options(scheduling_strategy="SPREAD")
     refs = [spread.remote() for _ in range(40)]
     where = Counter(zray.get(refs, timeout=20))
@@ -181,12 +176,12 @@ def test_spread_goes_round_the_nodes(two_nodes: Cluster) -> None:
         zray.kill(actor)
 
 
-def test_a_strategy_that_is_none_is_refused() -> None:
+def test_an_unknown_strategy_is_rejected() -> None:
     with pytest.raises(OptionError, match="scheduling_strategy"):
         here.options(scheduling_strategy="PACK")  # type: ignore[call-overload]
 
 
-# -- what runs there -------------------------------------------------------------------------------
+# -- remote tasks --------------------------------------------------------------------------------
 
 
 @zray.remote(resources=FAR, num_cpus=1)
@@ -195,8 +190,8 @@ def many(count: int) -> list[str]:
     return found
 
 
-def test_a_task_elsewhere_submits_tasks_and_waits_for_them(two_nodes: Cluster) -> None:
-    # Two of them hold both CPUs there, so their tasks run only if a waiting one lends its CPU.
+def test_a_remote_task_submits_tasks_and_waits_for_them(two_nodes: Cluster) -> None:
+    # The two parents hold both remote CPUs, which they must release while blocked.
     found = zray.get([many.remote(6) for _ in range(2)], timeout=30)
     assert [len(each) for each in found] == [6, 6]
 
@@ -211,11 +206,11 @@ def near(levels: int) -> int:
     return 1 + zray.get(deep.remote(levels - 1), timeout=30) if levels else 0
 
 
-def test_a_chain_of_waiting_tasks_goes_to_and_fro(two_nodes: Cluster) -> None:
+def test_a_chain_of_blocked_tasks_alternates_between_nodes(two_nodes: Cluster) -> None:
     assert zray.get(deep.remote(8), timeout=40) == 8
 
 
-def test_functions_defined_by_a_task_elsewhere_run_on_every_node(two_nodes: Cluster) -> None:
+def test_a_function_defined_by_a_remote_task_runs_on_another_node(two_nodes: Cluster) -> None:
     @zray.remote(resources=FAR)
     def defines() -> list[int]:
         @zray.remote(label_selector={"zone": "!b"})
@@ -233,7 +228,7 @@ def counts(count: int) -> Iterator[int]:
     yield from range(count)
 
 
-def test_a_generator_elsewhere_yields_and_waits_for_its_consumer(two_nodes: Cluster) -> None:
+def test_a_remote_generator_yields_with_backpressure(two_nodes: Cluster) -> None:
     assert [zray.get(ref, timeout=20) for ref in counts.remote(30)] == list(range(30))
 
 
@@ -243,7 +238,7 @@ def sleeps(seconds: float = 60.0) -> None:
 
 
 @pytest.mark.parametrize("force", [False, True])
-def test_a_task_elsewhere_is_cancelled(two_nodes: Cluster, force: bool) -> None:
+def test_a_remote_task_can_be_cancelled(two_nodes: Cluster, force: bool) -> None:
     ref = sleeps.remote()
     wait_until(lambda: zray.available_resources().get("far", 0) == 1)
     zray.cancel(ref, force=force)
@@ -252,7 +247,7 @@ def test_a_task_elsewhere_is_cancelled(two_nodes: Cluster, force: bool) -> None:
     wait_until(lambda: zray.available_resources() == zray.cluster_resources())
 
 
-def test_children_of_a_cancelled_task_elsewhere_are_cancelled_too(two_nodes: Cluster) -> None:
+def test_cancelling_a_remote_task_cancels_its_children(two_nodes: Cluster) -> None:
     @zray.remote(resources=FAR)
     def parent() -> None:
         zray.get(sleeps.remote())
@@ -265,7 +260,7 @@ def test_children_of_a_cancelled_task_elsewhere_are_cancelled_too(two_nodes: Clu
     wait_until(lambda: zray.available_resources() == zray.cluster_resources())
 
 
-def test_a_queued_task_that_waits_for_another_node_is_cancelled(two_nodes: Cluster) -> None:
+def test_a_task_that_is_queued_for_another_node_can_be_cancelled(two_nodes: Cluster) -> None:
     running = [sleeps.remote() for _ in range(2)]
     wait_until(lambda: "far" not in zray.available_resources())
     queued = sleeps.remote()
@@ -283,7 +278,7 @@ def pid() -> int:
     return os.getpid()
 
 
-def test_max_calls_is_counted_elsewhere(two_nodes: Cluster) -> None:
+def test_max_calls_applies_to_remote_workers(two_nodes: Cluster) -> None:
     found = Counter(zray.get([pid.remote() for _ in range(8)], timeout=30))
     assert max(found.values()) <= 2
 
@@ -291,21 +286,21 @@ def test_max_calls_is_counted_elsewhere(two_nodes: Cluster) -> None:
 # -- actors ----------------------------------------------------------------------------------------
 
 
-def test_an_async_actor_lives_elsewhere(two_nodes: Cluster) -> None:
+def test_an_async_actor_runs_on_a_remote_node(two_nodes: Cluster) -> None:
     actor = Resident.options(resources=FAR).remote()  # type: ignore[attr-defined]
     refs = [actor.node_soon.remote() for _ in range(20)]
     assert set(zray.get(refs, timeout=20)) == {two_nodes.nodes[1].node_id}
     zray.kill(actor)
 
 
-def test_a_shared_actor_whose_resources_are_elsewhere_lives_there(two_nodes: Cluster) -> None:
+def test_a_shared_actor_runs_on_the_node_that_has_its_resources(two_nodes: Cluster) -> None:
     actor = Plain.options(isolation="shared", resources=FAR).remote()  # type: ignore[attr-defined]
     assert zray.get(actor.node.remote(), timeout=20) == two_nodes.nodes[1].node_id
     zray.kill(actor)
     wait_until(lambda: zray.available_resources() == zray.cluster_resources())
 
 
-def test_an_actor_elsewhere_starts_again_when_its_process_dies(two_nodes: Cluster) -> None:
+def test_a_remote_actor_restarts_when_its_process_dies(two_nodes: Cluster) -> None:
     actor = Resident.options(  # type: ignore[attr-defined]
         resources=FAR, max_restarts=1, max_task_retries=2
     ).remote()
@@ -315,7 +310,7 @@ def test_an_actor_elsewhere_starts_again_when_its_process_dies(two_nodes: Cluste
     zray.kill(actor)
 
 
-def test_an_actor_that_is_dropped_elsewhere_gives_back_what_it_held(two_nodes: Cluster) -> None:
+def test_a_dropped_remote_actor_releases_its_resources(two_nodes: Cluster) -> None:
     actor = Plain.options(resources=FAR).remote()  # type: ignore[attr-defined]
     zray.get(actor.node.remote(), timeout=20)
     del actor

@@ -1,9 +1,6 @@
-"""Objects that programs serve, called from other nodes: over CURVE, and where the program is
-elsewhere itself.
+"""Tests calls from other nodes to objects that a program serves.
 
-What    A program at the first node or with a node of its own, its callers at the other ones; what
-        they hear at its end, and what a node that is to leave says of it.
-Never   sleeps.
+The program runs on the first node, or connects as a remote driver.
 """
 
 from __future__ import annotations
@@ -63,7 +60,7 @@ def quoted(prices: Any) -> float:
 
 
 @places
-def test_other_nodes_call_what_a_program_serves(program: Program) -> None:
+def test_other_nodes_can_call_a_served_object(program: Program) -> None:
     prices = zray.get_actor("prices", namespace=NAMESPACE)
     assert got(prices.pid.remote()) == program.process.pid
     assert got([quoted.remote(prices) for _ in range(4)]) == [3.5] * 4
@@ -75,7 +72,9 @@ def test_other_nodes_call_what_a_program_serves(program: Program) -> None:
 
 @places
 @pytest.mark.parametrize("end", ["embedded.close()", "kill"])
-def test_callers_at_other_nodes_hear_of_the_end_of_a_program(program: Program, end: str) -> None:
+def test_remote_callers_get_an_error_when_the_serving_program_ends(
+    program: Program, end: str
+) -> None:
     prices = zray.get_actor("prices", namespace=NAMESPACE)
     assert got(prices.quote.remote("tea")) == 3.5
     if end == "kill":
@@ -89,7 +88,9 @@ def test_callers_at_other_nodes_hear_of_the_end_of_a_program(program: Program, e
 
 
 @places
-def test_another_node_kills_what_a_busy_program_serves(program: Program, tmp_path: Path) -> None:
+def test_another_node_can_kill_a_served_object_while_its_program_is_busy(
+    program: Program, tmp_path: Path
+) -> None:
     prices = zray.get_actor("prices", namespace=NAMESPACE)
     computes = prices.wait_for.remote(str(tmp_path / "gate"))
     zray.kill(prices)
@@ -100,7 +101,7 @@ def test_another_node_kills_what_a_busy_program_serves(program: Program, tmp_pat
 
 
 @pytest.mark.parametrize("start", [beside_a_node])
-def test_a_node_that_is_to_leave_names_what_programs_there_serve(
+def test_a_drain_waits_for_served_objects_and_reports_them(
     nodes: Cluster, program: Program
 ) -> None:
     code, report = drain(nodes.nodes[1], nodes.nodes[0], "--timeout", "1")

@@ -1,8 +1,4 @@
-"""The lines of a driver's code are shown on nodes that have no file of it.
-
-What    A function from a cell of a notebook, run on another node.
-Never   tests what one node shows: tests/cluster/test_source_lines.py does.
-"""
+"""Tests that remote tracebacks show source lines that exist in no file, as in a notebook."""
 
 from __future__ import annotations
 

@@ -75,14 +75,16 @@ def test_a_head_survives_stalls_longer_than_its_grace_period(place: Place) -> No
 
         other = start(place, "other", "--join", head["address"])
         with paused(head["pid"], gcs_pid(head["directory"])):
-            # The other node has got the head's grace period, and gives up when that is over.
+            # The other node inherits the head's grace period, and restarts when it expires.
             wait_until(lambda: node_id(other) not in ("", other["node"]), 30)
         assert zray.get(counter.add.remote(), timeout=30) == 2
         wait_until(lambda: sum(node["Alive"] for node in zray.nodes()) == 2, 30)
     assert node_id(head) == head["node"]
 
 
-def test_a_joiner_gets_the_lease_of_the_head_and_is_refused_with_another(place: Place) -> None:
+def test_a_joining_node_inherits_the_heads_lease_and_is_rejected_with_a_different_one(
+    place: Place,
+) -> None:
     head = start(place, "head", "--head", "--lease-s", "600")
     join = ("--join", head["address"])
     refused = place.run("start", "--dir", str(place.folder / "no"), *join, "--lease-s", "5")

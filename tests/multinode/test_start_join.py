@@ -1,8 +1,4 @@
-"""zray-node for several nodes: keys, the head, who joins it, what status and stop say of all.
-
-What    The commands as they are typed, the one that `start --head` prints among them.
-Never   uses keys of the user's home.
-"""
+"""Tests the zray-node commands start, status, stop and keygen with several nodes."""
 
 from __future__ import annotations
 
@@ -24,7 +20,7 @@ OPTIONS = ("--object-store-memory", "100MiB", "--json")
 
 
 def start(place: Place, *arguments: str) -> dict[str, Any]:
-    """Start a node; returns what it reports."""
+    """Start a node, and return its report."""
     done = place.run("start", *arguments, *OPTIONS)
     assert done.returncode == 0, done.stdout + done.stderr
     report: dict[str, Any] = json.loads(done.stdout)
@@ -32,21 +28,21 @@ def start(place: Place, *arguments: str) -> dict[str, Any]:
 
 
 def status(place: Place, directory: str) -> dict[str, Any]:
-    """Return what status says, asked at one node."""
+    """Return the status report of one node."""
     done = place.run("status", "--dir", directory, "--json")
     assert done.returncode == 0, done.stderr
     report: dict[str, Any] = json.loads(done.stdout)
     return report
 
 
-def test_a_head_makes_keys_for_its_user_alone_and_prints_how_to_join(place: Place) -> None:
+def test_a_head_creates_private_keys_and_prints_the_join_command(place: Place) -> None:
     done = place.run("start", "--head", "--num-cpus", "1", "--object-store-memory", "100MiB")
     assert done.returncode == 0, done.stderr
     keys = place.folder / ".zray" / "cluster"
     assert stat.S_IMODE(keys.stat().st_mode) == 0o700
     assert stat.S_IMODE((keys / "keys.json").stat().st_mode) == 0o600
     (command,) = re.findall(r"^  zray-node (start --join .*)$", done.stdout, re.MULTILINE)
-    # As it was printed: on this machine, beside the head, it finds a directory of its own.
+    # Run the printed command as is. On the head's machine it must pick another directory.
     joined = place.run(*shlex.split(command), "--num-cpus", "1", *OPTIONS)
     assert joined.returncode == 0, joined.stderr
     assert json.loads(joined.stdout)["nodes"] == 2
@@ -82,10 +78,10 @@ def test_status_at_each_node_shows_both_with_resources_and_labels(place: Place) 
     place.await_no_process()
 
 
-def test_stop_ends_one_node_and_the_others_go_on(place: Place) -> None:
+def test_stop_ends_one_node_and_the_others_continue(place: Place) -> None:
     head = start(place, "--head", "--num-cpus", "1", "--dir", str(place.folder / "a"))
     start(place, "--join", head["address"], "--num-cpus", "1", "--dir", str(place.folder / "b"))
-    assert place.run("stop").returncode == 0  # The one started last.
+    assert place.run("stop").returncode == 0  # Stops the node that started last.
     wait_until(lambda: len(status(place, head["directory"])["nodes"]) == 1)
     again = start(
         place, "--join", head["address"], "--num-cpus", "1", "--dir", str(place.folder / "b")
@@ -94,7 +90,9 @@ def test_stop_ends_one_node_and_the_others_go_on(place: Place) -> None:
     assert place.run("stop", "--all").returncode == 0
 
 
-def test_nodes_of_one_machine_come_back_in_any_order_with_their_commands(place: Place) -> None:
+def test_nodes_on_one_machine_restart_in_any_order_with_their_original_commands(
+    place: Place,
+) -> None:
     head = start(place, "--head", "--num-cpus", "1")
     joins = ("--join", head["address"], "--voter", "--num-cpus", "1")
     second, _third = start(place, *joins), start(place, *joins)
@@ -110,7 +108,7 @@ def test_nodes_of_one_machine_come_back_in_any_order_with_their_commands(place: 
     assert place.run("stop", "--all").returncode == 0
 
 
-def test_a_killed_node_is_gone_for_the_others(place: Place) -> None:
+def test_a_killed_node_disappears_from_the_status_of_the_others(place: Place) -> None:
     head = start(place, "--head", "--num-cpus", "1", "--dir", str(place.folder / "a"))
     other = start(
         place, "--join", head["address"], "--num-cpus", "1", "--dir", str(place.folder / "b")
@@ -120,7 +118,7 @@ def test_a_killed_node_is_gone_for_the_others(place: Place) -> None:
     assert place.run("stop", "--dir", head["directory"]).returncode == 0
 
 
-def test_a_node_with_other_keys_is_not_let_in_and_says_why(place: Place) -> None:
+def test_a_node_with_foreign_keys_is_rejected_with_the_reason(place: Place) -> None:
     head = start(place, "--head", "--num-cpus", "1", "--dir", str(place.folder / "a"))
     foreign = str(place.folder / "foreign")
     assert place.run("keygen", "--dir", foreign).returncode == 0
@@ -151,7 +149,7 @@ def test_a_node_with_other_keys_is_not_let_in_and_says_why(place: Place) -> None
         (["--head", "--labels", "zone"], 2, "zone=a"),
     ],
 )
-def test_what_cannot_be_is_refused_with_the_reason_before_a_node_starts(
+def test_invalid_options_are_rejected_with_the_reason_before_a_node_starts(
     place: Place, arguments: list[str], code: int, said: str
 ) -> None:
     done = place.run("start", *arguments, "--num-cpus", "1")
@@ -162,7 +160,7 @@ def test_what_cannot_be_is_refused_with_the_reason_before_a_node_starts(
     assert not (place.folder / ".zray" / "cluster" / "keys.json").exists()
 
 
-def test_a_port_that_is_taken_is_said_in_one_line(place: Place) -> None:
+def test_a_port_in_use_is_reported_without_a_traceback(place: Place) -> None:
     head = start(place, "--head", "--num-cpus", "1", "--dir", str(place.folder / "a"))
     port = head["address"].rpartition(":")[2]
     done = place.run("start", "--head", "--port", port, "--dir", str(place.folder / "b"))
@@ -173,7 +171,7 @@ def test_a_port_that_is_taken_is_said_in_one_line(place: Place) -> None:
     assert place.run("stop").returncode == 0
 
 
-def test_settings_of_a_cluster_come_from_variables_and_files_too(place: Place) -> None:
+def test_cluster_settings_come_from_environment_variables_and_files(place: Place) -> None:
     (place.folder / "zray.toml").write_text('head = true\n[labels]\nzone = "file"\n')
     head = start(place, "--num-cpus", "1", "--dir", str(place.folder / "a"))
     env = {"ZRAY_JOIN": head["address"], "ZRAY_LABELS": "zone=variable"}
@@ -186,7 +184,7 @@ def test_settings_of_a_cluster_come_from_variables_and_files_too(place: Place) -
     assert place.run("stop", "--all").returncode == 0
 
 
-def test_keygen_makes_keys_once_and_prints_no_secret(place: Place) -> None:
+def test_keygen_creates_keys_once_and_prints_no_secret(place: Place) -> None:
     folder = place.folder / "keys"
     done = place.run("keygen", "--dir", str(folder), "--json")
     assert done.returncode == 0, done.stderr

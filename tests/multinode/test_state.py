@@ -1,8 +1,6 @@
-"""The state API, why, the timeline and logs over several nodes, with real processes.
+"""Tests the state API, why(), the timeline and logs across real nodes.
 
-What    Rows of all nodes, filters and limits; what waits for what across nodes; deadlocks. Nodes
-        that are lost or say nothing are in test_state_lost.py.
-Never   sleeps: what is to be seen is waited for.
+Dead and unresponsive nodes are tested in test_state_lost.py.
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ LOOK_S = 0.01
 @zray.remote
 def rest(path: str) -> None:
     while not os.path.exists(path):
-        time.sleep(LOOK_S)  # Until the test is done with it.
+        time.sleep(LOOK_S)
 
 
 @zray.remote
@@ -84,7 +82,7 @@ HOLDER: Any = Holder
 
 @pytest.fixture
 def gate(tmp_path: Any) -> Any:
-    """Return a path; what rests goes on when a file is there, at the latest after the test."""
+    """Return the path of a file that unblocks the tasks. Teardown always creates it."""
     path = str(tmp_path / "go")
     yield path
     open(path, "w").close()
@@ -119,7 +117,7 @@ def test_tasks_of_all_nodes_are_listed_with_the_node_they_run_on(
     assert finished.end_time_ms >= finished.start_time_ms > 0
 
 
-def test_a_task_that_raised_is_failed_on_whichever_node_it_ran(two_nodes: Cluster) -> None:
+def test_a_task_that_raised_is_listed_as_failed_on_any_node(two_nodes: Cluster) -> None:
     refs = [fail.remote(), fail.options(resources={"far": 1}).remote()]
     for ref in refs:
         with pytest.raises(ValueError, match="on purpose"):
@@ -132,7 +130,7 @@ def test_a_task_that_raised_is_failed_on_whichever_node_it_ran(two_nodes: Cluste
     wait_until(failed, 20)
 
 
-def test_a_limit_holds_over_all_nodes_and_a_summary_counts_all(two_nodes: Cluster) -> None:
+def test_a_limit_applies_across_nodes_and_a_summary_counts_every_task(two_nodes: Cluster) -> None:
     zray.get([quick.remote(at) for at in range(500)], timeout=30)
 
     def counted() -> int:
@@ -169,7 +167,7 @@ def test_actors_objects_jobs_and_nodes_are_listed_once_each(two_nodes: Cluster) 
     wait_until(lambda: not state.list_actors(filters=[("state", "=", "ALIVE")]), 10)
 
 
-def test_why_goes_from_an_argument_to_the_stack_on_the_other_node(
+def test_why_follows_an_argument_to_the_stack_on_another_node(
     two_nodes: Cluster, gate: str
 ) -> None:
     _near, far = two_nodes.nodes
@@ -184,7 +182,7 @@ def test_why_goes_from_an_argument_to_the_stack_on_the_other_node(
     assert worker["since_s"] is not None
     assert any("in rest" in line for line in worker["stack"])
     assert slow.hex() in str(found)
-    # Another shape than what runs there, so that it is handed to no busy worker.
+    # A different scheduling key keeps it from being pipelined to the busy worker.
     queued = quick.options(resources={"far": 1}).remote()
 
     def who_holds_it() -> bool:
@@ -199,7 +197,7 @@ def test_why_goes_from_an_argument_to_the_stack_on_the_other_node(
     assert holder["name"] == "rest"
 
 
-def test_why_of_a_call_shows_what_its_actor_is_at_and_its_place_behind_that(
+def test_why_shows_a_calls_queue_position_and_the_actors_running_call(
     two_nodes: Cluster, gate: str
 ) -> None:
     actor = HOLDER.options(num_cpus=0, resources={"far": 1}).remote()
@@ -213,7 +211,7 @@ def test_why_of_a_call_shows_what_its_actor_is_at_and_its_place_behind_that(
     zray.kill(actor)
 
 
-def test_actors_that_call_each_other_and_a_task_that_holds_what_its_child_needs_are_deadlocks(
+def test_why_detects_resource_deadlocks_and_call_cycles_between_actors(
     two_nodes: Cluster,
 ) -> None:
     blocked = parent.remote()
@@ -226,7 +224,7 @@ def test_actors_that_call_each_other_and_a_task_that_holds_what_its_child_needs_
         zray.kill(actor)
 
 
-def test_an_id_may_be_shortened_as_far_as_it_is_the_only_one(two_nodes: Cluster, gate: str) -> None:
+def test_why_accepts_an_unambiguous_prefix_of_an_id(two_nodes: Cluster, gate: str) -> None:
     ref = rest.remote(gate)
     identity = ref.hex()
     assert state.why(f"{identity[:16]}:{int(identity[16:], 16):x}").steps[0]["id"] == identity
@@ -278,10 +276,10 @@ def test_the_command_line_shows_logs_of_another_node_and_why(two_nodes: Cluster,
     assert "in rest" in told.stdout
 
 
-def test_rows_that_do_not_fit_into_a_page_come_page_by_page(two_nodes: Cluster) -> None:
+def test_a_result_larger_than_one_page_is_paginated(two_nodes: Cluster) -> None:
     near, far = two_nodes.nodes
     actor = HOLDER.options(num_cpus=0, resources={"far": 1}).remote()
-    calls = 4000  # Of two methods by turns, so that each is an event: far more than one page.
+    calls = 4000  # Alternating methods prevent coalescing, so the events fill several pages.
     zray.get([(actor.one if at % 2 else actor.two).remote() for at in range(calls)], timeout=60)
     rows = state.list_cluster_events(limit=100_000)
     assert {row.node_id for row in rows} == {near.node_id, far.node_id}
@@ -293,7 +291,7 @@ def test_rows_that_do_not_fit_into_a_page_come_page_by_page(two_nodes: Cluster) 
     zray.kill(actor)
 
 
-def test_what_waits_for_a_placement_group_says_so(two_nodes: Cluster) -> None:
+def test_why_names_the_placement_group_that_a_task_waits_for(two_nodes: Cluster) -> None:
     from zray.util.placement_group import placement_group, remove_placement_group
     from zray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
@@ -309,7 +307,7 @@ def test_what_waits_for_a_placement_group_says_so(two_nodes: Cluster) -> None:
     wait_until(lambda: not state.list_placement_groups(), 20)
 
 
-def test_functions_and_errors_of_all_nodes_are_one_row_each(two_nodes: Cluster) -> None:
+def test_functions_and_errors_are_aggregated_across_nodes(two_nodes: Cluster) -> None:
     def row_of(rows: Any, name: str) -> Any:
         return next((row for row in rows if name in (row.get("name"), row.get("function"))), None)
 
@@ -325,7 +323,7 @@ def test_functions_and_errors_of_all_nodes_are_one_row_each(two_nodes: Cluster) 
     assert "in lose" in raised.traceback
 
 
-def test_events_since_a_mark_are_those_of_each_node_and_come_once(two_nodes: Cluster) -> None:
+def test_events_since_returns_each_nodes_new_events_once(two_nodes: Cluster) -> None:
     known = state.events_since()
     zray.get([quick.options(resources=where).remote() for where in ({}, {"far": 1})], timeout=20)
     found: list[Any] = []
@@ -343,7 +341,7 @@ def test_events_since_a_mark_are_those_of_each_node_and_come_once(two_nodes: Clu
     assert sum(row.fields["count"] for row in found) == 2
 
 
-def test_what_runs_and_waits_says_since_when_and_a_waiting_call_its_class(
+def test_running_and_waiting_tasks_report_their_since_time_and_name(
     two_nodes: Cluster, gate: str
 ) -> None:
     began_ms = time.time() * 1000
@@ -372,7 +370,7 @@ def test_what_runs_and_waits_says_since_when_and_a_waiting_call_its_class(
     zray.kill(at_work)
 
 
-def test_the_largest_objects_come_first_and_processes_say_what_they_use(two_nodes: Cluster) -> None:
+def test_largest_objects_are_sorted_and_processes_report_their_usage(two_nodes: Cluster) -> None:
     refs = [zray.put(bytes(size << 20)) for size in (2, 5, 3)]
     zray.get(quick.remote([refs]), timeout=20)
     wait_until(lambda: len(state.largest_objects(3)) == 3, 10)
@@ -381,7 +379,7 @@ def test_the_largest_objects_come_first_and_processes_say_what_they_use(two_node
     (small,) = state.rows("objects", filters=others, largest=True, limit=1)
     assert small.size_bytes >> 20 == 2
     workers = [row for row in state.list_workers() if row.pid]
-    # One that was forked just now has used less than the kernel counts.
+    # A newly forked worker may not have used a full clock tick yet.
     assert all(row.cpu_s >= 0 and row.memory_bytes > 0 for row in workers)
     assert all(
         0 < row.memory_used_bytes < row.memory_total_bytes for row in state.list_nodes(detail=True)

@@ -1,9 +1,4 @@
-"""What the state API says where a node is lost or says nothing, with real processes.
-
-What    A silent node is named in the answer; a dead one is a row; what only it could run is said to
-        run nowhere.
-Never   sleeps: what is to be seen is waited for.
-"""
+"""Tests the state API when a node is dead or unresponsive."""
 
 from __future__ import annotations
 
@@ -28,7 +23,7 @@ LOOK_S = 0.01
 @zray.remote(num_cpus=0, resources={"rare": 1})
 def rest(path: str) -> None:
     while not os.path.exists(path):
-        time.sleep(LOOK_S)  # Until the test is done with it.
+        time.sleep(LOOK_S)
 
 
 def command(*arguments: str) -> subprocess.CompletedProcess[str]:
@@ -41,7 +36,7 @@ def command(*arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_a_node_that_says_nothing_is_named_and_delays_the_answer_by_a_bound(
+def test_an_unresponsive_node_is_reported_after_a_bounded_delay(
     cluster: Cluster,
 ) -> None:
     near = cluster.add_node(num_cpus=1)
@@ -52,7 +47,7 @@ def test_a_node_that_says_nothing_is_named_and_delays_the_answer_by_a_bound(
             began = time.monotonic()
             with pytest.raises(state.StateMissingError, match=mute.node_id) as raised:
                 state.list_workers()
-            # 2 s for the node, and much for a machine that is busy with other things.
+            # The timeout is 2 s; the rest is margin for a loaded machine.
             assert time.monotonic() - began < 15
             assert mute.node_id in raised.value.missing
             assert {row.node_id for row in raised.value.found} == {near.node_id}
@@ -64,7 +59,7 @@ def test_a_node_that_says_nothing_is_named_and_delays_the_answer_by_a_bound(
             os.kill(mute.pid, signal.SIGCONT)
 
 
-def test_a_lost_node_is_a_row_and_what_only_it_could_run_is_a_problem(
+def test_a_dead_node_is_listed_and_its_infeasible_tasks_are_reported(
     cluster: Cluster, tmp_path: Any
 ) -> None:
     near = cluster.add_node(num_cpus=1)
@@ -81,7 +76,7 @@ def test_a_lost_node_is_a_row_and_what_only_it_could_run_is_a_problem(
         assert "no node can ever run it" in str(state.why(first))
 
         def dead() -> Any:
-            # Until the GCS has declared it dead it is alive, and says nothing.
+            # Until the GCS declares the node dead, it counts as alive but does not answer.
             wanted = [("state", "=", "DEAD")]
             return state.list_nodes(filters=wanted, raise_on_missing_output=False)
 

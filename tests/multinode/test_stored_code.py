@@ -28,7 +28,7 @@ def deploy(node, name):
     subprocess.run([sys.executable, "-c", DEPLOY, node.directory, name], check=True, timeout=50)
 
 
-def test_a_driver_reads_a_value_whose_class_is_of_an_ended_job_on_another_node(cluster):
+def test_a_driver_reads_a_value_whose_class_comes_from_an_ended_job_on_another_node(cluster):
     first, second = cluster.add_node(resources={"first": 1}), cluster.add_node()
     deploy(first, "service")
     with zray.init(address=second.directory, namespace="shared"):

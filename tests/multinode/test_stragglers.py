@@ -1,8 +1,4 @@
-"""A straggler runs a second time on another node.
-
-What    Two nodes with one CPU each, of which one worker stands still.
-Never   measures.
-"""
+"""Tests that a straggler gets a speculative attempt on another node."""
 
 from __future__ import annotations
 
@@ -27,7 +23,7 @@ KNOWN = 100
 
 @zray.remote(speculate=True)
 def work(marker: str, size: int) -> tuple[str, Any]:
-    """Return where this ran, and an array; stand still where nobody has done so before."""
+    """Return the node id and an array. The attempt that creates `marker` pauses itself."""
     time.sleep(TASK_S)
     node = str(zray.get_runtime_context().get_node_id())
     if marker:
@@ -41,7 +37,7 @@ def work(marker: str, size: int) -> tuple[str, Any]:
 
 
 @pytest.mark.parametrize("size", [1, 3_000_000], ids=["small", "large"])
-def test_a_straggler_ends_on_another_node(cluster: Cluster, tmp_path: Path, size: int) -> None:
+def test_a_straggler_finishes_on_another_node(cluster: Cluster, tmp_path: Path, size: int) -> None:
     cluster.add_node(num_cpus=1)
     cluster.add_node(num_cpus=1)
     with zray.init(cluster.address):

@@ -1,8 +1,4 @@
-"""zray.testing as its users see it: nodes that come, go and are killed, and nothing left behind.
-
-What    Cluster, TestNode and the pytest fixture, which runs in a pytest of its own.
-Never   looks into the nodes: what is asked is what users can ask.
-"""
+"""Tests zray.testing.Cluster, TestNode and the pytest fixture through their public API."""
 
 from __future__ import annotations
 
@@ -39,7 +35,7 @@ def lives(process: psutil.Process) -> bool:
         return False
 
 
-def test_work_runs_on_the_node_that_has_what_it_asks_for(cluster: Cluster) -> None:
+def test_a_task_runs_on_the_node_that_has_its_resources(cluster: Cluster) -> None:
     first = cluster.add_node(num_cpus=1)
     second = cluster.add_node(num_cpus=1, resources={"far": 1})
     assert cluster.address == first.directory
@@ -59,7 +55,7 @@ def test_a_killed_node_dies_with_all_its_processes_and_the_others_notice(cluster
 
 
 @pytest.mark.parametrize("graceful", [True, False])
-def test_when_a_node_is_removed_its_processes_are_gone_and_the_others_know(
+def test_remove_node_ends_the_processes_and_notifies_the_other_nodes(
     cluster: Cluster, graceful: bool
 ) -> None:
     first, second = cluster.add_node(), cluster.add_node()
@@ -75,7 +71,7 @@ def test_when_a_node_is_removed_its_processes_are_gone_and_the_others_know(
     assert cluster.nodes == [first, third]
 
 
-def test_the_first_node_may_go_and_another_one_takes_its_place(cluster: Cluster) -> None:
+def test_another_node_replaces_the_first_as_the_clusters_address(cluster: Cluster) -> None:
     first, second = cluster.add_node(), cluster.add_node()
     cluster.kill_node(first)
     cluster.wait_for_nodes(1)
@@ -85,7 +81,7 @@ def test_the_first_node_may_go_and_another_one_takes_its_place(cluster: Cluster)
         assert zray.get(where_it_runs.remote(), timeout=20) != second.node_id
 
 
-def test_a_node_that_ends_by_itself_is_no_node_of_the_cluster_any_more(cluster: Cluster) -> None:
+def test_a_node_that_exits_by_itself_leaves_the_cluster(cluster: Cluster) -> None:
     first, second = cluster.add_node(), cluster.add_node()
     os.kill(second.pid, signal.SIGTERM)
     wait_until(lambda: cluster.nodes == [first])
@@ -93,7 +89,7 @@ def test_a_node_that_ends_by_itself_is_no_node_of_the_cluster_any_more(cluster: 
     assert os.path.exists(os.path.join(second.directory, "node.log")), "for a look at it"
 
 
-def test_who_waits_in_vain_is_told_how_many_there_are(cluster: Cluster) -> None:
+def test_a_wait_for_nodes_timeout_reports_the_node_counts(cluster: Cluster) -> None:
     with pytest.raises(NodeStartError, match="add_node"):
         _ = cluster.address
     node = cluster.add_node()
@@ -107,7 +103,7 @@ def test_a_wrong_option_is_refused_before_a_process_starts(cluster: Cluster) -> 
     assert cluster.nodes == []
 
 
-def test_the_nodes_of_a_cluster_take_no_settings_from_outside(
+def test_nodes_ignore_settings_from_the_environment(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("ZRAY_RESOURCES", '{"stray": 1}')
@@ -117,7 +113,7 @@ def test_the_nodes_of_a_cluster_take_no_settings_from_outside(
         assert "stray" not in zray.cluster_resources()
 
 
-def test_the_end_of_a_cluster_disconnects_its_driver(cluster: Cluster) -> None:
+def test_shutting_down_a_cluster_disconnects_its_driver(cluster: Cluster) -> None:
     cluster.add_node()
     zray.init(cluster.address)
     cluster.shutdown()
@@ -189,7 +185,7 @@ def test_the_pytest_fixture_gives_each_test_a_cluster(tmp_path: Path) -> None:
     assert "2 passed" in done.stdout
 
 
-def test_the_plugin_costs_a_run_without_it_nothing_heavy() -> None:
+def test_the_pytest_plugin_imports_no_heavy_modules() -> None:
     code = "import sys, zray.pytest_plugin; print(*sys.modules)"
     done = subprocess.run(
         [sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=True

@@ -1,9 +1,4 @@
-"""Three nodes have the cluster's tables, and the first of them dies under a program.
-
-What    The others find the new leader, writes go on, and each happens once; the program ends with
-        its result. The node that has died comes back with the command it always had.
-Never   sleeps.
-"""
+"""Tests a cluster of three voters through the death of its head and through a power loss."""
 
 from __future__ import annotations
 
@@ -56,14 +51,14 @@ def start(place: Place, name: str, *options: str) -> dict[str, Any]:
 
 
 def roles(directory: str) -> dict[str, str]:
-    """Return who shares the tables, by address; nothing while nobody answers."""
+    """Return each GCS member's role by address, or {} if the node does not answer."""
     with contextlib.suppress(ClusterError):
         return {row["address"]: row["role"] for row in probes.voters(directory)}
     return {}
 
 
 class Writer:
-    """It puts one key after the other, each only if it is missing, and notes how long each took."""
+    """Writes unique keys in a thread, and records duplicates and latencies."""
 
     def __init__(self) -> None:
         self.took_s: list[float] = []
@@ -86,7 +81,7 @@ class Writer:
 
 
 @pytest.mark.timeout(150)
-def test_a_program_outlives_the_head_and_the_head_comes_back(place: Place) -> None:
+def test_a_program_survives_the_heads_death_and_the_head_rejoins(place: Place) -> None:
     head = start(place, "head", "--head")
     one, _two = (
         start(place, name, "--join", head["address"], "--voter") for name in ("one", "two")
@@ -109,7 +104,7 @@ def test_a_program_outlives_the_head_and_the_head_comes_back(place: Place) -> No
         assert writer.doubled == []
         assert len(kv.keys("key ")) == len(writer.took_s)
 
-    # A driver on another machine that knows of the dead node only, but was here before.
+    # A remote driver that was connected before can still use the dead head's address.
     with zray.init(f"zray://{head['address']}", keys=str(place.folder / ".zray" / "cluster")):
         assert zray.get(square.remote(3), timeout=20) == 9
     elsewhere = place.run("start", "--dir", str(place.folder / "new"), *SMALL, "--head")
@@ -127,7 +122,9 @@ def test_a_program_outlives_the_head_and_the_head_comes_back(place: Place) -> No
 
 
 @pytest.mark.timeout(150)
-def test_after_a_power_cut_a_voter_stays_up_and_says_whom_it_waits_for(place: Place) -> None:
+def test_after_a_power_loss_a_voter_stays_up_and_names_the_voters_that_it_waits_for(
+    place: Place,
+) -> None:
     head = start(place, "head", "--head")
     join = ("--join", head["address"], "--voter")
     one, two = (start(place, name, *join) for name in ("one", "two"))

@@ -1,10 +1,7 @@
-"""Clusters whose nodes are on different machines of one network, as far as the kernel can tell.
+"""Fixtures for clusters whose nodes run in separate network namespaces.
 
-What    fleet: a head, where the test's driver is, and two more nodes, each in a network namespace;
-        the second and third have the resource "far". Where namespaces can't be made the tests
-        are skipped, and say why; tests/multinode has what needs none.
-        voters: the same, and all three have the cluster's tables.
-Never   leaves a namespace, an interface, a process or a file behind.
+`fleet` has a head with the driver, and two nodes with the resource "far". In `voters`, all three
+are GCS voters. The tests are skipped if namespaces cannot be created.
 """
 
 from __future__ import annotations
@@ -33,7 +30,7 @@ HERE = Path(__file__).parent
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark every test of this folder, so that -m knows them all."""
+    """Give every test in this directory the marker "cluster"."""
     for item in items:
         if HERE in item.path.parents:
             item.add_marker(pytest.mark.cluster)
@@ -41,14 +38,14 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.fixture(scope="session")
 def namespaces() -> None:
-    """Skip where there are none."""
+    """Skip the test if network namespaces are unavailable."""
     reason = reason_for_none()
     if reason:
         pytest.skip(reason)
 
 
 class Node:
-    """A node on a machine of its own."""
+    """A node in its own network namespace."""
 
     def __init__(self, machine: Machine, directory: Path, pid: int) -> None:
         self.machine, self.directory, self.pid = machine, directory, pid
@@ -56,7 +53,7 @@ class Node:
 
     @property
     def node_id(self) -> str:
-        """What it told last: another one in another life."""
+        """The id that the node reported last. It changes with each incarnation."""
         with contextlib.suppress(OSError, ValueError):
             self._told = str(json.loads((self.directory / "node.json").read_text())["node"])
         return self._told
@@ -69,7 +66,7 @@ class Node:
         return (self.directory / "node.log").read_text()
 
     def known(self) -> int:
-        """Return how many nodes it knows, 0 where it does not answer."""
+        """Return the number of nodes that this node sees, or 0 if it does not answer."""
         try:
             return int(self.ask("cluster")["nodes"])
         except ClusterError:
@@ -81,7 +78,7 @@ class Node:
 
 
 class Fleet:
-    """Nodes on machines."""
+    """The nodes of one test."""
 
     def __init__(self, place: Place, network: Network) -> None:
         self.place, self.network = place, network
@@ -116,7 +113,7 @@ class Fleet:
         wait_until(lambda: {node.known() for node in self.nodes} == {count}, timeout_s)
 
     def stop(self) -> None:
-        """End all nodes in order, and look that nothing of them is left."""
+        """Stop all nodes, and check that no process remains."""
         self.place.run("stop", "--all")
         self.place.await_no_process()
 

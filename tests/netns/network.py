@@ -1,10 +1,8 @@
-"""Machines of one network that can be cut: network namespaces on a bridge, with the kernel's TCP.
+"""Network namespaces on a bridge, for partition tests with the kernel's real TCP.
 
-What    Network makes a bridge; each Machine of it is a namespace with a cable to the bridge and an
-        address of its own. A cable can be pulled, or made deaf in one direction. Programs run in
-        a machine by `ip netns exec`; files and unix sockets are those of this machine, so a driver
-        of any of its nodes can be the test itself.
-Never   touches an interface that it has not made, or leaves one behind.
+Each Machine is a namespace with its own address and a veth link to the bridge. A link can be taken
+down, or can drop packets in one direction. Files and unix sockets are shared with the host, so the
+test process can be a driver of any node.
 """
 
 from __future__ import annotations
@@ -18,7 +16,7 @@ _NUMBERS = count(1)
 
 
 def reason_for_none() -> str:
-    """Return why no namespaces can be made here, "" where they can."""
+    """Return why namespaces are unavailable, or "" if they are available."""
     if shutil.which("ip") is None:
         return "there is no `ip` here: install iproute2"
     name = f"zr{os.getpid()}-probe"
@@ -40,7 +38,7 @@ def _ip(*words: str, check: bool = True) -> subprocess.CompletedProcess[str]:
 
 
 class Machine:
-    """One namespace. Its cable ends at the bridge as ``port``."""
+    """One namespace. ``port`` is the bridge's end of its veth pair."""
 
     def __init__(self, network: Network, number: int) -> None:
         self.namespace = f"{network.name}-{number}"
@@ -64,24 +62,24 @@ class Machine:
 
     @property
     def prefix(self) -> list[str]:
-        """What stands before a command that is to run here."""
+        """The prefix that runs a command in this namespace."""
         return ["ip", "netns", "exec", self.namespace]
 
     def pull_cable(self) -> None:
-        """Nothing gets in or out, and nobody is told."""
+        """Silently drop all traffic in both directions."""
         _ip("link", "set", self.port, "down")
 
     def plug_in(self) -> None:
-        """As before."""
+        """Undo pull_cable()."""
         _ip("link", "set", self.port, "up")
 
     def drop_towards(self, other: Machine) -> None:
-        """What this machine sends to another one is lost on the way; the other way is open."""
+        """Drop the packets from this machine to another, but not the reverse."""
         nowhere = "02:77:00:00:ff:ff"
         self._neighbour(other, nowhere)
 
     def restore_towards(self, other: Machine) -> None:
-        """As before."""
+        """Undo drop_towards()."""
         self._neighbour(other, other.mac)
 
     def _neighbour(self, other: Machine, mac: str) -> None:
@@ -94,7 +92,7 @@ class Machine:
 
 
 class Network:
-    """A bridge with machines. It has no way to the outside, so addresses meet no others."""
+    """A bridge with machines. It has no uplink, so its addresses cannot conflict with others."""
 
     def __init__(self) -> None:
         self.name = f"zr{os.getpid() % 100_000}{next(_NUMBERS)}"
@@ -109,7 +107,7 @@ class Network:
         return machine
 
     def close(self) -> None:
-        """Take all of it away."""
+        """Delete the machines and the bridge."""
         for machine in self.machines:
             machine.close()
         _ip("link", "del", self.name, check=False)

@@ -1,8 +1,7 @@
-"""Cables that are pulled, for a moment or for long, in both directions or in one.
+"""Tests brief, long, one-way and two-way network partitions.
 
-What    Who gets which typed error in which time; what goes on as if nothing had been; that an
-        actor never runs beside its successor; that the cluster is whole again afterwards.
-Never   sleeps but for as long as a cable is out: what changes by itself is waited for.
+Callers must get the right error in time, an actor must never run beside its replacement, and the
+cluster must recover after the partition heals.
 """
 
 from __future__ import annotations
@@ -27,15 +26,15 @@ STEP_S = 0.01
 BRIEF_S = 1.0
 """Shorter than a lease."""
 LONG_S = 3.0
-"""Longer than one."""
+"""Longer than a lease."""
 DEAD_S = 3.0
 SLACK_S = 1.5
-"""A machine that is busy with other tests is late."""
+"""The margin for a machine that is busy with other tests."""
 
 
 @zray.remote(num_cpus=0, resources={"far": 1})
 class _Ticker:
-    """It counts, and writes down when it ran, also between two calls."""
+    """A counter whose background thread logs timestamps for as long as the process runs."""
 
     def __init__(self, folder: str) -> None:
         self.count = 0
@@ -81,7 +80,7 @@ def ticks(folder: Path, pid: int) -> list[float]:
 
 
 def host_of(fleet: Fleet, actor: Any) -> tuple[Node, int]:
-    """Return the node where an actor lives, and the pid of its worker."""
+    """Return an actor's executing node and the pid of its worker."""
     identity, pid = zray.get(actor.where.remote(), timeout=20)
     return next(node for node in fleet.nodes if node.node_id == identity), pid
 
@@ -97,9 +96,7 @@ def await_use(fleet: Fleet) -> None:
     wait_until(lambda: all(node.is_idle() for node in fleet.nodes), 20)
 
 
-def test_a_cable_that_is_out_for_a_second_costs_nothing_but_the_second(
-    fleet: Fleet, tmp_path: Path
-) -> None:
+def test_a_partition_of_one_second_only_delays_work(fleet: Fleet, tmp_path: Path) -> None:
     actor = Ticker.remote(str(tmp_path))
     host, pid = host_of(fleet, actor)
     tasks = [marks_and_waits.remote(str(tmp_path), item) for item in range(3)]
@@ -118,7 +115,7 @@ def test_a_cable_that_is_out_for_a_second_costs_nothing_but_the_second(
 
 
 @pytest.mark.parametrize("direction", ["both", "from the host", "to the host"])
-def test_a_node_cut_off_is_dead_in_three_seconds_and_comes_back_as_another_one(
+def test_a_partitioned_node_is_declared_dead_in_three_seconds_and_rejoins_with_a_new_id(
     fleet: Fleet, tmp_path: Path, direction: str
 ) -> None:
     folder = str(tmp_path)
@@ -184,7 +181,7 @@ def mend(fleet: Fleet, host: Node, direction: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(120)
-def test_a_node_cut_off_for_half_a_minute_gives_up_and_joins_when_it_can(
+def test_a_node_partitioned_for_half_a_minute_restarts_and_rejoins_later(
     fleet: Fleet, tmp_path: Path
 ) -> None:
     actor = Ticker.remote(str(tmp_path))
@@ -192,7 +189,7 @@ def test_a_node_cut_off_for_half_a_minute_gives_up_and_joins_when_it_can(
     old = host.node_id
     host.machine.pull_cable()
     began = time.monotonic()
-    # Nobody can tell it of its death: it finds out by itself, and waits in another life.
+    # No notification can reach the node, so it restarts by itself after the grace period.
     wait_until(lambda: host.node_id != old, 25)
     assert time.monotonic() - began > 10.0
     assert max(ticks(tmp_path, pid)) < began + 2.0
@@ -204,7 +201,7 @@ def test_a_node_cut_off_for_half_a_minute_gives_up_and_joins_when_it_can(
     await_use(fleet)
 
 
-def test_a_head_cut_off_for_longer_than_a_lease_finds_the_others_in_other_lives(
+def test_the_other_nodes_restart_when_the_head_is_partitioned_for_longer_than_a_lease(
     fleet: Fleet, tmp_path: Path
 ) -> None:
     head, *others = fleet.nodes
@@ -219,7 +216,7 @@ def test_a_head_cut_off_for_longer_than_a_lease_finds_the_others_in_other_lives(
         time.sleep(LONG_S)
         assert ticks(tmp_path, pid)[-1] < began + 2.0, "it ran on without a lease"
         head.machine.plug_in()
-        # Where the GCS is, is the cluster; a driver elsewhere hears that its node's life is over.
+        # The side with the GCS survives, so a driver on another node learns that its node died.
         with pytest.raises(NodeDiedError):
             zray.get(actor.add.remote(), timeout=20)
     wait_until(lambda: not before & {node.node_id for node in others}, 20)

@@ -1,8 +1,7 @@
-"""The cables of machines that share the cluster's tables: the leader's, a follower's, one way only.
+"""Tests partitions of the GCS leader and of a follower, in one or both directions.
 
-What    Writes go on after a moment, each happens once, and an actor that was cut off together with
-        the leader never runs beside its successor. Who was cut off follows afterwards.
-Never   sleeps.
+Writes must resume quickly and apply exactly once. An actor that is partitioned with the leader must
+never run beside its replacement, and the partitioned node must rejoin as a follower.
 """
 
 from __future__ import annotations
@@ -21,12 +20,12 @@ from zray.util import kv
 from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 WAITS_S = 1.5
-"""A write takes no longer, so that no lease ends that could be renewed."""
+"""The limit on write latency, which is short enough that no renewable lease expires."""
 WRITES = 30
 
 
 def leader_of(fleet: Fleet, asked: Node) -> Node | None:
-    """Return the node where the tables are led, as one of them knows."""
+    """Return the GCS leader's node according to the given node."""
     for address, role in roles(str(asked.directory)).items():
         if role == "leader":
             return next(node for node in fleet.nodes if node.machine.address in address)
@@ -42,10 +41,10 @@ def is_whole(fleet: Fleet) -> bool:
 
 @pytest.mark.slow
 @pytest.mark.timeout(150)
-def test_who_is_cut_off_costs_writes_a_moment_and_actors_no_second_copy(
+def test_a_voter_partition_delays_writes_briefly_and_never_duplicates_an_actor(
     voters: Fleet, tmp_path: Path
 ) -> None:
-    """The driver is at the last node, whose cable stays where it is."""
+    """The driver is on the last node, which is never partitioned."""
     fleet = voters
     here = fleet.nodes[-1]
     wait_until(lambda: is_whole(fleet), 20)
@@ -64,7 +63,7 @@ def test_who_is_cut_off_costs_writes_a_moment_and_actors_no_second_copy(
 
 
 def _cut_briefly(fleet: Fleet, writer: Writer, whose: str, direction: str) -> None:
-    """For no longer than until writes go on: no lease ends."""
+    """Partition a voter only until writes resume, so that no lease expires."""
     leader = _leader_elsewhere(fleet)
     follower = next(one for one in fleet.nodes[:-1] if one is not leader)
     host = leader if whose == "the leader" else follower
@@ -103,7 +102,7 @@ def _await_writes(writer: Writer, written: int, what: str) -> None:
 
 
 def _leader_elsewhere(fleet: Fleet) -> Node:
-    """Return who leads; the node where the driver is hands over first."""
+    """Return the leader, after moving the leadership away from the driver's node if necessary."""
     leader = wait_until(lambda: leader_of(fleet, fleet.nodes[-1]), 20)
     if leader is not fleet.nodes[-1]:
         return leader

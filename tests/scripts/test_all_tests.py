@@ -1,8 +1,4 @@
-"""All tests in several processes: one verdict, and one list of what failed.
-
-What    scripts/lib/all_tests.py in a folder with tests of its own.
-Never   runs the tests of zray.
-"""
+"""Tests scripts/lib/all_tests.py, the parallel test runner, on a small generated suite."""
 
 from __future__ import annotations
 
@@ -20,7 +16,7 @@ from tests.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
 END_S = 120
-"""Long enough for processes of a low priority on a busy machine."""
+"""Long enough for low-priority processes on a busy machine."""
 
 pytestmark = pytest.mark.timeout(2 * END_S)
 
@@ -42,7 +38,7 @@ def test_it():
 
 
 def started(folder: Path, quiet: str, other: str) -> subprocess.Popen[str]:
-    """Run two files of tests, each in its process."""
+    """Start a run of two test files, each in its own process."""
     for name, text in (("quiet", quiet), ("other", other)):
         path = folder / "tests" / name / f"test_{name}.py"
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -50,7 +46,8 @@ def started(folder: Path, quiet: str, other: str) -> subprocess.Popen[str]:
     (folder / "pytest.ini").write_text("[pytest]\naddopts = -p pytest_timeout\n")
     command = [sys.executable, "-c", RUN]
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
-    environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"  # They take longer than these tests.
+    # Loading plugins takes longer than these tests.
+    environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
     return subprocess.Popen(
         command, cwd=folder, env=environment, text=True, stdout=subprocess.PIPE, stderr=-2
     )
@@ -64,7 +61,7 @@ def started(folder: Path, quiet: str, other: str) -> subprocess.Popen[str]:
         ("__import__('os')._exit(1)", 3, ["gone before"]),
     ],
 )
-def test_what_fails_in_one_process_fails_all_and_is_run_again(
+def test_a_failure_in_one_process_fails_the_run_and_is_recorded_for_a_rerun(
     tmp_path: Path, quiet: str, status: int, failed: list[str]
 ) -> None:
     cache = tmp_path / ".pytest_cache/v/cache/lastfailed"
@@ -77,7 +74,7 @@ def test_what_fails_in_one_process_fails_all_and_is_run_again(
     assert sorted(json.loads(cache.read_text())) == sorted(failed)
 
 
-def test_both_clean_up_when_they_are_to_end(tmp_path: Path) -> None:
+def test_all_processes_clean_up_on_sigint(tmp_path: Path) -> None:
     run = started(tmp_path, *(WAITS.format(name=name) for name in ("one", "two")))
     marks = [tmp_path / "one", tmp_path / "two"]
     wait_until(lambda: all(mark.exists() for mark in marks), timeout_s=END_S)

@@ -1,4 +1,4 @@
-"""Growth: what a unit of work costs at the largest size, next to a tenth of it."""
+"""Tests the growth factor, which compares the unit cost at the largest size and at a tenth."""
 
 from __future__ import annotations
 
@@ -27,5 +27,5 @@ def test_growth_compares_the_largest_size_with_a_tenth_of_it(costs, usual, facto
     assert f"from {usual:,} to {max(costs):,}" in str(growth)
 
 
-def test_one_size_says_nothing_of_growth():
+def test_a_single_size_gives_no_growth_factor():
     assert curve({10: 1.0}).growth() == []

@@ -1,7 +1,4 @@
-"""The numbers in short: which rows a run gives, when a budget is held, where they are written.
-
-What    The table from answers made by hand, and a page rewritten between its marks.
-"""
+"""Tests the benchmark summary: its rows, its budget checks, and its update of the README."""
 
 from __future__ import annotations
 
@@ -22,7 +19,7 @@ def call(what: str, **cells: Any) -> dict[str, Any]:
     return {"what": what, "p50 µs": None, "per s": None, **cells}
 
 
-def test_a_variation_that_costs_half_more_than_its_alarm_fails_the_run() -> None:
+def test_a_variation_that_exceeds_its_alarm_by_half_fails_the_run() -> None:
     found = answer(
         "variations",
         "one-driver",
@@ -56,7 +53,7 @@ def cells(*answers: Result) -> dict[str, list[str]]:
     return {row[0]: row[1:] for row in rows}
 
 
-def test_a_ratio_is_judged_against_its_limit_and_a_rate_the_other_way_round():
+def test_a_latency_ratio_has_an_upper_limit_and_a_throughput_ratio_a_lower_one():
     rows = cells(CALLS)
     assert rows["actor call, synchronous"] == [
         *("80.0 µs, 1.60 ×", "≤ 1.6 × a raw ZeroMQ round trip", "yes")
@@ -68,13 +65,13 @@ def test_a_ratio_is_judged_against_its_limit_and_a_rate_the_other_way_round():
     assert rows["actor calls, asynchronous"][2] == "**no**"
 
 
-def test_a_value_is_judged_by_itself_and_the_worst_counts_where_all_must_hold():
+def test_an_absolute_budget_is_checked_against_the_worst_value():
     rows = cells(PAYLOAD)
     assert rows["put of 1 MiB"] == ["151 µs", "≤ 150 µs", "**no**"]
     assert rows["get of an array of any size"] == ["29.0 µs", "≤ 30.0 µs", "yes"]
 
 
-def test_what_was_not_measured_has_no_row():
+def test_an_unmeasured_target_has_no_row():
     assert set(cells(PAYLOAD)) == {"put of 1 MiB", "get of an array of any size"}
     assert summary.table([]) == ""
     failed = Result("calls", "Calls", "", [], 1.0, "it hung")
@@ -96,23 +93,23 @@ def test_the_readme_shows_figures_and_ratios_but_no_verdicts():
         summary.headlines(results[:-1])
 
 
-def test_a_page_is_rewritten_between_its_marks_alone():
+def test_a_page_is_rewritten_only_between_its_markers():
     page = f"before\n{summary.BEGIN}\nold\n{summary.END}\nbehind\n"
     assert summary.rewritten(page, "new") == page.replace("old", "new")
 
 
 @pytest.mark.parametrize("page", ["no marks", summary.BEGIN, f"{summary.END} {summary.BEGIN}"])
-def test_a_page_without_marks_is_refused(page):
+def test_a_page_without_markers_is_rejected(page):
     with pytest.raises(ValueError, match="numbers"):
         summary.rewritten(page, "new")
 
 
-def test_the_readme_of_this_project_has_the_marks():
+def test_the_readme_has_the_markers():
     text = (ROOT / "README.md").read_text(encoding="utf-8")
     assert summary.rewritten(text, "new") != text
 
 
-def test_every_budget_belongs_to_a_question_and_every_question_explains_itself(capsys):
+def test_every_budget_belongs_to_a_benchmark_and_every_benchmark_has_help_text(capsys):
     assert {target.benchmark for target in summary.TARGETS} <= set(run.BENCHMARKS)
     with pytest.raises(SystemExit):
         run.parsed(["--help"])
@@ -122,7 +119,7 @@ def test_every_budget_belongs_to_a_question_and_every_question_explains_itself(c
         assert len(line.split()) > 5, line
 
 
-def test_the_rows_of_the_readme_are_not_written_from_half_of_the_questions(capsys):
+def test_the_readme_option_requires_all_headline_benchmarks(capsys):
     with pytest.raises(SystemExit):
         run.parsed(["--readme", "calls"])
     assert "startup" in capsys.readouterr().err

@@ -1,8 +1,6 @@
-"""Which releases the project's environments get: those written down, the newest, the oldest.
+"""Tests which dependency versions scripts/lib/environment.sh installs.
 
-What    scripts/lib/environment.sh with an interpreter that only notes what it is asked to install;
-        and that the places which name releases agree.
-Never   installs anything.
+A fake interpreter records the pip commands. The files that name versions must also agree.
 """
 
 from __future__ import annotations
@@ -18,7 +16,7 @@ from tests.house.sources import ROOT
 from zray.cli import doctor
 
 LIBRARY = "scripts/lib"
-# Serves as the base interpreter, which makes environments, and as the one inside them.
+# Acts both as the base interpreter and as the one inside each environment.
 INTERPRETER = """#!/bin/bash
 case "$*" in
   "-m venv "*) mkdir -p "$3/bin"; cp "$0" "$3/bin/python" ;;
@@ -36,7 +34,7 @@ def _project() -> dict[str, dict[str, list[str]]]:
 
 
 class Tree:
-    """A project that has nothing but what its environments are made from."""
+    """A minimal project with only the files that environment.sh needs."""
 
     def __init__(self, folder: Path) -> None:
         self.root = folder / "project"
@@ -47,14 +45,14 @@ class Tree:
         self.versions.write_text("numpy==2.4\n")
         environment = (ROOT / LIBRARY / "environment.sh").read_text(encoding="utf-8")
         (self.versions.parent / "environment.sh").write_text(environment)
-        # uv that is there and can do nothing: pip does it then.
+        # A uv that always fails makes the script fall back to pip.
         for name, text in (("python3", INTERPRETER), ("uv", "#!/bin/sh\nexit 1\n")):
             (folder / name).write_text(text)
             (folder / name).chmod(0o755)
         self.path = f"{folder}:/usr/bin:/bin"
 
     def installs(self, commands: str, **variables: str) -> list[str]:
-        """Return what a script with these commands asks pip for, a line each time."""
+        """Run shell commands, and return the arguments of each `pip install`."""
         self.notes.write_text("")
         subprocess.run(
             ["bash", "-c", f"source {LIBRARY}/environment.sh; {commands}"],
@@ -71,7 +69,7 @@ def tree(tmp_path: Path) -> Tree:
     return Tree(tmp_path)
 
 
-def test_an_environment_gets_the_releases_written_down_once_and_again_when_they_change(tree: Tree):
+def test_an_environment_installs_the_pinned_versions_once_and_again_when_they_change(tree: Tree):
     build, extras = tree.installs("ensure_environment test")
     assert f"--constraint {LIBRARY}/versions.txt" in build
     assert build.endswith(" setuptools"), "or the build would fetch the newest"
@@ -83,7 +81,7 @@ def test_an_environment_gets_the_releases_written_down_once_and_again_when_they_
     assert len(tree.installs("ensure_environment test")) == 2
 
 
-def test_the_newest_are_asked_for_by_every_run_in_an_environment_of_their_own(tree: Tree):
+def test_the_newest_versions_are_upgraded_on_every_run_in_a_separate_environment(tree: Tree):
     tree.installs("ensure_environment test")
     for _ in range(2):
         _, extras = tree.installs("use_releases newest; ensure_environment test")
@@ -93,7 +91,7 @@ def test_the_newest_are_asked_for_by_every_run_in_an_environment_of_their_own(tr
     assert tree.installs("ensure_environment test") == []
 
 
-def test_an_environment_of_another_python_than_the_one_named_is_made_anew(tree: Tree):
+def test_an_environment_is_recreated_when_another_python_is_requested(tree: Tree):
     tree.installs("ensure_environment test")
     named = tree.root.parent / "python3"
     assert tree.installs("ensure_environment test", ZRAY_PYTHON=str(named))
@@ -101,13 +99,13 @@ def test_an_environment_of_another_python_than_the_one_named_is_made_anew(tree: 
     assert tree.installs("ensure_environment test") == []
 
 
-def test_a_python_that_is_named_and_cannot_be_used_is_no_other_one(tree: Tree):
+def test_an_unusable_requested_python_is_an_error_without_fallback(tree: Tree):
     with pytest.raises(subprocess.CalledProcessError) as refused:
         tree.installs("ensure_environment test", ZRAY_PYTHON="/no/such/python")
     assert b"ZRAY_PYTHON=/no/such/python" in refused.value.stderr
 
 
-def test_the_releases_written_down_are_allowed_and_leave_none_out():
+def test_the_pinned_versions_cover_and_satisfy_all_lower_bounds():
     text = (ROOT / LIBRARY / "versions.txt").read_text(encoding="utf-8")
     lines = [line.partition(";")[0].strip() for line in text.splitlines() if line[0] != "#"]
     written = dict(line.split("==") for line in lines)
@@ -123,7 +121,7 @@ def test_a_requirement_without_a_lower_bound_is_refused():
         lower_bounds(project)
 
 
-def test_the_doctor_wants_what_the_project_does():
+def test_the_doctors_minimum_versions_match_pyproject():
     wanted = dict(each.split(">=") for each in _project()["project"]["dependencies"])
     asked = {name: ".".join(map(str, least)) for name, least in doctor._PACKAGES.items()}
     assert asked == wanted

@@ -1,8 +1,7 @@
-"""Many seeds of the simulation, on every core.
+"""Runs many seeds of the deterministic simulation in parallel.
 
-What    Runs seeds in worker processes, says how many passed and what they have been through, and
-        prints the story of the first one that failed; its exit status tells a script.
-Never   stops at the first failure: how many seeds fail tells how rare a fault is.
+Prints event counts, the number of seeds that passed, and the trace of the lowest failing seed. The
+run continues after a failure, because the failure rate shows how rare a bug is.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ SHOWN_MAX = 10
 
 
 class Run(NamedTuple):
-    """What one seed has come to; `story` is that of its failure, "" where it passed."""
+    """The result of one seed. `story` is the trace of its failure, or "" if it passed."""
 
     seed: int
     events: int = 0
@@ -35,7 +34,6 @@ class Run(NamedTuple):
 
 
 def run(nodes: int | None, voters: int | None, seed: int) -> Run:
-    """Run one seed."""
     try:
         if voters is not None:
             world = simulate_voters(seed, voters)
@@ -46,7 +44,7 @@ def run(nodes: int | None, voters: int | None, seed: int) -> Run:
         return Run(seed, story=str(error))
     except Exception as error:
         if voters is None:
-            raise  # It is no finding of a simulation that tells its own story.
+            raise  # These simulations report every finding as SimulationFailedError.
         return Run(seed, story="".join(traceback.format_exception(error)))
     finally:
         gc.collect()
@@ -58,7 +56,7 @@ def _seeds(text: str) -> range:
 
 
 def main() -> int:
-    """Run the seeds asked for; returns 1 where one failed."""
+    """Run the requested seeds, and return 1 if any failed."""
     parser = argparse.ArgumentParser(prog="scripts/sim", description=__doc__)
     parser.add_argument("count", type=int, nargs="?", default=1000)
     parser.add_argument("--from", type=int, default=0, dest="first", metavar="SEED")
@@ -82,8 +80,8 @@ def main() -> int:
     parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="processes at a time")
     arguments = parser.parse_args()
     seeds = arguments.seeds or range(arguments.first, arguments.first + arguments.count)
-    # What was imported is looked at by no collection, and there is one behind each run alone: half
-    # of the time went into them.
+    # Garbage collection took half of the time. Freeze the imported objects, and collect only after
+    # each run.
     gc.collect()
     gc.freeze()
     gc.disable()

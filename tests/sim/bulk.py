@@ -1,9 +1,8 @@
-"""The bulk port of a simulated node: the real transfer machine, its loop an event of the world.
+"""Object transfer for a simulated node: the real state machine and loop, without a thread.
 
-What    SimBulk is the real Bulk without its thread; SimBulkLink carries messages and chunks. A
-        connection that breaks loses what it carried without a word, as ZeroMQ does, and is made
-        again; what is late the machine asks for again.
-Never   copies a chunk before it arrives: the extent has to stay until then.
+As with ZeroMQ, a broken connection silently drops its messages and reconnects, and the state
+machine requests overdue chunks again. A chunk is read from the sender's memory only on arrival,
+which checks that its extent stays allocated for the whole zero-copy send.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ class _Wake:
 
 
 class SimBulkLink:
-    """Messages between bulk ports. See zray/net/transfer_sockets.py."""
+    """Simulates zray/net/transfer_sockets.py."""
 
     def __init__(self, bulk: SimBulk, own: bytes) -> None:
         self.bulk = bulk
@@ -49,7 +48,7 @@ class SimBulkLink:
         self.descriptors: list[int] = []
         self.endpoint, self.port = "tcp://sim:2", 2
         self.has_connections = False
-        """None that would have to be cut."""
+        """Always false: there are no real connections to close."""
 
     def connect(self, peer: bytes, _endpoint: str, _server_key: bytes = b"") -> None:
         if peer not in self._ways:
@@ -74,12 +73,12 @@ class SimBulkLink:
         )
 
     def take(self, peer: bytes, header: bytes, data: bytes | None) -> None:
-        """A message has come."""
+        """Queue a received message."""
         self._inbound.append((peer, header, data))
         self.bulk.step_soon()
 
     def broken(self, peer: bytes) -> None:
-        """The connection to a peer is lost and made again."""
+        """Break the connection to a peer, and reconnect."""
         if peer in self._ways:
             self._ways[peer].end()
             self._ways[peer] = self._open(peer)
@@ -127,7 +126,7 @@ class SimBulkLink:
 
 
 class _Sent:
-    """A message on its way, with the part of memory that its bytes are taken from."""
+    """A message in flight, with a view of the memory that holds its payload."""
 
     __slots__ = ("_on_released", "header", "view")
 
@@ -142,13 +141,13 @@ class _Sent:
         self._on_released = on_released
 
     def release(self) -> None:
-        """Its bytes are read no more."""
+        """Notify the sender that the payload's memory is no longer needed."""
         if self._on_released is not None:
             self._on_released()
 
 
 class SimBulk(TransferThread):
-    """The real Bulk; its loop runs when something has come, and while anything depends on time."""
+    """The real Bulk. Its loop runs on each message, and on a timer while transfers are active."""
 
     def __init__(
         self,
@@ -172,7 +171,7 @@ class SimBulk(TransferThread):
         node.world.bulks[own] = self
 
     def step_soon(self) -> None:
-        """The thread has something to do."""
+        """Schedule one iteration of the loop."""
         if not self._stepping:
             self._stepping = True
             world = self.node.world

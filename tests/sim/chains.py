@@ -1,8 +1,8 @@
-"""A simulated driver whose large values must outlive every node but its own.
+"""A simulated driver that checks lineage reconstruction of large objects.
 
-What    Has tasks on all nodes make large values of each other's, of put ones and of references,
-        drops most of them, and gets the others whatever has died meanwhile.
-Never   accepts an error: each value can be made again.
+Tasks on all nodes derive large objects from earlier results, from put objects and from nested
+references. The driver drops most of the intermediate objects and gets the rest. Every object can be
+reconstructed while the driver's node lives, so any error is a failure.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ CHAIN_MAX = 4
 
 
 class ChainDriver(NodesDriver):
-    """One such driver.
+    """Builds chains of dependent tasks, and gets their results.
 
     Args:
-        world: that it is in.
-        identity: its id.
-        luck: what it does: other programs of the seed do what they do without it.
-        members: ids of the nodes.
+        world: the simulated world.
+        identity: the process id.
+        luck: a separate RNG, so that this driver does not change the seed's other programs.
+        members: the node ids.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class ChainDriver(NodesDriver):
         self.flush()
 
     def _chain(self) -> Program:
-        """Make a value, then others of it; of each chain few are held in the end."""
+        """Build one chain, and keep references to its last object and to a few others."""
         luck = self.luck
         if luck.random() < 0.5:
             value = {"v": luck.randint(1, 99), "wants": []}

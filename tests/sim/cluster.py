@@ -1,11 +1,9 @@
-"""Many nodes on a virtual clock: the real Scheduler and the real placement, thousands of times.
+"""A discrete-event performance model of the real Scheduler on many nodes.
 
-What    Cluster runs one Scheduler for each node, which borrows, lends and offers workers as a live
-        one does, with workers that take virtual time and a network that takes some and keeps the
-        order of each pair of nodes. It counts every task: where it ran, how long it waited for a
-        place. Three ways to place: bottom-up as zray does it, at random, and by one central
-        scheduler with a service time for each decision.
-Never   reads a real clock, except to measure what one central decision costs.
+Each node runs a real Scheduler, including spillback and idle offers. Workers consume virtual time,
+and the network adds latency and is FIFO for each pair of nodes. The model records where each task
+ran and how long it waited. It compares three placement policies: zray's bottom-up scheduling,
+random placement, and a central scheduler with a service time per decision. It injects no faults.
 """
 
 from __future__ import annotations
@@ -40,24 +38,24 @@ from zray.protocol.units import CPU, RESOURCE_UNITS
 
 BOTTOM_UP, RANDOM, CENTRAL = "bottom-up", "random", "central"
 ROW_BYTES = 150
-"""Of the load table, as a message carries it."""
+"""The serialized size of one row of the load table."""
 
 _TICK_S = 0.005
 _LOOK_EVERY_S = 0.001
-"""A live node looks around after each wake; here it is not asked more often than this."""
+"""The minimum interval between spillback checks. A real node checks in every loop iteration."""
 _FORK_S = 0.003
 
 
 @dataclass(frozen=True)
 class Load:
-    """What is submitted.
+    """The workload.
 
     Args:
-        task_us: durations; those of batch n have the one at n modulo their count.
-        batch_us: work of one batch: so many tasks as make it up, but at least one, at most 64.
-        per_slot: offered work as a share of what all CPUs can do.
-        hot: the share of the nodes that submit; 1.0: every node submits its part.
-        seconds: virtual time in which batches are submitted.
+        task_us: task durations; batch n uses the one at index n modulo their count.
+        batch_us: the work per batch. A batch has between 1 and 64 tasks.
+        per_slot: the offered load, as a fraction of the cluster's capacity.
+        hot: the fraction of nodes that submit tasks.
+        seconds: the virtual time during which batches are submitted.
     """
 
     task_us: tuple[int, ...] = (1000,)
@@ -67,7 +65,7 @@ class Load:
     seconds: float = 1.0
 
     def count(self, kind: int) -> int:
-        """Return how many tasks a batch of this kind has."""
+        """Return the number of tasks in a batch of this kind."""
         return max(1, min(64, self.batch_us // self.task_us[kind]))
 
     def mean_task_us(self) -> float:
@@ -79,14 +77,14 @@ class Load:
 
 @dataclass(frozen=True)
 class Costs:
-    """What deciding takes.
+    """The CPU cost of scheduling, in microseconds.
 
     Args:
-        central_us: of the central scheduler, microseconds a batch.
-        local_us: of every scheduler for its books, microseconds a task.
-        look_us: of a node with work that waits, each time it looks for room elsewhere.
-        loan_us: of a node that is asked for a worker.
-        message_us: of a node for each message to or from another one.
+        central_us: per batch, at the central scheduler.
+        local_us: per task, for the bookkeeping of any scheduler.
+        look_us: per spillback check of a node with queued tasks.
+        loan_us: per worker request, at the node that receives it.
+        message_us: per message between nodes, at both ends.
     """
 
     central_us: float = 0.0
@@ -98,18 +96,17 @@ class Costs:
 
 @dataclass
 class Outcome:
-    """What came of a run.
+    """The statistics of one run.
 
     Args:
-        submitted: tasks.
-        done: tasks that have ended.
-        done_in_time: of these, while tasks were still being submitted.
-        seconds: virtual time until the last one ended.
-        delays_ms: for a sample of tasks, from their submission to the beginning of each, in
-            milliseconds.
-        moved: tasks that ran on another node than where they were queued.
-        received: tasks of others that each node ran.
-        lent: how often each node has lent a worker.
+        submitted: the number of submitted tasks.
+        done: the number of finished tasks.
+        done_in_time: the number of tasks that finished during the submission period.
+        seconds: the virtual time at which the last task finished.
+        delays_ms: the time from submission to start, for a sample of tasks.
+        moved: the number of tasks that ran on a node other than the one that queued them.
+        received: by node, the number of tasks that it ran for other nodes.
+        lent: by node, the number of worker leases that it granted to other nodes.
     """
 
     submitted: int = 0
@@ -122,13 +119,13 @@ class Outcome:
     lent: dict[bytes, int] = field(default_factory=dict)
 
     def delay_ms(self, share: float) -> float:
-        """Return the delay that this share of the tasks did not exceed."""
+        """Return a quantile of the scheduling delay."""
         ordered = sorted(self.delays_ms)
         return ordered[min(len(ordered) - 1, int(share * len(ordered)))]
 
 
 class SimWorker:
-    """A worker: it runs what it was given, one task after another, in virtual time."""
+    """A worker that runs its tasks sequentially in virtual time."""
 
     def __init__(self, node: ClusterNode, process: bytes) -> None:
         self.node = node
@@ -142,7 +139,7 @@ class SimWorker:
             self._begin()
 
     def _begin(self) -> None:
-        """Run the next range up to a report: a few milliseconds, or one task that is longer."""
+        """Run tasks until the next progress report: about 2 ms of work, or one longer task."""
         cluster = self.node.cluster
         work, low, high = self.queue[0]
         task_s = cluster.task_s(work)
@@ -163,7 +160,7 @@ class SimWorker:
         self._say(lambda node: node.scheduler.finished(self.process, [report], node.cluster.now))
 
     def reclaim(self, count: int | None) -> None:
-        """Give back what has not begun, from the end."""
+        """Return unstarted tasks from the tail of the queue, for work stealing."""
         left = 10**9 if count is None else count
         rows: list[list[Any]] = []
         while self.queue and left > 0:
@@ -176,7 +173,7 @@ class SimWorker:
         self._say(lambda node: node.scheduler.reclaimed(self.process, rows))
 
     def _say(self, words: Callable[[ClusterNode], None]) -> None:
-        """Tell the node that it works for: its own, or who has borrowed it."""
+        """Report to the node that leases this worker, or else to its own node."""
         loan = self.node.scheduler.remote_grants.leases.get(self.process)
         if loan is None:
             words(self.node)
@@ -186,7 +183,7 @@ class SimWorker:
 
 
 class ClusterNode:
-    """A node: the real scheduler, and what the node process does around it."""
+    """A real Scheduler and a model of the node process around it."""
 
     def __init__(self, cluster: Cluster, number: int, cpus: int) -> None:
         self.cluster = cluster
@@ -204,24 +201,24 @@ class ClusterNode:
         self.perform()
 
     def row(self) -> NodeLoad:
-        """Return this node's row of the load table, as it is now."""
+        """Return this node's current row of the load table."""
         return self.scheduler.spillback.load_report(self.cluster.now)
 
     # -- tasks -----------------------------------------------------------------------------------
 
     def submit(self, number: int, first: int, count: int) -> None:
-        """A driver of this node submits a batch: it is taken in when the node gets to it."""
+        """Submit a batch from a local driver. The node queues it after its earlier work."""
         self.when_free(
             count * self.cluster.costs.local_us, lambda: self.take_in(number, first, count)
         )
 
     def when_free(self, cost_us: float, action: Callable[[], None]) -> None:
-        """Do something that costs the node process time, behind what it does already."""
+        """Charge CPU time to the node process, and run the action when that time is over."""
         self.spend(cost_us)
         self.cluster.after(self.free_at - self.cluster.now, action)
 
     def spend(self, cost_us: float) -> None:
-        """The node process is busy for so long: what comes next waits for it."""
+        """Keep the node process busy, which delays its later work."""
         self.free_at = max(self.cluster.now, self.free_at) + cost_us * 1e-6
 
     def take_in(self, number: int, first: int, count: int) -> None:
@@ -239,7 +236,7 @@ class ClusterNode:
     # -- other nodes -----------------------------------------------------------------------------
 
     def send(self, node: bytes, words: Callable[[ClusterNode], None]) -> None:
-        """Say something to another node, which hears it in order, and when it gets to it."""
+        """Send a message to another node, which handles it in order once it is free."""
         receiver = self.cluster.by_id[node]
 
         def arrived() -> None:
@@ -253,7 +250,7 @@ class ClusterNode:
         self.cluster.post(self.id, node, arrived)
 
     def heard_table(self, rows: list[NodeLoad]) -> None:
-        """The GCS has published the table."""
+        """Apply a load table that the GCS has published."""
         for row in rows:
             if row.node != self.id:
                 self.scheduler.spillback.on_load_report(row)
@@ -261,8 +258,7 @@ class ClusterNode:
     # -- after every event -----------------------------------------------------------------------
 
     def settle(self) -> None:
-        """Perform commands, and what brokers/scheduling/spillback_handlers.py does after each
-        wake."""
+        """Execute commands, and mirror the hook in brokers/scheduling/spillback_handlers.py."""
         scheduler, now = self.scheduler, self.cluster.now
         self.perform()
         if self.cluster.way == BOTTOM_UP and now - self.looked_at >= _LOOK_EVERY_S:
@@ -277,7 +273,7 @@ class ClusterNode:
         self.tick_later()
 
     def tick_later(self) -> None:
-        """Wake up when the machines want it."""
+        """Arm the timer for the next deadline of the state machines."""
         scheduler, now = self.scheduler, self.cluster.now
         due = _TICK_S if scheduler.needs_tick() else float("inf")
         if self.cluster.way == BOTTOM_UP:
@@ -289,14 +285,14 @@ class ClusterNode:
             self.cluster.after(due, partial(self.tick, self.tick_at))
 
     def tick(self, at: float) -> None:
-        """The node's timer; one that was overtaken by an earlier one does nothing."""
+        """Handle the timer, unless an earlier deadline has replaced it."""
         if at == self.tick_at:
             self.tick_at = float("inf")
             self.scheduler.tick(self.cluster.now)
             self.settle()
 
     def perform(self) -> list[bytes]:
-        """Do what the scheduler commands; returns the workers that were started."""
+        """Execute the scheduler's commands, and return the workers that were started."""
         started: list[bytes] = []
         while self.scheduler.commands:
             for command in self.scheduler.commands.take():
@@ -384,15 +380,15 @@ class ClusterNode:
 
 
 class Cluster:
-    """Nodes, network and clock of one run.
+    """The nodes, network and clock of one run.
 
     Args:
-        count: nodes.
-        way: BOTTOM_UP, RANDOM or CENTRAL.
-        load: what is submitted.
-        cpus: of each node.
-        seed: of the network and of who submits when.
-        costs: service time of decisions.
+        count: the number of nodes.
+        way: the placement policy: BOTTOM_UP, RANDOM or CENTRAL.
+        load: the workload.
+        cpus: the CPUs per node.
+        seed: seeds the network latencies and the arrival times.
+        costs: the CPU cost of scheduling.
     """
 
     def __init__(
@@ -416,9 +412,9 @@ class Cluster:
         self._count = 0
         self._batches = 0
         self._submitted: dict[int, float] = {}
-        """When each batch was submitted."""
+        """The submission time of each batch."""
         self._left: dict[int, int] = {}
-        """Tasks of each batch that have not ended yet."""
+        """The number of unfinished tasks in each batch."""
         self.nodes: list[ClusterNode] = []
         self.nodes = [ClusterNode(self, number, cpus) for number in range(1, count + 1)]
         self.by_id = {node.id: node for node in self.nodes}
@@ -426,7 +422,7 @@ class Cluster:
         self._central_queued = [0.0] * count
         self._place = 0
         self._arrivals: dict[tuple[bytes, bytes], float] = {}
-        """Of each pair of nodes: when the last message arrives, which the next one follows."""
+        """The latest arrival time for each pair of nodes, which keeps the messages in order."""
 
     # -- time and network ------------------------------------------------------------------------
 
@@ -436,14 +432,14 @@ class Cluster:
         heapq.heappush(self._heap, (self.now + delay_s, self._count, action))
 
     def post(self, sender: bytes, receiver: bytes, action: Callable[[], None]) -> None:
-        """Run an action at another node: 0.1 to 0.5 ms later, behind what was sent before."""
+        """Run an action at another node after 0.1 to 0.5 ms, in FIFO order."""
         earliest = self._arrivals.get((sender, receiver), 0.0)
         arrival = max(earliest, self.now + self.rng.uniform(0.0001, 0.0005))
         self._arrivals[sender, receiver] = arrival
         self.after(arrival - self.now, action)
 
     def run(self) -> Outcome:
-        """Run until every task has ended, and return what came of it."""
+        """Run until every task has finished, and return the statistics."""
         kinds = range(len(self.load.task_us))
         mean_count = sum(self.load.count(kind) for kind in kinds) / len(kinds)
         sources = max(1, round(len(self.nodes) * self.load.hot))
@@ -458,7 +454,7 @@ class Cluster:
         return self.outcome
 
     def rest(self, seconds: float) -> None:
-        """Let time pass after the last task: workers that are lent go back."""
+        """Let time pass after the last task, so that remote workers are returned."""
         until = self.now + seconds
         while self._heap and self._heap[0][0] < until:
             self._step()
@@ -472,7 +468,7 @@ class Cluster:
         return self.now < self.load.seconds
 
     def publish(self) -> None:
-        """The GCS publishes every node's row to every node, as often as it would live."""
+        """Publish the load table to every node, at the interval that the real GCS uses."""
         rows = [node.row() for node in self.nodes]
         for node in self.nodes if self.way == BOTTOM_UP else ():
             node.heard_table(rows)
@@ -492,7 +488,7 @@ class Cluster:
         return submit
 
     def submit(self, node: ClusterNode, count: int | None = None) -> None:
-        """A batch is submitted at a node, and placed in this run's way."""
+        """Submit a batch at a node, and place it with this run's policy."""
         self._batches += 1
         number = self._batches
         kind = number % len(self.load.task_us)
@@ -510,10 +506,10 @@ class Cluster:
             self.post(node.id, b"", lambda: self._decide(kind, first, count))
 
     def _decide(self, kind: int, first: int, count: int) -> None:
-        """The central scheduler takes its time, then sends the batch on.
+        """Model the central scheduler: wait for its service time, then forward the batch.
 
-        It knows all that it has sent, and gives to the node with least of it; of what has ended
-        since it hears nothing, and nothing is moved afterwards.
+        Among up to 64 candidates, it picks the node to which it has sent the least work. It
+        receives no completion reports and never moves a task.
         """
         begin = max(self.now, self.central_free_at)
         cost_us = self.costs.central_us + count * self.costs.local_us
@@ -532,7 +528,7 @@ class Cluster:
 
         self.after(self.central_free_at - self.now, placed)
 
-    # -- the books -------------------------------------------------------------------------------
+    # -- statistics ------------------------------------------------------------------------------
 
     def task_s(self, work: Range) -> float:
         """Return the duration of a range's tasks."""
@@ -543,7 +539,7 @@ class Cluster:
         return self.now - self._submitted[work.first >> 16]
 
     def began(self, node: ClusterNode, work: Range, count: int, task_s: float) -> None:
-        """Tasks begin one after another: note how long they have waited for it."""
+        """Record the scheduling delays of tasks that start one after another."""
         waited = self.waited_s(work)
         delays = self.outcome.delays_ms
         delays += [(waited + step * task_s) * 1e3 for step in range(0, count, max(1, count // 4))]
@@ -553,18 +549,18 @@ class Cluster:
             received[node.id] = received.get(node.id, 0) + count
 
     def ended(self, node: ClusterNode, work: Range, count: int) -> None:
-        """Tasks have ended at a node."""
+        """Record that tasks have finished at a node."""
         self.outcome.done += count
         self.outcome.done_in_time += count if self._open() else 0
         self._left[work.first >> 16] -= count
         node.done += count
 
     def offered_per_s(self) -> float:
-        """Return how many tasks are submitted in a second."""
+        """Return the number of tasks submitted per second."""
         return self.slots * self.load.per_slot / self.load.mean_task_us() * 1e6
 
     def check(self) -> None:
-        """Raise AssertionError where an invariant is broken."""
+        """Assert the scheduler invariants, and that every task ran exactly once."""
         for node in self.nodes:
             node.scheduler.check()
         for number, left in self._left.items():

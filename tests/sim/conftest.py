@@ -1,8 +1,4 @@
-"""What simulations share.
-
-What    A heap that the collector looks through quickly.
-Never   changes what a simulation does.
-"""
+"""Shared fixtures of the simulation tests."""
 
 import gc
 from collections.abc import Iterator
@@ -12,7 +8,7 @@ import pytest
 
 @pytest.fixture(scope="package", autouse=True)
 def small_heap() -> Iterator[None]:
-    """Leave out what thousands of earlier tests have left: each simulation collects many times."""
+    """Freeze the objects of earlier tests, because each simulation collects garbage many times."""
     gc.collect()
     gc.freeze()
     yield

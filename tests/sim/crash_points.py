@@ -1,8 +1,7 @@
-"""Deaths at named steps: kills at random find a process that waits.
+"""Crash points: kills a worker or node at a named step of the journal protocol.
 
-What    Points has the steps at which somebody is to die, and how often the step is passed before.
-        Whoever comes by such a step says so, and dies there.
-Never   decides who comes by.
+A kill at a random time nearly always hits a process that is waiting, and misses the short windows
+around a journal write or a reply.
 """
 
 from __future__ import annotations
@@ -23,35 +22,35 @@ _PASSES = (0, 0, 1, 3, 10, 30)
 
 
 class Mortal(Protocol):
-    """A worker or a node."""
+    """A worker or node that can die at a crash point."""
 
     def dies_at(self, point: str) -> None:
-        """Be killed, now."""
+        """Die immediately."""
 
 
 class Points:
-    """The deaths of one run."""
+    """The armed crash points of one run."""
 
     def __init__(self) -> None:
         self._left: dict[str, list[int]] = {}
-        """By step, how often it is passed still before somebody dies there."""
+        """By crash point, the number of passes left before each planned crash."""
 
     def plan(self, luck: random.Random, *, nodes: bool) -> str:
-        """Have somebody die at a step from now on; returns what is planned."""
+        """Arm a random crash point, and return a description for the trace."""
         point = luck.choice(OF_NODES if nodes else OF_WORKERS)
         passes = luck.choice(_PASSES)
         self.add(point, passes)
         return f"{point}, {passes} passes later"
 
     def add(self, point: str, passes: int) -> None:
-        """Have somebody die at a step when it was passed so many times."""
+        """Arm a crash point, which fires after it has been passed `passes` times."""
         self._left.setdefault(point, []).append(passes)
 
     def __bool__(self) -> bool:
         return bool(self._left)
 
     def reached(self, point: str, who: Mortal) -> None:
-        """Somebody has come to a step."""
+        """Count one pass of a crash point, and kill the caller if the point fires."""
         left = self._left.get(point)
         if left is None:
             return

@@ -1,10 +1,9 @@
-"""A simulated disk that loses what was not synced: the files of a log, and the tables behind it.
+"""A simulated disk that loses unsynced data on power loss.
 
-What    SimFolder has files that are written in sectors. When the power goes, each sector that was
-        not synced is there or is not, whatever came before or after it; so are files that were
-        made or removed just now. SimTables commits whole or not at all, as LMDB does. Fuse says at
-        which step of any of them the power goes.
-Never   loses what was synced.
+SimFolder holds the files of the write-ahead log. On power loss, each unsynced sector survives or
+not, independently of the order of the writes. The same applies to unsynced file creations and
+removals. SimTables commits atomically, as LMDB does. Fuse selects the disk operation at which the
+power fails.
 """
 
 from __future__ import annotations
@@ -21,38 +20,38 @@ SECTOR_BYTES = 64
 
 
 class PowerCut(BaseException):
-    """The machine is down in the midst of this step."""
+    """The machine has lost power in the middle of a disk operation."""
 
 
 class Fuse:
-    """Blows at one of the steps that follow."""
+    """Injects a power loss after a number of disk operations, or a full disk."""
 
     def __init__(self) -> None:
         self.steps: int | None = None
-        """How many more succeed; None: all."""
+        """The number of operations that still succeed; None means all."""
         self.is_full = False
-        """The disk takes nothing more that needs room."""
+        """Whether operations that need free space fail."""
 
     def step(self) -> None:
-        """One call to the disk."""
+        """Count one disk operation, and raise PowerCut if none is left."""
         if self.steps == 0:
             raise PowerCut
         if self.steps is not None:
             self.steps -= 1
 
     def room(self) -> None:
-        """One that needs room."""
+        """Raise OSError if the disk is full."""
         if self.is_full:
             raise OSError("no space left on device")
 
 
 class SimFolder:
-    """The files of a log; see zray.brokers.storage.wal.WalDirectory.
+    """The files of a write-ahead log. Implements zray.brokers.storage.wal.WalDirectory.
 
     Args:
-        rng: says what a loss of power leaves.
-        fuse: of this disk.
-        reserves: whether a file that is made has its room; else each first write needs some.
+        rng: decides which unsynced data survives a power loss.
+        fuse: this disk's fault injector.
+        reserves: whether new files are preallocated. If not, a first write can fail on a full disk.
     """
 
     def __init__(self, rng: random.Random, fuse: Fuse, *, reserves: bool = True) -> None:
@@ -60,13 +59,13 @@ class SimFolder:
         self.fuse = fuse
         self._reserves = reserves
         self.files: dict[str, bytearray] = {}
-        """As a process sees them."""
+        """The contents that a process sees, as in the page cache."""
         self._disk: dict[str, bytearray] = {}
         self._dirty: dict[str, list[range]] = {}
-        """Sectors of each file that were written since it was synced."""
+        """The sectors of each file that were written since its last sync."""
         self._unsure: dict[str, None] = {}
-        """Made or removed, and it is not said yet that the folder is on disk; in their order, since
-        that of a set of names is another one in each process."""
+        """The files created or removed since the last directory sync. This is a dict because the
+        order of a set of strings differs between processes."""
 
     def names(self) -> list[str]:
         return list(self.files)
@@ -119,7 +118,7 @@ class SimFolder:
             self._sync_names()
 
     def lose_power(self) -> None:
-        """Only what is on disk is there from now on."""
+        """Discard a random subset of the unsynced changes."""
         for name, written in self._dirty.items():
             if name in self.files:
                 for each in set(chain.from_iterable(written)):
@@ -134,7 +133,7 @@ class SimFolder:
 
 
 class SimTables(MemoryStore):
-    """The tables behind a log: what is here is on disk."""
+    """The tables that the log is checkpointed into. Every commit is atomic and durable."""
 
     is_stuck = False
 
@@ -144,7 +143,7 @@ class SimTables(MemoryStore):
         self.index = 0
         self.log_metadata = b""
         self.replaced = 0
-        """How often another voter's have taken their place."""
+        """The number of snapshots installed from another voter."""
 
     def commit(
         self, changes: Sequence[Change], *, index: int | None = None, log_metadata: bytes = b""
@@ -173,7 +172,7 @@ class SimTables(MemoryStore):
         self.fuse.step()
 
     def lose(self, table: str, key: bytes) -> None:
-        """Have damage: a row that was there is gone."""
+        """Simulate corruption by removing a row."""
         del self.tables[table][key]
         self._keys.clear()
 
@@ -184,7 +183,7 @@ class SimTables(MemoryStore):
         return list(self.tables)
 
     def reader(self) -> Reader:
-        """Return itself: nobody writes between the commits."""
+        """Return the store itself, because it does not change between commits."""
         return self
 
     def __enter__(self) -> SimTables:

@@ -1,8 +1,8 @@
-"""A simulated driver: a random program whose every get is checked.
+"""A simulated driver that runs a random program and checks the result of every get.
 
-What    Submits tasks, maps, generators and actors, passes references around, drops them, cancels
-        and kills, and at its end gets everything it still holds.
-Never   accepts an error that nothing in the run can have caused.
+The program submits tasks, maps and generators, creates and kills actors, passes and drops
+references, and cancels tasks. At the end it gets every reference that it still holds. An error is
+accepted only if a fault, a cancellation or the task's own script explains it.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ NAMES = ("ann", "bob")
 
 
 class Held:
-    """A ref, and what its value must be."""
+    """A reference and its expected value."""
 
     def __init__(self, ref: SimRef, wanted: Want) -> None:
         self.ref = ref
@@ -36,11 +36,11 @@ class Held:
 
 
 class SimDriver(SimRuntime):
-    """One driver process."""
+    """A driver process that runs a random program."""
 
     last_wait_s = 1.0
     far = False
-    """Whether there are other nodes."""
+    """Whether the cluster has other nodes."""
     chaos_errors = CHAOS_ERRORS
 
     def __init__(
@@ -53,7 +53,7 @@ class SimDriver(SimRuntime):
         self.small_store = small_store
         self.held: list[Held] = []
         self.handles: list[tuple[SimHandle, bool]] = []
-        """Handles, and whether the actor's methods may fail."""
+        """Actor handles, each with a flag for whether its calls may fail."""
         self.maps: list[tuple[SimMap, list[Want]]] = []
         super().__init__(world, identity)
 
@@ -64,7 +64,7 @@ class SimDriver(SimRuntime):
             self.world.tell(f"{self.name}: {action.__name__}")
             try:
                 yield from action()
-            except SimError as error:  # A put that found no room: user code sees it at once.
+            except SimError as error:  # A put into a full store raises in user code.
                 if not self.bears(error):
                     raise
         self.world.tell(f"{self.name}: ends")
@@ -80,17 +80,17 @@ class SimDriver(SimRuntime):
         self.flush()
 
     def ends(self) -> Program:
-        """Give up what others may wait for."""
+        """Release the resources that other programs may be waiting for."""
         yield Wait(None, 0.0, reads=False)
 
     def bears(self, error: SimError) -> bool:
-        """Whether user code may see this at any time."""
+        """Return whether user code must tolerate this error from any action."""
         if error.kind == "NameTakenError":
             return True
         return self.small_store and error.kind == "ObjectStoreFullError"
 
     def actions(self) -> list[tuple[int, Callable[[], Program]]]:
-        """What it does, and how often."""
+        """Return the program's actions with their weights."""
         return [
             (8, self._tasks),
             (4, self._synchronous),
@@ -108,7 +108,7 @@ class SimDriver(SimRuntime):
             (2, self._pause),
         ]
 
-    # -- making --------------------------------------------------------------------------------
+    # -- submitting ------------------------------------------------------------------------------
 
     def _script(self, depth: int = 2) -> dict[str, Any]:
         return make(self.rng, self.numbers, depth, crashes=self.crashes, far=self.far)
@@ -120,7 +120,7 @@ class SimDriver(SimRuntime):
         rng = self.rng
         kind = rng.choice((*KINDS, "two"))
         for _ in range(rng.choice((1, 2, 5, 12))):
-            # Who holds the disk must not wait for another who needs it: nobody could end.
+            # A task that holds "disk" must not wait for another that needs it: that deadlocks.
             script = self._script(0 if kind == "disk" else 2)
             script["open"] = script["open"] and kind != "disk"
             arguments = self._some(rng.choice((0, 0, 1, 2)))
@@ -238,7 +238,7 @@ class SimDriver(SimRuntime):
         except SimError as error:
             self._judge(error, wanted if script["items"] else script["v"])
 
-    # -- taking --------------------------------------------------------------------------------
+    # -- checking results ------------------------------------------------------------------------
 
     def _check(self, held: Held) -> Program:
         try:
@@ -311,13 +311,13 @@ class SimDriver(SimRuntime):
         return options
 
     def _named(self) -> Program:
-        """Take an actor of a name, a few times; whoever has it may end it at any time."""
+        """Get or create named actors. Any process with a handle may kill them at any time."""
         for _ in range(self.rng.choice((0, 0, 1, 3))):
             yield from self._take_and_drop()
         yield from self._take()
 
     def _take_and_drop(self) -> Program:
-        """Its last handle may go with ours, which is when the next one is asked for."""
+        """Drop what may be an actor's last handle, to race its exit with the next lookup."""
         yield from self._take()
         handle, _fails = self.handles.pop()
         (ref,) = yield from self.call_actor(handle, {**self._script(0), "crash": 0}, [])
@@ -329,7 +329,7 @@ class SimDriver(SimRuntime):
         yield from self.sleep(self.rng.choice((0.0, 0.0002, 0.0005, 0.002)))
 
     def _take(self) -> Program:
-        """Find an actor by its name, or make it."""
+        """Look up an actor by name, or create it."""
         name = self.rng.choice(NAMES)
         handle = yield from self.named(name)
         if handle is None:

@@ -1,9 +1,8 @@
-"""A simulated driver whose actors are at home on other nodes, which die.
+"""A simulated driver that checks actor failover while owner nodes die one after another.
 
-What    Tasks elsewhere make the actors, and with survives="node" these go on when their homes are
-        lost, one after the other: each call is answered, once and in order.
-Never   accepts an error where each node had time to hear of the last death, and nothing else has
-        happened.
+Remote tasks create actors with survives="node". Every call must run exactly once and in order. An
+error is a failure unless the run had faults other than this driver's kills, which are spaced so
+that each failover can complete.
 """
 
 from __future__ import annotations
@@ -16,15 +15,15 @@ from zray.brokers.gcs.records import NodeRecord
 from zray.protocol.ids import node_of
 
 TOLD_S = 0.3
-"""A new successor has heard of the actors that it is to take on, also by a slow link."""
+"""The time for a new successor to receive the actor specs, even over a slow link."""
 SETTLED_S = 6.0
-"""So long after a death its successor has the books, and one of its own."""
+"""The time after a node's death for its successor to take over and get its own successor."""
 UNREAD_MAX = 50
-"""Replies that an actor's last life may take along: 64 are there for callers elsewhere."""
+"""The limit on unread replies. A restarted actor can resend only 64 to a remote caller."""
 
 
 class HeirDriver(JournalDriver):
-    """One such driver."""
+    """Calls journaled actors, and kills their owner nodes."""
 
     kills = 0
 
@@ -59,7 +58,7 @@ class HeirDriver(JournalDriver):
         yield from super()._append()
 
     def _keeper_of(self, node: bytes) -> bytes:
-        """Return who has the books of a node now, as the GCS says."""
+        """Follow the successors in the GCS to the node that now owns a node's metadata."""
         row = self.world.gcs.store.get("nodes", node)
         while node not in self.world.nodes and row is not None:
             node = NodeRecord.unpack(row.value).successor

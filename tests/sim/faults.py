@@ -1,9 +1,8 @@
-"""What befalls the nodes of a run: each seed has its own mixture of faults, at its own times.
+"""The fault injector of the multi-node simulation.
 
-What    Faults draws a list of faults before the run and lets each happen. One that is left out
-        (``without``) changes nothing else of the seed, so that the smallest set that fails can be
-        searched for.
-Never   draws from the world's luck: the programs stay the same whatever happens to them.
+Each seed picks a profile of fault kinds (swarm testing) and a schedule before the run starts.
+Faults never draw from the world's RNG, and each has its own seed. The shrinker can therefore remove
+one fault without changing the other faults or the programs.
 """
 
 from __future__ import annotations
@@ -21,10 +20,12 @@ if TYPE_CHECKING:
     from tests.sim.nodes_simulation import NodesSimulation
 
 _SPANS_S = (0.1, 0.4, 1.5)
-"""So long after the drivers' beginning faults begin: most programs are over in half a second."""
+"""The windows in which faults start, from the start of the drivers. Most programs take under 0.5 s.
+"""
 
 _HEARD_AGAIN_S = 0.5
-"""In a shorter time between two cuts not every beat and its answer get through."""
+"""Two partitions with a shorter gap count as one, because a heartbeat round trip may not fit in it.
+"""
 
 PROFILES: tuple[tuple[str, ...], ...] = (
     (),
@@ -47,12 +48,12 @@ PROFILES: tuple[tuple[str, ...], ...] = (
     ("worker", "link", "bulk", "gcs", "full", "cut", "one-way", "stop", "slow", "node", "driver"),
     ("drain", "link", "node", "gcs", "worker"),
 )
-"""Kinds of faults that come together."""
+"""The combinations of fault kinds from which each seed picks one."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One of them: what, when, and the luck it draws whom it hits from."""
+    """One planned fault: its kind, its time, and the seed that selects its victim and duration."""
 
     kind: str
     at_s: float
@@ -60,12 +61,12 @@ class Fault:
 
 
 class Faults:
-    """The faults of one run.
+    """The fault schedule of one run.
 
     Args:
-        simulation: that they happen to.
-        seed_luck: of this seed.
-        without: numbers of faults that are left out.
+        simulation: the simulation to inject faults into.
+        seed_luck: the seed of the schedule.
+        without: the indices of the faults to skip.
     """
 
     def __init__(
@@ -83,10 +84,10 @@ class Faults:
         ]
         self.crashes_scripts = "worker" in kinds and fate.random() < 0.5
         self.happening = 0
-        """Faults that have begun and are not over."""
+        """The number of faults that are scheduled or still in effect."""
         self._without = without
         self._silences: dict[tuple[bytes, bytes], tuple[float, float]] = {}
-        """Since when and until when nothing goes from one host to another."""
+        """The start and end of the latest partition from one host to another."""
         self._do: dict[str, Callable[[random.Random], str]] = {
             "worker": self._worker,
             "driver": self._driver,
@@ -105,14 +106,14 @@ class Faults:
         }
 
     def add_points(self, luck: random.Random) -> None:
-        """Have somebody die at steps that only actors with journals take."""
+        """Add crashes at the crash points of journaled actors."""
         self.planned += [
             Fault("point", luck.expovariate(1 / 0.05), luck.random())
             for _ in range(luck.choice((0, 1, 2, 5)))
         ]
 
     def begin(self) -> None:
-        """Let them happen, from now on."""
+        """Schedule the planned faults, relative to now."""
         for number, fault in enumerate(self.planned):
             if number not in self._without:
                 self.happening += 1
@@ -132,18 +133,18 @@ class Faults:
 
         self.world.after(seconds, "fault", end)
 
-    # -- whom ------------------------------------------------------------------------------------
+    # -- choosing victims ------------------------------------------------------------------------
 
     def _members(self) -> list[SimMember]:
         return [each for each in self.world.members if not each.dead]
 
     def _others(self) -> list[SimMember]:
-        """Return all but the head."""
+        """Return the live nodes other than the head and the GCS leader's node."""
         heads = (self.simulation.head, self._leader())
         return [each for each in self._members() if each not in heads]
 
     def _leader(self) -> SimMember:
-        """Return the node beside which the GCS leads."""
+        """Return the node that runs the GCS leader."""
         beside = self.world.gcs.beside
         members = [each for each in self._members() if beside is not None and each is beside.node]
         return next(iter(members), self.simulation.head)
@@ -156,7 +157,7 @@ class Faults:
         return one, other
 
     def _expose(self, *members: SimMember) -> None:
-        """Others may lose these from now on, and so may lose each other."""
+        """Tell the oracle that other nodes may now treat these nodes as lost."""
         self.world.losses.exposed.update(each.node_id for each in members)
 
     # -- processes and nodes ---------------------------------------------------------------------
@@ -196,12 +197,12 @@ class Faults:
         return victim.name
 
     def _drain(self, luck: random.Random) -> str:
-        """Somebody wants a node to leave; what cannot move elsewhere in time keeps it."""
+        """Drain a node. The node stays if its work cannot move before the deadline."""
         members = self._others()
         if not members:
             return ""
         victim = luck.choice(members)
-        # Calls of an actor that moves fail; objects of others must not be lost with the node.
+        # Calls to an actor that moves may fail, but the drain must not lose other nodes' objects.
         self.world.chaos = True
         self._expose(victim)
         victim.cluster.draining.begin(luck.choice((0.3, 3.0, 10.0)), force=False)
@@ -212,7 +213,7 @@ class Faults:
         self.simulation.add_member(address)
 
     def _head(self, luck: random.Random) -> str:
-        """With the head the GCS dies, and is there again with the next one, or beside another."""
+        """Kill the head and its GCS, which recovers on a new head or on another voter."""
         head = self._leader()
         if head.dead:
             return ""
@@ -223,7 +224,7 @@ class Faults:
 
     def _new_head(self, address: str) -> None:
         self.simulation.add_head(address)
-        self._expose(self.simulation.head)  # Others dial it anew until it has answered.
+        self._expose(self.simulation.head)  # Peers keep reconnecting until it answers.
 
     def _stop(self, luck: random.Random) -> str:
         members = self._others()
@@ -290,7 +291,7 @@ class Faults:
         return f"{one.name} to {other.name}"
 
     def _hold_up(self, luck: random.Random, ways: list[tuple[bytes, bytes]]) -> None:
-        """Nothing goes these ways for a while; then it goes on, or the connections have broken."""
+        """Partition the given directions for a while. The connections then resume or break."""
         world = self.world
         seconds = luck.choice((0.02, 0.3, 1.0, 3.0))
         breaks = luck.random() < 0.3
@@ -302,7 +303,7 @@ class Faults:
             self._expose(*members)  # type: ignore[arg-type]
         for way in ways:
             world.network.cut(*way)
-        if uneven:  # One side's patience ends, and the other hears nothing of that.
+        if uneven:  # One side times out, and the other side does not notice.
             one, other = luck.sample(ways[0], 2)
             world.after(luck.uniform(0.0, seconds), "fault", lambda: self._break(one, other))
 
@@ -317,13 +318,13 @@ class Faults:
         self._for(seconds, over)
 
     def _break(self, node: bytes, peer: bytes) -> None:
-        """The connections of a node to another one end."""
+        """Break a node's connections to one peer."""
         member = self.world.nodes.get(node)
         if member is not None:
             member.break_links(peer)  # type: ignore[attr-defined]
 
     def _silence_s(self, way: tuple[bytes, bytes], seconds: float) -> float:
-        """Return for how long nothing was heard this way when a cut of so long is over."""
+        """Return the total length of the silence in one direction, including this partition."""
         now = self.world.now
         since, until = self._silences.get(way, (now, now))
         if now > until + _HEARD_AGAIN_S:

@@ -1,9 +1,8 @@
-"""A simulated gateway: its real rules between clients and the actors of the run.
+"""A simulated gateway: the real state machine between random clients and the run's actors.
 
-What    Clients call actors by the names that drivers and programs give theirs. They cancel, stop
-        reading, leave, and come back under the same routing id. Each has an answer to every call,
-        and one only, whatever dies; unless it has left.
-Never   ends a call that runs: what is cancelled is answered all the same.
+Clients call named actors, cancel calls, stop reading, disconnect, and reconnect with the same
+routing id. A client that stays connected must get exactly one reply per call, whichever processes
+die. Cancellation does not stop a running call, and a cancelled call still gets a reply.
 """
 
 from __future__ import annotations
@@ -30,20 +29,21 @@ _MAY_COME = (
     *("ActorNotFoundError", "ActorDiedError", "ActorUnavailableError", "TaskCancelledError"),
     BOOM,
 )
-"""Names come and go with the drivers, anybody may end an actor, and its __init__ may raise."""
+"""Acceptable errors: names vanish with drivers, any process may kill an actor, and __init__ may
+raise."""
 
 
 class SimClient:
-    """One life of a connection."""
+    """One client connection."""
 
     def __init__(self) -> None:
         self.asked: dict[bytes, Want] = {}
-        """Calls without an answer, and what each must return."""
+        """The unanswered calls and their expected results."""
         self.count = 0
         self.reads = True
 
     def told(self, identity: bytes, status: bytes, value: Any) -> None:
-        """An answer has come; KeyError: it is to no call, or the second one."""
+        """Check a reply. A KeyError means that the reply is unsolicited or a duplicate."""
         wanted = self.asked.pop(identity)
         if status == OK:
             assert value == wanted, f"a client got {value}, not {wanted}"
@@ -52,12 +52,12 @@ class SimClient:
 
 
 class SimGateway(SimRuntime):
-    """The process.
+    """The gateway process.
 
     Args:
-        world: of the run.
-        identity: of the process.
-        luck: of the clients, so that other programs do the same with them and without.
+        world: the simulated world.
+        identity: the process id.
+        luck: a separate RNG, so that the clients do not change the seed's other programs.
     """
 
     def __init__(self, world: Any, identity: bytes, luck: random.Random) -> None:
@@ -115,12 +115,12 @@ class SimGateway(SimRuntime):
         return client.reads
 
     def close(self) -> None:
-        """Have it end when all clients that are still there have their answers."""
+        """Exit once all connected clients have their replies."""
         self._is_closing = True
         for client in self.clients.values():
             client.reads = True
 
-    # -- the shell -------------------------------------------------------------------------------
+    # -- I/O layer -------------------------------------------------------------------------------
 
     def program(self) -> Program:
         while not self._is_closing or self.running or any(c.asked for c in self.clients.values()):
@@ -130,7 +130,7 @@ class SimGateway(SimRuntime):
             self.gateway.deliver(self._send)
             self.gateway.flush_backlogs(self._send)
             self.gateway.tick(self.world.now)
-        self.gateway = Gateway(Exports(NAMES), timeout_s=_TIMEOUT_S)  # The handles go with it.
+        self.gateway = Gateway(Exports(NAMES), timeout_s=_TIMEOUT_S)  # Drops the actor handles.
         self.flush()
 
     def _has_work(self) -> bool:
@@ -169,7 +169,7 @@ class SimGateway(SimRuntime):
 
 
 def _reported(error: SimError) -> errors.ZrayError:
-    """Return an error as the runtime raises it."""
+    """Convert a simulated error to the exception that the runtime would raise."""
     if error.kind == "ActorDiedError":
         return errors.ActorDiedError(error.kind)
     return errors.TaskError(f"{error.kind}: simulated")

@@ -1,13 +1,12 @@
-"""The simulated GCS process: the real server's rules and replica over a store in memory.
+"""The GCS of the multi-node simulation: the real server on a simulated disk.
 
-What    SimGcs dies at any step of a commit, with the power of its machine or alone, and opens again
-        from its log and its tables (tests/sim/disk.py); its answers may die with it.
-        SimGcsPeer is the head's way to it, by which all nodes speak: nothing waits there while
-        there is no process, and what was under way is lost without a word. So sessions repeat
-        commands, and the replica sees them twice.
-        Where several nodes have the tables it goes on beside another one when its node dies. What
-        they say to each other is not played here: all have what is committed.
-Never   answers before the commit.
+SimGcs can crash at any step of a commit, with or without a power loss, and recovers from its log
+and tables (disk.py). SimGcsPeer is the head's connection to it, which carries the commands of all
+nodes. A crash silently drops messages in both directions, so sessions resend commands and the
+server sees duplicates.
+
+Raft is not simulated here (see voters.py). If several nodes are voters, they share one committed
+state, and the GCS resumes on another voter after an election delay.
 """
 
 from __future__ import annotations
@@ -36,19 +35,19 @@ if TYPE_CHECKING:
 _REDIAL_S = (0.02, 0.2)
 _PROBE_S = (0.0005, 0.01)
 _START_S = (0.3, 1.5)
-"""A GCS process takes so long to be there again."""
+"""The range of restart delays of the GCS process."""
 _ELECTION_S = (0.2, 0.6)
 _MAJORITY = 2
-"""Of the three nodes that have the tables, where one is not alone with them."""
+"""The quorum of the three voters, in runs that have more than one."""
 _HISTORY_LEN = 1000
 _LOG_FILE_BYTES = 20_000
 _CHECKPOINT_S = 1.0
 _STEPS_MAX = 6
-"""Of a commit, at which it dies."""
+"""The number of disk operations in a commit, from which a crash picks one."""
 
 
 class SimGcs(GcsServer):
-    """The GCS process, life after life, and its link to who brings all others."""
+    """The GCS process across its restarts, and its connection to the head."""
 
     def __init__(self, world: NodesWorld) -> None:
         self.world = world
@@ -61,18 +60,18 @@ class SimGcs(GcsServer):
         self.alive = False
         self.lives = 0
         self._starts = 0
-        """Heads that have died: what they were about to start does not come."""
+        """Counts the deaths of heads, to cancel a restart that a dead head had scheduled."""
         self.peer: SimGcsPeer | None = None
         self.beside: SimGcsPeer | None = None
-        """The way of the node beside which it leads."""
+        """The connection of the node that runs the leader."""
         self.ways: list[SimGcsPeer] = []
-        """Those of all nodes that have the tables, while they live."""
+        """The connections of all live voter nodes."""
         self._log_lines = 0
         self._waking = False
         self._due = -1.0
 
     def start(self) -> None:
-        """Open what is committed."""
+        """Start the process, and recover the committed state."""
         self.lives += 1
         self.alive = True
         self.store = self._opened()
@@ -103,7 +102,7 @@ class SimGcs(GcsServer):
         return WalStore(self._tables, log, has_voters=True, history_len_max=_HISTORY_LEN)
 
     def crash(self, *, again: bool = True) -> None:
-        """SIGKILL, before or after the commit of what has come; its head starts it again."""
+        """Kill the process before or during a commit. If `again` is true, the head restarts it."""
         if not again:
             self._starts += 1
         if not self.alive:
@@ -123,15 +122,15 @@ class SimGcs(GcsServer):
         if again:
             starts = self._starts
             delay_s = self.world.rng.uniform(*_START_S)
-            # Unless its head has died since.
+            # The restart is cancelled if the head dies first.
             self.world.after(
                 delay_s, "gcs", lambda: self.start() if starts == self._starts else None
             )
 
-    # -- the nodes that have the tables ----------------------------------------------------------
+    # -- voter nodes -----------------------------------------------------------------------------
 
     def node_died(self, node: SimNode) -> None:
-        """A node is gone, and what ran beside it."""
+        """Remove a dead node's voter, and elect a new leader if that voter was the leader."""
         self.ways = [way for way in self.ways if way.node is not node]
         if self.beside is not None and self.beside.node is node:
             self.beside = None
@@ -152,34 +151,34 @@ class SimGcs(GcsServer):
         self.tell_ways()
 
     def tell_ways(self) -> None:
-        """Tell all nodes that have the tables who leads."""
+        """Notify all voter nodes of the current leader."""
         for way in self.ways:
             way.learn()
 
     @property
     def place(self) -> bytes:
-        """Return what a GCS process tells its node of who leads."""
+        """Return the leader notification that a GCS process sends to its node."""
         leader = "" if self.beside is None else self.beside.address
         return packb((self.lives, leader, [way.address for way in self.ways]))
 
-    # -- its link --------------------------------------------------------------------------------
+    # -- connection ------------------------------------------------------------------------------
 
     def arrived(self, peer: bytes, frames: list[bytes], life: int) -> None:
-        """A message has come for this life."""
+        """Queue a message, unless it was sent to an earlier incarnation."""
         if self.alive and life == self.lives:
             self._inbound.append((peer, frames))
             self._wake_soon()
 
     def receive(self) -> tuple[bytes, list[bytes]] | None:
-        """Return (connection, frames), as a link does."""
+        """Return the next (connection, frames), or None."""
         return self._inbound.popleft() if self._inbound else None
 
     def poll_disconnects(self) -> list[bytes]:
-        """Return nobody: the one connection there is ends with this process or its head."""
+        """Report no broken connections: the only one ends with this process or with the head."""
         return []
 
     def send(self, _peer: bytes, *frames: bytes) -> bool:
-        """Send a message, as a link does."""
+        """Send a message to the head, with a random delay and in order."""
         if self.peer is None or not self.peer.is_up:
             return False
         peer, life = self.peer, self.lives
@@ -189,13 +188,13 @@ class SimGcs(GcsServer):
         return True
 
     def can_send(self, _peer: bytes) -> bool:
-        """Return True, as a link does that is not full."""
+        """Return True, because the simulated connection has no backpressure."""
         return True
 
     def _publish_leader_info(self, connection: bytes) -> None:
         self.send(connection, b"", self.place)
 
-    # -- its loop --------------------------------------------------------------------------------
+    # -- event loop ------------------------------------------------------------------------------
 
     def _wake_soon(self) -> None:
         if not self._waking:
@@ -219,7 +218,7 @@ class SimGcs(GcsServer):
     def _tick_later(self) -> None:
         due = self.raft_node.next_deadline()
         if self.raft_node.has_requests:
-            due = min(due, self.world.now + 0.1)  # Its commit has failed.
+            due = min(due, self.world.now + 0.1)  # The commit failed; retry it.
         due = max(due, self.world.now + 0.001)
         if self._due <= self.world.now or due < self._due:
             self._due = due
@@ -230,7 +229,7 @@ class SimGcs(GcsServer):
 
 
 class SimGcsPeer:
-    """The head's way to the GCS. See zray/net/gcs_stream.py."""
+    """A node's connection to its GCS process. Simulates zray/net/gcs_stream.py."""
 
     def __init__(self, node: SimNode, gcs: SimGcs) -> None:
         self.node = node
@@ -238,7 +237,7 @@ class SimGcsPeer:
         self.gcs = gcs
         self.is_up = False
         self.last = 0.0
-        """When the last message to it that is under way arrives."""
+        """The arrival time of the last message in flight to this node."""
         self.descriptor = node.add_descriptor(self)
         self._sent_until = 0.0
         self._received: deque[list[bytes]] = deque()
@@ -250,7 +249,7 @@ class SimGcsPeer:
         gcs.tell_ways()
 
     def learn(self) -> None:
-        """The process beside this node says who leads."""
+        """Deliver a leader notification from this node's GCS process."""
         told = [b"", self.gcs.place]
         self.world.after(self.world.rng.expovariate(1 / 0.0003), "gcs", lambda: self._hear(told))
 
@@ -271,12 +270,12 @@ class SimGcsPeer:
             self.world.after(self.world.rng.uniform(*_REDIAL_S), "gcs", self._connect)
 
     def broken(self) -> None:
-        """The GCS process is dead; this end dials again by itself."""
+        """Handle the death of the GCS process by reconnecting."""
         self.is_up = False
         self._connect()
 
     def arrived(self, frames: list[bytes], life: int) -> None:
-        """A message has come of that life of the GCS."""
+        """Queue a message, unless it is from an earlier incarnation of the GCS."""
         if life == self.gcs.lives and self.is_up:
             self._received.append(frames)
             self.node.wake_soon()
@@ -285,7 +284,7 @@ class SimGcsPeer:
         if self.gcs.beside is not self and len(self.gcs.ways) > 1:
             if frames[0] == b"":
                 self.learn()
-            return True  # It drops what is meant for who leads.
+            return True  # A follower drops messages for the leader.
         if not self.is_up:
             return False
         gcs, life = self.gcs, self.gcs.lives
@@ -311,7 +310,7 @@ class SimGcsPeer:
 
 
 class SimGcsProcess:
-    """The child of the head's that SimGcs stands for. See brokers/gcs_client/process.py."""
+    """A stub for the GCS child process in brokers/gcs_client/process.py."""
 
     endpoint = "ipc://sim"
     voter = b""
@@ -335,7 +334,7 @@ class SimGcsProcess:
 
 
 class SimProber:
-    """Looks whether a port is listened to. See zray/net/tcp_probe.py."""
+    """Probes whether a node's port is closed. Simulates zray/net/tcp_probe.py."""
 
     def __init__(self, world: NodesWorld, wake: Callable[[], object]) -> None:
         self.world = world
@@ -347,7 +346,7 @@ class SimProber:
         self.world.after(delay_s, "probe", lambda: self._look(name, address))
 
     def _look(self, name: bytes, address: str) -> None:
-        # Of somebody who is cut off, or lives, there is nothing to say; nor where another listens.
+        # A probe is inconclusive if the node is alive or partitioned, or if its port was reused.
         if name not in self.world.nodes and address not in self.world.inboxes:
             self._gone.append(name)
             self._wake()

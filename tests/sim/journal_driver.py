@@ -1,9 +1,8 @@
-"""A simulated driver whose actors have journals.
+"""A simulated driver that checks the recovery of journaled actors.
 
-What    Makes actors that are to come back as they were, here and on other nodes, and has them
-        called by itself and by tasks, which run again and say the same. Each answer is where the
-        row of its call lies (reply_oracle.py).
-Never   accepts an error but of an actor whose journal is lost with a node.
+The driver creates actors on local and remote nodes. It calls them directly and from tasks, which
+crash and repeat their calls when retried. Each call appends a row and returns its position, which
+reply_oracle.py checks. An error is accepted only if a node fault has lost the journal or a reply.
 """
 
 from __future__ import annotations
@@ -28,15 +27,14 @@ if TYPE_CHECKING:
 
 ACTORS_MAX = 3
 FIRST_SCRIPT = 7_000_000
-"""Its tasks are known by these numbers, and have none of others."""
+"""The first script id of this driver, which keeps its ids apart from those of other drivers."""
 
 
 class _Inbox(deque[Envelope]):
-    """Reads what processes have sent before what the node says, as zray/net/direct_transport.py
-    does.
+    """An inbox that prefers process messages to node messages, like zray/net/direct_transport.py.
 
-    Other programs read as it comes, which is harder on them: their tasks run again although a
-    result is here.
+    The other simulated programs read in arrival order. That is the harsher case: a task may be
+    retried although its result is already in the inbox.
     """
 
     def __init__(self, nodes: Container[bytes]) -> None:
@@ -52,13 +50,13 @@ class _Inbox(deque[Envelope]):
 
 
 class JournalDriver(NodesDriver):
-    """One such driver.
+    """Creates journaled actors, and calls them directly and from tasks.
 
     Args:
-        world: that it is in.
-        identity: its id.
-        luck: what it does: other programs of the seed do what they do without it.
-        members: ids of the nodes.
+        world: the simulated world.
+        identity: the process id.
+        luck: a separate RNG, so that this driver does not change the seed's other programs.
+        members: the node ids.
     """
 
     def __init__(
@@ -67,11 +65,11 @@ class JournalDriver(NodesDriver):
         self.luck = luck
         self.logs: list[SimHandle] = []
         self.called: list[tuple[SimHandle, int, SimRef]] = []
-        """Calls whose replies it has not looked at."""
+        """The calls whose replies are not checked yet."""
         self.tasks: list[tuple[bytes, Held]] = []
-        """With the actor that each of them calls."""
+        """The submitted tasks, each with the actor that it calls."""
         self.survives: dict[bytes, bool] = {}
-        """By actor, whether its journal has a copy at home."""
+        """By actor, whether its journal is replicated to its owner node."""
         super().__init__(world, identity, steps=0, crashes=False, members=members, early=False)
         self.rng = luck
         self.inbox = _Inbox(world.nodes)
@@ -103,7 +101,7 @@ class JournalDriver(NodesDriver):
         super().crash(reason)
 
     def _new_log(self) -> Program:
-        """Make an actor, whose home is this node, or have a task make one elsewhere."""
+        """Create an actor, either from this process or from a task on any node."""
         options = self._options()
         if self._is_made_elsewhere():
             script = {**self._script(0), "out": "plain", "open": False, "crash": 0}
@@ -124,7 +122,7 @@ class JournalDriver(NodesDriver):
     def _options(self) -> dict[str, Any]:
         luck = self.luck
         place = ["DEFAULT", luck.choice(self.members), True, {}]
-        if luck.random() < 0.5:  # With the head where no other node is left.
+        if luck.random() < 0.5:  # A soft label: the head is the fallback.
             place = ["DEFAULT", b"", False, {}, None, {"side": "right"}]
         survives = luck.random() < 0.6
         recovery = luck.choice(("replay", "replay", "state"))
@@ -132,7 +130,7 @@ class JournalDriver(NodesDriver):
         return {
             "recovery": recovery,
             "survives": "node" if survives else "process",
-            # With "state" the calls between two checkpoints may be lost.
+            # With "state", the calls since the last checkpoint could be lost.
             "checkpoint_every": every if recovery == "replay" else None,
             "restarts": -1,
             "where": place if len(self.members) > 1 else None,
@@ -143,7 +141,7 @@ class JournalDriver(NodesDriver):
         }
 
     def _append(self) -> Program:
-        """Add rows, and wait for none of them."""
+        """Submit calls that append rows, without waiting for them."""
         handle = self.luck.choice(self.logs)
         for _ in range(self.luck.choice((1, 3, 10, 40))):
             number = self.counts[handle.route.actor] = self.counts.get(handle.route.actor, 0) + 1
@@ -166,7 +164,7 @@ class JournalDriver(NodesDriver):
     def _judge_loss(self, error: SimError, actor: bytes) -> None:
         losses = self.world.losses
         if error.kind == "ActorUnavailableError" and losses is not None and losses.exposed:
-            return  # Its reply was lost on its way, and many others after it were not.
+            return  # The reply was lost, and too many later ones have evicted it.
         lost = set() if losses is None else losses.touched | losses.left
         hosts = self.world.witness.hosts_of(actor)
         if self.survives[actor]:
@@ -177,7 +175,7 @@ class JournalDriver(NodesDriver):
         assert error.kind in ("ReplayError", "ActorDiedError"), f"{self.name} got {error.kind}"
 
     def _task(self) -> Program:
-        """Have a task add rows; it may die behind them, and then runs again."""
+        """Submit a task that appends rows. It may crash afterwards and be retried."""
         luck = self.luck
         script = {
             **self._script(0),

@@ -1,10 +1,8 @@
-"""Actors with journals in a simulated worker: the real code of a worker runs them.
+"""Runs the real code of journaled actors inside a simulated worker.
 
-What    SimWorkplace gives ActorExecutor, Recovery and IdempotentCalls a simulated process, and
-        their journals are files. Their methods only add a row and say where it lies, so that no
-        call waits half way. A worker may be killed at each step that one of them takes
-        (crash_points.py).
-Never   does what a journal, a replay or an answer does: those are what is under test.
+SimWorkplace is the execution context for the real ActorRunner, Recovery and RepeatableCalls, and
+the journals are real files. The actors' only method appends a row and returns its position, so a
+call never blocks. The worker can be killed at each step of the protocol (crash_points.py).
 """
 
 from __future__ import annotations
@@ -44,30 +42,30 @@ if TYPE_CHECKING:
 
 _KINDS = {value: name for name, value in vars(journal_reader).items() if name.isupper()}
 CUT_BYTES, STEP_BYTES = 16 << 10, 32 << 10
-"""Programs are short: with the sizes of the real ones no journal would ever be cut."""
+"""Reduced sizes, so that the short simulated programs trigger journal truncation."""
 IDLE_S = 0.1
-"""So long after its last task a worker says which makers are over."""
+"""The idle time after which a worker reports which parent tasks have finished."""
 
 
 class Rows:
-    """The class of all these actors: who has called it, in order."""
+    """The class of every journaled actor in the simulation: an ordered list of its calls."""
 
     def __init__(self, *_script: Any) -> None:
         self.rows: list[tuple[str, int]] = []
 
     def append(self, caller: str, number: int) -> int:
-        """Add a row; returns where it lies."""
+        """Append a row, and return its position."""
         self.rows.append((caller, number))
         return len(self.rows) - 1
 
 
 @contextlib.contextmanager
 def system(world: World) -> Iterator[None]:
-    """Give the code of workers the clock, the chance and the disk of a world."""
+    """Patch the journal code to use the world's clock, a seeded RNG and a temporary directory."""
     chance = random.Random(f"system {world.seed}")
     before = random.getstate()
     base = "/dev/shm" if os.path.isdir("/dev/shm") else None
-    # Not by a name of zray's: who looks there for what nodes have left would take it for theirs.
+    # The name must not contain "zray", or the leak check of concurrent tests would report it.
     world.directory = tempfile.mkdtemp(prefix="sim-", dir=base)
     with contextlib.ExitStack() as changed:
         for owner, name, value in (
@@ -91,7 +89,7 @@ def system(world: World) -> Iterator[None]:
 
 
 class _Cells:
-    """The cells of a journal: who is dead writes none, whatever its stack still goes through."""
+    """Wraps a journal's cells, so that a killed worker cannot write them while it unwinds."""
 
     def __init__(self, cells: Any, worker: SimWorker) -> None:
         self._cells = cells
@@ -107,10 +105,10 @@ class _Cells:
 
 
 class SimJournal(journal.Journal):
-    """A real journal, whose writer may die at each step."""
+    """A real journal with crash points around each write."""
 
     worker: SimWorker
-    """Whose actor begins."""
+    """The worker whose actor is starting."""
 
     def __init__(self, path: str, *, create: bool) -> None:
         self._writer = self.worker
@@ -144,7 +142,7 @@ class SimJournal(journal.Journal):
 
 
 class _Values:
-    """Arguments and outcomes are numbers and names."""
+    """A codec for arguments and results that are only numbers and strings."""
 
     kept = ()
 
@@ -162,7 +160,7 @@ class _Values:
 
 
 class _Notes:
-    """Which callers an actor has had; its node looks there when the worker is dead."""
+    """Records the callers of each actor, which the node reads after the worker's death."""
 
     def __init__(self, worker: SimWorker) -> None:
         self._worker = worker
@@ -173,7 +171,7 @@ class _Notes:
 
 
 class _Runtime(AllParts):
-    """What they use of a Runtime, round a simulated worker."""
+    """Adapts a simulated worker to the part of Runtime that the journal code uses."""
 
     node_died = None
     reads = 0
@@ -193,15 +191,15 @@ class _Runtime(AllParts):
         return getattr(self._worker, name)
 
     def _call_actor(self, route: ActorRoute, method: str | bytes, *rest: Any) -> int:
-        """Call an actor with numbers and names for arguments."""
+        """Call an actor with numbers and strings as arguments."""
         return call_rows(self._worker, route, method, *rest)
 
 
 class SimWorkplace(ExecutionContext):
-    """A simulated worker, as those see it who run its actors."""
+    """The execution context that a simulated worker gives to the real actor code."""
 
     def __init__(self, worker: SimWorker) -> None:
-        # Not as the real one begins: that has memory of its own, events and a main thread.
+        # Skip the real constructor, which sets up shared memory, events and the main thread.
         self.worker = worker
         runtime = _Runtime(worker)
         self.runtime = cast("CoreWorker", runtime)
@@ -247,7 +245,7 @@ class SimWorkplace(ExecutionContext):
         del more
 
     def run_exit_functions(self) -> None:
-        """The program goes on."""
+        """Do nothing, because the real process does not exit."""
 
     def propagates(self, _error: BaseException) -> bool:
         return False
@@ -258,7 +256,7 @@ class SimWorkplace(ExecutionContext):
     # -- actors ----------------------------------------------------------------------------------
 
     def start(self, start: ActorStart) -> None:
-        """Have an actor begin one of its lives."""
+        """Start one incarnation of an actor, and check its recovered state."""
         worker = self.worker
         SimJournal.worker = worker
         worker.reaches("start: before")
@@ -270,10 +268,10 @@ class SimWorkplace(ExecutionContext):
             worker.world.ledger.begins(start.actor, instance.value.rows)
         worker.reaches("start: after")
 
-    # -- tasks that call them --------------------------------------------------------------------
+    # -- tasks that call actors ------------------------------------------------------------------
 
     def rows_of_task(self, handle: SimHandle, script: dict[str, Any]) -> Program:
-        """Have the task that runs add rows to an actor, and then die where its script says so."""
+        """Append rows to an actor from the current task, then crash if the script says so."""
         worker, who = self.worker, f"task {script['id']}"
         assert worker.current is not None
         running = Execution(*worker.current, "task", ExecutionInfo({}, []))
@@ -297,13 +295,13 @@ class SimWorkplace(ExecutionContext):
             worker.crash_from_within(who)
 
     def look_idle(self) -> None:
-        """Nothing has run here for a while."""
+        """Report the finished parent tasks if the worker is idle."""
         if self.repeatable.has_unreported and not self.queue.items and self.worker.current is None:
             self.repeatable.report_finished()
 
 
 def call_rows(process: SimRuntime, route: ActorRoute, method: str | bytes, *rest: Any) -> int:
-    """Do as ActorClient.call() does, with numbers and names for arguments."""
+    """Mirror ActorClient.call(), with numbers and strings as arguments."""
     returns, args, _kwargs, retries, keep = rest
     session = process.session
     number = session.tasks.take_numbers()
@@ -313,7 +311,7 @@ def call_rows(process: SimRuntime, route: ActorRoute, method: str | bytes, *rest
 
 
 def add_reply(process: SimRuntime, handle: SimHandle, call: tuple[str, int, SimRef]) -> Program:
-    """Wait for what came of a call, and note it; raises SimError where that is an error."""
+    """Wait for a call's reply and pass it to the oracle. Raises SimError if the call failed."""
     who, number, ref = call
     yield from process.await_keys([ref.key])
     found = process.results[ref.key]

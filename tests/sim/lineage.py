@@ -1,8 +1,7 @@
-"""Lineage in memory: what a simulated node has submitted, and the copies that it keeps.
+"""In-memory lineage logs for simulated nodes.
 
-What    SimLedger is a ledger without files, SimLineage those of all jobs of a node; the real rules
-        of copies and takeovers run on them.
-Never   has a cap, or loses a record.
+The real replication and failover code runs on top of them. Unlike the real logs, they have no size
+limit and never drop a record.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from zray.brokers.storage.lineage_log import pack_blob
 
 
 class SimLedger:
-    """Records in the order they came, numbered; there may be gaps."""
+    """One lineage log: records by position, possibly with gaps."""
 
     first_position = 0
 
@@ -23,7 +22,7 @@ class SimLedger:
         self.records: dict[int, bytes] = {}
         self.next_position = 0
         self._blobs: list[tuple[int, int]] = []
-        """What was flushed together: from which position on, and where it ends."""
+        """The (start, end) positions of each flushed blob."""
         self._unflushed = 0
 
     def append(self, records: list[bytes]) -> int:
@@ -44,7 +43,7 @@ class SimLedger:
         self.next_position = self._unflushed = position
 
     def read_blobs(self, position: int) -> list[tuple[int, bytes]]:
-        """Return some of what was flushed together, from what holds a position on."""
+        """Return up to two blobs, starting with the one that contains a position."""
         found = [(begin, end) for begin, end in self._blobs if end > position][:2]
         return [
             (begin, bytes(pack_blob([self.records[at] for at in range(begin, end)])))
@@ -52,7 +51,7 @@ class SimLedger:
         ]
 
     def blobs_from(self, position: int) -> list[tuple[int, bytes]]:
-        """Return some that begin at a position or behind it."""
+        """Return up to two blobs that start at or after a position."""
         return [row for row in self.read_blobs(position) if row[0] >= position]
 
     def discard(self) -> None:
@@ -64,7 +63,7 @@ class SimLedger:
 
 
 class SimLineage:
-    """The ledgers of the jobs of one node."""
+    """The lineage logs of one node, by job."""
 
     def __init__(self) -> None:
         self.by_job: dict[str, SimLedger] = {}

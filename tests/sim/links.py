@@ -1,10 +1,9 @@
-"""Links and the link inbox of a simulated node, with the promises of zray/net's.
+"""Simulated peer links, with the same guarantees as those in zray/net.
 
-What    SimLinks dials, keeps what waits for a stream that is to come, and tells what has become of
-        it; SimLinkInbox gets what streams bring, and tells of each that has ended behind its last
-        message, or when the same peer begins another one. SimDeliveries are the edges from a
-        node to its processes.
-Never   looks into a message.
+SimLinks is the sending side: it connects, buffers messages until the connection is up, and reports
+state changes. SimLinkInbox is the receiving side: it reports the end of a stream after the stream's
+last message, or when the same peer opens a new stream. SimDeliveries relays messages from remote
+processes to local ones.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ _REDIAL_S = (0.1, 0.5)
 
 
 class Link:
-    """One peer of SimLinks, through any number of streams."""
+    """The link to one peer, across reconnections."""
 
     def __init__(self, links: SimLinks, peer: bytes, endpoint: str) -> None:
         self.links = links
@@ -37,16 +36,16 @@ class Link:
         self.endpoint = endpoint
         self.way: Way | None = None
         self.is_up = False
-        """As its node has read: what it sends before is kept for the stream that is to come."""
+        """Whether the node has seen the connection come up. Until then, messages are buffered."""
         self.backlog: list[tuple[bytes, tuple[Any, ...]]] = []
         self.dropped = False
         self.up_since = 0.0
         self.short_lives = 0
         self.host = b""
-        """Whom the stream goes to."""
+        """The id of the node at the other end."""
 
     def dial(self) -> None:
-        """Try to connect, in a moment and then again and again."""
+        """Try to connect after a delay, and retry until that succeeds."""
         self.links.world.after(self.links.network.delay_s() * 3, "dial", self._connect)
 
     def _connect(self) -> None:
@@ -69,7 +68,7 @@ class Link:
         links.tell(self, LinkState.CONNECTED)
 
     def broken(self) -> None:
-        """The connection is gone: each side hears of it in its own time."""
+        """Break the connection. Each side notices after its own delay."""
         way = self.way
         if way is not None and way.is_open:
             way.end()
@@ -82,7 +81,7 @@ class Link:
 
 
 class SimLinks:
-    """Send-only ways to other nodes, by the peer's name. See zray/net/peer_dealers.py."""
+    """The send-only links to other nodes, by peer. Simulates zray/net/peer_dealers.py."""
 
     def __init__(self, node: SimMember) -> None:
         self.node = node
@@ -133,7 +132,7 @@ class SimLinks:
         return self.world.name(link.host) if link.host else link.endpoint
 
     def tell(self, link: Link, state: LinkState) -> None:
-        """Something has become of a link."""
+        """Queue a state change of a link."""
         self._events.append((link, state))
         self.node.wake_soon()
 
@@ -142,7 +141,7 @@ class SimLinks:
         while self._events:
             link, state = self._events.popleft()
             if self.by_peer.get(link.peer) is not link:
-                continue  # A link that was dropped takes its further events with it.
+                continue  # The events of a dropped link are discarded.
             if state is LinkState.CONNECTED:
                 self._connected(link)
                 told.append(LinkEvent(link.peer, state))
@@ -187,14 +186,14 @@ class SimLinks:
 
 
 class _Inbound:
-    """One stream as the inbox knows it; ``sender`` is None where its messages are dropped."""
+    """One inbound stream. ``sender`` is None once a newer stream has replaced it."""
 
     def __init__(self, sender: Sender) -> None:
         self.sender: Sender | None = sender
 
 
 class SimLinkInbox:
-    """What other nodes' links send to. See zray/net/peer_router.py."""
+    """The receiving end of all peer links. Simulates zray/net/peer_router.py."""
 
     def __init__(self, node: SimMember, address: str) -> None:
         self.node = node
@@ -215,7 +214,7 @@ class SimLinkInbox:
         return bool(self._queue)
 
     def connected(self, peer: bytes) -> _Inbound:
-        """A peer has connected; the stream begins where its first message is read."""
+        """Accept a connection. The stream begins when the node reads up to this point."""
         self._count += 1
         stream = self._count.to_bytes(5, "big")
         inbound = _Inbound(Sender(peer, Role.NODE, b"", "sim", stream))
@@ -224,12 +223,12 @@ class SimLinkInbox:
         return inbound
 
     def brought(self, inbound: _Inbound, message: Any) -> None:
-        """A stream has brought a message."""
+        """Queue a message from a stream."""
         self._queue.append((inbound, message))
         self.node.wake_soon()
 
     def ended(self, inbound: _Inbound) -> None:
-        """A stream is over; what it has brought is read before anybody hears of it."""
+        """Queue the end of a stream, which the node sees after the stream's messages."""
         self._queue.append((inbound, _END))
         self.node.wake_soon()
 
@@ -285,14 +284,13 @@ _BEGIN, _END = object(), object()
 
 
 class _Quiet:
-    """Nobody shakes hands here."""
+    """A descriptor that is never readable, because the simulation has no handshakes."""
 
     readable = False
 
 
 class SimDeliveries:
-    """What a node brings to its processes from those of other nodes. See
-    zray/net/relay_sender.py."""
+    """Relays messages from remote processes to local ones. Simulates zray/net/relay_sender.py."""
 
     readable = False
 

@@ -1,9 +1,9 @@
-"""What a run may lose: the other side of the promise that nothing referenced is ever freed.
+"""The oracle for object loss: decides whether a fault explains a lost object.
 
-What    Losses knows which nodes have died, which have lost each other, who made each object and
-        what contained it. May an object be gone? Only where a node that it depended on is dead
-        or was lost by another one: what befalls two nodes takes nothing from a third.
-Never   looks into the books of the nodes: it is what they are compared with.
+It records which nodes have died or lost contact, where each object was created, and which objects
+contain or depend on others. An object may be lost only if its owner is dead or a node that it
+depends on was hit. A fault between two nodes must not affect a third. The oracle never reads the
+nodes' metadata, because that is under test.
 """
 
 from __future__ import annotations
@@ -14,24 +14,24 @@ LOST_KINDS = ("ObjectLostError", "OwnerDiedError")
 
 
 class Losses:
-    """Who is gone, and what went with it."""
+    """The failures of one run, and the dependencies of its objects."""
 
     def __init__(self) -> None:
         self.touched: set[bytes] = set()
-        """Nodes that are dead, or have lost or been lost by another one."""
+        """The nodes that have died, have lost a peer, or were lost by a peer."""
         self.dead: set[bytes] = set()
-        """Processes and nodes."""
+        """The dead processes and nodes."""
         self.left: set[bytes] = set()
-        """Nodes that have left in order: what others keep there, they have taken home before."""
+        """The nodes that were drained. They must have moved other nodes' objects away first."""
         self.exposed: set[bytes] = set()
-        """Nodes that a fault may have hit: others may lose them."""
+        """The nodes that an injected fault may have hit. Only these may be treated as lost."""
         self._makers: dict[bytes, set[bytes]] = {}
         self._containers: dict[bytes, set[bytes]] = {}
-        """By object: with which others it is gone."""
+        """By object, the other objects whose loss explains its loss."""
         self._orphaned: set[bytes] = set()
 
     def lost(self, node: bytes, other: bytes) -> None:
-        """A node has lost another one."""
+        """Record that a node treats a peer as lost, and assert that a fault explains it."""
         assert node in self.exposed or other in self.exposed, (
             f"{node.hex()} loses {other.hex()}, and nothing has happened to either"
         )
@@ -39,22 +39,22 @@ class Losses:
             self.touched.update((node, other))
 
     def made(self, node: bytes, identity: bytes, contained: list[bytes]) -> None:
-        """An object, or what its value contains, is kept at a node."""
+        """Record that a node holds an object, and the references nested in that object."""
         self._makers.setdefault(identity, set()).add(node)
         for inner in contained:
             self._containers.setdefault(inner, set()).add(identity)
 
     def depends(self, identity: bytes, arguments: list[bytes]) -> None:
-        """What a task returns is its argument's error, where that is gone."""
+        """Record a task's arguments. If one is lost, the task's result is that error."""
         for argument in arguments:
             self._containers.setdefault(identity, set()).add(argument)
 
     def orphaned(self, identity: bytes) -> None:
-        """Who passed this reference on does not know the receiver any more."""
+        """Record that the sender of a reference no longer tracks its receiver."""
         self._orphaned.add(identity)
 
     def excuse(self, identity: bytes) -> bool:
-        """Return whether an object may be gone although somebody refers to it."""
+        """Return whether a fault explains the loss of an object that is still referenced."""
         seen: set[bytes] = set()
         looked_at = [identity]
         while looked_at:

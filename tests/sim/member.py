@@ -1,9 +1,8 @@
-"""A simulated node among others: the real Cluster and all its rules over simulated links.
+"""A simulated cluster member: the real Cluster over simulated links.
 
-What    SimMember is SimNode with a cluster, which can be killed, stopped and slowed down. What
-        of a node among others does not run here, and has tests of its own: sockets and keys, the
-        GCS process as a child, people's questions.
-Never   repeats a rule: what it hands in is where bytes go, and where random ones come from.
+SimMember extends SimNode with a cluster, and can be killed, paused and slowed down. It replaces
+only I/O and randomness. Sockets, keys, supervision of the GCS process and the state API are not
+simulated, and have their own tests.
 """
 
 from __future__ import annotations
@@ -30,11 +29,11 @@ _STEPS = {
     peer_messages.JOURNAL_DELETE: "over",
     peer_messages.REPLICATE_ACTOR: "leave",
 }
-"""What brings journals from node to node: see crash_points.py."""
+"""The crash point of each message that replicates a journal. See crash_points.py."""
 
 
 class NodesWorld(World):
-    """A world of several nodes, their network and the GCS."""
+    """A world with several nodes, a network and the GCS."""
 
     losses: Losses
 
@@ -46,21 +45,21 @@ class NodesWorld(World):
         self.bulks: dict[bytes, SimBulk] = {}
         self.gcs = SimGcs(self)
         self.begin_anew: Callable[[str], None]
-        """Starts a node at the address of one that has ended."""
+        """Starts a new node at the address of one that has exited."""
         self.in_groups = 0
-        """Results that came of placement groups."""
+        """The number of results that came from placement groups."""
         self.refusals: list[str] = []
-        """What a node refused to hear of another one, and should not have to."""
+        """The messages that a node rejected unexpectedly. Any entry fails the run."""
 
     def check_names(self) -> None:
-        """Assert that no name has two living actors, on nodes that the GCS counts as alive."""
+        """Assert that no two actors share a name on the nodes that the GCS considers alive."""
         replica = self.gcs.raft_node.leader
         assert replica is not None, "one that votes alone leads"
         alive = replica.state_machine.alive
         holders: dict[tuple[str, str], bytes] = {}
         for member in self.members:
             if alive.get(member.node_id) != member.cluster.membership.incarnation:
-                continue  # What others have been told is dead ends itself.
+                continue  # A node that was declared dead will fence itself.
             for actor in member.actor_manager.actors.values():
                 if actor.details["name"] is not None:
                     name = (actor.details["namespace"], actor.details["name"])
@@ -69,12 +68,12 @@ class NodesWorld(World):
 
     @property
     def members(self) -> list[SimMember]:
-        """Return the nodes that live."""
+        """Return the live nodes."""
         return [each for each in self.nodes.values() if isinstance(each, SimMember)]
 
 
 class SimLeaseTable:
-    """In the place of the memory that node and zygote share."""
+    """Replaces the lease table that a node shares with its zygote."""
 
     def __init__(self) -> None:
         self._ends: dict[int, float] = {}
@@ -90,7 +89,7 @@ class SimLeaseTable:
 
 
 class SimCluster(Cluster):
-    """The real one; it tells who has lost whom."""
+    """The real Cluster, which also reports each lost peer to the oracle."""
 
     def node_lost(self, identity: bytes, reason: str) -> None:
         node: Any = self.node
@@ -101,11 +100,11 @@ class SimCluster(Cluster):
 
 
 class SimMember(SimNode):
-    """One node of several."""
+    """One node of a simulated cluster."""
 
     world: NodesWorld
     check_every = 4
-    """Half of the time would go into it: what is broken is so four wakes later as well."""
+    """Checking in every iteration would double the run time, and a violation persists."""
 
     def __init__(
         self,
@@ -133,7 +132,7 @@ class SimMember(SimNode):
         self.join(SimCluster(self, self._open_ways(address), leases))
 
     def _open_ways(self, address: str) -> ClusterIO:
-        """Return ways to others through the network of the world."""
+        """Return the cluster's I/O objects, backed by the simulated network."""
         context: Any = None
         inbox: Any = SimLinkInbox(self, address)
         links: Any = SimLinks(self)
@@ -148,7 +147,7 @@ class SimMember(SimNode):
         )
 
     def have_tables(self, *, begins: bool) -> None:
-        """Have a GCS process beside it: as the head, or as one of several."""
+        """Run a GCS process on this node, as the head or as an additional voter."""
         process: Any = SimGcsProcess(self.world.gcs)
         peer: Any = SimGcsPeer(self, self.world.gcs)
         prober: Any = SimProber(self.world, self.loop.wakeup.set)
@@ -157,7 +156,7 @@ class SimMember(SimNode):
             process, peer, prober, links=links, bootstraps=begins
         )
 
-    # -- what is kept in mind of objects ---------------------------------------------------------
+    # -- recording objects for the oracle --------------------------------------------------------
 
     def handle_rpc(self, process: Any, packed: bytes) -> None:
         message = frames.unpack(packed)
@@ -170,16 +169,16 @@ class SimMember(SimNode):
             losses.made(self.node_id, message[3], message[5])
         super().handle_rpc(process, packed)
 
-    # -- its end ---------------------------------------------------------------------------------
+    # -- crashes and exits -----------------------------------------------------------------------
 
     def passes(self, header: bytes, way: str) -> None:
-        """A message leaves or arrives: perhaps this node dies with it."""
+        """Pass the crash point for a message that is sent or received."""
         step = _STEPS.get(frames.unpack(header)[1])
         if step is not None:
             self.world.points.reached(f"{step}: {way}", self)
 
     def dies_at(self, point: str) -> None:
-        if self.cluster.gcs_proxy is None:  # With the head all of the GCS would go.
+        if self.cluster.gcs_proxy is None:  # Killing a voter node could take down the GCS.
             self.world.after(0.0, "crash", lambda: self.crash(point))
 
     def end(self) -> None:
@@ -188,13 +187,13 @@ class SimMember(SimNode):
         if self.loop.stopping == "drained":
             self.world.losses.left.add(self.node_id)
             if self.cluster.gcs is not None:
-                self.cluster.gcs.close()  # It says that it leaves.
+                self.cluster.gcs.close()  # Announces the departure.
         self.crash(f"it stops: {self.loop.stopping}")
         if self.will_restart:
             self.world.begin_anew(self.cluster.inbox.address)
 
     def crash(self, reason: str) -> None:
-        """SIGKILL of the node and of all that runs on it."""
+        """Kill the node and all of its processes, as with SIGKILL."""
         if self.dead:
             return
         world = self.world
@@ -221,7 +220,7 @@ class SimMember(SimNode):
         del world.nodes[self.node_id]
 
     def break_links(self, other: bytes) -> None:
-        """The connections to another node end."""
+        """Break all connections to another node."""
         links: Any = self.cluster.links
         for link in list(links.by_peer.values()):
             if link.host == other:
@@ -229,11 +228,11 @@ class SimMember(SimNode):
         self.break_bulk(other)
 
     def break_bulk(self, other: bytes) -> None:
-        """The connection for objects to another node ends, and nobody is told."""
+        """Silently break the object transfer connection to another node."""
         bulk: Any = self.cluster.remote_objects.bulk
         bulk.link.broken(self.cluster.remote_objects.peers.get(other, b""))
 
-    # -- what is left ----------------------------------------------------------------------------
+    # -- invariants and leaks --------------------------------------------------------------------
 
     def check(self) -> None:
         super().check()
@@ -263,7 +262,7 @@ class SimMember(SimNode):
             "asked": scheduler.remote_grants.pending,
             "borrowed processes": self._without_hosts(books.remote_workers),
             "watchers": books.actor_subscriptions.by_actor,
-            # The host of a shared actor that has ended serves others of its job.
+            # A shared worker outlives its actors, to serve other actors of its job.
             "places": {
                 worker: who
                 for (_home, worker), who in books.actor_subscriptions.by_place.items()
@@ -293,7 +292,7 @@ class SimMember(SimNode):
         return [f"{self.name}: {each}" for each in left]
 
     def _without_hosts(self, workers: Mapping[bytes, Any]) -> dict[bytes, Any]:
-        """Leave out the hosts of shared actors that wait for others of a job that goes on."""
+        """Exclude the shared workers that are kept for a job that is still running."""
         hosts = {
             host
             for member in self.world.members

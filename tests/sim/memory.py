@@ -1,7 +1,7 @@
-"""A simulated node's memory and disk under the real store and allocator.
+"""Simulated shared memory and spill files for the real object store and allocator.
 
-What    Extents are entries of a dict, spill files of another; the spill thread is an event.
-Never   decides what is freed, spilled or brought back: the store does.
+Extents and spill files are dict entries, and the spill thread's jobs are events. Freeing an extent
+removes its entry, which exposes any use after free.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """Part of a node's memory, as the bulk thread reads and writes it."""
+    """A range of a node's memory, which the transfer thread reads or writes."""
 
     memory: dict[int, bytes]
     offset: int
@@ -31,20 +31,20 @@ class View:
 
 
 class SimRoom:
-    """A machine with memory for everything."""
+    """A machine that never runs out of memory."""
 
     def shortage(self, _nbytes: int, *, reserves: int) -> str:
-        """Return why there is none: never."""
+        """Report no memory pressure."""
         del reserves
         return ""
 
     def headrooms(self) -> tuple[()]:
-        """Return what each limit leaves: there is none."""
+        """Report no memory limits."""
         return ()
 
 
 class SimDisk:
-    """Extents on disk, as entries of the same memory."""
+    """The fallback extents on disk, kept in the same dict as those in memory."""
 
     path = ""
 
@@ -56,14 +56,14 @@ class SimDisk:
 
 
 class SimClientLocks:
-    """Simulated processes map nothing after their end."""
+    """Reports that no dead process still maps the store."""
 
     def maps_store(self, _process: bytes) -> bool:
         return False
 
 
 class SimSegment:
-    """Extents as entries of the node's memory."""
+    """The shared memory segment, with one dict entry per extent."""
 
     def __init__(self, node: SimNode, capacity_bytes: int) -> None:
         self.memory = node.memory
@@ -98,7 +98,7 @@ class SimSegment:
         return None
 
     def holes(self, _offset: int, _nbytes: int) -> list[tuple[int, int]]:
-        """Return no part without memory: there is none here."""
+        """Report no unbacked ranges."""
         return []
 
 
@@ -116,12 +116,12 @@ class SimSpill:
 
     def write(self, _identity: bytes, offset: int) -> int:
         self.count += 1
-        # Freed meanwhile: what is read then is thrown away.
+        # The extent may have been freed since; the store then discards this file.
         self.files[self.count] = self.memory.get(offset, b"")
         return self.count
 
     def reserve(self, _nbytes: int) -> None:
-        """There is disk for everything."""
+        """Do nothing, because the spill disk is never full."""
 
     def read_into(self, file: int, view: View) -> None:
         if file not in self.files:
@@ -133,7 +133,7 @@ class SimSpill:
 
 
 class SimAllocator(Allocator):
-    """The real allocator; what it frees is gone from memory."""
+    """The real allocator, which also erases each extent that it frees."""
 
     def __init__(self, memory: dict[int, bytes], capacity_bytes: int) -> None:
         super().__init__(capacity_bytes, page_bytes=4096)
@@ -145,7 +145,7 @@ class SimAllocator(Allocator):
 
 
 class SimSpillThread:
-    """Its jobs are events of the world."""
+    """Runs spill jobs as events after a random delay."""
 
     def __init__(self, world: World) -> None:
         self.world = world

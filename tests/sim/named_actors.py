@@ -1,9 +1,8 @@
-"""Named actors of nodes that die, in the simulation of voters.
+"""Checks the incremental cleanup of a dead node's actors in the Raft simulation.
 
-What    In each of its lives a node registers some. With the life they end, a few in each entry of
-        the log, whoever leads meanwhile. In the end those of a life are all dead or none is, no
-        dead one has a name, and nothing is left to do.
-Never   lets two lives of a node share an actor.
+Each incarnation of a node registers some named actors. When the node dies, the GCS marks them dead
+over several log entries, possibly under different leaders. At the end, the actors of an incarnation
+must be all dead or all alive, no dead actor may hold a name, and no cleanup may remain.
 """
 
 from __future__ import annotations
@@ -18,13 +17,13 @@ from zray.brokers.gcs_client.session import GcsSession
 from zray.brokers.storage.store import State
 
 SLICE_ROWS = 3
-"""Of the end of a node in one entry, here."""
+"""The rows per cleanup entry, reduced so that each cleanup spans several entries."""
 
 _ACTORS = 10
 
 
 def register_some(session: GcsSession, node: bytes, incarnation: int) -> None:
-    """Have some actors in this life of a node."""
+    """Register named actors for one incarnation of a node."""
     life = node[:4] + bytes(4) + incarnation.to_bytes(4, "big")
     for number in range(_ACTORS):
         actor = life + number.to_bytes(4, "big")
@@ -33,11 +32,11 @@ def register_some(session: GcsSession, node: bytes, incarnation: int) -> None:
 
 
 def _ignore(_result: Any, _error: Exception | None) -> None:
-    """A life may end before the GCS hears of its actors."""
+    """Ignore errors, because the node may be declared dead before the command arrives."""
 
 
 def look_at_ended_lives(state: State) -> int:
-    """Raise AssertionError where a part of an end is missing; returns how many lives have ended."""
+    """Assert that every cleanup is complete, and return the number of dead incarnations."""
     assert not state.scan(CLEANUPS).entries, "something is left to do"
     lives = defaultdict(set)
     for key, entry in state.scan("actors").entries:

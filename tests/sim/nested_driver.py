@@ -1,8 +1,8 @@
-"""A simulated driver whose tasks elsewhere submit others, and hand it their references.
+"""A simulated driver that checks that the results of nested tasks survive their owner node.
 
-What    The results of those are at home where the tasks ran. The driver gets them when that node
-        may be dead: its successor has the books, and makes again what is lost.
-Never   accepts an error where one node has died and nothing else has happened.
+Remote tasks submit child tasks and return the references, so a remote node owns the results. If
+that node dies, its successor takes over the metadata and reconstructs the lost objects. An error is
+a failure if the only fault was the death of one node that had a successor.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ if TYPE_CHECKING:
     from tests.sim.member import NodesWorld
 
 COPIED_S = 0.05
-"""What was submitted so long ago is at another node, too."""
+"""The time within which new lineage is replicated to the successor."""
 
 
 class OutlivingDriver(ChainDriver):
-    """One such driver."""
+    """Gets the results of nested tasks, whose owner node may have died."""
 
     def program(self) -> Program:
         luck = self.luck
@@ -68,11 +68,11 @@ class OutlivingDriver(ChainDriver):
 
 
 def may_be_lost(world: NodesWorld, home: bytes) -> bool:
-    """Return whether more has happened than the death of one node that had a successor.
+    """Return whether the faults exceed the death of one node that had a successor.
 
     Args:
-        world: in which.
-        home: of what is lost.
+        world: the simulated world.
+        home: the owner node of the lost object or actor.
     """
     losses, gcs = world.losses, world.gcs
     if len(losses.exposed) > 1 or gcs.lives > 1 or not gcs.alive:

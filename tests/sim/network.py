@@ -1,9 +1,7 @@
-"""The simulated network between nodes: streams that keep their order, and end with what is lost.
+"""The simulated network between nodes: FIFO streams with delays, partitions and resets.
 
-What    Network knows which host hears which, and carries streams: FIFO while they last, delayed,
-        held back by a partition, broken with any suffix of what was under way lost and both ends
-        told. Nothing is duplicated within a stream, as TCP and ZMTP promise.
-Never   tells one end what the other has not sent, but that the stream is over.
+As with TCP and ZMTP, a stream never reorders or duplicates messages. A partition holds messages
+back until it heals. A broken stream loses a random suffix of the messages in flight.
 """
 
 from __future__ import annotations
@@ -20,11 +18,12 @@ class Way:
     """One direction of one connection.
 
     Args:
-        network: that carries it.
-        source: host that sends, target: host that hears.
+        network: the network that carries it.
+        source: the sending host.
+        target: the receiving host.
         arrived: called with each message, in order.
-        ended: called once at the target, behind the last message, when the way is over.
-        lost: called with each message that will not arrive.
+        ended: called once at the target, after the last message.
+        lost: called with each message that is dropped.
     """
 
     def __init__(
@@ -48,7 +47,7 @@ class Way:
         network.ways.append(self)
 
     def send(self, message: Any) -> None:
-        """Put a message behind those under way; after the end nothing arrives."""
+        """Queue a message, or drop it if the connection is closed."""
         if self.is_open:
             self._queue.append(message)
             self._expect()
@@ -69,12 +68,12 @@ class Way:
                 self._arrived(message)
 
     def healed(self) -> None:
-        """The partition is over: what it held back goes on."""
+        """Resume delivery after a partition."""
         for _ in self._queue:
             self._expect()
 
     def end(self, *, lose: bool = True) -> None:
-        """End it: a suffix of what is under way is lost, the rest and the end still arrive."""
+        """Close the connection. With `lose`, drop a random suffix of the messages in flight."""
         if not self.is_open:
             return
         self.is_open = False
@@ -92,7 +91,7 @@ _END = object()
 
 
 class Network:
-    """Who hears whom, and all ways."""
+    """All connections, partitions and link latencies."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -101,10 +100,10 @@ class Network:
         self._cuts: dict[tuple[bytes, bytes], int] = {}
         self.slow = world.rng.choice((0.0, 0.0, 0.02, 0.15))
         self.lags: dict[tuple[bytes, bytes], float] = {}
-        """Seconds that everything takes longer from one host to another."""
+        """The mean latency of the slow links, by (source, target)."""
 
     def delay_s(self, way: tuple[bytes, bytes] = (b"", b"")) -> float:
-        """Return how long the next message is under way."""
+        """Draw the latency of the next message."""
         rng = self.world.rng
         if way in self.lags:
             return rng.uniform(0.5, 1.5) * self.lags[way]
@@ -113,19 +112,19 @@ class Network:
         return rng.expovariate(1 / 0.0003)
 
     def is_cut(self, source: bytes, target: bytes) -> bool:
-        """Return whether nothing gets from one host to another for now."""
+        """Return whether a partition blocks messages from one host to another."""
         return bool(self._cuts) and (source, target) in self._cuts
 
     def can_connect(self, one: bytes, other: bytes) -> bool:
-        """Return whether two hosts hear each other."""
+        """Return whether two hosts can reach each other in both directions."""
         return not self.is_cut(one, other) and not self.is_cut(other, one)
 
     def cut(self, source: bytes, target: bytes) -> None:
-        """Hold back what one host sends to another, until as many heal() calls."""
+        """Partition one direction. Partitions nest, so each cut() needs its own heal()."""
         self._cuts[source, target] = self._cuts.get((source, target), 0) + 1
 
     def heal(self, source: bytes, target: bytes) -> None:
-        """Let what was held back go on."""
+        """Remove one partition, and resume delivery if it was the last."""
         left = self._cuts[source, target] - 1
         if left:
             self._cuts[source, target] = left

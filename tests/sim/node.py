@@ -1,8 +1,7 @@
-"""The simulated node: the real Node, its rules and machines, over simulated streams and memory.
+"""The simulated node: the real Node with simulated sockets, processes, memory and files.
 
-What    SimNode inherits everything but sockets, processes and files: what it overrides is how
-        bytes come and go.
-Never   repeats a rule of the node: those are what is under test.
+SimNode inherits all message handlers and state machines. It replaces only the I/O objects, and
+checks the invariants of the state machines as it runs.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ NODE = node_id(b"node")
 
 
 class Stream:
-    """The node's end of one unix stream. What was written arrives, also from the dead."""
+    """The node's end of a unix stream. Written data stays readable after the writer dies."""
 
     def __init__(self, node: SimNode, number: int, receiver: Callable[[bytes], None]) -> None:
         self.node = node
@@ -56,13 +55,13 @@ class Stream:
         return self.number
 
     def write(self, packed: bytes) -> None:
-        """The process writes: readable at once."""
+        """Write from the process's end. The node can read the data immediately."""
         if self.open:
             self.inbound.append(packed)
             self.node.wake_soon()
 
     def hang_up(self) -> None:
-        """The process is gone: EOF behind what it wrote."""
+        """Close the process's end. The node reads EOF after the remaining data."""
         self.open = False
         self.node.wake_soon()
 
@@ -76,7 +75,7 @@ class Stream:
         return received, self.open or bool(self.inbound)
 
     def queue(self, packed: bytes, _descriptors: tuple[int, ...] = ()) -> None:
-        """The node writes: the process reads it a little later, in order."""
+        """Write from the node's end. The process receives the data after a delay, in order."""
         arrival = max(self._last, self.world.now + self.world.rng.expovariate(1 / 0.0001))
         self._last = arrival
         self.world.at(arrival, "stream", lambda: self._arrive(packed))
@@ -90,7 +89,7 @@ class Stream:
 
 
 class SimPeers:
-    """Who is connected to whom: what is sent elsewhere is dropped, as ZeroMQ would."""
+    """A process's direct channels. Like ZeroMQ, it drops messages to unconnected peers."""
 
     def __init__(
         self,
@@ -102,13 +101,13 @@ class SimPeers:
         self.own = own
         self.known: set[bytes] = set()
         self._forward = forward
-        """Hands what is for a process of another node to ours."""
+        """Passes a message for a remote process to the local node."""
 
     def _is_foreign(self, peer: bytes) -> bool:
         return self._forward is not None and node_of(peer) != node_of(self.own)
 
     def connect(self, peer: bytes, _endpoint: str) -> None:
-        """Open a way; where the peer is a process it is the way back as well."""
+        """Connect to a peer. A channel between two processes is bidirectional."""
         if self._is_foreign(peer):
             return
         other = self.world.processes.get(peer)
@@ -140,11 +139,12 @@ class SimPeers:
 
 
 SECOND_RUNS_SHARE = 10.0
-"""Its programs are short: with a twentieth of their time hardly a straggler would run twice."""
+"""A large budget for speculative attempts. With the real 5%, these short programs would have none.
+"""
 
 
 class SimWorkerProcess:
-    """What the node knows of a forked worker."""
+    """The node's record of a forked worker."""
 
     def __init__(self, process: bytes, pid: int) -> None:
         self.process = process
@@ -157,11 +157,11 @@ class SimWorkerProcess:
 
 
 class SimZygote:
-    """The zygote's part in leases: it looks at the table while the node stands still, too.
+    """The zygote's lease fencing, which keeps running while the node is paused.
 
     Args:
-        node: of whose workers it is the parent.
-        table: of the node's leases.
+        node: the node whose workers the zygote has forked.
+        table: the node's lease table.
     """
 
     def __init__(self, node: SimNode, table: Any) -> None:
@@ -171,7 +171,7 @@ class SimZygote:
         self._due = -1.0
 
     def add(self, pid: int, slot: int) -> None:
-        """FENCE_WORKER."""
+        """Handle a GUARD request."""
         self._guards.add(pid, slot)
         self._enforce()
 
@@ -222,12 +222,12 @@ class SimWorkers:
         return found is not None and found.stopped
 
     def cpu_s(self, process: bytes) -> float:
-        """Return what a worker has used: all its time, or none."""
+        """Return a worker's CPU time. A simulated worker is either always busy or always idle."""
         found = self.world.processes.get(process)
         return self.world.now if found is None or found.uses_cpu else 0.0
 
     def guard(self, process: bytes, slot: int, table: Any) -> None:
-        """Have the zygote stop a worker while its slot of the table of leases is over."""
+        """Ask the zygote to stop a worker while the lease in the given slot is expired."""
         self._zygote = self._zygote or SimZygote(self.node, table)
         zygote, pid = self._zygote, self.by_process[process].pid
         self.world.after(
@@ -263,7 +263,7 @@ class SimWorkers:
 
 
 class SimCatalog:
-    """The GCS tables the rules write to: names of actors; the rest has tests of its own."""
+    """A stub of the local tables that keeps only actor names, code and lineage."""
 
     def __init__(self) -> None:
         self.names: dict[tuple[str, str], bytes] = {}
@@ -327,7 +327,7 @@ class SimCatalog:
             del self.names[key]
 
     def collect_code(self) -> None:
-        """The simulation has too little code for a collection."""
+        """Do nothing, because the simulation has too little code to collect."""
 
     def store_function(self, function: bytes, code: bytes) -> None:
         self.functions[function] = code
@@ -342,21 +342,21 @@ class SimCatalog:
 
 
 class Readable(Protocol):
-    """What the poller looks at."""
+    """A descriptor that the poller can check."""
 
     @property
     def readable(self) -> bool: ...
 
 
 class _Inbox:
-    """The node's ZeroMQ inbox: what comes by it is in SimNode._mail."""
+    """A stub of the node's ZeroMQ socket, whose messages arrive in SimNode._mail."""
 
     endpoint = "node"
     descriptor = -1
 
 
 class _Wake:
-    """What other threads of the node would end its sleep with."""
+    """Replaces the descriptor through which other threads wake the event loop."""
 
     readable = False
 
@@ -392,7 +392,7 @@ class SimListener:
 
 
 class SimPoller:
-    """Says which streams are readable, in any order."""
+    """Reports the readable descriptors in random order."""
 
     def __init__(self, node: SimNode) -> None:
         self.node = node
@@ -414,20 +414,20 @@ class SimPoller:
 
 
 class SimNode(Node):
-    """The real node over simulated streams: one wake is one event of the world.
+    """The real Node over simulated I/O. Each iteration of its event loop is one event.
 
     Args:
-        world: of which it becomes a node.
-        start_worker: called with the id of each process that is to be a worker.
-        total: its resources in units.
-        capacity_bytes: of its store.
-        process: its id.
-        name: for the story; its workers are named after it where there are other nodes.
-        settings: as Node has them: "labels", and "cluster" where it is to have others.
+        world: the simulated world.
+        start_worker: called with the process id of each forked worker.
+        total: the node's resources, in fixed-point units.
+        capacity_bytes: the size of the object store.
+        process: the node id.
+        name: the name in the trace. In a cluster, it also prefixes the workers' names.
+        settings: the Node's settings: "labels", and "cluster" for a cluster member.
     """
 
     check_every = 1
-    """Wakes between two looks at the invariants."""
+    """The number of loop iterations between invariant checks."""
 
     def __init__(
         self,
@@ -445,14 +445,14 @@ class SimNode(Node):
         self.prefix = "" if process == NODE else f"{name}."
         self.dead = False
         self.stopped_until = 0.0
-        """It stands still (SIGSTOP) until then."""
+        """The time until which the node is paused, as with SIGSTOP."""
         self.slowness = 1.0
         self.memory: dict[int, bytes] = {}
-        """What lies in its segment, by offset; a freed extent is not there."""
+        """The contents of the segment by offset. A freed extent has no entry."""
         self.streams: dict[int, Readable] = {}
         self._waking = False
         self._due_at = world.now
-        """When it has something to do, whatever is readable."""
+        """The node's next timer deadline."""
         self._wakes = 0
         self._due = -1.0
         self._mail: list[Envelope] = []
@@ -477,7 +477,7 @@ class SimNode(Node):
         capacity_bytes: int,
         start_worker: Callable[[bytes], None],
     ) -> NodeIO:
-        """Return what stands for sockets, processes, memory, files and clocks."""
+        """Return the simulated sockets, processes, memory, files and clock."""
         world = self.world
         self.listener.descriptor = self.add_descriptor(self.listener)
         poller: Any = SimPoller(self)
@@ -504,10 +504,10 @@ class SimNode(Node):
             **shells,
         )
 
-    # -- what comes ------------------------------------------------------------------------------
+    # -- input -----------------------------------------------------------------------------------
 
     def connect(self, receiver: Callable[[bytes], None]) -> Stream:
-        """A process connects: the node reads its HELLO at the next wake."""
+        """Connect a process. The node reads its HELLO in the next loop iteration."""
         stream = Stream(self, len(self.streams), receiver)
         self.streams[stream.number] = stream
         self.listener.pending.append(stream)
@@ -515,18 +515,18 @@ class SimNode(Node):
         return stream
 
     def mail_arrived(self, envelope: Envelope) -> None:
-        """A mailbox message is readable."""
+        """Queue a message on the node's socket."""
         self._mail.append(envelope)
         self.wake_soon()
 
     def add_descriptor(self, readable: Readable) -> int:
-        """Return a number that the poller knows something readable by."""
+        """Register a readable object with the poller, and return its descriptor."""
         number = len(self.streams)
         self.streams[number] = readable
         return number
 
     def wake_soon(self) -> None:
-        """Something is readable: the loop comes to it."""
+        """Schedule an iteration of the event loop."""
         if not self._waking and not self.dead:
             self._waking = True
             delay_s = self.world.rng.expovariate(1 / 0.0001) * self.slowness
@@ -535,7 +535,7 @@ class SimNode(Node):
     def _wake(self) -> None:
         if self.dead:
             return
-        if self.world.now < self.stopped_until:  # It was stopped after it was roused.
+        if self.world.now < self.stopped_until:  # The node was paused after this was scheduled.
             self.world.at(self.stopped_until, "wake", self._wake)
             return
         self._waking = False
@@ -566,7 +566,7 @@ class SimNode(Node):
             self.world.at(due, "tick", self.wake_soon)
 
     def end(self) -> None:
-        """Be dead: the node has stopped by its own decision."""
+        """Handle the node's own decision to stop, which a single node must never make."""
         raise AssertionError(f"the node stops: {self.loop.stopping}")
 
     def handle_rpc(self, process: Any, packed: bytes) -> None:
@@ -574,7 +574,7 @@ class SimNode(Node):
         super().handle_rpc(process, packed)
 
     def routing_id(self, identity: bytes) -> bytes:
-        return identity  # Nobody lies here.
+        return identity  # The simulation has no spoofed senders.
 
     def refuse(self, process: Any, error: Exception) -> None:
         raise AssertionError(f"{self.name} refused a message of {process}: {error!r}") from error
@@ -584,7 +584,7 @@ class SimNode(Node):
         super().process_died(identity, reason)
 
     def check(self) -> None:
-        """Every machine's invariants."""
+        """Assert the invariants of every state machine."""
         self.scheduler.check()
         self.actor_manager.check()
         self.actor_terminations.check()
@@ -592,7 +592,7 @@ class SimNode(Node):
         self.store.allocator.check()
 
     def state(self) -> str:
-        """Say what the scheduler has, when somebody waits too long."""
+        """Describe the scheduler's state, for the report of a hang."""
         scheduler = self.scheduler
         queues = list(scheduler.queues.all_ranges())
         workers = [
@@ -608,7 +608,7 @@ class SimNode(Node):
         )
 
     def leaks(self) -> list[str]:
-        """Say what is left where nothing should be: after the last reference is gone."""
+        """List the resources that remain after all references have been dropped."""
         left = []
         for identity, entry in self.objects.entries.items():
             holders = {self.world.name(holder): units for holder, units in entry.holders.items()}

@@ -1,9 +1,8 @@
-"""A simulated driver on one of several nodes: the random program of driver.py, and what is far.
+"""Extends the random program of driver.py with the features of a cluster.
 
-What    Also asks for places (SPREAD, labels, affinity, what only one node has), makes and finds
-        named actors, has actors keep references and takes them back, so that references go round
-        between nodes and jobs.
-Never   accepts an error that nothing in the run can have caused.
+The program also uses SPREAD, labels, node affinity, resources that only one node has, and placement
+groups. It stores references in actors and reads them back, so that references travel between nodes
+and jobs.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ KEEPERS_MAX = 3
 
 
 class NodesDriver(SimDriver):
-    """One driver process among others."""
+    """A driver process in a cluster."""
 
     world: NodesWorld
     last_wait_s = 0.1
@@ -47,12 +46,12 @@ class NodesDriver(SimDriver):
     ) -> None:
         self.members = members
         self.early = early
-        """Not all nodes are there: what is to run elsewhere may find nobody."""
+        """Whether the driver starts before all nodes have joined, so placement may fail."""
         super().__init__(world, identity, steps=steps, crashes=crashes, small_store=False)
         self.leaves = self.rng.random() < 0.5
         self.lingers = self.rng.random() < 0.25
         self.groups: dict[bytes, list[Held]] = {}
-        """Placement groups, and what is made in each."""
+        """The placement groups, each with the results of its tasks and calls."""
         self.lasting: list[SimHandle] = []
 
     def actions(self) -> list[tuple[int, Callable[[], Program]]]:
@@ -69,13 +68,13 @@ class NodesDriver(SimDriver):
         return super().bears(error) or (self.world.chaos and error.kind in away)
 
     def ends(self) -> Program:
-        """At the end, and where it has many, a group is removed; nobody waits in it for ever."""
+        """Remove all placement groups, so that no other program waits for their resources."""
         while self.groups:
             yield from self._end_group()
         self.lasting.clear()
 
     def on_lifeline(self, message: list[Any]) -> None:
-        """Lines for people."""
+        """Accept only log messages."""
         assert message[1] == messages.LOG, f"{self.name} was told {message}"
 
     def finished(self) -> None:
@@ -98,7 +97,7 @@ class NodesDriver(SimDriver):
             )
             wanted = want(script, [held.wanted for held in arguments])
             if self.early or (kind.startswith("on:") and self.world.chaos):
-                wanted = ANY  # The node may be dead by now, or not be there yet.
+                wanted = ANY  # The node may be dead, or may not have joined yet.
             self.held += [Held(ref, wanted) for ref in refs]
 
     def actor_options(self) -> dict[str, Any]:
@@ -113,7 +112,7 @@ class NodesDriver(SimDriver):
         return options
 
     def _keep(self) -> Program:
-        """Give an actor references to keep, and get those that it has kept."""
+        """Store references in an actor, and get back those that it stored before."""
         if not self.handles:
             yield from self._new_actor()
         handle, _fails = self.rng.choice(self.handles)
@@ -123,7 +122,7 @@ class NodesDriver(SimDriver):
         self.held.append(Held(ref, ANY))
 
     def _linger(self) -> Program:
-        """Have actors that may restart live through faults that last longer than leases do."""
+        """Keep calling restartable actors for long enough that faults outlast their leases."""
         if len(self.lasting) < LASTING_MAX:
             script = {**self._script(0), "out": "plain", "crash": 0}
             options = {**self.actor_options(), "restarts": -1, "isolation": "process"}
@@ -137,7 +136,7 @@ class NodesDriver(SimDriver):
     # -- placement groups ------------------------------------------------------------------------
 
     def _group(self) -> Program:
-        """Reserve berths, which nothing else needs, and have tasks and an actor in them."""
+        """Reserve "berth", which only groups use, and run tasks and an actor in the group."""
         rng = self.rng
         if len(self.groups) >= GROUPS_MAX:
             yield from self._end_group()

@@ -1,10 +1,9 @@
-"""One run of several nodes: a seed makes a cluster, its GCS, its programs and what befalls them.
+"""The multi-node simulation: a seed determines the cluster, the programs and the faults.
 
-What    simulate_nodes(seed) runs the real Node, Cluster, GCS replica and sessions of 2 to 5 nodes
-        on one virtual clock and raises SimulationFailedError with the story where an invariant
-        broke: a get that never ended or was wrong, an object that was freed while referenced, a
-        name with two holders, anything that is left behind by what has ended.
-Never   depends on anything but the seed and the code.
+simulate_nodes(seed) runs the real Node, Cluster, GCS and client sessions of 2 to 5 nodes on one
+virtual clock. It raises SimulationFailedError with a trace if a get hangs or returns a wrong value,
+a referenced object is freed, two actors share a name, or a resource leaks. A run depends only on
+the seed and the code.
 """
 
 from __future__ import annotations
@@ -39,11 +38,11 @@ HEIRS_SHARE = 0.2
 VOTERS_SHARE = 0.3
 VOTERS = 3
 CLEAN_S = 14.0
-"""What waits for a node that never comes is given up after 10 s; everything else is quicker."""
+"""The time allowed for cleanup. The longest timeout, for a node that never appears, is 10 s."""
 
 
 class NodesSimulation:
-    """Several nodes, the GCS, drivers and workers."""
+    """One run with several nodes, the GCS, drivers and workers."""
 
     def __init__(self, case: Case) -> None:
         self.case = case
@@ -59,7 +58,7 @@ class NodesSimulation:
         else:
             self.luck_of_journals = None
         self.has_voters = random.Random(f"voters {case.seed}").random() < VOTERS_SHARE
-        """Whether more nodes than the head have the tables."""
+        """Whether nodes other than the head are GCS voters."""
         self.head: SimMember
         world.begin_anew = self._begin_anew
         for _ in range((case.nodes or rng.choice((2, 3, 3, 3, 4, 5))) - 1):
@@ -68,7 +67,7 @@ class NodesSimulation:
     # -- nodes -----------------------------------------------------------------------------------
 
     def add_head(self, address: str | None) -> None:
-        """Start the head, and with it the GCS."""
+        """Start the head and its GCS."""
         self.head = self.add_member(address, is_head=True)
 
     def add_member(self, address: str | None, *, is_head: bool = False) -> SimMember:
@@ -176,7 +175,7 @@ class NodesSimulation:
     # -- the run ---------------------------------------------------------------------------------
 
     def run(self) -> None:
-        """Run to the end; raises AssertionError where something is wrong."""
+        """Run to the end. Raises AssertionError if an invariant is violated."""
         world = self.world
         self.add_head(None)
         early = world.rng.random() < 0.2
@@ -202,7 +201,7 @@ class NodesSimulation:
         )
 
     def _settle(self) -> None:
-        """Everybody has dropped everything: nothing may be left when the last words have come."""
+        """Deliver the remaining messages, and assert that nothing has leaked."""
         world = self.world
         until = world.now + CLEAN_S
         pause_s = 0.5
@@ -214,7 +213,7 @@ class NodesSimulation:
             gc.collect()
             for process in list(world.processes.values()):
                 if not process.dead:
-                    process.read_all()  # What it is told that nobody waits for.
+                    process.read_all()  # Apply the messages that the program does not wait for.
                 process.give_back()
             left = self._left()
         assert not left, "left behind:\n" + "\n".join(left)
@@ -250,11 +249,11 @@ _OF_THE_LOST = (
     "GCS_REQUEST before LINK_HELLO",
     "GCS_REPLY to a node that knows of no GCS",
 )
-"""What a node that was lost says until it hears of that is refused."""
+"""The expected rejections: a lost node keeps sending until it learns that it is lost."""
 
 
 class _Story:
-    """What the nodes print goes into the story."""
+    """A stdout that appends the nodes' output to the trace."""
 
     def __init__(self, world: NodesWorld) -> None:
         self.world = world
@@ -272,11 +271,11 @@ class _Story:
 
 
 def simulate_nodes(seed: int, nodes: int = 0) -> NodesSimulation:
-    """Run one seed; raises SimulationFailedError with a transcript of the smallest part that fails.
+    """Run one seed. On failure, shrink it and raise SimulationFailedError with the trace.
 
     Args:
-        seed: of everything.
-        nodes: how many there are at first; 0: as many as the seed says.
+        seed: determines the whole run.
+        nodes: the initial number of nodes; 0 lets the seed choose.
     """
     case = Case(seed, nodes)
     simulation, error = run_case(case)
@@ -293,9 +292,9 @@ def simulate_nodes(seed: int, nodes: int = 0) -> NodesSimulation:
 
 
 def run_case(case: Case) -> tuple[NodesSimulation, Exception | None]:
-    """Run one case; returns it, and what went wrong."""
+    """Run one case, and return the simulation and its error, if any."""
     enabled = gc.isenabled()
-    gc.disable()  # The collector's moment must not be part of the story.
+    gc.disable()  # The collector's timing would make the run nondeterministic.
     failure: Exception | None = None
     try:
         simulation = NodesSimulation(case)

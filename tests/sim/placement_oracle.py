@@ -1,9 +1,8 @@
-"""What runs where, as the workers see it: the other side of what the schedulers promise.
+"""The oracle for scheduling guarantees, based on what the workers actually run.
 
-What    Witness is told when a task or an actor begins and ends in a worker, and asserts what its
-        user was promised: no node runs more than it has, what is not to be retried runs once, where
-        it must, and of an actor there is one copy that moves, and of a name one actor.
-Never   looks into the books of the nodes: it is what they are compared with.
+Workers report the start and end of each task and actor. The oracle asserts that no node exceeds its
+resources, that a task without retries runs at most once, that hard placement constraints hold, that
+only one incarnation of an actor runs at a time, and that each name has one actor.
 """
 
 from __future__ import annotations
@@ -20,28 +19,28 @@ if TYPE_CHECKING:
 
 
 _GOES_ON = ("shared", "service")
-"""Where an actor lives whose process does not end with it."""
+"""The isolation modes in which the process outlives its actor."""
 HEARD_S = 0.5
-"""In this time a node has certainly heard that a worker of its has waited, or waits no more."""
+"""An upper bound on the time for a node to learn that a worker has blocked or unblocked."""
 
 
 class Witness:
-    """All that runs, and what of it was promised."""
+    """Tracks the running tasks and actors, and asserts their guarantees."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self._tasks: dict[SimWorker, dict[str, int]] = {}
-        """What the task of each worker holds."""
+        """The resources that each worker's current task holds."""
         self._lent: set[SimWorker] = set()
-        """Stragglers, which do not use their CPU."""
+        """The workers whose task is a straggler that has released its CPU."""
         self._waited_at: dict[SimWorker, float] = {}
         self._begun: dict[tuple[bytes, int], list[SimWorker]] = {}
-        """By task: the workers that have run it for who submitted it."""
+        """By task, the workers that have run it, not counting reconstruction."""
         self._superseded: set[tuple[SimWorker, bytes, int]] = set()
         self._details: dict[bytes, dict[str, Any]] = {}
         self._killed: set[bytes] = set()
         self._copies: dict[bytes, dict[SimWorker, int]] = {}
-        """By actor: the workers that have an instance, and its incarnation."""
+        """By actor, the workers that have an instance, with its incarnation."""
         self._hosts: dict[bytes, set[bytes]] = {}
 
     # -- tasks -----------------------------------------------------------------------------------
@@ -49,7 +48,7 @@ class Witness:
     def task_begins(
         self, worker: SimWorker, kind: str, client: bytes, number: int, *, was_lost: bool
     ) -> None:
-        """A worker has begun a task; was_lost: it has run before, and its object is gone."""
+        """Check a task that starts. `was_lost` marks a rerun that reconstructs a lost object."""
         resources, _returns, retries, where = kind_of(kind)
         if not was_lost:
             before = self._begun.setdefault((client, number), [])
@@ -64,34 +63,33 @@ class Witness:
         self._tasks[worker] = dict(resources)
         is_over = (worker, client, number) in self._superseded
         if is_over or (kind == PURE and not worker.uses_cpu):
-            self._tasks[worker].pop("CPU")  # As soon as it is a straggler the node lends it.
+            self._tasks[worker].pop("CPU")  # The node releases the CPU of an idle straggler.
             self._lent.add(worker)
         self._check_load(worker.node)
 
     def _is_lost(self, worker: SimWorker, client: bytes) -> bool:
-        """Whether what a worker has run for a client may not have come there."""
+        """Return whether a fault may have lost a worker's result on its way to the client."""
         losses = self.world.losses
         exposed = () if losses is None else losses.exposed
         return worker.dead or worker.node in exposed or node_of(client) in exposed
 
     def task_blocked(self, worker: SimWorker) -> None:
-        """A task waits: its CPU is somebody else's."""
+        """Record that a task has blocked and released its CPU."""
         self._waited_at[worker] = self.world.now
         self._tasks.get(worker, {}).pop("CPU", None)
 
     def task_superseded(self, worker: SimWorker, client: bytes, number: int) -> None:
-        """A task has ended elsewhere: if it does not stop here, or begins late, others go on."""
+        """Record that another attempt has won, so this one no longer counts against the CPUs."""
         self._superseded.add((worker, client, number))
         if worker.current == (client, number):
             self._tasks.get(worker, {}).pop("CPU", None)
             self._lent.add(worker)
 
     def task_ended(self, worker: SimWorker) -> None:
-        """A task has ended."""
         self._tasks.pop(worker, None)
         if worker in self._lent:
             self._lent.discard(worker)
-            self._waited_at[worker] = self.world.now  # It goes on before its node hears of that.
+            self._waited_at[worker] = self.world.now  # It continues before its node is notified.
 
     def _check_place(self, worker: SimWorker, where: list[Any] | None, what: str) -> None:
         if where is None:
@@ -116,8 +114,8 @@ class Witness:
                     _add(held, self._details[actor]["resources"])
         accounts = self.world.nodes[node].resources
         total = dict(accounts.total)
-        # Who has waited goes on at once, and its worker with it: what that takes is owed. So is
-        # what the makers of lost objects have beside those who wait for these.
+        # An unblocked task resumes at once, so the node may be oversubscribed for a while. The same
+        # holds for reconstruction tasks that run beside the tasks waiting for them.
         _add(total, accounts._debt)
         for name, amount in held.items():
             assert amount <= total.get(name, 0), (
@@ -127,18 +125,16 @@ class Witness:
     # -- actors ----------------------------------------------------------------------------------
 
     def actor_created(self, actor: bytes, details: dict[str, Any]) -> None:
-        """Somebody has made an actor."""
         self._details[actor] = details
 
     def actor_killed(self, actor: bytes) -> None:
-        """Somebody wants an actor to end."""
         self._killed.add(actor)
 
     def actor_found(self, actor: bytes) -> None:
-        """A process has a handle that it has got by the actor's name."""
+        """Assert that a lookup by name has not returned an actor that was already released."""
         home = self.world.nodes[node_of(actor)]
         found, dead = home.actor_manager.actors.get(actor), home.actor_manager.dead.get(actor)
-        # A node that is cut off is not counted among the holders.
+        # A partitioned node's handles do not count as references.
         if not self._may_be_cut_off():
             is_over = dead is not None and dead.cause == UNREFERENCED
             assert not is_over, f"{self.world.name(actor)} was found, and has ended"
@@ -146,7 +142,7 @@ class Witness:
             assert not ends, f"{self.world.name(actor)} was found, and is about to end"
 
     def name_is_free(self, actor: bytes) -> None:
-        """kill() has returned."""
+        """Assert that the actor's name is free, after kill() has returned."""
         if self._may_be_cut_off():
             return
         catalogs: list[Any] = [node.local_tables for node in self.world.nodes.values()]
@@ -161,7 +157,7 @@ class Witness:
         return losses is not None and bool(losses.exposed)
 
     def actor_begins(self, worker: SimWorker, actor: bytes, incarnation: int) -> None:
-        """A worker is about to run the constructor of an actor."""
+        """Check an actor whose constructor is about to run."""
         details = self._details[actor]
         self._check_place(worker, details.get("where"), self.world.name(actor))
         self._copies.setdefault(actor, {})[worker] = incarnation
@@ -171,13 +167,13 @@ class Witness:
         self._check_load(worker.node)
 
     def hosts_of(self, actor: bytes) -> set[bytes]:
-        """Return the nodes that an actor has lived on."""
+        """Return the nodes on which an actor has run."""
         return self._hosts.get(actor, set())
 
     def actor_moves(self, worker: SimWorker, actor: bytes) -> None:
-        """User code of an actor runs: nowhere else may it."""
+        """Assert that no other worker can run this actor's code now."""
         if actor in self._killed and self._details[actor]["isolation"] in _GOES_ON:
-            return  # Its place has others: what runs of it there runs to its end.
+            return  # The process is not killed, so a running call finishes.
         for other in self._copies.get(actor, {}):
             assert other is worker or other.dead or other.stopped, (
                 f"{self.world.name(actor)} runs in {worker.name} and in {other.name}"
@@ -195,13 +191,11 @@ class Witness:
             )
 
     def actor_ended(self, worker: SimWorker, actor: bytes) -> None:
-        """A worker has given an actor up."""
         self._copies.get(actor, {}).pop(worker, None)
 
     # -- deaths ----------------------------------------------------------------------------------
 
     def worker_died(self, worker: SimWorker) -> None:
-        """Nothing runs there any more."""
         self._tasks.pop(worker, None)
         for copies in self._copies.values():
             copies.pop(worker, None)

@@ -1,9 +1,9 @@
-"""A simulated process: the real Session behind the rules of a client, without threads.
+"""A simulated process: the real Session with a model of the client's I/O layer.
 
-What    SimProcess reads its inbox only when the real one would (somebody waits, or the session
-        needs service), answers its lifeline at any time, flushes calls before messages, and
-        reconciles after the grace time. Its main program is a generator that yields waits.
-Never   opens a socket or starts a thread.
+SimProcess reads its inbox only when a real client would, which is while the program waits or the
+session needs service. It handles its control channel at any time, flushes RPCs before direct
+messages, and reconciles after the grace period. There are no threads: the main program is a
+generator that yields Wait objects.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ STORED_BYTES = 4096
 
 
 class SimError(Exception):
-    """What get() raises in the simulation; ``kind`` names the error, ``lost`` what is gone."""
+    """An error from a simulated get(). ``kind`` names it, and ``lost`` is the lost object."""
 
     def __init__(self, kind: str, lost: bytes = b"") -> None:
         super().__init__(kind)
@@ -50,11 +50,11 @@ class SimError(Exception):
 
 
 class ProcessExitError(BaseException):
-    """Ends the program of a process that crashes itself: no handler of user code sees it."""
+    """Unwinds the program of a process that crashes itself. User code cannot catch it."""
 
 
 class Wait:
-    """What a program yields: go on when the condition holds, or the time is over."""
+    """Suspends a program until a condition holds or a timeout expires."""
 
     __slots__ = ("reads", "ready", "seconds")
 
@@ -67,7 +67,7 @@ class Wait:
 
 
 class SimRef:
-    """An ObjectRef."""
+    """A simulated ObjectRef."""
 
     __slots__ = ("__weakref__", "key", "process")
 
@@ -84,7 +84,7 @@ class SimRef:
 
 
 class SimProcess:
-    """A driver or worker."""
+    """The base of simulated drivers and workers."""
 
     role = "driver"
     uses_cpu = True
@@ -110,9 +110,9 @@ class SimProcess:
         self.inbox: deque[Envelope] = deque()
         self.dead = False
         self.begun: StartedCalls = {}
-        """What a worker notes of calls, for its node to find when it is dead."""
+        """The calls that this worker has started, which its node reads after its death."""
         self.stopped = False
-        """By SIGSTOP: nothing of it moves, and what comes waits."""
+        """Whether the process is paused by SIGSTOP. Its events are deferred until SIGCONT."""
         self._held: deque[Callable[[], None]] = deque()
         self.done = False
         self.in_user_code = False
@@ -139,13 +139,13 @@ class SimProcess:
         self.lifeline.write(hello)
 
     def program(self) -> Program:
-        """What the main thread does."""
+        """Return the generator that models the main thread."""
         raise AssertionError("a process without a program")
 
-    # -- the shell: sending -----------------------------------------------------------------------
+    # -- I/O layer: sending ----------------------------------------------------------------------
 
     def flush(self) -> None:
-        """Send all that has gathered: connections, calls, then messages."""
+        """Send all buffered output: connections first, then RPCs, then direct messages."""
         if self.dead:
             return
         if self.before_flush is not None:
@@ -155,7 +155,7 @@ class SimProcess:
         session = self.session
         session.flush()
         outbox = session.outbox
-        # The session looks at these very lists.
+        # Empty the lists in place, because the session holds references to them.
         calls = _taken(outbox.calls)
         connections = _taken(outbox.connections)
         queued = _taken(outbox.messages)
@@ -172,7 +172,7 @@ class SimProcess:
         self._after()
 
     def send_forwarded(self) -> None:
-        """Give the node what is for processes of others."""
+        """Pass the messages for remote processes to the node."""
         for packed in _taken(self.forwarded):
             self.calls.write(packed)
 
@@ -182,7 +182,7 @@ class SimProcess:
             self.forwarded.append(frames.pack(messages.FORWARD, envelope))
 
     def submitted(self) -> None:
-        """Send now, or let it wait a moment for company."""
+        """Flush now or after the flush delay, at random."""
         if self.session.outbox.messages or self.world.rng.random() < 0.4:
             self.flush()
         elif not self._armed:
@@ -194,13 +194,13 @@ class SimProcess:
         self.flush()
 
     def call(self, kind: int, *fields: Any) -> None:
-        """A one-way call to the node."""
+        """Send a one-way RPC to the node."""
         if not self.dead:
             self.session.outbox.call(kind, *fields)
             self.flush()
 
     def request(self, kind: int, *fields: Any) -> Program:
-        """A call that is answered; raises SimError with the answer's error."""
+        """Send an RPC and wait for its reply. Raises SimError if the reply is an error."""
         self.flush()
         self.calls.write(frames.pack(kind, *fields))
         yield Wait(lambda: bool(self._answers), None, reads=False)
@@ -209,10 +209,10 @@ class SimProcess:
             raise SimError(type(decode_exception(error)).__name__)
         return value
 
-    # -- the shell: reading -----------------------------------------------------------------------
+    # -- I/O layer: receiving --------------------------------------------------------------------
 
     def mail_arrived(self, envelope: Envelope) -> None:
-        """The inbox has one more message."""
+        """Queue a message in the inbox."""
         self.inbox.append(envelope)
         if not self.stopped:
             self._after()
@@ -222,14 +222,14 @@ class SimProcess:
         return not self.dead and (waits or any(self.session.needs_reader))
 
     def _after(self) -> None:
-        """Something changed: read on, wake the program, arm what the background thread arms."""
+        """After a state change, schedule reads, resume the program and arm the timers."""
         if self.dead:
             return
         if self.inbox and not self._reading and self._reads():
             self._reading = True
             self._later(self.world.rng.expovariate(1 / 0.00005), self._read)
         elif self.inbox and not self._looking and self.session.expects_results:
-            # Nobody waits for what comes; in the end the background thread takes it in.
+            # The program is not waiting, so the I/O thread reads the message later.
             self._looking = True
             self._later(DRAIN_INTERVAL_S, self._look)
         wait = self._waiting
@@ -255,13 +255,13 @@ class SimProcess:
         self._after()
 
     def read_all(self) -> None:
-        """Bring what lies unread in the inbox in, unless the main thread is there."""
+        """Apply all messages in the inbox, unless the main thread is reading it."""
         if self._waiting is None or not self._waiting.reads:
             while self.inbox:
                 self.apply(self.inbox.popleft())
 
     def apply(self, envelope: Envelope) -> None:
-        """One message."""
+        """Handle one message."""
         message = frames.unpack(envelope.header)
         if self.worker_message(envelope.sender, message, list(envelope.payloads)):
             return
@@ -288,7 +288,7 @@ class SimProcess:
             seen["batch waited for a grant"] += len(tasks.leases.waiting)
 
     def worker_message(self, _sender: bytes, _message: list[Any], _payloads: list[bytes]) -> bool:
-        """Handle what only a worker gets; False: it is for the session."""
+        """Handle a message for a worker. Return False to pass it to the session."""
         return False
 
     def _reconcile(self) -> None:
@@ -297,7 +297,7 @@ class SimProcess:
         self.flush()
 
     def _due(self, after_s: float, act: Callable[[], object], *, wanted: bool) -> None:
-        """Have something done in time, unless that is coming already."""
+        """Arm a timer, unless it is already armed."""
         if wanted and after_s not in self._coming:
             self._coming.add(after_s)
             self._later(after_s, lambda: self._now(after_s, act))
@@ -307,7 +307,7 @@ class SimProcess:
         act()
         self.flush()
 
-    # -- the shell: the lifeline ------------------------------------------------------------------
+    # -- I/O layer: the control channel ----------------------------------------------------------
 
     def _lifeline_arrived(self, packed: bytes) -> None:
         self._act(lambda: self._told(packed))
@@ -337,7 +337,7 @@ class SimProcess:
         self._after()
 
     def on_lifeline(self, message: list[Any]) -> None:
-        """Handle what the node tells a worker."""
+        """Handle a control message that only subclasses expect."""
         raise AssertionError(f"{self.name} was told {message}")
 
     def _welcome(self) -> None:
@@ -352,7 +352,7 @@ class SimProcess:
             self._after()
 
     def give_back(self) -> None:
-        """StoreClient.release_memory()."""
+        """Mirror Objects.give_back()."""
         self.references.collect()
         cached, self._cache = self._cache, []
         if cached:
@@ -374,7 +374,7 @@ class SimProcess:
             action()
 
     def go_on(self) -> None:
-        """SIGCONT."""
+        """Resume the process, as with SIGCONT."""
         self.stopped = False
         while self._held and not self.stopped:
             self._act(self._held.popleft())
@@ -404,7 +404,7 @@ class SimProcess:
             self.done = True
             return
         self._waiting = wait
-        # A request to the node is never left half done.
+        # An interrupt must not abandon an RPC in progress.
         self._interruptible = wait.reads or wait.ready is None
         self._turn += 1
         mine = self._turn
@@ -414,16 +414,16 @@ class SimProcess:
         self._after()
 
     def interrupt(self, kind: str) -> None:
-        """Raise in the program's user code at its next wait."""
+        """Raise an error in the program's user code at its next wait."""
         self._interrupt = kind
         if self._waiting is not None and self._waiting.reads is True:
             self._resume_soon()
 
     def finished(self) -> None:
-        """The program has ended."""
+        """Hook that runs when the program has returned."""
 
     def crash(self, reason: str) -> None:
-        """SIGKILL."""
+        """Kill the process, as with SIGKILL."""
         if self.dead:
             return
         self.world.tell(f"{self.name} CRASHES: {reason}")
@@ -438,7 +438,7 @@ class SimProcess:
         self.main.close()
 
     def leave(self) -> None:
-        """End in order: what was sent arrives."""
+        """Exit cleanly, so that all sent messages arrive."""
         if self.dead:
             return
         self.world.tell(f"{self.name} leaves")
@@ -453,7 +453,7 @@ class SimProcess:
         self.main.close()
 
     def check(self) -> None:
-        """The invariants of this process's machines."""
+        """Assert the session's invariants."""
         self.session.check()
 
     # -- values -----------------------------------------------------------------------------------
@@ -477,7 +477,7 @@ class SimProcess:
         )
 
     def write(self, data: bytes) -> Program:
-        """Write a value into an extent; returns its offset."""
+        """Write a value into an extent, and return its offset."""
         self.references.collect()
         if self._cache:
             offset = self._cache.pop()
@@ -493,7 +493,7 @@ class SimProcess:
         return offset
 
     def put(self, value: dict[str, Any], refs: list[SimRef], *, stored: bool) -> Program:
-        """A new private object that holds references; returns its ref."""
+        """Create a private object that contains references, and return its reference."""
         for ref in refs:
             self.references.share(ref.key)
         data = pack(
@@ -515,12 +515,12 @@ class SimProcess:
         return SimRef(self, number)
 
     def ready(self, key: Key) -> bool:
-        """Whether an outcome is here."""
+        """Return whether the result is available locally."""
         found = self.results.get(key)
         return found is not None and found[0] != outcome.REMOTE
 
     def wait_until(self, ready: Callable[[], bool], timeout_s: float | None = None) -> Program:
-        """Wait as Client.wait_until() does: a worker reports that it is blocked."""
+        """Mirror Client.wait_until(), in which a worker reports that it is blocked."""
         if ready():
             return True
         self.flush()
@@ -539,10 +539,10 @@ class SimProcess:
         return ready()
 
     def blocked(self) -> None:
-        """The node has been told that the program waits."""
+        """Hook that runs after the process has reported that it is blocked."""
 
     def locate(self, keys: Iterable[Key], purpose: Purpose) -> None:
-        """Ask for what only the node knows."""
+        """Request the locations of unavailable objects from the node."""
         for key in keys:
             if not self.ready(key):
                 self.references.locate(key, purpose)
@@ -550,7 +550,7 @@ class SimProcess:
     def await_keys(
         self, keys: list[Key], timeout_s: float | None = None, purpose: Purpose = Purpose.GET
     ) -> Program:
-        """Wait until every key has an outcome; raises SimError("timeout")."""
+        """Wait until every key has a result. Raises SimError("timeout") on timeout."""
         self.locate(keys, purpose)
         position = 0
 
@@ -574,12 +574,12 @@ class SimProcess:
     def get(self, ref: SimRef, timeout_s: float | None = None) -> Program:
         """Return the value of a ref (a dict), or raise SimError."""
         while not self.ready(ref.key):
-            # The node may ask for the extent back between the word that it is here and a look.
+            # The node may revoke the pin between the notification and the read.
             yield from self.await_keys([ref.key], timeout_s)
         return self.value(ref.id, ref.key, self.results[ref.key])
 
     def value(self, identity: ObjectId, key: Key, found: bytes) -> Any:
-        """Decode an outcome; references inside it become SimRefs."""
+        """Decode a result, and turn its nested references into SimRefs."""
         if found[0] == outcome.ERROR:
             raise self.error(identity, found)
         if found[0] == outcome.WITH_REFS:
@@ -590,7 +590,7 @@ class SimProcess:
         return self.decode(unpack(found))
 
     def error(self, identity: ObjectId, found: bytes) -> SimError:
-        """Return what reading an object that is an error raises."""
+        """Convert an error result to a SimError, and check any object loss with the oracle."""
         kind = error_kind(found)
         if found[1:5] == b"sim:":
             return SimError(kind, found[5:].partition(b"@")[2])
@@ -606,11 +606,11 @@ class SimProcess:
         return SimError(kind, identity)
 
     def is_awaited(self) -> bool:
-        """Whether somebody waits for what runs here: false for a second execution, perhaps."""
+        """Return whether a caller still awaits the running task, which may be a duplicate."""
         return True
 
     def _read_extent(self, identity: ObjectId, key: Key, found: bytes) -> Any:
-        """Look at an extent now, and once more when the array over it goes."""
+        """Read an extent, and assert that it stays unchanged until its view is closed."""
         offset, _nbytes = outcome.stored_location(found)
         memory = self.own_node.memory
         name = self.world.name(identity)
@@ -630,7 +630,7 @@ class SimProcess:
         return value
 
     def decode(self, value: Any) -> Any:
-        """Make references of the ids inside a value."""
+        """Replace the object ids in a value with references."""
         if isinstance(value, dict) and value.get("refs"):
             restored = []
             for identity, want in value["refs"]:
@@ -641,11 +641,11 @@ class SimProcess:
         return value
 
     def object_id(self, number: int) -> ObjectId:
-        """The id of one of this process's numbers."""
+        """Return the id of this process's object with the given index."""
         return object_id(self.identity, number)
 
     def held_for(self) -> str:
-        """Say what the program waits for, when it waits too long."""
+        """Describe what the program is waiting for, for the report of a hang."""
         pending = [
             f"{batch.first}: {batch.done!r}" for batch in self.session.tasks.batches.values()
         ]
@@ -660,7 +660,7 @@ class SimProcess:
         )
 
     def leaks(self) -> list[str]:
-        """Say what is left when the program has dropped everything."""
+        """List the state that remains after the program has dropped all references."""
         session, references = self.session, self.references
         tables = {
             "results": self.results,
@@ -694,7 +694,7 @@ class SimProcess:
 
 
 def _taken(rows: list[Any]) -> list[Any]:
-    """Empty a list; returns what was in it."""
+    """Empty a list in place, and return its former contents."""
     found = list(rows)
     rows.clear()
     return found

@@ -1,8 +1,7 @@
-"""Keys that all nodes of a simulation write, read, swap and delete, and whether it had an order.
+"""A register workload for the Raft simulation, checked for linearizability.
 
-What    Registers has a node make a call on one of a few keys, and writes down what it is told, for
-        the judge of tests/history.py.
-Never   takes an error for an answer: such a call may have happened, or happen still.
+All nodes put, get, swap and delete a few shared keys, and tests/history.py checks the recorded
+history. A failed operation is indeterminate: it may have taken effect, or may do so later.
 """
 
 from __future__ import annotations
@@ -26,22 +25,22 @@ class _Clock(Protocol):
 
 
 class Registers:
-    """See the module's docstring.
+    """Issues random operations, and records their history.
 
     Args:
-        clock: of the simulation.
-        luck: decides what is called.
+        clock: the simulation's clock.
+        luck: the RNG that picks the operations.
     """
 
     def __init__(self, clock: _Clock, luck: random.Random) -> None:
         self._clock, self._luck = clock, luck
         self._numbers = count()
         self._last: dict[bytes, bytes] = {}
-        """The value that somebody has been told last: a swap may find it still."""
+        """The last value read from each key, so that a swap has a chance to succeed."""
         self.history: list[Operation] = []
 
     def ask(self, client: str, session: GcsSession, *, reads_only: bool = False) -> None:
-        """Have a node make one call."""
+        """Issue one random operation through a node's session."""
         luck = self._luck
         key, name = luck.choice(KEYS), "get" if reads_only else luck.choice(CALLS)
         value = b"%d" % next(self._numbers)
@@ -69,7 +68,7 @@ class Registers:
         session.request(command, done)
 
     def check(self) -> None:
-        """Raise AssertionError where no order explains what was told."""
+        """Assert that the history is linearizable."""
         fault = fault_in(self.history)
         assert not fault, fault
 

@@ -1,9 +1,8 @@
-"""What callers were told by actors with journals, held against what these actors are.
+"""The oracle for journaled actors: compares the callers' replies with the recovered state.
 
-What    Callers number their calls, and an actor answers where the row of a call lies. Whenever a
-        life begins, each reply that somebody has got must be where its row lies, and the rows of
-        each caller are its calls, once and in order.
-Never   looks into a journal, or into the books of a node.
+Callers number their calls. Each call appends a row and returns its position. When an incarnation
+starts, every reply that a caller has received must match the position of its row, and each caller's
+rows must appear exactly once and in order. The oracle reads neither journals nor node state.
 """
 
 from __future__ import annotations
@@ -14,23 +13,23 @@ if TYPE_CHECKING:
     from tests.sim.world import World
 
 Row = tuple[str, int]
-"""Caller, and the number of its call."""
+"""A caller and the sequence number of its call."""
 
 
 class Ledger:
-    """All rows of a run."""
+    """The replies of all journaled actors in one run."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.replies: dict[bytes, dict[Row, int]] = {}
-        """By actor, what callers have got."""
+        """By actor, the position that callers have received for each row."""
         self.lives = 0
-        """That have begun with rows of a life before."""
+        """The number of incarnations that started with recovered rows."""
         self.over: set[bytes] = set()
-        """Actors whose driver is dead: a life that begins all the same is killed at once."""
+        """The actors whose driver is dead. A late incarnation of one is killed at once."""
 
     def replied(self, actor: bytes, row: Row, position: int) -> None:
-        """A caller has its reply."""
+        """Record a reply, and assert that it agrees with the earlier ones."""
         replies = self.replies.setdefault(actor, {})
         known = replies.setdefault(row, position)
         name = self.world.name(actor)
@@ -40,7 +39,7 @@ class Ledger:
         assert not others, f"{name} says {position} of {row}, and of {others}"
 
     def begins(self, actor: bytes, rows: list[Row]) -> None:
-        """A life of an actor is as the one before it was."""
+        """Assert that a new incarnation has recovered every acknowledged row."""
         if actor in self.over:
             return
         name = self.world.name(actor)
@@ -53,7 +52,7 @@ class Ledger:
         self.check(actor, rows)
 
     def check(self, actor: bytes, rows: list[Row]) -> None:
-        """Each caller's calls are there once, and in order."""
+        """Assert that each caller's calls appear exactly once and in order."""
         last: dict[str, int] = {}
         for who, number in rows:
             follows = number == last.get(who, 0) + 1
@@ -64,6 +63,6 @@ class Ledger:
             last[who] = number
 
     def _may_run_again(self, row: Row) -> bool:
-        """Where a link has ended a task may run when the actors have forgotten its calls."""
+        """Return whether a fault may have rerun the task after its idempotency keys expired."""
         losses = self.world.losses
         return row[0].startswith("task") and losses is not None and bool(losses.exposed)

@@ -1,7 +1,7 @@
-"""What simulated user code can do: the rules of zray/client/core_worker.py without pickles.
+"""The API of simulated programs: tasks, maps, generators, actors and cancellation.
 
-What    Submitting tasks and maps, creating and calling actors, generators, cancelling.
-Never   decides anything the session should decide.
+It mirrors zray/client/core_worker.py without pickling, and leaves all decisions to the real
+Session.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ MAP_CHUNK = 8
 
 
 class SimHandle:
-    """An actor's handle."""
+    """A simulated actor handle."""
 
     def __init__(self, ref: SimRef, route: ActorRoute) -> None:
         self.ref = ref
@@ -44,7 +44,7 @@ class SimHandle:
 
 
 class SimMap:
-    """A RefSequence."""
+    """A simulated RefSequence."""
 
     def __init__(self, process: SimRuntime, batches: list[TaskBatch], count: int) -> None:
         self.process = process
@@ -53,7 +53,7 @@ class SimMap:
         self.made: dict[int, SimRef] = {}
 
     def ref(self, index: int) -> SimRef:
-        """The ref of one item."""
+        """Return the reference to one item."""
         if index not in self.made:
             batch = self.batches[index // MAP_CHUNK]
             number = self.process.session.tasks.materialize_item(batch, index % MAP_CHUNK)
@@ -67,7 +67,7 @@ class SimMap:
 
 
 class SimStream:
-    """An ObjectRefGenerator."""
+    """A simulated ObjectRefGenerator."""
 
     def __init__(self, process: SimRuntime, number: int, stream: Stream) -> None:
         self.process = process
@@ -80,7 +80,7 @@ class SimStream:
 
 
 class SimRuntime(SimProcess):
-    """A process with the API."""
+    """A simulated process with the user-facing API."""
 
     def __init__(self, world: Any, identity: bytes) -> None:
         self._classes: dict[str, TaskClass] = {}
@@ -88,7 +88,7 @@ class SimRuntime(SimProcess):
         super().__init__(world, identity)
 
     def crash_from_within(self, reason: str) -> None:
-        """User code ends the process: nothing after this runs."""
+        """Crash the process from user code. This call does not return."""
         self.world.after(0.0, "crash", lambda: self.crash(reason))
         raise ProcessExitError
 
@@ -131,7 +131,7 @@ class SimRuntime(SimProcess):
     # -- tasks ---------------------------------------------------------------------------------
 
     def task_class(self, kind: str) -> TaskClass:
-        """Declare a kind of task once."""
+        """Return the task class of a kind, and declare it on first use."""
         found = self._classes.get(kind)
         if found is None:
             resources, returns, retries, where = kind_of(kind)
@@ -141,7 +141,7 @@ class SimRuntime(SimProcess):
         return found
 
     def code(self, name: str) -> bytes:
-        """Put the code of a function where workers find it, once; returns its hash."""
+        """Export a function's code on first use, and return its hash."""
         function = code_hash(name.encode())
         if function not in self._exported:
             self._exported.add(function)
@@ -156,7 +156,7 @@ class SimRuntime(SimProcess):
         *,
         large: bool = False,
     ) -> Program:
-        """Submit a task; returns its refs."""
+        """Submit a task, and return its references."""
         task_class = self.task_class(kind)
         number = yield from self._submit(task_class, script, arguments or [], large=large)
         self.submitted()
@@ -216,7 +216,7 @@ class SimRuntime(SimProcess):
         return SimMap(self, batches, len(scripts))
 
     def get_map(self, refs: SimMap) -> Program:
-        """The values of a whole map: each a dict, or the number of an object of its own."""
+        """Wait for a map. Return each item's value, or its index if it is a separate object."""
         values: list[Any] = []
         for batch in refs.batches:
             yield from self.wait_until(partial(_is_over, batch))
@@ -230,7 +230,7 @@ class SimRuntime(SimProcess):
         return values
 
     def next_item(self, items: SimStream) -> Program:
-        """The next ref of a generator, None at its end."""
+        """Return a generator's next reference, or None at its end."""
         stream, completion = items.stream, items.completion
         while True:
             yield from self.wait_until(
@@ -247,7 +247,7 @@ class SimRuntime(SimProcess):
             yield from self.wait_until(lambda: stream.arrived > stream.consumed)
 
     def cancel(self, ref: SimRef, *, force: bool) -> None:
-        """TaskClient.cancel()."""
+        """Mirror TaskClient.cancel()."""
         number = ref.key
         if not isinstance(number, int) or self.ready(number):
             return
@@ -270,7 +270,7 @@ class SimRuntime(SimProcess):
     def create_actor(
         self, script: dict[str, Any], arguments: list[SimRef], options: dict[str, Any]
     ) -> Program:
-        """ActorClient.create()."""
+        """Mirror ActorClient.create()."""
         record, slots, keep = yield from self._arguments(script, arguments)
         details = {
             "class": "A",
@@ -310,7 +310,7 @@ class SimRuntime(SimProcess):
         return SimHandle(ref, route)
 
     def _create_named(self, route: ActorRoute, number: int, creation: tuple[Any, ...]) -> Program:
-        """ActorClient._create_named()."""
+        """Mirror ActorClient._create_named()."""
         try:
             yield from self.request(*creation)
         except SimError:
@@ -319,15 +319,15 @@ class SimRuntime(SimProcess):
             raise
 
     def named(self, name: str) -> Program:
-        """The handle of a living actor of this name, None where there is none."""
+        """Return a handle to the live actor with this name, or None."""
         number = self.session.tasks.take_numbers()
         self.references.actor_created(number)
-        answer = SimRef(self, number)  # ActorClient.reply_holder().
+        answer = SimRef(self, number)  # As in ActorClient.reply_holder().
         found = yield from self.request(messages.NAMED_ACTOR, name, "", answer.id)
         return None if found is None else self.handle(found[0])
 
     def kill_actor(self, actor: bytes, *, no_restart: bool) -> Program:
-        """ActorClient.kill()."""
+        """Mirror ActorClient.kill()."""
         calls = self.session.actors
         lives = yield from self.request(messages.KILL_ACTOR, actor, no_restart)
         if no_restart:
@@ -339,7 +339,7 @@ class SimRuntime(SimProcess):
         self._after()
 
     def handle(self, actor: bytes) -> SimHandle:
-        """A handle that arrived pickled."""
+        """Create a handle, as unpickling one does."""
         route = self.session.actors.route(actor, -1)
         if not route.watched:
             route.watched = True
@@ -357,7 +357,7 @@ class SimRuntime(SimProcess):
         retries: int = 0,
         returns: int = 1,
     ) -> Program:
-        """ActorClient.call()."""
+        """Mirror ActorClient.call()."""
         record, slots, keep = yield from self._arguments(script, arguments)
         session, route = self.session, handle.route
         number = session.tasks.take_numbers()
@@ -371,7 +371,7 @@ class SimRuntime(SimProcess):
         return [SimRef(self, return_number(number, index)) for index in range(returns)]
 
     def add_rows(self, _handle: SimHandle, _script: dict[str, Any]) -> Program:
-        """Add the rows of the script that runs to an actor with a journal."""
+        """Append the current script's rows to a journaled actor."""
         raise AssertionError("only tasks do")
 
     def sleep(self, seconds: float) -> Program:

@@ -1,9 +1,8 @@
-"""What simulated tasks and actor methods do: scripts, and what each of them must return.
+"""Scripts: the bodies of simulated tasks and actor methods, and their expected results.
 
-What    A script is data that travels as arguments: how long it runs, what it submits, whether it
-        waits for it, what it returns. want() says what its value must be, so that every get of a
-        run can be checked. Order watches the calls that reach each actor.
-Never   draws a random number while it runs: a second execution does what the first did.
+A script is a dict that is passed as an argument. It specifies how long the task runs, which tasks
+it submits and awaits, and what it returns. want() computes the expected result, so every get can be
+checked. A running script draws no random numbers, so a retry behaves like the first attempt.
 """
 
 from __future__ import annotations
@@ -25,14 +24,14 @@ ANY = "any"
 def make(
     rng: random.Random, numbers: list[int], depth: int, *, crashes: bool, far: bool = False
 ) -> dict[str, Any]:
-    """Return a random script. ``numbers`` counts scripts up; far: there are other nodes."""
+    """Return a random script. ``numbers`` is the id counter; ``far`` enables cluster features."""
     numbers[0] += 1
     outs, weights = (FAR_OUTS, (8, 4, 3, 1, 3, 3, 3)) if far else (OUTS, (10, 4, 3, 1))
     out = rng.choices(outs, weights)[0]
     children = rng.choice((0, 0, 1, 2)) if depth > 0 else 0
     kinds = CHILD_KINDS
     if far:
-        # Who has children never holds what only one node has: they might wait for it for ever.
+        # Only leaf tasks may take "side": a parent that held it could deadlock with its children.
         kinds = (*CHILD_KINDS, "spread", *(("side",) if depth == 1 else ()))
     return {
         "id": numbers[0],
@@ -40,7 +39,7 @@ def make(
         "out": out,
         "us": rng.choice((0, 0, 20, 300, 3000, 20000)),
         "spawn": [make(rng, numbers, depth - 1, crashes=crashes, far=far) for _ in range(children)],
-        # A child that needs what its parent holds while it waits would wait for ever: not "disk".
+        # Children never take "disk", which their parent may hold while it waits for them.
         "kinds": [rng.choice(kinds) for _ in range(children)],
         "get": rng.random() < 0.7,
         "open": rng.random() < 0.6,
@@ -69,23 +68,24 @@ KINDS: dict[str, tuple[dict[str, int], int, int]] = {
     "again": ({"CPU": 10000}, 1, -1),
     "in": ({"berth": 10000}, 1, 3),
 }
-"""Resources, returns and max_retries by the name of a task class."""
+"""The (resources, returns, max_retries) of each kind of task."""
 
 OUTS = ("plain", "stored", "refs", BOOM)
 FAR_OUTS = (*OUTS, "pass", "put", "put stored")
-"""What comes of a script: also the references it was given, and new objects with those inside."""
+"""In a cluster, a script may also return its references, directly or nested in a new object."""
 
 WHERE: dict[str, list[Any]] = {
     "spread": ["SPREAD", b"", False, {}],
     "left": ["DEFAULT", b"", False, {"side": "left"}],
 }
-"""Where a task of a kind is to run, where that is said."""
+"""The scheduling strategies of the kinds that have one."""
 
 
 def kind_of(name: str) -> tuple[dict[str, int], int, int, list[Any] | None]:
-    """Return (resources, returns, max_retries, where) of a kind.
+    """Return the (resources, returns, max_retries, where) of a kind.
 
-    "on:NODE", "near:NODE" and "again:NODE" go to a node, "in:GROUP:BUNDLE" into a placement group.
+    "on:NODE" has hard node affinity, "near:NODE" and "again:NODE" have soft affinity, and
+    "in:GROUP:BUNDLE" runs in a placement group.
     """
     kind, _colon, place = name.partition(":")
     where = WHERE.get(kind)
@@ -97,18 +97,18 @@ def kind_of(name: str) -> tuple[dict[str, int], int, int, list[Any] | None]:
 
 
 def in_group(group: str, bundle: str) -> list[Any]:
-    """Return where something runs that runs in a bundle of a placement group, -1 is any."""
+    """Return the scheduling strategy for a bundle of a placement group; -1 means any bundle."""
     return ["DEFAULT", b"", False, {}, [bytes.fromhex(group), int(bundle), False], {}]
 
 
 PURE = "pure"
-"""Its stragglers get a second run."""
+"""The kind whose stragglers get a speculative attempt."""
 CHILD_KINDS = ("plain", "plain", "half", "free", "once", "ever", PURE)
 KIND_NAMES = (*CHILD_KINDS, "disk")
 
 
 def want(script: dict[str, Any], arguments: list[Want]) -> Want:
-    """Return what the script's value must be, or the error it must raise."""
+    """Return the script's expected value, or the name of its expected error."""
     if any(isinstance(argument, str) for argument in arguments):
         return _error(arguments)
     total: int = script["v"] + sum(int(argument) for argument in arguments)
@@ -130,13 +130,13 @@ def _error(wanted: list[Want]) -> str:
 
 
 class Order:
-    """The calls of one caller to one actor: each once in an incarnation, in the order sent."""
+    """Asserts that an incarnation runs each caller's calls at most once and in submission order."""
 
     def __init__(self) -> None:
         self.last: dict[tuple[bytes, int, bytes], int] = {}
 
     def called(self, call: ActorCall, incarnation: int) -> None:
-        """A call begins."""
+        """Check a call that starts."""
         key = (call.actor, incarnation, call.client)
         assert call.number > self.last.get(key, 0), (
             f"call {call.number} of {call.client!r} ran after {self.last[key]}"
@@ -151,16 +151,17 @@ class Scripts:
         self.worker = worker
         self.order = Order()
         self.slowness = 1
-        """How many times as long as elsewhere the next script sleeps."""
+        """The factor by which the next script runs slower than normal."""
 
     def run(
         self, script: dict[str, Any], arguments: list[Any], kept: list[Any] | None = None
     ) -> Program:
-        """Do what the script says; returns its value, or raises SimError.
+        """Run a script, and return its value or raise SimError.
 
         Args:
-            script: of a task or call, arguments: values of what it takes.
-            kept: references that the actor it is called on has kept from call to call.
+            script: the body of the task or call.
+            arguments: the values of its arguments.
+            kept: for an actor call, the references that the actor stores between calls.
         """
         worker = self.worker
         if script["us"]:
@@ -215,7 +216,7 @@ class Scripts:
         return {"v": total, "refs": refs, "stored": script["out"] == "stored"}
 
     def _tolerant(self, ref: SimRef) -> Program:
-        """The actor may be gone: its users drop it when they please."""
+        """Get a call's result, and tolerate the death of the actor, which others may kill."""
         try:
             yield from self.worker.get(ref)
         except SimError as error:

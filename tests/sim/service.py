@@ -1,8 +1,8 @@
-"""A simulated program that serves objects: a driver whose process is the place of its actors.
+"""A simulated program that serves objects: a driver that hosts actors in its own process.
 
-What    Takes names that others look for, runs the calls one by one as a worker does, and reads what
-        its node tells it between two of them only. It closes its session in order, sooner or later.
-Never   restarts an actor, or ends because a node wants it to.
+It registers names that other programs look up, and runs calls sequentially like a worker. It
+handles a request to end an actor only between calls, and eventually closes its session. Its actors
+never restart.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from tests.sim.worker import SimWorker
 from zray.protocol import messages
 
 _CUT_OFF = ("GcsUnavailableError", "ClusterError", "ActorUnavailableError")
-"""What a request for a name may end with where nodes do not reach each other."""
+"""The errors with which registering a name may fail during a partition."""
 _SERVED = {"isolation": "service", "restarts": 0}
 
 
 class SimService(SimWorker):
-    """One program.
+    """A process that serves objects.
 
     Args:
-        world: of the run.
-        identity: of the process.
-        luck: its own, so that the other programs do the same with it and without.
+        world: the simulated world.
+        identity: the process id.
+        luck: a separate RNG, so that this program does not change the seed's other programs.
     """
 
     role = "driver"
@@ -38,7 +38,7 @@ class SimService(SimWorker):
         self.luck = luck
         self.served: list[SimHandle] = []
         self._unread: list[list[Any]] = []
-        """What its node has told it while a method ran."""
+        """The control messages that arrived while a method was running."""
         super().__init__(world, identity)
 
     def program(self) -> Program:
@@ -57,7 +57,7 @@ class SimService(SimWorker):
         yield from super().program()
 
     def _load_code(self, _function: bytes) -> Program:
-        """The object is here."""
+        """Load nothing, because the object is already in this process."""
         yield from ()
 
     def on_lifeline(self, message: list[Any]) -> None:
@@ -67,19 +67,19 @@ class SimService(SimWorker):
             super().on_lifeline(message)
 
     def _linger(self) -> None:
-        """The next turn begins: what the node says comes first."""
+        """Handle the deferred control messages before the next call."""
         unread, self._unread = self._unread, []
         for message in unread:
             super().on_lifeline(message)
         super()._linger()
 
     def close(self) -> None:
-        """Have it end when the method that runs has ended."""
+        """Exit after the current method has returned."""
         self.exiting = True
         self._after()
 
     def finished(self) -> None:
-        """Service.close(), then the end of the session."""
+        """Mirror Service.close(), and end the session."""
         for actor in list(self.lives.current):
             self.world.witness.actor_ended(self, actor)
             self.call(messages.ACTOR_EXIT, actor, error_outcome("actor", "closed"))

@@ -1,8 +1,8 @@
-"""A simulated driver whose tasks take the same ref by whole batches, as rollouts take weights.
+"""A simulated driver whose batches of tasks share one argument, as rollouts share weights.
 
-What    The value is large, small or of middle size, and there already or still being made. One of
-        middle size moves to shared memory in the midst of a batch. The ref is dropped at once.
-Never   does anything else that other drivers don't.
+The argument is a small, mid-sized or large put object, or a pending task result. A mid-sized value
+moves to shared memory in the middle of a batch. The driver drops its reference right after
+submitting.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from zray.protocol.limits import BATCH_TASKS, COPIED_BYTES_MAX
 
 
 class SharingDriver(SimDriver):
-    """One such driver.
+    """Submits batches of tasks that take the same reference.
 
     Args:
-        world: that it is in.
-        identity: its id.
-        luck: what it does: other programs of the seed do what they do without it.
-        how: crashes and small_store, as they are for the others.
+        world: the simulated world.
+        identity: the process id.
+        luck: a separate RNG, so that this driver does not change the seed's other programs.
+        how: `crashes` and `small_store`, as for the other drivers.
     """
 
     def __init__(self, world: Any, identity: bytes, luck: random.Random, **how: bool) -> None:
@@ -54,12 +54,12 @@ class SharingDriver(SimDriver):
         value: dict[str, Any] = {"v": rng.randint(1, 99), "wants": []}
         if size == "middle":
             value["padding"] = bytes(COPIED_BYTES_MAX // 5)
-            yield from self.put(value, [], stored=True)  # Its extent is idle soon.
+            yield from self.put(value, [], stored=True)  # Leaves a free extent in the cache.
             self.references.collect()
         return Held((yield from self.put(value, [], stored=size == "large")), value["v"])
 
     def _store_private(self, number: int) -> None:
-        """StoreClient.move_to_store()."""
+        """Mirror Objects.store()."""
         if self._cache:
             offset = self._private[number] = self._cache.pop()
             self.own_node.memory[offset] = self.results[number]

@@ -1,9 +1,8 @@
-"""The smallest part of a failing seed that still fails, and a transcript of it that can be read.
+"""Shrinks a failing seed, and condenses its trace.
 
-What    smallest() leaves out faults and ends programs earlier as long as the same thing goes wrong;
-        transcript() picks of the story its turning points, what has to do with whom the failure
-        names, and its end.
-Never   takes one failure for another: what is left out must leave the same words.
+smallest() greedily removes faults and shortens the programs while the same failure occurs.
+transcript() keeps the major events, the lines about the processes and objects that the error names,
+and the end of the trace.
 """
 
 from __future__ import annotations
@@ -27,13 +26,13 @@ _STEPS = (1, 2, 3, 4, 6, 8, 12)
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """A run: a seed, and what of it is left out.
+    """A seed, and the parts of its run to leave out.
 
     Args:
-        seed: of everything.
-        nodes: how many there are at first; 0: as many as the seed says.
-        without: numbers of the faults that are left out.
-        steps_max: each driver ends after so many steps at the latest.
+        seed: determines the whole run.
+        nodes: the initial number of nodes; 0 lets the seed choose.
+        without: the indices of the faults to skip.
+        steps_max: the maximum number of steps per driver.
     """
 
     seed: int
@@ -43,12 +42,12 @@ class Case:
 
 
 def smallest(case: Case, run: Callable[[Case], BaseException | None], faults: int) -> Case:
-    """Return the smallest case found that fails as this one does.
+    """Return the smallest case found that fails in the same way.
 
     Args:
-        case: that fails.
-        run: returns what went wrong, None where nothing did.
-        faults: how many there are.
+        case: the failing case.
+        run: runs a case, and returns its error or None.
+        faults: the number of planned faults.
     """
     failure = _words(run(case))
 
@@ -68,13 +67,13 @@ def smallest(case: Case, run: Callable[[Case], BaseException | None], faults: in
 
 
 def _words(error: BaseException | None) -> str:
-    """Return what two failures must have in common to be one: no names, no numbers."""
+    """Return a failure's signature: its type and first words, without names and numbers."""
     words = re.findall(r"(?<![\w.])[a-z]{2,}(?![\w.])", str(error))
     return " ".join([type(error).__name__, *words[:6]])
 
 
 def transcript(lines: list[str], failure: str) -> str:
-    """Return what of a story is to be read first."""
+    """Return the lines of a trace that are most relevant to a failure."""
     keep = set(range(max(0, len(lines) - END_LINES), len(lines)))
     named = set(_NAME.findall(failure))
     for wanted, count in (

@@ -1,8 +1,7 @@
-"""One run of the simulation: a seed makes a cluster, its programs, its crashes.
+"""The single-node simulation: a seed determines the node, the programs and the crashes.
 
-What    simulate(seed) runs to the end and raises SimulationFailed with the story where an
-        invariant broke, a get never ended, a value was wrong, or something was left behind.
-Never   depends on anything but the seed and the code.
+simulate(seed) raises SimulationFailedError with a trace if an invariant is violated, a get hangs or
+returns a wrong value, or a resource leaks. A run depends only on the seed and the code.
 """
 
 from __future__ import annotations
@@ -23,16 +22,17 @@ from zray.protocol.ids import process_id
 TIME_MAX_S = 100.0
 EVENTS_MAX = 200_000
 LAST_WORDS = 2
-"""What is dropped may be the last to hold an actor, whose end lets go of what that was given."""
+"""The rounds of cleanup. Dropping an actor's last handle releases the actor's references in turn.
+"""
 STORY_SHOWN = 3000
 
 
 class SimulationFailedError(AssertionError):
-    """A seed that breaks a promise; says how to see it again."""
+    """A seed has violated an invariant. The message has the trace and a command to reproduce it."""
 
 
 class Simulation:
-    """A node, drivers and workers."""
+    """One run with a node, its drivers and its workers."""
 
     def __init__(self, seed: int) -> None:
         self.world = world = World(seed)
@@ -46,7 +46,7 @@ class Simulation:
             capacity_bytes=extents * STORED_BYTES,
             total={"CPU": cpus * 10000, "disk": 10000, "seat": 1000},
         )
-        # Whoever kills needs luck of its own, so that the programs do not change with it.
+        # Kills use a separate RNG, so that they do not change the programs.
         self.fate = random.Random(rng.random())
         self.kills = self.fate.choice((0, 0, 0, 1, 3, 8))
         crashes = self.kills > 0 and self.fate.random() < 0.5
@@ -104,7 +104,7 @@ class Simulation:
             self.fate.choice(victims).crash("fate")
 
     def run(self) -> None:
-        """Run to the end; raises AssertionError where something is wrong."""
+        """Run to the end. Raises AssertionError if an invariant is violated."""
         world = self.world
         while not all(driver.done or driver.dead for driver in self.drivers):
             self._step("a driver still waits")
@@ -125,7 +125,7 @@ class Simulation:
         assert not left, "left behind:\n" + "\n".join(left)
 
     def _settle(self) -> None:
-        """Everybody has dropped everything: let the last words arrive."""
+        """Deliver the remaining messages after the programs have dropped all references."""
         until = self.world.now + 3.0
         while self.world.now < until:
             self._step("it does not settle")
@@ -133,7 +133,7 @@ class Simulation:
             gc.collect()
             for process in list(self.world.processes.values()):
                 if not process.dead:
-                    process.read_all()  # What it is told that nobody waits for.
+                    process.read_all()  # Apply the messages that the program does not wait for.
                 process.give_back()
             until = self.world.now + 1.0
             while self.world.now < until:
@@ -151,9 +151,9 @@ class Simulation:
 
 
 def simulate(seed: int) -> Simulation:
-    """Run one seed; raises SimulationFailedError with the end of its story."""
+    """Run one seed. On failure, raise SimulationFailedError with the end of the trace."""
     enabled = gc.isenabled()
-    gc.disable()  # The collector's moment must not be part of the story.
+    gc.disable()  # The collector's timing would make the run nondeterministic.
     try:
         simulation = Simulation(seed)
         try:

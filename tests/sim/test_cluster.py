@@ -1,9 +1,6 @@
-"""Clusters of up to 30 nodes on a virtual clock, and what must hold of how they share their work.
+"""Tests load balancing in simulated clusters of up to 30 nodes.
 
-What    No task is lost, no resource oversubscribed, no idle node gets everybody's work, and no
-        CPU idles long while a queue elsewhere is long. One case is the figure of
-        docs/explanation/scaling.md in small.
-Never   compares real times: the clock is virtual, and a seed is a run.
+All times are virtual. One test is a small version of the figure in docs/explanation/scaling.md.
 """
 
 from __future__ import annotations
@@ -19,7 +16,7 @@ pytestmark = pytest.mark.sim
 
 MIX = Load(task_us=(100, 1_000, 10_000, 100_000), batch_us=20_000, seconds=0.3)
 IDLE = Load(task_us=(5_000,), batch_us=80_000, seconds=0.0)
-"""Nothing is submitted but by the test: batches of 16 tasks of 5 ms."""
+"""A load that submits nothing by itself. The tests submit batches of 16 tasks of 5 ms."""
 
 
 def ran(cluster: Cluster) -> Outcome:
@@ -34,7 +31,7 @@ def ran(cluster: Cluster) -> Outcome:
 
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("hot", [1.0, 0.2])
-def test_every_task_runs_once_and_every_account_balances(seed: int, hot: float):
+def test_every_task_runs_once_and_all_resources_are_released(seed: int, hot: float):
     load = Load(MIX.task_us, MIX.batch_us, per_slot=0.7 + seed % 3 * 0.2, hot=hot, seconds=0.1)
     ran(Cluster(2 + seed * 2, BOTTOM_UP, load, seed=seed))
 
@@ -56,8 +53,8 @@ def test_no_cpu_is_used_by_two_tasks_at_once():
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_burst_at_one_node_is_worked_off_by_all(seed: int):
-    """30 nodes of 4 CPUs, 608 tasks of 5 ms: 30 ms if they were everywhere from the start."""
+def test_a_burst_at_one_node_spreads_to_all_nodes(seed: int):
+    """608 tasks of 5 ms on 30 nodes with 4 CPUs each take 30 ms with perfect placement."""
     cluster = Cluster(30, BOTTOM_UP, IDLE, seed=seed)
     cluster.publish()
     tasks = 0
@@ -70,8 +67,8 @@ def test_a_burst_at_one_node_is_worked_off_by_all(seed: int):
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_the_only_idle_node_is_not_run_over(seed: int):
-    """29 nodes have 400 ms of work, one has none: it gets its share, and not everybody's."""
+def test_the_only_idle_node_is_not_overloaded(seed: int):
+    """29 nodes have 400 ms of work each. The idle node must get only its fair share."""
     cluster = Cluster(30, BOTTOM_UP, IDLE, seed=seed)
     cluster.publish()
     for node in cluster.nodes[:-1]:
@@ -86,7 +83,7 @@ def test_the_only_idle_node_is_not_run_over(seed: int):
     assert outcome.seconds < 1.08 * ideal_s
 
 
-def test_where_all_are_equally_busy_little_is_moved():
+def test_few_tasks_move_between_equally_busy_nodes():
     cluster = Cluster(10, BOTTOM_UP, IDLE)
     cluster.publish()
     for node in cluster.nodes:
@@ -96,14 +93,14 @@ def test_where_all_are_equally_busy_little_is_moved():
     assert outcome.moved < 0.05 * outcome.done
 
 
-def test_no_cpu_idles_long_while_a_queue_is_long():
+def test_cpus_are_rarely_idle_while_tasks_are_queued_elsewhere():
     cluster = Cluster(20, BOTTOM_UP, MIX, seed=5)
     looks = wasted = 0
 
     def look() -> None:
         nonlocal looks, wasted
         busy = sum(worker.busy for node in cluster.nodes for worker in node.workers.values())
-        # What waits is looked at by others after 5 ms; what is in workers' hands is no queue.
+        # Spillback starts after 5 ms. Tasks that are pipelined to a worker do not count.
         waiting = sum(
             work.high - work.low
             for node in cluster.nodes
@@ -119,16 +116,16 @@ def test_no_cpu_idles_long_while_a_queue_is_long():
     assert wasted < 0.05 * looks, "CPUs were idle while tasks waited elsewhere"
 
 
-def test_the_scaling_figure_in_small():
-    """Bottom-up keeps its delay at any size; random queues; the central one falls behind.
+def test_bottom_up_scheduling_scales_better_than_random_and_central_scheduling():
+    """Bottom-up delay is independent of the cluster size. Random and central placement queue up.
 
-    A central decision is made several times as long as it is, so that 30 nodes are too many.
+    The cost of a central decision is exaggerated, so that 30 nodes saturate the central scheduler.
     """
     costs = Costs(central_us=300.0, local_us=6.0, look_us=50.0, loan_us=20.0, message_us=10.0)
     p99: dict[tuple[str, int], float] = {}
     rate: dict[tuple[str, int], float] = {}
     for way, nodes in product((BOTTOM_UP, RANDOM, CENTRAL), (10, 30)):
-        # In a third of a second one busy moment of a small cluster is a hundredth of all tasks.
+        # Take a median: in 0.3 s, one burst in a small cluster can determine the p99.
         runs = [ran(Cluster(nodes, way, MIX, costs=costs, seed=seed)) for seed in (1, 2, 3)]
         p99[way, nodes] = median(outcome.delay_ms(0.99) for outcome in runs)
         rate[way, nodes] = median(each.done_in_time / each.submitted for each in runs)
@@ -139,7 +136,7 @@ def test_the_scaling_figure_in_small():
     assert rate[CENTRAL, 30] < 0.9
 
 
-def test_the_same_seed_is_the_same_run():
+def test_the_same_seed_gives_the_same_run():
     first, second = (Cluster(8, BOTTOM_UP, MIX, seed=4).run() for _ in range(2))
     assert (first.seconds, first.moved, first.delays_ms) == (
         second.seconds,

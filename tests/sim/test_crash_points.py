@@ -1,8 +1,7 @@
-"""Workers and nodes die at each step that actors with journals take: no call is lost or doubled.
+"""Tests that a crash at any step of the journal protocol neither loses nor repeats a call.
 
-What    A driver on the head, its actors anywhere, tasks that call them; one death at one step in
-        each run, and nothing else befalls anybody.
-Never   leaves it to chance whether somebody comes by that step.
+A driver on the head and its tasks call journaled actors on any node. Each run arms one crash point
+and injects no random faults. The test fails if no seed reaches the crash point.
 """
 
 from __future__ import annotations
@@ -23,19 +22,19 @@ pytestmark = pytest.mark.sim
 
 SEEDS, DEATHS = 12, 4
 SEEDS_OF_GIVING, DEATHS_OF_GIVING = 100, 1
-"""Few next lives begin where no copy of the journal is."""
+"""An actor rarely restarts on a node that lacks its journal, so these points need more seeds."""
 NO_FAULTS = tuple(range(20))
 
 
 class Deaths(NodesSimulation):
-    """Four nodes, one driver, one death."""
+    """A run with four nodes, one driver and one crash point."""
 
     def __init__(self, seed: int, point: str) -> None:
         super().__init__(Case(seed, 4, NO_FAULTS))
         self.point = point
 
     def run(self) -> None:
-        """Run to the end; raises AssertionError where something is wrong."""
+        """Run to the end. Raises AssertionError if an invariant is violated."""
         world = self.world
         self.add_head(None)
         while len(world.members) < 4 or not self._all_joined():
@@ -46,7 +45,7 @@ class Deaths(NodesSimulation):
         luck = random.Random(f"{self.point} {self.case.seed}")
         self.drivers = [JournalDriver(world, identity, luck, members)]
         world.points.add(self.point, self.case.seed % 4)
-        if self.point.startswith("give"):  # Only who was on a node that is lost begins elsewhere.
+        if self.point.startswith("give"):  # An actor moves only after its node dies.
             world.points.add("kept: arrives", self.case.seed % 3)
         while not self.drivers[0].done:
             self._step("the driver still waits")
@@ -54,7 +53,7 @@ class Deaths(NodesSimulation):
 
 
 @pytest.mark.parametrize("point", [*OF_WORKERS, *OF_NODES])
-def test_a_death_at_each_step_loses_no_call_and_doubles_none(point: str) -> None:
+def test_a_crash_at_any_step_neither_loses_nor_repeats_a_call(point: str) -> None:
     gives, deaths = point.startswith("give"), 0
     for seed in range(SEEDS_OF_GIVING if gives else SEEDS):
         simulation = Deaths(seed, point)

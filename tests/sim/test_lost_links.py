@@ -1,8 +1,7 @@
-"""Calls of an actor while only the link between its node and the caller's ends, and comes back.
+"""Tests actor calls while the link between the caller's node and the actor's node breaks.
 
-What    A driver on the head, an actor on a second node, a task on the third that calls it again and
-        again; nobody dies. Every call has its outcome and has run once, whichever way was cut when.
-Never   leaves anything else to chance but the moment and the network.
+The driver runs on the head, the actor on a second node, and the calling task on a third. No process
+dies. The seed determines when the link breaks and in which direction.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ NO_FAULTS = tuple(range(8))
 
 
 class Caller(NodesDriver):
-    """Has a task on one node call an actor on the other."""
+    """Submits a task on one node that calls an actor on another."""
 
     def program(self) -> Program:
         _own, host, elsewhere = self.members
@@ -42,10 +41,10 @@ class Caller(NodesDriver):
 
 
 class LostWays(NodesSimulation):
-    """Three nodes, of which two lose their link now and then."""
+    """A run with three nodes, in which the link between two of them breaks."""
 
     def run(self) -> None:
-        """Run to the end; raises AssertionError where something is wrong."""
+        """Run to the end. Raises AssertionError if an invariant is violated."""
         self.add_head(None)
         while len(self.world.members) < 3 or not self._all_joined():
             self._step("the nodes do not find each other", READY_S)
@@ -73,7 +72,7 @@ class LostWays(NodesSimulation):
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_every_call_has_its_outcome_and_runs_once(seed: int) -> None:
+def test_every_call_runs_once_and_gets_its_result(seed: int) -> None:
     simulation = LostWays(Case(seed, 3, NO_FAULTS))
     simulation.run()
     lines = simulation.world.lines()

@@ -1,9 +1,6 @@
-"""The simulation of several nodes over many seeds.
+"""Runs the multi-node simulation over many seeds.
 
-What    Each seed is a cluster of its own, with its GCS, its programs and what befalls them; of a
-        failing one the smallest part that fails is told. ``--seed N`` runs one; scripts/sim
-        --nodes runs thousands.
-Never   runs for long: about a tenth of a second a seed.
+A seed takes about 0.1 s. ``--seed N`` runs one seed, and ``scripts/sim --nodes`` runs thousands.
 """
 
 from __future__ import annotations
@@ -24,17 +21,16 @@ ROOT = Path(__file__).parents[2]
 SEEDS = 90
 GROUPS = 6
 FOUND = ((40107, 0), (51448, 0), (52908, 0), (1158, 3))
-"""Seeds, and how many nodes they have; 0: as many as the seed says. Each has shown another fault:
-a call sent again that was dropped with an actor's old life, a value passed on before its maker's
-word of it was read, a greeting lost with who was greeted, a worker that did not hear of its job's
-end."""
+"""Regression cases as (seed, nodes), where 0 lets the seed choose. Their bugs were: a resent call
+dropped with the actor's previous incarnation, a value forwarded before its creator's registration
+was read, a handshake lost with its peer, and a worker that was not notified of its job's end."""
 
 pytestmark = pytest.mark.sim
 
 
 @pytest.fixture(scope="module", autouse=True)
 def small_heap() -> Iterator[None]:
-    """See test_sim.py."""
+    """Freeze the objects of earlier tests, as in test_sim.py."""
     gc.collect()
     gc.freeze()
     yield
@@ -42,9 +38,7 @@ def small_heap() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("group", range(GROUPS))
-def test_nodes_lose_nothing_but_what_was_on_those_that_are_lost(
-    group: int, seed: int | None
-) -> None:
+def test_only_state_on_failed_nodes_is_lost(group: int, seed: int | None) -> None:
     if seed is not None:
         seeds = [(seed, 0)] if group == 0 else []
     else:
@@ -54,15 +48,15 @@ def test_nodes_lose_nothing_but_what_was_on_those_that_are_lost(
 
 
 @pytest.mark.parametrize("seed", [2008, 2340, 2383, 2483])
-def test_actors_go_on_when_their_homes_are_lost_one_after_the_other(
+def test_actors_survive_successive_deaths_of_their_owner_nodes(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each seed has shown a fault of its own."""
+    """Regression: each seed exposed a different bug."""
     monkeypatch.setattr(nodes_simulation, "HEIRS_SHARE", 1.0)
     simulate_nodes(seed, 3 + seed % 3)
 
 
-def test_a_seed_of_several_nodes_means_the_same_in_every_process() -> None:
+def test_a_multi_node_seed_gives_the_same_trace_in_every_process() -> None:
     program = (
         "from tests.sim.nodes_simulation import simulate_nodes as s; print(s(9).world.digest())"
     )

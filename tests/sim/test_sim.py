@@ -1,8 +1,6 @@
-"""The simulation over many seeds, and what of it must hold for the simulation itself.
+"""Runs the single-node simulation over many seeds, and tests its coverage and determinism.
 
-What    Each seed is a cluster of its own; a failing one is printed with its story. ``--seed N``
-        runs one; scripts/sim runs thousands.
-Never   runs for long: about a tenth of a second a seed.
+A seed takes about 0.1 s. ``--seed N`` runs one seed, and scripts/sim runs thousands.
 """
 
 from __future__ import annotations
@@ -42,7 +40,7 @@ pytestmark = pytest.mark.sim
 
 @pytest.fixture(scope="module", autouse=True)
 def small_heap() -> Iterator[None]:
-    """Every run collects garbage; not that of the thousand tests before it, which takes minutes."""
+    """Freeze the objects of earlier tests. Scanning them in every collection takes minutes."""
     gc.collect()
     gc.freeze()
     yield
@@ -50,7 +48,7 @@ def small_heap() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("group", range(GROUPS))
-def test_every_get_ends_and_nothing_is_left_behind(group: int, seed: int | None) -> None:
+def test_every_get_returns_and_nothing_leaks(group: int, seed: int | None) -> None:
     if seed is not None:
         seeds = [seed] if group == 0 else []
     else:
@@ -68,13 +66,13 @@ def test_the_seeds_reach_every_path_of_the_lease_policy_and_the_resolver() -> No
     assert not missing
 
 
-def test_the_same_seed_tells_the_same_story() -> None:
+def test_the_same_seed_gives_the_same_trace() -> None:
     first, second = simulate(7), simulate(7)
     assert first.world.lines() == second.world.lines()
 
 
-def test_a_seed_means_the_same_in_every_process() -> None:
-    """Python orders sets differently in each: no machine may let that decide."""
+def test_a_seed_gives_the_same_trace_in_every_process() -> None:
+    """Set order depends on the hash seed, so no state machine may depend on it."""
     program = "from tests.sim.simulation import simulate; print(simulate(9).world.digest())"
     stories = [
         subprocess.run(

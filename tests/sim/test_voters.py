@@ -1,4 +1,4 @@
-"""The simulation of voters over some seeds; scripts/sim --voters runs thousands."""
+"""Runs the Raft simulation over many seeds; scripts/sim --voters runs more."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.sim
 
 @pytest.fixture(autouse=True)
 def one_collection() -> Iterator[None]:
-    """Collect what a group of seeds has left behind it, and not all the time."""
+    """Collect garbage only once, after each group of seeds."""
     gc.disable()
     yield
     gc.enable()
@@ -26,13 +26,13 @@ def one_collection() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("group", range(GROUPS))
-def test_voters_lose_nothing_that_was_acknowledged(group: int, seed: int | None) -> None:
+def test_voters_lose_no_acknowledged_write(group: int, seed: int | None) -> None:
     seeds = range(group, SEEDS, GROUPS) if seed is None else [seed] * (group == 0)
     for number in seeds:
-        simulate_voters(number, 4 if number % 5 == 4 else 0)  # Of four one is in reserve.
+        simulate_voters(number, 4 if number % 5 == 4 else 0)  # The fourth is a spare.
 
 
-def test_voters_are_removed_and_added_among_faults() -> None:
+def test_voters_are_removed_and_added_during_faults() -> None:
     worlds = (voter_changes.ChurnWorld(seed, 3 + seed % 3, checked=32) for seed in range(60))
     seen = [run_world(world, seed).seen["removed voters"] for seed, world in enumerate(worlds)]
     assert sum(seen) > 60
@@ -45,7 +45,7 @@ def test_a_removal_never_leaves_the_voters_without_a_quorum() -> None:
         )
 
 
-def test_a_leader_is_elected_when_only_the_demoted_voter_has_its_demotion() -> None:
+def test_a_leader_is_elected_when_only_the_demoted_voter_has_the_demotion_entry() -> None:
     for seed in range(10):
         voter_changes.simulate_scenario(seed, 5, voter_changes.leader_dies_during_a_demotion)
 

@@ -1,8 +1,4 @@
-"""Values and errors of the simulation, as outcomes.
-
-What    Plain values packed, and errors as nodes, clients and user code make them.
-Never   pickles a value.
-"""
+"""Encodes the simulation's values and errors in the wire format of results, without pickle."""
 
 from __future__ import annotations
 
@@ -18,17 +14,17 @@ PLAIN = b"\x80"
 
 
 def pack(value: Any) -> bytes:
-    """Encode a plain value as an outcome."""
+    """Encode a plain value as a result."""
     return PLAIN + msgpack.packb(value)
 
 
 def unpack(data: bytes) -> Any:
-    """Decode what pack() made."""
+    """Decode the output of pack()."""
     return msgpack.unpackb(data[1:], strict_map_key=False)
 
 
 def error_outcome(what: str, reason: str) -> bytes:
-    """Make the outcome of a crash, as zray/client/connection.py does."""
+    """Return the result for a crashed worker or actor, as zray/client/connection.py does."""
     error: errors.ZrayError = (
         errors.ActorDiedError(reason) if what == "actor" else errors.WorkerCrashedError(reason)
     )
@@ -36,12 +32,12 @@ def error_outcome(what: str, reason: str) -> bytes:
 
 
 def user_error(kind: str, lost: bytes = b"") -> bytes:
-    """Make the outcome of a task that raised."""
+    """Return the result of a task that raised."""
     return outcome.error(b"sim:" + kind.encode() + b"@" + lost)
 
 
 def error_kind(found: bytes) -> str:
-    """Name the error of an outcome."""
+    """Return the name of the error in a result."""
     if found[1:5] == b"sim:":
         return found[5:].partition(b"@")[0].decode()
     return type(decode_exception(found[1:])).__name__

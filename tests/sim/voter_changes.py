@@ -1,8 +1,7 @@
-"""Membership changes and staggered starts in the simulation of voters.
+"""Membership changes and staggered starts in the Raft simulation.
 
-What    ChurnWorld removes and adds voters among the usual faults. The scenarios switch machines off
-        for good, and then require that the rest commits a write.
-Never   changes the product's state machines; it only decides which machines run.
+ChurnWorld removes and adds voters during the usual faults. The scripted scenarios power machines
+off permanently, and then require the remaining voters to commit a write.
 """
 
 from __future__ import annotations
@@ -47,7 +46,7 @@ class ScriptedWorld(VotersWorld):
         """Cause no random fault."""
 
     def run(self) -> None:
-        """Wait until all voters have their votes, play the scenario, and require a write."""
+        """Wait until every voter is promoted, run the scenario, and require a write to commit."""
         self.until(lambda: self.votes() == len(self.voters), "all voters to vote")
         self.passes(0.5)
         self._scenario(self)
@@ -67,7 +66,7 @@ class ScriptedWorld(VotersWorld):
         self.until(lambda: self.now >= end, "the clock")
 
     def ask(self, name: str, *fields: Any) -> GcsError | None:
-        """Send a command and wait for its answer; return its error."""
+        """Send a command, wait for its reply, and return its error."""
         errors: list[GcsError | None] = []
         session = next(iter(self.nodes.values())).session
         session.request(Command(name, fields), lambda _result, error: errors.append(error))
@@ -75,7 +74,7 @@ class ScriptedWorld(VotersWorld):
         return errors[0]
 
     def leader(self) -> SimVoter | None:
-        """Return a voter that serves."""
+        """Return a voter that is serving as the leader."""
         return next((one for one in self.voters.values() if one.leads), None)
 
     def votes(self) -> int:
@@ -84,7 +83,7 @@ class ScriptedWorld(VotersWorld):
         return len(one.voter.raft.committed_config.voters) if one and one.voter else 0
 
     def switch_off(self, one: SimVoter) -> None:
-        """Cut the power of a machine; it stays off until its start()."""
+        """Power off a machine until its start() is called."""
         self.tell(f"{one.address} is switched off")
         one.voter = one.store = None
         one.folder.lose_power()
@@ -106,7 +105,7 @@ def removal_with_dead_voters(world: ScriptedWorld) -> None:
 
 
 def leader_dies_during_a_demotion(world: ScriptedWorld) -> None:
-    """Five voters become four and then three; only the demoted one gets the second change."""
+    """Five voters shrink to four, then three. Only the demoted one receives the second change."""
     leader = world.leader()
     assert leader is not None
     assert leader.voter is not None
@@ -129,7 +128,7 @@ def leader_dies_during_a_demotion(world: ScriptedWorld) -> None:
 
 
 def voters_start_one_after_another(world: ScriptedWorld) -> None:
-    """After a power cut any majority suffices, however long the first ones have waited."""
+    """After a power loss any majority elects a leader, however long its first voters waited."""
     voters = list(world.voters.values())
     assert world.ask("KV_PUT", "n", b"before", b"v", True) is None
     for one in voters:
@@ -146,5 +145,5 @@ def voters_start_one_after_another(world: ScriptedWorld) -> None:
 
 
 def simulate_scenario(seed: int, voters: int, scenario: Callable[[ScriptedWorld], None]) -> None:
-    """Run one seed of a scenario; raises AssertionError with the story."""
+    """Run one seed of a scenario. Raises AssertionError with the trace."""
     run_world(ScriptedWorld(seed, voters, scenario), seed)

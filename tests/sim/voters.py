@@ -1,11 +1,12 @@
-"""Voters of one GCS on a virtual clock: the real ones, with their logs, tables and replicas.
+"""The Raft simulation: real GCS voters, logs and tables on a virtual clock.
 
-What    VotersWorld has voters on disks that lose power, links that lose, delay and cut, one way or
-        both, and nodes whose sessions write each key once, share some keys and hold leases; what
-        they are told of those must have an order (registers.py). After each step no term
-        has two leaders, and what two voters have as committed is the same. No node is declared dead
-        whose lease has not ended. In the end each write that was acknowledged is there, done once.
-Never   lets a voter know more than its disk and its frames tell.
+Disks lose power and fill up. The network drops, delays and reorders messages, and partitions in one
+or both directions. Voters crash, pause and transfer the leadership. Client nodes write unique keys,
+operate on shared keys (registers.py) and hold leases.
+
+After each step, no term may have two leaders, committed entries must agree across voters, and no
+node may be declared dead while its lease is valid. At the end, every acknowledged write must have
+been applied exactly once, all tables must be equal, and the history must be linearizable.
 """
 
 from __future__ import annotations
@@ -44,33 +45,33 @@ _READS_S = 2.0
 _RECALLED = 20
 _START_S = (0.01, 2.0)
 _WAKES_S = (0.0003, 0.003, 0.01)
-"""So long after a message a machine wakes, on average: a slow one finds several."""
+"""The mean delays until a voter handles a message. A slow voter handles several in one batch."""
 _STEP_S = (0.02, 0.3)
-"""Between two looks of a node at the clock: some writes come close together, some alone."""
+"""The range of intervals between a client's steps, so that writes come in bursts and singly."""
 _ASKS_MAX = 20
 _SHARED = (1, 1, 2, 3)
-"""So many calls a step of a node has on keys that others use, too."""
+"""The choices for the number of operations on shared keys in one client step."""
 _CALM_S = 12.0
-"""After the last fault all has time to come to rest."""
+"""The quiet period after the last fault, in which the cluster must converge."""
 _REST_S = 0.25
-"""So often it is looked whether it has: most of them need less than a second."""
+"""The interval of the convergence check. Most seeds converge within a second."""
 _CALM_SEEDS = 64
-"""One of so many goes on through the whole calm, in which nothing may break either."""
+"""One seed in this many runs through the whole quiet period, to check that it stays stable."""
 _CHECKED = 32
-"""The machines of a voter are looked at as a whole after so many of its steps."""
+"""The number of a voter's steps between full invariant checks."""
 _STEPS_MAX = 8
 _FAULTS_S = 0.42
-"""Between two faults, on average."""
+"""The mean time between faults."""
 _NODE_SILENT_S = (1.8, 3.5)
-"""Around a lease and longer."""
+"""The range of durations for isolating a client, from about one lease upwards."""
 _BEAT_S = 0.5
-"""Nodes renew their leases so often: half as often as they do, since each beat costs a round."""
+"""The lease renewal interval. It is twice the real one, because each renewal costs a Raft round."""
 _GONE_S = 1.0
-"""Here a machine loses its vote so soon to one that waits: of four voters one does."""
+"""The shortened silence after which a spare replaces a voter. A group of four has one spare."""
 
 
 class SimVoter:
-    """One voter, life after life."""
+    """One voter and its disk, across restarts."""
 
     def __init__(self, world: VotersWorld, number: int) -> None:
         self.world = world
@@ -90,11 +91,11 @@ class SimVoter:
         self._wakes_at = float("inf")
         self._checkpoint_at = 0.0
         self.seen = 0
-        """The last entry whose changes were looked at."""
+        """The index of the last entry that the world has checked."""
         self.steps = 0
 
     def start(self) -> None:
-        """Open what its disk has."""
+        """Start the process, and recover from the disk."""
         self.lives += 1
         self._inbox.clear()
         log = WriteAheadLog(
@@ -116,7 +117,7 @@ class SimVoter:
             wall=now,
             random=self.luck.random,
         )
-        self._checkpoint_at = now  # The life before has left work.
+        self._checkpoint_at = now  # Checkpoint the recovered log at once.
         self._wake_at(now)
 
     @property
@@ -124,10 +125,10 @@ class SimVoter:
         return self.voter is not None and self.voter.leader is not None
 
     def crash(self) -> None:
-        """Its process is killed in the midst of what it does, perhaps by a loss of power."""
+        """Kill the process in the middle of a step, possibly with a power loss."""
         if self.voter is None:
             return
-        self.voter.check()  # For the last time in this life.
+        self.voter.check()  # The last check of this incarnation.
         self.fuse.steps = self.luck.randrange(_STEPS_MAX)
         self._try(self._run)
         self.fuse.steps = None
@@ -150,7 +151,7 @@ class SimVoter:
             what()
 
     def heard(self, what: Callable[[], None]) -> None:
-        """Something has come for it."""
+        """Queue a received message."""
         if self.voter is not None:
             self._inbox.append(what)
             self._wake_at(self.world.now + self.luck.expovariate(1 / self.wakes_s))
@@ -189,7 +190,7 @@ class SimVoter:
         if due < float("inf"):
             self._wake_at(max(due, world.now + 0.0005))
 
-    # -- its ways --------------------------------------------------------------------------------
+    # -- sending ---------------------------------------------------------------------------------
 
     def _send_to_voter(self, address: str, frame: bytes) -> None:
         world = self.world
@@ -209,7 +210,7 @@ class SimVoter:
 
 
 class SimClient:
-    """A node whose session writes keys, each once, and keeps its lease."""
+    """A node whose GCS session writes unique keys, uses the shared keys and renews a lease."""
 
     def __init__(self, world: VotersWorld, number: int) -> None:
         self.world = world
@@ -253,7 +254,7 @@ class SimClient:
         return True
 
     def _sends(self) -> None:
-        """Send what was said in one wake: it stays together, as on a stream."""
+        """Send the frames of one loop iteration together and in order, as a stream would."""
         target, node, world = self.target, self.node, self.world
         said, self._said = self._said, []
 
@@ -266,11 +267,11 @@ class SimClient:
         world.send(self.name, target.address, lambda: target.heard(arrives))
 
     def received(self, frame: bytes) -> None:
-        """Something has come from a voter."""
+        """Handle a frame from a voter."""
         self.session.on_frame(frame, self.world.now)
 
     def step(self) -> None:
-        """One turn of its loop: find the leader, write some keys."""
+        """Run one loop iteration: find the leader, and issue some operations."""
         leader = self.world.leader_for(self)
         if leader is not None and leader is not self.target:
             self.target = leader
@@ -302,13 +303,13 @@ class SimClient:
 
 
 class VotersWorld:
-    """See the module's docstring.
+    """The clock, network, fault injector and invariant checks of one run.
 
     Args:
-        seed: of all chance.
-        voters: how many there are in the end; they come one by one.
-        checked: so many steps of a voter lie between two looks at its machines as a whole.
-        faults_s: so long something breaks again and again.
+        seed: determines the whole run.
+        voters: the final number of voters, which join one by one.
+        checked: the number of a voter's steps between full invariant checks.
+        faults_s: the length of the period with faults.
     """
 
     def __init__(self, seed: int, voters: int, *, checked: int = 1, faults_s: float = 10.5) -> None:
@@ -326,10 +327,10 @@ class VotersWorld:
         self.leaders: dict[int, str] = {}
         self.committed: dict[int, tuple[int, bytes]] = {}
         self.ended: dict[bytes, int] = {}
-        """The last life of each node that has ended; 0: none has."""
+        """The last incarnation of each node that was declared dead, or 0."""
         self.events = 0
         self.seen: Counter[str] = Counter()
-        """How often what has happened: a seed that sees nothing proves nothing."""
+        """Coverage counters, which show whether the seeds reach the interesting events."""
         made = [SimVoter(self, number) for number in range(voters)]
         self.first = made[0]
         self.voters = {one.address: one for one in made}
@@ -348,19 +349,19 @@ class VotersWorld:
     # -- time ------------------------------------------------------------------------------------
 
     def at(self, when: float, what: Callable[[], None]) -> None:
-        """Have something happen."""
+        """Schedule an event at a given time."""
         heapq.heappush(self._events, (when, next(self._numbers), what))
 
     def after(self, delay_s: float, what: Callable[[], None]) -> None:
-        """Have something happen later."""
+        """Schedule an event after a delay."""
         self.at(self.now + delay_s, what)
 
     def tell(self, text: str) -> None:
-        """Remember a line of the story."""
+        """Append a line to the trace."""
         self.story.append(f"{self.now:9.3f}  {text}")
 
     def run(self) -> None:
-        """Let all happen until nothing is left to do, and look at what is there."""
+        """Run until the cluster converges after the faults, and check the final state."""
         until = self._ends_at + _CALM_S
         while self._events[0][0] < until and not self._is_at_rest:
             self.now, _number, what = heapq.heappop(self._events)
@@ -374,16 +375,16 @@ class VotersWorld:
         self.registers.check()
         self._sum_up()
 
-    # -- the ways --------------------------------------------------------------------------------
+    # -- network ---------------------------------------------------------------------------------
 
     def send(self, sender: str, to: str, arrives: Callable[[], None]) -> None:
-        """Bring something to somebody, perhaps."""
+        """Deliver a message after a random delay, unless it is lost or a partition blocks it."""
         if (sender, to) in self.cut or self.rng.random() < self.loss:
             return
         self.after(self.rng.expovariate(1 / self.delay_s), arrives)
 
     def leader_for(self, node: SimClient) -> SimVoter | None:
-        """Return who leads, as a node hears it of those that it reaches."""
+        """Return the latest leader according to the voters that a node can reach."""
         last: tuple[int, str, list[str]] = (0, "", [])
         for address, one in self.voters.items():
             if one.voter is None or one.paused_until > self.now:
@@ -394,10 +395,10 @@ class VotersWorld:
                 last = news if news > last else last
         return self.voters.get(last[1])
 
-    # -- what befalls them -----------------------------------------------------------------------
+    # -- faults ----------------------------------------------------------------------------------
 
     def _add(self, one: SimVoter) -> None:
-        """Have a voter taken in, as its node asks until it has been."""
+        """Add a voter, and retry until that succeeds, as a real node does."""
         node = next(iter(self.nodes.values()))
 
         def done(_result: Any, error: GcsError | None) -> None:
@@ -450,7 +451,7 @@ class VotersWorld:
             node.session.request(Command("VOTER_LEAD", (heir.voter_id,)), lambda *_done: None)
 
     def _silence(self, node: SimClient) -> None:
-        """Cut a node off for about as long as its lease."""
+        """Isolate a client node for about the length of its lease."""
         self.tell(f"{node.name} is alone")
         ways = {way for voter in self.voters for way in ((node.name, voter), (voter, node.name))}
         self.cut |= ways
@@ -467,10 +468,10 @@ class VotersWorld:
         self._part([one.address], others, is_both_ways=is_both_ways)
 
     def _cut_with_readers(self, one: SimVoter) -> None:
-        """Some nodes stay on its side, and hear of nobody else.
+        """Isolate a voter together with some clients, to provoke stale reads.
 
-        They only read. Behind a write that can't be committed a leader answers nothing, and nobody
-        would see what one that was cut off says to reads.
+        These clients only read. A leader answers nothing after a write that it cannot commit, so a
+        write would hide a stale read.
         """
         near = self.rng.sample(list(self.nodes.values()), self.rng.randint(1, 2))
         for node in self.nodes.values():
@@ -491,10 +492,10 @@ class VotersWorld:
                 if is_both_ways:
                     self.cut.add((other, each))
 
-    # -- what must hold --------------------------------------------------------------------------
+    # -- invariants ------------------------------------------------------------------------------
 
     def _look_for_rest(self) -> None:
-        """End as soon as all is as it must be in the end."""
+        """End the run as soon as the final checks pass."""
         try:
             self._look_at_the_end()
         except AssertionError:
@@ -503,7 +504,7 @@ class VotersWorld:
             self._is_at_rest = True
 
     def look(self, one: SimVoter, voter: RaftNode, store: WalStore) -> None:
-        """Compare what a voter believes with what was true before."""
+        """Check election safety, state machine safety and lease safety after a voter's step."""
         one.steps += 1
         if one.steps % self.checked == 0:
             voter.check()
@@ -555,7 +556,7 @@ class VotersWorld:
             assert one.voter is not None, f"{one.address} does not run"
             assert one.store is not None
             assert one.store.revision == leader.store.revision, f"{one.address} lacks changes"
-        # Behind the name of its namespace stands the key itself.
+        # A stored key is the namespace, a zero byte, and the client's key.
         kept = {found.partition(b"\0")[2] for found, _entry in leader.store.scan("kv").entries}
         written = {key for node in self.nodes.values() for key in node.written}
         assert written, "nothing was written"
@@ -572,7 +573,7 @@ class VotersWorld:
     def _tables_of(self, one: SimVoter) -> dict[str, Any]:
         assert one.store is not None
         tables = {name: one.store.scan(name).entries for name in sorted(one.store.names())}
-        # A table whose rows are all gone may be there still.
+        # Ignore empty tables, which may exist on only some voters.
         return {
             name: [(key, *_fields(row)) for key, row in rows]
             for name, rows in tables.items()
@@ -584,10 +585,11 @@ _fields = attrgetter("value", "create_revision", "modify_revision")
 
 
 def simulate_voters(seed: int, voters: int = 0) -> VotersWorld:
-    """Run one seed; raises AssertionError, with the story, where something does not hold.
+    """Run one seed. Raises AssertionError with the trace if an invariant is violated.
 
-    Looking at whole machines takes as long as all else. It changes nothing of a run: what fails is
-    run again with a look after each step, so that the story ends where it went wrong.
+    Full invariant checks would double the run time, so they run only periodically. They do not
+    affect the run, so a failing seed is repeated with a check after every step, and its trace ends
+    at the first violation.
     """
     voters = voters or random.Random(seed).choice((3, 3, 5))
     try:
@@ -599,7 +601,7 @@ def simulate_voters(seed: int, voters: int = 0) -> VotersWorld:
 
 
 def run_world(world: VotersWorld, seed: int) -> VotersWorld:
-    """Run a world with the limits of the simulation; a failure gets its story as a note."""
+    """Run a world with reduced limits, and attach the trace to any failure as a note."""
     try:
         with (
             mock.patch.object(apply_deaths, "SLICE_ROWS", SLICE_ROWS),

@@ -1,9 +1,8 @@
-"""A simulated worker: the rules of actors/worker_loop.py and its runners around symbolic scripts.
+"""A simulated worker: a model of actors/worker_loop.py that runs scripts instead of Python code.
 
-What    Uses the real WorkQueue and Outbound; what a task or method does is a script (see
-        tests/sim/scripts.py): sleep, submit others, get, return values, references, stored
-        values or errors, crash. Mirrors TaskExecutor, ActorExecutor and Values step by step.
-Never   runs Python code of a user.
+It uses the real WorkQueue and Outbound, and mirrors TaskRunner, ActorRunner and Values step by
+step. Task and method bodies are the scripts of scripts.py. Journaled actors run the real code
+instead (journaled.py).
 """
 
 from __future__ import annotations
@@ -44,11 +43,11 @@ from zray.session.batches import MODE_MAP
 from zray.store.at_most_once import AREA_BYTES, AtMostOnceWriter
 
 SLOW_SHARE, SLOWNESS = 0.2, 20
-"""So many of the workers take so many times as long as others for what may run twice."""
+"""The fraction of workers that are slow, and their slowdown on tasks that allow speculation."""
 BACKLOG = 2
-"""Items a generator runs ahead: fewer than a consumer acknowledges at once."""
+"""The generator backpressure limit. It is smaller than a consumer's acknowledgement batch."""
 LONG_S, LOOK_MAX_S = 2 * LEASED_TASK_US / 1e6, 0.25
-"""The first and the longest interval at which LongTaskMonitor checks on a leased worker's task."""
+"""The first and the longest interval at which LongTasks checks on a leased worker's task."""
 REPORTED_US = (20, 100, 100, 400, 400, 1000, 6000)
 """Reported durations are random, so the lease policy also works with wrong estimates."""
 
@@ -58,7 +57,7 @@ def _lost() -> bytes:
 
 
 class Step:
-    """Items claimed together; ``outcomes`` of [low, item) are unsent."""
+    """A range of tasks claimed together. ``outcomes`` holds the unsent results of [low, item)."""
 
     def __init__(self, work: TaskRange, low: int, high: int) -> None:
         self.work = work
@@ -69,7 +68,7 @@ class Step:
 
 
 class Instance:
-    """One actor: which calls it has run, by caller."""
+    """One actor instance, with the last call that it has run for each caller."""
 
     def __init__(self, start: ActorStart) -> None:
         self.actor, self.incarnation = start.actor, start.incarnation
@@ -79,18 +78,19 @@ class Instance:
 
 
 class SimWorker(SimRuntime):
-    """One worker process."""
+    """A simulated worker process."""
 
     role = "worker"
 
     def __init__(self, world: Any, identity: bytes) -> None:
         self.queue = WorkQueue()
         self._ahead: list[Any] = []
-        """Holds that callers have taken for calls: given up when there is nothing to do."""
+        """The references that callers have taken for their calls, released when the worker is idle.
+        """
         self.lock = threading.RLock()
-        self.node = node_of(identity)  # What leaves asks for it.
+        self.node = node_of(identity)  # The result batcher reads this.
         self.unsent: tuple[Any, ...] = ()
-        self.connection = self.sender = self  # The result batcher takes this for its runtime.
+        self.connection = self.sender = self  # The result batcher uses this worker as its runtime.
         self.rpc = SimpleNamespace(queue=SimpleNamespace(prefetches=[]))
         self.forwarded: list[bytes] = []
         self.outbound = ResultBatcher(cast(CoreWorker, self))
@@ -101,21 +101,22 @@ class SimWorker(SimRuntime):
         self.step: Step | None = None
         self.functions: set[bytes] = set()
         self.is_killed = False
-        """It dies at this very step: nothing that its stack still goes through has effects."""
+        """Whether a crash point has fired. Code that runs while the stack unwinds must have no
+        effect."""
         super().__init__(world, identity)
         self.place: SimWorkplace | None = None
-        """Where it has to do with actors that have journals."""
+        """The execution context for journaled actors, created on first use."""
         self.task_notes = mmap.mmap(-1, AREA_BYTES)
-        """What it notes of tasks that must not run twice, for its node to find when it is dead."""
+        """The progress of at-most-once tasks, which the node reads after the worker's death."""
         self.notes = AtMostOnceWriter(self.task_notes, 0)
         self.before_flush = self.outbound.move_to_outbox
         self.scripts = Scripts(self)
         luck = random.Random(identity)
         self.slowness = SLOWNESS if luck.random() < SLOW_SHARE else 1
         self.uses_cpu = luck.random() < 0.5
-        """Else its tasks do nothing but wait, and the CPU of a straggler is lent."""
+        """If false, this worker's tasks only sleep, so a straggler releases its CPU."""
 
-    # -- the loop of host.py ----------------------------------------------------------------------
+    # -- the worker loop -------------------------------------------------------------------------
 
     def program(self) -> Program:
         items: deque[Any] = self.queue.items
@@ -150,15 +151,15 @@ class SimWorker(SimRuntime):
         self.crash("it left")
 
     def the_place(self) -> SimWorkplace:
-        """Return what runs actors with journals here, and calls them."""
+        """Return the execution context that runs and calls journaled actors."""
         if self.place is None:
             self.place = SimWorkplace(self)
         return self.place
 
-    # -- deaths at named steps --------------------------------------------------------------------
+    # -- crash points ----------------------------------------------------------------------------
 
     def reaches(self, point: str) -> None:
-        """Perhaps it dies here."""
+        """Pass a crash point, which may kill this worker."""
         if not self.is_killed:
             self.world.points.reached(point, self)
 
@@ -168,7 +169,7 @@ class SimWorker(SimRuntime):
         self.world.after(0.0, "crash", lambda: self.crash(point))
 
     def lives_on(self) -> None:
-        """End what the stack still goes through, where it is dead."""
+        """Unwind the stack if a crash point has killed this worker."""
         if self.is_killed:
             raise ProcessExitError
 
@@ -185,7 +186,7 @@ class SimWorker(SimRuntime):
         if self.outbound.unsent and self.world.rng.random() < 0.3:
             self.flush()
 
-    # -- what arrives -----------------------------------------------------------------------------
+    # -- incoming messages -----------------------------------------------------------------------
 
     def worker_message(self, sender: bytes, message: list[Any], payloads: list[bytes]) -> bool:
         kind = message[1]
@@ -252,7 +253,7 @@ class SimWorker(SimRuntime):
             self.read_all()
             end = ActorEnd(message[3], message[4], killed=message[5])
             if end.killed:
-                self._end(end)  # Now, not behind the calls that it is to prevent.
+                self._end(end)  # Immediately, so that queued calls do not run.
                 self.call(messages.ACTOR_KILLED, end.actor, end.incarnation)
             else:
                 self.queue.items.append(end)
@@ -262,7 +263,7 @@ class SimWorker(SimRuntime):
             super().on_lifeline(message)
 
     def _release(self) -> None:
-        """TaskExecutor.unclaim_rest(), and at times on_long_task()."""
+        """Mirror TaskRunner.release() and, at random, held_up()."""
         step = self.step
         if step is None:
             return
@@ -273,7 +274,7 @@ class SimWorker(SimRuntime):
             self.flush()
 
     def _give_back(self, work: TaskRange) -> None:
-        """LongTaskMonitor.tick(), which the background thread calls at any time."""
+        """Mirror LongTasks.look(), which the I/O thread may call at any time."""
         self.read_all()
         self._release()
         low, high = self.queue.requeue_unstarted(work)
@@ -285,7 +286,7 @@ class SimWorker(SimRuntime):
         self.flush()
 
     def _watch(self, work: TaskRange, after_s: float) -> None:
-        """Requeue what waits behind a leased batch for as long as that batch runs."""
+        """Periodically requeue the tasks that wait for a leased batch, while that batch runs."""
 
         def look() -> None:
             if self.queue.running is work:
@@ -328,7 +329,7 @@ class SimWorker(SimRuntime):
         self.references.garbage.extend(work.transferred)
 
     def _load_code(self, function: bytes) -> Program:
-        """Host.load_code()."""
+        """Mirror Host.load_code()."""
         if function not in self.functions:
             yield from self.request(messages.GET_FUNCTION, function)
             self.functions.add(function)
@@ -354,7 +355,7 @@ class SimWorker(SimRuntime):
         self._send(step)
 
     def _notes_for(self, work: TaskRange, low: int) -> AtMostOnceWriter | None:
-        """TaskExecutor._at_most_once_record()."""
+        """Mirror TaskRunner._notes_for()."""
         if not work.task_class.runs_once or work.direct:
             return None
         if self.notes.has_outcomes and not (self.outbound.unsent or self.session.outbox.messages):
@@ -378,10 +379,10 @@ class SimWorker(SimRuntime):
         return (yield from super().wait_until(ready, timeout_s))
 
     def send_step(self) -> None:
-        """TaskExecutor._before_wait()."""
+        """Mirror TaskRunner._before_wait()."""
         step = self.step
         if step is not None:
-            # What has ended is sent, and what has not begun can be taken back.
+            # Send the finished results, and make the unstarted tasks available for stealing.
             step.high = self.queue.unclaim(step.work, step.item + 1)
             self._send(step)
 
@@ -404,7 +405,7 @@ class SimWorker(SimRuntime):
             self.outbound.results(work, low, high - low, outcomes, special, busy_us)
 
     def _send_heard(self, work: TaskRange, low: int, outcomes: list[bytes]) -> None:
-        """TaskExecutor._send_unless_superseded()."""
+        """Mirror TaskRunner._send_heard()."""
         assert work.task_class.returns == 1
         for item, found in enumerate(outcomes, start=low):
             if found[0] == outcome.ERROR and item in (work.superseded or ()):
@@ -467,7 +468,7 @@ class SimWorker(SimRuntime):
         return (yield from self._outcome({"v": index, "refs": []}, client, number))
 
     def _yield_item(self, client: bytes, number: int, index: int, found: bytes) -> Program:
-        """ResultBatcher.yield_item(), whose wait is a yield here."""
+        """Mirror Outbound.yield_item(), and yield where it would block."""
         self.session.outbox.message(client, messages.YIELDED, number, index, found)
         self.flush()
         outbound = self.outbound
@@ -496,7 +497,7 @@ class SimWorker(SimRuntime):
         return script, arguments
 
     def _fetch(self, identity: bytes, found: bytes) -> Program:
-        """ValueIO.fetch()."""
+        """Mirror Values.fetch()."""
         if found[0] not in (outcome.STORED, outcome.REMOTE):
             return self.value(identity, identity, found)
         references = self.references
@@ -518,7 +519,7 @@ class SimWorker(SimRuntime):
             references.garbage.append(key)
 
     def _outcome(self, value: dict[str, Any], client: bytes, number: int) -> Program:
-        """ValueIO.make_outcome()."""
+        """Mirror Values.make_outcome()."""
         refs: list[tuple[SimRef, int | str]] = value.get("refs", [])
         held = []
         for ref, _want in refs:
@@ -632,7 +633,7 @@ class SimWorker(SimRuntime):
             self.outbound.reply(call.client, return_number(call.number, index), found, True)
 
     def _end(self, end: ActorEnd) -> None:
-        """ActorExecutor.end()."""
+        """Mirror ActorRunner.end()."""
         if self.place is not None and end.actor in self.place.actors.instances:
             self.place.actors.end(end)
             self.world.witness.actor_ended(self, end.actor)

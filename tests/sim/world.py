@@ -1,9 +1,8 @@
-"""The simulated world: a virtual clock, a seeded network, memory, and a story of what happened.
+"""The discrete-event core of the simulation: virtual clock, seeded RNG, messaging and trace.
 
-What    World runs events in the order of their time. A mailbox is a FIFO for each pair of
-        processes with a random delay, so pairs overtake each other; a stream is a FIFO whose
-        bytes outlive their sender. A crash loses any suffix of what was under way by mailbox.
-Never   reads a real clock: the same seed gives the same story.
+World runs events in time order and never reads a real clock, so a seed always gives the same trace.
+Messages between two processes are FIFO with random delays, so different pairs overtake each other.
+A crash loses a random suffix of the sender's messages in flight.
 """
 
 from __future__ import annotations
@@ -29,16 +28,16 @@ if TYPE_CHECKING:
 
 STORY_LINES = 6000
 DELIVERIES = b"deliveries"
-"""The way of what a node brings to its processes from those of other nodes."""
+"""The channel on which a node relays messages from remote processes to local ones."""
 _NAMES = {row.kind: row.name for row in peer_messages.PEER_MESSAGES} | messages.NAMES
 
 
 Line = tuple[float, str, bytes | None]
-"""When, what, and a header whose fields belong behind it."""
+"""A trace entry: the time, the text, and an optional message header to print after it."""
 
 
 class Envelope:
-    """One message on its way between two mailboxes."""
+    """A message in flight between two processes."""
 
     __slots__ = ("arrived", "header", "lost", "number", "payloads", "receiver", "sender")
 
@@ -55,7 +54,7 @@ class Envelope:
 
 
 class World:
-    """Everything of one run. ``chaos`` is set where something was killed, cancelled or lost."""
+    """The state of one run. ``chaos`` becomes true once anything is killed, cancelled or lost."""
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
@@ -63,7 +62,7 @@ class World:
         self.now = 0.0
         self.chaos = False
         self.losses: Losses | None = None
-        """Where there are several nodes: which objects may be gone."""
+        """The oracle for object loss, in runs with several nodes."""
         self.story: deque[Line] = deque(maxlen=STORY_LINES)
         self.nodes: dict[bytes, SimNode] = {}
         self.processes: dict[bytes, SimProcess] = {}
@@ -72,10 +71,10 @@ class World:
         self.ledger = Ledger(self)
         self.points = Points()
         self.directory = "/nonexistent"
-        """Where nodes have their directories, where there are journals."""
+        """The parent of the nodes' directories, in runs with journals."""
         self.journals: list[SimJournal] = []
         self.attempts: dict[int, int] = {}
-        """How often each script that crashes its worker has begun."""
+        """By script id, the number of times that the script has crashed its worker."""
         self.slow = self.rng.choice((0.0, 0.0, 0.02, 0.1))
         self.events = 0
         self.seen: Counter[str] = Counter()
@@ -92,11 +91,11 @@ class World:
     # -- time ------------------------------------------------------------------------------------
 
     def after(self, delay_s: float, what: str, action: Callable[[], None]) -> None:
-        """Run an action later."""
+        """Schedule an action after a delay."""
         self.at(self.now + delay_s, what, action)
 
     def at(self, when: float, what: str, action: Callable[[], None]) -> None:
-        """Run an action at a time; of those at one time the first asked for is first."""
+        """Schedule an action. Actions with the same time run in the order they were scheduled."""
         self._count += 1
         heapq.heappush(self._heap, (when, self._count, what, action))
 
@@ -109,16 +108,16 @@ class World:
 
     @property
     def idle(self) -> bool:
-        """Whether nothing is to come."""
+        """Whether no events are scheduled."""
         return not self._heap
 
     def delay_s(self) -> float:
-        """Return how long the next message takes: most are quick, a few are late."""
+        """Draw the latency of the next message from a distribution with a long tail."""
         if self.rng.random() < self.slow:
             return self.rng.uniform(0.001, 0.08)
         return self.rng.expovariate(1 / 0.0002)
 
-    # -- mailboxes -------------------------------------------------------------------------------
+    # -- messages --------------------------------------------------------------------------------
 
     def post(
         self,
@@ -128,12 +127,14 @@ class World:
         payloads: tuple[bytes, ...],
         way: bytes = b"",
     ) -> None:
-        """Send by mailbox: behind what this pair has under way.
+        """Send a message, in FIFO order for this sender and receiver.
 
         Args:
-            sender: who it is from, receiver: whom it is for.
-            header: of the message, payloads: its frames.
-            way: where it is not the sender's own: what a node delivers for processes of others.
+            sender: the sender's id.
+            receiver: the receiver's id.
+            header: the packed header.
+            payloads: the remaining frames.
+            way: the channel, if it is not the sender's own; DELIVERIES for a relayed message.
         """
         envelope = Envelope(sender, receiver, header, payloads)
         self._count += 1
@@ -159,18 +160,18 @@ class World:
             return
         way = (DELIVERIES, envelope.receiver)
         if envelope.sender in self.nodes:
-            # A process reads what was written to its edges before it reads what its node says.
+            # A process reads its direct channels before it reads a later message from its node.
             delivered = self._under_way.get(way)
             while delivered and delivered[0].number < envelope.number:
                 self._deliver(way, delivered[0])
         process.mail_arrived(envelope)
 
     def has_under_way(self, sender: bytes) -> bool:
-        """Return whether a death of the sender might take a message along."""
+        """Return whether the sender has messages in flight, which a crash could lose."""
         return any(queue for (source, _to), queue in self._under_way.items() if source == sender)
 
     def lose_suffixes(self, sender: bytes) -> None:
-        """A process crashed: of what it had under way, any suffix of each pair is lost."""
+        """Drop a random suffix of a crashed sender's messages to each receiver."""
         for (source, receiver), queue in self._under_way.items():
             if source != sender or not queue:
                 continue
@@ -179,27 +180,27 @@ class World:
                 queue.pop().lost = True
                 self.tell(f"    lost: a message of {self.name(sender)} to {self.name(receiver)}")
 
-    # -- the story -------------------------------------------------------------------------------
+    # -- the trace -------------------------------------------------------------------------------
 
     def name(self, identity: bytes) -> str:
-        """Return a short name of a process or object."""
+        """Return the short name of a process or object."""
         known = self.names.get(identity[:8], identity[:8].hex())
         return known if len(identity) == 8 else f"{known}.{int.from_bytes(identity[8:], 'big'):x}"
 
     def tell(self, line: str) -> None:
-        """Add a line to the story."""
+        """Append a line to the trace."""
         self.story.append((self.now, line, None))
 
     def tell_message(self, who: str, header: bytes) -> None:
-        """Add a message to the story."""
-        self.story.append((self.now, who, header))  # Spelled out for who reads it: few stories are.
+        """Append a message to the trace."""
+        self.story.append((self.now, who, header))  # Formatted lazily: few traces are read.
 
     def lines(self) -> list[str]:
-        """Return the story, with names for identities."""
+        """Return the trace, with ids replaced by names."""
         return [self._spelled(*line) for line in self.story]
 
     def digest(self) -> str:
-        """Return a hash of the story: the same for the same seed."""
+        """Return a hash of the trace, for checking determinism."""
         return hashlib.sha256("\n".join(self.lines()).encode()).hexdigest()
 
     def _spelled(self, when: float, text: str, header: bytes | None) -> str:
@@ -217,5 +218,5 @@ class World:
             return "[" + " ".join(self._readable(part) for part in field) + "]"
         if isinstance(field, dict):
             return "{}"
-        # Where journals are, the folder has another name in each run.
+        # The journal directory has a different name in each run.
         return repr(field.replace(self.directory, "") if isinstance(field, str) else field)

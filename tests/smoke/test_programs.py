@@ -15,14 +15,14 @@ from scripts.lib.platforms import PLATFORMS, PROGRAMS, ROOT, Outcome
 @pytest.mark.cluster
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("name", sorted(path.name for path in PROGRAMS.glob("*.py")))
-def test_program(name, tmp_path):
+def test_a_smoke_program_succeeds(name, tmp_path):
     environment = {key: value for key, value in os.environ.items() if not key.startswith("ZRAY_")}
     command = [sys.executable, "-P", PROGRAMS / name]
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
 
 
-def test_every_python_that_the_project_names_is_run():
+def test_every_supported_python_version_is_tested():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     named = set(re.findall(r"Python :: (3\.\d+)", " ".join(project["classifiers"])))
     # The whole suite runs on 3.11, the Python of Debian 12.

@@ -1,8 +1,7 @@
-"""mypy and pyright find the types that zray promises, and the errors.
+"""Runs mypy and pyright in strict mode on the programs in tests/typing/programs.
 
-What    Runs both checkers, strict, on the programs beside this file: what they accept must be
-        accepted whole, and what they refuse must be refused on the marked lines and no others.
-Never   runs the programs.
+The accepted programs must have no errors. The refused program must have errors on exactly its
+marked lines.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ def _collect(found: list[tuple[str, int, str]]) -> Errors:
     errors: Errors = {name: defaultdict(list) for name in (ACCEPTED, ACCEPTED_BY_PYRIGHT, REFUSED)}
     for path, line, text in found:
         name = Path(path).name
-        # What is wrong inside zray is for the checkers' own run over zray to say.
+        # Errors inside zray are left to the checkers' own run over the package.
         if Path(path).parent.name == PROGRAMS.name and name in errors:
             errors[name][line].append(text)
     return errors
@@ -88,29 +87,27 @@ def pyright_errors(tmp_path_factory: pytest.TempPathFactory) -> Errors:
 
 
 @pytest.mark.timeout(240)
-def test_mypy_accepts_what_is_right_with_the_right_types(mypy_errors: Errors) -> None:
+def test_mypy_accepts_the_valid_program(mypy_errors: Errors) -> None:
     assert not mypy_errors[ACCEPTED]
 
 
 @pytest.mark.timeout(240)
-def test_mypy_refuses_each_wrong_line_and_no_other(mypy_errors: Errors) -> None:
+def test_mypy_rejects_exactly_the_marked_lines(mypy_errors: Errors) -> None:
     assert set(mypy_errors[REFUSED]) == _marked_lines(REFUSED)
 
 
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("name", [ACCEPTED, ACCEPTED_BY_PYRIGHT])
-def test_pyright_accepts_what_is_right_with_the_right_types(
-    pyright_errors: Errors, name: str
-) -> None:
+def test_pyright_accepts_the_valid_programs(pyright_errors: Errors, name: str) -> None:
     assert not pyright_errors[name]
 
 
 @pytest.mark.timeout(240)
-def test_pyright_refuses_each_wrong_line_and_no_other(pyright_errors: Errors) -> None:
+def test_pyright_rejects_exactly_the_marked_lines(pyright_errors: Errors) -> None:
     assert set(pyright_errors[REFUSED]) == _marked_lines(REFUSED)
 
 
-def test_the_refused_program_is_about_what_zray_promises() -> None:
+def test_the_refused_program_covers_the_typed_api() -> None:
     text = (PROGRAMS / REFUSED).read_text()
     assert 'Counter.remote(3).add.remote("x")  # error' in text
     assert len(_marked_lines(REFUSED)) > 25

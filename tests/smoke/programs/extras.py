@@ -1,4 +1,4 @@
-"""Each extra: joblib, gymnasium, page and demo."""
+"""Uses each extra: joblib, gymnasium, page and demo."""
 
 import pathlib
 import subprocess

@@ -1,4 +1,4 @@
-"""An actor with a journal comes back after its worker is killed."""
+"""A journaled actor recovers after its worker is killed."""
 
 import os
 import signal

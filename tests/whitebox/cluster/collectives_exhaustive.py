@@ -1,12 +1,9 @@
-"""All of the collective operations against numpy, and ranks that die at each step of each.
+"""Compares every collective operation with numpy, and kills a rank at each step of each.
 
-What    A program, too long for a test:
-        `python -m tests.whitebox.cluster.collectives_exhaustive`. Types,
-        sizes from nothing to 256 MB, one to eight ranks, on one node and on three; tensors where
-        torch is installed. Then a rank kills itself at a step of an operation: the others have to
-        say who it was, to let go of the group's memory, and to work when the group is made again.
-        Options run a part of it.
-Never   measures.
+This takes too long for a test. Run `python -m tests.whitebox.cluster.collectives_exhaustive`. It
+covers many dtypes, sizes up to 256 MB, one to eight ranks, one and three nodes, and tensors if
+torch is installed. After a rank dies, the others must name it, release the group's memory, and work
+in a recreated group.
 """
 
 from __future__ import annotations
@@ -33,9 +30,9 @@ from zray.util.collective.intra_node import LocalGroup
 NODES = 3
 TYPES = ("?", "i1", "u1", "i2", "i4", "i8", "u8", "f2", "f4", "f8", "g", "c8", "c16")
 COUNTS = (0, 1, 7, 4099, 70_001)
-"""Below and above what goes in a message, and what a rank writes at a time."""
+"""Element counts on both sides of the inline limit and of the chunk size."""
 TENSORS = {"tensor": ("i4", "f8"), "strided tensor": ("f4", "c8"), "bfloat16": ("f4",)}
-"""Forms in which ranks pass their arrays, and the types to try."""
+"""The tensor layouts to test, each with its dtypes."""
 REDUCING = {
     col.ReduceOp.SUM: np.add,
     col.ReduceOp.PRODUCT: np.multiply,
@@ -50,12 +47,12 @@ Array = np.ndarray[Any, Any]
 
 
 def of(rank: int, dtype: str, count: int) -> Array:
-    """Return what a rank brings: small numbers, of which every order has the same sum."""
+    """Return a rank's input: small integers, so that the order of summation does not matter."""
     return np.resize(np.random.default_rng(rank).integers(0, 3, 997).astype(dtype), count)
 
 
 def in_form(form: str, array: Array) -> Any:
-    """Return a copy of an array as users may have it."""
+    """Return a copy of an array in the given layout."""
     if form == "array":
         return array.copy()
     import torch
@@ -67,7 +64,7 @@ def in_form(form: str, array: Array) -> Any:
 
 
 def compared(dtype: str, count: int, form: str) -> list[str]:
-    """Call every operation; returns the names of those that gave something else than numpy."""
+    """Call every operation, and describe those whose result differs from numpy's."""
     rank, size = col.get_rank(), col.get_collective_group_size()
     brought = [of(each, dtype, count) for each in range(size)]
     wrong = []
@@ -109,9 +106,9 @@ def compared(dtype: str, count: int, form: str) -> list[str]:
 
 
 def called(name: str, victim: int, step: int, between_nodes: bool) -> None:
-    """Call an operation until a rank is gone; the victim kills itself at a step of it."""
+    """Repeat an operation until a rank dies. The victim kills itself at the given step."""
     rank, size = col.get_rank(), col.get_collective_group_size()
-    array = np.ones(600_000)  # Several pieces.
+    array = np.ones(600_000)  # Spans several chunks.
     if rank == victim:
         owner: Any = Bridge if between_nodes else LocalGroup
         method = "exchange" if between_nodes else "_barrier"
@@ -130,7 +127,7 @@ def called(name: str, victim: int, step: int, between_nodes: bool) -> None:
 
 
 def files_in_memory() -> int:
-    """Return how many of zray's files in memory this process has open or mapped."""
+    """Return the number of zray memfds that this process has open or mapped."""
     maps = Path("/proc/self/maps").read_text(encoding="utf-8").splitlines()
     found = {int(line.split()[4]) for line in maps if "memfd:zray-store" in line}
     for fd in Path("/proc/self/fd").iterdir():
@@ -138,24 +135,23 @@ def files_in_memory() -> int:
             if "memfd:zray-store" in os.readlink(fd):
                 found.add(fd.stat().st_ino)
         except FileNotFoundError:
-            pass  # That which listed them.
+            pass  # This was the descriptor of the directory listing.
     return len(found)
 
 
 def ranks_of(size: int, nodes: int) -> list[Any]:
-    """Start as many actors, in turn on each node, and make a group of them."""
+    """Start `size` actors round-robin across the nodes, and form a group."""
     ranks = [new_rank(rank, nodes) for rank in range(size)]
     zray.get([actor.init.remote(rank, size) for rank, actor in enumerate(ranks)])
     return ranks
 
 
 def new_rank(rank: int, nodes: int) -> Any:
-    """Start one actor."""
     return Rank.options(resources={f"node{rank % nodes}": 1}).remote()
 
 
 def compare(size: int, nodes: int, largest_bytes: int) -> list[str]:
-    """Return what was wrong in groups of this size."""
+    """Return the mismatches in a group of this size."""
     ranks = ranks_of(size, nodes)
     cases = [(dtype, count, "array") for dtype in TYPES for count in COUNTS]
     if importlib.util.find_spec("torch") is not None:
@@ -174,14 +170,14 @@ def compare(size: int, nodes: int, largest_bytes: int) -> list[str]:
 
 
 def die(name: str, nodes: int) -> list[str]:
-    """Return what was wrong when a rank had died in an operation."""
+    """Kill a rank at each step of an operation, and return the problems found."""
     size, wrong = 4, []
     ranks = ranks_of(size, nodes)
     ways = (False, True) if nodes > 1 else (False,)
     on_all(ranks, ones, 600_000)
     files = on_all(ranks, files_in_memory)
     for step, between_nodes in itertools.product(STEPS, ways):
-        victim = step % (nodes if between_nodes else size)  # The first of a node speaks for it.
+        victim = step % (nodes if between_nodes else size)  # A node's first rank is its leader.
         what = f"rank {victim} dies at step {step} of {name}{' between nodes' * between_nodes}"
         began = time.monotonic()
         found = on_all(ranks, called, name, victim, step, between_nodes)
@@ -197,7 +193,7 @@ def die(name: str, nodes: int) -> list[str]:
         if on_all(ranks, ones, 5) != [(size, size)] * size:
             wrong.append(f"{what}: the next group does not work")
         kept = on_all(ranks, files_in_memory)
-        files[victim] = kept[victim]  # Another process.
+        files[victim] = kept[victim]  # The victim is a new process.
         if any(now > before for now, before in zip(kept, files, strict=True)):
             wrong.append(f"{what}: ranks had {files} files in memory, and now {kept}")
     for actor in ranks:
@@ -206,7 +202,7 @@ def die(name: str, nodes: int) -> list[str]:
 
 
 def main() -> int:
-    """Return the exit code: 1 where anything was wrong."""
+    """Return the exit code, which is 1 if any check failed."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--largest-mb", type=int, default=256)
     parser.add_argument("--nodes", type=int, nargs="*", default=[1, NODES], choices=(1, NODES))

@@ -1,9 +1,8 @@
-"""Exceptions and calls that come in the middle of zray's own work, at a place of one's choice.
+"""Injects exceptions and re-entrant calls at chosen points in zray's code.
 
-What    An interpreter's hook sees each line, or each event of a profiler, of what a program calls.
-        places_of() returns where a call comes by; interrupted_at() raises there once, as Ctrl-C or
-        a time limit may; calling_everywhere() calls back at each of them, as a finalizer may.
-Never   raises in a __del__, where Python itself drops the exception.
+A trace or profile hook sees each line or event of a call. places_of() lists these points.
+interrupted_at() raises at one of them, as Ctrl-C would. calling_everywhere() runs a callback at
+each, as a finalizer would. Nothing is raised in __del__, where Python discards exceptions.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from types import FrameType
 from typing import Any
 
 Place = tuple[str, str, int]
-"""File, event, and line; with a profiler's event, the offset of the bytecode."""
+"""The file, the event, and the line number (or the bytecode offset, for a profiler event)."""
 
 _TESTS = __file__.rsplit("/", 3)[0]
 _SKIPPED = ("<", f"{_TESTS}/cluster/", f"{_TESTS}/whitebox/", f"{_TESTS}/probes.py")
@@ -25,11 +24,11 @@ _SKIPPED = ("<", f"{_TESTS}/cluster/", f"{_TESTS}/whitebox/", f"{_TESTS}/probes.
 
 
 class Interrupted(BaseException):
-    """Comes from outside."""
+    """The injected asynchronous exception."""
 
 
 def _place(frame: FrameType, event: str) -> Place | None:
-    """Return where a hook is called, None where it is no place to raise at."""
+    """Return the hook's current point, or None if nothing may be injected there."""
     code = frame.f_code
     if code.co_filename.startswith(_SKIPPED) or code.co_name == "__del__":
         return None
@@ -44,7 +43,7 @@ def _hooked(hook: Callable[[FrameType, str], None], *, by_profiler: bool) -> Ite
         return trace
 
     install = sys.setprofile if by_profiler else sys.settrace
-    # The collector runs callbacks of other libraries at any time, and reports what they raise.
+    # Other libraries' GC callbacks can run at any time, and their exceptions would be reported.
     callbacks, gc.callbacks[:] = list(gc.callbacks), []
     install(trace)
     try:
@@ -55,7 +54,7 @@ def _hooked(hook: Callable[[FrameType, str], None], *, by_profiler: bool) -> Ite
 
 
 def places_of(call: Callable[[], object], *, by_profiler: bool = False) -> Counter[Place]:
-    """Return the places that a call comes by, in that order, and how often."""
+    """Count the visits to each point that a call passes, in order of first visit."""
     seen: Counter[Place] = Counter()
 
     def note(frame: FrameType, event: str) -> None:
@@ -71,9 +70,9 @@ def places_of(call: Callable[[], object], *, by_profiler: bool = False) -> Count
 def interrupted_at(
     place: Place, time: int, call: Callable[[], object], *, by_profiler: bool = False
 ) -> object:
-    """Make a call that is interrupted where it comes by a place for the time given.
+    """Run a call, and interrupt it on visit number `time` to a point.
 
-    Returns what it returned, None where it was interrupted.
+    Returns the call's result, or None if it was interrupted.
     """
     left = time
 
@@ -92,16 +91,16 @@ def interrupted_at(
 
 
 def _apart(call: Callable[[], object]) -> Iterator[object]:
-    """Make a call in a generator, which has a stack of handled exceptions of its own.
+    """Run a call inside a generator, which has its own exception state.
 
-    Where a hook raises at the end of an `except`, Python takes that exception for one that is still
-    being handled, and each later one of the thread would have it as its context.
+    If a hook raises at the end of an `except` block, Python considers the exception still being
+    handled. It would become the context of every later exception in the thread.
     """
     yield call()
 
 
 def calling_everywhere(call: Callable[[], object], finalizer: Callable[[], None]) -> object:
-    """Make a call in which a finalizer runs at each line, once for each line of the code."""
+    """Run a call, and run a finalizer on the first visit to each line."""
     seen: set[Place] = set()
 
     def finalize(frame: FrameType, event: str) -> None:

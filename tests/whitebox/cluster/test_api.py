@@ -16,11 +16,11 @@ pytestmark = [
 ]
 
 
-def test_a_map_dropped_before_it_is_done_leaves_nothing(tmp_path):
+def test_a_map_that_is_dropped_before_it_finishes_leaks_nothing(tmp_path):
     current = runtime()
 
     def holds_nothing():
-        gc.collect()  # An error that a test has caught keeps what stood beside its get.
+        gc.collect()  # A caught error's traceback keeps references alive.
         zray.get(double.remote(0))
         current.sender.flush()
         return not current.session.results and not current.session.tasks.batches
@@ -38,7 +38,7 @@ def test_a_map_dropped_before_it_is_done_leaves_nothing(tmp_path):
     wait_until(holds_nothing)
 
 
-def test_ten_thousand_dropped_refs_leave_nothing():
+def test_ten_thousand_dropped_refs_leak_nothing():
     current = runtime()
     refs = [double.remote(i) for i in range(10_000)]
     del refs
@@ -50,7 +50,7 @@ def test_ten_thousand_dropped_refs_leave_nothing():
     wait_until(holds_nothing)
 
 
-def test_a_module_of_zray_never_hides_a_function_of_the_same_name():
+def test_a_submodule_never_shadows_a_function_of_the_same_name():
     import zray._decorators
     import zray._timeline
     import zray.actor

@@ -29,7 +29,7 @@ def test_wait_returns_the_refs_themselves(tmp_path):
     asyncio.run(main())
 
 
-def test_a_ref_awaited_again_and_again_keeps_no_wait_that_was_given_up(tmp_path):
+def test_timed_out_awaits_of_a_ref_do_not_accumulate_callbacks(tmp_path):
     ref = wait_for.remote(str(tmp_path / "go"))
 
     async def main():

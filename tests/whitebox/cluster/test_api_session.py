@@ -84,8 +84,8 @@ def test_shutdown_ends_the_waits_of_other_threads_with_a_typed_error():
         future.result(timeout=10)
 
 
-def test_what_was_put_off_until_the_end_is_begun_in_the_session_it_was_called_in(monkeypatch):
-    """A finalizer's call, say, that the background thread has not come to."""
+def test_shutdown_runs_deferred_calls_in_the_session_that_they_were_made_in(monkeypatch):
+    """An example is a finalizer's call that the I/O thread has not run yet."""
     zray.init(num_cpus=1)
     assert zray.get(double.remote(1)) == 2
     runtime, started = _global_state.runtime(), []

@@ -17,7 +17,7 @@ def joined(left, right):
     return left + right
 
 
-def test_bytes_and_strings_of_many_tasks_go_together(node, monkeypatch):
+def test_bytes_and_strings_of_many_tasks_share_a_slab(node, monkeypatch):
     slab = _global_state.runtime().slab
     written, write = [], slab.write
     monkeypatch.setattr(slab, "write", lambda encoded: written.append(1) or write(encoded))

@@ -1,8 +1,6 @@
-"""Senders that are faster than their receivers: what is kept where, and who waits for whom.
+"""Tests backpressure when senders outpace their receivers.
 
-What    A caller that does not read, callers that wait for each other, an actor that is called
-        faster than it answers. Limits are made small, so that a few MB fill them.
-Never   loses a message.
+The limits are lowered so that a few MB reach them.
 """
 
 import asyncio
@@ -18,7 +16,7 @@ from zray.errors import PendingCallsLimitError
 MB = 1 << 20
 LIMIT, SIZE, COUNT = 4 * MB, 60_000, 400
 FEW = 150
-"""More than LIMIT, a socket's buffer and the calls that run at the same time come to."""
+"""More replies than fit into LIMIT, a socket buffer and the concurrently running calls."""
 pytestmark = [pytest.mark.usefixtures("node"), pytest.mark.node(num_cpus=2)]
 
 
@@ -65,13 +63,13 @@ ASYNC = MAKERS["async"]
 
 
 @pytest.mark.parametrize("kind", MAKERS)
-def test_an_actor_begins_nothing_more_for_a_caller_who_does_not_read(kind, tmp_path):
+def test_an_actor_stops_starting_calls_for_a_caller_that_does_not_read(kind, tmp_path):
     path = str(tmp_path / "made")
     options = {"max_concurrency": 8} if kind == "async" else {}
     maker = MAKERS[kind].options(**options).remote()
     zray.get(maker.make.remote(0, os.devnull), timeout=20)
     client = _global_state.runtime()
-    with client.connection.read_lock:  # As if this process were stopped.
+    with client.connection.read_lock:  # Simulates a paused process.
         refs = [maker.make.remote(index, path) for index in range(COUNT)]
         client.sender.flush()
         wait_until(lambda: count(path) * SIZE > LIMIT, 20)
@@ -83,7 +81,7 @@ def test_an_actor_begins_nothing_more_for_a_caller_who_does_not_read(kind, tmp_p
     assert count(path) == COUNT
 
 
-def test_a_worker_begins_no_more_of_a_map_for_a_caller_who_does_not_read(tmp_path):
+def test_a_worker_stops_running_a_map_for_a_caller_that_does_not_read(tmp_path):
     path = str(tmp_path / "made")
 
     def make(index):
@@ -103,23 +101,23 @@ def test_a_worker_begins_no_more_of_a_map_for_a_caller_who_does_not_read(tmp_pat
     assert [len(value) for value in zray.get(refs, timeout=50)] == [SIZE] * COUNT
 
 
-def test_results_are_taken_in_while_their_caller_does_something_else(tmp_path):
+def test_results_are_received_while_the_caller_is_not_waiting(tmp_path):
     path = str(tmp_path / "made")
     maker = MAKERS["sync"].remote()
     zray.get(maker.make.remote(0, os.devnull), timeout=20)
     refs = [maker.make.remote(index, path) for index in range(COUNT)]
-    # Where a look takes in no more than a socket holds, and the next is late, it is 10 s.
+    # If each infrequent poll read only one socket buffer, this would take 10 s.
     wait_until(lambda: count(path) == COUNT, 6)
     assert len(zray.get(refs, timeout=20)) == COUNT
 
 
-def test_two_that_wait_for_each_other_both_go_on(tmp_path):
+def test_two_actors_that_flood_each_other_do_not_deadlock(tmp_path):
     one, two = ASYNC.remote(), ASYNC.remote()
     calls = [a.call.remote(b, os.devnull) for a, b in ((one, two), (two, one))]
     assert zray.get(calls, timeout=50) == [COUNT * SIZE] * 2
 
 
-def test_calls_beyond_the_bytes_an_actor_may_owe_are_refused(tmp_path, monkeypatch):
+def test_calls_beyond_an_actors_backlog_limit_are_rejected(tmp_path, monkeypatch):
     monkeypatch.setattr("zray.session.routes.ACTOR_BACKLOG_BYTES_MAX", MB)
     path = str(tmp_path / "go")
     maker = MAKERS["sync"].remote()

@@ -26,10 +26,10 @@ STOP_AND_LOOK = """
 """
 
 
-def test_the_moment_stop_returns_nothing_lives_and_a_node_may_start_there_again(
+def test_stop_returns_only_after_all_processes_have_exited_and_the_directory_is_free(
     place: Place,
 ) -> None:
-    """It looks in the process of stop: the start of another one would give the node time to end."""
+    """The check runs in stop's own process, because starting another would hide the race."""
     place.start()
     driver = place.launch(BUSY)
     assert line_of(driver) == "ready"

@@ -7,7 +7,7 @@ from zray import _global_state, remote_function
 from zray.client.function_table import FunctionTable
 
 
-def test_each_gives_what_it_captured_and_the_node_knows_one_function(node):
+def test_closures_keep_their_own_captures_and_share_one_task_class(node):
     refs = [zray.remote(lambda x, i=i: x + i).remote(1) for i in range(50)]
     assert zray.get(refs, timeout=20) == list(range(1, 51))
     classes = len(_global_state.runtime().session.tasks.classes)
@@ -16,8 +16,8 @@ def test_each_gives_what_it_captured_and_the_node_knows_one_function(node):
     assert len(_global_state.runtime().session.tasks.classes) <= classes + 2
 
 
-def test_two_threads_may_make_the_first_call_at_once(node, monkeypatch):
-    """One sends the function alone, the other as one of many while the first declares its own."""
+def test_two_threads_can_make_the_first_call_concurrently(node, monkeypatch):
+    """One thread exports the closure itself, while the other exports it as a template."""
     number, refs = 5, []
     add = zray.remote(lambda x: x + number)
     export, pack = FunctionTable.export, remote_function.packed_spec

@@ -1,8 +1,7 @@
-"""An actor with a journal dies before and after each step: no call is lost or runs twice.
+"""Tests that a journaled actor's crash at any step neither loses nor repeats a call.
 
-What    Kills at random find a worker that waits. Here it kills itself at a named step, once, while
-        callers wait for replies with many calls under way.
-Never   changes what a step does.
+A kill at a random time usually hits a waiting worker. Here the worker kills itself once, before or
+after a named step, while many calls are in flight.
 """
 
 import importlib
@@ -34,7 +33,7 @@ CALLS = 400
 
 
 def die_at(step, when, path, passes):
-    """Have this process kill itself at a step of its own, when it has passed it so many times."""
+    """Make this process kill itself at a step, after it has passed that step `passes` times."""
     module, _colon, name = step.partition(":")
     owner, method = name.split(".")
     cls = getattr(importlib.import_module(module), owner)
@@ -89,7 +88,7 @@ class Log:
 
 
 @pytest.mark.parametrize("passes", [3, 6, 9])
-def test_calls_behind_each_other_run_once_where_a_checkpoint_lies_between(node, tmp_path, passes):
+def test_pipelined_calls_run_once_across_a_checkpoint(node, tmp_path, passes):
     log = Log.options(recovery="replay", checkpoint_every=7).remote(str(tmp_path))
     log.arm.remote("zray.actors.replay.checkpointer:Checkpointer.write", "after", passes)
     assert zray.get([log.add.remote(each) for each in range(CALLS)], timeout=20) == [*range(CALLS)]
@@ -97,9 +96,9 @@ def test_calls_behind_each_other_run_once_where_a_checkpoint_lies_between(node, 
 
 
 def call_until_it_dies(log, tmp_path, other):
-    """Wait for a few calls at a time, which take the worker further: see who has got which.
+    """Send small rounds of calls until the worker has died, and check every reply.
 
-    Of those before, hundreds may have passed a step together.
+    The earlier calls may not reach the crash point, because hundreds can pass a step as one batch.
     """
     count, told = CALLS, []
     while len(told) < 10 or not os.path.exists(tmp_path / "died"):
@@ -115,12 +114,12 @@ def call_until_it_dies(log, tmp_path, other):
 
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize(("recovery", "step"), STEPS, ids=lambda each: each.partition(":")[2])
-def test_no_step_loses_a_call_or_doubles_one(node, tmp_path, step, when, recovery):
+def test_a_crash_at_any_step_neither_loses_nor_repeats_a_call(node, tmp_path, step, when, recovery):
     die_and_compare(Log.options(recovery=recovery), tmp_path, step, when)
 
 
 def die_and_compare(log_class, tmp_path, step, when):
-    """Call two logs, one of which dies at a step, and look at each reply."""
+    """Call two actors, of which one dies at a step, and check every reply."""
     log, other = log_class.remote(str(tmp_path)), log_class.remote(str(tmp_path))
     if step == REPLAY:
         refs = [log.add.remote(number) for number in range(CALLS // 2)]

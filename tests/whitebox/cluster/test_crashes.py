@@ -14,13 +14,13 @@ from zray.errors import WorkerCrashedError
 pytestmark = pytest.mark.node(object_store_memory=128 << 20)
 
 
-def test_a_large_result_made_twice_is_right_and_leaves_no_memory(own_node, tmp_path):
+def test_a_large_result_that_is_written_twice_is_correct_and_leaks_no_memory(own_node, tmp_path):
     @zray.remote
     def make(path):
         array = np.full(3_000_000, 6, "u1")
         if not os.path.exists(path):
             open(path, "w").close()
-            # The result is registered at the node; word of it never leaves this worker.
+            # Register the result with the node, but die before replying to the caller.
             from zray import _global_state
             from zray.protocol.ids import owner_of
             from zray.serialization import blob
@@ -40,7 +40,7 @@ def test_a_large_result_made_twice_is_right_and_leaves_no_memory(own_node, tmp_p
     wait_for_empty_store()
 
 
-def test_a_worker_killed_in_the_midst_of_a_put_gives_its_extent_back(own_node):
+def test_the_extent_of_a_worker_that_is_killed_during_a_put_is_freed(own_node):
     @zray.remote(max_retries=0)
     def half_written():
         from zray import _global_state

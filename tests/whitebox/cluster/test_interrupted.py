@@ -1,7 +1,6 @@
-"""An exception from outside, or a finalizer that calls zray, at each line of zray's public calls.
+"""Injects an asynchronous exception or a re-entrant finalizer at each line of the public calls.
 
-What    After each of them all that was submitted before comes, and new work runs.
-Never   waits for a time: what is lost shows as a get that ends with its timeout.
+After each injection, all earlier work must complete and new work must run.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from zray.util import kv
 
 pytestmark = [
     pytest.mark.usefixtures("node"),
-    # What comes while Python drops an array or a generator is told and dropped by Python.
+    # Python reports and discards an exception that is raised while it finalizes an object.
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
 ]
 
@@ -69,7 +68,7 @@ def share_middle(echo: Any) -> list[Any]:
 
 
 def a_round(echo: Any, *, waits_for_weights: bool) -> Any:
-    """Have some tasks divided among leased workers, as if they were known to be short."""
+    """Run a round of tasks that appear short, so that they are split among leased workers."""
     tasks = _global_state.runtime().session.tasks
     wait_until(lambda: zray.get(same.remote(0)) == 0 and tasks.leases.held)
     for task_class in tasks.classes:
@@ -79,7 +78,7 @@ def a_round(echo: Any, *, waits_for_weights: bool) -> Any:
 
 
 def a_window() -> Any:
-    """Have tasks lie behind each other at leased workers."""
+    """Pipeline several tasks to leased workers."""
     runtime = _global_state.runtime()
     wait_until(lambda: zray.get(same.remote(0)) == 0 and runtime.session.tasks.leases.held)
     refs = []
@@ -87,7 +86,7 @@ def a_window() -> Any:
         for task_class in runtime.session.tasks.classes:
             task_class.estimate_us, task_class.may_pipeline = 1000, True
         refs.append(same.remote(number))
-        zray.wait(refs[-1:], timeout=0)  # It leaves alone.
+        zray.wait(refs[-1:], timeout=0)  # Flushes this task by itself.
     return zray.get(refs)
 
 
@@ -118,7 +117,7 @@ CALLS: dict[str, Callable[[Any], Any]] = {
 
 
 def works(echo: Any, before: list[Any], made: Any) -> None:
-    """Check that what was submitted comes, and that new work runs."""
+    """Check that the earlier work completes, and that new work runs."""
     assert zray.get(before, timeout=TIMEOUT_S) == [0, 1, 2, 0, 1, 2]
     if isinstance(made, list):
         zray.get([each for each in made if isinstance(each, zray.ObjectRef)], timeout=TIMEOUT_S)
@@ -142,7 +141,7 @@ def test_an_interrupt_at_any_line_of_a_call_loses_nothing(echo, name):
 
     for number, (place, times) in enumerate(places_of(call).items()):
         before = submitted(echo)
-        # A line that is reached often is half way through something else each time.
+        # Vary the visit, because a line that runs often sees a different state each time.
         made = interrupted_at(place, 1 + number % min(times, 3), call)
         try:
             works(echo, before, made)
@@ -154,8 +153,8 @@ def test_an_interrupt_at_any_line_of_a_call_loses_nothing(echo, name):
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", ["submit", "call-and-get", "put-large"])
-def test_an_interrupt_at_any_event_of_a_profiler_loses_nothing(echo, name):
-    """Between a function of C and the place that takes what it returns, for one."""
+def test_an_interrupt_at_any_profiler_event_loses_nothing(echo, name):
+    """One such event lies between a C function's return and the use of its result."""
 
     def call() -> Any:
         return CALLS[name](echo)
@@ -171,7 +170,7 @@ def test_an_interrupt_at_any_event_of_a_profiler_loses_nothing(echo, name):
 
 
 @pytest.mark.parametrize("name", CALLS)
-def test_a_finalizer_that_calls_zray_at_any_line_is_served(echo, name):
+def test_a_finalizer_can_call_zray_at_any_line(echo, name):
     refs: list[Any] = []
 
     def finalizer() -> None:
@@ -186,12 +185,12 @@ def test_a_finalizer_that_calls_zray_at_any_line_is_served(echo, name):
 
 
 @pytest.mark.parametrize("name", ["put", "task", "actor"])
-def test_a_finalizer_may_need_store_memory_while_its_thread_talks_to_the_node(echo, name):
+def test_a_finalizer_can_allocate_store_memory_while_its_thread_is_in_an_rpc(echo, name):
     send = {"put": zray.put, "task": same.remote, "actor": echo.same.remote}[name]
     sent: list[Any] = []
 
     def fresh(number: int) -> bytes:
-        return bytes([number % 251]) * (300_000 + 4096 * number)  # No idle extent has this size.
+        return bytes([number % 251]) * (300_000 + 4096 * number)  # No cached extent has this size.
 
     def finalizer() -> None:
         if (
@@ -219,7 +218,7 @@ NEEDED: dict[str, Callable[[], object]] = {
 
 
 @pytest.mark.parametrize("name", NEEDED)
-def test_what_a_finalizer_needs_at_once_is_served_or_refused_and_harms_nobody(echo, name):
+def test_a_blocking_call_in_a_finalizer_succeeds_or_raises_reentrant_wait_error(echo, name):
     known = Echo.options(name="known", get_if_exists=True).remote()
     assert zray.get(known.same.remote(1)) == 1
     found: list[object] = []
@@ -243,12 +242,12 @@ def test_what_a_finalizer_needs_at_once_is_served_or_refused_and_harms_nobody(ec
 
 
 class TooLate(Exception):
-    """What a time limit raises."""
+    """The exception that the alarm handler raises."""
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_a_function_whose_first_use_was_interrupted_at_any_line_runs_at_the_next(echo):
+def test_a_function_works_after_its_first_call_was_interrupted_at_any_line(echo):
     def fresh(number: int) -> Any:
         def add(value):
             return value + number
@@ -265,7 +264,7 @@ def test_a_function_whose_first_use_was_interrupted_at_any_line_runs_at_the_next
             raise
 
 
-def test_a_time_limit_ends_a_get_with_its_own_exception_and_the_value_comes_later(echo):
+def test_an_exception_from_an_alarm_handler_interrupts_get_without_losing_the_value(echo):
     is_over = False
 
     def limit(_number, _frame):
@@ -280,7 +279,7 @@ def test_a_time_limit_ends_a_get_with_its_own_exception_and_the_value_comes_late
             is_over = False
             try:
                 signal.setitimer(signal.ITIMER_REAL, microseconds / 1e6)
-                while not is_over:  # Python drops what is raised while it drops a reference.
+                while not is_over:  # Python discards an exception raised in a finalizer.
                     zray.get([echo.same.remote(1), same.remote(2)])
             except TooLate:
                 pass
@@ -290,8 +289,8 @@ def test_a_time_limit_ends_a_get_with_its_own_exception_and_the_value_comes_late
     works(echo, submitted(echo), None)
 
 
-def test_the_handler_of_a_signal_may_wait_for_zray_while_the_program_waits_too(echo):
-    """As one that saves the state of an actor before the program ends."""
+def test_a_signal_handler_can_call_get_while_the_program_is_blocked_in_get(echo):
+    """An example is a handler that saves an actor's state before the program exits."""
     found: list[int] = []
 
     @zray.remote(num_cpus=0)
@@ -312,7 +311,7 @@ def test_the_handler_of_a_signal_may_wait_for_zray_while_the_program_waits_too(e
         gate.pass_on.remote()
 
     def send() -> None:
-        # In the midst of zray's own work the handler would be told that it can't wait.
+        # Signal only once get() blocks. Earlier, the handler would get ReentrantWaitError.
         wait_until(_global_state.runtime().connection.read_lock.locked)
         signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
 

@@ -1,7 +1,4 @@
-"""What an exception from outside has kept a call from returning is not kept in memory either.
-
-What    The store is empty after interrupts at each line of what fills it.
-"""
+"""Tests that a put or a submission that is interrupted at any line leaks no store memory."""
 
 from __future__ import annotations
 
@@ -25,16 +22,16 @@ def large():
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("call", [lambda: zray.put(LARGE), large.remote], ids=["put", "task"])
-def test_what_an_interrupted_call_would_have_returned_is_not_kept(call):
-    """Also memory that the node has given while nobody was left to take it."""
+def test_an_interrupted_call_leaks_no_store_memory(call):
+    """This includes an extent that the node allocates after the caller was interrupted."""
     for warm in (False, True):
         for place in places_of(call):
             if place[0].endswith(
                 ("remote_function.py", "refs.py", "task_submitter.py", "batches.py")
             ):
-                continue  # A few lines between a task and its ref.
+                continue  # A known gap between submitting a task and creating its ref.
             if not warm:
                 probes.release_cached_memory()
             interrupted_at(place, 1, call)
-    zray.put(LARGE)  # Begins with what the last one has left.
+    zray.put(LARGE)  # Cleans up after the last interrupted call.
     wait_for_empty_store()

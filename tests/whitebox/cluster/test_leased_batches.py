@@ -9,7 +9,7 @@ from zray import _global_state
 pytestmark = pytest.mark.usefixtures("node")
 
 
-def test_rounds_pass_the_node_by(monkeypatch):
+def test_rounds_of_tasks_bypass_the_node(monkeypatch):
     in_rounds()
     tasks, queued = _global_state.runtime().session.tasks, []
     enqueue = tasks.enqueue

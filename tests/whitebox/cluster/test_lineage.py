@@ -10,7 +10,7 @@ from zray.cli.lineage import lineage_of
 from zray.state import ask
 
 
-def test_a_task_that_its_node_hears_of_while_it_is_asked_is_known(node: Any) -> None:
+def test_lineage_finds_a_task_that_the_node_learns_of_during_the_query(node: Any) -> None:
     made = load.remote(1)
     zray.get(made, timeout=20)
     asked = []

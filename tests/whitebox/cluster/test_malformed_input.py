@@ -1,9 +1,8 @@
-"""Bytes that no zray process would send, at every door of a running node.
+"""Sends malformed input to every local socket of a running node and its processes.
 
-What    Random and truncated frames, wrong versions, absurd fields, ids of others, floods and half
-        connections, from strangers and from a member that has said HELLO. A task runs through
-        the same node before and after, and its log holds no traceback of our own.
-Never   goes easy because the sender is a process of the same user.
+The input includes random and truncated frames, wrong versions, invalid fields, foreign ids, floods
+and half-open connections, both before and after HELLO. Tasks must run before and after each test,
+and the node's log must have no traceback.
 """
 
 import contextlib
@@ -44,7 +43,7 @@ from zray.state import ask
 
 pytestmark = pytest.mark.node(object_store_memory=64 << 20)
 FIELDS = {row.kind: row.fields for row in MESSAGES}
-# STOP ends the node and GOODBYE means an EOF: obeying these is right.
+# STOP and GOODBYE are excluded, because the node rightly exits or disconnects on them.
 CALLS = [
     row.kind
     for row in MESSAGES
@@ -58,7 +57,7 @@ MAIL = [
 
 
 class Member:
-    """A process that has said HELLO, and says whatever it likes from then on."""
+    """A process that completes the handshake and then sends arbitrary messages."""
 
     def __init__(self, directory: str, role: str = "driver") -> None:
         self.identity = new_process_id(directory)
@@ -83,7 +82,7 @@ class Member:
         self.peers.send(self.welcome["node"], frames_[0], list(frames_[1:]))
 
     def answered(self) -> bool:
-        """Ask for the status behind all that was sent; answers to the rest are skipped."""
+        """Request the status after all earlier messages, and skip the replies to those."""
         self.calls.send(frames.pack(messages.INSPECT, "status", {}))
         deadline = time.monotonic() + 10
         while time.monotonic() < deadline:
@@ -103,7 +102,7 @@ class Member:
 
 @pytest.fixture(scope="module")
 def node(node):
-    """Return the module's node in its own words: pid, directory, counts at the start."""
+    """Return the initial status of the module's node, including its pid and directory."""
     return ask("status")
 
 
@@ -136,7 +135,7 @@ def malformed() -> int:
 
 
 def wait_for_one_driver() -> None:
-    """Wait until every member is gone, with all that it had."""
+    """Wait until the node has dropped every Member."""
     try:
         wait_until(lambda: ask("status")["drivers"] == 1)
     except AssertionError:
@@ -158,7 +157,7 @@ def framed(data: bytes) -> bytes:
 
 
 ID = b"12345678"
-"""Stands for an id of a process of the node, which has no id yet."""
+"""A placeholder that each test replaces with a valid process id of the node."""
 STRANGE_HELLOS = [
     b"\0",
     os.urandom(300),
@@ -199,7 +198,7 @@ STRANGE_HELLOS = [
 
 
 @pytest.mark.parametrize("data", STRANGE_HELLOS, ids=range(len(STRANGE_HELLOS)))
-def test_a_connection_that_says_anything_but_a_right_hello_is_closed_and_counted(node, data):
+def test_a_connection_without_a_valid_hello_is_closed_and_counted(node, data):
     before = malformed()
     with connect(node) as sock, contextlib.suppress(BrokenPipeError, ConnectionResetError):
         sock.sendall(data.replace(ID, new_process_id(node["directory"])))
@@ -208,8 +207,8 @@ def test_a_connection_that_says_anything_but_a_right_hello_is_closed_and_counted
     wait_until(lambda: malformed() > before)
 
 
-def test_a_process_whose_id_is_of_another_node_is_refused(node):
-    """Its home would be told of its objects, and its messages would go to that node."""
+def test_a_process_with_an_id_of_another_node_is_rejected(node):
+    """Its object metadata and its messages would be routed to that other node."""
     before, own = malformed(), _global_state.runtime().connection.node
     neighbour = own[:3] + bytes((own[3] ^ 1,)) + ID[:4]
     for identity in (bytes(4) + ID[:4], neighbour, own):
@@ -222,7 +221,7 @@ def test_a_process_whose_id_is_of_another_node_is_refused(node):
     assert "HELLO with an id that is not of this node" in said
 
 
-def test_nobody_takes_the_place_of_a_process_that_is_here(node, member):
+def test_a_hello_with_the_id_of_a_connected_process_is_rejected(node, member):
     before = malformed()
     for identity, role in [
         (member.identity, "driver"),
@@ -247,7 +246,7 @@ with socket.socket(socket.AF_UNIX) as sock:
 """
 
 
-def test_nobody_writes_calls_in_the_name_of_a_process_that_has_just_come(node):
+def test_a_process_cannot_open_the_rpc_stream_of_another_process(node):
     path = os.path.join(node["directory"], "node.sock")
     identity, before = new_process_id(node["directory"]), malformed()
     with contextlib.closing(unix_stream.connect(path)) as lifeline:
@@ -260,7 +259,7 @@ def test_nobody_writes_calls_in_the_name_of_a_process_that_has_just_come(node):
         assert malformed() == before + 1
 
 
-def test_half_open_connections_do_not_keep_others_out(node):
+def test_half_open_connections_do_not_block_other_clients(node):
     process = psutil.Process(node["pid"])
     before = process.num_fds()
     half = [connect(node) for _ in range(UNNAMED_CONNECTIONS_MAX + 50)]
@@ -274,7 +273,7 @@ def test_half_open_connections_do_not_keep_others_out(node):
     wait_until(lambda: process.num_fds() <= before + 4)
 
 
-def test_descriptors_that_strangers_and_members_send_are_closed(node, member):
+def test_descriptors_sent_to_the_node_are_closed(node, member):
     process = psutil.Process(node["pid"])
     with open(os.devnull, "rb") as file, connect(node) as sock:
         assert member.answered()
@@ -316,8 +315,8 @@ zray.shutdown()
 """
 
 
-def test_a_node_without_descriptors_refuses_and_recovers():
-    # A node of its own: the limit is on the number of a descriptor, so gaps would make it vague.
+def test_a_node_that_is_out_of_descriptors_refuses_connections_and_recovers():
+    # Use a fresh node: the limit is on descriptor numbers, so gaps would make it imprecise.
     done = subprocess.run(
         [sys.executable, "-c", WITHOUT_DESCRIPTORS],
         cwd=Path(__file__).parents[3],
@@ -337,13 +336,13 @@ def test_a_member_with_an_oversize_length_prefix_is_disconnected(node, member, s
     wait_for_one_driver()
 
 
-def test_a_large_message_right_behind_hello_is_no_stranger(node):
+def test_a_large_message_right_after_hello_is_accepted(node):
     member = Member(node["directory"])
     value = os.urandom(5 * HELLO_BYTES_MAX)
     member.calls.send(frames.pack(messages.KV, "put", ["n", b"key", value, True]))
     assert member.calls.receive() is not None
     member.calls.send(frames.pack(messages.KV, "get", ["n", b"key"]))
-    # The answer is larger than the socket's buffer: the node must not wait for its reader.
+    # The reply exceeds the socket buffer, and the node must not block on it.
     assert zray.get(double.remote(2), timeout=20) == 4
     reply = member.calls.receive()
     member.close()
@@ -351,7 +350,7 @@ def test_a_large_message_right_behind_hello_is_no_stranger(node):
     assert frames.unpack(reply)[4] == value
 
 
-def test_a_member_that_asks_and_never_reads_is_disconnected(node):
+def test_a_member_that_never_reads_its_replies_is_disconnected(node):
     process = psutil.Process(node["pid"])
     member = Member(node["directory"])
     value = bytes(16 << 20)
@@ -367,10 +366,10 @@ def test_a_member_that_asks_and_never_reads_is_disconnected(node):
     wait_for_one_driver()
 
 
-# -- the mailbox -----------------------------------------------------------------------------------
+# -- the node socket -----------------------------------------------------------------------------
 
 
-def test_random_bytes_of_a_stranger_at_the_inbox_are_dropped(node, member):
+def test_random_bytes_from_an_unauthenticated_peer_are_dropped(node, member):
     context = node_sockets.new_context()
     stranger = node_sockets.ProcessDealers(context, os.urandom(8))
     stranger.connect(b"node", ask("status") and member.welcome["endpoint"])
@@ -382,7 +381,7 @@ def test_random_bytes_of_a_stranger_at_the_inbox_are_dropped(node, member):
     context.destroy(0)
 
 
-def test_frames_that_do_not_fit_their_header_are_counted(node, member):
+def test_frames_that_do_not_match_their_header_are_counted(node, member):
     before = malformed()
     member.mail(b"")
     member.mail(os.urandom(50), b"payload")
@@ -509,7 +508,7 @@ def packable(fields: list) -> bytes | None:
 
 @contextlib.contextmanager
 def sender_of_absurd_things(node) -> Iterator[Member]:
-    """Yield a member with one class; it must be answered after all that it has sent."""
+    """Yield a Member with one task class, and check that the node still answers it afterwards."""
     sender = Member(node["directory"])
     sender.calls.send(
         frames.pack(
@@ -530,7 +529,7 @@ FUZZ = settings(
 
 
 @pytest.mark.parametrize("kind", CALLS, ids=[messages.NAMES[kind] for kind in CALLS])
-def test_absurd_fields_of_a_call_do_not_stop_the_node(node, kind):
+def test_fuzzed_rpc_fields_do_not_stop_the_node(node, kind):
     with sender_of_absurd_things(node) as sender:
 
         @FUZZ
@@ -543,7 +542,7 @@ def test_absurd_fields_of_a_call_do_not_stop_the_node(node, kind):
 
 
 @pytest.mark.parametrize("kind", MAIL, ids=messages.NAMES.get)
-def test_absurd_fields_in_the_mailbox_do_not_stop_the_node(node, kind):
+def test_fuzzed_message_fields_do_not_stop_the_node(node, kind):
     with sender_of_absurd_things(node) as sender:
 
         @FUZZ
@@ -555,7 +554,7 @@ def test_absurd_fields_in_the_mailbox_do_not_stop_the_node(node, kind):
         send()
 
 
-def test_a_member_cannot_touch_extents_and_objects_of_others(node, member):
+def test_a_member_cannot_free_or_replace_the_objects_of_others(node, member):
     import numpy as np
 
     ref = zray.put(np.full(1 << 20, 7, "u1"))
@@ -574,7 +573,7 @@ def test_a_member_cannot_touch_extents_and_objects_of_others(node, member):
     del others
 
 
-# -- the inboxes of drivers and workers ------------------------------------------------------------
+# -- the direct channels of drivers and workers --------------------------------------------------
 
 
 def inboxes() -> list[str]:
@@ -584,7 +583,7 @@ def inboxes() -> list[str]:
     ]
 
 
-def test_garbage_of_a_member_at_a_drivers_and_a_workers_edge_is_counted_not_obeyed(node, member):
+def test_drivers_and_workers_survive_garbage_from_a_member_on_a_direct_channel(node, member):
     directory, identity = member.directory, member.identity
     endpoint = node_sockets.ipc_endpoint(directory, identity.hex())
     ways = DirectTransport(endpoint, identity, on_backlog=lambda: None)
@@ -605,7 +604,7 @@ def test_garbage_of_a_member_at_a_drivers_and_a_workers_edge_is_counted_not_obey
     ways.close()
 
 
-def test_garbage_at_an_edge_is_refused(node):
+def test_garbage_on_an_unauthenticated_direct_channel_is_rejected(node):
     for name in inboxes():
         path = os.path.join(node["directory"], name + ".e")
         for data in (b"", os.urandom(64), os.urandom(5000), b"\xff" + bytes(8) + b"\x7f\x03"):
@@ -617,7 +616,7 @@ def test_garbage_at_an_edge_is_refused(node):
 
 
 class Trap:
-    """Makes a file where it is unpickled."""
+    """Creates a file when it is unpickled."""
 
     def __init__(self, path: str) -> None:
         self.path = path
@@ -627,7 +626,7 @@ class Trap:
 
 
 def results_of(number: int, path: str) -> tuple[bytes, bytes]:
-    """Return a RESULTS for task ``number`` whose value is a trap."""
+    """Return a RESULTS message for task ``number`` whose value is a Trap."""
     value = pickle.dumps(Trap(path), 5)
     header = frames.pack(messages.RESULTS, number, 0, 1, False, 0, payloads=1)
     return header, msgpack.packb([value])
@@ -645,8 +644,8 @@ def framed_by_zmtp(flags: int, body: bytes) -> bytes:
     return bytes((flags, len(body))) + body
 
 
-def test_results_of_a_stranger_are_not_believed(node, tmp_path):
-    """It is of the same user and knows every path, and whose results are awaited."""
+def test_results_from_an_unauthenticated_peer_are_ignored(node, tmp_path):
+    """The peer runs as the same user, and knows all paths and the pending task's number."""
     runtime = _global_state.runtime()
     trap, go = str(tmp_path / "trap"), str(tmp_path / "go")
     ref = wait_for.remote(go)
@@ -676,7 +675,7 @@ def test_results_of_a_stranger_are_not_believed(node, tmp_path):
         def refused() -> bool:
             ready, _pending = zray.wait([ref], timeout=0.05)
             assert not ready
-            # ZeroMQ's sockets come again when they are sent away.
+            # ZeroMQ sockets reconnect after a rejection, so the count may be higher.
             return runtime.connection.transport.malformed >= before + len(strangers) + 1
 
         wait_until(refused)
@@ -688,7 +687,7 @@ def test_results_of_a_stranger_are_not_believed(node, tmp_path):
     context.destroy(0)
 
 
-def test_nobody_speaks_to_the_node_in_the_name_of_another(node, member):
+def test_the_node_rejects_messages_with_a_spoofed_sender(node, member):
     before = malformed()
     context = node_sockets.new_context()
     strangers = []

@@ -30,7 +30,7 @@ def rollouts(call, weights):
 
 @pytest.mark.parametrize("made_by", ["put", "call"])
 @pytest.mark.parametrize("taken_by", ["tasks", "tasks by name", "an actor"])
-def test_what_many_calls_take_moves_to_shared_memory_and_is_the_same(made_by, taken_by):
+def test_a_value_that_many_calls_take_moves_to_shared_memory_unchanged(made_by, taken_by):
     learner = Learner.remote()
     call = {
         "tasks": changed.remote,
@@ -39,14 +39,15 @@ def test_what_many_calls_take_moves_to_shared_memory_and_is_the_same(made_by, ta
     }[taken_by]
     weights = zray.put({"layer": np.ones(NUMBERS)})
     if made_by == "call":
-        wait_until(lambda: rollouts(call, learner.weights.remote()))  # They wait for it.
+        # The calls wait for the value.
+        wait_until(lambda: rollouts(call, learner.weights.remote()))
     wait_until(lambda: rollouts(call, weights))
     assert rollouts(call, weights)
     assert zray.get(weights)["layer"].sum() == NUMBERS
     assert zray.get(look_into.remote([weights]))[1]["layer"].sum() == NUMBERS
 
 
-def test_its_memory_comes_back_with_the_last_ref():
+def test_the_moved_value_is_freed_with_its_last_ref():
     weights = zray.put({"layer": np.ones(NUMBERS)})
     wait_until(lambda: rollouts(changed.remote, weights))
     refs = [changed.remote(weights, 0) for _ in range(MANY)]
@@ -55,7 +56,7 @@ def test_its_memory_comes_back_with_the_last_ref():
     wait_for_empty_store()
 
 
-def test_what_others_know_of_stays_as_it_is():
+def test_a_value_that_other_processes_reference_is_not_moved():
     weights = zray.put({"layer": np.ones(NUMBERS)})
     zray.get(look_into.remote([weights]))
     assert not any(rollouts(changed.remote, weights) for _ in range(3))
@@ -63,7 +64,7 @@ def test_what_others_know_of_stays_as_it_is():
 
 @zray.remote
 def train(inside):
-    """Return how many bytes of arguments its rollouts have had."""
+    """Return the total size of the arguments that its rollouts submit."""
     zray.get(inside[0])
     return bytes_submitted(inside[0])
 
@@ -81,7 +82,7 @@ def bytes_submitted(weights):
     return sum(sizes)
 
 
-def test_what_others_know_of_is_not_copied_for_each_task_either():
+def test_a_value_that_other_processes_reference_is_not_copied_per_task():
     weights = zray.put({"layer": np.ones(NUMBERS)})
     assert zray.get(train.remote([weights]), timeout=30) < 2 * COPIED_BYTES_MAX
     assert bytes_submitted(weights) < 2 * COPIED_BYTES_MAX
@@ -92,7 +93,7 @@ def test_what_others_know_of_is_not_copied_for_each_task_either():
     assert zray.get(refs) == [NUMBERS] * MANY
 
 
-def test_refs_in_a_value_that_has_moved_are_kept():
+def test_refs_nested_in_a_moved_value_stay_valid():
     holder = zray.put({"layer": np.ones(NUMBERS), "ref": zray.put(bytes(100_000))})
     wait_until(lambda: rollouts(changed.remote, holder))
     assert zray.get(look_into.remote(holder))[1] == bytes(100_000)

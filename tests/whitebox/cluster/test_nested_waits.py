@@ -14,20 +14,20 @@ class Counter:
         return 1
 
 
-@zray.remote(max_calls=1000)  # Such tasks are never leased.
+@zray.remote(max_calls=1000)  # Such tasks never use a worker lease.
 def at_sign(sign):
     wait_until(sign.exists)
 
 
 @zray.remote
 def patiences(counter, signs):
-    """Return what was known of each wait: of calls of an actor, then of queued tasks."""
+    """Wait for actor calls and then for tasks, and return the `queued` flag of each wait."""
     runtime, known = zray._global_state.runtime(), []
     patience = runtime.hooks.blocked_after_s
 
     def noted(queued):
         known.append(queued)
-        (signs / str(len(known))).touch()  # No task ends before it is waited for.
+        (signs / str(len(known))).touch()  # No task finishes before its wait has begun.
         return patience(queued)
 
     runtime.hooks.blocked_after_s = noted
@@ -42,8 +42,8 @@ def patiences(counter, signs):
 
 
 @pytest.mark.node(num_cpus=2)
-def test_only_who_waits_for_a_queued_task_lends_its_cpu_at_once(node, tmp_path):
-    """A call of an actor takes 0.1 ms: two more messages would double it."""
+def test_a_task_releases_its_cpu_immediately_only_when_it_waits_for_a_queued_task(node, tmp_path):
+    """An actor call takes 0.1 ms, which two more messages would double."""
     counter = Counter.remote()
     zray.get(counter.add.remote())
     known = zray.get(patiences.remote(counter, tmp_path), timeout=20)
@@ -57,7 +57,7 @@ class Caller:
         return zray._global_state.runtime().hooks.blocked_after_s(queued)
 
 
-def test_an_actor_without_a_cpu_never_reports_that_it_waits(node):
-    """It would wake in the middle of each longer call, for nothing."""
+def test_an_actor_without_a_cpu_never_reports_that_it_is_blocked(node):
+    """It would wake up needlessly during each longer call."""
     caller = Caller.remote()
     assert zray.get([caller.patience.remote(True), caller.patience.remote(False)]) == [None, None]

@@ -10,9 +10,7 @@ from zray.store import memfd
 pytestmark = pytest.mark.node(object_store_memory=64 * MB)
 
 
-def test_no_memory_for_new_pages_is_an_error_and_the_extent_is_committed_by_the_next(
-    own_node, monkeypatch
-):
+def test_a_failed_page_commit_raises_and_the_next_put_commits_the_extent(own_node, monkeypatch):
     real = memfd.commit
     refused = []
 

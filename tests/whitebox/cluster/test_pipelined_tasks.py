@@ -1,4 +1,4 @@
-"""Tasks that are kept under way, and lie behind each other at leased workers."""
+"""Tests tasks that are pipelined to leased workers."""
 
 import os
 import time
@@ -12,7 +12,7 @@ from zray import _global_state
 
 pytestmark = pytest.mark.usefixtures("node")
 STEP_S = 0.001
-"""Longer than tasks that leave together, and shorter than those that are for the node."""
+"""Too long for the tasks to be batched, and short enough for them to bypass the node."""
 
 
 @zray.remote
@@ -28,7 +28,7 @@ def appears(path):
 
 
 def on_leases():
-    """Keep a window of tasks until they lie at both workers; then have all of them end."""
+    """Run a sliding window of tasks until both workers have a pipeline, then drain it."""
     leases = _global_state.runtime().session.tasks.leases
     running = []
 
@@ -52,7 +52,7 @@ def one_by_one(*calls):
 
 
 @pytest.mark.parametrize("is_late", [False, True], ids=["at once", "when it is known to be long"])
-def test_tasks_do_not_wait_behind_a_long_one(tmp_path, is_late):
+def test_pipelined_tasks_do_not_wait_for_a_long_task(tmp_path, is_late):
     on_leases()
     begun, sign = tmp_path / "begun", tmp_path / "sign"
     (long,) = one_by_one(lambda: (time.sleep(0.05 * is_late), begun.touch(), appears(sign)))
@@ -63,7 +63,7 @@ def test_tasks_do_not_wait_behind_a_long_one(tmp_path, is_late):
     assert zray.get(long) == 0
 
 
-def test_a_task_that_kills_its_worker_takes_none_behind_it_along():
+def test_a_task_that_kills_its_worker_does_not_fail_the_tasks_pipelined_after_it():
     on_leases()
     deadly, *others = one_by_one(lambda: os._exit(1), *[None] * 5)
     assert zray.get(others, timeout=60) == [1, 2, 3, 4, 5]
@@ -71,7 +71,7 @@ def test_a_task_that_kills_its_worker_takes_none_behind_it_along():
         zray.get(deadly, timeout=60)
 
 
-def test_a_task_behind_another_that_is_cancelled_does_not_run(tmp_path):
+def test_a_cancelled_pipelined_task_does_not_run(tmp_path):
     on_leases()
     sign, ran = tmp_path / "sign", tmp_path / "ran"
     *running, behind = one_by_one(lambda: appears(sign), lambda: appears(sign), ran.touch)

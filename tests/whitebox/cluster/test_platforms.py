@@ -43,7 +43,7 @@ def test_an_error_between_two_tasks_fails_a_task_with_that_error(place, method, 
     assert out == "True\nTrue\n"
 
 
-def test_a_node_of_the_previous_release_is_named_and_can_be_stopped(place):
+def test_a_node_of_the_previous_release_is_reported_and_can_be_stopped(place):
     other_protocol = "import zray.protocol.limits as limits; limits.PROTOCOL_VERSION = 2"
     site = place.program(other_protocol, "sitecustomize.py", "site").parent
     node = ["--dir", str(place.node)]

@@ -13,7 +13,7 @@ from zray import _global_state
 from zray.errors import ReplayError
 
 
-def test_a_journal_ends_with_its_actor(node):
+def test_a_journal_is_deleted_with_its_actor(node):
     log = Log.remote()
     zray.get(log.add.remote("me", 1), timeout=20)
     journal = Path(_global_state.runtime().connection.directory, f"{log._actor_id.hex()}.journal")
@@ -22,7 +22,7 @@ def test_a_journal_ends_with_its_actor(node):
     wait_until(lambda: not journal.exists())
 
 
-def test_a_damaged_journal_is_no_state_to_go_on_from(node):
+def test_a_damaged_journal_fails_the_recovery(node):
     log = Log.remote()
     pid = pid_of(log)
     zray.get([log.add.remote("me", number) for number in range(10)], timeout=20)

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.node(num_cpus=3)
 
 
 def count_known(_log):
-    """Return how many makers an actor knows, in its worker."""
+    """Return the number of parent tasks in the actor's deduplication table."""
     import gc
 
     from zray.actors.replay.dedup_table import DedupTable
@@ -20,7 +20,7 @@ def count_known(_log):
     return next(len(each.parents) for each in gc.get_objects() if type(each) is DedupTable)
 
 
-def test_calls_of_tasks_that_are_over_are_forgotten(node):
+def test_idempotency_keys_of_finished_tasks_are_dropped(node):
     @zray.remote
     def add(log, row):
         return zray.get(log.add.remote(row)), zray.get(log.__ray_call__.remote(count_known))
@@ -32,7 +32,7 @@ def test_calls_of_tasks_that_are_over_are_forgotten(node):
 
 
 def die_writing(_log, kind, *, is_written, path):
-    """Have this worker die once, as it writes a record of this kind into its journal."""
+    """Make this worker die once, when it writes a journal record of this kind."""
     append = Journal.append
 
     def write(journal, found, data):
@@ -62,9 +62,7 @@ POINTS = [
 
 @pytest.mark.parametrize("is_written", [False, True])
 @pytest.mark.parametrize(("recovery", "kind"), POINTS)
-def test_wherever_a_journal_breaks_off_no_call_runs_twice(
-    node, tmp_path, recovery, kind, is_written
-):
+def test_a_crash_at_any_journal_record_repeats_no_call(node, tmp_path, recovery, kind, is_written):
     log, died = Log.options(recovery=recovery).remote(), tmp_path / "log died"
     dies = log.__ray_call__.remote(die_writing, kind, is_written=is_written, path=str(died))
     zray.get(dies, timeout=20)
@@ -76,7 +74,7 @@ def test_wherever_a_journal_breaks_off_no_call_runs_twice(
 
 @pytest.mark.parametrize("is_written", [False, True])
 @pytest.mark.parametrize("kind", [journal_reader.CALLS, journal_reader.CHECKPOINT])
-def test_wherever_the_journal_of_a_caller_breaks_off_no_call_runs_twice(
+def test_a_crash_at_any_record_of_the_callers_journal_repeats_no_call(
     node, tmp_path, kind, is_written
 ):
     log, relay, died = Log.remote(), Relay.remote(), tmp_path / "relay died"

@@ -12,10 +12,10 @@ from tests.whitebox.cluster import test_crash_points as crash_points
 from zray import _global_state
 from zray.errors import ActorDiedError
 
-pytestmark = pytest.mark.node(num_cpus=1)  # So many workers would share the actors.
+pytestmark = pytest.mark.node(num_cpus=1)  # With one CPU, all shared actors use one worker.
 
 
-def test_the_end_of_one_is_nothing_to_the_others(node):
+def test_the_exit_of_a_shared_actor_does_not_affect_the_others(node):
     killed, leaves, stays = (Log.remote() for _ in range(3))
     pid = zray.get([stays.pid.remote(), killed.add.remote(), leaves.add.remote()], timeout=20)[0]
     zray.kill(killed)
@@ -30,20 +30,22 @@ def test_the_end_of_one_is_nothing_to_the_others(node):
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize(("recovery", "step"), crash_points.STEPS)
 @pytest.mark.slow
-def test_no_step_loses_a_call_of_two_that_die_together(node, tmp_path, step, when, recovery):
+def test_a_crash_at_any_step_loses_no_call_of_two_actors_in_one_worker(
+    node, tmp_path, step, when, recovery
+):
     log_class = crash_points.Log.options(recovery=recovery, isolation="shared")
     crash_points.die_and_compare(log_class, tmp_path, step, when)
 
 
 def count_open(_log):
-    """Return how many journals its worker has open."""
+    """Return the number of journals that the actor's worker has open."""
     links = [f"/proc/self/fd/{name}" for name in os.listdir("/proc/self/fd")]
     files = [os.readlink(link) for link in links if os.path.islink(link)]
     return len({name for name in files if ".journal" in name})
 
 
 def open_few(_log, count):
-    """Have its worker keep so few journals open."""
+    """Limit the worker's open journals, and return the previous limit."""
     import gc
 
     from zray.actors.replay.context_switch import ContextSwitcher
@@ -53,7 +55,7 @@ def open_few(_log, count):
     return former
 
 
-def test_thousands_of_journals_need_not_be_open_at_a_time(node):
+def test_a_worker_limits_the_number_of_open_journals(node):
     logs, looks = [Log.remote() for _ in range(20)], Log.options(recovery="state").remote()
     assert zray.get(looks.__ray_call__.remote(open_few, 5), timeout=20) > 100
     for turn in range(3):

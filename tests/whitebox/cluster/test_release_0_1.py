@@ -114,7 +114,7 @@ def test_every_recorded_batch_is_checked():
 def test_a_call_has_its_values_name_and_lineage(runtime, form, writable):
     args, kwargs, references = CALLS[form]
     stored = FIXTURE["batches"][form]
-    # A restarted actor converts the arguments of its unfinished tasks to today's record.
+    # A restarted actor converts the arguments of its unfinished tasks to the current format.
     for data in (stored, unpack_record(stored).pack()):
         found = RecordedValues(runtime).load_arguments(data, writable)
         assert comparable(found) == comparable((args, kwargs))

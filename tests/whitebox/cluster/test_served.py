@@ -18,7 +18,7 @@ __all__ = ["prices", "program"]  # Fixtures.
 
 
 class Opened:
-    """Leaves a file where it is unpickled."""
+    """Creates a file when it is unpickled."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -27,7 +27,7 @@ class Opened:
         return Path.touch, (self.path,)
 
 
-def test_what_takes_data_only_unpickles_nothing(program: Program, tmp_path: Path) -> None:
+def test_a_data_only_object_unpickles_nothing(program: Program, tmp_path: Path) -> None:
     assert program.do("embedded.serve('data', Prices(), data_only=True) and None") == "None"
     prices = zray.get_actor("data", namespace=NAMESPACE)
     assert got(prices.quote.remote("tea")) == 3.5
@@ -45,7 +45,7 @@ def test_what_takes_data_only_unpickles_nothing(program: Program, tmp_path: Path
     assert not opened.exists()
 
 
-def test_nobody_runs_code_of_his_own_in_a_program_or_calls_what_it_hides(prices: Any) -> None:
+def test_a_served_object_rejects_ray_call_and_private_attributes(prices: Any) -> None:
     with pytest.raises(errors.SecurityError, match="__ray_call__"):
         got(prices.__ray_call__.remote(lambda value: value.table))
     runtime = _global_state.runtime()

@@ -12,10 +12,10 @@ __all__ = ["arrays"]  # Fixtures.
 pytestmark = pytest.mark.cluster
 
 
-def test_who_waits_before_refs_leave_hears_of_every_call(arrays, monkeypatch):
+def test_the_before_passing_hook_runs_for_every_call_with_a_shared_ref(arrays, monkeypatch):
     small, _large = arrays
     actor = Sizes.remote()
-    assert zray.get(sizes.remote(small), timeout=30) == [SIZES[0]]  # It is shared by now.
+    assert zray.get(sizes.remote(small), timeout=30) == [SIZES[0]]  # The ref is now shared.
     told = []
     monkeypatch.setattr(small.client.hooks, "before_passing", told.append)
     assert zray.get([actor.of.remote(small) for _ in range(2)], timeout=30) == [[SIZES[0]]] * 2

@@ -12,7 +12,7 @@ from zray.protocol.limits import CHANNEL_MESSAGE_BYTES_MAX
 pytestmark = pytest.mark.usefixtures("node")
 
 
-def test_a_request_that_nobody_measured_is_refused_before_it_is_sent() -> None:
+def test_an_oversized_request_is_rejected_before_it_is_sent() -> None:
     runtime = zray._global_state.runtime()
     with pytest.raises(zray.exceptions.LocalProtocolError, match="INSPECT has"):
         runtime.rpc.request(messages.INSPECT, "x" * CHANNEL_MESSAGE_BYTES_MAX, {})

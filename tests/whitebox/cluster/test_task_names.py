@@ -14,7 +14,7 @@ from zray.actors.methods.instance import METHOD_CACHE_MAX
 pytestmark = pytest.mark.usefixtures("node")
 
 
-def test_thousands_of_names_make_one_class() -> None:
+def test_thousands_of_task_names_share_one_task_class() -> None:
     classes = _global_state.runtime().session.tasks.classes
     before = len(classes)
     found = zray.get([told.options(name=f"task {i}").remote(i) for i in range(3000)])
@@ -33,7 +33,7 @@ class Named:
         return sum(type(each).__name__ == "Method" for each in gc.get_objects())
 
 
-def test_an_actor_does_not_keep_all_names_that_its_calls_have_had() -> None:
+def test_an_actors_cache_of_call_names_is_bounded() -> None:
     actor = Named.options(max_concurrency=2).remote()
     names = [f"call {i}" for i in range(3 * METHOD_CACHE_MAX)]
     refs = [actor.name.options(name=name).remote() for name in names]

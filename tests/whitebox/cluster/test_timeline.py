@@ -9,16 +9,16 @@ from zray.state import ask
 __all__ = ["node"]  # Fixtures.
 
 
-def test_a_flood_is_bounded_and_what_is_left_out_is_counted():
+def test_the_event_buffer_is_bounded_and_dropped_events_are_counted():
     class Flooded(Calls):
         def shrink(self, rows_max):
-            # So that a few calls are a flood on the slowest machine.
+            # Shrink the buffer, so that even a slow machine overflows it.
             buffer = zray._global_state.runtime().hooks.on_work.__self__.context.events.buffer
             buffer._rows_max = buffer._short_rows_max = rows_max
 
     actor = zray.remote(Flooded).remote()
     zray.get(actor.shrink.remote(100))
-    calls = 5000  # Two methods by turns: no two calls are of one stretch.
+    calls = 5000  # Alternating methods prevent coalescing.
     refs = [(actor.quick if at % 2 else actor.other).remote() for at in range(calls)]
     zray.get(refs)
     pid = zray.get(actor.quick.remote())

@@ -44,7 +44,7 @@ class Async:
         yield looks_reentrant()
 
 
-def test_a_task_a_map_item_and_a_generator_are_no_reentry():
+def test_a_task_a_map_item_and_a_generator_are_not_reentrant_calls():
     task = zray.remote(looks_reentrant)
     refs = [task.remote(), *task.map(range(3)), *zray.remote(generate).remote()]
     assert zray.get(refs, timeout=20) == [False] * 5
@@ -54,12 +54,12 @@ def test_a_task_a_map_item_and_a_generator_are_no_reentry():
     ("cls", "options"),
     [(Plain, {}), (Plain, {"max_concurrency": 2}), (Plain, {"isolation": "shared"}), (Async, {})],
 )
-def test_the_constructor_and_the_methods_of_an_actor_are_no_reentry(cls, options):
+def test_actor_constructors_and_methods_are_not_reentrant_calls(cls, options):
     actor = zray.remote(cls).options(**options).remote()
     assert zray.get([actor.check.remote(), *actor.generate.remote()], timeout=20) == [False] * 2
 
 
-def test_user_code_that_runs_inside_another_zray_call_is_a_reentry():
+def test_user_code_inside_another_zray_call_is_reentrant():
     seen = []
 
     class Pickled:

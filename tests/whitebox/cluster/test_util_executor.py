@@ -10,7 +10,7 @@ __all__ = ["executor"]  # Fixtures.
 pytestmark = pytest.mark.usefixtures("node")
 
 
-def test_a_result_that_is_told_of_twice_is_taken_once(executor, tmp_path):
+def test_a_result_that_is_reported_twice_is_taken_once(executor, tmp_path):
     first = executor.submit(wait_for, tmp_path / "go")
     (key,) = executor._in_flight
     executor._arrived.extend([key, key])
@@ -19,7 +19,7 @@ def test_a_result_that_is_told_of_twice_is_taken_once(executor, tmp_path):
     assert executor.submit(abs, -1).result(20) == 1
 
 
-def test_room_grows_while_calls_are_quick_and_shrinks_when_they_are_not():
+def test_the_submission_window_grows_for_fast_calls_and_shrinks_for_slow_ones():
     ahead = _Window(2)
     now, counts = 100.0, []
     for took_s in (1.0, 0.001, 0.001, 0.01, 0.05, 1.0, 1.0, 1.0, 1.0):

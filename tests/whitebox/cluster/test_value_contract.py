@@ -18,7 +18,7 @@ pytestmark = [
 ]
 
 
-def test_a_deferred_call_takes_its_arguments_at_once_and_keeps_its_place():
+def test_a_deferred_call_copies_its_arguments_immediately_and_keeps_its_order():
     log, numbers, batch, refs = Log.remote(), itertools.count(), [], []
     zray.get(log.read.remote())
     deferred = _global_state.runtime().deferred
@@ -45,7 +45,7 @@ def test_a_deferred_call_takes_its_arguments_at_once_and_keeps_its_place():
 
 
 class Probe:
-    """Records whether its process was inside the session whenever it was pickled or unpickled."""
+    """Records whether the session was locked each time it was pickled or unpickled."""
 
     def __init__(self, padding=0):
         self.padding, self.inside = bytes(padding), []

@@ -1,7 +1,4 @@
-"""What zray.wait() costs: looks at refs, and calls that ask the kernel.
-
-What    Waits where most or all have arrived, counted and not timed.
-"""
+"""Tests the cost of zray.wait() by counting readiness checks and I/O calls."""
 
 import threading
 
@@ -27,7 +24,7 @@ def arrived():
 
 
 class Counted:
-    """How often this thread has called a method."""
+    """Counts the calls of a method by this thread."""
 
     def __init__(self, monkeypatch, owner, name):
         self.calls = 0
@@ -42,8 +39,8 @@ class Counted:
         monkeypatch.setattr(owner, name, counting)
 
 
-def test_waits_for_one_of_many_that_have_arrived_ask_the_kernel_nothing(arrived, monkeypatch):
-    """Each wait sent and read what there was: n system calls and a look at n refs for each."""
+def test_wait_does_no_io_when_a_ref_is_already_ready(arrived, monkeypatch):
+    """Regression: each wait did I/O and checked all n refs."""
     waits = Counted(monkeypatch, Receiver, "wait_until")
     flushes = Counted(monkeypatch, Sender, "flush")
     looks = Counted(monkeypatch, ObjectWaiter, "is_ready")
@@ -56,16 +53,14 @@ def test_waits_for_one_of_many_that_have_arrived_ask_the_kernel_nothing(arrived,
     assert looks.calls <= 2 * COUNT
 
 
-def test_a_wait_for_the_last_of_many_does_not_look_at_all_for_every_message(
-    arrived, monkeypatch, tmp_path
-):
+def test_wait_does_not_recheck_all_refs_for_every_message(arrived, monkeypatch, tmp_path):
     late = wait_for.remote(str(tmp_path / "go"))
     looks = Counted(monkeypatch, ObjectWaiter, "is_ready")
     reads = Counted(monkeypatch, Receiver, "_read_one")
     got = []
 
     def others() -> None:
-        # Each is a message that the waiting thread reads, and none of them is waited for.
+        # Each result is an unrelated message that the waiting thread reads.
         wait_until(lambda: reads.calls > 0)
         got.extend(zray.get(echo.remote(i), timeout=20) for i in range(OTHERS))
         (tmp_path / "go").touch()
@@ -80,7 +75,9 @@ def test_a_wait_for_the_last_of_many_does_not_look_at_all_for_every_message(
     assert looks.calls < 5 * COUNT
 
 
-def test_a_wait_that_only_looks_returns_at_once_with_what_is_there(arrived, tmp_path, monkeypatch):
+def test_wait_with_timeout_zero_returns_the_ready_refs_without_blocking(
+    arrived, tmp_path, monkeypatch
+):
     late = wait_for.remote(str(tmp_path / "go"))
     reads = Counted(monkeypatch, Receiver, "_read_one")
     ready, rest = zray.wait([late, *arrived], num_returns=COUNT + 1, timeout=0)

@@ -4,7 +4,7 @@ import zray as ray
 from tests.compat.test_handles import Counter, add
 
 
-def test_the_older_way_to_call_with_options():
+def test_the_legacy_underscore_remote_method_accepts_options():
     assert ray.get(add._remote(args=[1], kwargs={"b": 2}, num_cpus=0.5)) == 3
     counter = Counter._remote(args=(5,), num_cpus=0)
     assert ray.get(counter.add._remote(args=(1,), kwargs={"times": 2})) == 7

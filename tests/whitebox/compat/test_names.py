@@ -7,7 +7,7 @@ import pytest
 import zray as ray
 
 
-def test_ids_are_objects_and_text():
+def test_ids_work_as_objects_and_as_strings():
     @ray.remote
     class Tells:
         def ids(self):

@@ -8,7 +8,7 @@ from tests.waiting import wait_until
 from zray import _global_state
 
 
-def test_a_worker_that_is_told_to_retire_before_its_task_is_cleaned_up_stays(tmp_path):
+def test_a_worker_that_retires_during_task_cleanup_keeps_its_pending_results(tmp_path):
     may_end = tmp_path / "may_end"
 
     @ray.remote(num_cpus=0)

@@ -1,9 +1,4 @@
-"""A member of a cluster that says whatever a test wants, and a look at the node that hears it.
-
-What    HostileNode has a valid key and a port of its own; it greets a node as one does, and then
-        sends frames. Vitals are what a node has in memory and descriptors.
-Never   answers as a node would, or leaves the loopback.
-"""
+"""A fake cluster member that sends arbitrary frames, and a monitor of the target's resources."""
 
 from __future__ import annotations
 
@@ -27,11 +22,11 @@ _PATIENCE_S = 30.0
 
 
 class HostileNode:
-    """Both ends of a node's links, driven by whoever calls; a context manager.
+    """A context manager with both ends of a node's peer links, driven by the test.
 
     Args:
-        keys: of a member.
-        address: "HOST:PORT" of the node to speak to.
+        keys: the keys of a valid member.
+        address: the target node's "HOST:PORT".
     """
 
     def __init__(self, keys: ClusterKeys, address: str) -> None:
@@ -45,7 +40,7 @@ class HostileNode:
         self.links.connect(NODE, self.address)
 
     def turn(self) -> None:
-        """Do once what a node's loop does."""
+        """Run one iteration of the event loop."""
         self.states += [event.state for event in self.links.events()]
         while (found := self.inbox.receive()) is not None:
             with contextlib.suppress(Exception):
@@ -53,7 +48,7 @@ class HostileNode:
         self.inbox.departed.clear()
 
     def until(self, condition: Callable[[], Any], what: str) -> None:
-        """Turn until a condition holds."""
+        """Run the loop until a condition holds."""
 
         def turned() -> Any:
             self.turn()
@@ -62,7 +57,7 @@ class HostileNode:
         wait_until(turned, _PATIENCE_S, what=f"{what}, after {self.states}", interval_s=0.0001)
 
     def greeting(self, **other: Any) -> dict[str, Any]:
-        """Return what LINK_HELLO says of a node that has nothing."""
+        """Return the LINK_HELLO fields of a node without resources."""
         load = [self.own, 1, 1, {}, {}, {}, 0, 0, 0, 0, "ALIVE"]
         return {
             "node": self.own,
@@ -84,7 +79,7 @@ class HostileNode:
         }
 
     def join(self) -> Self:
-        """Greet the node, and wait until it has greeted us."""
+        """Send LINK_HELLO, and wait for the node's."""
         self.send(peer_messages.LINK_HELLO, self.greeting())
         self.until(
             lambda: any(each[1] == peer_messages.LINK_HELLO for each in self.heard), "a greeting"
@@ -92,16 +87,16 @@ class HostileNode:
         return self
 
     def send(self, kind: int, *fields: Any, payloads: tuple[bytes, ...] = ()) -> None:
-        """Send a message that is well-formed, whatever it says."""
+        """Send a well-framed message with arbitrary fields."""
         self.send_raw(frames.pack(kind, *fields, payloads=len(payloads)), payloads)
 
     def send_raw(self, header: bytes, payloads: tuple[bytes, ...] = ()) -> None:
-        """Send any frames; they are dropped where the node has cut us off."""
+        """Send arbitrary frames. They are dropped if the node has disconnected."""
         self.links.send(NODE, header, payloads)
         self.turn()
 
     def await_cut(self) -> None:
-        """Wait until the node has ended the connection."""
+        """Wait until the node has closed the connection."""
         self.until(
             lambda: LinkState.DISCONNECTED in self.states or LinkState.REFUSED in self.states,
             "the end of the connection",
@@ -118,11 +113,7 @@ class HostileNode:
 
 
 class Vitals:
-    """What a node's process holds, now and when this was made.
-
-    Args:
-        pid: of the node.
-    """
+    """Measures the growth of a process's memory and descriptors since this object's creation."""
 
     def __init__(self, pid: int) -> None:
         self._process = psutil.Process(pid)
@@ -131,10 +122,10 @@ class Vitals:
 
     @property
     def grown_bytes(self) -> int:
-        """By how much its resident memory has grown."""
+        """The growth of the resident memory."""
         return int(self._process.memory_info().rss - self.rss_then)
 
     @property
     def more_descriptors(self) -> int:
-        """By how much its open descriptors have grown."""
+        """The growth of the number of open descriptors."""
         return int(self._process.num_fds() - self.descriptors_then)

@@ -1,8 +1,4 @@
-"""A member of a cluster that says what it likes: links under any key, without a node behind it.
-
-What    Member greets a node as a node does, and then sends whatever a test gives it.
-Never   runs code of brokers/.
-"""
+"""A fake cluster member with any key and role, which sends the messages that a test gives it."""
 
 from __future__ import annotations
 
@@ -21,14 +17,14 @@ from zray.protocol.roles import Role
 
 
 class Member:
-    """One link to a node, and what came back.
+    """One link to a node, and the messages received from it.
 
     Args:
-        address: "tcp://HOST:PORT" of the node.
-        keys: whose key is shown.
-        key_role: which of them.
-        claims: the role that LINK_HELLO says.
-        identity: whose name it takes; None: one of its own.
+        address: the node's "tcp://HOST:PORT".
+        keys: the key set to authenticate with.
+        key_role: the role whose key is used.
+        claims: the role that LINK_HELLO claims.
+        identity: the node id to claim; None picks a random one.
     """
 
     def __init__(
@@ -51,7 +47,7 @@ class Member:
         self.say(peer_messages.LINK_HELLO, self.hello(claims))
 
     def hello(self, claims: Role | str, **others: Any) -> dict[str, Any]:
-        """Return a greeting as a node would send it."""
+        """Return the fields of a valid LINK_HELLO."""
         row = [self.identity, 1, 1, {}, {}, {}, 0, 0, 0, 0, "DRAINING"]
         return {
             "node": self.identity,
@@ -78,12 +74,12 @@ class Member:
         self.step()
 
     def relay(self, destination: bytes, *parts: bytes, source: bytes = b"") -> None:
-        """Say something to a process in the name of this member's driver, or of another source."""
+        """Relay a message to a process, from this member's driver or from another source."""
         sealed = tuple(seal(destination, source or self.driver, parts))
         self.say(peer_messages.RELAY, payloads=sealed)
 
     def told(self) -> list[tuple[bytes, list[Any]]]:
-        """Return for whom, and the header, of what processes of the node have said."""
+        """Return the destination and header of each relayed message received so far."""
         found = []
         for _header, sealed in self.heard(peer_messages.RELAY):
             for envelope in sealed:
@@ -93,23 +89,23 @@ class Member:
         return found
 
     def step(self) -> None:
-        """Take in what has come."""
+        """Receive the pending messages and link events."""
         self.states += [event.state for event in self.links.events()]
         while (message := self.inbox.receive()) is not None:
             _sender, header, payloads = message
             self.received.append((frames.unpack(header), [bytes(each) for each in payloads]))
 
     def heard(self, kind: int) -> list[tuple[list[Any], list[bytes]]]:
-        """Return the messages of a kind that have come."""
+        """Return the received messages of one kind."""
         self.step()
         return [each for each in self.received if each[0][1] == kind]
 
     def await_welcome(self) -> None:
-        """Wait until the node has greeted back."""
+        """Wait for the node's LINK_HELLO."""
         wait_until(lambda: self.heard(peer_messages.LINK_HELLO), what="a greeting")
 
     def await_end(self) -> None:
-        """Wait until the node has cut this member off."""
+        """Wait until the node has disconnected this member."""
 
         def is_over() -> bool:
             self.step()
@@ -118,7 +114,6 @@ class Member:
         wait_until(is_over, what="the end of the connection")
 
     def close(self) -> None:
-        """Leave."""
         self.links.close()
         self.inbox.close()
         self.context.destroy(0)

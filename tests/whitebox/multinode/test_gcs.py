@@ -13,7 +13,7 @@ from zray.launch import nodes
 from zray.state import ask
 
 
-def test_a_node_whose_head_stays_away_gives_up_and_joins_the_next_one(
+def test_a_node_restarts_when_its_head_stays_down_and_joins_the_next_head(
     place: Place,
 ) -> None:
     folders = [place.folder / name for name in ("one", "two")]

@@ -1,9 +1,8 @@
-"""A live cluster among enemies: strangers at its ports, and a member that lies.
+"""Tests a live cluster against unauthenticated peers and a malicious member.
 
-What    1000 connections, random bytes and slow handshakes at both ports; a valid key with mutated
-        frames (Hypothesis), pickles that would tell of being opened, and lies about others. After
-        all of it nodes run tasks, and memory and descriptors are what they were.
-Never   leaves the loopback.
+Both ports get 1,000 connections, random bytes and slow handshakes. A member with a valid key sends
+mutated frames, canary pickles and forged messages about other nodes. Afterwards the nodes must run
+tasks, and their memory and descriptor counts must be back to normal.
 """
 
 from __future__ import annotations
@@ -44,14 +43,14 @@ if "zray.brokers" in sys.orig_argv and "node" in sys.orig_argv:
                 file.write(repr(arguments) + chr(10))
     sys.addaudithook(hook)
 """
-"""Tells of what a node's own process looks up while it unpickles, but errors that it has made and
-tries itself; not of its workers."""
+"""An audit hook that logs each class that a node process unpickles. It ignores workers, and zray's
+own errors, which the node creates and test-loads itself."""
 _unpickled: list[Path] = []
-"""Where it tells."""
+"""The path of the audit log."""
 
 
 class Bomb:
-    """Leaves a file behind where it is unpickled."""
+    """Creates a file when it is unpickled."""
 
     def __init__(self, path: str) -> None:
         self.path = path
@@ -62,7 +61,7 @@ class Bomb:
 
 @pytest.fixture(scope="module")
 def besieged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Return two nodes, with a driver, that write down what they unpickle."""
+    """Return two nodes that log what they unpickle, with a connected driver."""
     folder = tmp_path_factory.mktemp("audit")
     (folder / "sitecustomize.py").write_text(AUDIT.format(path=str(folder / "unpickled")))
     before = os.environ.get("PYTHONPATH", "")
@@ -92,7 +91,7 @@ def target(besieged: Cluster) -> TestNode:
 
 @pytest.fixture(scope="module")
 def member(besieged: Cluster, tmp_path_factory: pytest.TempPathFactory) -> ClusterKeys:
-    """Return the keys of a further member."""
+    """Return the keys of an additional member."""
     assert besieged._keys is not None
     authority = ClusterKeys.load(besieged._keys)
     return authority.issue("liar", Role.NODE, str(tmp_path_factory.mktemp("liar") / "keys"))
@@ -109,7 +108,7 @@ def _node_id(node: TestNode) -> bytes:
 
 
 def _assert_all_is_well(cluster: Cluster) -> None:
-    """Tasks run here and there, both nodes know each other, and nothing was unpickled by a node."""
+    """Check that both nodes run tasks and see each other, and that neither has unpickled."""
     far = _square.options(resources={"far": 1})
     assert zray.get([_square.remote(3), far.remote(4)], timeout=60) == [9, 16]
     cluster.wait_for_nodes(2, timeout_s=30)
@@ -122,20 +121,20 @@ def _ports(node: TestNode) -> list[int]:
     return [int(found[name].rpartition(":")[2]) for name in ("address", "bulk_address")]
 
 
-# -- strangers -------------------------------------------------------------------------------------
+# -- unauthenticated peers -----------------------------------------------------------------------
 
 
-def test_a_thousand_connections_and_random_bytes_change_nothing(
+def test_a_thousand_connections_with_random_bytes_do_no_harm(
     besieged: Cluster, target: TestNode
 ) -> None:
     vitals = Vitals(target.pid)
     for port in _ports(target):
         with contextlib.ExitStack() as made:
             for number in range(1000):
-                with contextlib.suppress(OSError):  # Some are cut at once.
+                with contextlib.suppress(OSError):  # Some are closed immediately.
                     one = socket.create_connection(("127.0.0.1", port), timeout=10)
                     made.enter_context(one)
-                    # Half of them are silent: handshakes as slow as can be.
+                    # Half of them send nothing, which is the slowest possible handshake.
                     one.sendall(os.urandom(number % 2 * number))
             assert vitals.more_descriptors < 400
             _assert_all_is_well(besieged)
@@ -146,11 +145,11 @@ def test_a_thousand_connections_and_random_bytes_change_nothing(
     wait_until(lambda: vitals.more_descriptors < 20, 30, what="the descriptors to come back")
 
 
-# -- a member that lies ----------------------------------------------------------------------------
+# -- a malicious member --------------------------------------------------------------------------
 
 
 def _lies(third: bytes) -> dict[str, tuple[int, list[Any]]]:
-    """Return messages about somebody else, each of which was obeyed once."""
+    """Return forged messages about a third node. Regression: each was once accepted."""
     worker = process_id(third, b"\0\0\0\1")
     thing = worker + bytes(8)
     return {
@@ -177,7 +176,7 @@ def _lies(third: bytes) -> dict[str, tuple[int, list[Any]]]:
 
 
 @pytest.mark.parametrize("lie", _lies(OTHER))
-def test_a_member_that_lies_is_dropped_and_shown(
+def test_a_member_that_forges_a_message_is_banned_and_reported(
     besieged: Cluster, target: TestNode, member: ClusterKeys, lie: str
 ) -> None:
     third = _node_id(besieged.nodes[1])
@@ -198,7 +197,7 @@ def test_a_member_that_lies_is_dropped_and_shown(
         with AdminClient(target.directory) as observer:
             problems = observer.query("status")["problems"]
         assert any(f"{liar.own.hex()} is shut out" in each for each in problems)
-        # It comes no more under this name.
+        # The node rejects this id from now on.
         liar.states.clear()
         liar.heard.clear()
         liar.send(peer_messages.LINK_HELLO, liar.greeting())
@@ -206,7 +205,7 @@ def test_a_member_that_lies_is_dropped_and_shown(
     _assert_all_is_well(besieged)
 
 
-def test_a_node_that_takes_another_s_name_is_not_heard(
+def test_a_node_that_claims_the_id_of_another_is_rejected(
     besieged: Cluster, target: TestNode, member: ClusterKeys
 ) -> None:
     third = _node_id(besieged.nodes[1])
@@ -236,12 +235,12 @@ _values = (
 
 
 Said = tuple[int, list[Any], int, list[tuple[int, int]]]
-"""Kind, fields, number of payloads, and which bytes of the header are changed."""
+"""The kind, the fields, the number of payloads, and the header bytes to flip."""
 
 
 @st.composite
 def _mutated(draw: st.DrawFn) -> Said:
-    """Draw a message of an honest node, with other fields, other payloads, other bytes."""
+    """Draw a valid message, and mutate its fields, payloads and header bytes."""
     kind = draw(st.sampled_from(_kinds))
     fields = list(HONEST[kind])
     for _ in range(draw(st.integers(0, 2)) if fields else 0):
@@ -254,13 +253,13 @@ def _mutated(draw: st.DrawFn) -> Said:
 _honest: st.SearchStrategy[Any] = st.sampled_from(
     [*_kinds, *[peer_messages.RELAY, peer_messages.TO_WORKER] * 3]
 ).map(lambda kind: (kind, HONEST[kind], payloads_of(kind), []))
-"""What is obeyed before the first mutated one ends the connection."""
+"""Valid messages, which the node handles before a mutated one ends the connection."""
 
 
 _TWICE: list[Said] = [
     (peer_messages.REQUEST_WORKER, HONEST[peer_messages.REQUEST_WORKER], 0, [])
 ] * 6
-"""One request made again and again: the second worker for it ended the node."""
+"""Regression: granting a second worker for a repeated request crashed the node."""
 
 
 @settings(
@@ -268,7 +267,7 @@ _TWICE: list[Said] = [
 )
 @given(st.lists(_honest, max_size=8), st.lists(_mutated(), min_size=1, max_size=4))
 @example(honest=_TWICE, mutated=[_TWICE[0]])
-def test_mutated_frames_of_a_valid_key_stop_nothing(
+def test_mutated_frames_from_a_valid_key_do_not_stop_the_node(
     besieged: Cluster,
     target: TestNode,
     member: ClusterKeys,
@@ -292,7 +291,7 @@ def test_mutated_frames_of_a_valid_key_stop_nothing(
             if kind == peer_messages.RELAY:
                 (part,) = seal(worker, process_id(liar.own, b"\0\0\0\1"), [payload])
             liar.send_raw(bytes(header), (part,) * payloads)
-        liar.send_raw(b"\xc1")  # No MessagePack at all: all that came before it was read.
+        liar.send_raw(b"\xc1")  # Invalid MessagePack: the disconnect shows that all was read.
         liar.await_cut()
     assert not os.path.exists(bomb)
     assert vitals.grown_bytes < 100 * MIB
@@ -303,11 +302,11 @@ _known: dict[int, Vitals] = {}
 
 
 def _vitals(node: TestNode) -> Vitals:
-    """Return what a node had before the first mutated frame."""
+    """Return a node's baseline from before the first mutated frame."""
     return _known.setdefault(node.pid, Vitals(node.pid))
 
 
-def test_after_all_of_it_nodes_are_as_they_were(besieged: Cluster, target: TestNode) -> None:
+def test_the_nodes_are_healthy_after_all_attacks(besieged: Cluster, target: TestNode) -> None:
     _assert_all_is_well(besieged)
     vitals = _vitals(target)
     assert vitals.grown_bytes < 100 * MIB

@@ -25,7 +25,7 @@ def _await_version(cluster: Cluster, head: ClusterKeys) -> None:
     )
 
 
-def test_all_keys_rotate_and_nobody_notices(cluster: Cluster) -> None:
+def test_rotating_all_keys_does_not_disturb_running_work(cluster: Cluster) -> None:
     cluster.add_node()
     other = cluster.add_node(resources={"far": 1})
     folder = str(cluster.keys)
@@ -46,14 +46,14 @@ def test_all_keys_rotate_and_nobody_notices(cluster: Cluster) -> None:
             change_keys(*command, "--dir", folder)
             _await_version(cluster, head)
             call()
-        # The other node: its new key is made on the head, and copied over its file.
+        # The other node's new key is issued on the head and copied over its key file.
         made = change_keys("issue", "node-1", "--out", f"{folder}/again", "--dir", folder)
         own = cluster._issued_keys[0]
         os.replace(f"{made['directory']}/keys.json", f"{own}/keys.json")
         assert change_keys("retire", "node-1", "--dir", folder)["retired"]
         _await_version(cluster, head)
         call()
-        # Both ports of both nodes show the new keys: who comes now finds them, by nothing else.
+        # A new node can join only if both ports of both nodes use the new keys.
         cluster.add_node(resources={"new": 1})
         square = zray.remote(lambda number: number * number)
         assert zray.get(square.options(resources={"new": 1}).remote(5), timeout=30) == 25

@@ -13,7 +13,7 @@ from zray.launch import nodes
 
 
 @pytest.mark.skipif(not has_ipv6(), reason="this machine has no ::1")
-def test_code_chooses_ports_and_ipv6_as_the_command_line_does(place: Place) -> None:
+def test_launch_node_accepts_ports_and_ipv6_like_the_command_line(place: Place) -> None:
     ports = [free_port("::1"), free_port("::1")]
     with Forwarder(ports[0], host="::1") as outside:
         told = outside.address

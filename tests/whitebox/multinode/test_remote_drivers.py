@@ -16,7 +16,7 @@ from zray.protocol.roles import Role
 from zray.testing import Cluster
 
 
-def test_a_key_that_was_revoked(no_leaks: Snapshot, tmp_path: Path) -> None:
+def test_init_fails_with_a_revoked_key(no_leaks: Snapshot, tmp_path: Path) -> None:
     with Cluster() as cluster:
         cluster.add_node(num_cpus=1)
         assert cluster.keys is not None
@@ -33,7 +33,7 @@ zray.protocol.limits.PROTOCOL_VERSION = 99
 """
 
 
-def test_another_version(place: Place, cluster: Cluster) -> None:
+def test_init_fails_with_a_different_protocol_version(place: Place, cluster: Cluster) -> None:
     cluster.add_node(num_cpus=1)
     assert cluster.keys is not None
     (place.folder / "sitecustomize.py").write_text(OTHER_VERSION)

@@ -20,7 +20,7 @@ def journals(*directories: str) -> list[Path]:
     return [path for directory in directories for path in Path(directory).glob("*.journal")]
 
 
-def test_ended_actors_and_remote_drivers_leave_nothing(cluster: Cluster) -> None:
+def test_ended_actors_and_remote_drivers_leak_no_journals_or_loss_records(cluster: Cluster) -> None:
     head, far = cluster.add_node(), cluster.add_node(resources={"far": 2})
     placed = Guest.options(resources={"far": 1}, survives="node")
     with zray.init(head.directory):
@@ -29,7 +29,7 @@ def test_ended_actors_and_remote_drivers_leave_nothing(cluster: Cluster) -> None
         assert len(journals(head.directory, far.directory)) == 2
         zray.kill(guest)
         wait_until(lambda: not journals(head.directory, far.directory), 20)
-    # The home of a remote driver's actor ends with the driver, and tells nobody.
+    # The owner node of a remote driver's actor exits with the driver, without a notification.
     with zray.init(f"zray://{head.address}", keys=cluster.keys):
         guest = placed.remote()
         zray.get(guest.node.remote(), timeout=30)

@@ -1,8 +1,6 @@
-"""Roles among real nodes: a gateway's program, and members that send what is not for them.
+"""Tests the authorization of the client and gateway roles on real nodes.
 
-What    What a gateway may do, what it is refused and how it hears of it; clients and gateways
-        that lie, with nothing but a key and the protocol.
-Never   uses keys of the user's home.
+Fake members, which have only a key and the protocol, send what their role does not allow.
 """
 
 from __future__ import annotations
@@ -32,7 +30,7 @@ from zray.testing import Cluster
 
 @zray.remote(num_cpus=0)
 class Service(zray.Actor):
-    """What a gateway calls."""
+    """The actor that the gateways call."""
 
     def __init__(self) -> None:
         self.calls = 0
@@ -55,7 +53,7 @@ class Service(zray.Actor):
 
 @pytest.fixture(scope="module")
 def service() -> Iterator[tuple[Cluster, zray.ActorHandle]]:
-    """Start a cluster of two with a driver of its own, which has made the service."""
+    """Start two nodes, connect a driver, and create the service."""
     with Cluster() as cluster:
         cluster.add_node(num_cpus=1)
         cluster.add_node(num_cpus=1)
@@ -164,7 +162,7 @@ print(zray.get(service.echo.remote("still"), timeout=20))
 """
 
 
-def test_a_gateway_calls_actors_with_data_and_is_refused_early_what_is_code(
+def test_a_gateway_can_send_data_to_actors_but_not_code(
     service: tuple[Cluster, Any], exported: Callable[[Role], ClusterKeys]
 ) -> None:
     cluster = service[0]
@@ -179,7 +177,7 @@ SINGS = b"cos\nmkdir\n(V%s\ntR."
 
 
 def find_service(actor: Any, member: Member) -> tuple[bytes, bytes]:
-    """Return the actor's id, and the worker that it lives in, as a member is told."""
+    """Return the actor's id and its worker, as the node reports them to a member."""
     member.say(messages.WATCH_ACTOR, actor._actor_id)
     states = wait_until(lambda: member.heard(messages.ACTOR_STATE))
     row = states[-1][0][3][0]
@@ -189,7 +187,7 @@ def find_service(actor: Any, member: Member) -> tuple[bytes, bytes]:
 def test_pickled_arguments_of_a_gateway_are_never_unpickled(
     service: tuple[Cluster, Any], join: Callable[..., Member], tmp_path: Path
 ) -> None:
-    """A driver that goes round zray/client/gateway.py: its node brings on what it says."""
+    """The member bypasses the checks of zray/client/gateway.py, and the node relays its calls."""
     member = join(Role.GATEWAY)
     member.await_welcome()
     actor, worker = find_service(service[1], member)
@@ -229,7 +227,7 @@ def test_pickled_arguments_of_a_gateway_are_never_unpickled(
         lambda member: (peer_messages.JOB_ENDED, (b"x" * 8).hex()),
     ],
 )
-def test_a_gateway_that_sends_what_is_not_for_it_is_cut_off_for_good(
+def test_a_gateway_that_sends_an_unauthorized_message_is_banned(
     service: tuple[Cluster, Any],
     join: Callable[..., Member],
     lie: Callable[[Member], tuple[Any, ...]],
@@ -242,7 +240,7 @@ def test_a_gateway_that_sends_what_is_not_for_it_is_cut_off_for_good(
     member.await_end()
     wait_until(lambda: f"{member.identity.hex()} at" in log_of(cluster))
     assert "is shut out: " in log_of(cluster)
-    # It may dial again, and is told why nobody answers.
+    # It can reconnect, but gets a rejection with the reason.
     before = len(member.heard(peer_messages.LINK_HELLO))
 
     def is_back() -> bool:
@@ -257,7 +255,7 @@ def test_a_gateway_that_sends_what_is_not_for_it_is_cut_off_for_good(
 
 
 @pytest.mark.parametrize("role", [Role.CLIENT, Role.GATEWAY])
-def test_who_speaks_for_processes_of_others_is_cut_off(
+def test_a_member_that_relays_with_a_forged_source_is_disconnected(
     service: tuple[Cluster, Any], join: Callable[..., Member], role: Role
 ) -> None:
     member = join(role)
@@ -269,7 +267,7 @@ def test_who_speaks_for_processes_of_others_is_cut_off(
     assert zray.get(service[1].count.remote(), timeout=20) >= 0
 
 
-def test_a_client_that_lends_is_cut_off(
+def test_a_client_that_sends_a_message_for_nodes_only_is_disconnected(
     service: tuple[Cluster, Any], join: Callable[..., Member]
 ) -> None:
     member = join(Role.CLIENT)
@@ -283,7 +281,7 @@ def test_a_client_that_lends_is_cut_off(
     ("key", "claims"),
     [(Role.CLIENT, Role.NODE), (Role.GATEWAY, Role.CLIENT), (Role.GATEWAY, Role.NODE)],
 )
-def test_a_role_is_the_keys_and_who_claims_more_is_told_so(
+def test_a_member_that_claims_a_higher_role_than_its_key_has_is_rejected(
     service: tuple[Cluster, Any], join: Callable[..., Member], key: Role, claims: Role
 ) -> None:
     member = join(key, claims)
@@ -292,7 +290,7 @@ def test_a_role_is_the_keys_and_who_claims_more_is_told_so(
     assert asked(service[0])["nodes"] == 2
 
 
-def test_a_client_is_no_node_for_others(
+def test_a_client_does_not_count_as_a_node(
     service: tuple[Cluster, Any], join: Callable[..., Member]
 ) -> None:
     cluster = service[0]
@@ -312,7 +310,7 @@ def test_a_client_is_no_node_for_others(
     assert peer_messages.REQUEST_WORKER not in kinds, "it was asked to run something"
 
 
-def test_a_client_cannot_take_the_name_of_a_node_that_is_there(
+def test_a_client_cannot_take_the_id_of_a_live_node(
     service: tuple[Cluster, Any], join: Callable[..., Member]
 ) -> None:
     cluster = service[0]

@@ -18,14 +18,14 @@ from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 __all__ = ["nodes", "program"]  # Fixtures.
 
 SIZE = 60_000
-"""Of an argument that goes with its call."""
+"""The size of an argument that is inlined in its call."""
 
 
 @pytest.mark.parametrize("kind", ["program", "worker"])
-def test_calls_from_other_nodes_wait_with_their_callers_while_an_actor_is_busy(
+def test_remote_callers_hold_back_their_calls_while_an_actor_is_busy(
     nodes: Cluster, kind: str, tmp_path: Path
 ) -> None:
-    """Its node would else have to keep them without end, or to end its process."""
+    """Otherwise the actor's node would have to buffer without limit, or kill the process."""
     program = beside_a_node(nodes)
     if kind == "program":
         program.do(SERVE)

@@ -1,9 +1,8 @@
-"""Who has the cluster's tables changes while it runs: added, stopped, drained, and dead for ever.
+"""Tests changes of the GCS membership in a running cluster.
 
-What    One cluster for the whole story, since a node takes a second to start. Two nodes are named
-        voters; the first one, which leads, hands over before it ends. The others make and revoke
-        keys without it, and take it out.
-Never   touches the dead head's folder again.
+All steps share one cluster, because a node takes a second to start. Two nodes are added as voters.
+The head loses its tables, recovers them, and transfers the leadership before it exits. The other
+voters then issue and revoke keys without it, and remove it.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from zray.testing import Cluster, TestNode
 
 
 def gcs(at: TestNode, *arguments: str) -> list[dict[str, Any]]:
-    """Run `zray-node gcs` and return what it prints."""
+    """Run `zray-node gcs`, and return its output."""
     found: list[dict[str, Any]] = printed("gcs", *arguments, "--dir", at.directory)
     return found
 
@@ -36,7 +35,7 @@ def roles(at: TestNode) -> dict[str, str]:
 
 
 def voters(at: TestNode) -> set[str]:
-    """Return their ids."""
+    """Return the ids of the voters."""
     return {row["voter_id"] for row in probes.voters(at.directory)}
 
 
@@ -57,7 +56,7 @@ def test_tables_and_keys_outlive_the_head(cluster: Cluster) -> None:
         20,
         what="all three to be authorities",
     )
-    # Its disk is emptied under it: it gets the tables of the others, and begins no cluster.
+    # The head loses its tables. It must get a snapshot from the others, not start a new cluster.
     before, pid = voters(two), gcs_pid(head)
     shutil.rmtree(os.path.join(head.directory, "cluster-gcs"))
     os.kill(pid, signal.SIGKILL)
