@@ -130,14 +130,7 @@ class Cluster:
         self.members.barrier = self.remote_objects
         self.actor_failover = ActorFailover(self, self.members, self.membership)
         self._set_up_work(leases)
-        ownership_transfer = self.remote_objects.ownership_transfer
-        self.lineage_failover = LineageFailover(
-            node, self.lineage, ownership_transfer.finish_failover
-        )
-        ownership_transfer.on_reports_collected = self.lineage_failover.on_reports_complete
-        ownership_transfer.head = self.gcs_service.head
-        node.objects.replication.successor = self.actor_failover.replica_node
-        ownership_transfer.successor = self.actor_failover.successor
+        self._set_up_object_failover()
         self.draining = Draining(
             node.node_id,
             self.members,
@@ -154,6 +147,14 @@ class Cluster:
         node.sender.remote = self
         self.has_more = True
         """Whether the inbox may have a message, or other work waits for serve()."""
+
+    def _set_up_object_failover(self) -> None:
+        node, transfer = self.node, self.remote_objects.ownership_transfer
+        self.lineage_failover = LineageFailover(node, self.lineage, transfer.finish_failover)
+        transfer.on_reports_collected = self.lineage_failover.on_reports_complete
+        transfer.head = self.gcs_service.head
+        transfer.successor = self.actor_failover.successor
+        node.objects.replication.successor = self.actor_failover.replica_node
 
     def _set_up_relays(self) -> None:
         """Create the components that authorize and relay messages."""

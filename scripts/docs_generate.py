@@ -136,7 +136,7 @@ def also_on_links(tables: Any) -> list[str]:
 
     return [
         f"On behalf of its processes a node also sends {names(tables.AS_CLIENT)};"
-        f" to another node's processes, through that node, {names(tables.AS_HOME)}.",
+        f" to another node's processes, through that node, {names(tables.AS_OWNER_NODE)}.",
         "",
     ]
 

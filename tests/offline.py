@@ -26,7 +26,7 @@ class OfflineConnection(Connection):
         self.woken = []
         self.wakeup = SimpleNamespace(set=lambda: self.woken.append(None))
         self.transport = SimpleNamespace(
-            needs_retry=False, is_held=False, was_cut_off=False, stuck=0
+            needs_retry=False, is_held=False, was_interrupted=False, backlogged_channels=0
         )
         self.rpc_stream = SimpleNamespace(unsent=[])
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from zray import errors
 from zray.host import node_directory
+from zray.net.unix_stream import Channel
 from zray.protocol import messages
 from zray.protocol.at_most_once import AtMostOnceRecord
 from zray.protocol.ids import ActorId, ProcessId, node_of
@@ -47,18 +48,7 @@ def process_died(node: NodeInterface, process_id: bytes, reason: str) -> None:
     # other node needs to know.
     skips_cleanup = node.embedded and node.cluster is None and node.loop.stopping is not None
     if process is not None and process.rpc_stream is not None:
-        # The kernel accepted the process's last RPCs before it died, so they can still be read.
-        stream, process.rpc_stream = process.rpc_stream, None
-        node.loop.unwatch(stream.fileno())
-        received: list[bytes] = []
-        with contextlib.suppress(errors.RemoteProtocolError):
-            received, _alive = stream.drain()
-        for packed in node.filter_forwards(process, received):
-            node.handle_rpc(process, packed)
-        node.deferred_calls.flush_process(process)
-        if node.cluster is not None:
-            node.cluster.relays.flush_process(process)
-        stream.close()
+        _handle_last_rpcs(node, process, process.rpc_stream)
         if not skips_cleanup:
             # An actor that exited by itself has its own cause, which must be announced before the
             # death.
@@ -168,6 +158,21 @@ def _may_report(node: NodeInterface, process_id: bytes, other: bytes) -> bool:
     """
     is_foreign = node_of(process_id) != node.node_id != node_of(other)
     return not is_foreign or node.role is Role.NODE
+
+
+def _handle_last_rpcs(node: NodeInterface, process: Process, stream: Channel) -> None:
+    """Handle the RPCs that the kernel accepted before the process died, and close its stream."""
+    process.rpc_stream = None
+    node.loop.unwatch(stream.fileno())
+    received: list[bytes] = []
+    with contextlib.suppress(errors.RemoteProtocolError):
+        received, _alive = stream.drain()
+    for packed in node.filter_forwards(process, received):
+        node.handle_rpc(process, packed)
+    node.deferred_calls.flush_process(process)
+    if node.cluster is not None:
+        node.cluster.relays.flush_process(process)
+    stream.close()
 
 
 def announce_death(

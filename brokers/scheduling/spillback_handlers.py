@@ -7,7 +7,7 @@ their requesters, and produces this node's load reports.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, cast
+from typing import Any, Protocol, cast
 
 from zray.net.unix_stream import Channel
 from zray.protocol import messages, peer_messages
@@ -64,6 +64,18 @@ class _RemoteControlChannel:
         )
 
 
+class _OnDeath(Protocol):
+    def __call__(
+        self,
+        process_id: bytes,
+        reason: str,
+        process: Process | None,
+        *,
+        may_run: bool,
+        started_calls: StartedCalls | None,
+    ) -> None: ...
+
+
 class SpillbackHandlers:
     """Connects the two spillback state machines to the other nodes.
 
@@ -85,7 +97,7 @@ class SpillbackHandlers:
         processes: Processes,
         report: Callable[[Process, NodeId, bytes], None],
         on_actor_worker: Callable[[ProcessId, NodeId], None],
-        on_death: Callable[..., None],
+        on_death: _OnDeath,
     ) -> None:
         self._node = node
         self._members = members
@@ -313,7 +325,7 @@ class SpillbackHandlers:
     ) -> None:
         process = self.remote_workers.pop(worker, None)
         if process is not None:
-            self._on_death(worker, reason, process, may_run=may_run, begun=started_calls)
+            self._on_death(worker, reason, process, may_run=may_run, started_calls=started_calls)
 
     def probe_worker(self, worker: bytes) -> None:
         """Ask the node of an unresponsive remote worker whether a signal has stopped the worker."""

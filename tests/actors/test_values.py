@@ -116,7 +116,7 @@ def test_an_evicted_argument_is_restored_for_the_next_call(
 
 
 def test_an_argument_used_once_is_released_after_the_call(
-    runtime: NodeThatGrants, values: Values
+    runtime: NodeThatGrants, values: ValueIO
 ) -> None:
     for identity in ids(5):
         values.fetch(identity, PLACE)

@@ -78,7 +78,7 @@ def test_work_is_queued_in_the_same_step_that_consumes_its_message(queue):
     arrived = deque([b"this one", b"the next"])
     host = SimpleNamespace(queue=queue, runtime=SimpleNamespace(connection=SimpleNamespace()))
     host.runtime.connection.transport = SimpleNamespace(arrived=arrived)
-    host._queue = partial(WorkerLoop._enqueue, host)
+    host._enqueue = partial(WorkerLoop._enqueue, host)
     WorkerLoop._on_message(host, CALLER, [0, CALL, 0, [[b"actor", 1, "m", 1, b""]], 0], [])
     assert [item.number for item in queue.items] == [1]
     assert list(arrived) == [b"the next"]

@@ -495,7 +495,7 @@ class NodesWorld:
         """Notify a node of the victim's death. No more messages arrive from the victim."""
         self._lose(node, victim)
         # The test decides when to release the victim's references.
-        node.cluster.objects_elsewhere._dying.clear()
+        node.cluster.remote_objects._dying.clear()
         self.unburied.append((node.node_id, victim))
 
     def introduce(self) -> None:

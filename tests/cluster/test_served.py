@@ -169,7 +169,10 @@ def test_a_served_actor_can_be_killed_while_its_program_is_busy(
         ("'prices', Prices()", "NameTakenError"),
         ("'class', Prices", "OptionError: serve.. takes an object, and Prices is a class"),
         ("'nothing', object()", "OptionError: object has no method"),
-        ("'twice', zray.get_actor('prices', namespace=NAMESPACE)", "OptionError: .* elsewhere"),
+        (
+            "'twice', zray.get_actor('prices', namespace=NAMESPACE)",
+            "OptionError: .* in another process",
+        ),
         ("'', Prices()", "OptionError: .*name"),
         ("None, Prices()", "OptionError: .*name"),
     ],

@@ -51,7 +51,7 @@ LONG = "x" * (OPTION_BYTES_MAX + 1)
 def test_an_oversized_request_is_rejected_with_its_name_and_limit(
     ask: Callable[[], Any], refusal: str
 ) -> None:
-    with pytest.raises((GcsError, OptionError), match=f"{refusal} has [0-9]+ bytes, and"):
+    with pytest.raises((GcsError, OptionError), match=f"{refusal} has [0-9]+ bytes, but"):
         ask()
     assert zray.get(task.remote(), timeout=20) == 1
 

@@ -10,106 +10,105 @@ from tests.mutants.fault import Fault
 _COPIES = "tests/brokers/actor_manager/test_journal_replication.py::"
 _HEIRS = "tests/brokers/actor_manager/test_spec_replication.py::"
 _MEMBERS = "tests/brokers/peers/test_membership.py::"
-_LOST_HOMES = (
-    "tests/sim/test_nodes.py::test_actors_go_on_when_their_homes_are_lost_one_after_the_other"
-)
+_LOST_HOMES = "tests/sim/test_nodes.py::test_actors_survive_successive_deaths_of_their_owner_nodes"
 
 HOMES = (
     Fault(
         "a successor does not wait until the last life has stopped",
         "brokers/actor_manager/manager.py",
-        "            self.fenced.setdefault(home, []).append(actor.actor)\n",
-        "            self._seek_place(actor)\n",
-        _HEIRS + "test_the_successor_begins_the_next_life_when_the_last_has_stopped",
+        "            self.fenced.setdefault(dead_node, []).append(actor.actor)\n",
+        "            self._find_worker(actor)\n",
+        _HEIRS + "test_the_successor_restarts_an_actor_after_the_old_incarnation_has_stopped",
     ),
     Fault(
         "a home waits no longer than until it has promised a lease",
         "brokers/actor_manager/leases.py",
-        "self.promised_until[host] = max(now + LEASE_S,",
-        "self.promised_until[host] = max(now,",
+        "self.promised_until[executing_node] = max(\n            now + LEASE_S,",
+        "self.promised_until[executing_node] = max(now,",
         "tests/brokers/actor_manager/test_leases.py::"
-        "test_a_home_waits_longer_than_its_host_may_run",
+        "test_the_owner_node_waits_longer_than_the_lease_that_it_grants",
     ),
     Fault(
         "the books of a dead home are opened twice",
         "brokers/peers/membership.py",
         "if row.successor and self.successors.get(row.node) != row.successor:",
         "if row.successor:",
-        _MEMBERS + "test_books_are_inherited_once_however_often_the_table_is_read",
+        _MEMBERS + "test_a_failover_starts_once_however_often_the_table_is_read",
     ),
     Fault(
         "a former incarnation is let in again",
         "brokers/peers/membership.py",
-        "or incarnation > self.ended[node])",
+        "or incarnation > self.dead_incarnations[node]\n        )",
         "or incarnation > 0)",
-        _MEMBERS + "test_what_a_dead_incarnation_says_is_refused_and_a_new_one_is_heard",
+        _MEMBERS + "test_a_dead_incarnation_is_rejected_and_a_new_one_is_admitted",
     ),
     Fault(
         "a node that was declared dead goes on",
         "brokers/peers/membership.py",
         '                self._end("the GCS has declared it dead")\n',
         "                pass\n",
-        _MEMBERS + "test_a_node_that_reads_of_its_own_death_ends",
+        _MEMBERS + "test_a_node_stops_when_it_reads_its_own_death_record",
     ),
     Fault(
         "a drained node goes on answering",
         "brokers/draining.py",
         '            loop.stop("drained")\n',
         "            pass\n",
-        "tests/brokers/test_draining.py::test_a_node_with_nothing_to_lose_ends_at_once",
+        "tests/brokers/test_draining.py::test_an_idle_node_drains_immediately",
     ),
     Fault(
         "the copy of a dead node's lineage is not sealed",
         "brokers/lineage/replicas.py",
-        "                    copy.sealed = True\n",
+        "                    replica.sealed = True\n",
         "",
         "tests/multinode/test_lineage.py::"
-        "test_the_copy_of_a_dead_node_is_sealed_and_one_is_made_elsewhere",
+        "test_a_nodes_death_seals_its_replica_and_moves_the_replicas_that_it_held",
     ),
     Fault(
         "a successor is asked before it has the books",
         "brokers/peers/successors.py",
-        "        if home in self._linked:\n"
-        "            return home if self._said.get(first) == home else None\n",
-        "        if home in self._linked:\n            return home\n",
+        "        if owner_node in self._linked:\n"
+        "            return owner_node if self._announced.get(original) == owner_node else No"
+        "ne\n",
+        "        if owner_node in self._linked:\n            return owner_node\n",
         "tests/brokers/peers/test_successors.py::"
-        "test_a_successor_is_asked_when_it_has_said_that_it_is_one",
+        "test_a_successor_becomes_the_owner_node_after_it_announces_the_failover",
     ),
     Fault(
         "an object is taken for lost before all have said what they have",
         "brokers/objects/ownership.py",
-        "self._silent[home] = set(others)",
-        "self._silent[home] = set()",
+        "self._unreported[dead_node] = set(others)",
+        "self._unreported[dead_node] = set()",
         "tests/brokers/objects/test_ownership.py::"
-        "test_what_nobody_has_is_lost_when_all_have_spoken",
+        "test_an_object_is_declared_lost_only_after_all_nodes_have_reported",
     ),
     Fault(
         "a successor is not told that an actor is over",
         "brokers/actor_manager/spec_replication.py",
-        "            self.outbox.send(self.successor, ACTOR_OVER, identity)\n",
+        "            self.outbox.send(self.successor, FORGET_ACTOR, actor_id)\n",
         "",
-        _HEIRS + "test_what_is_over_is_not_taken_on",
+        _HEIRS + "test_a_dead_actor_is_not_adopted",
     ),
     Fault(
         "what a home had said before it was out of reach still counts",
         "brokers/actor_manager/spec_replication.py",
-        "        self.kept.pop(node, None)\n",
+        "        self.replicas.pop(node, None)\n",
         "",
-        _HEIRS + "test_a_home_that_is_there_again_tells_all_anew",
+        _HEIRS + "test_the_successor_drops_its_replicas_when_the_owner_node_reconnects",
     ),
     Fault(
         "who asks between the actors of two dead homes hears that there are no more",
         "brokers/cluster.py",
-        "            self.inherited_actors.inherit(home)\n",
-        "            self.inherited_actors.inherit(home)\n"
-        "            self.inherited_actors.open()\n",
+        "            self.actor_failover.take_over(dead_node)\n",
+        "            self.actor_failover.take_over(dead_node)\n"
+        "            self.actor_failover.finish_takeover()\n",
         _LOST_HOMES + "[2008]",
     ),
     Fault(
         "a home that is there again counts its holders twice",
         "brokers/objects/ownership.py",
-        "is_news = entry.held_at_home and not was_held",
-        "is_news = entry.held_at_home",
+        "is_new_ref = entry.counted_by_owner and not was_held",
+        "is_new_ref = entry.counted_by_owner",
         _LOST_HOMES + "[2340]",
     ),
     Fault(
@@ -118,68 +117,70 @@ HOMES = (
         "soft = actor.survives_node and (where.soft or not where.node)",
         "soft = False",
         "tests/brokers/actor_manager/test_manager.py::"
-        "test_who_survives_its_node_goes_elsewhere_when_that_dies_before_it_begins",
+        "test_an_actor_that_survives_its_node_restarts_with_soft_affinity",
     ),
     Fault(
         "a part of a journal that is not taken is dropped in silence",
         "brokers/actor_manager/journal_replication.py",
-        'self._refuse(host, actor, "it is not known there that the actor lives here")',
+        'self._refuse(executing_node, actor, "that node does not know that the actor runs here")',
         "pass",
-        _COPIES + "test_a_part_that_comes_before_word_of_its_actor_is_sent_again",
+        _COPIES + "test_a_part_that_arrives_before_its_actor_is_known_is_resent",
     ),
     Fault(
         "a part of a journal is acknowledged that a full disk has not taken",
         "brokers/actor_manager/journal_replication.py",
-        "            self._refuse(host, actor, str(error))\n            return\n",
+        "            self._refuse(executing_node, actor, str(error))\n            return\n",
         "            pass\n",
-        _COPIES + "test_a_part_without_room_is_sent_again",
+        _COPIES + "test_a_part_is_resent_after_a_full_disk",
     ),
     Fault(
         "a life begins with a journal of which a part is missing",
         "brokers/actor_manager/journal_replication.py",
-        "        elif actor in self._lacking:\n            return  # One before it is missing.\n",
+        "        elif actor in self._unwritten:\n"
+        "            return  # An earlier part is missing.\n",
         "",
-        _COPIES + "test_a_journal_for_the_next_life_is_whole_or_asked_for_again",
+        _COPIES + "test_an_incomplete_journal_for_a_restart_is_requested_again",
     ),
     Fault(
         "who waits for a lost object keeps out what makes it again",
         "brokers/scheduling/admission.py",
-        "            was_lost and resources.fits_beside(amounts, self._held_by_waiting())\n",
+        "            is_recovery and resources.fits_overcommitted(amounts, self._long_blocked"
+        "_grants())\n",
         "            False\n",
         "tests/brokers/scheduling/test_admission.py::"
-        "test_who_waits_for_an_object_makes_room_for_what_was_lost",
+        "test_a_lost_task_may_use_the_resources_of_a_task_blocked_on_an_object",
     ),
     Fault(
         "workers of a home that lives outlast the lease that it gave",
         "brokers/scheduling/orphans.py",
-        "now >= left.lease_until and not self._is_dead(left.home)",
+        "now >= orphan.lease_until and not self._is_dead(orphan.owner_node)",
         "False",
         "tests/brokers/scheduling/test_orphans.py::"
-        "test_those_of_a_home_that_lives_end_with_its_lease",
+        "test_workers_of_an_unreachable_owner_node_exit_when_its_lease_expires",
     ),
     Fault(
         "who speaks for a living node is heard",
         "brokers/peers/deferred_messages.py",
-        "node == self._heard or not",
+        "node == self._replaying or not",
         "not",
         "tests/brokers/peers/test_deferred_messages.py::"
-        "test_who_speaks_for_a_living_node_is_shut_out",
+        "test_a_sender_that_acts_for_a_live_node_is_banned",
     ),
     Fault(
         "what follows an early word overtakes it",
         "brokers/peers/deferred_messages.py",
-        "        if early is None:\n            return False\n",
-        "        if early is None or early:\n            return False\n",
+        "        if buffer is None:\n            return False\n",
+        "        if buffer is None or buffer:\n            return False\n",
         "tests/brokers/peers/test_deferred_messages.py::"
-        "test_a_successor_is_heard_when_its_office_is_known",
+        "test_buffered_messages_are_handled_once_the_failover_is_confirmed",
     ),
     Fault(
         "a reference leaves before the lineage behind it is copied",
         "brokers/peers/lineage_barrier.py",
-        "while waiting and waiting[0][0] <= self._over:",
+        "while waiting and waiting[0][0] <= self._finished_round:",
         "while waiting:",
         "tests/brokers/peers/test_lineage_barrier.py::"
-        "test_it_leaves_when_the_round_behind_it_is_over",
+        "test_a_message_is_released_when_the_next_replication_round_ends",
     ),
     Fault(
         "a node leaves before it knows its successor",
@@ -187,6 +188,6 @@ HOMES = (
         "        if successor is None:\n            return 0\n",
         "        if not successor:\n            return 0\n",
         "tests/brokers/objects/test_ownership_transfer.py::"
-        "test_nothing_is_safe_before_the_successor_is_known",
+        "test_objects_are_at_risk_until_the_successor_acknowledges_them",
     ),
 )

@@ -56,14 +56,14 @@ SUBMISSION = (
     Fault(
         "encoder: a repeated array arrives as two",
         "zray/client/arguments.py",
-        "len(set(map(id, found.values()))) == len(found)",
-        "len(found)",
+        "len(set(map(id, by_position.values()))) == len(by_position)",
+        "len(by_position)",
         _ENCODER,
     ),
     Fault(
         "encoder: a deferred call shares the caller's buffers",
         "zray/client/arguments.py",
-        "        self.encoded = self.encoded.copied()\n",
+        "        self.encoded = self.encoded.with_copied_buffers()\n",
         "",
         _ENCODER,
     ),
@@ -91,22 +91,23 @@ SUBMISSION = (
     Fault(
         "slab: a slab with pending calls is closed",
         "zray/client/slab.py",
-        "self._holder = others()",
-        "del others",
+        "self._holder = weak_holder()",
+        "del weak_holder",
         _SLAB,
     ),
     Fault(
         "map: a tuple with a mutable part counts as immutable",
         "zray/client/maps.py",
-        "if not _are_immutable([each for item in items if type(item) is tuple for each in item]):",
+        "if not _are_immutable([member for item in items if type(item) is tuple for member in"
+        " item]):",
         "if False:",
         _MAPS,
     ),
     Fault(
         "map: a changed buffer keeps its stored copy",
         "zray/client/maps.py",
-        "self._add_call(each, may_change=True)",
-        "self._add_call(each, may_change=False)",
+        "self._add_call(pending, may_change=True)",
+        "self._add_call(pending, may_change=False)",
         _MAPS,
     ),
     Fault(
@@ -129,7 +130,7 @@ SUBMISSION = (
         "at_node = not actor and references.is_at_node(key)",
         "at_node = False",
         "tests/whitebox/cluster/test_mid_sized_values.py::"
-        "test_what_others_know_of_is_not_copied_for_each_task_either",
+        "test_a_value_that_other_processes_reference_is_not_copied_per_task",
     ),
     Fault(
         "resolver: an actor's first copy is counted",
@@ -155,7 +156,7 @@ SUBMISSION = (
     Fault(
         "resolver: an interrupted task is submitted twice",
         "zray/session/dependency_resolver.py",
-        "at_once(add, partial(resolver.tasks.pop, number))",
+        "atomically(add, partial(resolver.tasks.pop, number))",
         "add()\n            resolver.tasks.pop(number)",
         _RESOLVER,
     ),
@@ -183,7 +184,7 @@ SUBMISSION = (
     Fault(
         "lease: admission ignores the pending time",
         "zray/session/worker_leases.py",
-        "            or pending * task_class.each_us > cpus * self.backlog_us\n",
+        "            or pending * task_class.estimate_us > cpus * self.backlog_us\n",
         "",
         _LEASES,
     ),
@@ -232,7 +233,7 @@ SUBMISSION = (
     Fault(
         "store: the mapped extents of a disconnected client are reused",
         "brokers/handlers/process_death.py",
-        "node.store.retain_mapped(identity)",
+        "node.store.retain_mapped(process_id)",
         "pass",
         "tests/whitebox/cluster/test_held_arrays.py",
     ),

@@ -10,15 +10,15 @@ VALUES = (
     Fault(
         "values: the store reuses memory that a disconnected program still maps",
         "brokers/handlers/process_death.py",
-        "        node.store.retain_mapped(identity)\n",
+        "        node.store.retain_mapped(process_id)\n",
         "        pass\n",
         _TEST + "after_shutdown",
     ),
     Fault(
         "values: a kept argument is a view of a slab that later calls reuse",
         "zray/client/store_client.py",
-        "view = self.segment.readable(offset + begin, nbytes)",
-        "view = self.segment.writable(offset + begin, nbytes)",
+        "view = self.segment.readable(offset + start, nbytes)",
+        "view = self.segment.writable(offset + start, nbytes)",
         _TEST + "kept_arguments",
     ),
     Fault(

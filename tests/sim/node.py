@@ -491,7 +491,7 @@ class SimNode(Node):
             "segment": SimSegment(self, capacity_bytes),
             "spill": self.spill,
             "spill_thread": SimSpillThread(world),
-            "catalog": SimCatalog(),
+            "local_tables": SimCatalog(),
             "output_log": None,
         }
         return NodeIO(

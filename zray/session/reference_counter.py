@@ -211,15 +211,10 @@ class ReferenceCounter:
     def collect(self) -> None:
         """Subtract the references that were dropped since the last call.
 
-        A key leaves `garbage` only after it has been handled, so an interrupted call can be
-        repeated.
+        A key leaves `garbage` only after it is handled, so an interrupted call can be repeated.
         """
-        garbage, extra, results, unheard = (
-            self.garbage,
-            self.extra,
-            self.results,
-            self.unhandled_errors,
-        )
+        garbage, extra, results = self.garbage, self.extra, self.results
+        unhandled = self.unhandled_errors
         if self.released or self.unwanted:
             self._release()  # Left over from an interrupted call.
         if self._closed_views:
@@ -246,20 +241,20 @@ class ReferenceCounter:
             if (
                 result is not None
                 and (result[0] == outcome.PICKLE or result[0] == outcome.BLOB)
-                and not (unheard.keys or self.contained or key in self.units)
+                and not (unhandled.keys or self.contained or key in self.units)
                 and key not in self.registered
             ):
                 run_all(map(results.pop, map(called, (garbage.popleft,))))  # Small and unshared.
                 continue
             units = self.units.get(key, 0)
-            if unheard.keys and key in unheard.keys:
+            if unhandled.keys and key in unhandled.keys:
                 is_shared = isinstance(key, int) and units > 0 and key not in self.adopted
-                unheard.dropped(key, is_here=result is not None, is_shared=is_shared)
+                unhandled.dropped(key, is_here=result is not None, is_shared=is_shared)
             if isinstance(key, int):
                 if result is None and key not in self.adopted:
                     self.dropped_pending.add(key)
                     if units:
-                        unheard.passed_on(key)
+                        unhandled.passed_on(key)
                 elif key in self.registered:
                     self.discard_result(key)
                     self.registered.discard(key)

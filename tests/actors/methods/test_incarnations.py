@@ -75,7 +75,9 @@ def test_a_call_resent_for_the_next_incarnation_waits_for_it(
     assert lives.cause(ACTOR) == b""
 
 
-def test_a_call_for_the_next_incarnation_never_runs_in_the_current_one(lives: Incarnations[Actor]) -> None:
+def test_a_call_for_the_next_incarnation_never_runs_in_the_current_one(
+    lives: Incarnations[Actor],
+) -> None:
     first = Actor(0)
     lives.register(first)
     assert lives.lookup(call(2, 1)) is None
@@ -98,7 +100,9 @@ def test_an_incarnation_killed_before_its_start_does_not_start(lives: Incarnatio
     assert numbers(lives.register(Actor(1))) == [2]
 
 
-def test_an_incarnation_killed_during_its_start_ends_immediately(lives: Incarnations[Actor]) -> None:
+def test_an_incarnation_killed_during_its_start_ends_immediately(
+    lives: Incarnations[Actor],
+) -> None:
     assert lives.may_start(start(0))
     assert lives.resolve_end(end(0)) is None
     assert lives.register(Actor(0)) is None

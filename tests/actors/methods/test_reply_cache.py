@@ -50,7 +50,9 @@ def test_all_returns_of_a_call_are_resent(answers: ReplyCache) -> None:
 
 
 @pytest.mark.parametrize("found", [outcome.REMOTE_OUTCOME, outcome.with_refs([b"id"], ONE)])
-def test_a_reply_that_contains_references_is_reported_lost(answers: ReplyCache, found: bytes) -> None:
+def test_a_reply_that_contains_references_is_reported_lost(
+    answers: ReplyCache, found: bytes
+) -> None:
     take(answers, 1)
     answers.record_sent(FAR, [1], [found])
     assert again(answers, 1) == [(1, LOST)]

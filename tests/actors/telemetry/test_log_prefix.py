@@ -82,9 +82,7 @@ def test_a_partial_line_is_flushed_when_its_task_ends(stream: PrefixedStream) ->
 
 
 @pytest.mark.parametrize("end", ["close", "detach"])
-def test_finishing_lines_tolerates_a_closed_stream(
-    stream: PrefixedStream, end: str
-) -> None:
+def test_finishing_lines_tolerates_a_closed_stream(stream: PrefixedStream, end: str) -> None:
     stream.write("50 %")
     getattr(stream, end)()
     finish_lines()

@@ -36,8 +36,8 @@ def test_a_heartbeat_is_interleaved_with_the_fragments_of_a_large_frame(waiting,
     connection = SimpleNamespace(
         _members=members,
         head=b"head",
-        whereabouts=SimpleNamespace(leader=LINK, own="tcp://own:1"),
-        _send_beside=None,
+        leader_tracker=SimpleNamespace(leader=LINK, own="tcp://own:1"),
+        _send_local=None,
         _large=deque(waiting),
     )
     assert GcsConnection._send_frame(connection, frame) is is_sent
@@ -49,6 +49,6 @@ def test_the_lease_has_an_expiry_from_the_moment_of_joining():
     membership = Membership(b"node" + bytes(4))
     connection = mock.Mock(_membership=membership)
     connection._loop.now, connection.session.lease_expires_at = 100.0, 102.0
-    connection._follow_lease = lambda: GcsConnection._update_lease(connection)
+    connection._update_lease = lambda: GcsConnection._update_lease(connection)
     GcsConnection._on_join_reply(connection, 1, None)
     assert 100.0 < membership.lease_until < 102.0

@@ -98,7 +98,15 @@ def test_messages_to_another_voter_take_the_fast_path_of_the_event_loop() -> Non
         take_activity=lambda: (False, False),
     )
     others: Any = dict.fromkeys(
-        ("members", "prober", "expected_at", "is_authority", "leads", "received", "hears")
+        (
+            "members",
+            "prober",
+            "expected_at",
+            "is_authority",
+            "on_leader_info",
+            "on_frame",
+            "on_progress",
+        )
     )
     process: Any = SimpleNamespace(starts=1)
     whereabouts: Any = SimpleNamespace(own=HERE)

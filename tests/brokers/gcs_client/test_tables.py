@@ -51,11 +51,11 @@ class Side:
         self.node: Any = SimpleNamespace(
             process=node,
             loop=SimpleNamespace(now=world.now),
-            catalog=LocalTables(str(folder), node=node, durable=False, resources={}),
-            dispatcher=ActorManager(shared_workers_max=1),
+            local_tables=LocalTables(str(folder), node=node, durable=False, resources={}),
+            actor_manager=ActorManager(shared_workers_max=1),
             processes=SimpleNamespace(jobs={self.driver.hex(): job}, drivers={}),
         )
-        self.node.actor_terminations = ActorTerminations(self.node.dispatcher)
+        self.node.actor_terminations = ActorTerminations(self.node.actor_manager)
         membership = Membership(node)
         members: Any = _Members()
         members.send = self.send
@@ -70,17 +70,17 @@ class Side:
             members=members,
             membership=membership,
             loop=self.node.loop,
-            local_tables=self.node.catalog,
+            local_tables=self.node.local_tables,
             processes=self.node.processes,
-            actors=self.node.dispatcher.actors,
+            actors=self.node.actor_manager.actors,
             when_settled=self.node.actor_terminations.when_settled,
             query_remote=cluster.remote_actors.query,
             owner_node=successors.owner_node_of,
             standalone=StandaloneTables(
-                self.node.catalog,
+                self.node.local_tables,
                 self.node.loop,
-                actors=self.node.dispatcher.actors,
-                is_ending=self.node.dispatcher.is_ending,
+                actors=self.node.actor_manager.actors,
+                is_ending=self.node.actor_manager.is_ending,
                 when_settled=self.node.actor_terminations.when_settled,
                 on_name_freed=self.node.actor_terminations.name_released,
             ),
@@ -135,19 +135,19 @@ class Side:
 
         def registered(is_free: bool, error: Exception | None) -> None:
             if is_free:
-                self.node.dispatcher.create(self.driver, actor, b"class", details, b"")
+                self.node.actor_manager.create(self.driver, actor, b"class", details, b"")
             self.done(is_free, error)
 
         self.tables.register_actor(actor, b"class", self.driver.hex(), details, registered)
         return actor
 
     def ends(self, actor: bytes, *, keeps_name: bool = False) -> None:
-        self.node.dispatcher.kill(actor, b"", no_restart=True)
+        self.node.actor_manager.kill(actor, b"", no_restart=True)
         self.is_recorded(actor, keeps_name=keeps_name)
 
     def is_recorded(self, actor: bytes, *, keeps_name: bool = False) -> None:
         """Record an actor's death as brokers/handlers/commands.py does."""
-        self.node.catalog.actor_died(actor)
+        self.node.local_tables.actor_died(actor)
         self.tables.actor_died(actor, keeps_name=keeps_name)
         self.node.actor_terminations.actor_changed(actor)
 
@@ -167,7 +167,7 @@ def sides(world: World, tmp_path: Path) -> Iterator[tuple[Side, Side]]:
     one.others[B], two.others[A] = two, one
     yield one, two
     for side in (one, two):
-        side.node.catalog.close(0.0)
+        side.node.local_tables.close(0.0)
 
 
 def test_one_of_two_concurrent_claims_of_a_name_wins(sides: tuple[Side, Side]) -> None:
@@ -219,7 +219,7 @@ def test_a_lookup_does_not_return_an_actor_that_is_about_to_exit(sides: tuple[Si
     one, two = sides
     actor = one.register("n")
     assert one.answer() is True
-    dispatcher = one.node.dispatcher
+    dispatcher = one.node.actor_manager
     dispatcher.worker_assigned(actor, b"a-worker", Grant(1, {}), in_shared_worker=False)
     dispatcher.started(b"a-worker", actor, 0, None)
     two.find("n")
@@ -243,7 +243,7 @@ def test_a_registration_waits_if_the_gcs_has_not_yet_recorded_the_death_of_the_n
     one, two = sides
     actor = one.register("n")
     assert one.answer() is True
-    one.node.dispatcher.kill(actor, "killed", no_restart=True)
+    one.node.actor_manager.kill(actor, "killed", no_restart=True)
     two.register("n")
     two.world.settle()
     assert two.told == []
@@ -272,7 +272,9 @@ def test_a_request_to_the_owner_node_waits_for_a_pending_registration(
     one, _two = sides
     actor = one.register("n")
     seen: list[bool] = []
-    one.tables.after_registration(actor, lambda: seen.append(actor in one.node.dispatcher.actors))
+    one.tables.after_registration(
+        actor, lambda: seen.append(actor in one.node.actor_manager.actors)
+    )
     assert seen == []
     assert one.answer() is True
     one.tables.after_registration(actor, lambda: seen.append(True))

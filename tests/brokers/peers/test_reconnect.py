@@ -22,7 +22,7 @@ def test_dialing_a_node_with_revoked_keys_does_not_crash_the_dialer() -> None:
     node: Any = SimpleNamespace(
         members=SimpleNamespace(joining=joining),
         links=SimpleNamespace(knows=lambda _link: False),
-        refusals=SimpleNamespace(rejected_by_peer=lambda *said: refused.append(said)),
+        rejections=SimpleNamespace(rejected_by_peer=lambda *said: refused.append(said)),
         dial=dial,
     )
     Cluster.ensure_dialling(node, ADDRESS)

@@ -48,9 +48,9 @@ class World:
         self.ended: list[bytes] = []
         self.processes = {
             identity: Stub(
-                identity=identity,
+                process_id=identity,
                 details={"endpoint": identity.hex()},
-                calls=Stub(fileno=lambda number=number: number, outbound_bytes=0),
+                rpc_stream=Stub(fileno=lambda number=number: number, outbound_bytes=0),
             )
             for number, identity in enumerate((ME, YOU))
         }
@@ -243,7 +243,7 @@ class Carrying:
         self.its: Any = Node.__new__(Node)
         self.its.loop = Loop(new_poller(), WakeupFd(), 0.0)
         self.its.loop.relay_descriptors = {1, 2}
-        cluster: Any = Stub(has_more=True, carry=self._carry)
+        cluster: Any = Stub(has_more=True, relay_only=self._carry)
         self.its.cluster = cluster
 
     def _carry(self) -> None:
@@ -288,7 +288,9 @@ def test_the_last_messages_of_a_dead_process_are_relayed_or_handled_in_order(wor
     hold = frames.pack(messages.ADD_REF, [], False)
     words = [hold, frames.pack(messages.FORWARD, *sealed)]
     process = world.processes[ME]
-    process.__dict__.update(role="worker", acquainted=set(), lifeline=MagicMock(), is_done=False)
+    process.__dict__.update(
+        role="worker", death_subscribers=set(), control_channel=MagicMock(), is_done=False
+    )
     process.rpc_stream = MagicMock(drain=lambda: (words, False))
     node = MagicMock(cluster=MagicMock(relays=world.relays), embedded=False)
     node.scheduler.failed_starts = 0

@@ -137,7 +137,7 @@ def test_an_actor_starts_locally_if_its_preferred_nodes_stay_full() -> None:
     home.seek()
     home.now += 0.3
     home.borrowing.request_workers(home.now)
-    assert "Claimed" in kinds(home.take())
+    assert "WorkerAssigned" in kinds(home.take())
 
 
 def test_dropping_preferences_keeps_hard_node_affinity() -> None:
@@ -275,7 +275,7 @@ def test_affinity_to_a_node_that_is_lost_fails_the_waiting_tasks_and_actors() ->
         WorkerRequest(b"a", {}, {}, (), where=NodeConstraints(node=THIRD))
     )
     home.borrowing.node_lost(THIRD)
-    assert set(kinds(home.take())) == {"Unschedulable", "ClaimRefused"}
+    assert set(kinds(home.take())) == {"Unschedulable", "WorkerRequestRefused"}
 
 
 def test_soft_affinity_falls_back_to_this_node() -> None:
@@ -596,7 +596,7 @@ def test_an_idle_remote_worker_is_returned_early_if_other_nodes_have_queues() ->
     home.revision += 1
     home.borrowing.on_load_report(replace(row, queue_tasks=5, revision=home.revision))
     home.borrowing.tick(home.now + 0.01)
-    assert kinds(home.take()) == ["GiveBack"]
+    assert kinds(home.take()) == ["ReturnWorker"]
 
 
 def test_an_if_idle_revocation_does_not_affect_a_busy_worker() -> None:
@@ -608,7 +608,7 @@ def test_an_if_idle_revocation_does_not_affect_a_busy_worker() -> None:
     home.finish(LENT, first, 0, 2)
     home.take()
     home.borrowing.on_revoke(LENT, if_idle=True)
-    assert kinds(home.take()) == ["GiveBack"]
+    assert kinds(home.take()) == ["ReturnWorker"]
 
 
 def test_the_worker_of_an_actor_is_not_revoked() -> None:

@@ -129,8 +129,8 @@ def test_one_thread_may_append_while_another_flushes(tmp_path):
 
 WRITER = """
     import sys
-    from zray.brokers.storage.lineage_log import Ledger
-    ledger = Ledger(sys.argv[1], max_bytes=1 << 20, segment_bytes=64 << 10)
+    from zray.brokers.storage.lineage_log import LineageLog
+    ledger = LineageLog(sys.argv[1], max_bytes=1 << 20, segment_bytes=64 << 10)
     number = ledger.statistics().next_position
     while True:
         ledger.append([b"%08d" % n + bytes(992) for n in range(number, number + 7)])
@@ -232,9 +232,9 @@ def test_a_truncated_segment_is_dropped_and_the_log_continues(tmp_path):
 
 FULL_DISK = """
     import resource, sys
-    from zray.brokers.storage.lineage_log import Ledger
+    from zray.brokers.storage.lineage_log import LineageLog
     from zray.errors import GcsUnavailableError
-    ledger = Ledger(sys.argv[1], pending_bytes_max=100_000)
+    ledger = LineageLog(sys.argv[1], pending_bytes_max=100_000)
     hard = resource.getrlimit(resource.RLIMIT_FSIZE)[1]
     resource.setrlimit(resource.RLIMIT_FSIZE, (200_000, hard))
     number = refused = 0

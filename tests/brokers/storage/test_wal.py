@@ -40,8 +40,8 @@ def opened(path: Path) -> WriteAheadLog:
 def written(path: Path, *bodies: bytes) -> list[Path]:
     """Write a log with these entries, abandon it as a crash would, and return its files."""
     log = opened(path)
-    log.follow(0)
-    log.lead(0)
+    log.recover(0)
+    log.open_for_append(0)
     for number, body in enumerate(bodies, 1):
         assert log.append(body) == number
     log.close()
@@ -65,8 +65,8 @@ def test_entries_are_read_in_order_across_files_and_restarts(tmp_path: Path) -> 
     bodies = [b"%d" % number * 400 for number in range(1, 30)]
     assert len(written(tmp_path / "log", *bodies)) > 3
     log = opened(tmp_path / "log")
-    assert [entry.body for entry in log.follow(0)] == bodies
-    log.lead(29)
+    assert [entry.body for entry in log.recover(0)] == bodies
+    log.open_for_append(29)
     assert log.append(b"of the next life") == 30
     log.close()
     assert bodies_in(tmp_path / "log") == [*bodies, b"of the next life"]
@@ -84,8 +84,8 @@ def test_a_torn_last_entry_is_truncated(tmp_path: Path, lost: bytes) -> None:
     replaced(file, b"two", b"two".replace(lost, bytes(len(lost))))
     assert bodies_in(tmp_path / "log") == [b"one"]
     log = opened(tmp_path / "log")
-    log.follow(0)
-    log.lead(1)
+    log.recover(0)
+    log.open_for_append(1)
     assert log.append(b"another two") == 2
     log.close()
     assert bodies_in(tmp_path / "log") == [b"one", b"another two"]
@@ -96,8 +96,8 @@ def test_a_torn_multi_entry_write_recovers_to_a_prefix(tmp_path: Path) -> None:
     """The disk writes sectors in any order, and a follower appends many entries at once."""
     many = [b"number %d" % number * 9 for number in range(2, 12)]
     log = opened(tmp_path / "log")
-    log.follow(0)
-    log.lead(0)
+    log.recover(0)
+    log.open_for_append(0)
     log.append(b"one")
     log.write([LogEntry(number, body) for number, body in enumerate(many, 2)], HardState(3, b"me"))
     log.close()
@@ -112,16 +112,16 @@ def test_a_torn_multi_entry_write_recovers_to_a_prefix(tmp_path: Path) -> None:
         file.parent.mkdir()
         file.write_bytes(torn)
         log = opened(tmp_path / "log")
-        found = [entry.body for entry in log.follow(0)]
+        found = [entry.body for entry in log.recover(0)]
         assert found == [b"one", *many[: len(found) - 1]]
-        log.lead(len(found))
+        log.open_for_append(len(found))
         log.append(b"another")
         log.close()
         assert bodies_in(tmp_path / "log") == [*found, b"another"]
     # A later write proves that these entries were synced, so a hole is corruption.
     log = opened(tmp_path / "more")
-    log.follow(0)
-    log.lead(0)
+    log.recover(0)
+    log.open_for_append(0)
     log.write([LogEntry(number, body) for number, body in enumerate(many, 1)])
     log.append(b"a later one")
     log.close()
@@ -198,8 +198,8 @@ def test_a_log_of_a_newer_release_is_rejected_and_preserved(
     with monkeypatch.context() as newer:
         newer.setattr(wal_records, "VERSION", 7 if what == "version" else 1)
         log = opened(tmp_path / "log")
-        log.follow(0)
-        log.lead(0)
+        log.recover(0)
+        log.open_for_append(0)
         log.write([LogEntry(1, b"one", 1, 7 if what == "kind" else ENTRY_NORMAL)])
     with pytest.raises(GcsError, match="7") as refused:
         bodies_in(tmp_path / "log")
@@ -211,8 +211,8 @@ def test_the_log_rejects_appends_after_a_failed_sync(
 ) -> None:
     folder = DiskWalDirectory(tmp_path / "log")
     log = WriteAheadLog(folder, tmp_path / "log")
-    log.follow(0)
-    log.lead(0)
+    log.recover(0)
+    log.open_for_append(0)
     log.append(b"one")
 
     def fails(_name: str) -> None:
@@ -231,8 +231,8 @@ def test_appends_on_a_full_disk_succeed_within_preallocated_files(
 ) -> None:
     folder = DiskWalDirectory(tmp_path / "log")
     log = WriteAheadLog(folder, tmp_path / "log", file_bytes=FILE_BYTES)
-    log.follow(0)
-    log.lead(0)
+    log.recover(0)
+    log.open_for_append(0)
     log.compact(0)
 
     def full(_name: str, _head: bytes, _nbytes: int) -> None:
@@ -249,8 +249,8 @@ def test_appends_on_a_full_disk_succeed_within_preallocated_files(
 
 def test_overwritten_entries_and_the_last_vote_are_recovered(tmp_path: Path) -> None:
     log = opened(tmp_path / "log")
-    log.follow(0)
-    log.lead(0)
+    log.recover(0)
+    log.open_for_append(0)
     log.write([LogEntry(1, b"one", 1), LogEntry(2, b"two", 1)], HardState(1, b"me"))
     log.write([LogEntry(3, b"three", 1)])
     log.write([], HardState(2))
@@ -263,26 +263,26 @@ def test_overwritten_entries_and_the_last_vote_are_recovered(tmp_path: Path) -> 
         LogEntry(2, b"TWO", 2, ENTRY_CONF_CHANGE),
         LogEntry(3, b"THREE", 2),
     ]
-    assert log.follow(0) == entries
-    assert log.vote == HardState(2, b"her")
-    log.lead(3)
+    assert log.recover(0) == entries
+    assert log.hard_state == HardState(2, b"her")
+    log.open_for_append(3)
     for number in range(4, 20):  # The last vote survives the removal of its file.
         log.write([LogEntry(number, bytes(1500), 2)])
         log.compact(number)
     log.close()
     log = opened(tmp_path / "log")
-    assert log.follow(19)[-1].index == 19
-    assert log.vote == HardState(2, b"her")
+    assert log.recover(19)[-1].index == 19
+    assert log.hard_state == HardState(2, b"her")
 
 
 def test_entries_after_a_snapshot_are_recovered_in_order(tmp_path: Path) -> None:
     """The next file was preallocated before the snapshot arrived, so it must be ignored."""
     log = opened(tmp_path / "log")
-    log.follow(0)
-    log.lead(0)
+    log.recover(0)
+    log.open_for_append(0)
     log.append(b"one")
     log.compact(0)
-    first_file = log.number + 1
+    first_file = log.file_number + 1
     log.restart(7)
     entries = [LogEntry(index, bytes(1500), 1) for index in range(8, 14)]
     for entry in entries:
@@ -300,10 +300,10 @@ def put(store: WalStore | LmdbStore, key: bytes, value: bytes) -> None:
 
 CRASHED = """
 import os, signal, sys
-from zray.brokers.storage.wal_store import open_logged
+from zray.brokers.storage.wal_store import open_wal_store
 from zray.brokers.storage.write_batch import write
 from zray.brokers.storage.store import Put
-store = open_logged(sys.argv[1])
+store = open_wal_store(sys.argv[1])
 for number in range(10):
     write(store, [Put("kv", b"%d" % number, b"value %d" % number)])
     if number == 4:

@@ -109,10 +109,10 @@ def test_a_malformed_metric_row_is_rejected(row):
 @pytest.mark.parametrize(
     ("wrong", "error"),
     [
-        (lambda: Counter("a-b"), "no name"),
-        (lambda: Counter("a", tag_keys=("b c",)), "no name"),
-        (lambda: Counter("a").inc(0), "grows"),
-        (lambda: Counter("a").inc(-1), "grows"),
+        (lambda: Counter("a-b"), "not a valid metric or tag name"),
+        (lambda: Counter("a", tag_keys=("b c",)), "not a valid metric or tag name"),
+        (lambda: Counter("a").inc(0), "can only grow"),
+        (lambda: Counter("a").inc(-1), "can only grow"),
         (lambda: Counter("a", tag_keys=("k",)).inc(), "needs a value for its tags k"),
         (lambda: Gauge("a").set(1, tags={"k": "v"}), "no tag 'k'"),
         (lambda: Histogram("a"), "boundaries"),

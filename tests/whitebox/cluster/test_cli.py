@@ -22,7 +22,7 @@ STOP_AND_LOOK = """
             return False
 
     nodes.stop(where, force=False, as_json=True)
-    print(json.dumps([node_directory.holder_pid(where), list(filter(lives, pids))]))
+    print(json.dumps([node_directory.running_pid(where), list(filter(lives, pids))]))
 """
 
 

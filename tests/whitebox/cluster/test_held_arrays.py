@@ -95,9 +95,9 @@ def test_extents_are_whole_pages_of_the_system(tmp_path):
 import mmap, pathlib
 mmap.PAGESIZE = 65536
 from tests.brokers.objects.test_store import Memory
-from zray.client.buffer_pool import _in_pages
+from zray.client.buffer_pool import _round_up_to_page
 store = Memory(pathlib.Path({str(tmp_path)!r})).store
-sizes = store.allocator.allocate(1).nbytes, store.disk_room.allocate(1).nbytes, _in_pages(1)
+sizes = store.allocator.allocate(1).nbytes, store.disk_room.allocate(1).nbytes, _round_up_to_page(1)
 store.close()
 assert sizes == (65536,) * 3, sizes
 """

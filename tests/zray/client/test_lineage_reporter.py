@@ -51,7 +51,9 @@ def origins(client: Client) -> LineageReporter:
     return LineageReporter(client, client)
 
 
-def test_records_are_sent_together_after_the_flush_delay(client: Client, origins: Origins) -> None:
+def test_records_are_sent_together_after_the_flush_delay(
+    client: Client, origins: LineageReporter
+) -> None:
     origins.record_call(7, (b"actor", "add"), (3, b"another's"))
     origins.record_leased_batch(batch_of(8, b"arguments"))
     assert client.due == [EVENTS_DELAY_S]
@@ -90,7 +92,9 @@ def test_excess_records_are_dropped_and_counted(client: Client, origins: Lineage
     assert client.dropped == 1 + LINEAGE_CALLS_MAX
 
 
-def test_each_task_of_a_leased_batch_reports_its_own_refs(client: Client, origins: Origins) -> None:
+def test_each_task_of_a_leased_batch_reports_its_own_refs(
+    client: Client, origins: LineageReporter
+) -> None:
     one, other = (object_id(CALLER, number) for number in (1, 2))
     calls = [outcome.with_refs([one], b"\x80."), b"\x80.", outcome.with_refs([other], b"\x80.")]
     origins.record_leased_batch(batch_of(8, *calls))

@@ -146,7 +146,9 @@ def test_a_stalled_or_dead_node_is_reported_until_it_answers():
 
 
 def test_polling_resumes_soon_after_a_long_stall(monkeypatch):
-    monkeypatch.setattr(subscribers, "_DUTY_CYCLE_MAX", 1e-9)  # As if the stall had lasted for days.
+    monkeypatch.setattr(
+        subscribers, "_DUTY_CYCLE_MAX", 1e-9
+    )  # As if the stall had lasted for days.
     monkeypatch.setattr(subscribers, "PAUSE_S_MAX", 0.001)
 
     async def story():

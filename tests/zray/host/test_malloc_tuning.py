@@ -11,8 +11,8 @@ import pytest
 PROGRAM = """
 import resource, sys
 if sys.argv[1] == "keep":
-    from zray.host.malloc_tuning import keep_freed_memory
-    keep_freed_memory(128 << 20)
+    from zray.host.malloc_tuning import retain_freed_memory
+    retain_freed_memory(128 << 20)
 
 def faults():
     return resource.getrusage(resource.RUSAGE_SELF).ru_minflt
@@ -47,12 +47,12 @@ def test_freed_blocks_are_reused_without_faults() -> None:
 THREAD = """
 import threading
 from pathlib import Path
-from zray.host.malloc_tuning import keep_freed_memory
+from zray.host.malloc_tuning import retain_freed_memory
 
 def fill():
     return len([b"x" * 300_000 for _ in range(1500)])
 
-keep_freed_memory(1 << 30)
+retain_freed_memory(1 << 30)
 thread = threading.Thread(target=fill)
 thread.start()
 thread.join()

@@ -9,12 +9,12 @@ import pytest
 
 PROGRAM = """
 import sys, threading
-from zray.host.thread_excepthook import guard_threads
+from zray.host.thread_excepthook import install_thread_excepthook
 
 def fail():
     raise OSError("no room")
 
-guard_threads()
+install_thread_excepthook()
 thread = threading.Thread(target=fail, name=sys.argv[1])
 thread.start()
 thread.join()

@@ -19,7 +19,7 @@ from zray.protocol.limits import IPC_PATH_BYTES_MAX
 HOLDER = """
 import sys, time
 from zray.host import node_directory
-lock = node_directory.hold(sys.argv[1])
+lock = node_directory.lock(sys.argv[1])
 print("holds", flush=True)
 time.sleep(60)
 """

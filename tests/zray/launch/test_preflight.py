@@ -48,12 +48,12 @@ def test_a_nearly_full_descriptor_table_is_reported_with_its_limit() -> None:
         """
         import resource, sys
         from zray import errors
-        from zray.launch.preflight import refuse_full_table
-        refuse_full_table()
+        from zray.launch.preflight import require_free_descriptors
+        require_free_descriptors()
         resource.setrlimit(resource.RLIMIT_NOFILE, (60, 60))
         held = [open("/dev/null") for _ in range(20)]
         try:
-            refuse_full_table()
+            require_free_descriptors()
         except errors.NodeStartError as error:
             print(error, file=sys.stderr)
         """

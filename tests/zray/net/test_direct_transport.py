@@ -515,7 +515,7 @@ def test_a_failed_accept_loses_no_message(
         raise OSError(errno.ENOMEM, "no memory")
 
     with monkeypatch.context() as patched:
-        place = (two._server, "take") if refused == "accept" else (two, "_register")
+        place = (two._server, "accept_atomically") if refused == "accept" else (two, "_register")
         patched.setattr(*place, refuses)
         one.connect(TWO, two.endpoint)
         one.send(TWO, b"header")

@@ -88,7 +88,9 @@ def test_an_unauthenticated_client_is_disconnected_after_a_few_bytes(
     assert receive(port)[0][1:] == [b"hello"]
 
 
-def test_an_authenticated_client_may_start_with_a_large_message(port: GatewayRouter, connect: Connect):
+def test_an_authenticated_client_may_start_with_a_large_message(
+    port: GatewayRouter, connect: Connect
+):
     nbytes = 50 * tcp_connections.UNAUTHENTICATED_BYTES_MAX
     connect().send(bytes(nbytes))
     strangers = port._port._connections._unauthenticated

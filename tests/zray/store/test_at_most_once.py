@@ -49,7 +49,9 @@ def test_the_latest_range_replaces_the_one_before(table: StartedCallsFile) -> No
         notes.record_start(low)
 
 
-def test_a_result_that_does_not_fit_is_rejected_and_the_others_are_kept(table: StartedCallsFile) -> None:
+def test_a_result_that_does_not_fit_is_rejected_and_the_others_are_kept(
+    table: StartedCallsFile,
+) -> None:
     region = table.allocate()
     notes = notes_in(table, region)
     notes.start_range(CALLER, 1, 0)
