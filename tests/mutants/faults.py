@@ -242,8 +242,8 @@ FAULTS = (
     Fault(
         "a copy of the tables drops what was acknowledged",
         "brokers/gcs/raft_node.py",
-        "is_wanted = lacks or not consensus.is_founded",
-        "is_wanted = True",
+        "is_needed = is_behind or not raft.is_initialized",
+        "is_needed = True",
         "tests/brokers/gcs/test_raft_node.py::test_a_late_snapshot_rolls_nothing_back",
     ),
     Fault(

@@ -111,5 +111,6 @@ class Periodic:
                 on_results_delayed()
                 self._sender.flush()
             timers.armed = 0
-            if timers.rearmed:
-                timers.armed = ARMED_PERIODS  # A thread saw the timer running, and relies on it.
+            # A thread that saw the timer running relies on it. Submitters do not rearm it.
+            if timers.rearmed or self._sender.has_submissions:
+                timers.armed = ARMED_PERIODS

@@ -78,10 +78,14 @@ class Sender:
         if self._unhandled:
             self.log_unhandled_errors()
 
+    @property
+    def has_submissions(self) -> bool:
+        """Whether tasks or calls are queued."""
+        return bool(self._session.tasks.open or self._session.has_unsent)
+
     def flush_submissions(self) -> None:
         """Flush if tasks or calls are queued. Released references alone can wait."""
-        session = self._session
-        if (session.tasks.open or session.has_unsent) and not self._connection.closed:
+        if self.has_submissions and not self._connection.closed:
             self.flush()
 
     def flush_soon(self) -> None:
