@@ -1,11 +1,5 @@
-"""Faults that are put into the code on purpose, each with the test that must find it.
+"""Mutation tests: known bugs, each with the test that must detect it.
 
-What    ``scripts/mutants`` puts one after the other into a copy of the tree, runs its test there,
-        and fails where that passes.
-            fault.py     what a fault is
-            faults.py    the list, with the faults of the GCS
-            recovery.py  those of actors that come back
-            failover.py     those of what goes on when its home is lost
-            raft.py    those of what voters say to each other
-Never   changes the tree it is called in.
+``scripts/mutants`` injects one bug at a time into a copy of the tree, and fails if the bug's test
+still passes. tests/house/test_mutants.py checks that every mutant still matches the code.
 """

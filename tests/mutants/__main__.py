@@ -1,4 +1,4 @@
-"""Runs the list of faults.py, and says which ones no test has found."""
+"""Runs the mutants, and reports those that survive."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ COPIES = 2
 
 
 def is_found(fault: Fault, tree: Path) -> bool:
-    """Put one fault into the copy, run its test there, and take the fault out again."""
+    """Inject one bug into the copy, run its test, and restore the file."""
     file = tree / fault.file
     whole = file.read_text()
     assert whole.count(fault.before) == 1, f"{fault.file} has no place for: {fault.name}"
@@ -32,7 +32,7 @@ def is_found(fault: Fault, tree: Path) -> bool:
             command, cwd=tree, env=environment, capture_output=True, timeout=TEST_S, check=False
         )
     except subprocess.TimeoutExpired:
-        return True  # It hangs.
+        return True  # A hang counts as detection.
     finally:
         file.write_text(whole)
     if done.returncode not in (0, 1):

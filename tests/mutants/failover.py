@@ -1,7 +1,4 @@
-"""Faults in what follows when the home of actors and objects is lost, and another node takes over.
-
-Never   has a fault whose place is gone: tests/house/test_mutants.py looks for each.
-"""
+"""Mutants of the failover of an owner node."""
 
 from __future__ import annotations
 
@@ -14,14 +11,14 @@ _LOST_HOMES = "tests/sim/test_nodes.py::test_actors_survive_successive_deaths_of
 
 HOMES = (
     Fault(
-        "a successor does not wait until the last life has stopped",
+        "a successor does not wait until the old incarnation is fenced",
         "brokers/actor_manager/manager.py",
         "            self.fenced.setdefault(dead_node, []).append(actor.actor)\n",
         "            self._find_worker(actor)\n",
         _HEIRS + "test_the_successor_restarts_an_actor_after_the_old_incarnation_has_stopped",
     ),
     Fault(
-        "a home waits no longer than until it has promised a lease",
+        "an owner node does not wait for the leases that it granted",
         "brokers/actor_manager/leases.py",
         "self.promised_until[executing_node] = max(\n            now + LEASE_S,",
         "self.promised_until[executing_node] = max(now,",
@@ -29,35 +26,35 @@ HOMES = (
         "test_the_owner_node_waits_longer_than_the_lease_that_it_grants",
     ),
     Fault(
-        "the books of a dead home are opened twice",
+        "a dead owner node is taken over twice",
         "brokers/peers/membership.py",
         "if row.successor and self.successors.get(row.node) != row.successor:",
         "if row.successor:",
         _MEMBERS + "test_a_failover_starts_once_however_often_the_table_is_read",
     ),
     Fault(
-        "a former incarnation is let in again",
+        "an old incarnation of a node is admitted again",
         "brokers/peers/membership.py",
         "or incarnation > self.dead_incarnations[node]\n        )",
         "or incarnation > 0)",
         _MEMBERS + "test_a_dead_incarnation_is_rejected_and_a_new_one_is_admitted",
     ),
     Fault(
-        "a node that was declared dead goes on",
+        "a node that was declared dead keeps running",
         "brokers/peers/membership.py",
         '                self._end("the GCS has declared it dead")\n',
         "                pass\n",
         _MEMBERS + "test_a_node_stops_when_it_reads_its_own_death_record",
     ),
     Fault(
-        "a drained node goes on answering",
+        "a drained node keeps answering",
         "brokers/draining.py",
         '            loop.stop("drained")\n',
         "            pass\n",
         "tests/brokers/test_draining.py::test_an_idle_node_drains_immediately",
     ),
     Fault(
-        "the copy of a dead node's lineage is not sealed",
+        "the lineage replica of a dead node is not sealed",
         "brokers/lineage/replicas.py",
         "                    replica.sealed = True\n",
         "",
@@ -65,7 +62,7 @@ HOMES = (
         "test_a_nodes_death_seals_its_replica_and_moves_the_replicas_that_it_held",
     ),
     Fault(
-        "a successor is asked before it has the books",
+        "a successor is queried before it has the metadata",
         "brokers/peers/successors.py",
         "        if owner_node in self._linked:\n"
         "            return owner_node if self._announced.get(original) == owner_node else No"
@@ -75,7 +72,7 @@ HOMES = (
         "test_a_successor_becomes_the_owner_node_after_it_announces_the_failover",
     ),
     Fault(
-        "an object is taken for lost before all have said what they have",
+        "an object counts as lost before all nodes have reported",
         "brokers/objects/ownership.py",
         "self._unreported[dead_node] = set(others)",
         "self._unreported[dead_node] = set()",
@@ -83,21 +80,21 @@ HOMES = (
         "test_an_object_is_declared_lost_only_after_all_nodes_have_reported",
     ),
     Fault(
-        "a successor is not told that an actor is over",
+        "a successor does not learn that an actor has ended",
         "brokers/actor_manager/spec_replication.py",
         "            self.outbox.send(self.successor, FORGET_ACTOR, actor_id)\n",
         "",
         _HEIRS + "test_a_dead_actor_is_not_adopted",
     ),
     Fault(
-        "what a home had said before it was out of reach still counts",
+        "an owner node's stale replication survives a partition",
         "brokers/actor_manager/spec_replication.py",
         "        self.replicas.pop(node, None)\n",
         "",
         _HEIRS + "test_the_successor_drops_its_replicas_when_the_owner_node_reconnects",
     ),
     Fault(
-        "who asks between the actors of two dead homes hears that there are no more",
+        "a query between two failovers misses the second node's actors",
         "brokers/cluster.py",
         "            self.actor_failover.take_over(dead_node)\n",
         "            self.actor_failover.take_over(dead_node)\n"
@@ -105,14 +102,14 @@ HOMES = (
         _LOST_HOMES + "[2008]",
     ),
     Fault(
-        "a home that is there again counts its holders twice",
+        "a reconnected owner node counts its holders twice",
         "brokers/objects/ownership.py",
         "is_new_ref = entry.counted_by_owner and not was_held",
         "is_new_ref = entry.counted_by_owner",
         _LOST_HOMES + "[2340]",
     ),
     Fault(
-        "an actor whose node dies after its worker is bound to that node",
+        "an actor stays bound to a node that dies after its worker",
         "brokers/actor_manager/manager.py",
         "soft = actor.survives_node and (where.soft or not where.node)",
         "soft = False",
@@ -120,21 +117,21 @@ HOMES = (
         "test_an_actor_that_survives_its_node_restarts_with_soft_affinity",
     ),
     Fault(
-        "a part of a journal that is not taken is dropped in silence",
+        "a rejected journal segment is dropped silently",
         "brokers/actor_manager/journal_replication.py",
         'self._refuse(executing_node, actor, "that node does not know that the actor runs here")',
         "pass",
         _COPIES + "test_a_part_that_arrives_before_its_actor_is_known_is_resent",
     ),
     Fault(
-        "a part of a journal is acknowledged that a full disk has not taken",
+        "a journal segment is acknowledged although the disk is full",
         "brokers/actor_manager/journal_replication.py",
         "            self._refuse(executing_node, actor, str(error))\n            return\n",
         "            pass\n",
         _COPIES + "test_a_part_is_resent_after_a_full_disk",
     ),
     Fault(
-        "a life begins with a journal of which a part is missing",
+        "an actor restarts from a journal with a gap",
         "brokers/actor_manager/journal_replication.py",
         "        elif actor in self._unwritten:\n"
         "            return  # An earlier part is missing.\n",
@@ -142,7 +139,7 @@ HOMES = (
         _COPIES + "test_an_incomplete_journal_for_a_restart_is_requested_again",
     ),
     Fault(
-        "who waits for a lost object keeps out what makes it again",
+        "a task that waits for a lost object blocks its reconstruction",
         "brokers/scheduling/admission.py",
         "            is_recovery and resources.fits_overcommitted(amounts, self._long_blocked"
         "_grants())\n",
@@ -151,7 +148,7 @@ HOMES = (
         "test_a_lost_task_may_use_the_resources_of_a_task_blocked_on_an_object",
     ),
     Fault(
-        "workers of a home that lives outlast the lease that it gave",
+        "remote workers outlive the lease of their owner node",
         "brokers/scheduling/orphans.py",
         "now >= orphan.lease_until and not self._is_dead(orphan.owner_node)",
         "False",
@@ -159,7 +156,7 @@ HOMES = (
         "test_workers_of_an_unreachable_owner_node_exit_when_its_lease_expires",
     ),
     Fault(
-        "who speaks for a living node is heard",
+        "a node may speak for another live node",
         "brokers/peers/deferred_messages.py",
         "node == self._replaying or not",
         "not",
@@ -167,7 +164,7 @@ HOMES = (
         "test_a_sender_that_acts_for_a_live_node_is_banned",
     ),
     Fault(
-        "what follows an early word overtakes it",
+        "later messages overtake a deferred one",
         "brokers/peers/deferred_messages.py",
         "        if buffer is None:\n            return False\n",
         "        if buffer is None or buffer:\n            return False\n",
@@ -175,7 +172,7 @@ HOMES = (
         "test_buffered_messages_are_handled_once_the_failover_is_confirmed",
     ),
     Fault(
-        "a reference leaves before the lineage behind it is copied",
+        "a reference leaves before its lineage is replicated",
         "brokers/peers/lineage_barrier.py",
         "while waiting and waiting[0][0] <= self._finished_round:",
         "while waiting:",

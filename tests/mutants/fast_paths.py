@@ -1,7 +1,4 @@
-"""Faults in the short ways of streams: calls that follow, kept weights, tasks with names.
-
-Never   has a fault whose place is gone: tests/house/test_mutants.py looks for each.
-"""
+"""Mutants of the fast paths for streams of tasks and calls."""
 
 from __future__ import annotations
 
@@ -14,56 +11,56 @@ _NAMES = "tests/cluster/test_task_names.py::"
 
 SHORT_WAYS = (
     Fault(
-        "in bulk a question for spare extents overtakes one that waits for room",
+        "fast path: a prefetch of extents overtakes a blocked allocation",
         "zray/client/requests.py",
         "self.prefetches[:] if all(each.is_prefetch for each in self.in_flight[:]) else []",
         "self.prefetches[:]",
         "tests/zray/client/test_buffer_pool.py",
     ),
     Fault(
-        "in bulk quick tasks leave with their long arguments",
+        "fast path: short tasks with large arguments spill back",
         "brokers/scheduling/spillback.py",
         "task_class.min_us >= _TINY_TASK_US * cost_factor",
         "task_class.min_us >= _TINY_TASK_US",
         "tests/brokers/scheduling/test_spillback.py",
     ),
     Fault(
-        "in a stream a call is not noted as begun",
+        "fast path: a call is not recorded as started",
         "actors/methods/actor_executor.py",
         "                started[slot] = number\n",
         "",
         _FOLLOWING,
     ),
     Fault(
-        "in a stream a call that comes again runs again",
+        "fast path: a duplicate call runs again",
         "actors/methods/actor_executor.py",
         "                or call.number <= last[client]\n",
         "",
         _FOLLOWING,
     ),
     Fault(
-        "in a stream a call that was cancelled runs",
+        "fast path: a cancelled call runs",
         "actors/methods/actor_executor.py",
         "if not calls.cancelled or not calls.was_cancelled(call):",
         "if True:",
         _FOLLOWING,
     ),
     Fault(
-        "in a stream weights are read where they lay before memory was short",
+        "fast path: pinned weights are read from their old place after a spill",
         "actors/values.py",
         "self.pin_thread\n            and known\n            and known[0] == _STORED\n        ):",
         "self.pin_thread and known\n        ):",
         _VALUES,
     ),
     Fault(
-        "in a stream weights are let go while calls take them",
+        "fast path: weights are released while calls use them",
         "actors/values.py",
         "            self.pinned[stored_id] = True\n            if part is None:",
         "            if part is None:",
         _VALUES,
     ),
     Fault(
-        "in a stream tasks run under the name of the first of them",
+        "fast path: all tasks of a batch run under the first one's name",
         "actors/tasks/task_executor.py",
         "step_max = 1 if work.task_class.has_names else _STEP_MAX",
         "step_max = _STEP_MAX",
@@ -71,14 +68,14 @@ SHORT_WAYS = (
         "test_thousands_of_task_names_share_one_task_class",
     ),
     Fault(
-        "in a stream a task with a name has two events",
+        "fast path: a named task has two events",
         "brokers/scheduling/state.py",
         "None if work.task_class.has_names else work.task_class.name",
         "work.task_class.name",
         _NAMES + "test_each_named_task_has_one_event_and_its_lineage",
     ),
     Fault(
-        "in a stream the node knows tasks by their function alone",
+        "fast path: the node ignores the names of tasks",
         "brokers/scheduling/types.py",
         "        if not self.task_class.has_names:\n",
         "        if True:\n",

@@ -1,4 +1,4 @@
-"""What a fault is: one change of one file, and the test that fails then."""
+"""The record that describes one mutant."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from typing import NamedTuple
 
 
 class Fault(NamedTuple):
-    """One change of one file."""
+    """A replacement in one source file, and the test that must then fail."""
 
     name: str
     file: str
     before: str
     after: str
     test: str
-    """As pytest names it."""
+    """The test's pytest node id."""

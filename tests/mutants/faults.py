@@ -1,9 +1,4 @@
-"""The list: what is changed where, and which test fails then.
-
-What    Faults in what the GCS commits: its log, the tables behind it, the batches, its voters; and
-        those of the other modules of this package.
-Never   has a fault whose place is gone: tests/house/test_mutants.py looks for each.
-"""
+"""The list of all mutants, beginning with those of the GCS's storage and state machine."""
 
 from __future__ import annotations
 
@@ -21,70 +16,70 @@ _CONSENSUS = "tests/brokers/raft/test_raft.py::"
 
 FAULTS = (
     Fault(
-        "a write is answered before it is on disk",
+        "a write is acknowledged before it is synced",
         "brokers/storage/wal.py",
         "            self._directory.sync(file.name)\n",
         "            pass\n",
         _POWER,
     ),
     Fault(
-        "the log goes on after a sync that has failed",
+        "the log accepts appends after a failed sync",
         "brokers/storage/wal.py",
         "            self.has_failed = True\n",
         "",
         _LOG + "test_the_log_rejects_appends_after_a_failed_sync",
     ),
     Fault(
-        "the last entry of a life that was killed is believed to be on disk",
+        "the last entry of a killed process is assumed to be synced",
         "brokers/storage/wal.py",
         "            self._resync_tail(files, records[-1], after)\n",
         "",
         _POWER,
     ),
     Fault(
-        "entries are dropped from the log that the tables do not have",
+        "log compaction drops entries that the tables lack",
         "brokers/storage/wal.py",
         " or last > index:\n",
         ":\n",
         _POWER,
     ),
     Fault(
-        "a damaged entry is taken for a torn end",
+        "a damaged entry is mistaken for a torn tail",
         "brokers/storage/wal_records.py",
         "    if run and run[0].previous_index > after:\n",
         "    if False:\n",
         _LOG + "test_a_damaged_entry_before_a_valid_one_is_reported",
     ),
     Fault(
-        "an entry may follow any other",
+        "the checksum chain between entries is not verified",
         "brokers/storage/wal_records.py",
         "return record.previous_index == last.index and record.previous_checksum == last.checksum",
         "return record.previous_index == last.index",
         _LOG + "test_a_broken_checksum_chain_counts_as_damage",
     ),
     Fault(
-        "what lies behind a damaged entry is not looked for",
+        "recovery does not search for valid entries after a damaged one",
         "brokers/storage/wal_records.py",
         "            offset = data.find(salt, offset + 1)\n",
         "            break\n",
         _LOG + "test_a_damaged_entry_before_a_valid_one_is_reported",
     ),
     Fault(
-        "a copy of the log that was stored as a value is read as the log",
+        "log bytes inside a stored value are parsed as entries",
         "brokers/storage/wal_records.py",
         "if record is not None and (not records or _is_later(record, records)):",
         "if record is not None:",
         _POWER,
     ),
     Fault(
-        "the tables do not say how far they have come",
+        "the tables do not record the last applied index",
         "brokers/storage/lmdb_store.py",
         "                    if index is not None:\n",
         "                    if False:\n",
         _LOG + "test_a_killed_store_recovers_its_data_and_watch_history",
     ),
     Fault(
-        "the tables are looked at before what is late",
+        "reads prefer the tables to newer unflushed changes",
         "brokers/storage/wal_store.py",
         "        active, flushing = self._memtables()\n"
         "        change = active.find(table, key) or flushing.find(table, key)\n"
@@ -100,49 +95,49 @@ FAULTS = (
         _LOG + "test_a_concurrent_checkpoint_hides_no_change_from_readers",
     ),
     Fault(
-        "a checkpoint takes changes out of memory before the tables have them",
+        "a checkpoint drops changes from memory before they are stored",
         "brokers/storage/wal_store.py",
         "            memtable = self._flushing\n",
         "            memtable, self._flushing = self._flushing, _Memtable()\n",
         _LOG + "test_all_data_is_readable_during_a_checkpoint",
     ),
     Fault(
-        "what a checkpoint could not write is forgotten",
+        "a failed checkpoint loses its changes",
         "brokers/storage/wal_store.py",
         "            if not self._flushing.index:\n",
         "            if True:\n",
         _POWER,
     ),
     Fault(
-        "the history of the life before is lost",
+        "the watch history is lost at a restart",
         "brokers/storage/wal_store.py",
         "        for changes in checkpointed:\n            self._history.extend(changes)\n",
         "        self._history = History(self._revision, history_len_max, history_bytes_max)\n",
         _LOG + "test_a_killed_store_recovers_its_data_and_watch_history",
     ),
     Fault(
-        "an older release finds no folder where it looks for a file",
+        "an older release is not locked out of a newer directory",
         "brokers/storage/lmdb_env.py",
         "WAL_DIRECTORY = _UNSYNCED\n",
         'WAL_DIRECTORY = "log"\n',
         _LOG + "test_a_release_without_a_wal_opens_the_store_only_after_a_clean_stop",
     ),
     Fault(
-        "an error of the disk is remembered as the answer of a command",
+        "a disk error is cached as a command's result",
         "brokers/gcs/state_machine.py",
         "        except (GcsUnavailableError, DamagedError):\n",
         "        except ZeroDivisionError:\n",
         "tests/brokers/gcs/test_batches.py",
     ),
     Fault(
-        "what a batch has not come to is forgotten",
+        "the unprocessed rest of a batch is dropped",
         "brokers/gcs/state_machine.py",
         "        self.result.deferred += self._deferred\n",
         "",
         "tests/brokers/gcs/test_batches.py",
     ),
     Fault(
-        "a voter forgets whom it has given its vote",
+        "a voter forgets its vote at a restart",
         "brokers/raft/raft.py",
         "        hard_state = HardState(self.term, self._voted_for) if self._is_hard_state_di"
         "rty else None\n",
@@ -150,14 +145,14 @@ FAULTS = (
         _CONSENSUS + "test_a_vote_is_persisted_before_it_is_granted",
     ),
     Fault(
-        "a vote is given twice in a term",
+        "a voter votes twice in one term",
         "brokers/raft/raft.py",
         'return term == self.term and self._voted_for in (b"", sender) and',
         "return term == self.term and",
         _CONSENSUS + "test_a_voter_grants_one_vote_per_term",
     ),
     Fault(
-        "an entry is acknowledged before it is on disk",
+        "a follower acknowledges an entry before it is synced",
         "brokers/raft/raft.py",
         "        self._send_after_sync(sender, APPEND_ENTRIES_RESPONSE, True, match_index, re"
         "ad_round)\n",
@@ -165,28 +160,28 @@ FAULTS = (
         _CONSENSUS + "test_an_entry_is_persisted_before_it_is_acknowledged",
     ),
     Fault(
-        "entries that match are cut",
+        "a follower truncates matching entries",
         "brokers/raft/raft.py",
         "            if term == entry.term:\n                continue\n",
         "",
         _CONSENSUS + "test_matching_entries_are_never_truncated",
     ),
     Fault(
-        "an entry of an earlier term is committed by count",
+        "an entry of an earlier term is committed by counting replicas",
         "brokers/raft/raft.py",
         "if index > self.commit_index and self._log.term_at(index) == self.term:",
         "if index > self.commit_index:",
         _CONSENSUS + "test_an_entry_of_an_earlier_term_commits_only_with_one_of_the_current_term",
     ),
     Fault(
-        "a follower commits beyond what was compared",
+        "a follower commits beyond the verified prefix",
         "brokers/raft/raft.py",
         "self.commit_index = max(self.commit_index, min(leader_commit, match_index))",
         "self.commit_index = max(self.commit_index, min(leader_commit, log.last_index))",
         _CONSENSUS + "test_a_follower_commits_only_entries_that_it_has_matched",
     ),
     Fault(
-        "who has less of the log gets votes",
+        "a candidate with a shorter log gets votes",
         "brokers/raft/raft.py",
         "granted = can_vote and (last_log_term, last_log_index) >= (\n"
         "            self._log.last_term,\n"
@@ -196,28 +191,28 @@ FAULTS = (
         _CONSENSUS + "test_a_candidate_with_an_outdated_log_gets_no_vote",
     ),
     Fault(
-        "votes are given while a leader is heard",
+        "votes are granted while a leader is active",
         "brokers/raft/raft.py",
         "        if has_live_leader and not force:\n",
         "        if False:\n",
         _CONSENSUS + "test_a_follower_with_a_live_leader_grants_no_vote",
     ),
     Fault(
-        "a leader that nobody answers goes on",
+        "a leader without a quorum does not step down",
         "brokers/raft/raft.py",
         "if is_removed or quorum_value(response_times) < now - 2 * ELECTION_TIMEOUT_S:",
         "if is_removed:",
         _CONSENSUS + "test_a_leader_without_a_quorum_steps_down",
     ),
     Fault(
-        "two votes are given in one entry",
+        "one entry adds two voters",
         "brokers/gcs/state_machine.py",
         "        if self._changes_config:\n            return True",
         "        if False:\n            return True",
         "tests/brokers/gcs/test_raft_node.py::test_each_entry_adds_or_removes_at_most_one_voter",
     ),
     Fault(
-        "a learner counts",
+        "a learner counts towards the quorum",
         "brokers/raft/configuration.py",
         "return frozenset(member.voter_id for member in self.members if member.is_voter)",
         "return frozenset(member.voter_id for member in self.members)",
@@ -225,7 +220,7 @@ FAULTS = (
         "test_a_second_voter_stays_a_learner_until_a_third_joins",
     ),
     Fault(
-        "beats are answered by a leader that is none any more",
+        "a deposed leader answers heartbeats",
         "brokers/gcs/raft_node.py",
         "        if batch.read_round and not raft.is_read_confirmed(batch.read_round):\n"
         "            return\n",
@@ -233,21 +228,21 @@ FAULTS = (
         "tests/brokers/gcs/test_raft_node.py::test_a_partitioned_leader_renews_no_lease",
     ),
     Fault(
-        "a replica serves two terms",
+        "one leader object serves two terms",
         "brokers/gcs/raft_node.py",
         "not (may_serve and self._leader_term == raft.term)",
         "not may_serve",
         "tests/brokers/gcs/test_raft_node.py::test_each_term_gets_a_new_replica",
     ),
     Fault(
-        "a copy of the tables drops what was acknowledged",
+        "a stale snapshot rolls back acknowledged writes",
         "brokers/gcs/raft_node.py",
         "is_needed = is_behind or not raft.is_initialized",
         "is_needed = True",
         "tests/brokers/gcs/test_raft_node.py::test_a_late_snapshot_rolls_nothing_back",
     ),
     Fault(
-        "words of an old leader are believed",
+        "a session accepts replies from an old leader",
         "brokers/gcs_client/session.py",
         "        if term < self._term:\n            return",
         "        if False:\n            return",
@@ -255,7 +250,7 @@ FAULTS = (
         "test_a_session_ignores_late_messages_from_an_earlier_gcs_incarnation",
     ),
     Fault(
-        "the last vote goes with the file that has it",
+        "compaction deletes the only record of the last vote",
         "brokers/storage/wal.py",
         "if hard_state is None and file.offset == FILE_HEADER_BYTES and self.hard_state.term:",
         "if False:",

@@ -1,7 +1,4 @@
-"""Faults between voters: elections, terms, what a leader may say, how tables are copied.
-
-Never   has a fault whose place is gone: tests/house/test_mutants.py looks for each.
-"""
+"""Mutants of Raft: elections, terms, commitment and snapshots."""
 
 from __future__ import annotations
 
@@ -14,42 +11,42 @@ _ENDS = "tests/brokers/gcs/test_apply_deaths.py::"
 
 VOTERS = (
     Fault(
-        "a vote is asked for without a trial",
+        "an election starts without a pre-vote",
         "brokers/raft/raft.py",
         "            self._campaign(now, pre_vote=True)\n",
         "            self._campaign(now, pre_vote=False)\n",
         _TERMS + "test_a_voter_that_rejoins_after_a_long_partition_does_not_disrupt_the_leader",
     ),
     Fault(
-        "a new leader takes leases for ended",
+        "a new leader treats node leases as expired",
         "brokers/gcs/leader.py",
         "{node: now + lease_s for node, lease_s in self._lease_s.items()}",
         "dict.fromkeys(self.machine.alive, now)",
         _TERMS + "test_a_new_leader_gives_every_node_a_full_lease",
     ),
     Fault(
-        "a batch is worked out on what is not committed",
+        "a batch is evaluated on uncommitted state",
         "brokers/gcs/raft_node.py",
         "if leader is None or self._in_flight is not None or raft.is_transferring:",
         "if leader is None or raft.is_transferring:",
         _TERMS + "test_no_command_is_evaluated_against_uncommitted_state",
     ),
     Fault(
-        "a write is answered before a majority has it",
+        "a write is acknowledged before a quorum has it",
         "brokers/gcs/raft_node.py",
         "if batch is None or leader is None or batch.index > raft.commit_index:",
         "if batch is None or leader is None:",
         _TERMS + "test_no_command_is_evaluated_against_uncommitted_state",
     ),
     Fault(
-        "who gives its vote back leaves before that is committed",
+        "a leader steps down before its removal is committed",
         "brokers/raft/raft.py",
         "\n            and self._configs[-1].log_index <= self.commit_index",
         "",
         _TERMS + "test_a_leader_that_removes_itself_leads_until_the_removal_is_committed",
     ),
     Fault(
-        "a leader counts itself before its disk has the entry",
+        "a leader counts itself before it has synced the entry",
         "brokers/raft/raft.py",
         "            self._stable_index if voter == self.voter_id else self.progress[voter].m"
         "atch_index\n",
@@ -58,14 +55,14 @@ VOTERS = (
         _TERMS + "test_a_leader_counts_itself_in_the_quorum_only_after_it_persists_the_entry",
     ),
     Fault(
-        "an answer to an earlier question counts for the last one",
+        "a reply to an earlier round confirms the latest one",
         "brokers/raft/raft.py",
         "(read_round,) = fields\n",
         "read_round = self.read_round\n",
         _CONSENSUS + "test_a_read_index_round_completes_when_a_quorum_acknowledges_it",
     ),
     Fault(
-        "an heir leads before it has all",
+        "leadership is transferred before the transferee has caught up",
         "brokers/raft/raft.py",
         "transfer is not None\n"
         "            and self.progress[transfer.transferee].match_index == self._log.last_ind"
@@ -75,42 +72,42 @@ VOTERS = (
         _CONSENSUS + "test_a_leader_transfers_leadership_when_the_transferee_has_caught_up",
     ),
     Fault(
-        "a leader serves before an entry of its own is committed",
+        "a leader serves before it has committed an entry of its term",
         "brokers/raft/raft.py",
         'return self.role == "leader" and self.commit_index >= self._term_start_index',
         'return self.role == "leader"',
         _CONSENSUS + "test_an_entry_of_an_earlier_term_commits_only_with_one_of_the_current_term",
     ),
     Fault(
-        "what was read of a damaged directory is taken for a log that matches",
+        "a salvaged log is assumed to match the leader's",
         "brokers/gcs/raft_node.py",
         "is_initialized=voter_id in config.addresses,",
         "is_initialized=True,",
         _VOTER + "test_a_voter_with_a_damaged_disk_rejoins_under_a_new_id_and_gets_a_snapshot",
     ),
     Fault(
-        "the old log counts behind a copy of the tables",
+        "the old log is replayed after a snapshot",
         "brokers/storage/wal_store.py",
         "            first_file = self._log.file_number + 1\n",
         "            first_file = self._first_file\n",
         "tests/brokers/storage/test_wal_power_loss.py::test_an_old_log_is_ignored_after_a_snapshot",
     ),
     Fault(
-        "a follower forgets what its disk does not have",
+        "a follower reports entries that it has not synced",
         "brokers/raft/raft.py",
         "        return min(self.commit_index, self._stable_index)\n",
         "        return self.commit_index\n",
         _VOTER + "test_a_follower_with_a_full_disk_keeps_entries_until_it_can_write_them",
     ),
     Fault(
-        "who leads alone tells of a term that is not on disk",
+        "a sole voter announces a term that it has not synced",
         "brokers/raft/raft.py",
         "        if self._is_hard_state_dirty:\n            return []\n",
         "",
         _VOTER + "test_a_term_is_not_announced_before_it_is_on_disk",
     ),
     Fault(
-        "a node that was silent dies although it is heard again",
+        "a silent node is declared dead although its heartbeats have resumed",
         "brokers/gcs/leader.py",
         "        return cause == _LEASE_EXPIRED and self._lease_deadlines.get(node_id, now) >"
         " now\n",
@@ -129,7 +126,7 @@ VOTERS = (
         "test_a_killed_store_recovers_its_data_and_watch_history",
     ),
     Fault(
-        "a command of the leader's own is taken from anybody",
+        "any client may submit the leader's internal commands",
         "brokers/gcs/state_machine.py",
         'if spec.effect not in ("write", "read"):',
         'if spec.effect == "soft":',
@@ -137,7 +134,7 @@ VOTERS = (
         "test_a_malformed_command_gets_an_error_and_consumes_its_sequence_number",
     ),
     Fault(
-        "the answers of a batch are not part of it",
+        "a batch does not include its replies",
         "brokers/gcs/state_machine.py",
         "            writes.append(Put(_REPLIES_TABLE, key, packb(fields)))\n",
         "",
@@ -145,21 +142,21 @@ VOTERS = (
         "test_a_cached_reply_survives_a_crash_between_commit_and_reply",
     ),
     Fault(
-        "a new leader forgets what the end of a node has left to do",
+        "a new leader forgets the pending cleanup of a dead node",
         "brokers/gcs/leader.py",
         "        self._cleanups = {key for key, _entry in store.scan(CLEANUPS).entries}\n",
         "        self._cleanups: set[bytes] = set()\n",
         _ENDS + "test_a_new_leader_resumes_a_partly_applied_node_death",
     ),
     Fault(
-        "the late end of a node takes from its successor what that one has taken on",
+        "a late death notice takes actors away from the successor",
         "brokers/gcs/apply_deaths.py",
         "        if actor.node_id in self._successor_ids:",
         "        if False:",
         _ENDS + "test_later_slices_do_not_overwrite_actors_that_the_successor_has_adopted",
     ),
     Fault(
-        "a home that is back ends what lives on under its successor",
+        "a returning owner node kills actors that have failed over",
         "brokers/gcs/apply_deaths.py",
         "            return actor.keeper == self._node",
         "            return True",
@@ -174,7 +171,7 @@ VOTERS = (
         _ENDS + "test_names_are_freed_only_after_all_actors_are_marked_dead",
     ),
     Fault(
-        "a new leader forgets the names of a node's former life",
+        "a new leader forgets the names of a node's old incarnation",
         "brokers/gcs/state_machine.py",
         "if self.alive.get(node) != 1]",
         "if node not in self.alive]",

@@ -217,7 +217,7 @@ SUBMISSION = (
         _LEASES,
     ),
     Fault(
-        "lease: mend() forgets the waiting batches",
+        "lease: the repair after an interrupt forgets waiting batches",
         "zray/session/worker_leases.py",
         "                    self._release(lease)\n        self._submit_waiting()\n",
         "                    self._release(lease)\n        self.waiting.clear()\n",

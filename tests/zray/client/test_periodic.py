@@ -109,6 +109,25 @@ def test_messages_queued_after_a_flush_are_sent_despite_early_ticks(client, monk
     assert client.sent == ["a task"]
 
 
+def test_a_call_that_relies_on_the_running_timer_is_sent_after_another_flush(client, monkeypatch):
+    """Regression: the timer stopped, and the call stayed unsent until the program's next get()."""
+    now = [100.0]
+    for module in (periodic, timers):
+        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    client.timers.arm()
+    client.timers.flush_began = now[0]
+    client.periodic.run()
+    now[0] += 1e-6
+    client.timers.flush_began = now[0]  # The program flushes one call itself.
+    monkeypatch.setattr(type(client.session), "has_unsent", client.gathered)
+    client.gathered.append("the next call")
+    client.sender.submitted()
+    client.periodic.run()
+    now[0] += 1.0
+    client.periodic.run()
+    assert client.sent == ["the next call"]
+
+
 def test_a_submission_right_after_a_long_flush_continues_the_stream(client, monkeypatch):
     """Otherwise the client would send one task alone and reset its flush delay."""
     now = [100.0]
