@@ -38,7 +38,7 @@ def test_a_heartbeat_is_interleaved_with_the_fragments_of_a_large_frame(waiting,
         head=b"head",
         leader_tracker=SimpleNamespace(leader=LINK, own="tcp://own:1"),
         _send_local=None,
-        _large=deque(waiting),
+        _fragments=deque(waiting),
     )
     assert GcsConnection._send_frame(connection, frame) is is_sent
     assert sent == [(frame,)] * is_sent
