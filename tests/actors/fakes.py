@@ -70,7 +70,7 @@ class FakeRuntime(AllParts):
     def wait_until(self, ready: Callable[[], bool]) -> bool:
         """Run queued arrivals until the condition holds."""
         while not ready():
-            assert self.arrivals, "it waits for ever: nothing else will arrive"
+            assert self.arrivals, "the wait would hang: no more messages will arrive"
             self.arrivals.popleft()()
         return True
 

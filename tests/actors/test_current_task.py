@@ -125,7 +125,9 @@ def test_finished_children_are_pruned_periodically(runtime, function, running, m
     current_task.record_child(runtime, -batch.first)
     assert running.children == [task, call, -batch.first]
     current_task.record_child(runtime, never_heard_of)
-    assert running.children == [task, call, -batch.first], "a fifth, and one has ended"
+    assert running.children == [task, call, -batch.first], (
+        "a fifth child was added, and one has finished"
+    )
 
 
 def test_a_finished_map_is_pruned(runtime, function, running, monkeypatch):

@@ -39,7 +39,7 @@ def test_the_flush_delay_grows_during_a_stream_of_remote_results(runtime, outbou
     assert lingered == [600, 1200, 2400, 2400, 2400]
     outbound.results(far, 50, 1, [ONE], False, 50)
     outbound.move_to_outbox()
-    assert outbound.delay_s * 1e6 == RESULT_DELAY_US, "a slow one has no company"
+    assert outbound.delay_s * 1e6 == RESULT_DELAY_US, "a slow task's result is not batched"
 
 
 def test_the_flush_delay_grows_for_local_results_if_there_are_many(runtime, outbound):
@@ -57,7 +57,7 @@ def test_the_flush_delay_grows_for_local_results_if_there_are_many(runtime, outb
 
 def test_results_go_to_the_caller_and_a_report_to_the_node(runtime, outbound):
     outbound.results(task_range(), 3, 2, [ONE, TWO], False, 50)
-    assert runtime.left() == [], "they gather first"
+    assert runtime.left() == [], "results are buffered first"
     outbound.move_to_outbox()
     assert runtime.left() == [
         (CALLER, messages.RESULTS, [100, 3, 2, False, 50], (msgpack.packb([ONE, TWO]),)),
@@ -263,7 +263,7 @@ def test_a_generator_waits_while_its_backlog_is_full(runtime, outbound):
     arrivals = [lambda: outbound.consumed(CALLER, 5, 1), lambda: outbound.consumed(CALLER, 5, 2)]
     runtime.arrivals.extend(arrivals)
     assert outbound.yield_item(CALLER, 5, 0, ONE, backlog=2)
-    assert len(runtime.arrivals) == 2, "there is room for one more"
+    assert len(runtime.arrivals) == 2, "there is credit for one more item"
     assert outbound.yield_item(CALLER, 5, 1, ONE, backlog=2)
     assert len(runtime.arrivals) == 1
     assert outbound.yield_item(CALLER, 5, 2, ONE, backlog=2)
@@ -312,7 +312,9 @@ def test_a_finished_stream_keeps_no_state_and_ignores_acknowledgements(outbound)
     outbound.end_stream(CALLER, 5)
     outbound.consumed(CALLER, 5, 3)
     assert outbound.is_abandoned(CALLER, 5)
-    assert outbound.has_credit(CALLER, 5, sent=99, backlog=1), "nothing waits for its consumer"
+    assert outbound.has_credit(CALLER, 5, sent=99, backlog=1), (
+        "no items are waiting for the consumer"
+    )
     assert outbound._credit == {}
 
 

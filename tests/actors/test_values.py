@@ -247,7 +247,7 @@ def test_a_nested_reference_stays_pinned_while_calls_use_it(
         assert values.load_arguments(call) == ((0,), {})
         runtime.garbage.append(identity)
         held.append(runtime.held())
-    assert held == [set(), {identity}, {identity}, {identity}], "the first may be the last"
+    assert held == [set(), {identity}, {identity}, {identity}], "the first use may also be the last"
     said = [frames.unpack(each)[1] for each in runtime.session.outbox.calls]
     assert said == [messages.ADD_REF, messages.REMOVE_REF, messages.ADD_REF]
     values.evict_pins(idle=True)

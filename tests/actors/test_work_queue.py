@@ -91,7 +91,9 @@ def test_work_stealing_starts_at_the_end_of_the_last_range(queue):
     first, second = task_range(0, 4), task_range(4, 10)
     queue.items.extend((first, second))
     assert queue.steal(4) == [[CALLER, 100, 6, 10]]
-    assert queue.steal(3) == [[CALLER, 100, 3, 4], [CALLER, 100, 4, 6]], "in their order"
+    assert queue.steal(3) == [[CALLER, 100, 3, 4], [CALLER, 100, 4, 6]], (
+        "stolen tasks keep their order"
+    )
     assert (claimed(queue, first), claimed(queue, second)) == ([0, 1, 2], [])
 
 
@@ -102,7 +104,7 @@ def test_only_unclaimed_items_of_the_running_range_are_stolen(queue):
     queue.claim(running, 7)
     assert queue.steal(None) == [[CALLER, 100, 7, 10], [CALLER, 200, 0, 2]]
     assert claimed(queue, running) == []
-    assert queue.steal(None) == [], "nothing is taken back twice"
+    assert queue.steal(None) == [], "no task is stolen twice"
 
 
 def test_the_running_range_is_stolen_from_last(queue):
@@ -165,7 +167,7 @@ def test_a_cancel_marks_the_correct_range_of_a_split_batch(queue):
 def test_a_claimed_but_unstarted_item_can_be_cancelled(queue):
     work = queue.running = task_range()
     queue.claim(work, 8)
-    assert queue.cancel(CALLER, 100, 3, last_started=3) is None, "it runs"
+    assert queue.cancel(CALLER, 100, 3, last_started=3) is None, "the call is running"
     assert queue.cancel(CALLER, 100, 4, last_started=3) is work
     assert work.cancelled == {4}
 

@@ -230,8 +230,10 @@ class World:
         return self.host.clock.at(self.now) < self.host.leases.expires_at(HOME)
 
     def check(self) -> None:
-        assert not (self.is_replaced and self.runs()), "two copies of an actor"
-        assert not (self.is_name_free and self.runs()), "its name is another's, and it runs"
+        assert not (self.is_replaced and self.runs()), "two incarnations of an actor are running"
+        assert not (self.is_name_free and self.runs()), (
+            "the actor is running after its name was released"
+        )
         if "home" in self.dead and self.is_name_free:
             own = self.home.clock.at(self.now) < self.home.leases.expires_at(HOME)
-            assert not own, "a home runs its own actors, and their names are free"
+            assert not own, "an owner node runs its own actors after their names were released"

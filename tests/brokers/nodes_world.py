@@ -209,7 +209,7 @@ class Mail(Relays):
         for envelope in sealed:
             check_envelope(envelope, peer[:NODE_PREFIX_BYTES])
             found = Reassembly().add(bytes(envelope))
-            assert found is not None, "a short message in pieces"
+            assert found is not None, "a short message was fragmented"
             assert node_of(found[0]) == peer
             books.processes[destination_of(envelope)].mailbox.append(unpackb(found[1]))
 
@@ -376,7 +376,7 @@ class NodesWorld:
             offset = bulk.answers.pop(identity, None)
             if offset is None:
                 continue
-            assert source.store.objects[offset] == identity, "somebody else's bytes are sent"
+            assert source.store.objects[offset] == identity, "another object's bytes are being sent"
             bulk.queue.append(commands.Unpin(identity, offset))
             source.perform()
             self._arrive(node, identity)
@@ -570,7 +570,7 @@ class NodesWorld:
         entry = home.objects.entries.get(identity)
         who = f"{identity.hex()}, which {process.process_id.hex()} has"
         assert entry is not None, f"{who}, was freed"
-        assert entry.known, f"{who}, was freed and is held again"
+        assert entry.known, f"{who}, was freed and is referenced again"
         where = self.primary.get(identity)
         if where is not None:
             # A draining node may have moved the object to the owner node.
@@ -587,8 +587,8 @@ class NodesWorld:
         self.bury()
         for node in self.living:
             for identity, process in node.processes.items():
-                assert not process.awaited, "somebody waits for ever"
-                assert not process.lent, "somebody waits for thanks for ever"
+                assert not process.awaited, "a process waits forever"
+                assert not process.lent, "a process waits forever for an acknowledgement"
                 for subject in process.held | process.results.keys():
                     self.drop(identity, subject)
         self.settle()
@@ -597,11 +597,9 @@ class NodesWorld:
                 identity.hex(): entry.holders for identity, entry in node.objects.entries.items()
             }
             assert not left, f"{node.node_id!r} keeps {left}"
-            assert not node.store.objects, f"{node.node_id!r} keeps extents"
+            assert not node.store.objects, f"{node.node_id!r} leaks extents"
             assert not any(node.store.pins.values())
-            assert node.cluster.remote_objects.barrier.is_open, (
-                "something waits for a count for ever"
-            )
+            assert node.cluster.remote_objects.barrier.is_open, "the borrow barrier never opens"
 
 
 def is_there(found: bytes) -> bool:

@@ -130,7 +130,9 @@ class Node:
             if place is not None:
                 offset, nbytes, _fresh = place
                 extent = self.memory[offset // SPACE * SPACE]
-                assert chunk not in extent, "bytes that may be read elsewhere were written again"
+                assert chunk not in extent, (
+                    "bytes that another process may be reading were overwritten"
+                )
                 assert (offset % SPACE, value[1]) == (chunk * MIB, chunk)
                 assert 0 < nbytes <= MIB
                 extent[chunk] = value
@@ -232,7 +234,7 @@ class World:
     def run(self, limit: int = 10_000) -> None:
         while self.step():
             limit -= 1
-            assert limit, "the nodes never come to rest"
+            assert limit, "the nodes never become idle"
 
     def wait(self, seconds: float) -> None:
         end = self.now + seconds

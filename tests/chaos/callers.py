@@ -163,7 +163,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", default="0-4", help="first-last")
     parser.add_argument("--seconds", type=float, default=10.0)
-    parser.add_argument("--shared", action="store_true", help="the actors share a worker")
+    parser.add_argument("--shared", action="store_true", help="run the actors in a shared worker")
     given = parser.parse_args()
     first, _to, last = given.seeds.partition("-")
     isolation = "shared" if given.shared else "process"

@@ -51,7 +51,7 @@ class Laps:
         now, length = time.monotonic(), len(self.lines())
         if length > self._length:
             self._length, self._at = length, now
-        assert now - self._at < LAP_S, f"lap {length} does not end"
+        assert now - self._at < LAP_S, f"lap {length} does not finish"
 
     def finish(self) -> list[dict[str, Any]]:
         """Wait for the program to exit, and return its results."""
@@ -107,10 +107,12 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=3600.0)
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--pause", type=float, default=0.3, help="between two calls of a client")
-    parser.add_argument("--calm", type=float, default=5.0, help="seconds between two rounds")
-    parser.add_argument("--lap-pause", type=float, default=1.0, help="seconds between two laps")
-    parser.add_argument("--folder", help="where all lies, and stays; default: none stays")
+    parser.add_argument("--pause", type=float, default=0.3, help="seconds between a client's calls")
+    parser.add_argument("--calm", type=float, default=5.0, help="seconds between rounds")
+    parser.add_argument("--lap-pause", type=float, default=1.0, help="seconds between laps")
+    parser.add_argument(
+        "--folder", help="the directory in which to keep all files (default: a temporary one)"
+    )
     given = parser.parse_args()
     with nullcontext(given.folder) if given.folder else TemporaryDirectory(prefix="zrh") as name:
         folder = Path(name)
@@ -121,7 +123,7 @@ def main() -> int:
     took = [line.pop("took_s") for line in lines], [line.pop("took_s") for line in right]
     print(f"{len(lines)} laps; the longest took {max(took[0])} s, without faults {max(took[1])} s")
     for ours, calms in zip(lines, right, strict=True):
-        assert ours == calms, f"{ours} is {calms} without faults"
+        assert ours == calms, f"got {ours}, but {calms} without faults"
     print(f"the result is that of a run without faults: {lines[-1]}")
     return 0
 

@@ -42,7 +42,7 @@ class _Account:
 
     def add(self, who: str, number: int, amount: int) -> int:
         expected = self.next.get(who, 0)
-        assert number == expected, f"{who} has sent call {number}, and {expected} was to come"
+        assert number == expected, f"{who} sent call {number}, expected {expected}"
         self.next[who] = number + 1
         self.total += amount
         return number
@@ -157,7 +157,7 @@ def main() -> None:
     parser.add_argument("--keys")
     parser.add_argument("--laps", type=int, default=1 << 30)
     parser.add_argument("--seconds", type=float, default=1e9)
-    parser.add_argument("--pause", type=float, default=0.0, help="seconds between two laps")
+    parser.add_argument("--pause", type=float, default=0.0, help="seconds between laps")
     given = parser.parse_args()
     end = time.monotonic() + given.seconds
     with (

@@ -104,7 +104,7 @@ class Load:
         except ZrayError as error:
             self.outcomes[type(error).__name__] += 1
             return
-        assert right(value), f"a wrong value: {str(value)[:200]}"
+        assert right(value), f"wrong value: {str(value)[:200]}"
         self.outcomes["value"] += 1
 
     def tasks(self) -> None:

@@ -49,7 +49,7 @@ class Machine:
         """Start the node, and wait until it has joined."""
         command = ("start", "--dir", self.directory, *SMALL, *self._options)
         done = self._place.run(*command, timeout_s=START_S)
-        assert done.returncode == 0, f"{self.name} does not start: {done.stdout}{done.stderr}"
+        assert done.returncode == 0, f"{self.name} failed to start: {done.stdout}{done.stderr}"
         self.address = str(json.loads(done.stdout)["address"])
 
     def power_off(self) -> None:

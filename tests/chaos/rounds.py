@@ -51,7 +51,7 @@ class Chaos:
         try:
             wait_until(self._settled, SETTLE_TIMEOUT_S)
         except AssertionError:
-            raise AssertionError(f"the first driver left {self._traces()}") from None
+            raise AssertionError(f"the first driver leaked {self._traces()}") from None
         self.baseline = self._traces()
         self.descriptors = open_descriptors(self.process.pid)
 
@@ -71,13 +71,15 @@ class Chaos:
             kill=self.random.randrange(1, 4),
             kill_driver=kill_driver,
         )
-        assert self.process in self.place.processes(), f"the node ended: {self._log()}"
+        assert self.process in self.place.processes(), f"the node exited: {self._log()}"
         try:
             wait_until(self._returned, SETTLE_TIMEOUT_S)
         except AssertionError:
             raise AssertionError(
-                f"round {number} ({report}) left traces: {self._difference()} of"
-                f" {self._traces()}; {self._rows()}; {self._log()}"
+                (
+                    f"round {number} ({report}) leaked {self._difference()} of {self._traces()}; "
+                    f"{self._rows()}; {self._log()}"
+                )
             ) from None
         return f"round {number}: {report}"
 

@@ -159,8 +159,10 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=60.0)
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--pause", type=float, default=0.05, help="between two calls of a client")
-    parser.add_argument("--calm", type=float, default=1.0, help="seconds between two rounds")
+    parser.add_argument(
+        "--pause", type=float, default=0.05, help="seconds between a client's calls"
+    )
+    parser.add_argument("--calm", type=float, default=1.0, help="seconds between rounds")
     given = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="zrv") as folder:
         voters = Voters(given.seed, Path(folder), pause_s=given.pause)

@@ -127,7 +127,7 @@ def assert_prints_what_the_page_says(client: Client, folder: Path, before: str =
         output = process.communicate(timeout=RUN_TIMEOUT_S)[0]
     assert process.returncode == 0, output
     right = doctest.OutputChecker().check_output(client.printed, output, MATCHES)
-    assert right, f"the page says\n{client.printed}\nand it prints\n{output}"
+    assert right, f"the page shows\n{client.printed}\nbut the client prints\n{output}"
 
 
 @pytest.mark.parametrize("language", CLIENTS)
@@ -156,7 +156,7 @@ def test_a_client_without_a_key_gets_no_reply_from_a_gateway_that_requires_keys(
     client.build(tmp_path, endpoint=guarded_endpoint, limit_ms=200)
     with client.running(tmp_path) as process:
         output = process.communicate(timeout=RUN_TIMEOUT_S)[0]
-    assert set(output.splitlines()) == {"no answer", "1.25 3.5"}, "the array is as it was"
+    assert set(output.splitlines()) == {"no answer", "1.25 3.5"}, "the array is unchanged"
 
 
 @pytest.mark.parametrize("language", CLIENTS)
@@ -184,5 +184,5 @@ def test_a_late_reply_is_not_mistaken_for_the_reply_to_the_next_call(language: s
         output = process.communicate(timeout=RUN_TIMEOUT_S)[0]
     assert (process.returncode, float(output.split()[-1])) == (0, 2.5)
     first, second = (msgpack.unpackb(call[-1])[0] for call in (late, soon))
-    assert first > 1, "what is called without a gateway is forgotten"
+    assert first > 1, "calls that bypass the gateway are not counted"
     assert second == first + 1

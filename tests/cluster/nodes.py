@@ -176,4 +176,4 @@ def line_of(child: subprocess.Popen[str]) -> str:
     while line := child.stdout.readline():
         if not line.startswith("("):  # Output of tasks starts with the task's name in parentheses.
             return line.rstrip("\n")
-    raise AssertionError(f"the driver ended: {child.stderr.read()}")
+    raise AssertionError(f"the driver exited: {child.stderr.read()}")

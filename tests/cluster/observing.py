@@ -53,7 +53,7 @@ def wait_for_empty_store(timeout_s: float = 10.0) -> None:
     except AssertionError:
         rows = ask("objects")
         raise AssertionError(
-            f"memory did not come back: {seen}; {len(rows)} objects, {rows[:3]}"
+            f"memory was not released: {seen}; {len(rows)} objects, {rows[:3]}"
         ) from None
 
 

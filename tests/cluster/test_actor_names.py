@@ -116,7 +116,7 @@ def test_an_actor_that_restarts_keeps_its_name():
     with pytest.raises(NameTakenError):
         Named.options(name="kept").remote()
     zray.kill(actor, no_restart=False)
-    assert "kept" not in list_named_actors(), "it had one restart"
+    assert "kept" not in list_named_actors(), "the actor had only one restart"
     with pytest.raises(ActorDiedError, match=r"'kept' of class Named.*max_restarts=1 are used up"):
         zray.get(actor.call.remote(), timeout=20)
 

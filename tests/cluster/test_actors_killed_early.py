@@ -170,7 +170,9 @@ def test_an_actor_killed_while_queued_in_a_shared_worker_is_never_constructed(tm
     open(until, "w").close()
     after = SHARED.remote()
     assert zray.get(after.method.remote(), timeout=20) == 0
-    assert len(early) <= sum(map(os.path.exists, begun)) <= 2, "one for each shared worker"
+    assert len(early) <= sum(map(os.path.exists, begun)) <= 2, (
+        "at most one extra call per shared worker"
+    )
 
 
 def test_a_named_actor_reserves_its_name_while_waiting_for_arguments(tmp_path, name):

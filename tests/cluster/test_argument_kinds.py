@@ -183,7 +183,7 @@ def test_without_retries_a_killed_worker_fails_only_the_running_task(node, tmp_p
         else:
             assert zray.get(ref, timeout=30) == item
     lines = [int(line) for path in tmp_path.iterdir() for line in path.read_text().split()]
-    assert sorted(lines) == list(range(MANY)), "each has begun once"
+    assert sorted(lines) == list(range(MANY)), "each task started once"
 
 
 def test_an_unsent_result_survives_the_death_of_its_worker(node, tmp_path):

@@ -213,12 +213,12 @@ def test_status_shows_what_runs(place: Place) -> None:
     assert report["problems"] == []
     shown = place.run("status")
     assert shown.returncode == 0
-    assert "\x1b[" not in shown.stdout, "colours, though nobody looks at a terminal"
+    assert "\x1b[" not in shown.stdout, "the output has colours, but is not a terminal"
     for text in ("till", "Till", "shop", "driver0.py", "tasks queued", "object store"):
         assert text in shown.stdout
     before = place.ask("jobs")
     place.run("status")
-    assert place.ask("jobs") == before, "looking at a node made it a job"
+    assert place.ask("jobs") == before, "inspecting a node created a job"
 
 
 def test_stop_ends_a_busy_node_and_all_its_processes(place: Place) -> None:
@@ -250,7 +250,7 @@ def test_interactive_stop_lists_connected_drivers_and_requires_force(place: Plac
         assert done.returncode == 1
         assert f"(pid {driver.pid})" in done.stderr
         assert "--force" in done.stderr
-        assert place.ask("jobs"), "the node is there"
+        assert place.ask("jobs"), "the node is still running"
         assert subprocess.run([*words, "--force"], timeout=30, check=False, **asked).returncode == 0
         assert not place.processes()
     finally:
@@ -437,7 +437,7 @@ def test_doctor_clean_removes_what_dead_nodes_left_and_nothing_else(place: Place
     os.kill(living["pid"], signal.SIGKILL)
     place.await_no_process()
     assert place.run("doctor", "--clean").returncode == 0
-    assert (place.node / "gcs").exists(), "the tables of a node that stays are not rubbish"
+    assert (place.node / "gcs").exists(), "a persistent node's tables must not be cleaned up"
     assert not [path for path in place.node.iterdir() if path.is_socket()]
     assert not (place.folder / f"zray-node-{os.getuid()}.json").exists()
 

@@ -36,7 +36,7 @@ CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
 pytestmark = [
     pytest.mark.node(num_cpus=3, resources={"license": 1}),
     pytest.mark.skipif(bool(MISSING), reason=f"not installed: {', '.join(MISSING)}"),
-    pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromium on PATH"),
+    pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not on PATH"),
 ]
 FLAGS = [
     *("--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking"),
@@ -279,7 +279,7 @@ def test_prometheus_reads_builtin_and_user_metrics(address: str) -> None:
     assert samples["zray_test_sizes_count",] == 20
     assert samples["zray_test_sizes_sum",] == sum(range(20))
     assert samples["zray_test_last",] == 7
-    assert zray.get_runtime_context().get_worker_id() not in text, "no id of ours is a label"
+    assert zray.get_runtime_context().get_worker_id() not in text, "no label contains a worker id"
 
 
 def test_the_dashboard_reports_a_stalled_node_and_recovers_when_it_resumes(

@@ -81,7 +81,7 @@ def drive(embedded: Any, is_over: Callable[[], Any]) -> None:
     """Run the event loop until the condition is true."""
     end = time.monotonic() + WAIT_S
     while not is_over():
-        assert time.monotonic() < end, "the loop has waited in vain"
+        assert time.monotonic() < end, "the event loop timed out"
         if select.select([embedded], [], [], TURN_S)[0]:
             embedded.process()
 

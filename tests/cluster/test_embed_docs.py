@@ -33,7 +33,7 @@ def with_added(program: str, diff: str) -> str:
     """Apply a diff that only adds lines to a program."""
     before = "\n".join(line[1:] for line in diff.splitlines() if line[0] == " ")
     after = "\n".join(line[1:] for line in diff.splitlines())
-    assert program.count(before) == 1, "the diff is one of this program"
+    assert program.count(before) == 1, "the diff must apply to this program"
     return program.replace(before, after)
 
 

@@ -123,7 +123,7 @@ def test_a_get_of_one_ref_times_out_on_time():
     began = time.monotonic()
     with pytest.raises(TimeoutError):
         zray.get(ref, timeout=2)
-    assert time.monotonic() - began < 3.5, "it waited twice as long"
+    assert time.monotonic() - began < 3.5, "the timeout was applied twice"
     cancel([ref])
 
 

@@ -28,7 +28,7 @@ def test_tasks_with_and_without_a_gpu_never_share_a_worker():
     before = zray.get(plain.remote(), timeout=20)
     held, nested, environment = zray.get(with_gpu.remote(), timeout=20)
     assert held not in (before, nested, zray.get(plain.remote(), timeout=20))
-    assert environment == {}, "nobody sees how the node tells them apart"
+    assert environment == {}, "the node's internal GPU ids are not exposed"
 
 
 def test_a_worker_exits_after_a_task_that_held_a_gpu():

@@ -10,7 +10,7 @@ pytestmark = [pytest.mark.node(num_cpus=1), pytest.mark.any_driver]
 
 def test_a_value_is_found_until_it_is_deleted(node):
     assert kv.put("a", b"1")
-    assert not kv.put("a", b"2"), "the key is not new"
+    assert not kv.put("a", b"2"), "the key already exists"
     assert kv.get("a") == b"2"
     assert not kv.put("a", b"3", overwrite=False)
     assert kv.get("a") == b"2"

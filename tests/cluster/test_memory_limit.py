@@ -93,7 +93,7 @@ def group() -> Iterator[Path]:
     """Yield a child cgroup limited to LIMIT_BYTES, in the cgroup version that controls memory."""
     made = made_group(LIMIT_BYTES // MB)
     if made is None:
-        pytest.skip("only root can make a control group with a memory limit, and not everywhere")
+        pytest.skip("creating a cgroup with a memory limit needs root and kernel support")
     yield made
     made.rmdir()
 
@@ -129,5 +129,5 @@ def test_tasks_that_exceed_the_limit_together_finish_while_a_process_pool_breaks
         )
         said[who] = (done.returncode, done.stdout, done.stderr[-3000:])
     assert said["zray"][:2] == (0, "True\n"), said["zray"]
-    assert "BrokenProcessPool" in said["pool"][2], "the kernel kills somebody: it is a real limit"
+    assert "BrokenProcessPool" in said["pool"][2], "the kernel's OOM killer enforces the limit"
     assert not (group / "cgroup.procs").read_text()

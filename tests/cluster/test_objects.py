@@ -124,7 +124,9 @@ def test_memory_is_freed_while_the_driver_is_idle():
     # The node now tracks the object, so it is no longer private.
     zray.get(total.remote(ref), timeout=20)
     directory = probes.node_directory()
-    assert ask("objects", address=directory), "the object was never shared: this would show nothing"
+    assert ask("objects", address=directory), (
+        "the object was never shared, so the test proves nothing"
+    )
     del ref
     wait_until(lambda: not ask("objects", address=directory))
 

@@ -195,7 +195,7 @@ def small_disk(tmp_path):
         pytest.skip("only root may mount a small file system")
     mount = ["mount", "-t", "tmpfs", "-o", "size=24m", "tmpfs", str(tmp_path)]
     if subprocess.run(mount, check=False, capture_output=True).returncode:
-        pytest.skip("this system does not let us mount a tmpfs")
+        pytest.skip("this system does not permit mounting a tmpfs")
     yield str(tmp_path)
     subprocess.run(["umount", "-l", str(tmp_path)], check=True)
 
@@ -274,7 +274,7 @@ def test_a_store_works_where_dev_shm_has_64_megabytes():
         check=False,
     )
     if "Operation not permitted" in done.stderr or "permission denied" in done.stderr.lower():
-        pytest.skip("this system does not let us make a mount namespace")
+        pytest.skip("this system does not permit creating a mount namespace")
     assert done.stdout == "right\n", done.stderr
 
 
@@ -328,7 +328,7 @@ def test_a_list_larger_than_the_store_is_read_without_restoring_it(own_node):
     before = store()["restores"]
     values = zray.get(refs, timeout=50)
     assert [(value[0], len(value)) for value in values] == [(i, 8 * MB - 4096) for i in range(20)]
-    assert store()["restores"] - before <= 1, "but for what has followed to disk"
+    assert store()["restores"] - before <= 1, "only an object that was spilled later is restored"
 
 
 def test_a_get_of_spilled_objects_and_errors_raises_the_first_error(own_node):

@@ -14,7 +14,7 @@ from tests.house.sources import ROOT
 
 pytestmark = pytest.mark.skipif(
     sys.platform != "linux" or os.uname().machine not in NUMBERS,
-    reason="the numbers of system calls are known for Linux on x86_64 and aarch64",
+    reason="system call numbers are known only for Linux on x86_64 and aarch64",
 )
 
 PROGRAM = """

@@ -418,4 +418,6 @@ def test_a_driver_that_floods_the_node_does_not_starve_another(place: Place) -> 
     print(zray.get([quick.remote(i) for i in range(3)], timeout=15))
     """)
     assert out == "[0, 1, 2]\n"
-    assert place.ask()["scheduler"]["queued_tasks"] > 0, "the flood was over: nothing was shown"
+    assert place.ask()["scheduler"]["queued_tasks"] > 0, (
+        "the flood ended too early, so the test proves nothing"
+    )

@@ -61,7 +61,9 @@ def test_process_state_is_restored_between_tasks(node):
     assert zray.get(pid.remote()) == first
     assert zray.get(surroundings.remote())[:4] == before[:4]
     assert zray.get(surroundings.remote())[5] is False
-    assert _call(lambda: threading.Event().wait(0.4)) is False, "the alarm was of the other task"
+    assert _call(lambda: threading.Event().wait(0.4)) is False, (
+        "the alarm belonged to the other task"
+    )
 
 
 def test_tasks_of_one_batch_do_not_see_each_others_process_state(node):
@@ -157,7 +159,7 @@ def test_subprocesses_of_a_task_exit_with_its_worker(node, tmp_path, kind):
 
     worker = _call(start)
     started = int(wait_until(lambda: path.exists() and path.read_text().strip()))
-    assert psutil.pid_exists(started), "while its worker lives"
+    assert psutil.pid_exists(started), "the child lives as long as its worker"
     os.kill(worker, signal.SIGKILL)
     wait_until(lambda: not psutil.pid_exists(started))
     assert zray.get(double.remote(2)) == 4
@@ -233,7 +235,7 @@ zray.shutdown()
 @pytest.mark.parametrize("name", SURROUNDINGS)
 def test_init_works_in_unusual_process_states(place: Place, name: str) -> None:
     if name == "many files" and resource.getrlimit(resource.RLIMIT_NOFILE)[1] < 2048:
-        pytest.skip("no process may have so many files here")
+        pytest.skip("the open file limit is too low")
     child = place.launch(PROGRAM.format(surroundings=SURROUNDINGS[name]), embedded=True)
     _out, err = child.communicate(timeout=60)
     assert child.returncode == 0, err

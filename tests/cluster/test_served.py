@@ -93,7 +93,7 @@ def test_a_served_actor_dies_with_its_program_and_callers_get_the_reason(
         assert "worker" not in str(raised.value)
     again = Program(probes.node_directory())
     try:
-        assert again.do(SERVE) == "None", "its name is free"
+        assert again.do(SERVE) == "None", "the name is free again"
         found = zray.get_actor("prices", namespace=NAMESPACE)
         assert got(found.pid.remote()) == again.process.pid
     finally:
@@ -122,8 +122,8 @@ def test_a_program_can_kill_its_own_served_object_without_delay(
     kill = "zray.kill(zray.get_actor('prices', namespace=NAMESPACE))"
     began = time.monotonic()
     assert program.do(kill) == "None"
-    assert program.do(f"{SERVE} or {kill}") == "None", "before its first turn, too"
-    assert time.monotonic() - began < 1, "the node has waited for a program that waits for it"
+    assert program.do(f"{SERVE} or {kill}") == "None", "this also works before the first iteration"
+    assert time.monotonic() - began < 1, "the node and the program waited for each other"
     with pytest.raises(errors.ActorDiedError, match=r"zray\.kill"):
         got(prices.quote.remote("tea"))
 
@@ -187,7 +187,9 @@ def test_serving_an_invalid_object_or_name_raises_a_typed_error(
 def test_a_generator_never_blocks_its_program(prices: Any) -> None:
     numbers = prices.count.options(num_returns="streaming").remote(begin=5)
     assert got(next(numbers)) == 5
-    assert got(prices.quote.remote("tea")) == 3.5, "while nobody takes the next number"
+    assert got(prices.quote.remote("tea")) == 3.5, (
+        "the actor is served while the iterator is not advanced"
+    )
     assert [got(next(numbers)) for _ in range(200)] == list(range(6, 206))
     failing = prices.fail_at.options(num_returns="streaming").remote(3)
     assert [got(next(failing)) for _ in range(3)] == [0, 1, 2]
@@ -207,7 +209,7 @@ def test_ctrl_c_in_a_method_propagates_to_the_program(program: Program, prices: 
     with pytest.raises(errors.ActorUnavailableError, match="KeyboardInterrupt"):
         got(prices.press_ctrl_c.remote())
     assert program.line() == "KeyboardInterrupt"
-    assert got(prices.quote.remote("tea")) == 3.5, "it has gone on"
+    assert got(prices.quote.remote("tea")) == 3.5, "the program has resumed"
 
 
 def test_exit_actor_ends_the_actor_and_not_its_program(program: Program, prices: Any) -> None:

@@ -88,7 +88,7 @@ def test_a_task_on_a_stalled_worker_finishes_on_another(
     assert all(np.all(value == 7) for value in values)
     worker = goes_on(marker)
     wait_until_idle()
-    assert worker.is_running(), "its worker lives on"
+    assert worker.is_running(), "the worker survives"
     again = zray.get(refs if isinstance(refs, list) else [refs], timeout=20)
     assert all(np.all(value == 7) for value in again)
     del refs, values, again

@@ -147,7 +147,7 @@ def test_an_unhandled_error_is_reported_once(place: Place, text: str, who: str) 
     assert err.count("unhandled error") == 1, err
     assert re.search(rf"{re.escape(who)}.* raised ValueError: nobody asked", err), err
     assert "more like it" not in err
-    assert "in fail" in err or "in __init__" in err, "its traceback"
+    assert "in fail" in err or "in __init__" in err, "the traceback is missing"
 
 
 def test_similar_errors_are_aggregated_and_different_ones_are_not(place: Place) -> None:

@@ -22,7 +22,7 @@ def nodes(request: Any) -> Iterator[None]:
     is_elsewhere = request.config.getoption("--elsewhere")
     if request.param == "one node":
         if is_elsewhere:
-            pytest.skip("an embedded node takes no zray:// driver")
+            pytest.skip("an embedded node accepts no zray:// driver")
         with zray.init(address="local", num_cpus=4, namespace="compat"):
             yield
         return

@@ -269,7 +269,7 @@ def test_a_cancellation_error_identifies_the_task():
         assert caught.value.task_id in str(caught.value)
     with pytest.raises(ray.exceptions.TaskCancelledError) as caught:
         ray.get(given, timeout=20)
-    assert caught.value.task_id == running[1].task_id().hex(), "that is what was cancelled"
+    assert caught.value.task_id == running[1].task_id().hex(), "the error names the cancelled call"
 
 
 @pytest.mark.parametrize("kind", [Worker, AsyncWorker])

@@ -65,7 +65,7 @@ def test_a_graph_of_tasks_runs_when_it_is_executed():
         graph.execute(1, 2)
     with InputNode() as given:
         graph = add.bind(given["one"], given["other"])
-    assert ray.get(graph.execute({"one": 1, "other": 2})) == 3, "items of the one argument"
+    assert ray.get(graph.execute({"one": 1, "other": 2})) == 3, "the input's items are accessible"
 
 
 def test_a_compiled_graph_runs():
@@ -90,7 +90,7 @@ def test_actor_calls_in_a_graph_run_in_bind_order():
     two.add.bind(6)
     graph = add.bind(one.add.bind(0), two.add.bind(0))
     assert ray.get(graph.execute()) == 32
-    assert ray.get(graph.execute()) == 32, "each run has actors of its own"
+    assert ray.get(graph.execute()) == 32, "each execution creates its own actors"
     living = Counter.remote()
     again = living.add.bind(1)
     assert [ray.get(again.execute()) for _ in range(2)] == [1, 2]
@@ -124,7 +124,7 @@ def test_a_method_handle_can_be_an_argument():
     assert ray.get(work.remote(counter.add.options(name="reports"), 4)) == 8
     report = counter.add
     del counter
-    assert ray.get(work.remote(report, 1)) == 9, "the method keeps its actor"
+    assert ray.get(work.remote(report, 1)) == 9, "the method keeps its actor alive"
 
 
 def test_a_handle_survives_copy_and_deepcopy():

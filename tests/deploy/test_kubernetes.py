@@ -88,12 +88,12 @@ def test_the_ports_of_service_container_and_command_are_the_same(objects, node):
     assert {each["targetPort"]: each["port"] for each in served} == ports
     script = node["command"][-1]
     assert f"--port {ports['control']} " in script
-    assert f':{ports["control"]}"' in script, "those that join dial the control port"
+    assert f':{ports["control"]}"' in script, "joining nodes connect to the control port"
 
 
 def test_the_network_policy_admits_only_nodes_on_any_port(objects):
     (rule,) = objects["NetworkPolicy"]["spec"]["ingress"]
-    assert set(rule) == {"from"}, "the GCS has a port of its own, beside those of the Service"
+    assert set(rule) == {"from"}, "the GCS uses its own port in addition to those of the Service"
     assert objects["NetworkPolicy"]["spec"]["policyTypes"] == ["Ingress"]
 
 
@@ -123,7 +123,7 @@ def test_all_probes_query_the_node_that_the_pod_starts(node):
         words = node[probe]["exec"]["command"]
         assert words == ["zray-node", "status", "--json", "--dir", directory]
         check_command_line(words)
-        assert node[probe]["timeoutSeconds"] >= 10, "one second is less than a busy node may take"
+        assert node[probe]["timeoutSeconds"] >= 10, "a busy node may take longer than one second"
     started = node["startupProbe"]
     assert started["periodSeconds"] * started["failureThreshold"] >= 60
     alive = node["livenessProbe"]
@@ -177,7 +177,7 @@ def test_the_first_pod_is_the_head_and_the_others_join_it(play, objects, node, n
     for option in ("--keys", "--dir"):
         place = _value(words, option)
         assert any(place.startswith(f"{mount}/") for mount in mounted)
-        assert place not in mounted, "a folder that zray makes itself is closed to others"
+        assert place not in mounted, "zray must create the directory, so that it is private"
 
 
 def _copier(pod: dict[str, Any], play: Play) -> tuple[list[str], Path, Path]:
@@ -216,5 +216,5 @@ def test_the_key_copier_writes_loadable_keys_and_follows_the_secret(play, pod, n
         assert _value(node["command"][-1].split(), "--keys") == "/run/zray/keys"
     finally:
         process.send_signal(signal.SIGTERM)
-        assert process.wait(RUN_TIMEOUT_S) == 0, "it ends when it is asked to"
+        assert process.wait(RUN_TIMEOUT_S) == 0, "the process exits on request"
     assert os.listdir(target) == ["keys.json"]

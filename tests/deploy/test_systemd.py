@@ -51,7 +51,7 @@ def unit(request: pytest.FixtureRequest) -> Unit:
     return read(request.param)
 
 
-@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="there is no systemd here")
+@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd is not available")
 @pytest.mark.parametrize("name", UNITS)
 def test_systemd_analyze_accepts_the_unit(name, tmp_path: Path):
     stand_in = tmp_path / "zray-node"

@@ -146,7 +146,7 @@ def _built(folder: Path) -> Path:
     """Build the preload library once per directory, or skip the test if that is impossible."""
     compiler = shutil.which("cc")
     if compiler is None or os.uname().sysname != "Linux":
-        pytest.skip("faults are injected by a preloaded library: that needs Linux and cc")
+        pytest.skip("fault injection preloads a library, which needs Linux and cc")
     library = folder / "calls.so"
     if not library.exists():
         source = Path(__file__).with_name("calls.c")

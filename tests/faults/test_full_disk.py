@@ -66,7 +66,7 @@ def test_a_node_survives_a_full_disk_and_code_registered_meanwhile_keeps_working
     run_folder: Path,
 ) -> None:
     if os.getuid() != 0 or shutil.which("unshare") is None:
-        pytest.skip("a disk of its own needs root and unshare(1)")
+        pytest.skip("a private file system needs root and unshare(1)")
     disk = run_folder / "disk"
     disk.mkdir()
     mount = f'mount -t tmpfs -o size=20m tmpfs {disk} && ZRAY_TMPDIR={disk} exec "$@"'
@@ -74,7 +74,7 @@ def test_a_node_survives_a_full_disk_and_code_registered_meanwhile_keeps_working
         ["unshare", "-m", "sh", "-c", mount, "sh", "true"], capture_output=True, check=False
     )
     if tried.returncode:
-        pytest.skip(f"mounting is refused here: {tried.stderr.decode()}")
+        pytest.skip(f"mounting is not permitted here: {tried.stderr.decode()}")
     command = [sys.executable, "-c", PROGRAM, str(disk)]
     done = subprocess.run(
         ["unshare", "-m", "sh", "-c", mount, "sh", *command],

@@ -64,7 +64,7 @@ def put_and_get() -> None:
     """Write a new key, and read it back."""
     # The pid is needed because each worker has its own counter.
     key = f"key-{os.getpid()}-{next(_serial)}"
-    assert kv.put(key, b"value") is True, "done twice"
+    assert kv.put(key, b"value") is True, "the write was applied twice"
     assert kv.get(key) == b"value"
 
 

@@ -124,7 +124,7 @@ def test_a_node_survives_the_failure_of_any_system_call(
     round_s = 2 * ROUND_S if call == "sync" else ROUND_S
     for step in faults.steps(STEPS_MAX):
         faults.fail(call, error=error, program=NODE, under=under, skip=step, count=1)
-        assert drive(node, faults, round_s) == [], f"the {step}th {call} has failed"
+        assert drive(node, faults, round_s) == [], f"after failing {call} number {step}"
         if faults.failed == 0:
             break
     assert step, "nothing was tested"

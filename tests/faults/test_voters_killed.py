@@ -60,7 +60,7 @@ class Writer:
         """Wait for all replies, and check that each key exists and was put once."""
         deadline = time.monotonic() + WAIT_S
         while not all(self.answers.values()):
-            assert time.monotonic() < deadline, "a write is not answered"
+            assert time.monotonic() < deadline, "a write got no reply"
             self.places.step()
         assert [got for got in self.answers.values() if got != [(True, None)]] == []
         assert all(self.places.ask("KV_EXISTS", "n", key) for key in self.answers)

@@ -234,7 +234,7 @@ def test_there_are_no_import_cycles():
     """The modules of a cycle cannot be read or tested separately."""
     found = {(each.source.module, each.target) for each in imports() if each.target in modules()}
     circle = circle_in({(source, target) for source, target in found if source != target})
-    assert not circle, f"a circle, counting imports for types: {' -> '.join(circle)}"
+    assert not circle, f"import cycle, including type-only imports: {' -> '.join(circle)}"
 
 
 def test_the_cycle_finder_skips_modules_outside_the_cycle():

@@ -69,7 +69,7 @@ def test_every_message_is_used_by_its_sender_and_its_receiver():
     folders["node or lease holder"] = {"brokers", "zray"}
     mentions = {folder: _mentions(folder) for folder in ("zray", "brokers", "actors")}
     if not (ROOT / "brokers" / "node.py").exists():
-        pytest.skip("brokers/node.py is not written yet")
+        pytest.skip("brokers/node.py does not exist")
     problems = [
         f"{row.name}: no code of the {role} ({', '.join(sorted(folders[role]))}/) names it"
         for row in EVERY

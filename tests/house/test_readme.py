@@ -93,7 +93,7 @@ def test_every_link_leads_to_a_file():
 @pytest.mark.slow
 def test_the_programs_of_a_page_run_and_print_the_documented_output(name: str, tmp_path: Path):
     if not (ROOT / "brokers" / "node.py").exists():
-        pytest.skip("brokers/node.py is not written yet")
+        pytest.skip("brokers/node.py does not exist")
     blocks = programs(ROOT / name)
     script = tmp_path / "page.py"
     separator = f"print({SEPARATOR!r}, end='', flush=True)\n"
@@ -112,7 +112,7 @@ def test_the_programs_of_a_page_run_and_print_the_documented_output(name: str, t
     for (code, expected), got in zip(blocks, printed, strict=False):
         if expected is not None:
             right = doctest.OutputChecker().check_output(expected, got, MATCHES)
-            assert right, f"{code}\nshould print\n{expected}\nand prints\n{got}"
+            assert right, f"{code}\nshould print\n{expected}\nbut prints\n{got}"
 
 
 def commands(page: Path) -> list[list[str]]:
@@ -129,7 +129,7 @@ def test_every_readme_command_is_covered_here_or_by_another_test():
     assert there == RUN_ELSEWHERE
     run_here = [block for block in commands(README) if not set(block) & set(RUN_ELSEWHERE)]
     assert run_here == [each for each in commands(README) if set(each) - set(RUN_ELSEWHERE)]
-    assert run_here, "the command line is shown"
+    assert run_here, "the README shows no command to run"
 
 
 @pytest.mark.cluster

@@ -96,7 +96,7 @@ def test_every_released_name_parameter_and_flag_still_exists():
     released = RELEASED.read_text().splitlines()
     assert len(released) > 100
     gone = sorted(set(released) - set(public_names()))
-    assert not gone, f"programs use these: {gone}"
+    assert not gone, f"released names are missing: {gone}"
 
 
 if __name__ == "__main__":

@@ -83,7 +83,9 @@ def test_an_actor_survives_its_owner_node(cluster: Cluster, recovery: str, at_ho
         cluster.kill_node(home)
         assert zray.get(late, timeout=30) == list(range(301, 401))
         assert zray.get(log.all.remote(), timeout=20) == ["made", *range(400)]
-        assert (zray.get(log.pid.remote(), timeout=20) == pid) == (not at_home), "it lives on"
+        assert (zray.get(log.pid.remote(), timeout=20) == pid) == (not at_home), (
+            "the actor survives"
+        )
 
 
 @pytest.mark.parametrize("recovery", ["replay", "state"])
@@ -122,7 +124,9 @@ def test_a_detached_actor_outlives_its_owner_node_and_keeps_its_name(
         cluster.kill_node(home)
         cluster.wait_for_nodes(2)
         rows = 0 if at_home else 2
-        assert zray.get(log.add.remote(2), timeout=30) == rows, "it has begun anew, or lives on"
+        assert zray.get(log.add.remote(2), timeout=30) == rows, (
+            "the actor has restarted or survived"
+        )
         again: Any = zray.get_actor("lasts")
         assert zray.get(again.add.remote(3), timeout=20) == rows + 1
         zray.kill(again)

@@ -249,7 +249,7 @@ def test_a_paused_node_is_declared_dead_in_three_seconds_and_rejoins_with_a_new_
     wait_until(lambda: still.node_id != before, 15)
     pair.wait_for_nodes(3, timeout_s=15)
     assert "to the rest of the cluster it is dead" in log(still)
-    assert exit_code(still.pid) is None, "it is the same process"
+    assert exit_code(still.pid) is None, "the process has not restarted"
     assert still.address == address
     assert on(still, program) == "True"
     living = {row["NodeID"]: row["Alive"] for row in zray.nodes()}

@@ -161,7 +161,7 @@ def test_a_gcs_session_survives_a_reset_of_the_link_to_the_head(
         at_work.goes_on(2)
         took.append(time.monotonic() - began)
     at_work.end()
-    assert min(took) < 0.9, "the head is dialled at once, and what was lost is sent again"
+    assert min(took) < 0.9, "the node redials the head immediately and resends lost commands"
     assert "its connection ended" in pair.log(pair.node)
     wait_until(lambda: pair.nodes() == [2, 2])
     assert pair.process.status() != psutil.STATUS_ZOMBIE

@@ -47,7 +47,9 @@ def order_at(place: Place) -> Any:
 def test_a_set_of_strings_has_the_same_order_on_every_node(cluster: Cluster) -> None:
     first, second = orders(cluster)
     assert first == second
-    assert first != sorted(first, key=int), "these strings have an order without a seed, too"
+    assert first != sorted(first, key=int), (
+        "these strings are in sorted order even without a hash seed"
+    )
 
 
 def test_set_order_is_the_same_on_nodes_without_keys(no_leaks: object) -> None:

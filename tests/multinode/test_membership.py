@@ -178,7 +178,9 @@ def test_actors_of_a_paused_node_are_fenced_before_they_are_replaced(
         wait_until(lambda: [known_to(each) for each in (three.nodes[0], successor)] == [2, 2], 5)
     wait_until(lambda: host.node_id != old, 20)
     three.wait_for_nodes(3, timeout_s=20)
-    assert max(ticks(tmp_path, old_pid)) < min(ticks(tmp_path, pid)), "it ran on afterwards"
+    assert max(ticks(tmp_path, old_pid)) < min(ticks(tmp_path, pid)), (
+        "the old incarnation kept running"
+    )
     assert not psutil.pid_exists(old_pid)
     assert zray.get(actor.add.remote(), timeout=20) == 2
     print(f"replaced after {replaced_s:.2f} s")

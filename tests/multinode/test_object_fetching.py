@@ -69,7 +69,7 @@ def test_the_submitter_does_not_fetch_a_remote_argument(three_nodes: Cluster) ->
     first, _second, third = three_nodes.nodes
     before = received(first), received(third)
     assert zray.get(at(total, "third").remote(ref), timeout=30) == 4 * MB
-    assert received(first) == before[0], "who submits has no need of the value"
+    assert received(first) == before[0], "the submitter does not need the value"
     assert received(third) >= before[1] + 4 * MB
     zray.kill(maker)
 

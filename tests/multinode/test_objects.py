@@ -108,7 +108,9 @@ def test_a_broadcast_transfers_an_object_once_per_node(three_nodes: Cluster) -> 
     assert zray.get(totals, timeout=120) == [LARGE] * 6
     assert received(first) == before
     for node in (second, third):
-        assert LARGE <= received(node) - counts[node] < LARGE + MB, "it came once"
+        assert LARGE <= received(node) - counts[node] < LARGE + MB, (
+            "the object was transferred once"
+        )
     where = [row["where"] for _node, row in large_objects(three_nodes)]
     assert where == ["memory"] * 3
     for keeper in keepers:

@@ -61,10 +61,12 @@ def test_copies_are_evicted_and_an_object_larger_than_the_store_goes_to_disk(
         refs = [zray.put(np.full(10 * MB, number, dtype=np.uint8)) for number in range(6)]
         for number, ref in enumerate(refs):
             assert zray.get(at(total, "second").remote(ref), timeout=20) == number * 10 * MB
-        assert asked(small, "status")["store"]["spill_bytes"] == 0, "copies need not be written"
+        assert asked(small, "status")["store"]["spill_bytes"] == 0, (
+            "secondary copies need not be spilled"
+        )
         whole = zray.put(np.ones(40 * MB, dtype=np.uint8))
         task = at(total, "second").options(max_retries=0).remote(whole)
-        assert zray.get(task, timeout=20) == 40 * MB, "it is larger than that store"
+        assert zray.get(task, timeout=20) == 40 * MB, "the object is larger than that store"
 
 
 def test_spilled_results_are_restored_for_a_remote_reader(cluster: Cluster) -> None:

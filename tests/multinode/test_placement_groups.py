@@ -132,7 +132,9 @@ def test_tasks_without_an_index_use_every_bundle_and_no_more(three_nodes: Cluste
     assert set(Counter(node for node, _begin, _end in ran)) == set(nodes_of(group))
     for node, begin, end in ran:
         others = [each for each in ran if each[0] == node and each[1:] != (begin, end)]
-        assert not any(b < end and begin < e for _node, b, e in others), "a bundle of 1 CPU ran two"
+        assert not any(b < end and begin < e for _node, b, e in others), (
+            "a bundle with 1 CPU ran two tasks at once"
+        )
     remove_placement_group(group)
 
 
@@ -146,7 +148,7 @@ def test_actors_run_in_their_bundles(three_nodes: Cluster):
     ]
     assert zray.get([actor.node.remote() for actor in actors], timeout=WAIT_S) == nodes_of(group)
     assert zray.get(actors[2].group.remote(), timeout=WAIT_S) == group
-    assert zray.available_resources()["CPU"] == 3, "what they hold is the group's"
+    assert zray.available_resources()["CPU"] == 3, "the actors use the group's resources"
     for actor in actors:
         zray.kill(actor)
     # Other work in the group can now use the bundles.
@@ -230,7 +232,7 @@ def test_removing_a_group_fails_its_tasks_and_actors_with_a_specific_error(three
         except ActorPlacementGroupRemovedError:
             return True
         except ActorDiedError as error:
-            raise AssertionError("it does not say why it died") from error
+            raise AssertionError("the cause of death is not reported") from error
         return False
 
     wait_until(is_dead, WAIT_S)

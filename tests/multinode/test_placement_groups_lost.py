@@ -84,7 +84,7 @@ def test_a_killed_nodes_bundle_is_rescheduled_with_its_actor(cluster: Cluster):
         assert after == nodes_of(group)
         assert victim.node_id not in after
         for index, node in enumerate(before):
-            assert node in (victim.node_id, after[index]), "a bundle of a living node has moved"
+            assert node in (victim.node_id, after[index]), "a bundle on a live node has moved"
         remove_placement_group(group)
         wait_until(all_free, WAIT_S)
 

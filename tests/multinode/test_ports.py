@@ -98,7 +98,7 @@ def test_nodes_behind_nat_are_reached_at_their_advertised_addresses(place: Place
         found = about(other["directory"])
         assert [found["address"], found["bulk_address"]] == [f"tcp://{each}" for each in told[2:]]
         works(head["directory"])
-        assert all(each.opened for each in forwarders), "somebody took another way"
+        assert all(each.opened for each in forwarders), "a connection bypassed its forwarder"
     finally:
         assert place.run("stop", "--all").returncode == 0
         for each in forwarders:
@@ -114,7 +114,9 @@ def test_a_cluster_works_over_ipv6(place: Place, keys: tuple[str, ...]) -> None:
     other = start(place, "b", "--join", head["address"], *resources, *keys)
     found = about(other["directory"])
     for name in ("address", "bulk_address"):
-        assert found[name].startswith("tcp://[::1]:"), "it took the way to who it joins"
+        assert found[name].startswith("tcp://[::1]:"), (
+            "the node uses the interface on which it joined"
+        )
     works(head["directory"])
     assert place.run("stop", "--all").returncode == 0
 

@@ -164,7 +164,7 @@ def test_maps_generators_and_multiple_returns_are_reconstructed(cluster: Cluster
         assert [int(zray.get(ref, timeout=20)[-1]) for ref in made] == [0, 1, 2, 3]
         # A result arrives before the node counts the run.
         wait_until(lambda: made_again(first) >= 1)
-        assert made_again(first) <= 4, "what nobody refers to is not made"
+        assert made_again(first) <= 4, "unreferenced objects are not reconstructed"
 
 
 def test_the_error_for_an_unreconstructable_object_gives_the_reason(cluster: Cluster) -> None:

@@ -39,7 +39,7 @@ def test_a_backup_restores_its_values_jobs_and_placement_groups(restored):
     assert zray.util.list_named_actors() == []
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 12), reason="the fixture contains bytecode of 3.11")
+@pytest.mark.skipif(sys.version_info >= (3, 12), reason="the fixture contains Python 3.11 bytecode")
 def test_stored_pickles_find_the_modules_that_they_name(restored):
     def load(name):
         return pickle.loads(kv.get(name, namespace="pickles"))

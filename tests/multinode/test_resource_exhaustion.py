@@ -53,7 +53,7 @@ def small_disk(place: Place) -> Iterator[Path]:
     command = ["mount", "-t", "tmpfs", "-o", f"size={DISK},mode=0700", "none", str(folder)]
     made = subprocess.run(command, capture_output=True, text=True, timeout=10, check=False)
     if made.returncode:
-        pytest.skip(f"no small disk can be made here: {made.stderr.strip()}")
+        pytest.skip(f"cannot create a small file system: {made.stderr.strip()}")
     try:
         yield folder
     finally:
@@ -114,7 +114,7 @@ def test_a_full_disk_on_the_head_blocks_only_durable_writes(place: Place, small_
             assert found == [number, number + 1]
             time.sleep(STEP_S)
         assert told == [True, *[False] * (len(told) - 1)]
-        assert len(told) < PUTS, "it was not durable, and not refused"
+        assert len(told) < PUTS, "a write was neither durable nor rejected"
         filling.unlink()
         putting.join(40)
         assert told == [True, *[False] * (PUTS - 1)]

@@ -145,7 +145,9 @@ def test_a_task_runs_on_the_node_that_has_its_large_argument(two_nodes: Cluster)
     assert zray.get(here_with.remote(large), timeout=20) == second
     assert zray.get(here_with.remote(small), timeout=20) == first
     zray.get(large, timeout=20)
-    assert zray.get(here_with.remote(large), timeout=20) == first, "it is here as well by now"
+    assert zray.get(here_with.remote(large), timeout=20) == first, (
+        "the object now has a local copy too"
+    )
 
 
 def test_hard_affinity_to_an_unknown_node_fails(two_nodes: Cluster) -> None:

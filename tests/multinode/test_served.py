@@ -108,6 +108,6 @@ def test_a_drain_waits_for_served_objects_and_reports_them(
     assert code != 0, report
     assert any("serve" in each for each in report["waited_for"]), report
     prices = zray.get_actor("prices", namespace=NAMESPACE)
-    assert got(prices.quote.remote("tea")) == 3.5, "it has stayed"
+    assert got(prices.quote.remote("tea")) == 3.5, "the actor is still served"
     program.do("embedded.close()")
     wait_until(lambda: drain(nodes.nodes[1], nodes.nodes[0])[0] == 0, what="the node to leave")

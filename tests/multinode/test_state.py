@@ -285,7 +285,7 @@ def test_a_result_larger_than_one_page_is_paginated(two_nodes: Cluster) -> None:
     assert {row.node_id for row in rows} == {near.node_id, far.node_id}
     own = [row for row in rows if row.fields.get("function") in ("Holder.one", "Holder.two")]
     assert sum(row.fields["count"] for row in own) == calls
-    assert len(own) > 2500, "too few to need pages"
+    assert len(own) > 2500, "too few rows to need pagination"
     times = [row.time for row in rows]
     assert times == sorted(times, reverse=True)
     zray.kill(actor)

@@ -51,7 +51,9 @@ def test_a_killed_node_dies_with_all_its_processes_and_the_others_notice(cluster
     assert cluster.nodes == [first]
     cluster.wait_for_nodes(1)
     wait_until(lambda: not any(map(lives, processes)))
-    assert os.path.exists(os.path.join(second.directory, "node.log")), "for a look at it"
+    assert os.path.exists(os.path.join(second.directory, "node.log")), (
+        "the log is kept for inspection"
+    )
 
 
 @pytest.mark.parametrize("graceful", [True, False])
@@ -86,7 +88,9 @@ def test_a_node_that_exits_by_itself_leaves_the_cluster(cluster: Cluster) -> Non
     os.kill(second.pid, signal.SIGTERM)
     wait_until(lambda: cluster.nodes == [first])
     cluster.wait_for_nodes(1)
-    assert os.path.exists(os.path.join(second.directory, "node.log")), "for a look at it"
+    assert os.path.exists(os.path.join(second.directory, "node.log")), (
+        "the log is kept for inspection"
+    )
 
 
 def test_a_wait_for_nodes_timeout_reports_the_node_counts(cluster: Cluster) -> None:
@@ -149,7 +153,7 @@ def test_nodes_end_with_the_process_that_started_them_even_if_it_is_killed(
     try:
         wait_until(lambda: set(run_folder.glob("zray-*")) <= before, what="keys to be gone")
     except AssertionError:
-        pytest.fail(f"left behind: {[str(each) for each in run_folder.rglob('*')]}")
+        pytest.fail(f"leaked files: {[str(each) for each in run_folder.rglob('*')]}")
 
 
 USERS_TEST = """

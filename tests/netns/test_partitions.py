@@ -109,7 +109,7 @@ def test_a_partition_of_one_second_only_delays_work(fleet: Fleet, tmp_path: Path
     assert zray.get(pending, timeout=20) == list(range(1, 51))
     (tmp_path / "go").touch()
     assert len(zray.get(tasks, timeout=20)) == 3
-    assert gaps(ticks(tmp_path, pid)) < 1.0, "it was stopped though its lease stood"
+    assert gaps(ticks(tmp_path, pid)) < 1.0, "the actor was paused although its lease was valid"
     assert [node.node_id for node in fleet.nodes] == before
     assert all("is gone" not in node.log() for node in fleet.nodes)
 
@@ -145,7 +145,9 @@ def test_a_partitioned_node_is_declared_dead_in_three_seconds_and_rejoins_with_a
     node, pid = zray.get(restarts.where.remote(), timeout=20)
     assert node != old
     wait_until(lambda: (tmp_path / f"{pid}.ticks").exists() and ticks(tmp_path, pid), 20)
-    assert max(ticks(tmp_path, old_pid)) < min(ticks(tmp_path, pid)), "two copies of an actor"
+    assert max(ticks(tmp_path, old_pid)) < min(ticks(tmp_path, pid)), (
+        "two incarnations of an actor are running"
+    )
     (tmp_path / "go").touch()
     assert zray.get(again, timeout=20) != old
     time.sleep(max(0.0, 5.0 - (time.monotonic() - began)))
@@ -214,7 +216,7 @@ def test_the_other_nodes_restart_when_the_head_is_partitioned_for_longer_than_a_
         head.machine.pull_cable()
         began = time.monotonic()
         time.sleep(LONG_S)
-        assert ticks(tmp_path, pid)[-1] < began + 2.0, "it ran on without a lease"
+        assert ticks(tmp_path, pid)[-1] < began + 2.0, "the actor kept running without a lease"
         head.machine.plug_in()
         # The side with the GCS survives, so a driver on another node learns that its node died.
         with pytest.raises(NodeDiedError):

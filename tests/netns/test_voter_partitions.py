@@ -90,7 +90,9 @@ def _cut_with_an_actor(fleet: Fleet, writer: Writer, folder: Path) -> None:
     _await_writes(writer, written, "the leader, both")
     mend(fleet, host, "both")
     wait_until(lambda: host.node_id != before, 20, what="another life of who was cut off")
-    assert max(ticks(folder, old_pid)) < min(ticks(folder, pid)), "two copies of an actor"
+    assert max(ticks(folder, old_pid)) < min(ticks(folder, pid)), (
+        "two incarnations of an actor are running"
+    )
     wait_until(lambda: is_whole(fleet), 40, what="who was cut off to follow")
 
 

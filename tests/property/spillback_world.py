@@ -127,7 +127,7 @@ class SimulatedNode:
             case scheduling.ProbeWorker():
                 pass  # The model pauses no worker.
             case _:
-                raise AssertionError(f"nobody expected {command}")
+                raise AssertionError(f"unexpected command {command}")
 
     def _to_worker(self, worker: bytes, what: str, *details: Any) -> None:
         if node_of(worker) != self.id:
@@ -185,7 +185,7 @@ class SimulatedNode:
                 if fields[0] in scheduler.spillback.remote_workers:
                     self.worker_says(*fields)
             case _:
-                raise AssertionError(f"nobody expected {message}")
+                raise AssertionError(f"unexpected message {message}")
         self.perform()
 
     def lose(self, peer: bytes) -> None:

@@ -94,10 +94,10 @@ class DispatcherMachine(RuleBasedStateMachine):
         elif isinstance(command, Notify):
             assert command.kind == END_ACTOR
             actor, incarnation, killed = command.fields
-            assert killed or actor not in self.held, "it ends under its holder"
+            assert killed or actor not in self.held, "the actor exits while it is still referenced"
             self.ending.append((command.peer, actor, incarnation, killed))
         elif isinstance(command, Kill):
-            assert not command.worker.startswith(_PROGRAM), "a node ends a program"
+            assert not command.worker.startswith(_PROGRAM), "the node kills a driver"
             self.doomed.add(command.worker)
         elif isinstance(command, manager.ReleaseGrant):
             del self.shares[command.grant.number]  # KeyError: released twice.
@@ -143,7 +143,9 @@ class DispatcherMachine(RuleBasedStateMachine):
         its = {**details(shared=False, restarts=0, seats=0), "isolation": "service"}
         self.dispatcher.create(self.program, identity, b"class", its, b"")
         self.perform()
-        assert (identity, 0) in self.workers[self.program], "it lives elsewhere, or waits"
+        assert (identity, 0) in self.workers[self.program], (
+            "the served actor is in another worker, or is pending"
+        )
 
     @precondition(lambda self: self.dispatcher.unconfirmed_kills)
     @rule(data=st.data())
@@ -252,7 +254,7 @@ class DispatcherMachine(RuleBasedStateMachine):
     @rule()
     def name_is_free(self) -> None:
         identity = min(self.dispatcher.unreleased_names)
-        assert self.dispatcher.is_ending(identity), "somebody would be told of it"
+        assert self.dispatcher.is_ending(identity), "a watcher would be notified"
         self.dispatcher.name_released(identity)
         assert self.dispatcher.is_ending(identity) == (
             identity in self.dispatcher.unconfirmed_kills
@@ -266,7 +268,7 @@ class DispatcherMachine(RuleBasedStateMachine):
             self.dispatcher.exited(worker, actor, b"")
         if killed and worker in self.workers:
             heard = self.dispatcher.is_ending(actor) or actor in self.excused
-            assert heard, "its calls may still begin"
+            assert heard, "the actor's calls may still start"
             self.dispatcher.kill_confirmed(worker, actor, incarnation)
             self.dispatcher.exited(worker, actor, b"")
         self.perform()
@@ -319,7 +321,7 @@ class DispatcherMachine(RuleBasedStateMachine):
             self.dispatcher.watch(FRIEND, identity)
             self.perform()
             ends = self.dispatcher.actors[identity].ending
-            assert ends != ((FRIEND, identity) in self.told), "who watches is told at once"
+            assert ends != ((FRIEND, identity) in self.told), "a watcher is notified immediately"
 
     @rule(data=st.data(), fails=st.booleans())
     def arguments_arrive(self, data: st.DataObject, fails: bool) -> None:
@@ -350,18 +352,20 @@ class DispatcherMachine(RuleBasedStateMachine):
         asked = {claim.actor for claim in self.claims}
         for identity, actor in self.dispatcher.actors.items():
             if actor.worker is None and actor.arguments is None:
-                assert identity not in asked, "it could not start there"
+                assert identity not in asked, "the actor could not start there"
             elif actor.worker is None and identity in self.dispatcher.finishing_journals:
-                assert actor.is_journaled, "it waits for the end of its last life"
+                assert actor.is_journaled, (
+                    "only a journaled actor waits for its previous incarnation to end"
+                )
             elif actor.worker is None and identity not in asked:
                 assert identity in self.dispatcher.shared_workers.waiting, (
-                    "nobody seeks a place for it"
+                    "the actor is not queued for placement"
                 )
                 assert self.dispatcher.shared_workers.requested, (
-                    "it waits for a host that nobody claims"
+                    "the actor waits for a shared worker that was not requested"
                 )
         for claimant in self.dispatcher.shared_workers.requested:
-            assert claimant in asked, "a host is awaited and was not claimed"
+            assert claimant in asked, "a shared worker is awaited but was not requested"
 
     @invariant()
     def who_has_a_journal_shares_a_worker_only_with_others_that_have_one(self) -> None:
@@ -381,7 +385,7 @@ class DispatcherMachine(RuleBasedStateMachine):
         while self.ending:
             self.worker_ends_actor()
         assert not self.dispatcher.unconfirmed_kills, (
-            "somebody waits for a worker that has answered"
+            "a kill is unconfirmed although the worker has replied"
         )
         while self.claims:
             claim = self.claims.pop()
@@ -390,13 +394,13 @@ class DispatcherMachine(RuleBasedStateMachine):
                 self.perform()
                 continue
             assert claim.actor in self.dispatcher.shared_workers.requested, (
-                "a claim of the dead goes on"
+                "a dead actor's worker request is still pending"
             )
             self.workers[b"the-last"] = set()
             self.dispatcher.worker_assigned(
                 claim.actor, b"the-last", Grant(0, {}), in_shared_worker=False
             )
-        assert not self.shares, "resources of shared actors were not given back"
+        assert not self.shares, "the resources of shared actors were not released"
 
 
 TestDispatcherMachine = DispatcherMachine.TestCase

@@ -43,16 +43,18 @@ class AllocatorMachine(RuleBasedStateMachine):
         pages = -(-nbytes // PAGE_BYTES)
         fits = self.longest_gap() >= pages
         extent = self.allocator.allocate(nbytes)
-        assert (extent is not None) == fits, "it fails exactly when nothing is large enough"
+        assert (extent is not None) == fits, "allocation fails exactly if no gap is large enough"
         if extent is None:
             return multiple()
         taken = range(extent.offset // PAGE_BYTES, extent.offset // PAGE_BYTES + pages)
         assert extent.nbytes == pages * PAGE_BYTES
         assert taken.start >= 0
         assert taken.stop <= CAPACITY_PAGES
-        assert not any(page in self.owner for page in taken), "an overlap"
-        assert extent.fresh or self.warm.issuperset(taken), "cold memory said to be warm"
-        assert not extent.fresh or not self.warm.issuperset(taken), "warm memory said to be cold"
+        assert not any(page in self.owner for page in taken), "extents overlap"
+        assert extent.fresh or self.warm.issuperset(taken), "cold memory is reported as warm"
+        assert not extent.fresh or not self.warm.issuperset(taken), (
+            "warm memory is reported as cold"
+        )
         self.owner.update(dict.fromkeys(taken, extent.offset))
         self.warm.update(taken)
         return extent

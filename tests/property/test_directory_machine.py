@@ -71,7 +71,7 @@ class DirectoryMachine(RuleBasedStateMachine):
         for command in commands:
             if isinstance(command, types.FreeExtent):
                 owners = [model for model in dropped.values() if command.offset in model.extents]
-                assert len(owners) == 1, "an extent was freed under somebody who holds it"
+                assert len(owners) == 1, "an extent was freed while it was referenced"
                 owners[0].extents.remove(command.offset)
             elif isinstance(command, types.DeleteSpilled):
                 self.files.remove(command.file)
@@ -89,7 +89,7 @@ class DirectoryMachine(RuleBasedStateMachine):
         model.waiters.discard(command.process)
         if command.outcome[0] == outcome.STORED:
             offset, _nbytes = outcome.stored_location(command.outcome)
-            assert offset in model.extents, "told of an extent that is not the object's"
+            assert offset in model.extents, "the reported extent belongs to another object"
             if self.holds(command.process, command.object):
                 model.mapped.add(command.process)
 
@@ -182,7 +182,7 @@ class DirectoryMachine(RuleBasedStateMachine):
             self.directory.add_refs(process, [identity])
         else:
             ((_identity, found),) = self.directory.add_refs_and_locate(process, [identity])
-            assert found is not None, "a held object is said to be gone"
+            assert found is not None, "a referenced object is reported as lost"
             if found[0] == outcome.STORED:
                 assert outcome.stored_location(found)[0] in model.extents
                 model.mapped.add(process)
@@ -267,7 +267,7 @@ class DirectoryMachine(RuleBasedStateMachine):
         model, file = self.objects[identity], self.next_offset + 1
         self.next_offset += 4096
         if self.directory.spilled(identity, file):
-            assert not model.mapped, "it was moved under somebody who has it mapped"
+            assert not model.mapped, "the object was moved while it was mapped"
             (command,) = self.directory.commands
             assert isinstance(command, types.FreeExtent)
             model.extents.remove(command.offset)

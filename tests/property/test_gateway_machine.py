@@ -55,7 +55,7 @@ class Clients(RuleBasedStateMachine):
     def send(self, frames: Frames) -> bool:
         """Send to the client that currently has this routing id, as the I/O layer does."""
         there = self.connections.get(bytes(frames[0]))
-        assert there is not None, "an answer for nobody"
+        assert there is not None, "a reply has no recipient"
         if there.reads and frames[3] != b"item":
             there.told[bytes(frames[2])] += 1
             assert there.told[bytes(frames[2])] <= there.asked[bytes(frames[2])]
@@ -69,7 +69,7 @@ class Clients(RuleBasedStateMachine):
         for routing_id in commands.disconnects:
             self.connections[routing_id].is_cut = True
         commands.calls, commands.lookups, commands.cancels, commands.disconnects = [], [], [], []
-        assert len(self.finds) == len(set(self.finds)), "asked twice at a time"
+        assert len(self.finds) == len(set(self.finds)), "two lookups of one name are in flight"
 
     # -- clients -----------------------------------------------------------------------------------
 

@@ -46,12 +46,12 @@ class BadNetwork(RuleBasedStateMachine):
     def heal(self):
         self.world.takes = lambda peer: True
         self.world.passes(12.0, step=0.25)
-        assert self.done == self.counts, "an ask without an answer, or with two"
+        assert self.done == self.counts, "a request got no reply, or two"
         for key, count in self.counts.items():
             assert self.world.store.get("kv", key).value == b"%d" % count
         for name, answers in self.claims.items():
             assert len(answers) == 2
-            assert sorted(answers.values(), key=bool)[0] is None, "nobody holds the name"
+            assert sorted(answers.values(), key=bool)[0] is None, "no client holds the name"
             holder = next(who for who, answer in answers.items() if answer is None)
             assert set(answers.values()) == {None, holder}
             assert self.world.store.get("names", b"n\0" + name.encode()).value == holder
@@ -73,7 +73,7 @@ class BadNetwork(RuleBasedStateMachine):
 
             def done(result, error, place=place, before=before):
                 assert error is None, error
-                assert result[0] is True, f"{place}: {before} was lost, repeated or early"
+                assert result[0] is True, f"{place}: {before} was lost, duplicated or reordered"
                 self.done[place] += 1
                 self.acknowledged[place] = before + 1
 
@@ -87,7 +87,7 @@ class BadNetwork(RuleBasedStateMachine):
 
         def done(result, error):
             assert error is None
-            assert int(result[0] if result else 0) >= least, "a read before the writes before it"
+            assert int(result[0] if result else 0) >= least, "a read missed an earlier write"
 
         client.session.request(Command("GET", ("kv", place)), done)
 
@@ -101,7 +101,7 @@ class BadNetwork(RuleBasedStateMachine):
 
             def done(result, error, holder=holder):
                 assert error is None
-                assert holder not in self.claims[name], "answered twice"
+                assert holder not in self.claims[name], "the request got two replies"
                 self.claims[name][holder] = result
 
             client.session.request(Command("NAME_CLAIM", ("n", name, holder)), done)
@@ -166,7 +166,9 @@ class BadNetwork(RuleBasedStateMachine):
             self.world.coming = before if after_commit else []
         self.world.open()
         for place, count in self.acknowledged.items():
-            assert int(self.world.store.get("kv", place).value) >= count, "lost after its answer"
+            assert int(self.world.store.get("kv", place).value) >= count, (
+                "an acknowledged write was lost"
+            )
 
     @invariant()
     def holds(self):

@@ -124,7 +124,7 @@ class ReferencesMachine(RuleBasedStateMachine):
                 self.extents.remove(command.offset)
             elif isinstance(command, types.Locate):
                 (client,) = (each for each in self.clients if each.process == command.process)
-                assert command.outcome != LOST, "what is held was said to be gone"
+                assert command.outcome != LOST, "a referenced object is reported as lost"
                 client.references.on_located(command.object, command.outcome, 1 << 40)
 
     # -- creating objects ------------------------------------------------------------------------

@@ -89,8 +89,8 @@ class SchedulerMachine(RuleBasedStateMachine):
         elif isinstance(command, scheduling.Run):
             worker = self.workers[command.worker]
             assert worker.ready
-            assert not worker.actor, "a task for an actor's worker"
-            assert not worker.blocked, "work for a worker that waits"
+            assert not worker.actor, "a task was sent to an actor's worker"
+            assert not worker.blocked, "a task was sent to a blocked worker"
             work = command.work
             worker.ranges.append([work.task_class.client, work.first, command.low, command.high])
         elif isinstance(command, Notify):
@@ -161,7 +161,7 @@ class SchedulerMachine(RuleBasedStateMachine):
         self.perform()
         for process, worker in self.workers.items():
             if any(task[0] == client for task in worker.tasks()) or worker.lessee == client:
-                assert process in self.doomed, "its work for the dead goes on"
+                assert process in self.doomed, "the worker keeps running a dead client's tasks"
                 worker.ranges = [each for each in worker.ranges if each[0] != client]
 
     # -- workers ----------------------------------------------------------------------------------
@@ -298,8 +298,8 @@ class SchedulerMachine(RuleBasedStateMachine):
         ]
         placed = [task for worker in self.workers.values() for task in worker.tasks()]
         everywhere = queued + placed
-        assert len(everywhere) == len(set(everywhere)), "a task in two places"
-        assert set(everywhere) == self.open, "a task was lost, or runs after its end"
+        assert len(everywhere) == len(set(everywhere)), "a task is in two places"
+        assert set(everywhere) == self.open, "a task was lost, or runs after it has finished"
 
     @invariant()
     def the_scheduler_knows_what_each_worker_has(self) -> None:
@@ -316,10 +316,10 @@ class SchedulerMachine(RuleBasedStateMachine):
     def what_fits_is_handed_out_or_a_worker_is_on_its_way(self) -> None:
         for shape, queue in self.scheduler.queues.by_key.items():
             if queue and self.resources.fits(shape.amounts):
-                assert not self.scheduler.idle.get(()), "an idle worker and a task that fits"
+                assert not self.scheduler.idle.get(()), "a worker is idle although a task fits"
                 # Forks back off after workers die during startup.
                 assert self.scheduler.forking.get((), 0) > 0 or self.scheduler.failed_starts, (
-                    "nobody comes for a task that fits"
+                    "no worker is starting for a task that fits"
                 )
 
 

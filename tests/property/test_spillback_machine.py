@@ -214,8 +214,8 @@ class LendingMachine(RuleBasedStateMachine):
                 for work in [*scheduler.queues.all_ranges(), *handed_out]
                 for item in range(work.low, work.high)
             ]
-            assert len(everywhere) == len(set(everywhere)), "a task in two places"
-            assert set(everywhere) == node.open, "a task was lost, or runs after its end"
+            assert len(everywhere) == len(set(everywhere)), "a task is in two places"
+            assert set(everywhere) == node.open, "a task was lost, or runs after it has finished"
 
     def teardown(self) -> None:
         """Run to quiescence and check that all tasks finish and all leases are returned."""
@@ -230,10 +230,10 @@ class LendingMachine(RuleBasedStateMachine):
                     node.scheduler.cancel_request(claim.actor)
             node.perform()
         if any("disk" in node.resources.total for node in world.nodes.values()):
-            assert world.settle(), "what could run did not end"
+            assert world.settle(), "a runnable task did not finish"
             for node in world.nodes.values():
                 node.scheduler.check()
-                assert not node.scheduler.remote_grants.leases, "lent, and nobody has it"
+                assert not node.scheduler.remote_grants.leases, "a granted lease has no holder"
                 assert node.resources.available == node.resources.total
 
 

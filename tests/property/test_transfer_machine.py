@@ -21,10 +21,10 @@ def assert_quiet_ends_everything(world: World) -> None:
     world.run()
     world.wait(60.0)
     for node in world.nodes.values():
-        assert not node.wanted, "a want has no end"
+        assert not node.wanted, "a pull never completes"
         assert node.transfer.idle
         assert set(node.memory) == {offset for offset, _ in node.stored.values()}, "a leak"
-        assert not any(node.pins.values()), "pinned for ever"
+        assert not any(node.pins.values()), "a pin is never released"
 
 
 SIZES = {name_of(1): 13 * MIB, name_of(2): 3 * MIB + 1}

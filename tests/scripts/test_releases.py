@@ -72,7 +72,7 @@ def tree(tmp_path: Path) -> Tree:
 def test_an_environment_installs_the_pinned_versions_once_and_again_when_they_change(tree: Tree):
     build, extras = tree.installs("ensure_environment test")
     assert f"--constraint {LIBRARY}/versions.txt" in build
-    assert build.endswith(" setuptools"), "or the build would fetch the newest"
+    assert build.endswith(" setuptools"), "the build would otherwise fetch the newest version"
     assert f"--constraint {LIBRARY}/versions.txt --no-build-isolation" in extras
     assert extras.endswith(" .[test]")
     assert tree.installs("ensure_environment test") == []

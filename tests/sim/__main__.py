@@ -60,14 +60,19 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/sim", description=__doc__)
     parser.add_argument("count", type=int, nargs="?", default=1000)
     parser.add_argument("--from", type=int, default=0, dest="first", metavar="SEED")
-    parser.add_argument("--seeds", type=_seeds, metavar="A-B", help="in the place of a count")
+    parser.add_argument(
+        "--seeds",
+        type=_seeds,
+        metavar="A-B",
+        help="an inclusive range of seeds, instead of a count",
+    )
     parser.add_argument(
         "--nodes",
         type=int,
         nargs="?",
         const=0,
         metavar="N",
-        help="several nodes and the GCS: so many, or as many as each seed says",
+        help="simulate N nodes and the GCS (without N, each seed chooses)",
     )
     parser.add_argument(
         "--voters",
@@ -75,9 +80,11 @@ def main() -> int:
         nargs="?",
         const=0,
         metavar="N",
-        help="the voters of one GCS: so many, or as many as each seed says",
+        help="simulate N Raft voters (without N, each seed chooses)",
     )
-    parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="processes at a time")
+    parser.add_argument(
+        "--jobs", type=int, default=os.cpu_count(), help="the number of parallel processes"
+    )
     arguments = parser.parse_args()
     seeds = arguments.seeds or range(arguments.first, arguments.first + arguments.count)
     # Garbage collection took half of the time. Freeze the imported objects, and collect only after

@@ -61,7 +61,7 @@ class SimBulkLink:
             data = None
             if message.view is not None and not self.node.dead:
                 where = message.view
-                assert where.offset in where.memory, "a chunk of an extent that is free was sent"
+                assert where.offset in where.memory, "a chunk was sent from a freed extent"
                 data = where.memory[where.offset]
             message.release()
             other = world.bulks.get(peer)

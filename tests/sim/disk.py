@@ -74,7 +74,7 @@ class SimFolder:
         return bytes(self.files[name])
 
     def create(self, name: str, head: bytes, nbytes: int) -> None:
-        assert name not in self.files, "a file is made twice"
+        assert name not in self.files, "a file is created twice"
         self.fuse.room()
         self.files[name] = bytearray(nbytes)
         self._disk[name] = bytearray(nbytes)
@@ -177,7 +177,7 @@ class SimTables(MemoryStore):
         self._keys.clear()
 
     def reopen(self) -> None:
-        raise AssertionError("they are never stuck")
+        raise AssertionError("simulated tables never need reopening")
 
     def names(self) -> list[str]:
         return list(self.tables)

@@ -231,7 +231,7 @@ class SimDriver(SimRuntime):
             for _ in range(self.rng.choice((0, 3, 100))):
                 ref = yield from self.next_item(items)
                 if ref is None:
-                    assert taken == script["items"], f"{taken} items of {script['items']}"
+                    assert taken == script["items"], f"got {taken} of {script['items']} items"
                     break
                 taken += 1
                 self.held.append(Held(ref, wanted))
@@ -259,7 +259,7 @@ class SimDriver(SimRuntime):
         if self.small_store and error.kind == "ObjectStoreFullError":
             return
         what = "a map's item" if ref is None else self.world.name(ref.id)
-        raise AssertionError(f"{self.name} got {error.kind} of {what} where it wanted {wanted}")
+        raise AssertionError(f"{self.name} got {error.kind} for {what}, expected {wanted}")
 
     def _compare(self, value: dict[str, Any], wanted: Want) -> None:
         assert wanted == ANY or value["v"] == wanted, f"{self.name} got {value}, not {wanted}"

@@ -46,9 +46,9 @@ class SimClient:
         """Check a reply. A KeyError means that the reply is unsolicited or a duplicate."""
         wanted = self.asked.pop(identity)
         if status == OK:
-            assert value == wanted, f"a client got {value}, not {wanted}"
+            assert value == wanted, f"a client got {value}, expected {wanted}"
         else:
-            assert value["type"] in (wanted, *_MAY_COME), f"a client got {value}, not {wanted}"
+            assert value["type"] in (wanted, *_MAY_COME), f"a client got {value}, expected {wanted}"
 
 
 class SimGateway(SimRuntime):

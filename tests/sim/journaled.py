@@ -230,13 +230,13 @@ class SimWorkplace(ExecutionContext):
         return Rows
 
     def report_failure(self, label: str, error: BaseException) -> None:
-        raise AssertionError(f"{label} has raised") from error
+        raise AssertionError(f"{label} raised an exception") from error
 
     def expose_resources(self, _resources: Mapping[str, int], gpus: list[str]) -> None:
         assert not gpus
 
     def crash(self, status: int) -> None:
-        raise AssertionError(f"no method here calls sys.exit({status})")
+        raise AssertionError(f"unexpected sys.exit({status}) in a method")
 
     def flush_deadline(self) -> float:
         return 0.0

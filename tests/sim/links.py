@@ -274,7 +274,9 @@ class SimLinkInbox:
         return
 
     def refuse(self, sender: Sender, reason: str) -> None:
-        raise AssertionError(f"{self.node.name} cuts off {self.world.name(sender.peer)}: {reason}")
+        raise AssertionError(
+            f"{self.node.name} disconnects {self.world.name(sender.peer)}: {reason}"
+        )
 
     def close(self) -> None:
         self.world.inboxes.pop(self.address, None)

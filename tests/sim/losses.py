@@ -33,7 +33,7 @@ class Losses:
     def lost(self, node: bytes, other: bytes) -> None:
         """Record that a node treats a peer as lost, and assert that a fault explains it."""
         assert node in self.exposed or other in self.exposed, (
-            f"{node.hex()} loses {other.hex()}, and nothing has happened to either"
+            f"{node.hex()} loses {other.hex()}, but no fault has hit either"
         )
         if other not in self.left:
             self.touched.update((node, other))

@@ -54,7 +54,7 @@ class NodesWorld(World):
     def check_names(self) -> None:
         """Assert that no two actors share a name on the nodes that the GCS considers alive."""
         replica = self.gcs.raft_node.leader
-        assert replica is not None, "one that votes alone leads"
+        assert replica is not None, "a single voter must be the leader"
         alive = replica.state_machine.alive
         holders: dict[tuple[str, str], bytes] = {}
         for member in self.members:
@@ -64,7 +64,7 @@ class NodesWorld(World):
                 if actor.details["name"] is not None:
                     name = (actor.details["namespace"], actor.details["name"])
                     other = holders.setdefault(name, actor.actor)
-                    assert other == actor.actor, f"{name} is that of two actors"
+                    assert other == actor.actor, f"two actors have the name {name}"
 
     @property
     def members(self) -> list[SimMember]:
@@ -183,7 +183,7 @@ class SimMember(SimNode):
 
     def end(self) -> None:
         exposed = self.node_id in self.world.losses.exposed
-        assert exposed, f"{self.name} ends, and nothing has happened to it: {self.loop.stopping}"
+        assert exposed, f"{self.name} exits without a fault: {self.loop.stopping}"
         if self.loop.stopping == "drained":
             self.world.losses.left.add(self.node_id)
             if self.cluster.gcs is not None:

@@ -37,19 +37,23 @@ def _ignore(_result: Any, _error: Exception | None) -> None:
 
 def look_at_ended_lives(state: State) -> int:
     """Assert that every cleanup is complete, and return the number of dead incarnations."""
-    assert not state.scan(CLEANUPS).entries, "something is left to do"
+    assert not state.scan(CLEANUPS).entries, "a cleanup is unfinished"
     lives = defaultdict(set)
     for key, entry in state.scan("actors").entries:
         lives[key[:4], int.from_bytes(key[8:12], "big")].add(ActorRecord.unpack(entry.value).state)
     for (home, incarnation), states in lives.items():
-        assert len(states) == 1, f"life {incarnation} of {home!r} has actors that are {states}"
+        assert len(states) == 1, (
+            f"incarnation {incarnation} of {home!r} has actors in the states {states}"
+        )
     for _key, entry in state.scan("nodes").entries:
         node = NodeRecord.unpack(entry.value)
         if node.state == "alive":
             states = lives[node.node_id[:4], node.incarnation]
-            assert states <= {"pending"}, f"{node.node_id!r} lives without its actors"
+            assert states <= {"pending"}, f"{node.node_id!r} is alive, but its actors are dead"
     named = {entry.value for _key, entry in state.scan("names").entries}
     for actor in named:
         life = actor[:4], int.from_bytes(actor[8:12], "big")
-        assert lives[life] == {"pending"}, f"a dead actor of life {life} has its name"
+        assert lives[life] == {"pending"}, (
+            f"a dead actor of incarnation {life} still holds its name"
+        )
     return sum(states == {"dead"} for states in lives.values())

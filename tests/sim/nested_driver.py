@@ -33,7 +33,7 @@ class OutlivingDriver(ChainDriver):
                 yield from self._have_submitted()
             except SimError as error:
                 if not self.world.chaos:
-                    raise AssertionError(f"{self.name} got {error.kind} of a task") from error
+                    raise AssertionError(f"{self.name} got {error.kind} for a task") from error
         yield from self.sleep(luck.choice((0.0, COPIED_S, 1.0)))
         while self.held:
             yield from self._want(self.held.pop())

@@ -249,13 +249,13 @@ class SimWorkers:
     def started_calls(self, worker: SimWorkerProcess) -> StartedCalls | None:
         found = self.world.processes.get(worker.process)
         assert found is not None
-        assert found.dead, "a living worker's notes say little"
+        assert found.dead, "the task log of a live worker is incomplete"
         return found.begun
 
     def task_log(self, worker: SimWorkerProcess) -> AtMostOnceRecord | None:
         found = self.world.processes.get(worker.process)
         assert found is not None
-        assert found.dead, "a living worker's notes say little"
+        assert found.dead, "the task log of a live worker is incomplete"
         return read_record(found.task_notes[:])
 
     def forget(self, process: bytes) -> SimWorkerProcess | None:
@@ -577,7 +577,7 @@ class SimNode(Node):
         return identity  # The simulation has no spoofed senders.
 
     def refuse(self, process: Any, error: Exception) -> None:
-        raise AssertionError(f"{self.name} refused a message of {process}: {error!r}") from error
+        raise AssertionError(f"{self.name} rejected a message from {process}: {error!r}") from error
 
     def process_died(self, identity: bytes, reason: str) -> None:
         self.world.tell(f"{self.name} sees the death of {self.world.name(identity)}")

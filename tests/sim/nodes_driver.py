@@ -75,7 +75,7 @@ class NodesDriver(SimDriver):
 
     def on_lifeline(self, message: list[Any]) -> None:
         """Accept only log messages."""
-        assert message[1] == messages.LOG, f"{self.name} was told {message}"
+        assert message[1] == messages.LOG, f"{self.name} got the unexpected message {message}"
 
     def finished(self) -> None:
         if self.leaves:

@@ -55,8 +55,8 @@ class Witness:
             for other in before:
                 may_run_again = retries != 0 and (kind == PURE or self._is_lost(other, client))
                 assert may_run_again, (
-                    f"{worker.name} runs {number:x} of {self.world.name(client)} once more:"
-                    f" {other.name} has"
+                    f"{worker.name} reruns task {number:x} of {self.world.name(client)}, which already "
+                    f"ran in {other.name}"
                 )
             before.append(worker)
         self._check_place(worker, where, kind)
@@ -96,10 +96,12 @@ class Witness:
             return
         _strategy, node, soft, labels = where[:4]
         if node and not soft:
-            assert worker.node == node, f"{worker.name} runs {what}, which must not run there"
+            assert worker.node == node, f"{worker.name} runs {what} against its node affinity"
         has = self.world.nodes[worker.node].settings.get("labels", {})
         for label, value in labels.items():
-            assert has.get(label) == value, f"{worker.name} runs {what}, and {label} is another"
+            assert has.get(label) == value, (
+                f"{worker.name} runs {what}, but the label {label} does not match"
+            )
 
     def _check_load(self, node: bytes) -> None:
         held = {"CPU": 0}
@@ -119,7 +121,7 @@ class Witness:
         _add(total, accounts._debt)
         for name, amount in held.items():
             assert amount <= total.get(name, 0), (
-                f"{self.world.name(node)} runs what takes {amount} of {name}, and has {total}"
+                f"{self.world.name(node)} uses {amount} of {name}, but has only {total}"
             )
 
     # -- actors ----------------------------------------------------------------------------------
@@ -137,9 +139,9 @@ class Witness:
         # A partitioned node's handles do not count as references.
         if not self._may_be_cut_off():
             is_over = dead is not None and dead.cause == UNREFERENCED
-            assert not is_over, f"{self.world.name(actor)} was found, and has ended"
+            assert not is_over, f"a lookup returned {self.world.name(actor)}, which has exited"
             ends = found is not None and found.ending
-            assert not ends, f"{self.world.name(actor)} was found, and is about to end"
+            assert not ends, f"a lookup returned {self.world.name(actor)}, which is about to exit"
 
     def name_is_free(self, actor: bytes) -> None:
         """Assert that the actor's name is free, after kill() has returned."""
@@ -150,7 +152,7 @@ class Witness:
         shared = getattr(self.world, "gcs", None)
         if shared is not None:
             holders += [entry.value for _name, entry in shared.store.scan("names").entries]
-        assert actor not in holders, f"the name of {self.world.name(actor)} is taken"
+        assert actor not in holders, f"the name of {self.world.name(actor)} is still registered"
 
     def _may_be_cut_off(self) -> bool:
         losses = self.world.losses
@@ -186,8 +188,8 @@ class Witness:
                 continue
             moving = [each.name for each in copies if not each.dead and not each.stopped]
             assert not moving or its["isolation"] in _GOES_ON, (
-                f"{self.world.name(actor)} begins in {worker.name} under the name of"
-                f" {self.world.name(other)}, which runs in {moving}"
+                f"{self.world.name(actor)} starts in {worker.name} with the name of "
+                f"{self.world.name(other)}, which still runs in {moving}"
             )
 
     def actor_ended(self, worker: SimWorker, actor: bytes) -> None:

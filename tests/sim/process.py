@@ -140,7 +140,7 @@ class SimProcess:
 
     def program(self) -> Program:
         """Return the generator that models the main thread."""
-        raise AssertionError("a process without a program")
+        raise AssertionError("a subclass must define the program")
 
     # -- I/O layer: sending ----------------------------------------------------------------------
 
@@ -338,7 +338,7 @@ class SimProcess:
 
     def on_lifeline(self, message: list[Any]) -> None:
         """Handle a control message that only subclasses expect."""
-        raise AssertionError(f"{self.name} was told {message}")
+        raise AssertionError(f"{self.name} got the unexpected message {message}")
 
     def _welcome(self) -> None:
         self.calls = self.own_node.connect(self._answered)
@@ -586,7 +586,7 @@ class SimProcess:
             return self.value(identity, key, outcome.split_refs(found)[1])
         if found[0] == outcome.STORED:
             return self.decode(self._read_extent(identity, key, found))
-        assert found[0] == PLAIN[0], f"an outcome {found[:1]!r} reached a reader"
+        assert found[0] == PLAIN[0], f"an outcome of kind {found[:1]!r} reached a reader"
         return self.decode(unpack(found))
 
     def error(self, identity: ObjectId, found: bytes) -> SimError:
@@ -600,8 +600,8 @@ class SimProcess:
         if losses is not None and not self.is_awaited():
             losses.orphaned(identity)
         assert losses is None or losses.excuse(identity), (
-            f"{self.name} is told that {self.world.name(identity)} is gone ({kind}), and no node"
-            " that had to do with it was"
+            f"{self.name} got {kind} for {self.world.name(identity)}, but no fault explains the "
+            "loss"
         )
         return SimError(kind, identity)
 
@@ -614,7 +614,7 @@ class SimProcess:
         offset, _nbytes = outcome.stored_location(found)
         memory = self.own_node.memory
         name = self.world.name(identity)
-        assert offset in memory, f"{self.name} reads {name} at {offset}: that extent is free"
+        assert offset in memory, f"{self.name} reads {name} from the freed extent at {offset}"
         data = memory[offset]
         value = unpack(data)
         assert value.get("me", identity) == identity, (

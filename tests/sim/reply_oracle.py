@@ -34,9 +34,11 @@ class Ledger:
         known = replies.setdefault(row, position)
         name = self.world.name(actor)
         again = self._may_run_again(row)
-        assert known == position or again, f"{name} says of {row} {position}, and said {known}"
+        assert known == position or again, (
+            f"{name} returned position {position} for {row}, but {known} earlier"
+        )
         others = [each for each, its in replies.items() if its == position and each != row]
-        assert not others, f"{name} says {position} of {row}, and of {others}"
+        assert not others, f"{name} returned position {position} for both {row} and {others}"
 
     def begins(self, actor: bytes, rows: list[Row]) -> None:
         """Assert that a new incarnation has recovered every acknowledged row."""
@@ -47,7 +49,7 @@ class Ledger:
         self.world.tell(f"{name} begins with {len(rows)} rows")
         for row, position in self.replies.get(actor, {}).items():
             assert rows[position : position + 1] == [row], (
-                f"{name} begins without {row}, which it has answered with {position}: {rows}"
+                f"{name} restarts without {row}, which it acknowledged at {position}: {rows}"
             )
         self.check(actor, rows)
 

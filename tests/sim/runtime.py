@@ -372,7 +372,7 @@ class SimRuntime(SimProcess):
 
     def add_rows(self, _handle: SimHandle, _script: dict[str, Any]) -> Program:
         """Append the current script's rows to a journaled actor."""
-        raise AssertionError("only tasks do")
+        raise AssertionError("only a task can crash its own process")
 
     def sleep(self, seconds: float) -> Program:
         """Let time pass without reading the inbox."""

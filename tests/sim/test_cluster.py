@@ -25,7 +25,7 @@ def ran(cluster: Cluster) -> Outcome:
     cluster.check()
     assert outcome.done == outcome.submitted > 0, "tasks were lost, or ran twice"
     for node in cluster.nodes:
-        assert node.resources.available == node.resources.total, "resources were not given back"
+        assert node.resources.available == node.resources.total, "resources were not released"
     return outcome
 
 
@@ -49,7 +49,7 @@ def test_no_cpu_is_used_by_two_tasks_at_once():
 
     look()
     ran(cluster)
-    assert set(busy_max.values()) == {4}, "all CPUs were used, and never more"
+    assert set(busy_max.values()) == {4}, "each node must use all of its CPUs, and no more"
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -78,7 +78,9 @@ def test_the_only_idle_node_is_not_overloaded(seed: int):
     outcome = ran(cluster)
     fair = outcome.done / 30
     assert 0.8 * fair < idle.done < 1.2 * fair
-    assert outcome.received[idle.id] < 1.3 * fair, "what it can't do would be handed on"
+    assert outcome.received[idle.id] < 1.3 * fair, (
+        "the idle node received more tasks than it can run"
+    )
     ideal_s = outcome.done * 0.005 / cluster.slots
     assert outcome.seconds < 1.08 * ideal_s
 

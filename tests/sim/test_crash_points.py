@@ -62,4 +62,4 @@ def test_a_crash_at_any_step_neither_loses_nor_repeats_a_call(point: str) -> Non
         deaths += not simulation.world.points
         if deaths == (DEATHS_OF_GIVING if gives else DEATHS):
             break
-    assert deaths, "nobody has come by"
+    assert deaths, "no seed reached the crash point"

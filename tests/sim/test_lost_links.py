@@ -76,6 +76,6 @@ def test_every_call_runs_once_and_gets_its_result(seed: int) -> None:
     simulation = LostWays(Case(seed, 3, NO_FAULTS))
     simulation.run()
     lines = simulation.world.lines()
-    assert any(" loses " in line for line in lines), "no link has ended"
+    assert any(" loses " in line for line in lines), "no link broke"
     assert sum(" runs call " in line for line in lines) == CALLS
-    assert not any("REPLIES" in line and "ActorUna" in line for line in lines), "an answer was lost"
+    assert not any("REPLIES" in line and "ActorUna" in line for line in lines), "a reply was lost"

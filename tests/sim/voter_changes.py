@@ -56,7 +56,7 @@ class ScriptedWorld(VotersWorld):
         """Run until a condition holds."""
         limit = self.now + _LIMIT_S
         while not condition():
-            assert self.now < limit, f"waited in vain for {what}"
+            assert self.now < limit, f"timed out waiting for {what}"
             self.now, _number, event = heapq.heappop(self._events)
             event()
 

@@ -522,7 +522,9 @@ class VotersWorld:
                 if b"nodes" in entry.body:
                     self._note_deaths(changes_of(entry))
             known = self.committed.setdefault(entry.index, (entry.term, entry.body))
-            assert known == (entry.term, entry.body), f"entry {entry.index} is another one"
+            assert known == (entry.term, entry.body), (
+                f"voters committed different entries at index {entry.index}"
+            )
         one.seen = store.applied_index
         self._look_at_leases()
 
@@ -537,7 +539,9 @@ class VotersWorld:
             incarnation = node.session.incarnation
             if incarnation and incarnation <= self.ended.get(node.node, 0):
                 left_s = node.session.lease_expires_at - self.now
-                assert left_s <= 0, f"{node.name} is dead with a lease of {left_s} s"
+                assert left_s <= 0, (
+                    f"{node.name} was declared dead with {left_s} s of its lease left"
+                )
 
     def _look_at_the_end(self) -> None:
         leading = [one for one in self.voters.values() if one.leads]
@@ -547,15 +551,17 @@ class VotersWorld:
         assert leader.voter is not None
         for node in self.nodes.values():
             waits = node.session.unanswered
-            assert not waits, f"{node.name} waits still: {waits}"
+            assert not waits, f"{node.name} has unanswered commands: {waits}"
         votes = leader.voter.raft.config.voters
         odd = len(self.voters) - (len(self.voters) % 2 == 0)
         assert len(votes) == odd, f"{len(votes)} of {len(self.voters)} vote"
         self.seen["ended lives of nodes"] = look_at_ended_lives(leader.store)
         for one in self.voters.values():
-            assert one.voter is not None, f"{one.address} does not run"
+            assert one.voter is not None, f"{one.address} is not running"
             assert one.store is not None
-            assert one.store.revision == leader.store.revision, f"{one.address} lacks changes"
+            assert one.store.revision == leader.store.revision, (
+                f"{one.address} is behind the leader"
+            )
         # A stored key is the namespace, a zero byte, and the client's key.
         kept = {found.partition(b"\0")[2] for found, _entry in leader.store.scan("kv").entries}
         written = {key for node in self.nodes.values() for key in node.written}

@@ -209,7 +209,7 @@ class SimWorker(SimRuntime):
         key = (client, number)
         task_class = self.classes.get(key)
         if task_class is None:
-            assert spec is not None, f"{self.name} was not introduced to {key}"
+            assert spec is not None, f"{self.name} has no task spec for {key}"
             task_class = self.classes[key] = LoadedTaskClass(spec, number)
         self.peers.connect(client, "")
         direct = sender != self.node

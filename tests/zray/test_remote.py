@@ -47,7 +47,7 @@ def test_options_return_a_new_function_and_leave_the_original_unchanged():
     assert work._options.num_cpus == 2
     assert other._options.num_cpus == 1
     assert "other" in repr(other)
-    assert other._code is work._code, "its bytes travel once"
+    assert other._code is work._code, "the function is serialized once"
 
 
 @pytest.mark.parametrize(
@@ -164,7 +164,7 @@ class Layered(Base):
         return self.size * 2
 
     def __deepcopy__(self, memo):
-        raise AssertionError("an instance's, not the class's")
+        raise AssertionError("this must be called only on an instance")
 
 
 def test_a_wrapped_class_exposes_the_attributes_of_the_class():

@@ -63,7 +63,7 @@ def test_spans_are_sorted_by_start_time_and_json_serializable():
     spans = [each for each in trace if each["ph"] == "X"]
     assert [each["ts"] for each in spans] == [3e6, 9e6]
     assert spans[0]["name"] == "task"
-    assert spans[0]["dur"] > 0, "a span of no length is not shown"
+    assert spans[0]["dur"] > 0, "a span of zero length would be invisible"
     assert json.loads(json.dumps(trace)) == trace
 
 

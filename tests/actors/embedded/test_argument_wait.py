@@ -61,7 +61,7 @@ def call(
 def test_a_call_waits_for_all_its_arguments_and_blocks_later_calls(runtime, absent, woken):
     first, second, third = call(1, 7, 8), call(2), call(3, 9)
     assert [absent.defer(each) for each in (first, second, third)] == [True, True, True]
-    assert not absent.defer(call(1, actor=OTHER)), "others are not held up"
+    assert not absent.defer(call(1, actor=OTHER)), "calls of other actors are not blocked"
     seven, eight = runtime.awaited
     runtime.awaited[seven]()
     assert (list(absent.ready), woken) == ([], [])
@@ -70,10 +70,10 @@ def test_a_call_waits_for_all_its_arguments_and_blocks_later_calls(runtime, abse
     assert absent.take() == (first, [seven, eight])
     assert absent.take() == (second, [])
     assert not absent.ready
-    assert len(runtime.awaited) == 3, "what the next one needs was asked for"
+    assert len(runtime.awaited) == 3, "the next call's argument is prefetched"
     runtime.awaited[next(reversed(runtime.awaited))]()
     assert absent.take()[0] is third
-    assert not absent.defer(call(4)), "nobody waits any more"
+    assert not absent.defer(call(4)), "no call is waiting any more"
 
 
 def test_a_stored_argument_counts_as_local_only_for_a_local_caller(runtime, absent):
@@ -85,7 +85,7 @@ def test_a_stored_argument_counts_as_local_only_for_a_local_caller(runtime, abse
 def test_arguments_stay_referenced_while_the_call_needs_them(runtime, absent):
     assert absent.defer(call(1, 7))
     said = [frames.unpack(each)[1] for each in runtime.session.outbox.calls]
-    assert said == [messages.ADD_REF], "the node is asked to keep them"
+    assert said == [messages.ADD_REF], "the worker adds a reference at the node"
     ((key, came),) = runtime.awaited.items()
     came()
     assert runtime.session.references.is_shared(key)

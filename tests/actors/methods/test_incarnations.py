@@ -95,7 +95,9 @@ def test_an_incarnation_killed_before_its_start_does_not_start(lives: Incarnatio
     lives.lookup(call(2, 1))
     assert lives.resolve_end(end(0)) is None
     assert not lives.may_start(start(0))
-    assert numbers(lives.waiting()) == [2], "the one for the life that never was is let go"
+    assert numbers(lives.waiting()) == [2], (
+        "the call for the incarnation that never started is dropped"
+    )
     assert lives.may_start(start(1))
     assert numbers(lives.register(Actor(1))) == [2]
 
@@ -144,8 +146,8 @@ def test_each_incarnation_runs_its_own_calls_in_order_for_any_interleaving(data:
             meant = lives.resolve_end(item)
             if meant is not None:
                 lives.record_death(meant, b"")
-    assert lives.waiting() == [], "nothing waits for a life that is over"
+    assert lives.waiting() == [], "no call waits for an ended incarnation"
     last = began[count - 1]
-    assert last.ran == sent[-1], "what was meant for the life that goes on has run, in order"
+    assert last.ran == sent[-1], "the calls for the current incarnation ran in order"
     for life, actor in began.items():
         assert actor.ran == sent[life][: len(actor.ran)]

@@ -63,7 +63,7 @@ class Runner:
         self.after.append(current_task.current())
 
     def _linger(self, *, more: bool) -> None:
-        assert more, "its group has calls that wait: nobody else would see to the reply"
+        assert more, "the group has queued calls, so no other thread would flush the reply"
         self.lingered += 1
         self.after.append(current_task.current())
 
@@ -75,7 +75,7 @@ class Runner:
 
     def execute(self, _instance: Instance, call: ActorCall, execution: Execution) -> None:
         number = call.number
-        assert number in self.noted, "whoever hears of this worker's end would send it again"
+        assert number in self.noted, "the caller would resend the call after this worker's death"
         self.executed_in[number] = threading.get_ident()
         self.seen[number] = current_task.current()
         assert (execution.submitter, execution.number) == (call.client, number)
@@ -164,7 +164,7 @@ def test_a_call_is_recorded_as_started_only_when_it_gets_a_slot(runner, submit):
     for number in (1, 2, 3):
         submit(number, "work@narrow")
     runner.await_begun(1)
-    assert runner.noted == [1], "those that wait may be sent again"
+    assert runner.noted == [1], "queued calls can still be resent"
     runner.let_go(1)
     runner.await_begun(1, 2)
     assert runner.noted == [1, 2]
@@ -256,7 +256,7 @@ def test_each_thread_sees_its_own_call_as_the_current_task(runner, submit):
     assert current_task.current() is None
     runner.let_go(1, 2)
     runner.await_ended(2)
-    assert runner.after == [None, None], "an idle thread keeps nothing of what it ran"
+    assert runner.after == [None, None], "an idle thread keeps no reference to its last call"
 
 
 def test_a_missing_method_fails_its_call_and_uses_no_slot(runner, pool, submit):
@@ -295,7 +295,7 @@ def test_a_cancel_marks_the_running_call(runner, pool, submit):
     assert pool.cancel(CALLER, 2) is None
     runner.let_go(1)
     runner.await_ended(2)
-    assert pool.cancel(OTHER, 1) is None, "it has ended"
+    assert pool.cancel(OTHER, 1) is None, "the call has finished"
 
 
 def test_a_call_is_found_as_long_as_it_waits(runner, pool, submit):
@@ -303,7 +303,7 @@ def test_a_call_is_found_as_long_as_it_waits(runner, pool, submit):
     waiting = submit(2, "work@narrow")
     assert pool.find_waiting(CALLER, 2) is waiting
     assert pool.find_waiting(OTHER, 2) is None
-    assert pool.find_waiting(CALLER, 1) is None, "it runs"
+    assert pool.find_waiting(CALLER, 1) is None, "the call is running"
     runner.let_go(1)
     runner.await_begun(1, 2)
     assert pool.find_waiting(CALLER, 2) is None

@@ -99,7 +99,7 @@ def test_an_unbounded_lease_is_still_polled_in_case_it_is_shortened(
     assert again_s is not None
     assert again_s < 1.0
     guards.add(child.pid, 0)
-    assert guards.enforce(0.0) is None, "nothing of it can end"
+    assert guards.enforce(0.0) is None, "no lease can expire"
 
 
 def test_a_child_stopped_by_another_process_is_not_resumed(

@@ -22,8 +22,8 @@ def test_a_process_that_uses_no_cpu_counts_as_blocked():
 def test_a_process_that_computes_does_not_count_as_blocked():
     idleness = IdleDetector(10.0, 1.0)
     assert not idleness.sample(10.001, 1.001)
-    assert idleness.sample(10.003, 1.001), "it has begun to wait"
-    assert not idleness.sample(10.008, 1.005), "it goes on"
+    assert idleness.sample(10.003, 1.001), "the task has blocked"
+    assert not idleness.sample(10.008, 1.005), "the task has resumed"
 
 
 def test_polling_backs_off_and_resets_after_a_change():
@@ -50,7 +50,7 @@ def test_a_block_is_reported_once_and_its_end_immediately():
     awaited.clear()
     wait_until(lambda: not lender.is_idle)
     lender.on_awaited()
-    assert not lender.is_idle, "nothing is awaited"
+    assert not lender.is_idle, "the task is not waiting"
 
 
 def test_back_to_back_waits_are_both_reported():

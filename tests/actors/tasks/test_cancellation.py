@@ -92,7 +92,7 @@ def test_a_task_is_interrupted_in_user_code(installed, runtime, woken):
     with pytest.raises(KeyboardInterrupt):
         invoke(task, (), {})
     assert running.is_cancelled
-    assert woken, "it may have been waiting for a message"
+    assert woken, "the thread may have been blocked on a message"
 
 
 def test_an_interrupt_is_deferred_until_zray_code_returns_to_user_code(installed):
@@ -171,7 +171,7 @@ def test_a_request_in_a_map_targets_the_running_item(quiet):
     assert quiet.request(CALLER, 100) is None
     assert quiet.request(CALLER, 102) is quiet.running
     quiet.running.values.append("c")
-    assert raised_in(quiet, invoke) is False, "the next item is not the one that was meant"
+    assert raised_in(quiet, invoke) is False, "the cancellation must not hit the next item"
 
 
 # -- where the handler raises --------------------------------------------------------------------

@@ -38,9 +38,7 @@ def test_a_task_that_arrives_after_its_cancel_is_answered_immediately() -> None:
     told: list[tuple[int, int]] = []
     host = busy_host(told)
     host._on_interrupt(CALLER, 100, 2, False)
-    assert host._expected_tasks, (
-        "the background thread reads the mailbox until the main thread does"
-    )
+    assert host._expected_tasks, "the I/O thread receives messages until the main thread takes over"
     fields = [CALLER, 0, SPEC, 100, 5, 1, 4, 0, [], []]
     host._on_run(NODE, fields, [msgpack.packb([b"arguments"] * 5)])
     assert told == [(100, 2)]

@@ -100,7 +100,7 @@ def test_changes_made_during_an_import_are_kept(surroundings: ProcessState, tmp_
 def test_a_closed_standard_stream_is_reopened(surroundings: ProcessState) -> None:
     before = os.fstat(0)
     os.close(0)
-    assert os.open(os.devnull, os.O_WRONLY) == 0, "the next file has its number"
+    assert os.open(os.devnull, os.O_WRONLY) == 0, "the next file reuses the descriptor"
     assert surroundings.restore() == []
     assert os.path.samestat(os.fstat(0), before)
 
@@ -117,7 +117,7 @@ def test_a_task_that_silences_itself_does_not_silence_the_next(
 def test_a_limit_that_was_raised_stays(surroundings: ProcessState) -> None:
     before = resource.getrlimit(resource.RLIMIT_CORE)
     if before[1] != resource.RLIM_INFINITY and before[0] >= before[1]:
-        pytest.skip("the limit can't be raised here")
+        pytest.skip("the resource limit cannot be raised here")
     resource.setrlimit(resource.RLIMIT_CORE, (0, before[1]))
     surroundings.commit()
     resource.setrlimit(resource.RLIMIT_CORE, (4096, before[1]))

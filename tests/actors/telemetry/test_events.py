@@ -46,7 +46,7 @@ def test_only_the_first_run_after_a_take_schedules_a_flush(buffer, reminders):
     ran(buffer)
     assert len(reminders) == 1
     buffer.take()
-    assert len(reminders) == 1, "nothing has run: nothing is to be done"
+    assert len(reminders) == 1, "an idle worker arms no timer"
     ran(buffer)
     assert len(reminders) == 2
 
@@ -101,7 +101,7 @@ def test_calls_of_one_method_coalesce_into_one_row(buffer):
     stretch.close(1.5)
     stretch.close(1.6)
     assert buffer.take()[0] == [(CALL, "A.add", CLIENT, 5, 1.0, 1.5, 3, False)]
-    assert stretch.name == "", "the next call begins one of its own"
+    assert stretch.name == "", "the next call starts a new span"
 
 
 def test_a_different_method_ends_a_span(buffer):
@@ -149,7 +149,7 @@ def runtime():
 
 def test_events_are_sent_half_a_second_after_the_first_of_them(runtime):
     events = EventReporter(runtime)
-    assert not runtime.due, "nothing ran: nothing wakes"
+    assert not runtime.due, "an idle worker arms no timer"
     ran(events)
     ran(events)
     assert runtime.due == [EVENTS_DELAY_S]
@@ -175,7 +175,7 @@ def test_a_row_becomes_an_event_of_the_ring(runtime):
     assert (fields.failed, fields.count) == (True, 2)
     assert fields.duration_s == 0.5
     assert at_s - fields.started_at == pytest.approx(0.5)
-    assert fields.started_at > 1e9, "seconds of the day, not since the machine began"
+    assert fields.started_at > 1e9, "the timestamp is wall-clock time, not monotonic time"
 
 
 def test_a_query_is_answered_after_pending_events_even_if_there_are_none(runtime):

@@ -41,11 +41,13 @@ def test_short_tasks_are_not_measured_and_their_cpu_time_is_subtracted():
     process, work = Process(), task_range()
     for _ in range(1000):
         assert process.run(work, 0.0001, cpu_s=0.0001) is None
-    assert process.looks == 1, "that of the beginning"
+    assert process.looks == 1, "only the initial sample is taken"
     took_us, cpu_us, _peak = process.run(work, 1.0, cpu_s=1.0)
     assert (took_us, cpu_us) == (1_000_000, pytest.approx(1_000_000, abs=10))
     process.run(work, 0.04, cpu_s=0.3)
-    assert process.run(work, MEASURED_S, cpu_s=0.1)[1] == -1, "nobody knows whose time it was"
+    assert process.run(work, MEASURED_S, cpu_s=0.1)[1] == -1, (
+        "the CPU time cannot be attributed to one task"
+    )
 
 
 def test_memory_retained_by_other_functions_is_not_counted():
@@ -53,7 +55,9 @@ def test_memory_retained_by_other_functions_is_not_counted():
     load, other = task_range(), task_range()
     other.task_class.name = "other"
     assert process.run(load, 1.0, has=1050, peak=1250)[2] == 1200 * MIB
-    assert process.run(load, 1.0, has=1050, peak=1250)[2] == 1200 * MIB, "it has kept that"
+    assert process.run(load, 1.0, has=1050, peak=1250)[2] == 1200 * MIB, (
+        "the process has retained that memory"
+    )
     assert process.run(other, 1.0, has=1050, peak=1060)[2] == 10 * MIB
 
 
@@ -69,7 +73,7 @@ def test_loading_a_function_does_not_count_toward_its_cpu_time():
     process.now = Reading(process.now.cpu_s + 3.0, 150 * MIB, 150 * MIB)
     process.usage.code_loaded()
     used = process.run(work, 1.0, cpu_s=0.5, has=150, peak=150)
-    assert used == [1_000_000, 500_000, 100 * MIB], "what it imports is in memory"
+    assert used == [1_000_000, 500_000, 100 * MIB], "the task's imports count as memory"
 
 
 def test_actor_calls_accumulate_until_they_reach_the_measurement_threshold():

@@ -30,7 +30,7 @@ def caught(error, depth=0):
 def test_errors_from_one_location_share_a_row_regardless_of_message():
     tally = ErrorStats()
     firsts = [tally.record(caught(ValueError(f"seed {at}\nmore")), "work") for at in range(3)]
-    assert firsts == [True, False, False], "the first is to be sent soon"
+    assert firsts == [True, False, False], "the first entry triggers a flush"
     ((function, kind, place, message, traceback, count, _at),), left_out = tally.take()
     assert (function, kind, message, count, left_out) == ("work", "ValueError", "seed 0", 3, 0)
     assert place.startswith(__file__[-50:]) or __file__[-50:] in place
@@ -115,7 +115,7 @@ def test_the_sums_are_exact_although_events_are_dropped(events):
         assert sum(row[2] for row in functions) == runs
         assert sum(row[2] for row in functions if row[1]) == runs // 2
         assert [row[1] for tally in tallies for row in tally[2]] == ["ValueError"]
-        assert sum(tally[0] for tally in tallies) > 0, "some have no event"
+        assert sum(tally[0] for tally in tallies) > 0, "some tasks have no event"
         for kind, *fields in runtime.sent:
             assert kind == messages.EVENTS
             assert is_task_stats(frames.unpack(frames.pack(kind, *fields))[4])

@@ -34,7 +34,7 @@ def test_a_lost_worker_with_an_expired_lease_counts_as_stopped_immediately() -> 
     fences.actor_started(A, W1, is_shared=False)
     fences.worker_lost(W1, 9.0, 10.0)
     fences.worker_lost(W2, 20.0, 10.0)
-    assert taken(fences) == [Stopped(W1), Stopped(W2)], "W2 hosted nothing"
+    assert taken(fences) == [Stopped(W1), Stopped(W2)], "W2 ran no actor"
 
 
 def test_a_name_is_freed_when_the_worker_of_its_actor_is_dead() -> None:

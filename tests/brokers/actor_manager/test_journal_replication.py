@@ -198,7 +198,7 @@ def test_a_part_is_resent_after_a_full_disk(
     world.deliver()
     host.tick()
     world.deliver()
-    assert not world.told, "nobody has what these replies say"
+    assert not world.told, "replies are held until the journal is replicated"
     assert "No space left" in host.why_held(WORKER)
     full_disk.clear()
     host.tick()
@@ -221,7 +221,7 @@ def test_an_incomplete_journal_for_a_restart_is_requested_again(
     world.deliver_one()
     full_disk.clear()
     world.deliver()
-    assert is_partial(str(path)), "its life may not begin"
+    assert is_partial(str(path)), "the actor must not start from a partial journal"
     host.tick()
     world.deliver()
     assert not is_partial(str(path))

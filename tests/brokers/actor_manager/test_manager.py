@@ -203,7 +203,7 @@ def test_a_kill_consumes_a_restart_even_if_the_actor_is_not_placed(
     actors.dispatcher.kill(A, b"killed", no_restart=False)
     assert actors.state(A) == state
     assert actors.commands(RecordActorState, WorkerRequest) == [RecordActorState(A)], (
-        "whoever inherits it has to know"
+        "the successor needs this state"
     )
     actors.dispatcher.kill(A, b"killed", no_restart=False)
     assert actors.dispatcher.dead[A].cause == b"killed"
@@ -220,7 +220,7 @@ def test_an_actor_without_handles_finishes_its_calls_and_exits(actors: Actors) -
     actors.create(A)
     actors.place(A, alive=False)
     actors.dispatcher.unreferenced(A)
-    assert not actors.commands(Notify), "its constructor still runs"
+    assert not actors.commands(Notify), "the constructor is still running"
     actors.dispatcher.started(W1, A, 0, None)
     assert actors.commands(Notify) == [Notify(W1, END_ACTOR, (A, 0, False))]
     actors.dispatcher.exited(W1, A, b"")
@@ -233,7 +233,7 @@ def test_an_actor_without_handles_finishes_its_calls_and_exits(actors: Actors) -
 def test_shared_actors_are_distributed_over_the_shared_workers(actors: Actors) -> None:
     for actor in (A, B):
         actors.create(actor, shared=True)
-    assert len(actors.commands(WorkerRequest)) == 2, "one for each host"
+    assert len(actors.commands(WorkerRequest)) == 2, "one request per shared worker"
     actors.dispatcher.worker_assigned(A, W1, EMPTY, in_shared_worker=False)
     actors.dispatcher.worker_assigned(B, W2, EMPTY, in_shared_worker=False)
     actors.create(C, shared=True)
@@ -292,7 +292,9 @@ def test_a_kill_completes_when_the_worker_starts_no_more_calls(
     actors.commands()
     actors.dispatcher.kill_confirmed(W2, A, 0)
     actors.dispatcher.kill_confirmed(W1, A, 1)
-    assert not actors.commands(IncarnationStopped), "another worker's word, or of another life"
+    assert not actors.commands(IncarnationStopped), (
+        "the message is from another worker or incarnation"
+    )
     assert actors.dispatcher.is_ending(A)
     if dies:
         actors.dispatcher.worker_died(W1, b"crash")
@@ -444,7 +446,7 @@ def test_a_served_actor_starts_in_its_program_and_a_kill_spares_the_process(acto
         assert actors.commands(Start, WorkerRequest) == [Start(actor)]
         actors.dispatcher.started(OWNER, actor, 0, None)
     actors.commands()
-    assert not actors.dispatcher.migrate(OWNER), "its node leaves"
+    assert not actors.dispatcher.migrate(OWNER), "the actor's node is draining"
     actors.dispatcher.kill(A, "killed", no_restart=False)
     assert actors.commands(Notify, Kill) == [Notify(OWNER, END_ACTOR, (A, 0, True))]
     assert actors.dispatcher.is_ending(A)

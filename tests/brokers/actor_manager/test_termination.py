@@ -44,7 +44,7 @@ def test_a_kill_waits_at_most_one_second_for_a_busy_serving_program() -> None:
     actors.kill(ACTOR, "killed", no_restart=True)
     answers: list[tuple[int, Exception | None]] = []
     ends.when_published(ACTOR, 10.0, lambda lives, error: answers.append((lives, error)))
-    assert not ends.serve(), "it may be about to begin a call"
+    assert not ends.serve(), "the worker may be about to start a call"
     ends.tick(10.9)
     assert not ends.serve()
     ends.tick(10.0 + CONFIRM_TIMEOUT_S)

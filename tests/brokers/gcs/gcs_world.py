@@ -127,7 +127,7 @@ class World:
                 client.sent for client in self.clients.values() if client.is_connected
             ):
                 return
-        raise AssertionError("the GCS and its clients never come to rest")
+        raise AssertionError("the GCS and its clients never become idle")
 
     def passes(self, seconds, step=0.05):
         """Advance time while the GCS and all clients run."""

@@ -65,7 +65,7 @@ def test_a_node_death_is_committed_first_and_its_actors_follow_in_slices(world, 
     assert set(states(world)) == {"dead"}
     assert max(map(len, commits)) <= ROWS + 2
     died = [change.key for each in commits for change in each if change.table == "actors"]
-    assert sorted(died) == [actor(number) for number in range(MANY)], "each once"
+    assert sorted(died) == [actor(number) for number in range(MANY)], "each actor dies once"
     assert not world.store.scan(apply_deaths.CLEANUPS).entries
     job = JobRecord.unpack(world.store.get("jobs", NODE[:4] + b"driv").value)
     assert job.state == "failed"
@@ -85,7 +85,7 @@ def test_a_new_leader_resumes_a_partly_applied_node_death(world, commits, commit
     assert states(world).count("dead") == min(MANY, done + ROWS)
     world.passes(3.0)
     assert set(states(world)) == {"dead"}
-    assert not world.store.scan("names").entries, "a name is forgotten"
+    assert not world.store.scan("names").entries, "a name was not released"
 
 
 def test_later_slices_do_not_overwrite_actors_that_the_successor_has_adopted(world, commits):
@@ -160,7 +160,7 @@ def test_old_names_are_freed_if_the_node_rejoins_before_its_lease_expires(world,
         world.open()
     world.passes(NODE_LEASE_S + 1)
     left = [entry.value for _key, entry in world.store.scan("names").entries]
-    assert left == [kept], "its new life frees the names of its own actors"
+    assert left == [kept], "the new incarnation releases the names of its own actors"
 
 
 def test_names_of_adopted_actors_are_freed_if_the_successor_dies_and_rejoins(world):
@@ -209,10 +209,12 @@ def test_the_deaths_of_a_rejoined_owner_node_and_its_successor_end_only_their_ow
         world.passes(NODE_LEASE_S + 1)
         found = records(world)
         assert found.pop(own) == ("dead", b"")
-        assert set(found.values()) == {("alive", HEIR)}, "they are not of the life that has ended"
+        assert set(found.values()) == {("alive", HEIR)}, (
+            "these actors do not belong to the ended incarnation"
+        )
         own = NODE[:4] + b"last" + bytes(8)
     dies(world, heir)
     world.passes(NODE_LEASE_S + 1)
     found = records(world)
-    assert found.pop(own) == ("pending", b""), "its home is back"
+    assert found.pop(own) == ("pending", b""), "the owner node has restarted"
     assert {state for state, _keeper in found.values()} == {"dead"}

@@ -41,7 +41,9 @@ def test_many_commands_span_several_commits_and_run_once_in_order(world, commits
     assert answers == [(True, None)] + [(False, None)] * (count - 1)
     written = [change.value for changes in commits for change in changes if change.table == "kv"]
     assert written == [b"%d" % number for number in range(count)]
-    assert max(map(len, commits)) < COMMIT_COMMANDS_MAX + 10, "with the answers"
+    assert max(map(len, commits)) < COMMIT_COMMANDS_MAX + 10, (
+        "the count includes the stored replies"
+    )
     assert client.ask("KV_GET", "n", b"k") == b"%d" % (count - 1)
 
 
@@ -102,7 +104,7 @@ def test_pruning_does_not_delay_client_requests(world, monkeypatch):
             world.arrive(client.name, frame)
         client.sent.clear()
         world.run()
-        assert len(world.store.scan("kv").entries) == rounds, "it waits"
+        assert len(world.store.scan("kv").entries) == rounds, "the write is still queued"
         assert rounds < 30
     assert rounds > 10
 
@@ -137,5 +139,5 @@ def test_a_write_is_retried_after_a_read_error_in_the_store(world, monkeypatch):
     assert world.replica.failed_commits == 1
     monkeypatch.setattr(world.store, "reader", reader)
     world.passes(5.0)
-    assert got == [(True, None)], "it was new: it has happened once"
+    assert got == [(True, None)], "the key was new, so the write ran once"
     assert client.ask("KV_GET", "n", b"k") == b"v"

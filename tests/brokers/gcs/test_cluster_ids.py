@@ -47,7 +47,7 @@ def test_two_voters_of_the_old_cluster_rejoin_together_and_receive_the_new_table
     world.cut.add(first.address)
     world.passes(3.0)
     put(world, world.leader, b"old")
-    assert [keys(one) for one in others] == [[b"n\0old"]] * 2, "the old cluster goes on"
+    assert [keys(one) for one in others] == [[b"n\0old"]] * 2, "the old cluster keeps running"
     begin_anew(first)
     world.cut.clear()
     world.passes(1.0)
@@ -83,7 +83,7 @@ def test_tables_of_another_cluster_are_neither_merged_nor_replaced(
     put(world, emptied, b"newer")
     assert keys(follower) == before
     said = capsys.readouterr().out
-    assert said.count("ignoring the GCS process") == 1, "it is said once"
+    assert said.count("ignoring the GCS process") == 1, "the warning is logged once"
     assert f"the tables here are those of cluster {HEAD.hex()}" in said
     assert "begin in a new directory" in said
 

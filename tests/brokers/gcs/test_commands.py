@@ -117,7 +117,7 @@ def run(store):
         check_command(given)
         overlay = WriteBatch(store)
         result, writes = apply(overlay, given, now)
-        assert (result, writes) == apply(overlay, given, now), "not deterministic"
+        assert (result, writes) == apply(overlay, given, now), "the command is not deterministic"
         assert COMMANDS[name].effect in ("write", "internal") or not writes
         overlay.write(writes)
         store.commit(overlay.changes)
@@ -213,9 +213,11 @@ def test_a_dead_node_keeps_the_successor_that_it_chose(run, store, end):
     assert run("SUCCESSOR", NODE, 1, HEIR) is True
     assert run(*end) is True
     assert successor_of(store, NODE) == HEIR
-    assert run("SUCCESSOR", NODE, 1, b"") is False, "the dead choose nobody"
+    assert run("SUCCESSOR", NODE, 1, b"") is False, "a dead node cannot choose a successor"
     run("LEAVE", HEIR, 1)
-    assert successor_of(store, NODE) == HEIR, "its books went on with those of its successor"
+    assert successor_of(store, NODE) == HEIR, (
+        "its metadata failed over together with its successor's"
+    )
 
 
 def test_a_dead_node_cannot_become_a_successor(run, store):
@@ -260,7 +262,7 @@ def test_actors_that_outlive_their_owner_node_follow_the_chain_of_successors(run
     run("LEAVE", HEIR, 1)
     assert state_of(store, ACTOR) == "restarting"
     run("LEAVE", third, 1)
-    assert state_of(store, ACTOR) == "dead", "nobody is left that knows of it"
+    assert state_of(store, ACTOR) == "dead", "no live node has the actor's spec"
     assert run("NAME_CLAIM", "", "a", FOREIGN) == ACTOR
     run("NAMES_FREE", apply_deaths.owned_prefixes(store, third), b"")
     assert run("NAME_CLAIM", "", "a", FOREIGN) is None

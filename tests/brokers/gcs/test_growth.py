@@ -56,7 +56,7 @@ def test_a_dead_actor_is_not_pruned_while_it_keeps_its_name(world, small_limits)
         node.start("ACTOR_END", job + bytes(8), number == 0)
     world.passes(10.0, step=0.5)
     assert rows(world, "actors") == KEPT + 1
-    assert node.ask("NAME_LOOKUP", "", "actor 0") is None, "the name is known to be a dead actor's"
+    assert node.ask("NAME_LOOKUP", "", "actor 0") is None, "the name belongs to a dead actor"
 
 
 def test_remote_drivers_are_pruned_without_evicting_successor_records(world, small_limits):

@@ -44,7 +44,7 @@ def test_many_large_reads_in_one_request_are_split_over_several_replies(world, q
     found = [got[0][0] for got in asked[::2]]
     values = [each if type(each) is bytes else each[0] for each in found]
     assert list(map(len, values)) == [3 * MIB] * 10
-    assert [got for got in asked[1::2]] == [[(True, None)]] * 10, "a write is done once"
+    assert [got for got in asked[1::2]] == [[(True, None)]] * 10, "each write is applied once"
     assert longest < READ_BYTES_MAX + 4 * MIB
 
 
@@ -76,14 +76,14 @@ def test_reads_are_deferred_while_a_client_is_at_its_high_water_mark(world, monk
     world.passes(5.0)
     assert not [place for place in reads if place[1].endswith(b"large")]
     assert asked == [[]] * 10
-    assert other.ask("KV_PUT", "", b"small", b"1", True), "somebody else waits"
-    assert not world.replica.has_requests, "it would be looked at again and again"
+    assert other.ask("KV_PUT", "", b"small", b"1", True), "another client was blocked"
+    assert not world.replica.has_requests, "the leader would busy-poll the request"
 
     reads.clear()
     world.has_room = lambda _peer: True
     world.settle()
     assert [len(got[0][0]) for got in asked] == [3 * MIB] * 10
-    assert len(reads) == 10, "a repetition is read too"
+    assert len(reads) == 10, "a retried read is executed again"
 
 
 def test_the_requests_deferred_for_a_peer_are_bounded_and_dropped_with_the_peer():
@@ -93,7 +93,7 @@ def test_the_requests_deferred_for_a_peer_are_bounded_and_dropped_with_the_peer(
     requests.add(large)
     assert requests.take(lambda _peer: False) == ([], 0)
     requests.add(behind)
-    assert requests.take(lambda _peer: False) == ([], 1), "more than the bound waits"
+    assert requests.take(lambda _peer: False) == ([], 1), "the backlog exceeds the limit"
     assert requests.take(lambda _peer: True) == ([large], 0)
     requests.add(behind)
     requests.take(lambda _peer: False)
@@ -111,7 +111,7 @@ def test_a_heartbeat_is_answered_during_a_commit_and_renews_the_lease(world):
     answer = world.replica.answer_heartbeat_during_commit(b"one", beat, world.now)
     assert unpack(answer, to_gcs=False)[0] == RENEWED
     assert world.replica.answer_heartbeat_during_commit(b"another", beat, world.now) is None, (
-        "not its session"
+        "the session belongs to another client"
     )
     client.sent.clear()
     world.now += NODE_LEASE_S - 0.1

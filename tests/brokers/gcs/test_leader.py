@@ -154,7 +154,7 @@ def test_a_failed_commit_sends_no_result_and_has_no_effect(world, monkeypatch):
         assert "the disk is full" in str(error)
     world.passes(2.0)
     assert put_late == [(True, None)]
-    assert client.ask("KV_GET", "n", b"a") == b"1", "what was given up has happened later"
+    assert client.ask("KV_GET", "n", b"a") == b"1", "an abandoned write was applied later"
 
 
 def test_a_command_that_raises_gets_an_error_reply_and_the_next_command_runs(

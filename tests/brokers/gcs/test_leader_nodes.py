@@ -147,7 +147,7 @@ def test_a_broken_link_does_not_kill_a_node_and_its_watches_resume(world):
     assert world.replica.state_machine.alive == {NODE: 1}
     assert not node.lost
     assert follower.state == {b"n\0k": b"1", b"n\0mine": b"1"}
-    assert follower.resets == 1, "its place in the history was kept"
+    assert follower.resets == 1, "the watch kept its position in the history"
 
 
 def test_no_lease_expires_while_the_relay_is_silent(world):
@@ -295,7 +295,7 @@ def test_load_rows_are_sent_in_full_once_and_then_as_deltas(world):
     assert table.messages[1:] == [{NODE: b"3"}]
     one.session.set_load(b"3")
     world.passes(2.0)
-    assert len(table.messages) == 2, "what has not changed was told again"
+    assert len(table.messages) == 2, "an unchanged row was sent again"
     world.open()
     world.passes(1.0)
     # A restarted GCS has no rows until the heartbeats repeat them.
@@ -449,7 +449,7 @@ def test_a_watcher_recovers_a_lost_final_message(world, kind):
     world.passes(1.0)
     assert follower.state == {b"n\0a": b"1"}
     assert table.rows == {NODE: b"1"}
-    assert follower.resets == 1, "its place in the history was kept"
+    assert follower.resets == 1, "the watch kept its position in the history"
 
 
 def test_a_heartbeat_reply_that_overtakes_an_event_causes_no_resend(world):
@@ -477,7 +477,7 @@ def test_a_heartbeat_reply_that_overtakes_an_event_causes_no_resend(world):
     reader.session.flush()
     sent = [unpack(frame, to_gcs=True)[0] for frame in reader.sent]
     world.settle()
-    assert sent == [COMMANDS], "it asks whether all has come, and sets no watch"
+    assert sent == [COMMANDS], "the client only checks that it is up to date, and sets no watch"
     assert not reader.sent
 
 

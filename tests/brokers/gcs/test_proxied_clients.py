@@ -119,7 +119,7 @@ def test_a_heartbeat_reply_bypasses_a_full_window(world: World) -> None:
     for _ in range(WINDOW_FRAMES):
         world.peers.send(NODE, renewed)
     world.peers.check()
-    assert not world.peers.send(NODE, renewed), "of these too there is a bound"
+    assert not world.peers.send(NODE, renewed), "these replies are bounded too"
 
 
 def test_the_total_buffer_of_all_peers_on_one_connection_is_bounded(

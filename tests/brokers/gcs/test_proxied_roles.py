@@ -118,4 +118,4 @@ def test_a_node_that_the_head_reports_dead_is_marked_dead_immediately(head: Head
         return bool(NodeRecord.unpack(packed).state == "dead")
 
     head.until(is_dead)
-    assert time.monotonic() - began < 1.5, "its lease would have lasted longer"
+    assert time.monotonic() - began < 1.5, "the node must be declared dead before its lease expires"

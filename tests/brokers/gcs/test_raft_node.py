@@ -86,7 +86,7 @@ def test_a_learner_replaces_a_voter_that_is_gone() -> None:
     assert first.voter.raft.config.voters == all_three
     world.cut.add(third.address)
     world.passes(UNREACHABLE_S - 1)
-    assert first.voter.raft.config.voters == all_three, "it may be back at once"
+    assert first.voter.raft.config.voters == all_three, "the voter may come back immediately"
     world.passes(3.0)
     assert first.voter.raft.config.voters == {first.voter_id, second.voter_id, spare.voter_id}
     world.cut = {second.address}
@@ -121,7 +121,7 @@ def test_a_partitioned_leader_renews_no_lease() -> None:
     world.passes(0.2)
     old.hear(put(b"late"))
     world.passes(0.1)
-    assert old.voter.leader is not None, "it does not know yet"
+    assert old.voter.leader is not None, "the old leader has not noticed yet"
     assert len(old.said(RENEWED)) == 1
     world.passes(3.0)
     assert world.leader is not old
@@ -247,7 +247,7 @@ def test_a_follower_with_a_full_disk_keeps_entries_until_it_can_write_them(
         world.passes(0.5)
     assert capsys.readouterr().out.count("nothing can be written now") == 1
     assert not second.voter.raft.take_messages_after_sync(), (
-        "they gather for as long as the disk is full"
+        "messages accumulate while the disk is full"
     )
     second.folder.fuse.is_full = False
     world.passes(0.5)
@@ -362,7 +362,7 @@ def test_a_voter_with_a_damaged_disk_rejoins_under_a_new_id_and_gets_a_snapshot(
     second.open()
     world.passes(0.5)
     assert len(second.store.scan("kv").entries) == 1
-    assert first.voter.leader is not None, "it began a cluster of its own"
+    assert first.voter.leader is not None, "the voter bootstrapped its own cluster"
     world.add(second)
     assert second.store.scan("kv").entries == rows
     votes = first.voter.raft.config.voters

@@ -31,7 +31,7 @@ def test_a_voter_that_rejoins_after_a_long_partition_does_not_disrupt_the_leader
     term = first.voter.raft.term
     world.cut.add(second.address)
     world.passes(5.0)
-    assert second.voter.raft.term == term, "it has asked for votes, and not on trial"
+    assert second.voter.raft.term == term, "the voter started an election without a pre-vote"
     world.cut.clear()
     world.passes(1.0)
     assert world.leader is first
@@ -109,7 +109,7 @@ def test_a_leader_does_not_spin_while_its_transferee_catches_up(world: World) ->
     for _ in range(6):
         world.now += 0.05
         world.settle()
-        assert first.voter.next_deadline() > world.now, "it would run without a pause"
+        assert first.voter.next_deadline() > world.now, "the voter would spin"
 
 
 def test_a_leader_counts_itself_in_the_quorum_only_after_it_persists_the_entry() -> None:
@@ -118,6 +118,6 @@ def test_a_leader_counts_itself_in_the_quorum_only_after_it_persists_the_entry()
     assert one.commit_index == 2
     one.propose(b"new", ENTRY_NORMAL, 1.0)
     one.step(ONE, 2, APPEND_ENTRIES_RESPONSE, [True, 3, 0], 1.0)
-    assert one.commit_index == 2, "one of three has it on disk"
+    assert one.commit_index == 2, "only one of three voters has persisted the entry"
     saved(one)
     assert one.commit_index == 3

@@ -103,7 +103,9 @@ def test_a_restored_cluster_keeps_its_values_and_marks_nodes_actors_and_jobs_dea
     assert ActorRecord.unpack(store.get("actors", ACTOR).value).state == "dead"
     assert JobRecord.unpack(store.get("jobs", b"nodedriv").value).state == "failed"
     world.passes(0.5)
-    assert "declared dead" in str(populated.lost[0]), "a node that still runs hears of its end"
+    assert "declared dead" in str(populated.lost[0]), (
+        "a node that is still running learns that it was declared dead"
+    )
     other = world.client(b"other")
     rival = {"actor_id": b"elseelse" + bytes(8), "class_id": b"c", "name": "a"}
     world.passes(NODE_LEASE_S + 0.5)
@@ -200,7 +202,7 @@ def test_recovery_from_one_voter_keeps_all_of_its_entries(tmp_path):
     assert store.get("kv", b"n\0seen").value == b"1"
     assert store.get("kv", b"n\0late").value == b"2"
     assert not stored_config(store).members
-    assert store.entries.last_index > last + 1_000_000, "whoever has the old log is behind"
+    assert store.entries.last_index > last + 1_000_000, "a voter with the old log must be behind"
     store.close()
     assert load_voter_id(folder) != voter
 

@@ -104,7 +104,7 @@ def test_acknowledged_writes_are_applied_exactly_once_across_gcs_kills(gcs, driv
 
         def done(result, error):
             assert error is None, error
-            assert result[0] is True, f"key {key}: {before} was lost or done twice"
+            assert result[0] is True, f"key {key}: {before} was lost or applied twice"
             acknowledged[key] = before + 1
             answers[key, before] = answers.get((key, before), 0) + 1
 
@@ -182,7 +182,7 @@ def test_a_silent_node_dies_after_its_lease_and_is_fenced_when_it_returns(driven
     # The test does not poll the node meanwhile, so it is connected but silent.
     other.until(lambda: len(seen) > 1)
     assert 1.5 < time.monotonic() - began < 5
-    assert node.session.lease_expires_at < time.monotonic(), "the node would not have fenced"
+    assert node.session.lease_expires_at < time.monotonic(), "the node would not have fenced itself"
     with pytest.raises(GcsFencedError):
         node.ask("KV_PUT", "n", b"k", b"v", True)
     assert isinstance(node.lost[0], GcsFencedError)
@@ -342,7 +342,7 @@ def test_a_write_that_hits_corruption_succeeds_after_the_restarted_gcs_salvages_
     put = one.start("KV_PUT", "n", b"damaged", b"new", True)
     one.until(lambda: gcs.process.poll() is not None)
     gcs.start()
-    assert one.wait(put) is True, "the damaged one is gone"
+    assert one.wait(put) is True, "the corrupt entry is gone"
     assert one.ask("KV_GET", "n", b"damaged") == b"new"
     assert one.ask("KV_GET", "n", b"sound") == b"value of sound"
     assert "fails its checksum" in gcs.log()

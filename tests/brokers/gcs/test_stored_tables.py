@@ -67,7 +67,7 @@ def test_a_gcs_resumes_from_old_tables_and_sessions(stored: Path) -> None:
     world.run()
     ((_peer, frame),) = world.coming
     kind, fields = unpack(frame, to_gcs=False)
-    assert (kind, fields[1:]) == (REPLIES, [name, 10, [[True, True]]]), "it was new, once"
+    assert (kind, fields[1:]) == (REPLIES, [name, 10, [[True, True]]]), "the write was applied once"
     assert world.store.revision == 17
     world.coming.clear()
 

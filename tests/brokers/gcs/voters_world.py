@@ -103,7 +103,7 @@ class World:
                 for one in self.voters:
                     if one.address == to and not {sender, to} & self.cut:
                         one.voter.on_message(frame, self.now)
-        raise AssertionError("they never come to rest")
+        raise AssertionError("the voters never become idle")
 
     def passes(self, seconds: float) -> None:
         """Advance time."""

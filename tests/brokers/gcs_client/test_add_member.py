@@ -82,7 +82,9 @@ def test_a_new_voter_is_pending_until_it_is_promoted(is_third: bool) -> None:
     assert wanted.is_pending
     wanted.tick(1.0)
     wanted.confirm()
-    assert wanted.is_pending == is_third, "a second member gets no vote, so it waits for none"
+    assert wanted.is_pending == is_third, (
+        "a second member gets no vote, so it does not wait for one"
+    )
     leader.learners.clear()
     wanted.confirm()
     assert not wanted.is_pending
@@ -91,7 +93,7 @@ def test_a_new_voter_is_pending_until_it_is_promoted(is_third: bool) -> None:
 def test_a_restarted_head_only_updates_its_address_and_does_not_add_itself() -> None:
     leader = Leader({OTHER: THERE})
     enrolment(leader, is_wanted=False).tick(1.0)
-    assert OWN not in leader.voters, "somebody has taken it out"
+    assert OWN not in leader.voters, "the operator has removed the voter"
     leader.voters[OWN] = "tcp://10.0.0.9:1"
     enrolment(leader, is_wanted=False).tick(1.0)
     assert leader.voters[OWN] == HERE
@@ -127,12 +129,12 @@ def test_operator_commands_map_node_ids_to_voter_ids() -> None:
     assert "no GCS process beside node" in str(said.pop()[1])
     questions.execute("add", NODE, lambda *answer: said.append(answer))
     assert said.pop()[1] is None
-    assert told == [(NODE, False), (NODE, True)], "each is to remember it"
+    assert told == [(NODE, False), (NODE, True)], "each node must persist the change"
     leader.voters[OWN] = "tcp://dead:1"
     questions.execute("add", OWN, lambda *answer: said.append(answer))
     assert "is not there" in str(said.pop()[1])
     questions.execute("remove", OWN, lambda *answer: said.append(answer))
-    assert OWN not in leader.voters, "of a dead node people have the voter's own id"
+    assert OWN not in leader.voters, "the operator names a dead node's voter by its voter id"
     assert len(told) == 2
     for op, node in (("remove", None), ("praise", NODE)):
         with pytest.raises(RemoteProtocolError):

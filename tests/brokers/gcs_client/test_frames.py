@@ -34,7 +34,7 @@ def test_an_abandoned_frame_leaves_no_fragments_behind() -> None:
     for offset, piece in begun:
         assembly.add(offset, len(frame), piece)
     assert assembly.add(0, len(frame), begun[0][1]) is None
-    assert assembly.add(*last_of(frame)) is None, "there is a hole before it"
+    assert assembly.add(*last_of(frame)) is None, "an earlier fragment is missing"
 
 
 def test_a_short_frame_overtakes_a_long_one() -> None:

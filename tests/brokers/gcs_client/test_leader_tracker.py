@@ -20,16 +20,20 @@ def knows(term: int, leader: str, *voters: str) -> LeaderTracker:
 def test_the_higher_term_wins_regardless_of_the_sender() -> None:
     known = knows(3, A, A, B, C)
     assert known.update(4, B, [A, B, C], source=C)
-    assert not known.update(3, A, [A, B, C], source=A), "it has not heard yet that it leads no more"
+    assert not known.update(3, A, [A, B, C], source=A), (
+        "the old leader does not know yet that it was deposed"
+    )
     assert known.fields == [4, B, [A, B, C]]
 
 
 def test_only_the_leader_can_report_that_it_stepped_down() -> None:
     known = knows(3, A, A, B, C)
-    assert not known.update(9, "", [A, B, C], source=B), "it may be cut off from the others"
+    assert not known.update(9, "", [A, B, C], source=B), (
+        "the source may be partitioned from the others"
+    )
     assert known.update(3, "", [A, B, C], source=A)
     assert known.leader == ""
-    assert known.update(3, A, [A, B, C], source=B), "it leads after all"
+    assert known.update(3, A, [A, B, C], source=B), "A is the leader after all"
 
 
 def test_only_the_leader_can_update_the_voter_list() -> None:
@@ -43,7 +47,7 @@ def test_voters_are_tried_in_turn_if_the_leader_is_unreachable() -> None:
     known = knows(3, A, OWN, A, B, C)
     assert [known.next_to_dial({C}) for _ in range(3)] == [A, B, A]
     assert known.update(4, B, [OWN, A, B, C])
-    assert known.next_to_dial({C}) == B, "the new one first"
+    assert known.next_to_dial({C}) == B, "the new voter is dialled first"
     assert knows(1, OWN, OWN).next_to_dial(()) == ""
 
 

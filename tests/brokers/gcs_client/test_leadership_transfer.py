@@ -54,10 +54,10 @@ def test_leadership_goes_to_the_most_up_to_date_responsive_voter() -> None:
     assert world.stays()
     world.answer()
     assert world.answer() == ("VOTER_LEAD", (B,))
-    assert world.stays(), "nobody leads instead yet"
+    assert world.stays(), "there is no new leader yet"
     world.leads("tcp://2:1")
     assert not world.stays()
-    assert not world.asked, "it keeps its vote"
+    assert not world.asked, "the node keeps its vote"
 
 
 def test_a_permanently_leaving_voter_is_removed_if_a_learner_can_replace_it() -> None:

@@ -121,7 +121,7 @@ def test_messages_to_another_voter_take_the_fast_path_of_the_event_loop() -> Non
     for _ in range(3):
         relay._on_readable()
     assert loop.is_dirty
-    assert len(said) == 2000, "the rest of the node has its turn in between"
+    assert len(said) == 2000, "the transport yields to the rest of the event loop"
 
 
 def test_the_queue_for_an_unreachable_voter_is_small(world: SimpleNamespace) -> None:

@@ -54,7 +54,7 @@ def test_a_node_has_no_successor_while_a_change_is_pending() -> None:
     assert world.succession.successor == b""
     world.keeper = b""
     assert world.answer() == (OWN, 1, B)
-    assert world.succession.successor == b"", "it is none any more"
+    assert world.succession.successor == b"", "the node is no longer the successor"
     assert world.answer() == (OWN, 1, b"")
     assert not world.asked
     assert world.told == [A, b"", B, b""]

@@ -451,4 +451,4 @@ def test_code_is_fetched_from_the_gcs_if_the_node_of_the_driver_does_not_send_it
     assert arrived == [b"f"]
     assert processes.jobs == {job: {"job": job}}
     code.tick()
-    assert len(asked) == 1, "it has come"
+    assert len(asked) == 1, "the reply has arrived"

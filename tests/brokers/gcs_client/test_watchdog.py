@@ -26,7 +26,7 @@ def replaced_after(silence: Watchdog, now: float, state: str = "S") -> float:
 def test_a_hung_process_is_replaced_before_a_lease_expires() -> None:
     silence = Watchdog(0.0)
     assert replaced_after(silence, 0.0) + BEAT_S + STEP_S < NODE_LEASE_S
-    assert SILENT_S > 4 * BEAT_S, "a word that is late is no silence"
+    assert SILENT_S > 4 * BEAT_S, "one late heartbeat must not trigger the timeout"
 
 
 def test_a_stopped_process_is_replaced_immediately() -> None:
@@ -47,7 +47,9 @@ def test_the_timeout_grows_after_each_replacement() -> None:
         now += waits[-1]
     assert waits[0] < waits[1] < waits[2]
     assert SILENT_S_MAX <= waits[-1] < SILENT_S_MAX + 2 * STEP_S
-    assert replaced_after(silence, now + 60.0) < NODE_LEASE_S, "all went well for long"
+    assert replaced_after(silence, now + 60.0) < NODE_LEASE_S, (
+        "the timeout resets after a long healthy period"
+    )
 
 
 def test_a_stall_of_the_node_itself_does_not_count_as_gcs_silence() -> None:

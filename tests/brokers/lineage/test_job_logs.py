@@ -49,7 +49,7 @@ def test_the_lineage_of_a_job_is_removed_with_the_job(tmp_path: Path) -> None:
     assert [each.name for each in (tmp_path / "ledger").iterdir()] == [OTHER]
     assert lineage.flush() == [FlushedRange(OTHER, 0, 1)]
     lineage.append(ONE, [b"of a detached actor"])
-    assert FlushedRange(ONE, 1, 2) in lineage.flush(), "no number is given twice"
+    assert FlushedRange(ONE, 1, 2) in lineage.flush(), "no position is assigned twice"
     lineage.close()
 
 

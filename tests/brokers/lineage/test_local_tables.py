@@ -44,7 +44,9 @@ def test_a_failed_lineage_flush_is_retried_and_does_not_stop_the_node(
         catalog.flush(time.time())
     assert catalog.statistics()["write_failures"] == 3 * _LOGGED_FAILURES_MAX
     told = capsys.readouterr().out
-    assert told.count("no space left on device") == _LOGGED_FAILURES_MAX, "a log has an end"
+    assert told.count("no space left on device") == _LOGGED_FAILURES_MAX, (
+        "the number of log lines is bounded"
+    )
     failing[0] = False
     catalog.flush(time.time())
     assert catalog.statistics()["write_failures"] == 3 * _LOGGED_FAILURES_MAX

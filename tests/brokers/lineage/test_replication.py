@@ -110,7 +110,9 @@ def test_a_replica_that_cannot_write_is_replaced() -> None:
     assert taken(copying) == [EndLineage(first, JOB), SendLineage(second, JOB, 0)]
     assert copying.can_replicate
     copying.on_ack(second, JOB, 0, 0.0)
-    assert (copying.first_backup, copying.can_replicate) == (second, False), "nobody has room"
+    assert (copying.first_backup, copying.can_replicate) == (second, False), (
+        "no node has free space"
+    )
     copying.tick(RETRY_S)
     copying.on_ack(second, JOB, 5, RETRY_S)
     assert copying.can_replicate

@@ -28,7 +28,7 @@ def test_a_process_gets_back_its_own_recently_freed_extent() -> None:
         allocator.free(offset)
     allocator.check()
     assert place(allocator.allocate(8192, process=b"me")) == mine
-    assert place(allocator.allocate(8192, process=b"me")) == theirs[-1], "warm is warm"
+    assert place(allocator.allocate(8192, process=b"me")) == theirs[-1], "the warm extent is reused"
     assert place(allocator.allocate(MIB - 32768, process=b"me"))
     allocator.check()
 

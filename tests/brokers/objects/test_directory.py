@@ -91,7 +91,7 @@ def test_publishing_after_an_early_release_adds_no_reference(objects: Objects) -
     objects.release(FRIEND, X)
     assert not objects.directory.entries
     objects.directory.share(OWNER, X, PLAIN, [], first=False)
-    assert not objects.directory.entries, "nobody is left to read it"
+    assert not objects.directory.entries, "no process can read the object any more"
 
 
 def test_a_result_is_kept_until_its_owner_releases_it(objects: Objects) -> None:
@@ -156,7 +156,7 @@ def test_a_dead_process_holds_no_references(objects: Objects) -> None:
     objects.directory.process_died(OWNER)
     assert objects.commands() == [FreeExtent(4096)]
     objects.register(Y, 8192)
-    assert objects.commands() == [FreeExtent(8192)], "made for somebody who is gone"
+    assert objects.commands() == [FreeExtent(8192)], "the object's owner is dead"
 
 
 def test_an_actor_without_handles_is_reported(objects: Objects) -> None:
@@ -195,7 +195,7 @@ def test_a_spilled_object_is_restored_on_request(objects: Objects) -> None:
         DeleteSpilled(X, "file"),
         Locate(OWNER, X, outcome.stored(8192, 100)),
     ]
-    assert not objects.directory.spilled(X, "file"), "it has been told where it lies"
+    assert not objects.directory.spilled(X, "file"), "a reader already has the object's location"
 
 
 def test_a_spill_or_restore_of_a_freed_object_is_rejected(objects: Objects) -> None:

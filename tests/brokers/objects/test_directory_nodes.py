@@ -71,7 +71,7 @@ def test_a_release_does_not_overtake_the_new_reference_of_the_receiver(trio: Tri
     trio.link(1, 2)
     assert world.read(trio.c)
     trio.step()
-    assert not trio.link(2, 1), "C's answer waits until A has counted it"
+    assert not trio.link(2, 1), "C's reply waits until A has counted the reference"
     assert not world.read(trio.b)
     trio.link(2, 0)
     trio.link(0, 2)
@@ -92,7 +92,7 @@ def test_a_message_to_the_owner_node_does_not_wait_for_the_barrier(trio: Trio) -
     assert world.read(trio.b)
     trio.step()
     trio.link(1, 0)
-    assert world.read(trio.a), "B's answer came with its HOLD"
+    assert world.read(trio.a), "B's reply came with its ADD_REF"
     world.finish()
 
 
@@ -158,7 +158,7 @@ def test_a_copy_is_dropped_and_fetched_again(trio: Trio) -> None:
     world.locate(trio.b, made)
     world.settle()
     node = trio.nodes[1]
-    assert not node.objects.drop_copy(made), "a process has it mapped"
+    assert not node.objects.drop_copy(made), "a process has the copy mapped"
     node.objects.unpinned(trio.b, [made])
     assert node.objects.drop_copy(made)
     world.settle()
@@ -176,11 +176,11 @@ def test_the_only_copy_cannot_be_dropped(trio: Trio) -> None:
     made = world.compute(trio.b, trio.a, [], large=True)
     world.settle()
     keeper, home = trio.nodes[1], trio.nodes[0]
-    assert not keeper.objects.drop_copy(made), "its home counts on it"
+    assert not keeper.objects.drop_copy(made), "the owner node relies on this copy"
     world.locate(trio.a, made)
     world.settle()
     home.objects.unpinned(trio.a, [made])
-    assert home.objects.drop_copy(made), "the keeper has it"
+    assert home.objects.drop_copy(made), "another node has the primary copy"
     own = world.put(trio.a, [], large=True)
     home.objects.unpinned(trio.a, [own])
     assert not home.objects.drop_copy(own)
@@ -255,7 +255,7 @@ def test_an_object_of_a_dead_owner_node_fails_unless_there_is_a_local_copy(trio:
     world.locate(trio.c, made)
     world.settle()
     assert world.process(trio.b).told[made] == HOME_DIED
-    assert is_there(world.process(trio.c).told[made]), "its copy is as good as before"
+    assert is_there(world.process(trio.c).told[made]), "the copy is still valid"
     world.finish()
 
 
@@ -318,7 +318,7 @@ def test_the_barrier_waits_only_for_earlier_references() -> None:
     assert not fence.admit(b"b", "first")
     fence.ref_added(b"c")
     assert not fence.admit(b"b", "second")
-    assert not fence.admit(b"a", "for a"), "c's is to be counted first"
+    assert not fence.admit(b"a", "for a"), "c's reference must be counted first"
     fence.acknowledged(b"a", 1)
     assert fence.ready() == [(b"b", "first")]
     fence.acknowledged(b"c", 1)
@@ -352,7 +352,9 @@ def test_a_draining_node_moves_objects_and_their_nested_references_to_the_owner_
     world.locate(trio.a, made)
     world.settle()
     assert world.process(trio.a).told[made][0] == outcome.STORED
-    assert inner in trio.nodes[2].store.objects.values(), "what it contains is held by its home"
+    assert inner in trio.nodes[2].store.objects.values(), (
+        "the owner node keeps the nested object alive"
+    )
     world.drop(trio.a, made)
     world.drop(trio.a, small)
     world.settle()
@@ -368,7 +370,9 @@ def test_an_owner_is_notified_of_orphaned_results_on_another_node(trio: Trio) ->
     assert keeper.objects.commands == [NotifyOrphaned(trio.a, [made])]
     keeper.objects.commands.clear()
     home.objects.node_lost(keeper.node_id)
-    assert NotifyOrphaned(trio.a, [made]) in home.objects.commands, "nobody else could say it now"
+    assert NotifyOrphaned(trio.a, [made]) in home.objects.commands, (
+        "no other node could send this notification now"
+    )
 
 
 class NodesMachine(RuleBasedStateMachine):

@@ -84,7 +84,7 @@ def test_a_pull_gains_priority_when_a_process_waits_for_it(there: ObjectDirector
     there.locate(BOB, [OBJECT], Purpose.ARGUMENT)
     assert _taken(there) == [types.Pull(OBJECT, MB, (HOME,), Purpose.ARGUMENT)]
     there.locate(ALICE, [OBJECT], Purpose.PREFETCH)
-    assert _taken(there) == [], "it is more urgent already"
+    assert _taken(there) == [], "the pull already has a higher priority"
 
 
 def test_a_location_only_requester_is_not_listed_as_a_source(home: ObjectDirectory) -> None:

@@ -29,7 +29,7 @@ def test_a_value_is_inlined_for_a_node_that_wants_it_and_completes_the_pull(
     entry = memory.directory.entries[identity]
     assert memory.store.segment.fill(entry.offset, MB, b"v" * MB)
     row = [identity, None, MB, [OWN]]
-    assert here.value_for_reply(OTHER, [row]) == (), "it has asked for the place alone"
+    assert here.value_for_reply(OTHER, [row]) == (), "the caller requested only the location"
     entry.locations[OTHER] = None
     assert here.value_for_reply(OTHER, [[b"", b"small", -1, []], row]) == (b"v" * MB,)
 
@@ -38,12 +38,12 @@ def test_a_value_is_inlined_for_a_node_that_wants_it_and_completes_the_pull(
     memory.directory.locate(READER, [wanted])
     memory.directory.on_locate_reply(wanted, None, MB, [OTHER])
     pull = Pull(wanted, MB, (OTHER,), 0)
-    assert not here.take(pull), "nothing has come"
+    assert not here.take(pull), "no value has arrived"
     here.set_received(wanted, b"short")
-    assert not here.take(pull), "what has another length is asked for"
+    assert not here.take(pull), "a value of another length must be pulled"
     here.set_received(wanted, b"w" * MB)
     assert here.take(pull)
-    assert here.take(pull), "it is here, and need not be asked for"
+    assert here.take(pull), "the value has arrived and needs no pull"
     offset = memory.directory.entries[wanted].offset
     assert memory.store.segment.read_copy(offset, MB) == b"w" * MB
     memory.store.close()
@@ -68,12 +68,16 @@ def test_the_node_that_stores_an_owned_object_gets_only_one_value_request(tmp_pa
     memory = Memory(tmp_path)
     here = along(memory)
     made = Pull(object_id(READER, 1), MB, (OTHER,), 0)
-    assert not here.request(made, []), "who keeps it can't be reached"
-    assert not here.request(Pull(made.object, 2 * MB, (OTHER,), 0), [OTHER]), "it is large"
-    assert not here.request(Pull(memory.copy(1), MB, (OTHER,), 0), [OTHER]), "its home is asked"
+    assert not here.request(made, []), "the node with the copy is unreachable"
+    assert not here.request(Pull(made.object, 2 * MB, (OTHER,), 0), [OTHER]), (
+        "the object is too large to inline"
+    )
+    assert not here.request(Pull(memory.copy(1), MB, (OTHER,), 0), [OTHER]), (
+        "the request goes to the owner node"
+    )
     assert here.request(made, [OTHER])
     assert here.request(made, [OTHER])
-    assert here.take_request(OWN, made.object) is None, "another one was asked"
+    assert here.take_request(OWN, made.object) is None, "the request went to another node"
     assert here.take_request(OTHER, made.object) == made
     assert here.take_request(OTHER, made.object) is None
     assert here.request(made, [OTHER])

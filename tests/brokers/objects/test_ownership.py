@@ -54,7 +54,7 @@ def test_a_copy_is_found_through_the_successor(trio: Trio, heir: int) -> None:
     assert _told(trio, trio.c, made)[0] == outcome.STORED
     world.drop(trio.b, made)
     world.settle()
-    assert _told(trio, trio.c, made)[0] == outcome.STORED, "C holds it still"
+    assert _told(trio, trio.c, made)[0] == outcome.STORED, "C still holds a reference"
     world.finish()
 
 
@@ -108,7 +108,7 @@ def test_a_request_fails_with_owner_death_if_there_is_no_successor(trio: Trio) -
     world.notice(trio.nodes[2], trio.nodes[0].node_id)
     world.locate(trio.c, made)
     world.settle()
-    assert world.process(trio.c).awaited == {made}, "nobody knows yet whether it is dead"
+    assert world.process(trio.c).awaited == {made}, "the node is not yet known to be dead"
     _die(trio, heir=None)
     assert world.process(trio.c).told[made] == HOME_DIED
     world.finish()
@@ -124,7 +124,7 @@ def test_an_object_is_declared_lost_only_after_all_nodes_have_reported(trio: Tri
     world.declare(heir, victim.node_id, heir.node_id)
     world.locate(trio.b, made)
     world.settle()
-    assert world.process(trio.b).awaited == {made}, "C may have it"
+    assert world.process(trio.b).awaited == {made}, "C may have a copy"
     world.declare(slow, victim.node_id, heir.node_id)
     world.settle()
     assert world.process(trio.b).told[made] == COPIES_DIED
@@ -209,7 +209,7 @@ def test_a_draining_node_replicates_its_objects_to_its_successor(trio: Trio) -> 
     outer = world.put(trio.a, [inner], large=True)
     world.give(trio.a, trio.c, outer)
     world.settle()
-    assert trio.nodes[0].cluster.remote_objects.at_risk == 0, "nobody would have its books"
+    assert trio.nodes[0].cluster.remote_objects.at_risk == 0, "no node would take over the metadata"
     _leave(trio)
     _die(trio, heir=1)
     assert _told(trio, trio.c, outer)[0] == outcome.STORED
@@ -276,7 +276,7 @@ class TakeoverMachine(NodesMachine):
             for process in node.processes.values():
                 for subject, found in process.told.items():
                     if subject in here and subject in process.held and self.heirs:
-                        assert is_there(found), f"a living node has the value, not {found!r}"
+                        assert is_there(found), f"a live node has the value, but got {found!r}"
         super().teardown()
 
 

@@ -120,7 +120,7 @@ def test_a_lost_result_is_reconstructed_only_on_demand(world: World) -> None:
     assert world.take_runs() == [1]
     assert not world.told
     world.run(1)
-    assert world.objects.entries[result].pulling is not None, "the value is brought to who asked"
+    assert world.objects.entries[result].pulling is not None, "the value is pulled to the requester"
     assert world.objects.reconstruction.counts()["made_again"] == 1
 
 
@@ -166,7 +166,7 @@ def test_a_fully_lost_chain_is_reconstructed_from_its_start(world: World) -> Non
         world.run(number)
         if number % 100 == 0:
             world.look()
-    assert world.objects.entries.keys() == {last}, "what was made for it has gone again"
+    assert world.objects.entries.keys() == {last}, "the intermediate objects were freed again"
     world.objects.pulled(last, 0, MB)
     world.drop(last)
     world.look()

@@ -28,7 +28,7 @@ def _copied(trio: Trio, identity: bytes, question: int = 1) -> bool:
     first = trio.nodes[0]
     first.objects.replication.request(ACTOR, question, [identity])
     trio.step()
-    assert (ACTOR, question) not in first.cluster.answered, "nobody has it yet"
+    assert (ACTOR, question) not in first.cluster.answered, "the replica does not exist yet"
     trio.world.settle()
     return (ACTOR, question) in first.cluster.answered
 
@@ -71,7 +71,7 @@ def test_a_result_is_replicated_to_the_node_of_its_caller(trio: Trio) -> None:
     _die(trio, heir=1)
     assert is_there(_told(trio, trio.c, made))
     world.hold(trio.c, inner)
-    assert is_there(_told(trio, trio.c, inner)), "what it contains is at two nodes as well"
+    assert is_there(_told(trio, trio.c, inner)), "the nested object is replicated too"
     world.finish()
 
 

@@ -94,7 +94,7 @@ def test_a_pinned_extent_outlives_its_object(memory: Memory) -> None:
     used = memory.store.allocator.used_bytes
     assert used == MB
     memory.store.unpin(offset)
-    assert memory.store.allocator.used_bytes == used, "it is pinned twice"
+    assert memory.store.allocator.used_bytes == used, "the object is pinned twice"
     memory.store.unpin(offset)
     assert not memory.store.allocator.used_bytes
 
@@ -102,7 +102,7 @@ def test_a_pinned_extent_outlives_its_object(memory: Memory) -> None:
 def test_secondary_copies_are_evicted_without_spilling(memory: Memory) -> None:
     copies = [memory.copy(number) for number in range(4)]
     got = memory.allocate()
-    assert memory.asked == [{READER: copies}], "all of them are mapped"
+    assert memory.asked == [{READER: copies}], "all copies are mapped"
     memory.directory.unpinned(READER, copies)
     memory.store.serve_waiting(1.0)
     memory.perform()
@@ -158,7 +158,7 @@ def test_an_allocation_falls_back_to_disk_if_objects_in_use_fill_the_store(memor
     for number in range(4):
         memory.copy(number)
     got = [*memory.allocate(), *memory.allocate()]
-    assert not got, "they may be given back"
+    assert not got, "the extents may still be returned"
     waiting: list[Extent | None] = []
     memory.store.allocate(OWN, 8 * MB, 0.0, lambda extent, _error: waiting.append(extent))
     memory.store.serve_waiting(STORE_FULL_WAIT_S + 1)
@@ -181,7 +181,7 @@ def test_the_store_does_not_wait_for_memory_held_by_tasks_that_also_wait_for_mem
 ) -> None:
     copies = [memory.copy(number) for number in range(4)]
     directory = memory.directory
-    assert not memory.store.is_waiting_for_space(READER), "it has what it wants"
+    assert not memory.store.is_waiting_for_space(READER), "the request was satisfied"
     spilled = object_id(process_id(OWN, b"made"), 1)
     directory.add_refs(READER, [spilled])
     directory.entry(spilled).file = "on disk"
@@ -189,18 +189,18 @@ def test_the_store_does_not_wait_for_memory_held_by_tasks_that_also_wait_for_mem
     directory.locate(READER, [spilled])
     (*_others, restore) = directory.commands
     assert isinstance(restore, Restore)
-    assert not memory.store.is_waiting_for_space(READER), "nobody has waited for room yet"
+    assert not memory.store.is_waiting_for_space(READER), "no request has waited for space yet"
     got = memory.allocate()
     assert memory.store.is_waiting_for_space(READER)
     memory.store.serve_waiting(0.01)
-    assert not got, "clients may give something back"
+    assert not got, "clients may still release memory"
     memory.store.serve_waiting(0.1)
     (extent,) = got
     assert extent is not None
     assert extent.offset >= ON_DISK
     directory.release(READER, [(copies[0], 1)], [])
     memory.perform()
-    assert memory.allocate()[0] is not None, "there is room in memory again"
+    assert memory.allocate()[0] is not None, "memory has free space again"
 
 
 def test_a_process_that_restores_its_own_object_counts_as_waiting_for_memory(
@@ -231,7 +231,7 @@ def test_freed_disk_space_is_reused_after_the_disk_was_full(memory: Memory) -> N
     assert first.offset >= ON_DISK
     got = memory.allocate()
     memory.store.serve_waiting(0.3)
-    assert not got, "all is full"
+    assert not got, "the store is full"
     memory.store.freed(OWN, [first.offset])
     memory.store.serve_waiting(0.4)
     assert got[0] is not None
@@ -285,7 +285,7 @@ def test_an_allocation_falls_back_to_disk_immediately_if_all_holders_are_waiting
     got: list[Extent | None] = []
     memory.store.allocate(READER, MB, 0.0, lambda extent, _error: got.append(extent))
     memory.store.serve_waiting(0.001)
-    assert not got, "it may have an array that nobody needs"
+    assert not got, "the client may still hold an unused array"
     memory.store.unpinned(READER, [])
     memory.perform()
     (extent,) = got
@@ -308,16 +308,16 @@ def test_sustained_fallback_allocation_spills_some_old_objects(memory: Memory) -
     for number in range(17):
         store.allocate(OWN, MB, number * 0.2, lambda extent, _error: passed.append(extent))
     assert all(extent is not None and extent.offset >= ON_DISK for extent in passed)
-    assert len(passed) == 17, "nobody waits for what is written"
+    assert len(passed) == 17, "no request waits for the spill"
     assert memory.asked == [{READER: [made[0]]}]
     assert not store.spilling
     for number in range(17, 33):
         store.allocate(OWN, MB, number * 0.2, lambda extent, _error: passed.append(extent))
-    assert list(store.spilling) == [made[1]], "the first is in use still"
+    assert list(store.spilling) == [made[1]], "the first object is still in use"
     wait_until(lambda: (store.apply_completed(), not store.spilling)[1])
     memory.perform()
     assert [directory.entries[each].file is None for each in made] == [True, False, True, True]
-    assert memory.allocate()[0].offset < ON_DISK, "there is room in memory again"
+    assert memory.allocate()[0].offset < ON_DISK, "memory has free space again"
 
 
 def connect(memory: Memory) -> Segment:

@@ -100,7 +100,9 @@ def test_buffered_messages_are_handled_once_the_failover_is_confirmed(kind: int)
     row = NodeRow(OTHER, 1, "tcp://there:1", alive=False, successor=THEIRS)
     world.membership.table_changed(row, 1.0)
     world.answer()
-    assert world.obeyed == [kind, link_messages.WORKERS_EXITED], "in the order in which they came"
+    assert world.obeyed == [kind, link_messages.WORKERS_EXITED], (
+        "messages are handled in arrival order"
+    )
     assert not world.shut_out
     assert not world.cluster.deferred_messages.waiting
 

@@ -106,6 +106,8 @@ def test_only_checked_messages_reach_a_receiver_for_any_fragment_order(
         except RoleError:
             break  # The node disconnects the gateway and drops its partial messages.
         except RemoteProtocolError as error:  # A receiver got mismatched fragments.
-            raise AssertionError("the door has let in what its reader can't read") from error
+            raise AssertionError(
+                "validation accepted a message that the handler cannot read"
+            ) from error
     allowed = [each for each in door.seen if not each[2].startswith(b"code")]
     assert door.read == allowed

@@ -45,7 +45,7 @@ def test_a_process_that_receives_a_reference_also_waits_for_the_barrier(
     fence.finish_round()
     assert sorted(fence.pop_ready()) == ["first", "passed on"]
     fence.references_received(TWO)
-    assert not fence.awaited_round, "nothing is to be copied"
+    assert not fence.awaited_round, "there is no lineage to replicate"
 
 
 def test_buffered_bytes_are_counted_per_process_for_backpressure(

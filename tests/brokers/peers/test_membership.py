@@ -181,7 +181,7 @@ def test_a_stall_of_the_node_does_not_use_up_its_grace_period() -> None:
     membership.tick(100.0, 102.0)
     run(membership, 160.0, 164.0, 102.0)
     assert taken(membership) == []
-    assert membership.lease_until < 160.0, "its actors stay paused"
+    assert membership.lease_until < 160.0, "the node's actors stay paused"
     run(membership, 164.1, 166.0, 102.0)
     assert [type(each) for each in taken(membership)] == [EndIncarnation]
 
@@ -197,14 +197,14 @@ def test_the_sole_voter_waits_for_its_own_gcs_indefinitely() -> None:
     membership = joined_with(2.0, 5.0)
     run(membership, 100.0, 200.0, 80.0, is_sole_voter=True)
     assert taken(membership) == []
-    assert membership.lease_until < 100.0, "its actors stay paused"
+    assert membership.lease_until < 100.0, "the node's actors stay paused"
 
 
 def test_a_node_that_the_gcs_has_forgotten_during_a_long_stall_does_not_join_again() -> None:
     membership = joined_with(2.0, 600.0)
     membership.tick(100.0, 102.0)
     membership.session_lost(105.0)
-    assert taken(membership) == [], "the GCS has lost its files, and nobody has replaced the node"
+    assert taken(membership) == [], "the GCS has lost its files, and no node has replaced this one"
     membership.session_lost(102.0 + DEAD_SESSION_S)
     assert [type(each) for each in taken(membership)] == [EndIncarnation]
 

@@ -27,4 +27,4 @@ def test_dialing_a_node_with_revoked_keys_does_not_crash_the_dialer() -> None:
     )
     Cluster.ensure_dialling(node, ADDRESS)
     assert refused == [(ADDRESS.encode(), "no key of worker-3 counts any more")]
-    assert not joining, "it is dialled again with the next look"
+    assert not joining, "the peer is redialled at the next tick"

@@ -117,7 +117,7 @@ def test_messages_are_batched_per_node_and_stay_in_order(world):
     world.forward(ME, to_c[0], *to_b, to_c[1])
     assert world.arrived(B) == to_b
     assert world.arrived(C) == to_c
-    assert len(world.sent) == 4, "as few messages as their bounds allow"
+    assert len(world.sent) == 4, "messages are coalesced up to their size limit"
 
 
 def test_a_large_message_is_split_to_fit_the_link_limit(world):
@@ -167,7 +167,7 @@ def test_a_caller_is_notified_once_when_a_process_lags_and_again_when_it_catches
     world.relays.deliver(B, say(AT_B, ME, call(70_000), call()))
     world.relays.deliver(C, say(AT_C, ME, frames.pack(messages.CONSUMED, 1, 2)))
     assert world.arrived(B) == behind((AT_B, ME, True))
-    assert world.arrived(C) == [], "it has called nothing"
+    assert world.arrived(C) == [], "the process has made no call"
     world.relays.backpressure.tick()
     assert len(world.sent) == 1
     world.backlog_bytes = 0
@@ -181,7 +181,7 @@ def test_a_lagging_process_is_killed_if_a_sender_ignores_backpressure(world, mon
     world.backlog_bytes = HIGH_WATER_BYTES + 1
     for node, source in ((B, AT_B), (C, AT_C)):
         world.relays.deliver(node, say(source, ME, call(800)))
-    assert world.ended == [], "each has its own share"
+    assert world.ended == [], "each sender has its own quota"
     world.relays.deliver(B, say(AT_B, ME, call(800)))
     assert world.ended == [ME]
 
@@ -209,11 +209,11 @@ def test_a_sender_is_paused_until_a_full_link_drains(world):
     large = seal(AT_B, ME, [b"x" * 100_000])
     world.queued[B] = LINK_BACKLOG_BYTES_MAX // 4
     world.forward(ME, *large)
-    assert world.listening == {}, "there is room yet"
+    assert world.listening == {}, "the backlog is below the limit"
     world.queued[B] = LINK_BACKLOG_BYTES_MAX * 3 // 4
     world.forward(ME, *large)
     world.forward(YOU, *say(YOU, AT_C, b"x" * 100_000))
-    assert world.listening == {0: 0}, "the sender alone, and only of that node"
+    assert world.listening == {0: 0}, "only this sender is throttled, and only for that node"
     world.relays.resume()
     assert world.listening == {0: 0}
     world.queued[B] = 0
@@ -263,8 +263,8 @@ def test_a_relay_only_iteration_takes_the_fast_path():
 def test_any_other_event_takes_the_full_loop():
     node = Carrying()
     node.its.loop.callbacks = {1: pytest.fail}
-    assert not node.wakes(1, 3), "a descriptor that nobody said carries"
-    assert not node.wakes(), "the time is over"
+    assert not node.wakes(1, 3), "the descriptor is not marked as carrying relayed messages"
+    assert not node.wakes(), "the time limit has expired"
     assert node.carried == 0
 
 
@@ -272,7 +272,7 @@ def test_an_rpc_on_a_stream_leaves_the_fast_path_before_links_are_read():
     node = Carrying()
     node.its.loop.callbacks = {1: lambda: setattr(node.its.loop, "is_dirty", True)}
     assert not node.wakes(1, 2)
-    assert node.carried == 0, "streams before links"
+    assert node.carried == 0, "streams are served before peer links"
 
 
 def test_a_message_for_the_node_itself_leaves_the_fast_path():
@@ -280,7 +280,7 @@ def test_a_message_for_the_node_itself_leaves_the_fast_path():
     node.its.cluster.relay_only = lambda: setattr(node.its.loop, "is_dirty", True)
     assert not node.wakes(2)
     node.its.cluster.relay_only = lambda: None
-    assert node.wakes(2), "only that one wake"
+    assert node.wakes(2), "only one iteration is affected"
 
 
 def test_the_last_messages_of_a_dead_process_are_relayed_or_handled_in_order(world):

@@ -60,7 +60,7 @@ def test_a_successor_becomes_the_owner_node_after_it_announces_the_failover() ->
     world = World()
     world.linked.remove(HOME)
     world.successors.announced(HEIR, [HOME])
-    assert world.home() is None, "our table does not say so yet"
+    assert world.home() is None, "the local table does not show the failover yet"
     world.dies(HOME, HEIR)
     assert world.home() == HEIR
     world.linked.remove(HEIR)

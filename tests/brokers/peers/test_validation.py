@@ -213,7 +213,7 @@ def test_every_field_of_every_peer_message_has_a_validator() -> None:
     assert set(PEER_ROWS) == kinds == set(HONEST)
     of_processes = {row.kind: tuple(row.fields) for row in messages.MESSAGES}
     for kind in (*AS_CLIENT, *AS_OWNER_NODE):
-        assert FIELDS[kind] == of_processes[kind], "it has one form for processes and nodes"
+        assert FIELDS[kind] == of_processes[kind], "processes and nodes share one schema"
 
 
 @pytest.mark.parametrize("kind", HONEST)

@@ -248,7 +248,7 @@ class World:
             case "UNDO":
                 held = {(each.group, each.attempt) for each in target.bundles.values()}
                 if (ask.group, ask.attempt) in held and ask.group in self.disk:
-                    assert not self.disk[ask.group].ready_once, "somebody may work in it"
+                    assert not self.disk[ask.group].ready_once, "tasks may be running in the group"
                 target.undo(ask.group, ask.attempt)
             case _:
                 target.remove(ask.group, ask.attempt)
@@ -296,7 +296,7 @@ class World:
                 if self.from_node[number]:
                     self.deliver_from(number)
             self.evicted()
-        raise AssertionError("the machines talk without end")
+        raise AssertionError("the state machines never stop exchanging messages")
 
     def settle(self) -> None:
         """Advance time until the state is stable."""
@@ -367,7 +367,7 @@ def test_one_rejection_cancels_all_reservations_and_triggers_a_new_plan(world: W
     assert taken is not None
     group = world.create(1, "STRICT_SPREAD", bundle(), bundle(), bundle())
     world.deliver_all()
-    assert world.free() == {1: 4, 2: 0, 3: 4}, "what was prepared has been given back"
+    assert world.free() == {1: 4, 2: 0, 3: 4}, "the prepared bundles were released"
     world.nodes[2].resources.release(taken)
     world.settle()
     assert world.groups.state(group) == CREATED
@@ -379,7 +379,7 @@ def test_reservations_are_released_if_the_coordinator_dies_before_deciding(world
     for number in (1, 2, 3):
         world.deliver_to(number)
         world.deliver_from(number)
-    assert world.saves, "the decision is not on the disk yet"
+    assert world.saves, "the decision is not durable yet"
     world.kill_coordinator()
     del world.disk[group]
     world.kill_coordinator()
@@ -459,7 +459,7 @@ def test_a_deposed_coordinator_ignores_the_attempts_of_its_successor(world: Worl
     assert not former.commands
     former.inquired(node(1), group, 0, world.now)
     assert former.commands == [NodeRequest("REMOVE", node(1), group, 0)], (
-        "of its own it says what it knows"
+        "the former coordinator still reports on its own bundles"
     )
 
 
@@ -507,7 +507,7 @@ def test_a_group_that_loses_a_node_before_it_is_ready_releases_all_bundles(world
     assert taken is not None
     world.settle()
     assert world.groups.state(group) == PENDING
-    assert world.free() == {1: 4, 2: 3, 3: 4}, "a part of the group is kept from others"
+    assert world.free() == {1: 4, 2: 3, 3: 4}, "part of the group is still reserved"
     world.nodes[2].resources.release(taken)
     world.settle()
     assert world.groups.state(group) == CREATED
@@ -522,7 +522,7 @@ def test_a_bundle_is_released_after_its_workers_have_exited(world: World):
     world.collect()
     world.save()
     world.deliver_to(where)
-    assert world.free()[where] == 1, "its workers have not ended yet"
+    assert world.free()[where] == 1, "the bundle's workers have not exited yet"
     assert not world.from_node[where]
     world.evicted()
     assert world.free()[where] == 4

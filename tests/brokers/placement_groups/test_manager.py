@@ -293,7 +293,7 @@ def test_a_reservation_is_released_if_its_coordinator_dies_without_deciding(
     _is_asked_for(world)
     _prepare(world, attempt=9 << 32)
     world.passes(5.0)
-    assert world.accounts.available["CPU"] == 0, "it may decide still"
+    assert world.accounts.available["CPU"] == 0, "the coordinator may still commit"
     assert (THIRD, peer_messages.GROUP_REPLY, "INQUIRED", GROUP, 9 << 32, True) in others.sent
     others.dies(OTHER)
     world.passes(3.0)

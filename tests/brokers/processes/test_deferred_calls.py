@@ -31,7 +31,7 @@ class World:
 
     def handle(self, process: Process, packed: bytes) -> None:
         if not self.early.defer(process, packed):
-            assert process not in self.dead, "a call of somebody who is gone"
+            assert process not in self.dead, "a call from a dead process was handled"
             self.obeyed.append((process, packed))
 
     def dies(self, process: Process) -> None:
@@ -47,7 +47,9 @@ def world() -> World:
 def test_a_deferred_rpc_waits_for_one_more_poll_of_the_streams(world: World) -> None:
     world.handle(ONE, b"1")
     world.early.retry(lambda: world.handle(OTHER, b"2"))
-    assert world.obeyed == [(ONE, b"1")], "what came with that look waits for the next one"
+    assert world.obeyed == [(ONE, b"1")], (
+        "a call that arrives during a tick waits for the next tick"
+    )
     world.early.retry(lambda: None)
     assert world.obeyed == [(ONE, b"1"), (OTHER, b"2")]
     assert not world.early.waiting

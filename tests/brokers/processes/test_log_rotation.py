@@ -89,7 +89,7 @@ def test_a_log_keeps_its_last_lines_if_a_full_disk_prevents_rotation(
     monkeypatch.setattr(log_rotation.shutil, "copyfile", fails)
     rotate_log(str(path), max_bytes=1 << 20)
     *_lines, last, note = path.read_text().splitlines()
-    assert last == "", "a line of its own"
+    assert last == "", "the text is on its own line"
     assert "last\n" in path.read_text()
     assert "No space left" in note
     assert path.stat().st_size < 1 << 17

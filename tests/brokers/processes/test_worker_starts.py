@@ -22,13 +22,13 @@ def test_a_worker_that_dies_during_startup_is_forked_again_after_a_backoff():
         name = b"worker-%d" % number
         scheduler.worker_forked(name, ())
         scheduler.worker_died(name, "it could not start")
-        assert forks(scheduler) == 0, "at once: a hot loop"
+        assert forks(scheduler) == 0, "an immediate retry would spin"
         died_at = now
         while not forks(scheduler):
             now += 0.05
             scheduler.sweep(now, IDLE_S)
         waits.append(now - died_at)
-    assert waits == sorted(waits), "each wait is longer than the one before"
+    assert waits == sorted(waits), "the backoff increases"
     assert scheduler.failed_starts == 4
 
 
@@ -43,7 +43,7 @@ def test_a_successful_start_resets_the_backoff():
     assert scheduler.failed_starts == 0
     forks(scheduler)
     scheduler.worker_died(b"worker-2", "killed")
-    assert forks(scheduler) == 1, "one that had started is replaced at once"
+    assert forks(scheduler) == 1, "a worker that had started is replaced immediately"
 
 
 def test_a_stopping_node_replaces_no_workers():

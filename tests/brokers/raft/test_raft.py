@@ -187,7 +187,9 @@ def test_matching_entries_are_never_truncated() -> None:
 def test_a_conflicting_entry_replaces_uncommitted_entries() -> None:
     one = consensus(1, 2, 2, 2)
     append(one, 3, 9, 0, 9)
-    assert said(saved(one), APPEND_ENTRIES_RESPONSE) == [[False, 1, 0]], "where the logs may agree"
+    assert said(saved(one), APPEND_ENTRIES_RESPONSE) == [[False, 1, 0]], (
+        "the hint is the index at which the logs may match"
+    )
     append(one, 1, 1, 2, 9)
     assert one.unstable()[0] == [LogEntry(2, b"2", 9)]
     assert one.commit_index == 2
@@ -203,7 +205,7 @@ def test_a_follower_commits_only_entries_that_it_has_matched() -> None:
 def test_an_entry_of_an_earlier_term_commits_only_with_one_of_the_current_term() -> None:
     one = leading(2, 2, term=3)
     one.step(ONE, 4, APPEND_ENTRIES_RESPONSE, [True, 2, 0], 1.0)
-    assert one.commit_index == 0, "another leader might still replace it"
+    assert one.commit_index == 0, "another leader could still overwrite the entry"
     assert not one.may_serve
     one.step(ONE, 4, APPEND_ENTRIES_RESPONSE, [True, 3, 0], 1.0)
     assert one.commit_index == 3
@@ -252,7 +254,7 @@ def test_a_follower_that_restarted_without_tables_gets_a_snapshot() -> None:
     one = leading(1, 1, 1, term=1)
     one.step(ONE, 2, APPEND_ENTRIES_RESPONSE, [True, 3, 0], 1.0)
     one.step(ONE, 2, APPEND_ENTRIES_RESPONSE, [False, 1, 0], 1.0)
-    assert not one.progress[ONE].needs_snapshot, "that answer is older than what it has now"
+    assert not one.progress[ONE].needs_snapshot, "the response is stale"
     one.step(ONE, 2, APPEND_ENTRIES_RESPONSE, [False, NEEDS_SNAPSHOT, 0], 1.0)
     assert one.progress[ONE].needs_snapshot
 

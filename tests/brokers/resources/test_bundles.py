@@ -41,7 +41,7 @@ def test_a_group_request_draws_from_its_bundle_and_not_from_the_node():
     second = found.acquire(cpus(1, 0))
     assert first is not None
     assert second is not None
-    assert found.available == {"CPU": 2 * ONE}, "the node has free what it had before"
+    assert found.available == {"CPU": 2 * ONE}, "the node's free resources are restored"
     assert found.acquire(cpus(1)) is None
     assert found.acquire(cpus(1, group=OTHER)) is None
     found.release(first)
@@ -66,7 +66,7 @@ def test_a_gpu_bundle_is_used_last_for_cpu_only_requests():
     assert None not in held
     with_gpu = in_group({"CPU": ONE, "GPU": ONE}, GROUP, -1)
     assert found.fits(with_gpu)
-    assert found.acquire(cpus(1)) is not None, "where there is no other one it does"
+    assert found.acquire(cpus(1)) is not None, "the bundle is used if there is no other"
     assert not found.fits(with_gpu)
 
 
@@ -78,7 +78,7 @@ def test_a_request_draws_from_a_single_bundle():
     assert found.infeasible(cpus(3))
     assert found.infeasible(cpus(2)) == {}
     assert found.infeasible(cpus(2, 0))
-    assert found.infeasible(cpus(1, 1)), "there is no such bundle here"
+    assert found.infeasible(cpus(1, 1)), "this node has no such bundle"
     assert found.acquire(cpus(2)) is not None
     assert found.acquire(cpus(1, 3)) is None
     assert found.acquire(cpus(1)) is not None
@@ -122,7 +122,7 @@ def test_a_blocked_task_releases_its_cpu_to_its_bundle():
     assert found.acquire(cpus(1)) is not None
     found.reacquire_cpus(first)
     found.check()
-    assert not found.fits(cpus(0.5)), "it is owed"
+    assert not found.fits(cpus(0.5)), "the resources are overcommitted"
 
 
 def test_a_shut_bundle_rejects_requests_and_closes_when_empty():

@@ -103,7 +103,7 @@ def test_rows_of_a_dead_incarnation_are_ignored_and_a_new_one_is_accepted(table:
     table.apply_published([row(A, 1, incarnation=2)])
     assert table.work_us(A, 0.0) == 0
     table.node_died(A, 1)
-    assert A in table.rows, "the end of its first life says nothing of its second"
+    assert A in table.rows, "the end of the first incarnation does not affect the second"
     table.check()
 
 
@@ -122,7 +122,7 @@ def test_sent_work_is_assumed_to_be_included_in_the_second_later_report(table: L
     assert table.work_us(A, 0.0) == 4_000
     assert table.available(A) == {"GPU": 6}
     table.apply_published([row(A, 2)])
-    assert table.work_us(A, 0.0) == 4_000, "an old row is no report"
+    assert table.work_us(A, 0.0) == 4_000, "a stale row does not count as a report"
     table.apply_published([row(A, 3)])
     assert table.work_us(A, 0.0) == 0
     table.check()
@@ -143,7 +143,9 @@ def test_sent_resources_are_unavailable_until_they_are_taken_back(table: LoadTab
     assert table.fits_ever(A, amounts)
     table.apply_published([row(A, 2)])
     table.undo_sent(A, amounts)
-    assert table.available(A) == {"CPU": 4 * ONE}, "half was taken to be reported: never too much"
+    assert table.available(A) == {"CPU": 4 * ONE}, (
+        "half was assumed to be reported, so the estimate is never too high"
+    )
 
 
 def test_sent_work_expires_if_no_report_arrives(table: LoadTable):
@@ -154,7 +156,7 @@ def test_sent_work_expires_if_no_report_arrives(table: LoadTable):
     assert table.available(A) == {"CPU": ONE}
     table.expire_sent(1.1)
     assert table.available(A) == {"CPU": 4 * ONE}
-    assert table.wait_us(B, 1.1) > 1e6, "work that is not done yet was forgotten"
+    assert table.wait_us(B, 1.1) > 1e6, "unfinished work was forgotten"
     table.expire_sent(60.0)
     assert table.wait_us(B, 60.0) == 0
     table.check()

@@ -77,7 +77,7 @@ def test_fractional_requests_fill_one_gpu_before_using_another() -> None:
 def test_other_accelerators_are_also_granted_by_id() -> None:
     account = ResourceSet({"GPU": ONE, "TPU": 2 * ONE, "HPU": ONE}, ("7", "TPU:4", "TPU:5"))
     first = _granted(account, TPU=ONE, GPU=ONE, HPU=ONE)
-    assert set(first.gpu_ids) == {"7", "TPU:4"}, "HPUs without ids are an amount"
+    assert set(first.gpu_ids) == {"7", "TPU:4"}, "HPUs without ids are counted as a plain amount"
     assert _granted(account, TPU=4_000).gpu_ids == ("TPU:5",)
     assert account.acquire({"TPU": ONE}) is None
     account.check()

@@ -82,7 +82,7 @@ def test_missing_inputs_count_as_the_time_to_fetch_them():
     there = Locality(100 * MB, {node(2): 100 * MB})
     assert choose(CPU, table, locality=there, seed=1, now=0.0) == node(2)
     little = Locality(MB, {node(2): MB})
-    assert choose(CPU, table, locality=little, seed=1, now=0.0) == OWN, "2 ms are less than 8"
+    assert choose(CPU, table, locality=little, seed=1, now=0.0) == OWN, "2 ms is less than 8 ms"
 
 
 def test_an_infeasible_node_is_never_chosen():

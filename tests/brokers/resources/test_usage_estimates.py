@@ -51,7 +51,7 @@ def test_the_estimate_is_a_high_quantile_plus_a_margin() -> None:
     assert 2.0 * GIB * ONE < needs[MEMORY] < 3 * GIB * ONE
     for _ in range(32):
         uses.record_usage("f", used(1.0, 0.1))
-    assert (uses.estimate("f") or {})[MEMORY] < 0.2 * GIB * ONE, "what was long ago is forgotten"
+    assert (uses.estimate("f") or {})[MEMORY] < 0.2 * GIB * ONE, "old samples are forgotten"
 
 
 def test_the_estimate_is_one_cpu_if_cpu_time_is_unknown() -> None:

@@ -58,7 +58,7 @@ def test_a_lost_task_may_use_the_resources_of_a_task_blocked_on_an_object() -> N
     node.submit(2)
     node.run_again(3)
     assert node.begun(OBJECT_WAIT_S / 2) == []
-    assert node.begun(OBJECT_WAIT_S) == [3], "and not the one that came before it"
+    assert node.begun(OBJECT_WAIT_S) == [3], "the earlier task does not start"
     assert node.finish(W2, 3, 2.0) == []
     node.scheduler.unblocked(W1)
     assert node.finish(W1, 1, 3.0) == [2]
@@ -102,14 +102,14 @@ def test_a_blocked_lost_task_also_admits_another_lost_task() -> None:
     node.submit(4)
     assert node.finish(W3, 3, 5.0) == []
     assert node.finish(W2, 2, 5.0) == []
-    assert node.finish(W1, 1, 5.0) == [4], "nothing begins before what is owed was paid"
+    assert node.finish(W1, 1, 5.0) == [4], "no task starts until the overcommit is repaid"
 
 
 def test_a_task_whose_worker_died_counts_as_lost() -> None:
     """Its resource may now belong to a task that waits for it."""
     node = Node(holder_waits=False)
     node.scheduler.worker_died(W1, "killed")
-    assert node.begun(0.0) == [1], "before all others"
+    assert node.begun(0.0) == [1], "the task starts before all others"
     (holder,) = [each.process for each in node.scheduler.workers.values() if each.outstanding]
     node.submit(2)
     node.scheduler.worker_died(holder, "killed")
@@ -136,7 +136,7 @@ def test_a_task_blocked_on_memory_keeps_its_cpu_until_it_blocks_on_something_els
     awaiting.clear()
     scheduler.sweep(3.0, 60.0)
     assert not [each for each in scheduler.commands.take() if isinstance(each, Run)], (
-        "its arguments may all have come"
+        "the task's arguments may all have arrived"
     )
     scheduler.sweep(4.0, 60.0)
     scheduler.check()
@@ -175,7 +175,7 @@ def test_a_gpu_is_shared_only_with_a_blocked_task() -> None:
     assert account.acquire_overcommitted({GPU: ONE}, [waits]) is None
     account.release(runs)
     account.check()
-    assert not account.fits({GPU: ONE}), "it is owed"
+    assert not account.fits({GPU: ONE}), "the resources are overcommitted"
     account.release(waits)
     account.check()
     assert account.acquire({GPU: ONE}) is not None
@@ -191,7 +191,7 @@ def test_overcommit_in_a_bundle_uses_only_blocked_tasks_of_the_same_bundle() -> 
     waits = accounts.acquire(in_group(SEAT, group, 0))
     assert waits is not None
     assert not accounts.fits_overcommitted(SEAT, [waits]), (
-        "what is outside of it is nobody's who waits"
+        "resources outside the bundle do not belong to a blocked task"
     )
     assert not accounts.fits_overcommitted(in_group(SEAT, group, 0), [])
     beside = accounts.acquire_overcommitted(in_group(SEAT, group, 0), [waits])

@@ -47,7 +47,7 @@ def test_work_stays_feasible_on_a_busy_node_but_not_if_it_is_bound_to_another_no
     assert books.resources.acquire({"CPU": ONE})
     assert not known.fits_here(ONE_CPU)
     assert not known.request_fits_here(claim)
-    assert known.may_run_here(ANYWHERE, {"CPU": ONE}), "once it is free"
+    assert known.may_run_here(ANYWHERE, {"CPU": ONE}), "the task can run once the CPU is free"
     assert not known.may_run_here(NodeConstraints(node=OTHER), {"CPU": ONE})
 
 

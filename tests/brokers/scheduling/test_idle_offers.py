@@ -37,7 +37,7 @@ def test_an_idle_node_sends_offers_to_a_loaded_node_with_backoff() -> None:
     assert offers(home) == [OTHER]
     assert offers(home, 0.005) == []
     told = sum(len(offers(home, 0.005)) for _ in range(400))
-    assert 3 < told < 12, "every half a second at last, in two seconds"
+    assert 3 < told < 12, "offers back off to two per second"
 
 
 def test_an_accepted_offer_resets_the_backoff() -> None:

@@ -128,11 +128,11 @@ def test_the_task_furthest_above_its_usual_memory_is_killed_and_retried_alone() 
     node.submit(2)
     node.submit(11, kind=1)
     node.look(t2=800, t11=750)
-    assert node.die() == 11, "its like take nothing, and load 700 MiB"
-    assert node.look(t2=800) == [2], "it waits until nobody runs beside it"
-    assert node.submit(12, kind=1) == [2], "and others make room for it"
+    assert node.die() == 11, "tasks of this class request no memory, but use 700 MiB"
+    assert node.look(t2=800) == [2], "the task waits until it can run alone"
+    assert node.submit(12, kind=1) == [2], "other tasks make space for it"
     assert node.finish(2, peak=800 * MIB) == [11]
-    assert node.look(t11=1000) == [11], "it is likely to grow"
+    assert node.look(t11=1000) == [11], "the task is likely to grow"
     assert node.finish(11) == [12]
 
 
@@ -157,7 +157,7 @@ def test_a_task_that_is_too_large_even_alone_fails_with_an_oom_error() -> None:
     node.submit(1)
     node.look(t1=1590)
     assert node.die() == 1
-    assert node.look() == [1], "once more, alone"
+    assert node.look() == [1], "the task is retried alone"
     node.look(t1=1590)
     node.die()
     (failed,) = [each for each in node.others if isinstance(each, Fail)]
@@ -171,8 +171,8 @@ def test_no_task_is_killed_if_other_processes_use_the_memory() -> None:
     node.scheduler.oom_policy.on_sample(10 * MIB, LIMIT, {worker: 5 * MIB}, 2.0)
     node.heed()
     assert node.others == []
-    assert node.submit(2) == [1], "but nobody begins beside it"
-    assert node.finish(1) == [2], "to wait for strangers would be to wait for ever"
+    assert node.submit(2) == [1], "no task starts beside it"
+    assert node.finish(1) == [2], "waiting for unrelated tasks could take forever"
 
 
 def test_a_small_long_running_task_does_not_block_other_tasks() -> None:
@@ -184,7 +184,7 @@ def test_a_small_long_running_task_does_not_block_other_tasks() -> None:
     node.scheduler.oom_policy.on_sample(10 * MIB, LIMIT, {worker: 5 * MIB}, 12.0)
     node.scheduler.schedule()
     node.heed()
-    assert len(node.runs) > 1, "it may serve for ever"
+    assert len(node.runs) > 1, "the task may run forever"
 
 
 def test_a_large_task_does_not_wait_forever_for_a_small_one() -> None:
@@ -243,8 +243,8 @@ def test_large_tasks_start_only_if_they_fit_even_without_a_memory_request() -> N
     node.submit(1)
     node.finish(1, peak=700 * MIB)
     node.look()
-    assert node.submit(2, 3, 4, 5) == [2, 3], "two have room"
-    assert node.submit(11, kind=1) == [2, 3, 11], "small ones do beside them"
+    assert node.submit(2, 3, 4, 5) == [2, 3], "two tasks fit"
+    assert node.submit(11, kind=1) == [2, 3, 11], "small tasks run beside them"
     node.finish(2, peak=700 * MIB)
     assert node.look(t3=690) == [3, 4, 11]
 
@@ -361,7 +361,7 @@ def test_a_lone_task_may_use_almost_all_memory() -> None:
     node = Node()
     node.submit(1)
     node.look(t1=1520)
-    assert node.others == [], "it may just have enough"
+    assert node.others == [], "the memory may be just enough"
     node.look(t1=1590)
     assert node.die() == 1
 

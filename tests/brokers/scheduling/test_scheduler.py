@@ -135,7 +135,7 @@ def test_a_worker_is_forked_if_resources_are_free_and_no_worker_is_idle(node: No
     node.submit(1, 5)
     assert node.commands() == [Fork((), 2)]
     node.submit(6, 5)
-    assert node.commands() == [], "they are on their way"
+    assert node.commands() == [], "the workers are already starting"
 
 
 def test_a_finished_task_releases_its_resources(node: Node) -> None:
@@ -226,7 +226,7 @@ def test_a_worker_that_has_finished_the_tasks_of_a_dead_client_is_not_killed(nod
     node.scheduler.client_died(OTHER, is_done=True)
     assert not [each for each in node.commands() if isinstance(each, Kill)]
     node.scheduler.worker_died(W1, "killed")
-    assert not list(node.scheduler.queues.all_ranges()), "it would run for nobody"
+    assert not list(node.scheduler.queues.all_ranges()), "no client would receive the result"
 
 
 # -- work stealing -------------------------------------------------------------------------------
@@ -294,7 +294,7 @@ def test_locally_infeasible_work_does_not_block_local_work(node: Node) -> None:
     node.declare(CLIENT, 1, {"gpu": ONE})
     node.submit(90, 1, number=1)
     node.submit(1, 3)
-    assert node.items(W1) == [0, 1, 2], "a worker is given work ahead"
+    assert node.items(W1) == [0, 1, 2], "tasks are pipelined to the worker"
     node.scheduler.request_worker(WorkerRequest(b"actor", {"gpu": ONE}, {}, ()))
     node.start(W2)
     node.scheduler.lease(OTHER, 0)
@@ -309,7 +309,7 @@ def test_an_actor_takes_no_cpu_from_an_earlier_task(node: Node) -> None:
     node.scheduler.schedule()
     node.start(W1, W2)
     assert node.items(W1) == [0]
-    assert node.scheduler.worker_requests, "it has no room beside the task"
+    assert node.scheduler.worker_requests, "the request does not fit beside the task"
     node.scheduler.finished(W1, [[CLIENT, 1, 0, 1, 10]], 1.0)
     assert not node.scheduler.worker_requests
 
@@ -406,11 +406,11 @@ def test_work_stealing_backs_off_from_a_worker_that_returns_nothing(
             asked.append(each_ms)
             node.scheduler.reclaimed(W1, [])
     assert 5 < len(asked) < 20
-    assert asked[-1] > 1900, "nobody would notice that it has something now"
+    assert asked[-1] > 1900, "the scheduler would not notice that the worker has tasks to steal"
     node.scheduler.finished(W1, [[CLIENT, 1, 0, 1, 10]], 3.0)
     node.scheduler.tick(3.01)
     assert Notify(W1, messages.STEAL_REQUEST, (None,)) in node.commands(), (
-        "the pause was for another task"
+        "the backoff applied to another task"
     )
 
 
@@ -495,7 +495,7 @@ def test_reconcile_reports_finished_tasks_as_missing_only_after_their_worker_die
         node.submit(first, 4)
         for low in range(4):
             node.scheduler.finished(W1, [[CLIENT, first, low, low + 1, 10]], 1.0)
-    assert len(node.scheduler.workers[W1].finished) == 2, "one entry a batch"
+    assert len(node.scheduler.workers[W1].finished) == 2, "one entry per batch"
     node.commands()
     node.scheduler.reconcile(CLIENT, [[1, 0, 4], [20, 2, 4]])
     node.scheduler.worker_died(W1, "killed")

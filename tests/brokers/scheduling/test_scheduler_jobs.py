@@ -120,7 +120,7 @@ def test_the_workers_of_a_job_exit_with_it_and_are_replaced() -> None:
         ((), 1)
     ]
     _start_forked(scheduler)
-    assert not scheduler.queues.by_key, "the queues of a job are forgotten with it"
+    assert not scheduler.queues.by_key, "a job's queues are removed with the job"
 
 
 def test_idle_workers_of_a_job_are_kept_up_to_the_pool_size() -> None:
@@ -150,12 +150,12 @@ def test_a_worker_that_lingers_for_its_submitted_tasks_exits_with_its_job() -> N
             _finish(scheduler, run)
     scheduler.sweep(100.0, 5.0)
     leaving = _ended(scheduler)
-    assert leaving, "none is beyond the size of the pool"
+    assert leaving, "no worker exceeds the pool size"
     scheduler.client_died(A)
     scheduler.job_ended(A.hex())
     told = [line for line in _commands(scheduler, Notify) if line.kind == messages.EXIT]
     assert {line.peer for line in told} >= set(leaving)
-    assert all(line.fields[0] for line in told), "they would wait for what is over"
+    assert all(line.fields[0] for line in told), "the workers would wait for a finished job"
 
 
 def test_jobs_take_turns_while_both_have_queued_work() -> None:
@@ -172,7 +172,7 @@ def test_jobs_take_turns_while_both_have_queued_work() -> None:
         if B in done:
             break
     assert B in done
-    assert scheduler.queues.task_count, "job A was over: nothing was shown"
+    assert scheduler.queues.task_count, "job A finished too early, so the test proves nothing"
 
 
 def test_a_gpu_is_reassigned_only_after_its_process_exits_or_a_timeout_passes() -> None:

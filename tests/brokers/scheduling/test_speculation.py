@@ -130,7 +130,7 @@ def test_a_speculative_attempt_starts_after_four_times_the_usual_duration() -> N
     node.pass_s(0.2 * TASK_S)
     assert [number for _worker, number in node.runs] == [SLOW, SLOW]
     node.pass_s(20 * TASK_S, steps=20)
-    assert len(node.runs) == 2, "never more than two at a time"
+    assert len(node.runs) == 2, "at most two attempts run at a time"
 
 
 def test_no_speculation_happens_before_the_usual_duration_is_known() -> None:
@@ -166,7 +166,7 @@ def test_a_straggler_that_leaves_its_cpu_idle_releases_it_to_a_speculative_attem
     node.cpu_s[idle] = 1.0
     node.pass_s(4.5 * TASK_S, steps=9)
     ((fresh, number),) = node.runs[2:]
-    assert number == SLOW, "ahead of what waits"
+    assert number == SLOW, "the attempt runs before the queued tasks"
     assert fresh not in (idle, busy)
     node.finish(busy, SLOW + 1)
     assert node.runs[3:] == [(busy, SLOW + 2)]
@@ -185,7 +185,7 @@ def test_a_worker_reacquires_its_cpu_when_it_continues_after_a_straggler() -> No
     node.finish(idle, SLOW)
     assert [worker for worker, _number in node.runs[3:]] == [idle]
     assert resources._debt == {"CPU": RESOURCE_UNITS}, (
-        "three run on two CPUs, and the node knows it"
+        "three tasks run on two CPUs, and the node records the overcommit"
     )
 
 
@@ -216,13 +216,13 @@ def test_the_original_attempt_stops_and_its_worker_backs_off_if_the_speculative_
     for number in (SLOW + 1, SLOW + 2):
         node.submit(number)
     fresh = {worker for worker, _number in node.runs}
-    assert len(fresh) == 2, "another worker has taken its place"
+    assert len(fresh) == 2, "another worker has replaced it"
     assert first not in fresh
     for worker, number in node.runs:
         node.finish(worker, number)
     node.now += SLOW_WORKER_BACKOFF_S
     node.scheduler.sweep(node.now, idle_s=100.0)
-    assert node.scheduler.idle[()][0].process == first, "the last that is taken"
+    assert node.scheduler.idle[()][0].process == first, "the slow worker is chosen last"
 
 
 def test_the_speculative_attempt_stops_if_the_original_one_wins() -> None:
@@ -235,7 +235,7 @@ def test_the_speculative_attempt_stops_if_the_original_one_wins() -> None:
     assert node.count()["seconds"] == pytest.approx(0.1 * TASK_S)
     assert {node.state(first), node.state(second)} == {"IDLE"}
     node.submit(SLOW + 1)
-    assert node.runs, "both may work"
+    assert node.runs, "both workers may run tasks"
 
 
 def test_two_attempts_that_finish_together_both_complete() -> None:
@@ -310,7 +310,7 @@ def test_the_other_attempt_continues_when_one_worker_dies(who: int) -> None:
     node.scheduler.worker_died(workers[who], "killed")
     node.look()
     assert not [each for each in node.others if isinstance(each, Fail)]
-    assert node.runs == [], "it runs already"
+    assert node.runs == [], "the attempt is already running"
     node.finish(workers[1 - who], SLOW)
     assert node.superseded() == []
     assert not node.scheduler.queues.task_count
@@ -375,7 +375,7 @@ def test_speculative_attempts_use_at_most_five_percent_of_total_time() -> None:
         counts = node.count()
         all_s = before_s + 2 * node.now
         assert counts["seconds"] <= SPECULATION_SHARE * all_s
-    assert 2 <= counts["begun"] < 12, "each has twice as long as the one before"
+    assert 2 <= counts["begun"] < 12, "each attempt gets twice the time of the previous one"
 
 
 def test_a_job_with_few_tasks_speculates_only_on_an_extreme_straggler() -> None:

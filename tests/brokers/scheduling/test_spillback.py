@@ -176,7 +176,7 @@ def test_tasks_cheaper_than_their_messages_stay_local() -> None:
     assert home.scheduler.queues.task_count > 200
     home.seek()
     assert home.seek(0.006) == []
-    assert home.seek(0.1) != [], "a worker that does not get on with them needs help"
+    assert home.seek(0.1) != [], "a worker that makes no progress triggers spillback"
 
 
 @pytest.mark.parametrize(
@@ -197,7 +197,7 @@ def test_tasks_stay_local_if_sending_their_arguments_costs_more_than_running_the
     home.seek()
     asked = home.seek(0.006)
     assert bool(asked) == is_asked
-    assert asked or home.seek(0.1), "a worker that does not get on with them needs help"
+    assert asked or home.seek(0.1), "a worker that makes no progress triggers spillback"
 
 
 @pytest.mark.parametrize(("held_up_us", "is_asked"), [(300, False), (5_000, True)])
@@ -316,7 +316,7 @@ def dealt(home: Home, busy_us: float, *counts: int) -> list[list[int]]:
         parts = home.borrowing.spread_range(types.Range(task_class, 1, count, 0, count, 0, b"", 3))
         sizes.append([part.high - part.low for part in parts])
         nodes |= {part.scheduling_key.where.node for part in parts}
-    assert len(nodes) == 3, "a node was left out"
+    assert len(nodes) == 3, "a node was skipped"
     return sizes
 
 
@@ -547,7 +547,9 @@ def test_a_lease_is_revoked_once_when_local_tasks_are_waiting() -> None:
     home.submit(3)
     home.take()
     home.lending.tick(home.now)
-    assert home.take() == [wanted_back(b"NODE0000", if_idle=True)], "at once"
+    assert home.take() == [wanted_back(b"NODE0000", if_idle=True)], (
+        "the lease is revoked immediately"
+    )
     home.lending.tick(home.now + 0.009)
     assert home.take() == [wanted_back(b"NODE0000", if_idle=False)]
     home.lending.tick(home.now + 0.02)
@@ -566,7 +568,9 @@ def test_a_rejected_request_revokes_the_idle_leases_of_other_nodes() -> None:
     assert refused.worker is None
     assert wanted == wanted_back(b"NODE0000", if_idle=True)
     ask(home, number=3)
-    assert [type(each) for each in home.take()] == [types.GrantWorker], "not asked of who asks"
+    assert [type(each) for each in home.take()] == [types.GrantWorker], (
+        "the requester is not asked for a worker"
+    )
 
 
 def test_a_rejected_node_gets_an_offer_when_a_worker_is_free_again() -> None:
@@ -650,7 +654,9 @@ def test_the_workers_of_a_dead_lessee_are_killed_and_its_requests_are_dropped() 
     assert kinds(home.take()) == ["Kill"]
     assert not home.scheduler.worker_requests
     home.lending.worker_returned(OTHER, b"NODE0000", spent=False)
-    assert home.scheduler.resources.available == {"CPU": 0}, "it is not free before it is dead"
+    assert home.scheduler.resources.available == {"CPU": 0}, (
+        "the CPU is not free until the worker is dead"
+    )
     home.scheduler.worker_died(b"NODE0000", "killed")
     assert home.scheduler.resources.available == {"CPU": ONE}
 

@@ -129,7 +129,7 @@ def test_a_task_spills_to_a_preferred_node_even_if_a_local_worker_is_free() -> N
     home = Home()
     home.submit(1, WISH)
     (asked,) = home.seek()
-    assert asked.node == OTHER, "it is in zone b"
+    assert asked.node == OTHER, "the node is in zone b"
 
 
 def test_a_task_runs_locally_if_no_node_matches_its_preference() -> None:
@@ -159,7 +159,7 @@ def in_a_group(index: int = -1) -> list[object]:
 def test_a_placement_group_task_spills_to_a_node_with_a_bundle() -> None:
     home = Home(others=2)
     home.submit(1, in_a_group())
-    assert home.seek(1.0) == [], "nobody has one yet"
+    assert home.seek(1.0) == [], "no node has the resource yet"
     bundle = in_group({"CPU": ONE}, GROUP, -1)
     home.hear(THIRD, {"CPU": 2 * ONE, **bundle})
     (asked,) = home.seek()

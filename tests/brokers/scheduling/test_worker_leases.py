@@ -129,7 +129,7 @@ def test_a_second_lease_is_revoked_for_the_queue_if_the_first_runs_a_long_task(n
     assert second.worker != first.worker
     node.scheduler.tick(0.02)
     assert not node.commands()
-    assert not node.scheduler.needs_tick(), "there is none left to ask for"
+    assert not node.scheduler.needs_tick(), "no lease is left to revoke"
     node.scheduler.unlease(second.client, second.worker)
     assert {each.worker for each in node.commands()} == {second.worker}
 
@@ -158,7 +158,9 @@ def test_a_lessee_gets_a_second_worker_only_if_one_is_idle(node: Node) -> None:
     node.scheduler.lease(CLIENT, 0)
     assert {each.worker for each in node.commands()} == {W1, W2}
     node.scheduler.lease(CLIENT, 0)
-    assert node.commands() == [LeaseReply(CLIENT, 0, None, False)], "and none is recalled for it"
+    assert node.commands() == [LeaseReply(CLIENT, 0, None, False)], (
+        "no lease is revoked for the request"
+    )
     node.scheduler.lease(OTHER, 0)
     recall = recalled(node)
     node.scheduler.lease(CLIENT, 0)
@@ -178,10 +180,12 @@ def test_queue_and_waiting_clients_take_turns(node: Node) -> None:
     assert node.runs() == [(worker, 1, 0, 1)]
     node.scheduler.finished(worker, [[CLIENT, 1, 0, 1, 10]], 1.0)
     (granted, *_recall) = node.commands()
-    assert granted == LeaseReply(THIRD, 0, worker, False), "not the queue's next task"
+    assert granted == LeaseReply(THIRD, 0, worker, False), (
+        "the lease request precedes the next queued task"
+    )
     node.scheduler.lease(CLIENT, 0)
     node.scheduler.unlease(THIRD, worker)
-    assert node.runs() == [(worker, 2, 0, 1)], "not the next lease"
+    assert node.runs() == [(worker, 2, 0, 1)], "the queued task precedes the next lease request"
 
 
 def test_a_pending_actor_causes_waiting_lease_requests_to_be_rejected(node: Node) -> None:
@@ -240,7 +244,7 @@ def test_a_lease_is_revoked_for_tasks_behind_a_long_task(node: Node) -> None:
     (busy,) = {W1, W2} - {lent}
     node.commands()
     node.scheduler.tick(0.01)
-    assert node.commands() == [], "most tasks have ended by then"
+    assert node.commands() == [], "most tasks finish within this time"
     node.scheduler.tick(0.03)
     assert node.commands() == [Notify(busy, messages.STEAL_REQUEST, (None,))]
     node.give_back(busy)

@@ -58,7 +58,7 @@ def test_an_event_query_waits_for_all_workers(node, queries):
     for identity in WORKERS:
         queries.tick(node.loop.now)
         assert not node.answers
-        assert queries, "the loop must look again"
+        assert queries, "the event loop must poll again"
         answer(node, queries, identity, 1)
     queries.tick(node.loop.now)
     assert node.answers == ["told"]

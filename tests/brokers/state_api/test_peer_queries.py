@@ -88,7 +88,7 @@ def settle(*sides: Side) -> int:
 def test_local_and_remote_queries_use_the_same_handler(sides: tuple[Side, Side]) -> None:
     one, other = sides
     one.ask("name", A, B)
-    assert settle(one, other) == 2, "a question and its answer"
+    assert settle(one, other) == 2, "one request and one reply"
     (gathered,) = one.gathered
     assert gathered.rows == {A: [[A, "nodes"]], B: [[B, "nodes"]]}
     assert not gathered.missing

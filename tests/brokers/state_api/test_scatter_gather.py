@@ -69,7 +69,7 @@ def test_the_overall_deadline_ends_endless_paging(gatherings):
 def test_rows_beyond_the_limit_are_neither_kept_nor_requested(gatherings):
     number = gatherings.start([A, B], rows_max=3, now=0.0)
     gatherings.add_page(number, A, [1, 2, 3, 4], more=True, now=0.1)
-    assert not gatherings.commands, "what is not wanted is not asked for"
+    assert not gatherings.commands, "unwanted rows are not requested"
     gatherings.add_page(number, B, [], more=False, now=0.2)
     (found,) = done(gatherings)
     assert found.rows == {A: [1, 2, 3], B: []}

@@ -110,7 +110,7 @@ def test_a_node_sets_aside_untrusted_tables_and_salvages_the_readable_rows(
     assert values[7] == b"value 7" * 100
     again.close(0.0)
     aside = tmp_path / "gcs.damaged-1"
-    assert (aside / "data.mdb").read_bytes() == data, "what is damaged is kept as it was"
+    assert (aside / "data.mdb").read_bytes() == data, "the corrupt file is preserved unchanged"
     said = capfd.readouterr().out
     assert str(aside) in said
     assert "lost are 1 of table kv" in said

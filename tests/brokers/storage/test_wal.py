@@ -203,7 +203,7 @@ def test_a_log_of_a_newer_release_is_rejected_and_preserved(
         log.write([LogEntry(1, b"one", 1, 7 if what == "kind" else ENTRY_NORMAL)])
     with pytest.raises(GcsError, match="7") as refused:
         bodies_in(tmp_path / "log")
-    assert not isinstance(refused.value, DamagedError), "it would be set aside"
+    assert not isinstance(refused.value, DamagedError), "the log would be moved aside as corrupt"
 
 
 def test_the_log_rejects_appends_after_a_failed_sync(
@@ -546,5 +546,7 @@ def test_opening_replays_the_log_only_from_near_the_last_checkpoint(
     )
     assert sum(map(len, records)) < 40, "of 300"
     assert again.revision == 300
-    assert len(again.watch("kv", b"", 285).events()) == 16, "who watches need not read all again"
+    assert len(again.watch("kv", b"", 285).events()) == 16, (
+        "a watcher need not read everything again"
+    )
     again.close()

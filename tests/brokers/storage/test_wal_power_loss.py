@@ -63,8 +63,8 @@ class World:
             self.store = None
             if not self.fuse.is_full:
                 last = self.changes[-1].revision if self.changes else 0
-                assert self.tables.revision == last, "not all is in the tables"
-                assert not self.folder.files, "an older release would refuse them"
+                assert self.tables.revision == last, "the tables are missing entries"
+                assert not self.folder.files, "an older release would reject these files"
         else:
             self.fuse.is_full = not self.fuse.is_full
 
@@ -136,7 +136,7 @@ def test_committed_data_survives_a_power_loss_at_any_step(
             error.add_note(f"seed {seed}")
             raise
         kept += world.kept
-    assert kept > SEEDS, "the history is lost with each life"
+    assert kept > SEEDS, "the history is lost at every restart"
 
 
 def test_the_log_stays_valid_if_a_full_disk_rejects_a_snapshot() -> None:

@@ -30,7 +30,7 @@ def test_a_client_batches_updates_and_sends_deltas(client):
         metrics.set("last", "", {}, value)
     for value in (1.0, 5.0, 99.0):
         metrics.observe("sizes", "", {}, value, boundaries=[5.0, 10.0])
-    assert len(client.due) == 1, "the first change reminds of all"
+    assert len(client.due) == 1, "only the first change arms the timer"
     metrics.send()
     (rows,) = client.sent
     assert rows == [
@@ -78,9 +78,9 @@ def test_a_node_adds_up_counters_and_keeps_the_last_value_of_a_gauge():
     metrics.update(OTHER, [counted(2.0), [GAUGE, "last", "", [], [], [7.0]]], 2.0)
     assert [row[5:] for row in metrics.rows()] == [[[3.0], 2.0], [[5.0], 1.0], [[7.0], 2.0]]
     metrics.process_died(ONE)
-    assert len(metrics.rows()) == 3, "another one has set the gauge since"
+    assert len(metrics.rows()) == 3, "another process has set the gauge since"
     metrics.process_died(OTHER)
-    assert [row[5] for row in metrics.rows()] == [[3.0], [5.0]], "sums stay"
+    assert [row[5] for row in metrics.rows()] == [[3.0], [5.0]], "counters are kept"
 
 
 def test_series_beyond_the_bound_are_counted():

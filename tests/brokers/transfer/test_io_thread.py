@@ -199,7 +199,7 @@ def test_a_broadcast_is_a_pipeline(ends):
         end.bulk.pull(OBJECT, 64 * MIB, [before.name], Purpose.GET)
     settle(everyone, lambda: OBJECT in everyone[1].ended, "the first node to have it")
     last = everyone[3].bulk.statistics()["received_bytes"]
-    assert last > 0, "the last node got nothing before the first had everything"
+    assert last > 0, "the last node was starved until the first had finished"
     settle(everyone, lambda: all(OBJECT in end.ended for end in everyone[1:]), "the broadcast")
     for end in everyone[1:]:
         assert isinstance(end.ended[OBJECT], Arrived)

@@ -19,7 +19,7 @@ def test_wait_returns_the_refs_themselves(tmp_path):
         assert pending == {slow}
         done, pending = await asyncio.wait([slow], timeout=0.01)
         assert not done
-        assert not runtime().session.callbacks, "a wait that is over leaves no callback"
+        assert not runtime().session.callbacks, "a finished wait leaves no callback"
         (tmp_path / "go").touch()
         done, pending = await asyncio.wait(pending, timeout=20)
         assert {ref.result() for ref in done} == {str(tmp_path / "go")}

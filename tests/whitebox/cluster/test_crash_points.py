@@ -102,7 +102,7 @@ def call_until_it_dies(log, tmp_path, other):
     """
     count, told = CALLS, []
     while len(told) < 10 or not os.path.exists(tmp_path / "died"):
-        assert count < 20 * CALLS, "the worker did not come by"
+        assert count < 20 * CALLS, "the worker did not reach the crash point"
         numbers = range(count, count + 10)
         assert zray.get([log.add.remote(each) for each in numbers], timeout=20) == [*numbers]
         told.append(count + 10)

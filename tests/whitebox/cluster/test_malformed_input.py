@@ -139,7 +139,7 @@ def wait_for_one_driver() -> None:
     try:
         wait_until(lambda: ask("status")["drivers"] == 1)
     except AssertionError:
-        raise AssertionError(f"still here: {ask('jobs')}, {ask('status')}") from None
+        raise AssertionError(f"not cleaned up: {ask('jobs')}, {ask('status')}") from None
 
 
 # -- the unix socket -------------------------------------------------------------------------------

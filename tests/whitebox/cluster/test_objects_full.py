@@ -30,5 +30,5 @@ def test_a_failed_page_commit_raises_and_the_next_put_commits_the_extent(own_nod
         lambda fd, offset, nbytes: (committed.append(nbytes), real(fd, offset, nbytes))[1],
     )
     ref = zray.put(made(2, 40 * MB))
-    assert committed, "the same extent was written to without memory behind it"
+    assert committed, "the extent was written before its memory was committed"
     assert right(zray.get(ref), 2)

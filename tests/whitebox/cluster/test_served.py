@@ -32,7 +32,9 @@ def test_a_data_only_object_unpickles_nothing(program: Program, tmp_path: Path) 
     prices = zray.get_actor("data", namespace=NAMESPACE)
     assert got(prices.quote.remote("tea")) == 3.5
     assert got(prices.nbytes.remote(array=np.zeros(1000))) == 8000
-    assert got(quoted.remote(prices)) == 3.5, "a handle that was sent sends data, too"
+    assert got(quoted.remote(prices)) == 3.5, (
+        "a handle that was passed to a task also sends plain data"
+    )
     opened = tmp_path / "opened"
     with pytest.raises(errors.SerializationError, match="only data can be sent here"):
         prices.quote.remote(Opened(opened))

@@ -71,7 +71,7 @@ def test_wait_does_not_recheck_all_refs_for_every_message(arrived, monkeypatch, 
     thread.join()
     assert got == list(range(OTHERS))
     assert (ready, rest) == ([*arrived, late], [])
-    assert reads.calls > OTHERS / 10, "the messages were read while it waited"
+    assert reads.calls > OTHERS / 10, "the messages were read during the wait"
     assert looks.calls < 5 * COUNT
 
 

@@ -45,4 +45,4 @@ def test_a_node_restarts_when_its_head_stays_down_and_joins_the_next_head(
     again = json.loads((folders[1] / "node.json").read_text())["node"]
     start_head()
     wait_until(lambda: ask("cluster", address=str(folders[1]))["nodes"] == 2, 20)
-    assert node_id() == again, "nothing of it had to end a second time"
+    assert node_id() == again, "the node did not have to restart a second time"

@@ -30,7 +30,9 @@ def test_launch_node_accepts_ports_and_ipv6_like_the_command_line(place: Place) 
         place.children.append(nodes.launch_node(str(folder), settings))  # type: ignore[arg-type]
         found = about(str(folder))
         assert found["address"] == f"tcp://{told}"
-        assert found["bulk_address"] == f"tcp://[::1]:{ports[1]}", "the host is that of the other"
+        assert found["bulk_address"] == f"tcp://[::1]:{ports[1]}", (
+            "the transfer address uses the same host as the control address"
+        )
         other = start(place, "b", "--join", told, "--keys", "none", "--resources", '{"second": 2}')
         works(str(folder))
         assert outside.opened

@@ -307,7 +307,7 @@ def test_a_client_does_not_count_as_a_node(
     found = set(zray.get([where.options(scheduling_strategy="SPREAD").remote() for _ in range(8)]))
     assert member.identity.hex() not in found
     kinds = {each[0][1] for each in member.received}
-    assert peer_messages.REQUEST_WORKER not in kinds, "it was asked to run something"
+    assert peer_messages.REQUEST_WORKER not in kinds, "the peer was asked for a worker"
 
 
 def test_a_client_cannot_take_the_id_of_a_live_node(

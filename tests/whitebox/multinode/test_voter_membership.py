@@ -42,7 +42,9 @@ def voters(at: TestNode) -> set[str]:
 def test_tables_and_keys_outlive_the_head(cluster: Cluster) -> None:
     head, one, two = (cluster.add_node(num_cpus=1) for _ in range(3))
     folders = [str(cluster._keys), *cluster._issued_keys]
-    assert gcs(head, "add", one.node_id)[1]["role"] == "learner", "two are worse than one"
+    assert gcs(head, "add", one.node_id)[1]["role"] == "learner", (
+        "two voters are less available than one"
+    )
     wait_until(
         lambda: f"tcp://{one.address}" in seed_addresses.load(folders[0]),
         20,
@@ -70,7 +72,9 @@ def test_tables_and_keys_outlive_the_head(cluster: Cluster) -> None:
     os.kill(head.pid, signal.SIGTERM)
     head._process.wait()
     told = re.findall("GCS is at tcp://(.*) now", log_of(head))
-    assert told[-1] in (one.address, two.address), "it has handed over before it ended"
+    assert told[-1] in (one.address, two.address), (
+        "the leader transferred the leadership before it exited"
+    )
 
     change_keys("issue", "guest", "--dir", folders[1], "--out", f"{folders[0]}/guest")
     wait_until(

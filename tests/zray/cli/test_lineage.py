@@ -136,6 +136,6 @@ def test_the_svg_has_one_box_per_step_and_no_overlaps() -> None:
     boxes = root.findall(f"{space}g/{space}rect")
     places = {(each.get("x"), each.get("y")) for each in boxes}
     assert len(boxes) == len(places) == len(lineage.steps) == 3
-    assert len({each.get("y") for each in boxes}) == 3, "each stands below what it was made of"
+    assert len({each.get("y") for each in boxes}) == 3, "each object is drawn below its inputs"
     titles = [str(each.text) for each in root.iter(f"{space}title")]
     assert any(of_driver(13).hex() in each and "<b> & co: task, 0.50 s" in each for each in titles)

@@ -88,9 +88,9 @@ def test_taking_the_last_idle_extent_prefetches_more(node: Node) -> None:
     assert node.heard() == [(messages.ALLOCATE, SIZE), (messages.SPARES, SIZE)]
     node.answer([[2 * SIZE], [3 * SIZE]])
     assert node.take(SIZE) == (2 * SIZE, SIZE, False)
-    assert node.take(SIZE) == (3 * SIZE, SIZE, True), "it is to be committed"
+    assert node.take(SIZE) == (3 * SIZE, SIZE, True), "the extent must be committed"
     node.flush()
-    assert node.heard() == [(messages.SPARES, SIZE)], "asked once more, without a wait"
+    assert node.heard() == [(messages.SPARES, SIZE)], "the client requests more without waiting"
 
 
 def test_take_blocks_on_the_node_if_the_prefetch_was_empty(node: Node) -> None:
@@ -157,7 +157,7 @@ def test_take_idle_keeps_extents_that_are_already_taken(node: Node) -> None:
     assert {taken[0], found[0]} == {0, SIZE} == set(extents._taken)
     assert extents.take_idle(SIZE) is None
     assert set(extents._taken) == {0, SIZE}
-    assert node.rpc.queue.prefetches, "the node is asked for more"
+    assert node.rpc.queue.prefetches, "the client requests more extents"
 
 
 def test_no_prefetch_is_sent_while_another_thread_waits_for_space(node: Node) -> None:

@@ -84,7 +84,7 @@ def test_a_finalizer_in_the_reader_thread_does_not_wait_for_the_send_lock() -> N
     sending.wait()
     try:
         client.sender.flush()
-        assert client.timers.armed, "the background thread sends it soon"
+        assert client.timers.armed, "the I/O thread flushes the message soon"
     finally:
         over.set()
         sender.join()
@@ -125,10 +125,12 @@ def test_delayed_results_are_collected_before_the_flush() -> None:
     timers.arm()
     timers.flush_began = math.inf  # Other threads flush constantly.
     client.periodic.run()
-    assert timers.armed, "that may have been before"
+    assert timers.armed, "the timer may have been armed earlier"
     client.periodic.run()
     assert not timers.armed
-    assert happened == ["asked", "sent"] * 2, "others do not send what it holds up"
+    assert happened == ["asked", "sent"] * 2, (
+        "other threads do not send the messages that it holds back"
+    )
 
 
 def test_the_flush_delay_grows_for_a_stream_of_calls_but_not_for_other_timers() -> None:

@@ -40,7 +40,9 @@ def test_one_iteration_flushes_the_pending_messages(client):
     client.gathered.append("a call")
     client.timers.arm()
     assert client.woken == [None]
-    assert client.timers.sleep_ms() is not None, "whoever has no turns waits for company"
+    assert client.timers.sleep_ms() is not None, (
+        "a client without an event loop waits for the flush delay"
+    )
     client.periodic.end_iteration()
     assert client.sent == ["a call"]
     assert client.timers.sleep_ms() is None

@@ -81,7 +81,7 @@ class Client(AllParts):
     def wait_until(self, ready: Callable[[], bool], timeout_s: float | None = None) -> bool:
         while not ready():
             if not self.inbox:
-                assert timeout_s is not None, "a wait that nothing ends"
+                assert timeout_s is not None, "the wait would hang"
                 return False
             self.read()
         return True

@@ -24,7 +24,9 @@ def test_counters_are_summed_across_nodes_and_the_latest_gauge_wins():
     one = [[COUNTER, "seen", "", [], [], [1.0], 5.0], [GAUGE, "last", "", [], [], [7.0], 5.0]]
     other = [[COUNTER, "seen", "", [], [], [2.0], 4.0], [GAUGE, "last", "", [], [], [3.0], 4.0]]
     expected = ["zray_seen_total 3.0", "zray_last 7.0"]
-    assert lines(one, other) == lines(other, one) == expected, "whoever answers first"
+    assert lines(one, other) == lines(other, one) == expected, (
+        "the order of the replies does not matter"
+    )
 
 
 def test_a_metric_with_changed_tags_keeps_separate_series():
@@ -59,9 +61,9 @@ def test_a_counter_does_not_decrease_when_a_node_leaves_or_is_silent():
         return [sample.value for family in found for sample in family.samples]
 
     assert told(100.0, 50.0) == [150.0, 1.0]
-    assert told(101.0, is_whole=False) == [1.0], "it may come back with what it has"
+    assert told(101.0, is_whole=False) == [1.0], "the node may come back with its counters"
     assert told(102.0, 51.0) == [153.0, 1.0]
-    assert told(103.0) == [153.0, 1.0], "it has left"
+    assert told(103.0) == [153.0, 1.0], "the node has left"
     assert told(110.0) == [160.0, 1.0]
 
 

@@ -39,7 +39,7 @@ class Source:
         }
 
     def explain(self, _identity):
-        raise AssertionError("nothing waits")
+        raise AssertionError("no message is queued")
 
     def close(self):
         self.closed += 1
@@ -69,9 +69,9 @@ def test_the_node_is_not_polled_without_subscribers():
         assert source.looks == 0
         messages = seen.messages()
         first, second = read(await anext(messages)), read(await anext(messages))
-        assert "all_spans" in first, "who comes new gets all of it"
+        assert "all_spans" in first, "a new subscriber gets the full state"
         assert "functions" in first
-        assert "functions" not in second, "it has not changed"
+        assert "functions" not in second, "the table has not changed"
         assert second["problems"] != first["problems"]
         await messages.aclose()
         while not source.closed:
@@ -81,7 +81,7 @@ def test_the_node_is_not_polled_without_subscribers():
             await asyncio.sleep(0)
         assert source.looks == asked
         again = seen.messages()
-        assert "all_spans" in read(await anext(again)), "it begins anew"
+        assert "all_spans" in read(await anext(again)), "the stream restarts with the full state"
         await again.aclose()
 
     within_limit(story)
@@ -96,7 +96,9 @@ def test_subscribers_are_disconnected_at_shutdown():
             await anext(quick)
         seen.end()
         assert len([message async for message in quick]) <= 4
-        assert len([message async for message in slow]) == 3, "its last one makes room for the end"
+        assert len([message async for message in slow]) == 3, (
+            "the last message is dropped to make space for the end marker"
+        )
 
     within_limit(story)
 
@@ -111,9 +113,11 @@ def test_subscribers_share_one_poll_and_a_slow_one_is_resynchronized():
         before = source.looks
         for _message in range(10):
             await anext(quick)
-        assert source.looks - before <= 11, "one round for both"
+        assert source.looks - before <= 11, "both subscribers share one poll"
         kinds = ["all_spans" in read(await anext(slow)) for _message in range(6)]
-        assert kinds == [False] * 4 + [True, False], "four were kept for it, then it was behind"
+        assert kinds == [False] * 4 + [True, False], (
+            "four messages were buffered before the subscriber fell behind"
+        )
         await quick.aclose()
         await slow.aclose()
 

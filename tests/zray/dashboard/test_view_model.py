@@ -90,12 +90,12 @@ def test_a_long_wait_is_queried_and_shown_with_its_reason(found):
         "counts": [[["f", "NORMAL_TASK", "PENDING_NODE_ASSIGNMENT"], 3]],
         "oldest": [[5000, "id of f"]],
     }
-    assert picture.tasks_to_explain(found, 6.0) == [], "a second is not long"
+    assert picture.tasks_to_explain(found, 6.0) == [], "one second is below the threshold"
     assert picture.tasks_to_explain(found, 9.0) == [("f", "id of f")]
     text = "queued at node aa: it needs 1 license"
     step = {"depth": 0, "id": "", "state": "PENDING", "kind": "task", "name": "f", "text": text}
     picture.on_explained("f", [step], 9.0)
-    assert picture.tasks_to_explain(found, 10.0) == [], "it is not asked about in every round"
+    assert picture.tasks_to_explain(found, 10.0) == [], "the task is not queried in every poll"
     (row,) = picture.sections(found, 10.0)[0]["waiting"]
     assert (row["name"], row["count"], row["since"]) == ("f", 3, 5.0)
     assert row["because"] == "it needs 1 license"
@@ -125,7 +125,7 @@ def test_counts_from_before_a_pause_do_not_enter_the_last_minute(found):
     found["functions"] = rows(function("f", 10))
     picture.sections(found, 1000.0)
     found |= {"functions": rows(function("f", 9000)), "error_counts": [[["RAISED", "f", "E"], 7]]}
-    assert picture.tasks_to_explain(found, 5000.0) == [], "another one waits by now"
+    assert picture.tasks_to_explain(found, 5000.0) == [], "another task is waiting by now"
     picture.sections(found, 5000.0)
     (last,) = picture.history
     assert (last["rate"], last["errors"]) == (None, 0)

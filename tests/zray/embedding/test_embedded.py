@@ -60,7 +60,7 @@ def test_a_stream_of_calls_does_not_starve_the_control_channel() -> None:
     client.control.set()
     read = client.read
     wait_until(lambda: embedded.process() or client.heard, 20)
-    assert client.read > read, "calls are read all the while"
+    assert client.read > read, "calls are still being read"
 
 
 def test_periodic_work_is_deferred_briefly_after_a_single_call() -> None:
@@ -70,10 +70,12 @@ def test_periodic_work_is_deferred_briefly_after_a_single_call() -> None:
     ended = client.turns_ended
     embedded._next_poll_at = float("inf")
     embedded.process()
-    assert client.turns_ended == ended, "the reply has left, and nothing else is urgent"
+    assert client.turns_ended == ended, "the reply was sent, and nothing else is urgent"
     client.messages.clear()
     client.wakeup.clear()
     client.read_once = lambda _end: 0
-    assert is_readable(embedded.fileno(), 5), "though nothing has arrived"
+    assert is_readable(embedded.fileno(), 5), (
+        "the descriptor is readable although no message has arrived"
+    )
     embedded.process()
     assert client.turns_ended == ended + 1

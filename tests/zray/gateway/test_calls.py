@@ -124,7 +124,7 @@ def test_a_client_that_does_not_read_is_disconnected_and_others_are_served(world
     assert any("disconnected" in note for note in world.notes)
     world.say(TEA, call("shop.sell"))
     world.takes = lambda routing_id: True
-    assert world.hear(TEA) == [], "who is cut is not heard"
+    assert world.hear(TEA) == [], "a disconnected client is ignored"
     world.gateway.on_disconnected(TEA, 0.0)
     world.say(TEA, call("shop.sell"))
     assert statuses(world.hear(TEA)) == [(b"1", b"ok")]
@@ -150,7 +150,7 @@ def test_a_client_that_resumes_reading_gets_all_replies_in_order(world: World):
     room = 1
     world.say(TEA, call("shop.sell", identity=b"5"))
     got += world.hear(TEA)
-    assert [frames[1] for frames in got] == [b"0", b"1", b"2", b"3"], "none overtakes"
+    assert [frames[1] for frames in got] == [b"0", b"1", b"2", b"3"], "replies stay in order"
     room = 9
     world.gateway.flush_backlogs(world.send)
     assert not world.gateway.has_backlog
@@ -297,7 +297,7 @@ def test_a_failed_lookup_is_reported_to_its_calls():
     gateway.deliver(lambda frames: got.append(frames) or True)
     assert kind(got[0][1:]) == "GcsUnavailableError"
     gateway.on_messages([[TEA, *call("shop.sell")]])
-    assert gateway.commands.lookups == ["shop", "shop"], "the next call asks again"
+    assert gateway.commands.lookups == ["shop", "shop"], "the next call repeats the lookup"
 
 
 def test_a_call_can_be_cancelled_during_the_actor_lookup():

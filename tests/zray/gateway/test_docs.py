@@ -64,7 +64,9 @@ def rows(head: str) -> list[tuple[str, str]]:
 def meant(text: str) -> list[tuple[Any, ...]]:
     """Parse a cell into messages, each a tuple of decoded frames."""
     lines = [line for line in text.split("<br>") if line]
-    assert all(line[0] == line[-1] == "`" for line in lines), f"{text}: one code span a message"
+    assert all(line[0] == line[-1] == "`" for line in lines), (
+        f"{text}: expected one code span per message"
+    )
     texts = [ANY_TEXT.sub("'…'", line[1:-1]) for line in lines]
     return [eval(f"({text},)", dict(WORDS)) for text in texts]
 
@@ -144,7 +146,7 @@ def test_a_client_gets_the_documented_replies(world: World, sends: str, gets: st
     assert len(answers) == len(expected), answers
     for answer, pattern in zip(answers, expected, strict=True):
         assert len(answer) == len(pattern), answer
-        assert all(map(fits, answer, pattern)), f"{answer}\nand not\n{pattern}"
+        assert all(map(fits, answer, pattern)), f"{answer}\ndoes not match\n{pattern}"
 
 
 @pytest.mark.parametrize(("returns", "gets"), rows("a method returns"))
@@ -156,7 +158,7 @@ def test_a_result_is_encoded_as_documented(world: World, returns: str, gets: str
     answer = read(got[2:], 1)
     (pattern,) = meant(gets)
     assert len(answer) == len(pattern)
-    assert all(map(fits, answer, pattern)), f"{answer}\nand not\n{pattern}"
+    assert all(map(fits, answer, pattern)), f"{answer}\ndoes not match\n{pattern}"
 
 
 def test_every_table_except_the_frame_layout_is_tested():

@@ -79,7 +79,7 @@ def kept_by_zray(folder):
     return sorted(name for name in names if not name.endswith(b"/"))
 
 
-@pytest.mark.skipif(shutil.which("git") is None, reason="git is the oracle")
+@pytest.mark.skipif(shutil.which("git") is None, reason="the test compares with git")
 @pytest.mark.parametrize("inner", [b"", b"!a.log\n/keep.py\n"])
 def test_a_directory_keeps_the_same_files_as_git(tmp_path, monkeypatch, inner):
     for name in [name for name in os.environ if name.startswith("GIT_")]:

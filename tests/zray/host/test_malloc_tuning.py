@@ -29,7 +29,9 @@ for count in 20, 400:
 """
 
 
-@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="it is glibc that learns")
+@pytest.mark.skipif(
+    platform.libc_ver()[0] != "glibc", reason="only glibc adapts its mmap threshold"
+)
 def test_freed_blocks_are_reused_without_faults() -> None:
     kept, given_back = (
         [
@@ -41,7 +43,7 @@ def test_freed_blocks_are_reused_without_faults() -> None:
         for how in ("keep", "not")
     )
     assert kept[0] * 10 < given_back[0]
-    assert kept[1] * 10 < given_back[1], "120 MB stay as well where so much is to be kept"
+    assert kept[1] * 10 < given_back[1], "a higher threshold also retains the 120 MB"
 
 
 THREAD = """
@@ -60,8 +62,8 @@ print(int(Path("/proc/self/statm").read_text().split()[1]) * 4096)
 """
 
 
-@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="others have no heaps of 64 MB")
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc has heaps of 64 MB")
 def test_memory_freed_by_a_thread_is_returned_to_the_system() -> None:
     command = [sys.executable, "-c", THREAD]
     used_bytes = int(subprocess.run(command, capture_output=True, check=True).stdout)
-    assert used_bytes < 300 << 20, "it had 450 MB"
+    assert used_bytes < 300 << 20, "the process used 450 MB at its peak"

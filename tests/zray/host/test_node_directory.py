@@ -65,7 +65,7 @@ def test_a_directory_that_others_may_have_written_to_is_rejected(
     assert folder.stat().st_mode & 0o777 == mode
 
 
-@pytest.mark.skipif(os.getuid() != 0, reason="only root makes directories of root")
+@pytest.mark.skipif(os.getuid() != 0, reason="only root can create directories that root owns")
 def test_the_root_of_a_volume_is_rejected_with_a_suggested_subdirectory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -105,4 +105,6 @@ def test_a_joining_node_does_not_take_the_directory_of_its_dead_join_target(
     for here in ("127.0.0.1", "localhost", "10.0.0.8"):
         assert free_directory(str(wanted), [f"tcp://{here}:6380"]) == f"{wanted}-2"
         assert free_directory(str(wanted), [f"tcp://{here}:6381"]) == str(wanted)
-    assert free_directory(str(wanted), ["tcp://10.0.0.7:6380"]) == str(wanted), "another machine's"
+    assert free_directory(str(wanted), ["tcp://10.0.0.7:6380"]) == str(wanted), (
+        "the directory belongs to another machine"
+    )

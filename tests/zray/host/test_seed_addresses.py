@@ -13,7 +13,7 @@ def test_a_former_voter_still_identifies_the_cluster(tmp_path: Path) -> None:
     save(str(tmp_path), [A, B])
     save(str(tmp_path), [C, B])
     assert load(str(tmp_path), [A]) == [C, B, A]
-    assert load(str(tmp_path), [D]) == [], "that is another cluster"
+    assert load(str(tmp_path), [D]) == [], "the seed belongs to another cluster"
     assert len(list(tmp_path.iterdir())) == 1
 
 

@@ -137,7 +137,7 @@ def test_the_user_config_file_has_the_lowest_precedence(project: Path, tmp_path:
     assert _resolve(project, environ={"HOME": str(tmp_path / "nobody")}).values == {"num_cpus": 2}
     (tmp_path / "named.toml").write_text("")
     named = {**environ, "ZRAY_CONFIG": str(tmp_path / "named.toml")}
-    assert _resolve(project, environ=named).values == {}, "the file that is named is the only one"
+    assert _resolve(project, environ=named).values == {}, "only the named file is read"
     (tmp_path / "zray" / "zray.toml").write_text("num_cpu = 1\n")
     with pytest.raises(OptionError, match="did you mean num_cpus"):
         _resolve(project, environ=environ)

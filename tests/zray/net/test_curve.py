@@ -232,18 +232,20 @@ def test_acl_updates_are_accepted_only_from_an_authority(keys, tmp_path):
     two = keys.issue("two", Role.NODE, str(tmp_path / "two"))
     key = two.pair(Role.NODE).public
     assert one.role_of(key) is None
-    assert not two.apply_received(keys.acl.to_plain(), keys.pair(Role.NODE).public), "it is no news"
+    assert not two.apply_received(keys.acl.to_plain(), keys.pair(Role.NODE).public), (
+        "the ACL is unchanged"
+    )
     for sender in (key, one.pair(Role.NODE).public, make_pair().public, b""):
         with pytest.raises(SecurityError, match="that may not change it"):
             one.apply_received(keys.acl.to_plain(), sender)
     assert _told(keys, one)
     assert one.role_of(key) is Role.NODE
-    assert ClusterKeys.load(one.directory).role_of(key) is Role.NODE, "it is kept"
+    assert ClusterKeys.load(one.directory).role_of(key) is Role.NODE, "the change is persisted"
     older = keys.acl.to_plain()
     keys.revoke("two")
     assert _told(keys, one)
     assert not one.apply_received(older, keys.pair(Role.NODE).public)
-    assert one.is_revoked(key), "an older list brings nobody back"
+    assert one.is_revoked(key), "an older ACL does not restore a revoked key"
 
 
 def test_a_remote_revocation_wins_over_newer_local_changes(keys, tmp_path):

@@ -123,7 +123,7 @@ def test_messages_arrive_in_order_in_both_directions(ends: Ends) -> None:
 
 def test_messages_to_another_node_use_the_forwarding_callback(ends: Ends) -> None:
     one = ends(ONE)
-    assert not one.send(ELSEWHERE, b"header"), "nobody forwards"
+    assert not one.send(ELSEWHERE, b"header"), "no forwarder is set"
     forwarded: list[tuple[bytes, list[bytes]]] = []
 
     def forward(peer: bytes, parts: list[bytes], then: Callable[[int], object]) -> bool:
@@ -213,7 +213,7 @@ def test_parsing_does_not_depend_on_where_the_stream_is_split(pieces: int) -> No
             for begin, end in itertools.pairwise((0, at, *range(at + 9, at + 9 * pieces - 9, 9))):
                 _take(one, data[begin:end], arrived)
             _take(one, data[end:], arrived)
-            assert [*arrived] == messages_, f"cut at {at}"
+            assert [*arrived] == messages_, f"split at {at}"
         del other
 
 
@@ -355,7 +355,7 @@ def test_a_token_sent_in_time_is_accepted_even_if_it_is_read_late(
     one, two = ends(ONE), ends(TWO)
     two.connect(ONE, one.endpoint)
     two.send(ONE, b"hello")
-    assert one.receive() is None, "it is let in with the first look, and read with the next"
+    assert one.receive() is None, "the first poll accepts the connection, and the second reads it"
     (until,) = one._unauthenticated.values()
     wait_until(lambda: time.monotonic() > until)
     assert one.receive() == (TWO, b"hello", [])
@@ -431,7 +431,7 @@ def test_a_node_message_read_together_with_another_needs_no_further_event(
 
     monkeypatch.setattr(one, "_deliver_node_messages", hear_node_say_more)
     assert arrives(one) == (NODE, b"first", [])
-    assert one.poll(), "it has been read, and would stay here until somebody else says something"
+    assert one.poll(), "the buffered message would be stuck until another one arrives"
     assert one.receive() == (NODE, b"second", [])
 
 
@@ -520,7 +520,9 @@ def test_a_failed_accept_loses_no_message(
         one.connect(TWO, two.endpoint)
         one.send(TWO, b"header")
         wait_until(lambda: two.receive() is None and two.needs_retry)
-        assert not two.poll(blocking=True), "an event for what can't be served would be endless"
+        assert not two.poll(blocking=True), (
+            "an event that cannot be handled would cause a busy loop"
+        )
     two.retry()
     assert arrives(two, one) == (ONE, b"header", [])
     assert not two.needs_retry

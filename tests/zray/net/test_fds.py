@@ -40,12 +40,14 @@ def test_a_forked_child_releases_all_descriptors_of_a_file() -> None:
     for descriptor in (file, read, write):
         os.close(descriptor)
     mapping.close()
-    assert told == b"x /dev/null /dev/null", "the memory is readable, and the numbers are taken"
+    assert told == b"x /dev/null /dev/null", (
+        "the memory is readable, and the descriptors are in use"
+    )
 
 
 def test_a_descriptor_of_any_number_can_be_waited_for() -> None:
     if resource.getrlimit(resource.RLIMIT_NOFILE)[0] <= 1500:
-        pytest.skip("this process may not have so many files")
+        pytest.skip("the open file limit is too low")
     read, write = os.pipe()
     os.dup2(read, 1500)
     assert not is_readable(1500, 0.0)
@@ -53,6 +55,6 @@ def test_a_descriptor_of_any_number_can_be_waited_for() -> None:
     assert is_readable(1500, 5.0)
     os.read(read, 1)
     os.close(write)
-    assert is_readable(1500, 5.0), "its end is something to read"
+    assert is_readable(1500, 5.0), "end of file counts as readable"
     os.close(read)
     os.close(1500)

@@ -69,7 +69,7 @@ def passed(endpoint: GcsEndpoint, peer: GcsPeer) -> list[bytes]:
         found = peer.receive() if received is None else received[1]
         if found is not None:
             return found
-    raise AssertionError("nothing has come")
+    raise AssertionError("no value has arrived")
 
 
 def test_messages_go_both_ways_whole_and_in_order(endpoint: GcsEndpoint, peer: GcsPeer) -> None:
@@ -103,7 +103,7 @@ def test_a_peer_that_does_not_read_causes_backpressure_and_loses_nothing(
     sent = 0
     while endpoint.send(b"peer", sent.to_bytes(4, "big"), bytes(4 * MB)):
         sent += 1
-        assert sent < 64, "a peer that does not read takes all"
+        assert sent < 64, "a peer that does not read causes no backpressure"
     found: list[list[bytes]] = []
     while len(found) < sent:
         found.append(passed(endpoint, peer))
@@ -137,7 +137,7 @@ def test_a_reconnect_is_not_reported_as_a_disconnect(endpoint: GcsEndpoint) -> N
 
 def test_a_peer_reconnects_to_a_restarted_gcs(address: str) -> None:
     peer = GcsPeer(address, b"early")
-    assert not peer.send(b"nobody listens"), "it is not kept for somebody who may never come"
+    assert not peer.send(b"nobody listens"), "messages are not buffered for an absent peer"
     for life in range(3):
         endpoint = GcsEndpoint(address)
         wait_until(lambda: peer.send(b"%d" % life))  # noqa: B023

@@ -24,7 +24,7 @@ from zray._syscalls import PeerCredentials
 from zray.net import node_sockets, unix_stream
 
 NOBODY = 65534
-as_root = pytest.mark.skipif(os.getuid() != 0, reason="only root can be a second user")
+as_root = pytest.mark.skipif(os.getuid() != 0, reason="only root can switch to a second user")
 CONNECT = """
 import os, socket, sys
 os.setuid(int(sys.argv[2]))

@@ -87,7 +87,7 @@ def test_unexpected_descriptors_are_closed(ends):
         socket.send_fds(sock, [framed(b"take this")], [writing])
         os.close(writing)
         assert channel.drain()[0] == [b"take this"]
-        assert os.read(reading, 1) == b"", "somebody still has the other end"
+        assert os.read(reading, 1) == b"", "the other end is still open"
     finally:
         os.close(reading)
 

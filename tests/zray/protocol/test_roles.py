@@ -25,7 +25,7 @@ def test_every_peer_message_lists_its_allowed_senders() -> None:
     for row in PEER_ROWS.values():
         assert Role.NODE in row.senders
         if Role.GATEWAY in row.senders:
-            assert Role.CLIENT in row.senders, "a gateway may not do more than a client"
+            assert Role.CLIENT in row.senders, "a gateway must not have more rights than a client"
 
 
 @pytest.mark.parametrize(

@@ -87,4 +87,4 @@ def test_an_array_view_round_trips_as_with_numpys_pickle(rows: int, part: Any) -
     (back,) = blob.decode(blob.to_bytes(encoded))
     np.testing.assert_array_equal(back, array, strict=True)
     assert (back.strides, back.flags.writeable) == (theirs.strides, True)
-    assert len(encoded.inband) < 400, "what is large stays outside of the pickle"
+    assert len(encoded.inband) < 400, "large buffers stay out of band"

@@ -325,10 +325,12 @@ def test_a_class_with_a_small_array_is_resent_only_when_the_array_changes(
     with_list.items[3] = 5
     data.append(sent(with_list()))
     added = "(value.items.__iadd__(1), int(value.items.sum()))[1]"
-    assert read_elsewhere(data, keeper, added) == "[4, 4, 9]\n", "nor is what a reader wrote"
+    assert read_elsewhere(data, keeper, added) == "[4, 4, 9]\n", (
+        "a class that a reader has modified is not cached"
+    )
     with_list.items = np.zeros(100_000)
     sent(with_list())
-    assert len(keeper.code) == 2, "to compare a large one would take as long as to send it"
+    assert len(keeper.code) == 2, "comparing a large class would cost as much as sending it"
 
 
 @pytest.mark.parametrize(
@@ -516,7 +518,9 @@ def test_a_function_that_uses_a_loop_variable_is_uploaded_once(
         data.append(sent(program["scale"]))
     assert len(keeper.code) == 1
     assert read_elsewhere(data, keeper, "value(2)") == "[0, 2, 4, 6, 8, 10]\n"
-    assert [blob.decode(each)(2) for each in data] == [0, 2, 4, 6, 8, 10], "also where it is from"
+    assert [blob.decode(each)(2) for each in data] == [0, 2, 4, 6, 8, 10], (
+        "the functions also work in the process that defined them"
+    )
 
 
 def test_functions_with_the_same_code_and_different_globals_are_distinguished(

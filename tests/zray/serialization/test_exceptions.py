@@ -24,7 +24,7 @@ def raised_by(function: Callable[[], Any]) -> BaseException:
         function()
     except BaseException as error:
         return error
-    raise AssertionError("it did not raise")
+    raise AssertionError("no exception was raised")
 
 
 def through(error: BaseException, **place: Any) -> Any:
@@ -250,7 +250,7 @@ def test_a_compiled_exception_that_needs_its_own_reduce_arrives() -> None:
     model = pydantic.create_model("Model", size=(int, ...))
     arrived: Any = through(raised_by(lambda: model(size="large")))
     assert type(arrived.cause) is pydantic.ValidationError
-    assert ValueError in type(arrived).__mro__, "no class can derive from pydantic's own"
+    assert ValueError in type(arrived).__mro__, "pydantic's own class cannot be subclassed"
     assert arrived.cause.errors()[0]["loc"] == ("size",)
 
 

@@ -59,7 +59,7 @@ def test_a_large_capture_warns_and_a_huge_one_is_rejected(
     monkeypatch.setattr(functions, "FUNCTION_BYTES_WARN", 1 << 20)
     with pytest.warns(UserWarning, match=r"3 MiB .* zray\.put") as warned:
         functions.export(lambda: table)
-    assert warned[0].filename == __file__, "it names the user's line"
+    assert warned[0].filename == __file__, "the warning points to the user's line"
     monkeypatch.setattr(functions, "FUNCTION_BYTES_MAX", 2 << 20)
     with pytest.raises(SerializationError, match=r"limit is 2 MiB: .* zray\.put"):
         functions.export(lambda: table)
@@ -141,7 +141,9 @@ def test_typing_objects_from_main_are_pickled_with_their_annotations():
     assert parameters.__covariant__
     assert new.__supertype__ is int
     assert row.__parameters__ == (more,)
-    assert {each.__module__ for each in (parameters, more, new)} == {"__main__"}, "it goes on so"
+    assert {each.__module__ for each in (parameters, more, new)} == {"__main__"}, (
+        "derived functions keep the module"
+    )
     assert functions.load(functions.export(sent)[1])(int, "7")[0] == 7
 
 
@@ -151,7 +153,7 @@ def test_code_keeps_its_file_name_regardless_of_cloudpickle():
 
     loaded = functions.load(functions.export(outer)[1])
     assert loaded.__code__.co_filename == __file__
-    assert loaded().__code__.co_filename == __file__, "a function within it has a code of its own"
+    assert loaded().__code__.co_filename == __file__, "a nested function has its own code object"
 
 
 def test_bytecode_of_another_python_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -52,7 +52,7 @@ def test_source_is_available_without_its_file(
     text = "\n\ndef one():\n    return 1\n\ndef two():\n    return '\x0c\u2028'\n"
     names = run_file(path, text)
     data = functions.export([names["one"], names["two"]])[1]
-    assert list(kept.values()) == [text.encode()], "one text for all code of a file"
+    assert list(kept.values()) == [text.encode()], "all code of a file shares one source text"
     path.unlink()
     elsewhere(monkeypatch, kept.__getitem__)
     _one, two = functions.load(data)

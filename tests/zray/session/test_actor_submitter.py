@@ -206,7 +206,7 @@ def test_calls_wait_at_the_caller_under_backpressure(client: Client) -> None:
     client.calls.set_congested(W1, True)
     held = [client.call(), client.call()]
     assert client.sent() == []
-    assert client.calls.congested, "nobody would read that it has caught up"
+    assert client.calls.congested, "no thread would read the flow control message"
     client.calls.set_congested(W1, False)
     assert client.sent() == [(W1, number) for number in held]
 
@@ -347,7 +347,7 @@ def test_cancelling_many_calls_takes_a_constant_number_of_lookups_each(client: C
     assert by_number.count <= 2 * len(numbers)
     by_number.clear()
     client.calls.cancel_sent(7, b"cancelled")
-    assert client.calls.cancelled == {7: b"cancelled"}, "those that are over are forgotten"
+    assert client.calls.cancelled == {7: b"cancelled"}, "finished calls are forgotten"
 
 
 def test_unsent_calls_are_not_lost_with_the_worker(client: Client) -> None:
@@ -471,7 +471,7 @@ class CallsMachine(RuleBasedStateMachine):
 
     def take(self) -> None:
         for worker, row in self.client.sent_rows():
-            assert worker == self.worker, "a call for a worker that is not the actor's"
+            assert worker == self.worker, "a call was sent to the wrong worker"
             self.inbox.append(row)
 
     @rule(
@@ -533,7 +533,7 @@ class CallsMachine(RuleBasedStateMachine):
         if self.client.route.has_order:
             line = [each for each in self.executed if self.lines[each] == self.lines[number]]
             assert not line or line[-1] < number, "a call ran before an earlier one of its group"
-        assert number not in self.executed, "a call ran twice in one life"
+        assert number not in self.executed, "a call ran twice in one incarnation"
         self.executed.append(number)
         self.runs[number] = self.runs.get(number, 0) + 1
         if late:
@@ -584,9 +584,9 @@ class CallsMachine(RuleBasedStateMachine):
         while self.inbox:
             self.runs_one(False)
         assert not self.client.calls.by_number
-        assert self.client.results.keys() == self.retries.keys(), "a call without an outcome"
+        assert self.client.results.keys() == self.retries.keys(), "a call has no outcome"
         lost = {number for number, found in self.client.results.items() if found == DIED}
-        assert lost <= self.unlucky, "a call that had not begun was lost"
+        assert lost <= self.unlucky, "a call that had not started was lost"
 
 
 TestCallsMachine = CallsMachine.TestCase

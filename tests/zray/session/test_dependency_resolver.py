@@ -171,7 +171,9 @@ def test_a_task_is_sent_once_without_a_late_value(client):
     assert nested_values(client, number) is None
     tick(client, 1)
     assert nested_values(client, number) == [ONE, None]
-    assert nested_values(client, with_nested(client, late)) == [None], "it is known to be late"
+    assert nested_values(client, with_nested(client, late)) == [None], (
+        "the reference is known to be late"
+    )
     client.arrive(number, TWO)
     client.arrive(late, ONE)
     assert nested_values(client, number) is None

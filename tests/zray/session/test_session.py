@@ -191,7 +191,7 @@ def test_a_death_during_reconciliation_does_not_submit_a_task_twice(client: Clie
     assert len(client.sent(messages.RECONCILE)) == 1
     client.handle(NODE, messages.RECONCILED, [[number, 0, 1]])
     assert len(client.sent(messages.SUBMIT)) == 1
-    assert client.session.dead_workers, "the shell would not ask about the other one"
+    assert client.session.dead_workers, "the I/O layer would not reconcile the other worker"
     client.session.reconcile()
     assert client.sent(messages.RECONCILE) == [[[[number, 0, 1]]]]
 
@@ -213,9 +213,7 @@ def test_an_orphaned_result_of_a_retried_task_is_kept_until_the_retry_finishes(
 ) -> None:
     number = client.submit()
     client.handle(NODE, messages.ORPHANED_RESULTS, [object_id(ME, number)])
-    assert not client.sent(messages.REMOVE_REF), (
-        "the next execution has registered it again, perhaps"
-    )
+    assert not client.sent(messages.REMOVE_REF), "the retry may have registered the object again"
     client.handle(
         WORKER, messages.RESULTS, number, 0, 1, False, 0, payloads=(msgpack.packb([again]),)
     )
@@ -345,7 +343,7 @@ def test_unsent_items_of_a_dead_worker_are_released(client: Client) -> None:
     client.handle(WORKER, messages.YIELDED, 5, 0, ONE)
     first, second, third = (object_id(ME, return_number(5, index)) for index in (1, 2, 3))
     client.handle(NODE, messages.ORPHANED_RESULTS, [first, second, third])
-    assert client.sent(messages.REMOVE_REF) == [[[], [first]]], "the others may come once more"
+    assert client.sent(messages.REMOVE_REF) == [[[], [first]]], "the other results may arrive again"
     client.handle(OTHER, messages.YIELDED, 5, 1, outcome.stored(4096, 100))
     client.session.streams.close(stream)
     given_up = [each for _deltas, voided in client.sent(messages.REMOVE_REF) for each in voided]

@@ -153,7 +153,9 @@ def test_unreferenced_results_of_an_abandoned_map_are_released(client: Client, o
     for item in (1, 3):  # Items with separate results, such as errors.
         results[batch.first + item] = b"v"
     client.tasks.abandon([batch], frozenset({3}))
-    assert list(client.references.garbage) == [batch.first + 1], "somebody refers to the last one"
+    assert list(client.references.garbage) == [batch.first + 1], (
+        "the last result is still referenced"
+    )
     results.clear()
 
 

@@ -26,7 +26,7 @@ def test_an_error_is_reported_when_its_last_reference_is_dropped():
     assert left(unheard) == []
     drop(unheard, [1])
     assert left(unheard) == [ERROR]
-    assert left(unheard) == [], "it is told of once"
+    assert left(unheard) == [], "the error is reported once"
 
 
 def test_a_retrieved_error_is_not_reported():
@@ -43,7 +43,7 @@ def test_the_returns_of_one_task_are_one_failure():
     for number in numbers:
         unheard.record(number, ERROR)
     drop(unheard, numbers[:2])
-    assert left(unheard) == [], "somebody may ask for the third"
+    assert left(unheard) == [], "the third result may still be fetched"
     drop(unheard, numbers[2:])
     assert left(unheard) == [ERROR]
 
@@ -68,7 +68,7 @@ def test_the_first_error_of_a_get_also_handles_later_ones():
     drop(unheard, [2])
     drop(unheard, [3])  # This result was a value.
     assert left(unheard) == []
-    assert not unheard.keys, "nothing is remembered for ever"
+    assert not unheard.keys, "keys must not leak"
 
 
 def test_the_first_error_of_a_map_handles_the_whole_map():
@@ -78,7 +78,9 @@ def test_the_first_error_of_a_map_handles_the_whole_map():
     unheard.mark_group_retrieved(range(10, 20))
     unheard.record(12, OTHER)
     drop(unheard, range(10, 31))
-    assert left(unheard) == [ERROR], "that of 30, which is not of the map"
+    assert left(unheard) == [ERROR], (
+        "only the error of task 30 remains, which is not part of the map"
+    )
 
 
 def test_the_error_of_a_shared_ref_is_left_to_its_borrower():
@@ -114,7 +116,7 @@ def test_an_alarm_fires_for_its_own_keys_and_checks_only_errors():
     assert not alarm.has_failed()
     unheard.record(5, ERROR)
     assert alarm.has_failed()
-    assert alarm.has_failed(), "it does not stop by being heard"
+    assert alarm.has_failed(), "reading the error does not reset the failure"
     assert looks == 2
 
 

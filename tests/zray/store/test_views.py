@@ -28,7 +28,7 @@ from zray.store.segment import Segment
 MIB = 1 << 20
 PAGES = 64
 
-on_linux = pytest.mark.skipif(sys.platform != "linux", reason="overlays need Linux")
+on_linux = pytest.mark.skipif(sys.platform != "linux", reason="copy-on-write mappings need Linux")
 
 
 @pytest.fixture
@@ -464,5 +464,5 @@ assert held[0] == 7
 """
     done = subprocess.run([sys.executable, "-c", program], timeout=30, check=False)
     if done.returncode == 77:
-        pytest.skip("this user may not lock so much memory")
+        pytest.skip("the locked memory limit is too low")
     assert done.returncode == 0
