@@ -1,8 +1,8 @@
 """A linearizability checker for the histories of key-value clients.
 
-fault_in() searches for an order in which each operation takes effect at one instant between its
-invocation and its response. An operation without a response may take effect at any later time, or
-never. Linearizability is compositional, so each key is checked separately.
+find_violation() searches for an order in which each operation takes effect at one instant between
+its invocation and its response. An operation without a response may take effect at any later time,
+or never. Linearizability is compositional, so each key is checked separately.
 
 The search is just-in-time linearization (G. Lowe, "Testing for linearizability", 2017). At each
 response it keeps every possible configuration: a value, and the pending operations that are already
@@ -58,18 +58,18 @@ EFFECTS: dict[str, Callable[..., tuple[Value, Value]]] = {
 """Maps (state, arguments) to (response, next state). add is put-if-absent; swap is compare-and-set.
 """
 
-_Place = tuple[Value, frozenset[int]]
+_Configuration = tuple[Value, frozenset[int]]
 """A configuration: a value, and the indices of the pending operations that are already linearized.
 """
 
 
-def fault_in(history: Iterable[Operation]) -> str:
+def find_violation(history: Iterable[Operation]) -> str:
     """Describe the first response that violates linearizability, or return "" if none does."""
     keys: dict[str, list[Operation]] = defaultdict(list)
     for operation in history:
         keys[operation.key].append(operation)
     for operations in keys.values():
-        wrong = _first_wrong(operations)
+        wrong = _first_violation(operations)
         if wrong is not None:
             near = [
                 each for each in operations if each.begin <= wrong.end and each.end > wrong.begin
@@ -79,7 +79,7 @@ def fault_in(history: Iterable[Operation]) -> str:
     return ""
 
 
-def _first_wrong(operations: list[Operation]) -> Operation | None:
+def _first_violation(operations: list[Operation]) -> Operation | None:
     """Return the first operation on one key that cannot be linearized."""
     # Clocks have limited resolution, so operations with equal timestamps count as concurrent.
     moments = sorted(
@@ -88,28 +88,30 @@ def _first_wrong(operations: list[Operation]) -> Operation | None:
         for is_end, at in enumerate((one.begin, one.end))
         if at != inf and not (one.end == inf and one.name == "get")
     )
-    places: set[_Place] = {(None, frozenset())}
-    under_way: dict[int, Operation] = {}
+    configurations: set[_Configuration] = {(None, frozenset())}
+    in_flight: dict[int, Operation] = {}
     for _at, is_end, number in moments:
         if not is_end:
-            under_way[number] = operations[number]
+            in_flight[number] = operations[number]
             continue
-        places = _with(places, number, under_way)
-        if not places:
+        configurations = _linearize(configurations, number, in_flight)
+        if not configurations:
             return operations[number]
-        del under_way[number]
+        del in_flight[number]
     return None
 
 
-def _with(places: set[_Place], number: int, under_way: dict[int, Operation]) -> set[_Place]:
+def _linearize(
+    configurations: set[_Configuration], number: int, in_flight: dict[int, Operation]
+) -> set[_Configuration]:
     """Return the configurations in which operation `number` is linearized, without its index."""
-    unanswered = {each for each, one in under_way.items() if one.end == inf}
+    unanswered = {each for each, one in in_flight.items() if one.end == inf}
     known: dict[tuple[Value, frozenset[int]], list[frozenset[int]]] = defaultdict(list)
-    found: set[_Place] = set()
-    left: list[tuple[int, int, _Place]] = []
+    found: set[_Configuration] = set()
+    left: list[tuple[int, int, _Configuration]] = []
     counted = count()
-    idle = {each: one for each, one in under_way.items() if _changes_nothing(one)}
-    moving = [(each, one) for each, one in under_way.items() if each not in idle]
+    idle = {each: one for each, one in in_flight.items() if _changes_nothing(one)}
+    moving = [(each, one) for each, one in in_flight.items() if each not in idle]
     happens_in: dict[Value, set[int]] = {}
 
     def reach(state: Value, done: frozenset[int]) -> None:
@@ -123,7 +125,7 @@ def _with(places: set[_Place], number: int, under_way: dict[int, Operation]) -> 
             others.append(needed)
             heappush(left, (len(done), next(counted), (state, done)))
 
-    for state, done in sorted(places, key=lambda place: len(place[1])):
+    for state, done in sorted(configurations, key=lambda configuration: len(configuration[1])):
         reach(state, done)
     while left:  # Configurations with the fewest linearized operations come first.
         *_order, (state, done) = heappop(left)

@@ -3,5 +3,5 @@
 import os
 
 KERNEL = tuple(int(part) for part in os.uname().release.split("-")[0].split(".")[:2])
-TELLS_EXIT_STATUS = KERNEL >= (6, 15)
+EXPOSES_EXIT_STATUS = KERNEL >= (6, 15)
 """Whether a process other than the parent can read an exit status."""

@@ -148,7 +148,7 @@ def test_a_waiting_task_is_marked_and_the_others_are_not(queue):
 @pytest.mark.parametrize(
     ("client", "first", "item"),
     [(OTHER, 100, 5), (CALLER, 200, 5), (CALLER, 100, 10), (CALLER, 100, 1)],
-    ids=["of another caller", "of another batch", "behind the range", "before the range"],
+    ids=["another caller", "another batch", "after the range", "before the range"],
 )
 def test_a_cancel_of_a_task_that_is_not_queued_marks_nothing(queue, client, first, item):
     work = task_range(2, 10)

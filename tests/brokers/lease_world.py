@@ -19,9 +19,9 @@ from zray.brokers.peers.membership import Membership
 from zray.protocol.limits import NODE_LEASE_S
 from zray.protocol.peer_messages import RENEW_ACTOR_LEASE
 
-HOME, HOST = b"home" + bytes(4), b"host" + bytes(4)
+OWNER_NODE, EXECUTING_NODE = b"owner" + bytes(4), b"executing" + bytes(4)
 WORKER, ACTOR = b"hostwork", b"homeactor0000000"
-BEAT_S = 0.25
+HEARTBEAT_S = 0.25
 TICK_S = 0.1
 
 
@@ -55,7 +55,7 @@ class Node:
         self.leases = ActorLeases(identity)
         self.fences = ActorFences()
         self.expires_at = float("-inf")
-        self.beat_at = float("-inf")
+        self.heartbeat_at = float("-inf")
 
 
 @dataclass(order=True)
@@ -78,16 +78,16 @@ class World:
         self, rates: tuple[float, float, float], delay_s: Callable[[], float], spans: list[Span]
     ) -> None:
         self.gcs_clock = Clock(rates[0], 1000.0)
-        self.home = Node("home", HOME, Clock(rates[1], 5.0))
-        self.host = Node("host", HOST, Clock(rates[2], 77777.0))
-        self.nodes = (self.home, self.host)
+        self.owner_node = Node("owner", OWNER_NODE, Clock(rates[1], 5.0))
+        self.executing_node = Node("executing", EXECUTING_NODE, Clock(rates[2], 77777.0))
+        self.nodes = (self.owner_node, self.executing_node)
         self.delay_s, self.spans = delay_s, spans
         self.now = 0.0
         self.events: list[_Event] = []
         self.numbers = count()
         self.boot = 0
         start = self.gcs_clock.at(0) + NODE_LEASE_S
-        self.deadlines = {"home": start, "host": start}
+        self.deadlines = {"owner": start, "executing": start}
         self.dead: set[str] = set()
         self.names_free_at: dict[str, float] = {}
         self.has_link = True
@@ -96,8 +96,8 @@ class World:
             node.expires_at = node.clock.at(0) + NODE_LEASE_S
             self.every(node.name, TICK_S, partial(self.tick, node))
         self.every("gcs", TICK_S / 3, self.gcs_tick)
-        self.host.leases.add_worker(WORKER, HOME, self.host.clock.at(0))
-        self.home.fences.actor_started(ACTOR, WORKER, is_shared=False)
+        self.executing_node.leases.add_worker(WORKER, OWNER_NODE, self.executing_node.clock.at(0))
+        self.owner_node.fences.actor_started(ACTOR, WORKER, is_shared=False)
 
     # -- time and messages -----------------------------------------------------------------------
 
@@ -107,11 +107,11 @@ class World:
     def every(self, name: str, step_s: float, do: Callable[[], None]) -> None:
         def again() -> None:
             do()
-            self.later(self.works_at(self.now + step_s, name), again)
+            self.later(self.next_fault_free(self.now + step_s, name), again)
 
         self.later(0.0, again)
 
-    def works_at(self, at: float, *who: str) -> float:
+    def next_fault_free(self, at: float, *who: str) -> float:
         """Return the first time from ``at`` on when no fault affects the given names."""
         moved = True
         while moved:
@@ -126,8 +126,8 @@ class World:
 
     def send(self, source: str, target: str, do: Callable[[], None]) -> None:
         """Send a message. As with TCP, a partition delays it until the partition heals."""
-        at = self.works_at(self.now, source, target) + self.delay_s()
-        self.later(self.works_at(at, target), do)
+        at = self.next_fault_free(self.now, source, target) + self.delay_s()
+        self.later(self.next_fault_free(at, target), do)
 
     def run(self, until: float) -> None:
         while self.events and self.events[0].at <= until:
@@ -145,7 +145,7 @@ class World:
             if deadline <= now:
                 self.declare_dead(name)
         for name, at in self.names_free_at.items():
-            if name == "home" and at <= now:
+            if name == "owner" and at <= now:
                 self.is_name_free = True
 
     def declare_dead(self, name: str) -> None:
@@ -154,8 +154,8 @@ class World:
             return
         self.dead.add(name)
         self.names_free_at[name] = self.deadlines.pop(name)
-        if name == "host":
-            self.send("gcs", "home", self.home_loses_host)
+        if name == "executing":
+            self.send("gcs", "owner", self.lose_executing_node)
 
     def gcs_restarts(self) -> None:
         self.boot += 1
@@ -163,7 +163,7 @@ class World:
         self.deadlines = dict.fromkeys(self.deadlines, now + NODE_LEASE_S)
         self.names_free_at = dict.fromkeys(self.names_free_at, now + NODE_LEASE_S)
 
-    def beat(self, node: Node) -> None:
+    def heartbeat(self, node: Node) -> None:
         stamp, boot = node.clock.at(self.now), self.boot
 
         def heard() -> None:
@@ -181,9 +181,9 @@ class World:
 
     def tick(self, node: Node) -> None:
         now = node.clock.at(self.now)
-        if now >= node.beat_at + BEAT_S:
-            node.beat_at = now
-            self.beat(node)
+        if now >= node.heartbeat_at + HEARTBEAT_S:
+            node.heartbeat_at = now
+            self.heartbeat(node)
         node.membership.tick(now, node.expires_at)
         node.leases.own_until = node.membership.lease_until
         node.leases.tick(now)
@@ -195,9 +195,9 @@ class World:
         node.fences.check()
         for line in node.leases.outbox.take():
             if line.kind == RENEW_ACTOR_LEASE:
-                self.send("host", "home", partial(self.renew, *line.fields))
+                self.send("executing", "owner", partial(self.renew, *line.fields))
             else:
-                self.send("home", "host", partial(self.granted, *line.fields))
+                self.send("owner", "executing", partial(self.granted, *line.fields))
         over, node.fences.commands = node.fences.commands, []
         for each in over:
             # An owner node with an expired lease starts no actor.
@@ -208,32 +208,36 @@ class World:
 
     def renew(self, stamp: float) -> None:
         if self.has_link:
-            self.home.leases.on_renew(HOST, stamp, self.home.clock.at(self.now))
-            self.perform(self.home)
+            self.owner_node.leases.on_renew(
+                EXECUTING_NODE, stamp, self.owner_node.clock.at(self.now)
+            )
+            self.perform(self.owner_node)
 
     def granted(self, stamp: float, lease_s: float) -> None:
-        now = self.host.clock.at(self.now)
-        self.host.leases.on_renewed(HOME, stamp, lease_s, now)
+        now = self.executing_node.clock.at(self.now)
+        self.executing_node.leases.on_renewed(OWNER_NODE, stamp, lease_s, now)
 
-    def home_loses_host(self) -> None:
+    def lose_executing_node(self) -> None:
         """Notify the owner node that the link ended or the executing node was declared dead."""
         if self.has_link:
             self.has_link = False
-            until = self.home.leases.stopped_by(HOST)
-            self.home.fences.worker_lost(WORKER, until, self.home.clock.at(self.now))
-            self.perform(self.home)
+            until = self.owner_node.leases.stopped_by(EXECUTING_NODE)
+            self.owner_node.fences.worker_lost(WORKER, until, self.owner_node.clock.at(self.now))
+            self.perform(self.owner_node)
 
     # -- invariants ------------------------------------------------------------------------------
 
     def runs(self) -> bool:
         """Return whether the zygote lets the old incarnation run, even if its node is stalled."""
-        return self.host.clock.at(self.now) < self.host.leases.expires_at(HOME)
+        return self.executing_node.clock.at(self.now) < self.executing_node.leases.expires_at(
+            OWNER_NODE
+        )
 
     def check(self) -> None:
         assert not (self.is_replaced and self.runs()), "two incarnations of an actor are running"
         assert not (self.is_name_free and self.runs()), (
             "the actor is running after its name was released"
         )
-        if "home" in self.dead and self.is_name_free:
-            own = self.home.clock.at(self.now) < self.home.leases.expires_at(HOME)
+        if "owner" in self.dead and self.is_name_free:
+            own = self.owner_node.clock.at(self.now) < self.owner_node.leases.expires_at(OWNER_NODE)
             assert not own, "an owner node runs its own actors after their names were released"

@@ -35,13 +35,13 @@ from zray.protocol.relay import Reassembly, check_envelope, destination_of, seal
 from zray.protocol.roles import Role
 
 LOST, OWNER_DIED = b"\x02lost", b"\x02owner"
-HOME_DIED, COPIES_DIED = b"\x02home", b"\x02copies"
+OWNER_NODE_DIED, COPIES_DIED = b"\x02home", b"\x02copies"
 PLAIN = b"\x80plain"
 NBYTES = 100
 NAMES = ("a", "b", "c")
 
 
-class Bulk:
+class FakeTransferThread:
     """A fake transfer thread that moves data only on request."""
 
     def __init__(self) -> None:
@@ -87,7 +87,7 @@ class Bulk:
         return {}
 
 
-class Extents:
+class FakeStore:
     """A fake store with one numbered extent per object."""
 
     def __init__(self) -> None:
@@ -147,7 +147,7 @@ class Links:
         return
 
 
-class Books(Cluster):
+class FakeCluster(Cluster):
     """A Cluster with only its object components."""
 
     def __init__(self, world: NodesWorld, node: Node) -> None:
@@ -158,7 +158,7 @@ class Books(Cluster):
         self.membership = Membership(node.node_id)
         self.membership.table_read([NodeRow(node.node_id, 1, "", alive=True)], 0.0)
         self.refused = 0
-        bulk: Any = Bulk()
+        bulk: Any = FakeTransferThread()
         self.remote_objects = RemoteObjects(
             node.node_id,
             self.members,
@@ -173,7 +173,7 @@ class Books(Cluster):
         )
         self.members.barrier = self.remote_objects
         self.remote_workers = {}
-        self.relays = Mail(node, self.members)
+        self.relays = FakeRelay(node, self.members)
         self.journals = cast("Any", self)
         self.answered: list[tuple[bytes, int]] = []
         """Each actor, and the latest request whose objects are all replicated."""
@@ -187,13 +187,13 @@ class Books(Cluster):
         self.answered.append((actor, question))
 
 
-class Mail(Relays):
+class FakeRelay(Relays):
     """A relay between the processes of two nodes, without their streams."""
 
-    def __init__(self, books: Node, members: Members) -> None:
+    def __init__(self, cluster: Node, members: Members) -> None:
         unused: Any = None
         super().__init__(
-            books.node_id,
+            cluster.node_id,
             members,
             cast("Any", SimpleNamespace(backlog_bytes=lambda _process: 0)),
             processes=unused,
@@ -201,17 +201,17 @@ class Mail(Relays):
             refuse=unused,
             end=unused,
         )
-        self._books = books
+        self._cluster = cluster
 
     def deliver(self, peer: bytes, sealed: Sequence[Any]) -> None:
         """Deliver relayed messages to their destination processes."""
-        books = self._books
+        cluster = self._cluster
         for envelope in sealed:
             check_envelope(envelope, peer[:NODE_PREFIX_BYTES])
-            found = Reassembly().add(bytes(envelope))
-            assert found is not None, "a short message was fragmented"
-            assert node_of(found[0]) == peer
-            books.processes[destination_of(envelope)].mailbox.append(unpackb(found[1]))
+            result = Reassembly().add(bytes(envelope))
+            assert result is not None, "a short message was fragmented"
+            assert node_of(result[0]) == peer
+            cluster.processes[destination_of(envelope)].mailbox.append(unpackb(result[1]))
 
 
 class Process:
@@ -223,17 +223,17 @@ class Process:
         self.held: set[bytes] = set()
         self.results: dict[bytes, list[bytes]] = {}
         """Results that the process has not released, and the references that they contain."""
-        self.lent: Counter[tuple[bytes, bytes]] = Counter()
+        self.unacked: Counter[tuple[bytes, bytes]] = Counter()
         """References that the process has sent and keeps until the receiver acknowledges them."""
         self.awaited: set[bytes] = set()
-        self.told: dict[bytes, bytes] = {}
+        self.locations: dict[bytes, bytes] = {}
         self.numbers = 0
 
     def has(self, identity: bytes) -> bool:
         return identity in self.held or identity in self.results
 
     def may_drop(self, identity: bytes) -> bool:
-        return not any(lent == identity for lent, _to in self.lent)
+        return not any(lent == identity for lent, _to in self.unacked)
 
 
 class Node:
@@ -245,14 +245,14 @@ class Node:
         self.sender = self
         self.loop = SimpleNamespace(now=0.0, wake=SimpleNamespace(set=lambda: None))
         self.objects = ObjectDirectory(self.node_id)
-        self.store = Extents()
+        self.store = FakeStore()
         # No task runs here, so a lost object has no known producer.
         self.scheduler = SimpleNamespace(spillback=SimpleNamespace(remote_workers={}))
-        self.cluster = Books(world, self)
+        self.cluster = FakeCluster(world, self)
         directory = self.objects
         directory.lost_outcome, directory.owner_died_outcome = LOST, OWNER_DIED
         directory.owner_node_died_outcome, directory.all_copies_lost_outcome = (
-            HOME_DIED,
+            OWNER_NODE_DIED,
             COPIES_DIED,
         )
         self.processes = {
@@ -269,13 +269,15 @@ class Node:
         """Deliver object locations or orphaned results to a process."""
         receiver = self.processes[process]
         if kind == messages.ORPHANED_RESULTS:
-            unknown = [each for each in rows if each not in {*receiver.results, *self.world.coming}]
+            unknown = [
+                each for each in rows if each not in {*receiver.results, *self.world.unread_results}
+            ]
             self.objects.release(process, [], unknown)
             return
         assert kind == messages.LOCATED
-        for identity, found, _ticket in rows:
+        for identity, result, _ticket in rows:
             receiver.awaited.discard(identity)
-            receiver.told[identity] = found
+            receiver.locations[identity] = result
 
     def perform(self) -> None:
         """Run the end of one event loop iteration."""
@@ -294,14 +296,14 @@ class NodesWorld:
         self.links: dict[tuple[bytes, bytes], deque[tuple[bytes, list[Any]]]] = {}
         self.nodes = {node.node_id: node for node in (Node(self, name) for name in NAMES)}
         self.dead: set[bytes] = set()
-        self.unburied: list[tuple[bytes, bytes]] = []
+        self.unreleased: list[tuple[bytes, bytes]] = []
         self.primary: dict[bytes, bytes] = {}
         """The node that created each object in shared memory."""
-        self.coming: dict[bytes, tuple[bytes, bytes]] = {}
+        self.unread_results: dict[bytes, tuple[bytes, bytes]] = {}
         """The worker and the caller of each result that the caller has not read yet."""
-        self.parted = False
+        self.link_broke = False
         """Whether a link has broken, which may have dropped references between its nodes."""
-        self.doubtful: set[bytes] = set()
+        self.maybe_lost: set[bytes] = set()
         """Objects that may have been lost with a node."""
         for one in self.nodes.values():
             for other in self.nodes.values():
@@ -329,9 +331,9 @@ class NodesWorld:
             return False
         header, payloads = waiting.popleft()
         if receiver not in self.dead:
-            books = self.nodes[receiver].cluster
-            handle(books, Sender(source, Role.NODE, b"", "", b""), header, [*payloads])
-            assert not books.refused
+            cluster = self.nodes[receiver].cluster
+            handle(cluster, Sender(source, Role.NODE, b"", "", b""), header, [*payloads])
+            assert not cluster.refused
         return True
 
     def read(self, identity: bytes) -> bool:
@@ -341,16 +343,18 @@ class NodesWorld:
             return False
         kind, source, subject, contained = process.mailbox.popleft()
         if kind == "give":
-            self.hold(identity, subject)
-            self.say(identity, source, "thanks", subject)
+            self.add_ref(identity, subject)
+            self.send_message(identity, source, "thanks", subject)
         elif kind == "thanks":
-            process.lent -= Counter({(subject, source): 1})
+            process.unacked -= Counter({(subject, source): 1})
         elif kind == "result":
             process.results[subject] = contained
-            del self.coming[subject]
+            del self.unread_results[subject]
         return True
 
-    def say(self, source: bytes, to: bytes, kind: str, subject: bytes, held: Any = ()) -> None:
+    def send_message(
+        self, source: bytes, to: bytes, kind: str, subject: bytes, held: Any = ()
+    ) -> None:
         """Send a message between processes, through both nodes if they differ."""
         body = [kind, source, subject, list(held)]
         if node_of(source) == node_of(to):
@@ -444,21 +448,21 @@ class NodesWorld:
             node.objects.register(worker, identity, offset, NBYTES, contained, caller)
         else:
             node.objects.register_inline_result(worker, identity, contained)
-        self.coming[identity] = worker, caller
-        self.say(worker, caller, "result", identity, contained)
+        self.unread_results[identity] = worker, caller
+        self.send_message(worker, caller, "result", identity, contained)
         return identity
 
-    def hold(self, identity: bytes, subject: bytes) -> None:
+    def add_ref(self, identity: bytes, subject: bytes) -> None:
         """Register a reference that a process has unpickled."""
         process = self.process(identity)
         if subject not in process.held:
             process.held.add(subject)
             self.nodes[node_of(identity)].objects.add_refs(identity, [subject])
 
-    def give(self, giver: bytes, receiver: bytes, subject: bytes) -> None:
+    def send_ref(self, giver: bytes, receiver: bytes, subject: bytes) -> None:
         """Send a reference. The sender keeps it until the receiver acknowledges it."""
-        self.process(giver).lent[subject, receiver] += 1
-        self.say(giver, receiver, "give", subject)
+        self.process(giver).unacked[subject, receiver] += 1
+        self.send_message(giver, receiver, "give", subject)
 
     def drop(self, identity: bytes, subject: bytes) -> None:
         """Release all of a process's references to an object."""
@@ -482,7 +486,7 @@ class NodesWorld:
         self.dead.add(victim)
         for node in self.living:
             for process in node.processes.values():
-                self.doubtful.update(self._taken(process, victim))
+                self.maybe_lost.update(self._taken(process, victim))
 
     def _taken(self, process: Process, victim: bytes) -> set[bytes]:
         return {
@@ -496,9 +500,9 @@ class NodesWorld:
         self._lose(node, victim)
         # The test decides when to release the victim's references.
         node.cluster.remote_objects._dying.clear()
-        self.unburied.append((node.node_id, victim))
+        self.unreleased.append((node.node_id, victim))
 
-    def introduce(self) -> None:
+    def publish_nodes(self) -> None:
         """Give each node the GCS's node table."""
         rows = [NodeRow(each, 1, "", alive=True) for each in self.nodes]
         for node in self.nodes.values():
@@ -519,9 +523,9 @@ class NodesWorld:
             takeovers.begin_failover()
         takeovers.tick()
 
-    def part(self, one: Node, other: Node) -> None:
+    def break_link(self, one: Node, other: Node) -> None:
         """Break the connection between two nodes and reconnect them."""
-        self.parted = True
+        self.link_broke = True
         for node, peer in ((one, other), (other, one)):
             self._lose(node, peer.node_id)
         for node, peer in ((one, other), (other, one)):
@@ -532,42 +536,45 @@ class NodesWorld:
         self.links.pop((node.node_id, victim), None)
         node.cluster.members.pop(victim)
         node.cluster.remote_objects.node_lost(victim)
-        for subject, (worker, caller) in list(self.coming.items()):
+        for subject, (worker, caller) in list(self.unread_results.items()):
             arrived = any(mail[2] == subject for mail in self.process(caller).mailbox)
             if node_of(caller) == node.node_id and node_of(worker) == victim and not arrived:
                 # The caller's session learns of the worker's death and releases its possible
                 # result.
-                del self.coming[subject]
+                del self.unread_results[subject]
                 node.objects.release(caller, [], [subject])
         for process in node.processes.values():
-            for lent, to in list(process.lent):
+            for lent, to in list(process.unacked):
                 if node_of(to) == victim:
-                    del process.lent[lent, to]
+                    del process.unacked[lent, to]
 
-    def bury(self) -> None:
+    def release_dead(self) -> None:
         """Deliver all messages in flight, then release the references of dead nodes."""
         self.settle()
-        for node, victim in self.unburied:
+        for node, victim in self.unreleased:
             if node not in self.dead:
                 self.nodes[node].objects.process_died(victim)
-        self.unburied.clear()
+        self.unreleased.clear()
 
     # -- invariants ------------------------------------------------------------------------------
 
     def check(self) -> None:
         """Assert that every referenced object still exists."""
-        if self.parted:
+        if self.link_broke:
             return
         for node in self.living:
             for process in node.processes.values():
-                for identity in (process.held | process.results.keys()) - self.doubtful:
-                    self._check_there(process, identity)
+                for identity in (process.held | process.results.keys()) - self.maybe_lost:
+                    self._check_exists(process, identity)
 
-    def _check_there(self, process: Process, identity: bytes) -> None:
-        home = self.nodes[node_of(identity)]
-        if home.node_id in self.dead or self.primary.get(identity, home.node_id) in self.dead:
+    def _check_exists(self, process: Process, identity: bytes) -> None:
+        owner_node = self.nodes[node_of(identity)]
+        if (
+            owner_node.node_id in self.dead
+            or self.primary.get(identity, owner_node.node_id) in self.dead
+        ):
             return
-        entry = home.objects.entries.get(identity)
+        entry = owner_node.objects.entries.get(identity)
         who = f"{identity.hex()}, which {process.process_id.hex()} has"
         assert entry is not None, f"{who}, was freed"
         assert entry.known, f"{who}, was freed and is referenced again"
@@ -575,8 +582,8 @@ class NodesWorld:
         if where is not None:
             # A draining node may have moved the object to the owner node.
             places = {where, node_of(identity)} - self.dead
-            found = [self.nodes[place].store.objects.values() for place in places]
-            assert any(identity in values for values in found), f"{who}: its value is gone"
+            result = [self.nodes[place].store.objects.values() for place in places]
+            assert any(identity in values for values in result), f"{who}: its value is gone"
 
     def finish(self) -> None:
         """Release all references and assert that nothing leaks."""
@@ -584,11 +591,11 @@ class NodesWorld:
             for node in self.living:
                 if victim in node.cluster.members:
                     self.notice(node, victim)
-        self.bury()
+        self.release_dead()
         for node in self.living:
             for identity, process in node.processes.items():
                 assert not process.awaited, "a process waits forever"
-                assert not process.lent, "a process waits forever for an acknowledgement"
+                assert not process.unacked, "a process waits forever for an acknowledgement"
                 for subject in process.held | process.results.keys():
                     self.drop(identity, subject)
         self.settle()
@@ -602,6 +609,6 @@ class NodesWorld:
             assert node.cluster.remote_objects.barrier.is_open, "the borrow barrier never opens"
 
 
-def is_there(found: bytes) -> bool:
+def has_value(result: bytes) -> bool:
     """Return whether a location reply contains a value rather than an error."""
-    return found == PLAIN or found[0] == outcome.STORED
+    return result == PLAIN or result[0] == outcome.STORED

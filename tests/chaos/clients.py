@@ -25,7 +25,7 @@ from zray.util import kv
 
 WINDOW_S = 10.0
 KEYS = 3
-AGAIN_S = 0.1
+RETRY_S = 0.1
 
 
 def window_of(operation: Operation) -> int:
@@ -53,33 +53,33 @@ class Client:
 
     def __init__(self, name: str, file: TextIO, pause_s: float) -> None:
         self.name, self._file, self._pause_s = name, file, pause_s
-        self._luck = random.Random(name)
+        self._rng = random.Random(name)
         self._numbers = count()
 
-    def run(self, is_over: threading.Event) -> None:
+    def run(self, stopped: threading.Event) -> None:
         """Issue operations until the run ends or the node is lost."""
-        while not is_over.wait(self._luck.expovariate(1 / self._pause_s)):
-            if not self._ask():
-                is_over.set()
+        while not stopped.wait(self._rng.expovariate(1 / self._pause_s)):
+            if not self._issue():
+                stopped.set()
 
-    def _ask(self) -> bool:
+    def _issue(self) -> bool:
         """Issue one operation, and return whether the node is still reachable."""
         begin = time.monotonic()
-        key = f"{int(begin / WINDOW_S)}.{self._luck.randrange(KEYS)}"
-        name = self._luck.choice(("put", "put", "add", "add", "get", "get", "get", "delete"))
+        key = f"{int(begin / WINDOW_S)}.{self._rng.randrange(KEYS)}"
+        name = self._rng.choice(("put", "put", "add", "add", "get", "get", "get", "delete"))
         arguments = [f"{self.name}-{next(self._numbers)}"] if name in ("put", "add") else []
-        end, result, is_there = None, None, True
+        end, result, is_reachable = None, None, True
         try:
             result = self._result(name, key, *arguments)
             end = time.monotonic()
         except GcsError:
             pass  # The node is alive, but the GCS timed out.
         except ClusterError:
-            is_there = False
+            is_reachable = False
         row = [self.name, name, key, arguments, begin, end, result]
         self._file.write(json.dumps(row) + "\n")
         self._file.flush()
-        return is_there
+        return is_reachable
 
     def _result(self, name: str, key: str, *arguments: str) -> Any:
         if name == "get":
@@ -110,17 +110,17 @@ def main() -> None:
                 with zray.init(given.directory, log_to_driver=False):
                     _run(made, ended)
             except ClusterError:
-                ended.wait(AGAIN_S)
+                ended.wait(RETRY_S)
 
 
 def _run(clients: list[Client], ended: threading.Event) -> None:
-    is_over = threading.Event()
-    threads = [threading.Thread(target=one.run, args=(is_over,)) for one in clients]
+    stopped = threading.Event()
+    threads = [threading.Thread(target=one.run, args=(stopped,)) for one in clients]
     for one in threads:
         one.start()
-    while not ended.wait(AGAIN_S) and not is_over.is_set():
+    while not ended.wait(RETRY_S) and not stopped.is_set():
         pass
-    is_over.set()
+    stopped.set()
     for one in threads:
         one.join()
 

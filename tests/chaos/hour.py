@@ -78,20 +78,20 @@ def faulty(given: argparse.Namespace, path: Path, folder: Path) -> list[dict[str
     end = time.monotonic() + given.seconds
     try:
         while time.monotonic() < end:
-            said = voters.round()
+            output = voters.round()
             laps.check()
-            print(time.strftime("%X"), f"{len(laps.lines())} laps;", said, flush=True)
+            print(time.strftime("%X"), f"{len(laps.lines())} laps;", output, flush=True)
             time.sleep(given.calm)
         lines = laps.finish()
     finally:
         laps.kill()
         voters.close()
-    voters.histories.judge(is_over=True)
+    voters.histories.check(stopped=True)
     print(voters.summary(), flush=True)
     return lines
 
 
-def calm(length: int, path: Path, folder: Path) -> list[dict[str, Any]]:
+def fault_free(length: int, path: Path, folder: Path) -> list[dict[str, Any]]:
     """Run `length` laps without faults, and return the results."""
     machines = Machines(folder)
     laps = Laps(machines, path, "--laps", str(length))
@@ -119,11 +119,11 @@ def main() -> int:
         for each in ("a", "b"):
             (folder / each).mkdir()
         lines = faulty(given, folder / "faulty.txt", folder / "a")
-        right = calm(len(lines), folder / "calm.txt", folder / "b")
+        right = fault_free(len(lines), folder / "calm.txt", folder / "b")
     took = [line.pop("took_s") for line in lines], [line.pop("took_s") for line in right]
     print(f"{len(lines)} laps; the longest took {max(took[0])} s, without faults {max(took[1])} s")
-    for ours, calms in zip(lines, right, strict=True):
-        assert ours == calms, f"got {ours}, but {calms} without faults"
+    for ours, expected in zip(lines, right, strict=True):
+        assert ours == expected, f"got {ours}, but {expected} without faults"
     print(f"the result is that of a run without faults: {lines[-1]}")
     return 0
 

@@ -116,7 +116,7 @@ class Program:
     def lap(self, number: int) -> dict[str, Any]:
         """Run one lap, and return its results."""
         first = number * CALLS
-        found: dict[str, Any] = {"lap": number}
+        result: dict[str, Any] = {"lap": number}
         paid = [pay.remote(self.accounts, f"task {each}", first) for each in range(TASKS)]
         own = [
             account.add.remote("program", each, 1)
@@ -127,18 +127,18 @@ class Program:
             self.chain = [zray.put(np.arange(ARRAY_ITEMS) + number)]
         self.chain.append(grown.remote(self.chain[-1], number))
         old = random.Random(number).choice(self.chain)
-        found["old"] = zray.get(sum_of.remote(old), timeout=GET_S)
+        result["old"] = zray.get(sum_of.remote(old), timeout=GET_S)
         refs = zray.get(submitted.remote(number), timeout=GET_S)
-        found["submitted"] = zray.get([sum_of.remote(ref) for ref in refs], timeout=GET_S)
-        found["replies"] = [*zray.get(paid, timeout=GET_S), sum(zray.get(own, timeout=GET_S))]
+        result["submitted"] = zray.get([sum_of.remote(ref) for ref in refs], timeout=GET_S)
+        result["replies"] = [*zray.get(paid, timeout=GET_S), sum(zray.get(own, timeout=GET_S))]
         totals = [account.read.remote() for account in self.accounts]
-        found["totals"] = zray.get(totals, timeout=GET_S)
-        found["brief"] = self._brief(number)
-        found["is_new"] = kv.put(f"lap {number}", b"done", namespace="laps", overwrite=False)
-        self.digest = hashlib.sha256(self.digest + json.dumps(found).encode()).digest()
-        return {**found, "all": self.digest.hex()[:16]}
+        result["totals"] = zray.get(totals, timeout=GET_S)
+        result["brief"] = self._use_short_lived_actor(number)
+        result["is_new"] = kv.put(f"lap {number}", b"done", namespace="laps", overwrite=False)
+        self.digest = hashlib.sha256(self.digest + json.dumps(result).encode()).digest()
+        return {**result, "all": self.digest.hex()[:16]}
 
-    def _brief(self, number: int) -> int:
+    def _use_short_lived_actor(self, number: int) -> int:
         """Use an actor that dies with its node, and start over with a new one if it does."""
         while True:
             account = Account.options(recovery="replay").remote()
@@ -179,8 +179,8 @@ def _run(given: argparse.Namespace, end: float) -> None:
         began = time.monotonic()
         if began > end:
             break
-        found = program.lap(number)
-        print(json.dumps({**found, "took_s": round(time.monotonic() - began, 2)}), flush=True)
+        result = program.lap(number)
+        print(json.dumps({**result, "took_s": round(time.monotonic() - began, 2)}), flush=True)
         time.sleep(given.pause)
 
 

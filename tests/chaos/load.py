@@ -141,9 +141,9 @@ class Load:
         """Get references that are nested in results."""
         x = self.random.randrange(251)
 
-        def check(found: list[Any]) -> bool:
-            self.expect(found[0], lambda array: bool((array == x).all()))
-            self.expect(found[1], lambda value: value == x * x)
+        def check(result: list[Any]) -> bool:
+            self.expect(result[0], lambda array: bool((array == x).all()))
+            self.expect(result[1], lambda value: value == x * x)
             return True
 
         self.expect(refs_to.remote(x), check)

@@ -26,7 +26,7 @@ from zray.state import ask
 ROOT = Path(__file__).parents[2]
 SMALL = ("--json", "--object-store-memory", "128MiB", "--num-cpus", "1")
 START_S = 60.0
-WHOLE_S = 120.0
+RECOVERY_S = 120.0
 """The time limit for a machine to restart and rejoin the cluster."""
 
 
@@ -84,8 +84,8 @@ class Machine:
     def status(self) -> dict[str, Any]:
         """Return the node's status, or {} if it does not answer."""
         with contextlib.suppress(ClusterError):
-            found: dict[str, Any] = ask("status", address=self.directory)
-            return found
+            result: dict[str, Any] = ask("status", address=self.directory)
+            return result
         return {}
 
 
@@ -131,7 +131,7 @@ class Machines:
                     return each
         return None
 
-    def is_whole(self) -> bool:
+    def has_recovered(self) -> bool:
         """Return whether every machine sees three voters and has a successor."""
         roles = [sorted(one.roles().values()) for one in self.all]
         if roles != [["leader", "voter", "voter"]] * len(self.all):
@@ -141,7 +141,7 @@ class Machines:
 
     def await_whole(self) -> None:
         """Wait until the cluster has fully recovered."""
-        wait_until(self.is_whole, WHOLE_S, what="three voters", interval_s=0.05)
+        wait_until(self.has_recovered, RECOVERY_S, what="three voters", interval_s=0.05)
 
     def close(self) -> None:
         """Stop all machines, including paused ones."""

@@ -28,8 +28,8 @@ from zray.state import ask
 
 ROOT = Path(__file__).parents[2]
 NUM_CPUS = 2
-FILES_OF_A_WORKER = 2
-DESCRIPTORS_OF_A_WORKER = 8
+FILES_PER_WORKER = 2
+DESCRIPTORS_PER_WORKER = 8
 LOAD_S = 0.8
 DRIVER_TIMEOUT_S = 60.0
 SETTLE_TIMEOUT_S = 10.0
@@ -51,8 +51,8 @@ class Chaos:
         try:
             wait_until(self._settled, SETTLE_TIMEOUT_S)
         except AssertionError:
-            raise AssertionError(f"the first driver leaked {self._traces()}") from None
-        self.baseline = self._traces()
+            raise AssertionError(f"the first driver leaked {self._resource_counts()}") from None
+        self.baseline = self._resource_counts()
         self.descriptors = open_descriptors(self.process.pid)
 
     def close(self) -> None:
@@ -76,10 +76,9 @@ class Chaos:
             wait_until(self._returned, SETTLE_TIMEOUT_S)
         except AssertionError:
             raise AssertionError(
-                (
-                    f"round {number} ({report}) leaked {self._difference()} of {self._traces()}; "
-                    f"{self._rows()}; {self._log()}"
-                )
+                f"round {number} ({report}) leaked {self._difference()} of "
+                f"{self._resource_counts()}; "
+                f"{self._rows()}; {self._log()}"
             ) from None
         return f"round {number}: {report}"
 
@@ -146,7 +145,7 @@ class Chaos:
             *ask("objects", address=self.directory)[:10],
         ]
 
-    def _traces(self) -> dict[str, Any]:
+    def _resource_counts(self) -> dict[str, Any]:
         status = self._status()
         scheduler = status["scheduler"]
         return {
@@ -169,31 +168,31 @@ class Chaos:
         }
 
     def _settled(self) -> bool:
-        traces = self._traces()
-        workers = traces["workers"]
+        counts = self._resource_counts()
+        workers = counts["workers"]
         return bool(
             workers.keys() <= {"idle"}
-            and workers.get("idle", 0) == traces["processes"]
-            and traces["processes"] <= NUM_CPUS
-            and traces["drivers"] == 0
+            and workers.get("idle", 0) == counts["processes"]
+            and counts["processes"] <= NUM_CPUS
+            and counts["drivers"] == 0
         )
 
     def _difference(self) -> dict[str, Any]:
         """Return the differences from the baseline, with an allowance for each extra worker."""
-        before, now = self.baseline, self._traces()
+        before, now = self.baseline, self._resource_counts()
         more = now["processes"] - before["processes"]
-        allowed = {"files": FILES_OF_A_WORKER, "descriptors": DESCRIPTORS_OF_A_WORKER}
-        found: dict[str, Any] = {
+        allowed = {"files": FILES_PER_WORKER, "descriptors": DESCRIPTORS_PER_WORKER}
+        result: dict[str, Any] = {
             name: (before[name], value)
             for name, value in now.items()
             if name not in ("workers", "processes", *allowed) and value != before[name]
         }
         for name, share in allowed.items():
             if now[name] > before[name] + share * max(0, more):
-                found[name] = (before[name], now[name])
-        if "descriptors" in found:
-            found["more descriptors"] = dict(open_descriptors(self.process.pid) - self.descriptors)
-        return found
+                result[name] = (before[name], now[name])
+        if "descriptors" in result:
+            result["more descriptors"] = dict(open_descriptors(self.process.pid) - self.descriptors)
+        return result
 
     def _returned(self) -> bool:
         return self._settled() and not self._difference()

@@ -30,6 +30,6 @@ def test_the_history_of_clients_of_three_voters_is_linearizable(
                 print(voters.round())
         finally:
             voters.close()
-        voters.histories.judge(is_over=True)
+        voters.histories.check(stopped=True)
         print(voters.summary())
         assert voters.histories.counts["get"] > 20

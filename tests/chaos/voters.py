@@ -21,9 +21,9 @@ from pathlib import Path
 
 from tests.chaos.clients import WINDOW_S, read, window_of
 from tests.chaos.machines import Machine, Machines
-from tests.history import Operation, fault_in
+from tests.history import Operation, find_violation
 
-STILL_S = (2.5, 6.0)
+PAUSE_S = (2.5, 6.0)
 """Longer than a lease."""
 OFF_S = (0.0, 4.0)
 KINDS = ("off", "off", "still", "gcs")
@@ -44,11 +44,11 @@ class Histories:
         """Follow another history file."""
         self._files[path] = 0
 
-    def judge(self, *, is_over: bool = False) -> None:
+    def check(self, *, stopped: bool = False) -> None:
         """Check each window that all clients have finished. Raises AssertionError on a violation.
 
         Args:
-            is_over: whether the clients have stopped, so that all windows are complete.
+            stopped: whether the clients have stopped, so that all windows are complete.
         """
         for path, at in self._files.items():
             lines = _lines_since(path, at)
@@ -60,8 +60,8 @@ class Histories:
                 self.recent.append(one)
         reached = int(min(self._reached.values(), default=0.0) / WINDOW_S)
         for window in sorted(self._windows):
-            if is_over or window < reached:
-                fault = fault_in(self._windows.pop(window))
+            if stopped or window < reached:
+                fault = find_violation(self._windows.pop(window))
                 assert not fault, fault
 
 
@@ -78,7 +78,7 @@ class Voters:
     """Three machines, their clients, and the fault injector."""
 
     def __init__(self, seed: int, folder: Path, *, pause_s: float, threads: int = 2) -> None:
-        self.luck = random.Random(seed)
+        self.rng = random.Random(seed)
         self.machines = Machines(folder)
         self.histories = Histories()
         self.faults: Counter[str] = Counter()
@@ -94,33 +94,33 @@ class Voters:
 
     def round(self) -> str:
         """Inject one fault, wait for recovery, and return a summary line."""
-        victim = self.luck.choice(self.machines.all)
+        victim = self.rng.choice(self.machines.all)
         leader = self.machines.leader()
-        if leader is not None and self.luck.random() < 0.5:
+        if leader is not None and self.rng.random() < 0.5:
             victim = leader
-        kind = self.luck.choice(KINDS)
+        kind = self.rng.choice(KINDS)
         self.faults[kind] += 1
         began = time.monotonic()
-        self._befall(victim, kind)
+        self._inject(victim, kind)
         self.machines.await_whole()
-        whole_s = time.monotonic() - began
-        self.histories.judge()
+        recovery_s = time.monotonic() - began
+        self.histories.check()
         longest_s = self._longest(victim, began)
         self.waits_s.append(longest_s)
         role = "leader" if victim is leader else "follower"
-        said = f"{kind} {victim.name} ({role}): whole after {whole_s:.1f} s"
-        return f"{said}, others waited {longest_s:.2f} s"
+        output = f"{kind} {victim.name} ({role}): recovered after {recovery_s:.1f} s"
+        return f"{output}, others waited {longest_s:.2f} s"
 
-    def _befall(self, victim: Machine, kind: str) -> None:
+    def _inject(self, victim: Machine, kind: str) -> None:
         if kind == "gcs":
             victim.kill_gcs()
         elif kind == "still":
             victim.stand_still()
-            time.sleep(self.luck.uniform(*STILL_S))
+            time.sleep(self.rng.uniform(*PAUSE_S))
             victim.go_on()
         else:
             victim.power_off()
-            time.sleep(self.luck.uniform(*OFF_S))
+            time.sleep(self.rng.uniform(*OFF_S))
             victim.start()
 
     def _longest(self, victim: Machine, began: float) -> float:
@@ -173,7 +173,7 @@ def main() -> int:
                 time.sleep(given.calm)
         finally:
             voters.close()
-        voters.histories.judge(is_over=True)
+        voters.histories.check(stopped=True)
         print(voters.summary())
     return 0
 

@@ -66,7 +66,7 @@ def fails_alone(refs, kind):
         (lambda: Homebound(ValueError), SerializationError),
         (lambda: Homebound(Odd), Odd),
     ],
-    ids=["not rebuilt", "rebuilt with something odd"],
+    ids=["unpickling fails", "unpickling fails unusually"],
 )
 def test_an_item_whose_argument_cannot_be_unpickled_fails_alone(make, kind, large):
     @zray.remote
@@ -100,7 +100,12 @@ def test_a_map_with_an_item_that_can_not_be_pickled_runs_nothing(tmp_path):
         (lambda: Homebound(ValueError), SerializationError),
         (lambda: Homebound(Odd), Odd),
     ],
-    ids=["not pickled", "pickled with something odd", "not rebuilt", "rebuilt with something odd"],
+    ids=[
+        "pickling fails",
+        "pickling fails unusually",
+        "unpickling fails",
+        "unpickling fails unusually",
+    ],
 )
 def test_an_item_whose_result_cannot_be_serialized_or_deserialized_fails_alone(make, kind):
     @zray.remote

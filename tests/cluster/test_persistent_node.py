@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tests.cluster.nodes import Place, line_of
-from tests.kernel import TELLS_EXIT_STATUS
+from tests.kernel import EXPOSES_EXIT_STATUS
 from tests.waiting import wait_until
 
 
@@ -151,7 +151,7 @@ def test_a_killed_driver_leaves_nothing_on_the_node(place: Place) -> None:
     wait_until(lambda: _ends(place) == ["failed", "failed", "succeeded"])
     place.launch("import sys, zray; zray.init(); sys.exit(3)").wait()
     place.launch("import zray; zray.init(); raise SystemExit").wait()
-    failed = 3 if TELLS_EXIT_STATUS else 2
+    failed = 3 if EXPOSES_EXIT_STATUS else 2
     wait_until(lambda: _ends(place) == ["failed"] * failed + ["succeeded"] * (5 - failed))
 
 

@@ -134,7 +134,7 @@ def test_host_options_reach_zray_node_verbatim(fleet):
         HOSTS.encode("utf-8-sig"),
         HOSTS.replace(" --", "\u00a0--").encode(),
     ],
-    ids=["Windows", "returns alone", "byte-order mark", "no-break spaces"],
+    ids=["Windows", "carriage returns only", "byte-order mark", "no-break spaces"],
 )
 def test_the_hosts_file_tolerates_other_line_endings_a_bom_and_no_break_spaces(fleet, saved):
     plain = fleet.run(SCRIPT, "up", "hosts.txt", "--dry-run")

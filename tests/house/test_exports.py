@@ -51,9 +51,9 @@ def test_the_version_matches_pyproject():
     import zray
 
     project = (ROOT / "pyproject.toml").read_text(encoding="utf-8")
-    found = re.search(r'^version = "(.+)"$', project, re.MULTILINE)
-    assert found is not None
-    assert zray.__version__ == found[1]
+    result = re.search(r'^version = "(.+)"$', project, re.MULTILINE)
+    assert result is not None
+    assert zray.__version__ == result[1]
 
 
 def test_importing_zray_takes_less_than_a_tenth_of_a_second():

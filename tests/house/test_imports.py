@@ -57,21 +57,21 @@ LAYERS: tuple[tuple[str, ...], ...] = (
 )
 # The packages of zray.brokers, highest first. Each may import only later ones. The top-level
 # modules of zray.brokers connect them, and may import all.
-ROOMS = (
+PACKAGE_ORDER = (
     *("state_api", "placement_groups", "actor_manager", "scheduling", "gcs_client", "objects"),
     *("lineage", "telemetry", "peers", "gcs", "processes", "storage", "raft", "resources"),
     "transfer",
 )
 # Brokers and actors must not import each other. A broker also must not import the client or
 # anything that unpickles. Both sides share the layout of the store's segment.
-BROKERS_MAY = (
+BROKERS_ALLOWED = (
     *("zray.brokers", "zray.protocol", "zray.net", "zray.errors", "zray._records"),
     "zray.serialization.exceptions",  # Only to encode the node's own errors.
     *("zray.store", "zray.host", "zray._syscalls"),
 )
 # These run actor calls outside a worker: served objects, and the replay command.
 RUN_CALLS = ("zray.embedding", "zray.cli.replay")
-ACTORS_MAY_NOT = ("zray.brokers", "zray.cli", "zray.launch.nodes", "zray.testing")
+ACTORS_FORBIDDEN = ("zray.brokers", "zray.cli", "zray.launch.nodes", "zray.testing")
 
 PURE = (
     *("zray.errors", "zray._exception_fields", "zray._records", "zray.interrupts.atomic"),
@@ -141,12 +141,12 @@ def _lines_for_types(source: Source) -> set[int]:
 @cache
 def imports() -> tuple[Import, ...]:
     """Return every import of every module, including those inside functions."""
-    found = []
+    result = []
     for source in python_files(*PACKAGES):
         types = _lines_for_types(source)
         for node in source.nodes:
             if isinstance(node, ast.Import):
-                found += [
+                result += [
                     Import(source, alias.name, node.lineno, node.lineno in types)
                     for alias in node.names
                 ]
@@ -155,8 +155,8 @@ def imports() -> tuple[Import, ...]:
                 for alias in node.names:
                     full = f"{base}.{alias.name}"
                     target = full if full in modules() else base
-                    found.append(Import(source, target, node.lineno, node.lineno in types))
-    return tuple(found)
+                    result.append(Import(source, target, node.lineno, node.lineno in types))
+    return tuple(result)
 
 
 def layer_of(module: str) -> int | None:
@@ -180,27 +180,27 @@ def test_every_module_is_assigned_to_a_layer():
 
 def test_imports_point_to_the_same_layer_or_a_lower_one():
     problems = []
-    for found in imports():
-        here, there = layer_of(found.source.module), layer_of(found.target)
-        if found.is_for_types or here is None or there is None:
+    for result in imports():
+        here, there = layer_of(result.source.module), layer_of(result.target)
+        if result.is_for_types or here is None or there is None:
             continue
         if there > here:
-            problems.append(f"{found}, which is above it")
+            problems.append(f"{result}, which is above it")
     assert not problems, report(problems)
 
 
-def room_of(module: str) -> int | None:
-    """Return the index of a module's package in ROOMS, -1 above them, or None outside brokers."""
+def package_rank(module: str) -> int | None:
+    """Return the index of the package in PACKAGE_ORDER, -1 above it, or None outside brokers."""
     if not is_in(module, "zray.brokers"):
         return None
     name = module.removeprefix("zray.brokers").lstrip(".").partition(".")[0]
-    return ROOMS.index(name) if name in ROOMS else -1
+    return PACKAGE_ORDER.index(name) if name in PACKAGE_ORDER else -1
 
 
 def test_broker_packages_import_only_lower_packages():
-    found = set()
+    result = set()
     for each in imports():
-        here, there = room_of(each.source.module), room_of(each.target)
+        here, there = package_rank(each.source.module), package_rank(each.target)
         if (
             here is not None
             and there is not None
@@ -208,12 +208,12 @@ def test_broker_packages_import_only_lower_packages():
             and each.target != "zray.brokers"
         ):
             names = (each.source.module, each.target)
-            found.add(" ".join(name.removeprefix("zray.brokers.") for name in names))
-    problems = [f"{arrow}: back up" for arrow in sorted(found)]
+            result.add(" ".join(name.removeprefix("zray.brokers.") for name in names))
+    problems = [f"{arrow}: back up" for arrow in sorted(result)]
     assert not problems, report(problems)
 
 
-def circle_in(arrows: set[tuple[str, str]]) -> list[str]:
+def find_cycle(arrows: set[tuple[str, str]]) -> list[str]:
     """Return an import cycle, with its first module repeated at the end, or []."""
     left: dict[str, set[str]] = {}
     for source, target in arrows:
@@ -232,34 +232,34 @@ def circle_in(arrows: set[tuple[str, str]]) -> list[str]:
 
 def test_there_are_no_import_cycles():
     """The modules of a cycle cannot be read or tested separately."""
-    found = {(each.source.module, each.target) for each in imports() if each.target in modules()}
-    circle = circle_in({(source, target) for source, target in found if source != target})
-    assert not circle, f"import cycle, including type-only imports: {' -> '.join(circle)}"
+    result = {(each.source.module, each.target) for each in imports() if each.target in modules()}
+    cycle = find_cycle({(source, target) for source, target in result if source != target})
+    assert not cycle, f"import cycle, including type-only imports: {' -> '.join(cycle)}"
 
 
 def test_the_cycle_finder_skips_modules_outside_the_cycle():
     ways = {("a", "b"), ("b", "c"), ("c", "d"), ("d", "b"), ("d", "e")}
-    assert circle_in(ways) == ["b", "c", "d", "b"]
-    assert circle_in(ways - {("d", "b")}) == []
+    assert find_cycle(ways) == ["b", "c", "d", "b"]
+    assert find_cycle(ways - {("d", "b")}) == []
 
 
 def test_brokers_import_only_the_allowed_parts_of_zray():
     problems = [
-        str(found)
-        for found in imports()
-        if is_in(found.source.module, "zray.brokers")
-        and is_in(found.target, "zray")
-        and not any(is_in(found.target, allowed) for allowed in BROKERS_MAY)
+        str(result)
+        for result in imports()
+        if is_in(result.source.module, "zray.brokers")
+        and is_in(result.target, "zray")
+        and not any(is_in(result.target, allowed) for allowed in BROKERS_ALLOWED)
     ]
     assert not problems, report(problems)
 
 
 def test_actors_never_import_brokers_or_what_starts_them():
     problems = [
-        str(found)
-        for found in imports()
-        if is_in(found.source.module, "zray.actors")
-        and any(is_in(found.target, forbidden) for forbidden in ACTORS_MAY_NOT)
+        str(result)
+        for result in imports()
+        if is_in(result.source.module, "zray.actors")
+        and any(is_in(result.target, forbidden) for forbidden in ACTORS_FORBIDDEN)
     ]
     assert not problems, report(problems)
 
@@ -267,35 +267,35 @@ def test_actors_never_import_brokers_or_what_starts_them():
 def test_other_packages_do_not_import_brokers_or_actors():
     """They are started by module name. User code that imported them would share their state."""
     problems = [
-        str(found)
-        for found in imports()
+        str(result)
+        for result in imports()
         for half in ("zray.brokers", "zray.actors")
-        if is_in(found.target, half)
-        and not is_in(found.source.module, half)
-        and not is_in(found.source.module, "zray.testing")
-        and not (half == "zray.actors" and found.source.module.startswith(RUN_CALLS))
+        if is_in(result.target, half)
+        and not is_in(result.source.module, half)
+        and not is_in(result.source.module, "zray.testing")
+        and not (half == "zray.actors" and result.source.module.startswith(RUN_CALLS))
     ]
     assert not problems, report(problems)
 
 
 def test_brokers_and_actors_are_imported_through_zray():
     """A top-level import would load the same file as a second module with distinct classes."""
-    problems = [str(found) for found in imports() if found.target.split(".")[0] in PACKAGES[1:]]
+    problems = [str(result) for result in imports() if result.target.split(".")[0] in PACKAGES[1:]]
     assert not problems, report(problems)
 
 
 def test_zmq_and_lmdb_are_each_confined_to_one_package():
     problems = [
-        f"{found}; only {owner} may"
-        for found in imports()
+        f"{result}; only {owner} may"
+        for result in imports()
         for library, owner in ONLY_IN.items()
-        if is_in(found.target, library) and not is_in(found.source.module, owner)
+        if is_in(result.target, library) and not is_in(result.source.module, owner)
     ]
     assert not problems, report(problems)
 
 
 @cache
-def _pure_in_rooms() -> frozenset[str]:
+def _marked_pure() -> frozenset[str]:
     """Return the modules that their package's docstring marks with P."""
     return frozenset(
         f"{source.module}.{name}"
@@ -306,28 +306,28 @@ def _pure_in_rooms() -> frozenset[str]:
 
 
 def _is_pure(module: str) -> bool:
-    return module in _pure_in_rooms() or any(fnmatch(module, pattern) for pattern in PURE)
+    return module in _marked_pure() or any(fnmatch(module, pattern) for pattern in PURE)
 
 
 def test_state_machines_import_no_clock_io_or_randomness():
     problems = [
-        str(found)
-        for found in imports()
-        if _is_pure(found.source.module)
-        and found.target.split(".")[0] in IMPURE_LIBRARIES
-        and (found.source.module, found.target) not in ALLOWED
+        str(result)
+        for result in imports()
+        if _is_pure(result.source.module)
+        and result.target.split(".")[0] in IMPURE_LIBRARIES
+        and (result.source.module, result.target) not in ALLOWED
     ]
     assert not problems, report(problems)
 
 
 def test_state_machines_import_only_pure_modules():
     problems = [
-        f"{found}, a shell"
-        for found in imports()
-        if _is_pure(found.source.module)
-        and is_in(found.target, "zray")
-        and found.target not in ("zray", "zray.brokers")
-        and not _is_pure(found.target)
+        f"{result}, a shell"
+        for result in imports()
+        if _is_pure(result.source.module)
+        and is_in(result.target, "zray")
+        and result.target not in ("zray", "zray.brokers")
+        and not _is_pure(result.target)
     ]
     assert not problems, report(problems)
 
@@ -335,4 +335,4 @@ def test_state_machines_import_only_pure_modules():
 def test_the_checks_see_the_real_source_tree():
     """With a wrong root, every other test in this file would pass vacuously."""
     assert {"zray.errors", "zray.brokers", "zray.actors"} <= modules()
-    assert any(found.target == "zmq" for found in imports())
+    assert any(result.target == "zmq" for result in imports())

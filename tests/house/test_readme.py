@@ -28,7 +28,7 @@ BLOCK = re.compile(r"^```(\w*)[^\n]*\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r"\[[^\]]*\]\(([^)#\s]+)[^)]*\)")
 SEPARATOR = "\x1e"
 # Commands that are too slow or invasive to run here, and the tests that cover them.
-RUN_ELSEWHERE = {
+TESTED_SEPARATELY = {
     "scripts/demo": "tests/demo/test_cartpole.py",
     "scripts/test": "scripts/test",
     "pip install .": "tests/house/test_packaging.py",
@@ -46,12 +46,12 @@ def pages() -> list[Path]:
 def programs(page: Path) -> list[tuple[str, str | None]]:
     """Return (code, expected output or None) of each python block of a page."""
     blocks = [(match[1], match[2]) for match in BLOCK.finditer(page.read_text(encoding="utf-8"))]
-    found: list[tuple[str, str | None]] = []
+    result: list[tuple[str, str | None]] = []
     for at, (language, code) in enumerate(blocks):
         if language == "python":
             after = blocks[at + 1] if at + 1 < len(blocks) else ("", "")
-            found.append((code, after[1] if after[0] == "text" else None))
-    return found
+            result.append((code, after[1] if after[0] == "text" else None))
+    return result
 
 
 def pages_with_programs() -> list[str]:
@@ -125,10 +125,10 @@ def commands(page: Path) -> list[list[str]]:
 
 
 def test_every_readme_command_is_covered_here_or_by_another_test():
-    there = {command: test for command, test in RUN_ELSEWHERE.items() if (ROOT / test).exists()}
-    assert there == RUN_ELSEWHERE
-    run_here = [block for block in commands(README) if not set(block) & set(RUN_ELSEWHERE)]
-    assert run_here == [each for each in commands(README) if set(each) - set(RUN_ELSEWHERE)]
+    there = {command: test for command, test in TESTED_SEPARATELY.items() if (ROOT / test).exists()}
+    assert there == TESTED_SEPARATELY
+    run_here = [block for block in commands(README) if not set(block) & set(TESTED_SEPARATELY)]
+    assert run_here == [each for each in commands(README) if set(each) - set(TESTED_SEPARATELY)]
     assert run_here, "the README shows no command to run"
 
 
@@ -143,7 +143,7 @@ def test_the_commands_of_the_readme_run_its_program(run_folder: Path, no_leaks: 
     place.env["PYTHONPATH"] = str(ROOT)
     try:
         for block in commands(README):
-            if set(block) & set(RUN_ELSEWHERE):
+            if set(block) & set(TESTED_SEPARATELY):
                 continue
             done = subprocess.run(
                 ["bash", "-e", "-c", "\n".join(block)],

@@ -32,10 +32,10 @@ MODULES = (
 
 def public_names() -> list[str]:
     """Return the current public names, in the format of released_names.txt."""
-    found = {line for module in MODULES for line in _of_module(module)}
+    result = {line for module in MODULES for line in _of_module(module)}
     from zray.cli.commands import app
 
-    return sorted(found | set(_of_command("zray-node", typer.main.get_command(app))))
+    return sorted(result | set(_of_command("zray-node", typer.main.get_command(app))))
 
 
 def _of_module(module: str) -> Iterator[str]:

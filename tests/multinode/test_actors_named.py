@@ -80,8 +80,8 @@ HERE: dict[str, Any] = {"resources": {"here": 0.1}}
 THERE: dict[str, Any] = {"resources": {"there": 0.1}}
 
 
-@pytest.mark.parametrize("asker", [HERE, THERE], ids=["from here", "from there"])
-@pytest.mark.parametrize("host", [HERE, THERE], ids=["lives here", "lives there"])
+@pytest.mark.parametrize("asker", [HERE, THERE], ids=["local caller", "remote caller"])
+@pytest.mark.parametrize("host", [HERE, THERE], ids=["local actor", "remote actor"])
 def test_get_if_exists_works_while_the_last_handle_is_being_dropped(
     two: Cluster, host: dict[str, Any], asker: dict[str, Any]
 ) -> None:
@@ -102,7 +102,7 @@ def test_tasks_on_all_nodes_get_and_drop_a_named_actor_concurrently(two: Cluster
     assert min(zray.get(tasks, timeout=60)) == 1
 
 
-@pytest.mark.parametrize("host", [HERE, THERE], ids=["lives here", "lives there"])
+@pytest.mark.parametrize("host", [HERE, THERE], ids=["local actor", "remote actor"])
 def test_a_name_is_free_on_all_nodes_when_kill_returns(two: Cluster, host: dict[str, Any]) -> None:
     for _ in range(ROUNDS):
         actor = Named.options(name="killed", **host).remote()
@@ -125,7 +125,7 @@ def test_a_kill_from_another_node_ends_the_actor_and_frees_its_name(two: Cluster
         zray.kill(again)
 
 
-@pytest.mark.parametrize("host", [HERE, THERE], ids=["lives here", "lives there"])
+@pytest.mark.parametrize("host", [HERE, THERE], ids=["local actor", "remote actor"])
 def test_the_name_of_an_actor_whose_init_fails_is_free(two: Cluster, host: dict[str, Any]) -> None:
     for _ in range(ROUNDS):
         actor = Named.options(name="fails", **host).remote("failure")

@@ -73,7 +73,7 @@ def test_mismatched_calls_fail_on_all_ranks_and_change_no_array(ranks: list[Any]
     assert on_all(ranks, ones, 5) == [(SIZE, SIZE)] * SIZE
 
 
-@pytest.mark.parametrize("victim", [2, 3], ids=["first of its node", "another"])
+@pytest.mark.parametrize("victim", [2, 3], ids=["first rank of its node", "other rank"])
 def test_all_ranks_report_a_killed_rank_and_the_group_can_be_recreated(
     ranks: list[Any], victim: int
 ) -> None:

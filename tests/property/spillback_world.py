@@ -39,7 +39,7 @@ class Worker:
 class SimulatedNode:
     """A node with one client that never dies."""
 
-    def __init__(self, world: LendingWorld, number: int, total: dict[str, int]) -> None:
+    def __init__(self, world: SpillbackWorld, number: int, total: dict[str, int]) -> None:
         self.world = world
         self.id = b"N%03d" % number + bytes(4)
         self.client = b"N%03dclnt" % number
@@ -61,7 +61,7 @@ class SimulatedNode:
     def send(self, node: bytes, *message: Any) -> bool:
         """Send a message if the receiver is a member."""
         if node in self.members:
-            self.world.under_way[self.id, node].append(message)
+            self.world.in_flight[self.id, node].append(message)
         return node in self.members
 
     def perform(self) -> None:
@@ -98,9 +98,9 @@ class SimulatedNode:
                 else:
                     self.actors.pop(command.actor, None)
             case _:
-                self._perform_loan(command)
+                self._perform_spillback(command)
 
-    def _perform_loan(self, command: scheduling.Command | Notify | Send) -> None:
+    def _perform_spillback(self, command: scheduling.Command | Notify | Send) -> None:
         match command:
             case scheduling.RequestRemoteWorker():
                 details = (
@@ -183,7 +183,7 @@ class SimulatedNode:
                 scheduler.remote_grants.on_end_worker(peer, fields[0])
             case "from":
                 if fields[0] in scheduler.spillback.remote_workers:
-                    self.worker_says(*fields)
+                    self.on_worker_report(*fields)
             case _:
                 raise AssertionError(f"unexpected message {message}")
         self.perform()
@@ -196,16 +196,16 @@ class SimulatedNode:
         self.scheduler.remote_grants.node_lost(peer)
         self.perform()
 
-    def tell(self, worker: bytes, what: str, *details: Any) -> None:
+    def report(self, worker: bytes, what: str, *details: Any) -> None:
         """Route a local worker's report to its scheduler."""
         loan = self.scheduler.remote_grants.leases.get(worker)
         if loan is not None:
             self.send(loan.requester, "from", worker, what, *details)
         if loan is None or what in ("blocked", "unblocked"):
-            self.worker_says(worker, what, *details)
+            self.on_worker_report(worker, what, *details)
         self.perform()
 
-    def worker_says(self, worker: bytes, what: str, *details: Any) -> None:
+    def on_worker_report(self, worker: bytes, what: str, *details: Any) -> None:
         """Handle a report from a worker that works for this node."""
         if what == "finished":
             (row,) = details
@@ -233,7 +233,7 @@ class SimulatedNode:
         self.actors = {actor: home for actor, home in self.actors.items() if home != worker}
         self.perform()
 
-    def passes(self) -> None:
+    def run_periodic_checks(self) -> None:
         """Run the periodic checks."""
         now, scheduler = self.world.now, self.scheduler
         scheduler.tick(now)
@@ -247,12 +247,12 @@ class SimulatedNode:
         self.perform()
 
 
-class LendingWorld:
+class SpillbackWorld:
     """The live nodes and the messages in flight between them."""
 
     def __init__(self) -> None:
         self.now = 1.0
-        self.under_way: dict[tuple[bytes, bytes], deque[tuple[Any, ...]]] = {}
+        self.in_flight: dict[tuple[bytes, bytes], deque[tuple[Any, ...]]] = {}
         totals = [{"CPU": 2 * ONE}, {"CPU": 2 * ONE, "disk": ONE}, {"CPU": ONE, "disk": ONE}]
         nodes = [SimulatedNode(self, number, total) for number, total in enumerate(totals, 1)]
         self.nodes = {node.id: node for node in nodes}
@@ -268,36 +268,36 @@ class LendingWorld:
     def join(self, node: SimulatedNode, other: SimulatedNode) -> None:
         """Allow ``node`` to send to ``other``."""
         node.members.add(other.id)
-        self.under_way[node.id, other.id] = deque()
+        self.in_flight[node.id, other.id] = deque()
         node.send(other.id, "load", node.scheduler.spillback.load_report(self.now))
 
     def deliver(self, way: tuple[bytes, bytes]) -> None:
         """Deliver a link's next message."""
-        message = self.under_way[way].popleft()
+        message = self.in_flight[way].popleft()
         self.nodes[way[1]].receive(way[0], message)
 
     def break_link(self, one: bytes, other: bytes, arrive: int) -> None:
         """Break a link both ways: deliver some messages in flight, then notify both nodes."""
         for way in ((one, other), (other, one)):
-            for _ in range(min(arrive, len(self.under_way[way]))):
+            for _ in range(min(arrive, len(self.in_flight[way]))):
                 if way[1] in self.nodes:
                     self.deliver(way)
-            self.under_way[way].clear()
+            self.in_flight[way].clear()
         for node, peer in ((one, other), (other, one)):
             self.nodes[node].lose(peer)
         for way in ((one, other), (other, one)):
-            self.under_way[way].clear()
+            self.in_flight[way].clear()
 
     def kill_node(self, victim: bytes, arrive: int) -> None:
         """Kill a node: deliver some of its messages, then notify the others."""
         for other in [each for each in self.nodes if each != victim]:
             if other in self.nodes[victim].members:
                 way = (victim, other)
-                for _ in range(min(arrive, len(self.under_way[way]))):
+                for _ in range(min(arrive, len(self.in_flight[way]))):
                     self.deliver(way)
                 self.nodes[other].lose(victim)
-            self.under_way.pop((victim, other), None)
-            self.under_way.pop((other, victim), None)
+            self.in_flight.pop((victim, other), None)
+            self.in_flight.pop((other, victim), None)
         del self.nodes[victim]
 
     def settle(self) -> bool:
@@ -306,18 +306,18 @@ class LendingWorld:
             self.now += 0.02
             for node in list(self.nodes.values()):
                 self._work(node)
-            while any(self.under_way.values()):
-                for way in list(self.under_way):
-                    while self.under_way[way]:
+            while any(self.in_flight.values()):
+                for way in list(self.in_flight):
+                    while self.in_flight[way]:
                         self.deliver(way)
             for node in self.nodes.values():
-                node.passes()
-            if self.is_quiet:
+                node.run_periodic_checks()
+            if self.is_quiescent:
                 return True
         return False
 
     @property
-    def is_quiet(self) -> bool:
+    def is_quiescent(self) -> bool:
         """Whether no work remains."""
         return not any(
             node.open
@@ -334,7 +334,7 @@ class LendingWorld:
             if process in node.workers:
                 node.worker_died(process, "killed")
         while node.reclaims:
-            self.give_back(node, hurry=False)
+            self.return_stolen_tasks(node, hurry=False)
         for process, worker in list(node.workers.items()):
             if not worker.ready:
                 worker.ready = True
@@ -343,7 +343,7 @@ class LendingWorld:
             elif worker.ranges:
                 if worker.blocked:
                     worker.blocked = False
-                    node.tell(process, "unblocked")
+                    node.report(process, "unblocked")
                 self.finish(node, process, 1000, 5000)
 
     def finish(self, node: SimulatedNode, process: bytes, count: int, busy_us: int) -> None:
@@ -354,9 +354,9 @@ class LendingWorld:
         ranges[0][2] = done
         if done == high:
             del ranges[0]
-        node.tell(process, "finished", [client, first, low, done, busy_us])
+        node.report(process, "finished", [client, first, low, done, busy_us])
 
-    def give_back(self, node: SimulatedNode, *, hurry: bool) -> None:
+    def return_stolen_tasks(self, node: SimulatedNode, *, hurry: bool) -> None:
         """Make a worker answer the oldest work stealing request."""
         process, count = node.reclaims.pop(0)
         worker = node.workers.get(process)
@@ -371,4 +371,4 @@ class LendingWorld:
                 left -= work[3] - low
                 work[3] = low
         worker.ranges = [work for work in worker.ranges if work[2] < work[3]]
-        node.tell(process, "gives back", rows)
+        node.report(process, "gives back", rows)

@@ -50,15 +50,15 @@ def details(
     }
 
 
-class DispatcherMachine(RuleBasedStateMachine):
+class ActorManagerMachine(RuleBasedStateMachine):
     """``workers`` maps each live worker to the (actor, incarnation) pairs started there."""
 
     def __init__(self) -> None:
         super().__init__()
         self.held: set[bytes] = set()
         """Actors that have a handle, according to the object directory."""
-        self.dispatcher = ActorManager(shared_workers_max=2, is_referenced=self.held.__contains__)
-        self.claims: list[WorkerRequest] = []
+        self.manager = ActorManager(shared_workers_max=2, is_referenced=self.held.__contains__)
+        self.worker_requests: list[WorkerRequest] = []
         self.workers: dict[bytes, set[tuple[bytes, int]]] = {}
         self.doomed: set[bytes] = set()
         self.ending: list[tuple[bytes, bytes, int, bool]] = []
@@ -67,7 +67,7 @@ class DispatcherMachine(RuleBasedStateMachine):
         """Grants of shared actors, which the actor manager must release."""
         self.restarts: dict[bytes, int] = {}
         self.budgets: dict[bytes, int] = {}
-        self.told: dict[tuple[bytes, bytes], int] = {}
+        self.notified: dict[tuple[bytes, bytes], int] = {}
         self.next_number = 1
         self.program = _PROGRAM + bytes(4)
         """The program that serves the next actor."""
@@ -76,18 +76,20 @@ class DispatcherMachine(RuleBasedStateMachine):
 
     def perform(self) -> None:
         """Run the actor manager's commands."""
-        while self.dispatcher.commands:
-            for command in self.dispatcher.commands.take():
+        while self.manager.commands:
+            for command in self.manager.commands.take():
                 self._perform(command)
 
     def _perform(self, command: manager.Command | Notify | Send) -> None:
         if isinstance(command, WorkerRequest):
             assert command.shared_worker is None or command.shared_worker in self.workers
-            self.claims.append(command)
+            self.worker_requests.append(command)
         elif isinstance(command, manager.CancelWorkerRequest):
-            self.claims = [claim for claim in self.claims if claim.actor != command.actor]
+            self.worker_requests = [
+                claim for claim in self.worker_requests if claim.actor != command.actor
+            ]
         elif isinstance(command, manager.Start):
-            actor = self.dispatcher.actors.get(command.actor)
+            actor = self.manager.actors.get(command.actor)
             if actor is not None and actor.worker is not None:
                 assert (command.actor, actor.incarnation) not in self.workers[actor.worker]
                 self.workers[actor.worker].add((command.actor, actor.incarnation))
@@ -102,11 +104,11 @@ class DispatcherMachine(RuleBasedStateMachine):
         elif isinstance(command, manager.ReleaseGrant):
             del self.shares[command.grant.number]  # KeyError: released twice.
         elif isinstance(command, manager.PublishActorState):
-            self.told[(command.process, command.actor)] = 1
+            self.notified[(command.process, command.actor)] = 1
 
     def some_actor(self, data: st.DataObject) -> bytes | None:
-        found = sorted(self.dispatcher.actors)
-        return data.draw(st.sampled_from(found)) if found else None
+        result = sorted(self.manager.actors)
+        return data.draw(st.sampled_from(result)) if result else None
 
     # -- creation --------------------------------------------------------------------------------
 
@@ -124,7 +126,7 @@ class DispatcherMachine(RuleBasedStateMachine):
         self.next_number += 1
         self.restarts[identity], self.budgets[identity] = 0, restarts
         self.held.add(identity)
-        self.dispatcher.create(
+        self.manager.create(
             OWNER,
             identity,
             b"class",
@@ -134,35 +136,35 @@ class DispatcherMachine(RuleBasedStateMachine):
         self.perform()
 
     @rule()
-    def a_program_serves(self) -> None:
+    def driver_serves_actor(self) -> None:
         identity = object_id(self.program, self.next_number)
         self.next_number += 1
         self.restarts[identity], self.budgets[identity] = 0, 0
         self.held.add(identity)
         self.workers.setdefault(self.program, set())
         its = {**details(shared=False, restarts=0, seats=0), "isolation": "service"}
-        self.dispatcher.create(self.program, identity, b"class", its, b"")
+        self.manager.create(self.program, identity, b"class", its, b"")
         self.perform()
         assert (identity, 0) in self.workers[self.program], (
             "the served actor is in another worker, or is pending"
         )
 
-    @precondition(lambda self: self.dispatcher.unconfirmed_kills)
+    @precondition(lambda self: self.manager.unconfirmed_kills)
     @rule(data=st.data())
-    def nobody_waits_for_a_busy_program(self, data: st.DataObject) -> None:
-        killed = data.draw(st.sampled_from(sorted(self.dispatcher.unconfirmed_kills)))
+    def kill_confirmation_times_out(self, data: st.DataObject) -> None:
+        killed = data.draw(st.sampled_from(sorted(self.manager.unconfirmed_kills)))
         is_served = killed.startswith(_PROGRAM)
-        assert self.dispatcher.skip_kill_confirmation(killed) == is_served
-        assert (killed in self.dispatcher.unconfirmed_kills) != is_served
+        assert self.manager.skip_kill_confirmation(killed) == is_served
+        assert (killed in self.manager.unconfirmed_kills) != is_served
         if is_served:
             self.excused.add(killed)
         self.perform()
 
-    @precondition(lambda self: self.claims)
+    @precondition(lambda self: self.worker_requests)
     @rule(data=st.data())
-    def claim_is_served(self, data: st.DataObject) -> None:
-        at = data.draw(st.integers(0, len(self.claims) - 1))
-        claim = self.claims.pop(at)
+    def worker_request_is_granted(self, data: st.DataObject) -> None:
+        at = data.draw(st.integers(0, len(self.worker_requests) - 1))
+        claim = self.worker_requests.pop(at)
         grant = Grant(self.next_number, claim.resources)
         self.next_number += 1
         worker = claim.shared_worker
@@ -172,45 +174,43 @@ class DispatcherMachine(RuleBasedStateMachine):
             self.workers[worker] = set()
         else:
             self.shares[grant.number] = grant
-        self.dispatcher.worker_assigned(
+        self.manager.worker_assigned(
             claim.actor, worker, grant, in_shared_worker=claim.shared_worker is not None
         )
         self.perform()
 
-    @precondition(lambda self: any(claim.where.node for claim in self.claims))
+    @precondition(lambda self: any(claim.where.node for claim in self.worker_requests))
     @rule()
-    def claim_is_refused(self) -> None:
+    def worker_request_is_rejected(self) -> None:
         """Reject a request because the node with the actor's journal is gone."""
-        claim = next(each for each in self.claims if each.where.node)
-        self.claims.remove(claim)
+        claim = next(each for each in self.worker_requests if each.where.node)
+        self.worker_requests.remove(claim)
         if claim.shared_worker is not None:
-            self.host_claim_fails(claim)
-        self.dispatcher.request_refused(claim.actor, b"its journal is lost")
+            self.shared_worker_request_fails(claim)
+        self.manager.request_refused(claim.actor, b"its journal is lost")
         self.perform()
-        assert claim.actor not in self.dispatcher.actors
+        assert claim.actor not in self.manager.actors
 
-    @precondition(lambda self: self.claims)
+    @precondition(lambda self: self.worker_requests)
     @rule()
-    def claim_is_lost(self) -> None:
+    def worker_request_is_lost(self) -> None:
         """Lose a request because its worker died in the same loop iteration."""
-        claim = self.claims.pop(0)
+        claim = self.worker_requests.pop(0)
         if claim.shared_worker is None:
-            self.dispatcher.assignment_lost(claim.actor)
+            self.manager.assignment_lost(claim.actor)
             self.perform()
         else:
-            self.claims.append(claim)
+            self.worker_requests.append(claim)
 
     @rule(data=st.data(), fails=st.booleans())
-    def init_ends(self, data: st.DataObject, fails: bool) -> None:
-        found = sorted(
-            identity
-            for identity, actor in self.dispatcher.actors.items()
-            if actor.state == STARTING
+    def constructor_finishes(self, data: st.DataObject, fails: bool) -> None:
+        result = sorted(
+            identity for identity, actor in self.manager.actors.items() if actor.state == STARTING
         )
-        if found:
-            actor = self.dispatcher.actors[data.draw(st.sampled_from(found))]
+        if result:
+            actor = self.manager.actors[data.draw(st.sampled_from(result))]
             assert actor.worker is not None
-            self.dispatcher.started(
+            self.manager.started(
                 actor.worker, actor.actor, actor.incarnation, b"error" if fails else None
             )
             self.perform()
@@ -223,92 +223,90 @@ class DispatcherMachine(RuleBasedStateMachine):
         identity = self.some_actor(data)
         if identity is None:
             return
-        actor = self.dispatcher.actors[identity]
+        actor = self.manager.actors[identity]
         before, had_worker = actor.incarnation, actor.worker is not None
-        self.dispatcher.kill(identity, b"killed", no_restart=no_restart)
+        self.manager.kill(identity, b"killed", no_restart=no_restart)
         self.perform()
         if no_restart:
-            assert identity not in self.dispatcher.actors
-        elif had_worker and actor.shared and identity in self.dispatcher.actors:
+            assert identity not in self.manager.actors
+        elif had_worker and actor.shared and identity in self.manager.actors:
             assert actor.incarnation == before + 1
             self.restarts[identity] += 1
 
-    @rule(data=st.data(), found=st.booleans())
-    def last_handle_goes(self, data: st.DataObject, found: bool) -> None:
+    @rule(data=st.data(), result=st.booleans())
+    def last_handle_is_released(self, data: st.DataObject, result: bool) -> None:
         """A lookup by name may win the race against the release of the last handle."""
         identity = self.some_actor(data)
         if identity is not None:
             self.held.discard(identity)
-            if found and not self.dispatcher.is_ending(identity):
+            if result and not self.manager.is_ending(identity):
                 self.held.add(identity)
-            self.dispatcher.unreferenced(identity)
+            self.manager.unreferenced(identity)
             self.perform()
 
     @rule(data=st.data())
-    def found_by_name(self, data: st.DataObject) -> None:
+    def look_up_by_name(self, data: st.DataObject) -> None:
         identity = self.some_actor(data)
-        if identity is not None and not self.dispatcher.is_ending(identity):
+        if identity is not None and not self.manager.is_ending(identity):
             self.held.add(identity)
 
-    @precondition(lambda self: self.dispatcher.unreleased_names)
+    @precondition(lambda self: self.manager.unreleased_names)
     @rule()
     def name_is_free(self) -> None:
-        identity = min(self.dispatcher.unreleased_names)
-        assert self.dispatcher.is_ending(identity), "a watcher would be notified"
-        self.dispatcher.name_released(identity)
-        assert self.dispatcher.is_ending(identity) == (
-            identity in self.dispatcher.unconfirmed_kills
-        )
+        identity = min(self.manager.unreleased_names)
+        assert self.manager.is_ending(identity), "a watcher would be notified"
+        self.manager.name_released(identity)
+        assert self.manager.is_ending(identity) == (identity in self.manager.unconfirmed_kills)
 
     @precondition(lambda self: self.ending)
     @rule()
     def worker_ends_actor(self) -> None:
         worker, actor, incarnation, killed = self.ending.pop(0)
         if (actor, incarnation) in self.workers.get(worker, ()) and not killed:
-            self.dispatcher.exited(worker, actor, b"")
+            self.manager.exited(worker, actor, b"")
         if killed and worker in self.workers:
-            heard = self.dispatcher.is_ending(actor) or actor in self.excused
+            heard = self.manager.is_ending(actor) or actor in self.excused
             assert heard, "the actor's calls may still start"
-            self.dispatcher.kill_confirmed(worker, actor, incarnation)
-            self.dispatcher.exited(worker, actor, b"")
+            self.manager.kill_confirmed(worker, actor, incarnation)
+            self.manager.exited(worker, actor, b"")
         self.perform()
 
     @precondition(lambda self: self.workers)
     @rule(data=st.data(), doomed=st.booleans())
     def worker_dies(self, data: st.DataObject, doomed: bool) -> None:
-        found = sorted(self.doomed & self.workers.keys()) if doomed else sorted(self.workers)
-        if not found:
+        result = sorted(self.doomed & self.workers.keys()) if doomed else sorted(self.workers)
+        if not result:
             return
-        worker = data.draw(st.sampled_from(found))
-        there = [actor for actor in self.dispatcher.actors.values() if actor.worker == worker]
+        worker = data.draw(st.sampled_from(result))
+        there = [actor for actor in self.manager.actors.values() if actor.worker == worker]
         before = {actor.actor: actor.incarnation for actor in there}
         del self.workers[worker]
         if worker == self.program:
             self.program = _PROGRAM + self.next_number.to_bytes(4, "big")
             self.next_number += 1
-        self.claims = [
+        self.worker_requests = [
             claim
-            for claim in self.claims
-            if claim.shared_worker != worker or self.host_claim_fails(claim)
+            for claim in self.worker_requests
+            if claim.shared_worker != worker or self.shared_worker_request_fails(claim)
         ]
-        self.dispatcher.worker_died(worker, b"crash")
+        self.manager.worker_died(worker, b"crash")
         self.perform()
         for actor in there:
-            if actor.actor in self.dispatcher.actors:
+            if actor.actor in self.manager.actors:
                 assert actor.incarnation == before[actor.actor] + 1
                 self.restarts[actor.actor] += 1
             else:
-                assert actor.actor in self.dispatcher.dead
+                assert actor.actor in self.manager.dead
 
-    def host_claim_fails(self, claim: WorkerRequest) -> bool:
+    def shared_worker_request_fails(self, claim: WorkerRequest) -> bool:
         """Grant a share of a dying worker, which the actor manager must release."""
         grant = Grant(self.next_number, claim.resources)
         self.next_number += 1
         self.shares[grant.number] = grant
         host = claim.shared_worker
         assert host is not None
-        self.dispatcher.shared_workers.kinds.pop(host, None)
-        self.dispatcher.worker_assigned(claim.actor, host, grant, in_shared_worker=True)
+        self.manager.shared_workers.kinds.pop(host, None)
+        self.manager.worker_assigned(claim.actor, host, grant, in_shared_worker=True)
         return False
 
     # -- subscriptions ---------------------------------------------------------------------------
@@ -317,91 +315,91 @@ class DispatcherMachine(RuleBasedStateMachine):
     def watch(self, data: st.DataObject) -> None:
         identity = self.some_actor(data)
         if identity is not None:
-            self.told.pop((FRIEND, identity), None)
-            self.dispatcher.watch(FRIEND, identity)
+            self.notified.pop((FRIEND, identity), None)
+            self.manager.watch(FRIEND, identity)
             self.perform()
-            ends = self.dispatcher.actors[identity].ending
-            assert ends != ((FRIEND, identity) in self.told), "a watcher is notified immediately"
+            ends = self.manager.actors[identity].ending
+            assert ends != ((FRIEND, identity) in self.notified), (
+                "a watcher is notified immediately"
+            )
 
     @rule(data=st.data(), fails=st.booleans())
     def arguments_arrive(self, data: st.DataObject, fails: bool) -> None:
-        found = sorted(
-            identity
-            for identity, actor in self.dispatcher.actors.items()
-            if actor.arguments is None
+        result = sorted(
+            identity for identity, actor in self.manager.actors.items() if actor.arguments is None
         )
-        if found:
-            identity = data.draw(st.sampled_from(found))
-            self.dispatcher.arguments_arrived(OWNER, identity, None if fails else b"", b"argument")
+        if result:
+            identity = data.draw(st.sampled_from(result))
+            self.manager.arguments_arrived(OWNER, identity, None if fails else b"", b"argument")
             self.perform()
-            assert (identity in self.dispatcher.dead) == fails
+            assert (identity in self.manager.dead) == fails
 
     # -- invariants ------------------------------------------------------------------------------
 
     @invariant()
-    def the_machine_is_sound(self) -> None:
-        self.dispatcher.check()
+    def invariants_hold(self) -> None:
+        self.manager.check()
 
     @invariant()
-    def no_actor_restarts_more_often_than_it_may(self) -> None:
+    def restarts_stay_within_the_limit(self) -> None:
         for identity, count in self.restarts.items():
             assert self.budgets[identity] < 0 or count <= self.budgets[identity]
 
     @invariant()
-    def who_has_no_place_has_asked_for_one(self) -> None:
-        asked = {claim.actor for claim in self.claims}
-        for identity, actor in self.dispatcher.actors.items():
+    def unplaced_actors_have_requested_a_worker(self) -> None:
+        asked = {claim.actor for claim in self.worker_requests}
+        for identity, actor in self.manager.actors.items():
             if actor.worker is None and actor.arguments is None:
                 assert identity not in asked, "the actor could not start there"
-            elif actor.worker is None and identity in self.dispatcher.finishing_journals:
+            elif actor.worker is None and identity in self.manager.finishing_journals:
                 assert actor.is_journaled, (
                     "only a journaled actor waits for its previous incarnation to end"
                 )
             elif actor.worker is None and identity not in asked:
-                assert identity in self.dispatcher.shared_workers.waiting, (
+                assert identity in self.manager.shared_workers.waiting, (
                     "the actor is not queued for placement"
                 )
-                assert self.dispatcher.shared_workers.requested, (
+                assert self.manager.shared_workers.requested, (
                     "the actor waits for a shared worker that was not requested"
                 )
-        for claimant in self.dispatcher.shared_workers.requested:
+        for claimant in self.manager.shared_workers.requested:
             assert claimant in asked, "a shared worker is awaited but was not requested"
 
     @invariant()
-    def who_has_a_journal_shares_a_worker_only_with_others_that_have_one(self) -> None:
-        for worker, hosted in self.dispatcher.by_worker.items():
-            kinds = {self.dispatcher.actors[each].is_journaled for each in hosted}
+    def journaled_actors_share_workers_only_with_each_other(self) -> None:
+        for worker, hosted in self.manager.by_worker.items():
+            kinds = {self.manager.actors[each].is_journaled for each in hosted}
             assert len(kinds) <= 1, worker
             for each in hosted:
-                assert self.dispatcher.actors[each].journal_node in (b"", node_of(worker))
+                assert self.manager.actors[each].journal_node in (b"", node_of(worker))
 
     def teardown(self) -> None:
         """Kill all actors and check that every grant is released."""
-        for identity in sorted(self.dispatcher.actors):
-            self.dispatcher.kill(identity, b"end", no_restart=True)
+        for identity in sorted(self.manager.actors):
+            self.manager.kill(identity, b"end", no_restart=True)
         self.perform()
-        assert not self.dispatcher.actors
-        assert not self.dispatcher.shared_workers.waiting
+        assert not self.manager.actors
+        assert not self.manager.shared_workers.waiting
         while self.ending:
             self.worker_ends_actor()
-        assert not self.dispatcher.unconfirmed_kills, (
+        assert not self.manager.unconfirmed_kills, (
             "a kill is unconfirmed although the worker has replied"
         )
-        while self.claims:
-            claim = self.claims.pop()
+        while self.worker_requests:
+            claim = self.worker_requests.pop()
             if claim.shared_worker is not None:
-                self.host_claim_fails(claim)
+                self.shared_worker_request_fails(claim)
                 self.perform()
                 continue
-            assert claim.actor in self.dispatcher.shared_workers.requested, (
+            assert claim.actor in self.manager.shared_workers.requested, (
                 "a dead actor's worker request is still pending"
             )
             self.workers[b"the-last"] = set()
-            self.dispatcher.worker_assigned(
+            self.manager.worker_assigned(
                 claim.actor, b"the-last", Grant(0, {}), in_shared_worker=False
             )
         assert not self.shares, "the resources of shared actors were not released"
 
 
-TestDispatcherMachine = DispatcherMachine.TestCase
-TestDispatcherMachine.settings = settings(max_examples=200, stateful_step_count=50, deadline=None)
+TestActorManagerMachine = ActorManagerMachine.TestCase
+TestActorManagerMachine.settings = settings(max_examples=200, stateful_step_count=50, deadline=None)

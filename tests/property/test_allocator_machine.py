@@ -75,7 +75,7 @@ class AllocatorMachine(RuleBasedStateMachine):
         self.warm.update(range(pages))
 
     @invariant()
-    def the_books_agree(self) -> None:
+    def allocator_matches_model(self) -> None:
         self.allocator.check()
         assert self.allocator.used_bytes == len(self.owner) * PAGE_BYTES
         assert self.allocator.free_bytes == (CAPACITY_PAGES - len(self.owner)) * PAGE_BYTES

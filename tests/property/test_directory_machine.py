@@ -105,8 +105,8 @@ class DirectoryMachine(RuleBasedStateMachine):
         return self.next_offset
 
     def draw_held(self, data: st.DataObject, process: bytes) -> bytes | None:
-        found = sorted(identity for identity in self.objects if self.holds(process, identity))
-        return data.draw(st.sampled_from(found)) if found else None
+        result = sorted(identity for identity in self.objects if self.holds(process, identity))
+        return data.draw(st.sampled_from(result)) if result else None
 
     # -- owners and workers -----------------------------------------------------------------------
 
@@ -128,14 +128,14 @@ class DirectoryMachine(RuleBasedStateMachine):
 
     @rule(data=st.data())
     def publish(self, data: st.DataObject) -> None:
-        found = sorted(
+        result = sorted(
             identity
             for identity, model in self.objects.items()
             if model.pending and owner_of(identity) in self.alive
         )
-        if not found:
+        if not result:
             return
-        identity = data.draw(st.sampled_from(found))
+        identity = data.draw(st.sampled_from(result))
         model = self.objects[identity]
         model.pending = False
         model.waiters.clear()
@@ -181,10 +181,10 @@ class DirectoryMachine(RuleBasedStateMachine):
         if not certain:
             self.directory.add_refs(process, [identity])
         else:
-            ((_identity, found),) = self.directory.add_refs_and_locate(process, [identity])
-            assert found is not None, "a referenced object is reported as lost"
-            if found[0] == outcome.STORED:
-                assert outcome.stored_location(found)[0] in model.extents
+            ((_identity, result),) = self.directory.add_refs_and_locate(process, [identity])
+            assert result is not None, "a referenced object is reported as lost"
+            if result[0] == outcome.STORED:
+                assert outcome.stored_location(result)[0] in model.extents
                 model.mapped.add(process)
         self.settle()
 
@@ -211,7 +211,7 @@ class DirectoryMachine(RuleBasedStateMachine):
         self.settle()
 
     @rule(data=st.data())
-    def release_of_what_is_gone(self, data: st.DataObject) -> None:
+    def release_freed_object(self, data: st.DataObject) -> None:
         identity = object_id(data.draw(st.sampled_from(PROCESSES)), 1 << 30)
         self.directory.release(PROCESSES[0], [(identity, 1)], [identity])
         self.settle()
@@ -250,9 +250,9 @@ class DirectoryMachine(RuleBasedStateMachine):
 
     @rule(data=st.data())
     def unpin(self, data: st.DataObject) -> None:
-        found = sorted(identity for identity, model in self.objects.items() if model.mapped)
-        if found:
-            identity = data.draw(st.sampled_from(found))
+        result = sorted(identity for identity, model in self.objects.items() if model.mapped)
+        if result:
+            identity = data.draw(st.sampled_from(result))
             model = self.objects[identity]
             for process in sorted(model.mapped):
                 self.directory.unpinned(process, [identity])
@@ -260,10 +260,10 @@ class DirectoryMachine(RuleBasedStateMachine):
 
     @rule(data=st.data())
     def spill(self, data: st.DataObject) -> None:
-        found = sorted(identity for identity, model in self.objects.items() if model.extents)
-        if not found:
+        result = sorted(identity for identity, model in self.objects.items() if model.extents)
+        if not result:
             return
-        identity = data.draw(st.sampled_from(found))
+        identity = data.draw(st.sampled_from(result))
         model, file = self.objects[identity], self.next_offset + 1
         self.next_offset += 4096
         if self.directory.spilled(identity, file):
@@ -277,10 +277,10 @@ class DirectoryMachine(RuleBasedStateMachine):
 
     @rule(data=st.data(), works=st.booleans())
     def restore(self, data: st.DataObject, works: bool) -> None:
-        found = sorted(identity for identity, model in self.objects.items() if model.restoring)
-        if not found:
+        result = sorted(identity for identity, model in self.objects.items() if model.restoring)
+        if not result:
             return
-        identity = data.draw(st.sampled_from(found))
+        identity = data.draw(st.sampled_from(result))
         model = self.objects[identity]
         model.restoring = False
         model.waiters.clear()
@@ -296,15 +296,15 @@ class DirectoryMachine(RuleBasedStateMachine):
     # -- invariants ------------------------------------------------------------------------------
 
     @invariant()
-    def the_machine_is_sound(self) -> None:
+    def invariants_hold(self) -> None:
         self.directory.check()
 
     @invariant()
-    def exactly_what_is_held_lives(self) -> None:
+    def only_referenced_objects_exist(self) -> None:
         assert self.directory.entries.keys() == self.objects.keys()
 
     @invariant()
-    def no_spilled_copy_is_left_behind(self) -> None:
+    def no_spill_file_leaks(self) -> None:
         assert self.files == {
             model.file for model in self.objects.values() if model.file is not None
         }

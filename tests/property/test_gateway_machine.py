@@ -30,10 +30,10 @@ class Connection:
     """One client connection, with its requests and replies."""
 
     def __init__(self) -> None:
-        self.asked: Counter[bytes] = Counter()
-        self.told: Counter[bytes] = Counter()
+        self.requests: Counter[bytes] = Counter()
+        self.replies: Counter[bytes] = Counter()
         self.reads = True
-        self.is_cut = False
+        self.is_disconnected = False
 
 
 class Clients(RuleBasedStateMachine):
@@ -49,7 +49,7 @@ class Clients(RuleBasedStateMachine):
         self.gateway = Gateway(Exports(["shop", "bank"]), timeout_s=TIMEOUT_S)
         self.connections: dict[bytes, Connection] = {}
         self.running: list[Call] = []
-        self.finds: list[str] = []
+        self.lookups: list[str] = []
         self.now = 0.0
 
     def send(self, frames: Frames) -> bool:
@@ -57,19 +57,19 @@ class Clients(RuleBasedStateMachine):
         there = self.connections.get(bytes(frames[0]))
         assert there is not None, "a reply has no recipient"
         if there.reads and frames[3] != b"item":
-            there.told[bytes(frames[2])] += 1
-            assert there.told[bytes(frames[2])] <= there.asked[bytes(frames[2])]
+            there.replies[bytes(frames[2])] += 1
+            assert there.replies[bytes(frames[2])] <= there.requests[bytes(frames[2])]
         return there.reads
 
-    def obey(self) -> None:
+    def take_commands(self) -> None:
         """Take the state machine's commands, as the I/O layer does in each iteration."""
         commands = self.gateway.commands
         self.running += [call for call, _data in commands.calls]
-        self.finds += commands.lookups
+        self.lookups += commands.lookups
         for routing_id in commands.disconnects:
-            self.connections[routing_id].is_cut = True
+            self.connections[routing_id].is_disconnected = True
         commands.calls, commands.lookups, commands.cancels, commands.disconnects = [], [], [], []
-        assert len(self.finds) == len(set(self.finds)), "two lookups of one name are in flight"
+        assert len(self.lookups) == len(set(self.lookups)), "two lookups of one name are in flight"
 
     # -- clients -----------------------------------------------------------------------------------
 
@@ -88,7 +88,7 @@ class Clients(RuleBasedStateMachine):
     def calls(self, data: Any, name: bytes, count: int, number: int) -> None:
         routing_id = data.draw(st.sampled_from(sorted(self.connections)))
         identities = [b"%d" % (number + more) for more in range(count)]
-        self.connections[routing_id].asked.update(identities)
+        self.connections[routing_id].requests.update(identities)
         self.gateway.on_messages(
             [routing_id, b"ZR1", identity, name, b"\x90"] for identity in identities
         )
@@ -101,17 +101,17 @@ class Clients(RuleBasedStateMachine):
 
     @precondition(lambda self: self.connections)
     @rule(data=st.data(), reads=st.booleans())
-    def reads_or_not(self, data: Any, reads: bool) -> None:
+    def toggle_reading(self, data: Any, reads: bool) -> None:
         routing_id = data.draw(st.sampled_from(sorted(self.connections)))
         self.connections[routing_id].reads = reads
 
     # -- the cluster -------------------------------------------------------------------------------
 
-    @precondition(lambda self: self.finds)
+    @precondition(lambda self: self.lookups)
     @rule(data=st.data(), answers=st.booleans())
-    def node_answers(self, data: Any, answers: bool) -> None:
-        name = data.draw(st.sampled_from(self.finds))
-        self.finds.remove(name)
+    def node_replies(self, data: Any, answers: bool) -> None:
+        name = data.draw(st.sampled_from(self.lookups))
+        self.lookups.remove(name)
         if answers:
             self.gateway.on_actor_found(name, METHODS.get(name) if self.now % 2 else None)
         else:
@@ -135,13 +135,13 @@ class Clients(RuleBasedStateMachine):
     # -- the I/O layer ---------------------------------------------------------------------------
 
     @rule()
-    def shell_delivers(self) -> None:
-        self.obey()
+    def deliver_replies(self) -> None:
+        self.take_commands()
         self.gateway.deliver(self.send)
-        self.obey()
+        self.take_commands()
 
     @rule()
-    def shell_tries_again(self) -> None:
+    def flush_backlogs(self) -> None:
         self.gateway.flush_backlogs(self.send)
 
     @rule(seconds=st.integers(1, TIMEOUT_S))
@@ -150,7 +150,7 @@ class Clients(RuleBasedStateMachine):
         self.gateway.tick(self.now)
 
     @invariant()
-    def holds(self) -> None:
+    def invariants_hold(self) -> None:
         self.gateway.check()
 
     def teardown(self) -> None:
@@ -164,20 +164,20 @@ class Clients(RuleBasedStateMachine):
         """Complete all calls, let all clients read, and check that every call is answered."""
         for connection in self.connections.values():
             connection.reads = True
-        self.obey()
-        while self.running or self.finds:
-            while self.finds:
-                name = self.finds.pop()
+        self.take_commands()
+        while self.running or self.lookups:
+            while self.lookups:
+                name = self.lookups.pop()
                 self.gateway.on_actor_found(name, METHODS[name])
             while self.running:
                 self.gateway.on_returned(self.running.pop())
-            self.obey()
+            self.take_commands()
         while self.gateway.has_backlog:
             self.gateway.flush_backlogs(self.send)
         self.gateway.deliver(self.send)
-        self.obey()
+        self.take_commands()
         for connection in self.connections.values():
-            assert connection.is_cut or connection.told == connection.asked
+            assert connection.is_disconnected or connection.replies == connection.requests
         assert not any(client.calls for client in self.gateway.clients.values())
         self.gateway.check()
 

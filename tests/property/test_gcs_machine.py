@@ -56,14 +56,14 @@ class Model:
 
     def transact(self, compare, *branches):
         succeeded = all([self.holds(*row) for row in compare])
-        found = []
+        result = []
         revision = self.revision + 1
         for kind, table, key, *value in branches[0 if succeeded else 1]:
             place = (table, key)
             before = self.entries.get(place)
             if kind == "get":
                 row = before and [before.value, before.create_revision, before.modify_revision]
-                found.append(row)
+                result.append(row)
             elif kind == "put":
                 created = before.create_revision if before else revision
                 self.entries[place] = Entry(value[0], created, revision)
@@ -72,7 +72,7 @@ class Model:
                 del self.entries[place]
                 self.changes.append(Change(revision, *place, None, before.create_revision))
         self.revision = max([self.revision, *(change.revision for change in self.changes)])
-        return [succeeded, found]
+        return [succeeded, result]
 
     def seen(self, table: str, prefix: bytes, since: int) -> list[Change]:
         return [
@@ -121,7 +121,7 @@ class StoreMachine(RuleBasedStateMachine):
         self.folder = tempfile.mkdtemp(prefix="gcs", dir=IN_MEMORY)
         self.store = self.opened()
         self.model = Model()
-        self.life = 0
+        self.incarnation = 0
 
     def teardown(self):
         if hasattr(self, "store"):
@@ -136,7 +136,7 @@ class StoreMachine(RuleBasedStateMachine):
     @rule(target=watches, table=st.sampled_from(TABLES), prefix=PREFIXES)
     def watch_from_now(self, table, prefix):
         watch = self.store.watch(table, prefix)
-        return [watch, table, prefix, self.model.revision + 1, self.life]
+        return [watch, table, prefix, self.model.revision + 1, self.incarnation]
 
     @rule(
         target=watches,
@@ -154,14 +154,14 @@ class StoreMachine(RuleBasedStateMachine):
                 table,
                 prefix,
                 self.model.revision + 1,
-                self.life,
+                self.incarnation,
             ]
-        return [self.store.watch(table, prefix, since), table, prefix, since, self.life]
+        return [self.store.watch(table, prefix, since), table, prefix, since, self.incarnation]
 
     @rule(watched=watches)
     def events(self, watched):
         watch, table, prefix, since, life = watched
-        if life != self.life:
+        if life != self.incarnation:
             return
         if since <= self.model.compacted:
             with pytest.raises(GcsCompactedError):
@@ -185,7 +185,7 @@ class StoreMachine(RuleBasedStateMachine):
     def restart(self):
         self.store.close()
         self.store = self.opened()
-        self.life += 1
+        self.incarnation += 1
         self.forget(self.model.revision)
 
     @rule(table=st.sampled_from(TABLES), prefix=PREFIXES, limit=st.sampled_from((None, 1, 2)))

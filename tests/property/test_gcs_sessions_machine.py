@@ -140,7 +140,7 @@ class BadNetwork(RuleBasedStateMachine):
 
     @precondition(lambda self: self.world.coming)
     @rule(data=st.data())
-    def answer_is_lost(self, data):
+    def reply_is_lost(self, data):
         self.pick(data, self.world.coming, False)
 
     @rule()
@@ -152,7 +152,7 @@ class BadNetwork(RuleBasedStateMachine):
         self.world.takes = lambda peer: takes
 
     @rule()
-    def everything_works_for_a_moment(self):
+    def network_recovers_briefly(self):
         self.world.takes = lambda peer: True
         self.world.settle()
 
@@ -171,7 +171,7 @@ class BadNetwork(RuleBasedStateMachine):
             )
 
     @invariant()
-    def holds(self):
+    def invariants_hold(self):
         if hasattr(self, "world"):
             for client in self.clients:
                 client.session.check()

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from tests.history import EFFECTS, Operation, fault_in
+from tests.history import EFFECTS, Operation, find_violation
 
 
 def call(name: str, *arguments: Any, at: tuple[float, float], result: Any = None) -> Operation:
@@ -78,38 +78,40 @@ WRONG = {
 
 @pytest.mark.parametrize("name", RIGHT)
 def test_a_linearizable_history_is_accepted(name: str) -> None:
-    assert fault_in(RIGHT[name]) == ""
+    assert find_violation(RIGHT[name]) == ""
 
 
 @pytest.mark.parametrize("name", WRONG)
 def test_a_non_linearizable_history_is_rejected(name: str) -> None:
-    assert fault_in(WRONG[name])
+    assert find_violation(WRONG[name])
 
 
 def test_each_key_is_checked_independently() -> None:
     other = [replace(one, key="other") for one in WRONG["a read goes back"]]
-    assert fault_in([*RIGHT["one after the other"], *(replace(FIRST, key="b"),)]) == ""
-    assert "other" in fault_in([*RIGHT["one after the other"], *other])
+    assert find_violation([*RIGHT["one after the other"], *(replace(FIRST, key="b"),)]) == ""
+    assert "other" in find_violation([*RIGHT["one after the other"], *other])
 
 
-def made(luck: random.Random, length: int, *, clients: int, values: int, lost: float) -> Any:
+def generate_history(
+    rng: random.Random, length: int, *, clients: int, values: int, lost: float
+) -> Any:
     """Generate a linearizable history with overlapping calls and lost replies."""
     state: Any = None
     free_at = [0.0] * clients
     moments = []
     for _ in range(length):
-        client = luck.randrange(clients)
-        begin = free_at[client] + luck.random()
-        at = begin + luck.random()
-        end = free_at[client] = at + luck.random()
+        client = rng.randrange(clients)
+        begin = free_at[client] + rng.random()
+        at = begin + rng.random()
+        end = free_at[client] = at + rng.random()
         moments.append((at, begin, end, client))
     history = []
     for at, begin, end, client in sorted(moments):
-        name = luck.choice(("put", "put", "add", "get", "get", "get", "delete", "swap"))
+        name = rng.choice(("put", "put", "add", "get", "get", "get", "delete", "swap"))
         wanted = {"put": 1, "add": 1, "swap": 2}.get(name, 0)
-        arguments = tuple(luck.randrange(values) for _ in range(wanted))
-        is_lost = luck.random() < lost
-        if is_lost and luck.random() < 0.5:
+        arguments = tuple(rng.randrange(values) for _ in range(wanted))
+        is_lost = rng.random() < lost
+        if is_lost and rng.random() < 0.5:
             result = None
         else:
             result, state = EFFECTS[name](state, *arguments)
@@ -119,7 +121,7 @@ def made(luck: random.Random, length: int, *, clients: int, values: int, lost: f
     return history
 
 
-def explained(history: list[Operation]) -> bool:
+def is_linearizable(history: list[Operation]) -> bool:
     """Search all orders, with and without each unanswered call."""
     answered = [one for one in history if one.end != inf]
     open_ones = [one for one in history if one.end == inf]
@@ -144,26 +146,26 @@ def _is_right(order: tuple[Operation, ...]) -> bool:
 
 
 def test_the_checker_agrees_with_a_brute_force_search() -> None:
-    luck = random.Random(1)
-    found = {True: 0, False: 0}
+    rng = random.Random(1)
+    result = {True: 0, False: 0}
     for _ in range(300):
-        history = made(luck, 5, clients=3, values=2, lost=0.2)
-        number = luck.randrange(len(history))
+        history = generate_history(rng, 5, clients=3, values=2, lost=0.2)
+        number = rng.randrange(len(history))
         wrong = history[number]
-        changed = luck.choice((None, True, False, 0, 1))
+        changed = rng.choice((None, True, False, 0, 1))
         history[number] = replace(wrong, result=changed)
-        is_right = explained(history)
-        found[is_right] += 1
-        assert (fault_in(history) == "") == is_right, history
-    assert min(found.values()) > 50, found
+        is_right = is_linearizable(history)
+        result[is_right] += 1
+        assert (find_violation(history) == "") == is_right, history
+    assert min(result.values()) > 50, result
 
 
 def test_thousands_of_calls_are_checked_quickly() -> None:
-    history = made(random.Random(2), 3000, clients=8, values=10**9, lost=0.005)
+    history = generate_history(random.Random(2), 3000, clients=8, values=10**9, lost=0.005)
     began = time.process_time()
-    assert fault_in(history) == ""
+    assert find_violation(history) == ""
     assert time.process_time() - began < 10.0
     end = max(one.end for one in history if one.end != inf)
     early = next(one for one in history if one.name == "put" and one.end < end / 2)
     late = call("get", at=(end + 1, end + 2), result=early.arguments[0])
-    assert fault_in([*history, late])
+    assert find_violation([*history, late])

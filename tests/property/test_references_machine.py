@@ -169,7 +169,7 @@ class ReferencesMachine(RuleBasedStateMachine):
         number = data.draw(st.sampled_from(sorted(client.pending)))
         # A second execution returns the same kind of result as the first, or fails.
         kind = kind if kind == "error" else client.kinds.setdefault(number, kind)
-        found = self.make(client, number, kind)
+        result = self.register_result(client, number, kind)
         left = client.pending[number] = client.pending[number] - 1
         if left and lost:
             references = client.references
@@ -177,18 +177,18 @@ class ReferencesMachine(RuleBasedStateMachine):
                 references.result_orphaned(number, is_awaited=number not in self.delivered(client))
             return
         if number in client.references.results or number in self.delivered(client):
-            client.references.duplicate_arrived(number, found)
+            client.references.duplicate_arrived(number, result)
         else:
             self.delivered(client).add(number)
-            client.references.arrived(number, found)
+            client.references.arrived(number, result)
         if not left:
             del client.pending[number]
 
     def delivered(self, client: Client) -> set[int]:
-        found: set[int] = client.__dict__.setdefault("delivered", set())
-        return found
+        result: set[int] = client.__dict__.setdefault("delivered", set())
+        return result
 
-    def make(self, client: Client, number: int, kind: str) -> bytes:
+    def register_result(self, client: Client, number: int, kind: str) -> bytes:
         """Register a result with the node, as a worker does before sending it."""
         identity = object_id(client.process, number)
         inner = object_id(WORKER, 1)
@@ -209,7 +209,7 @@ class ReferencesMachine(RuleBasedStateMachine):
     # -- passing and dropping references ---------------------------------------------------------
 
     @rule(which=st.booleans(), data=st.data(), back=st.booleans())
-    def pass_on(self, which: bool, data: st.DataObject, back: bool) -> None:
+    def pass_to_task(self, which: bool, data: st.DataObject, back: bool) -> None:
         """Pass a reference to a task in the other process while the caller still holds it."""
         client, other = self.client(which), self.client(not which)
         if not client.held:
@@ -248,7 +248,7 @@ class ReferencesMachine(RuleBasedStateMachine):
             client.drop(data.draw(st.sampled_from(sorted(client.held, key=repr))))
 
     @rule(which=st.booleans(), data=st.data())
-    def look(self, which: bool, data: st.DataObject) -> None:
+    def get_value(self, which: bool, data: st.DataObject) -> None:
         """Get a value. An array over the segment counts as a reference while it lives."""
         client = self.client(which)
         if not client.held:
@@ -256,14 +256,14 @@ class ReferencesMachine(RuleBasedStateMachine):
         key = data.draw(st.sampled_from(sorted(client.held, key=repr)))
         client.references.locate(key)
         self.flush(client)
-        found = client.results.get(key)
-        if found is not None and found[0] == outcome.STORED:
-            offset, _nbytes = outcome.stored_location(found)
+        result = client.results.get(key)
+        if result is not None and result[0] == outcome.STORED:
+            offset, _nbytes = outcome.stored_location(result)
             assert offset in self.extents or offset in client.extents, "a free extent is read"
             client.views.append(client.references.view_opened(key))
 
     @rule(which=st.booleans())
-    def array_goes(self, which: bool) -> None:
+    def array_is_dropped(self, which: bool) -> None:
         client = self.client(which)
         if client.views:
             client.views.pop()()
@@ -274,7 +274,7 @@ class ReferencesMachine(RuleBasedStateMachine):
 
     @precondition(lambda self: any(client.releases for client in self.clients))
     @rule(which=st.booleans())
-    def heed(self, which: bool) -> None:
+    def deliver_releases(self, which: bool) -> None:
         client = self.client(which)
         if client.releases:
             message = client.releases.popleft()
@@ -284,7 +284,7 @@ class ReferencesMachine(RuleBasedStateMachine):
     # -- invariants ------------------------------------------------------------------------------
 
     @invariant()
-    def the_machines_are_sound(self) -> None:
+    def invariants_hold(self) -> None:
         self.directory.check()
         for client in self.clients:
             client.references.check()
@@ -303,7 +303,7 @@ class ReferencesMachine(RuleBasedStateMachine):
         for which in (False, True, False, True):
             self.flush(self.client(which))
             while self.client(which).releases:
-                self.heed(which)
+                self.deliver_releases(which)
         assert not self.directory.entries, self.directory.entries
         assert not self.extents
         for client in self.clients:

@@ -121,8 +121,8 @@ class SchedulerMachine(RuleBasedStateMachine):
             self.doomed.append(line.peer)
 
     def some_worker(self, data: st.DataObject, condition: Any) -> bytes | None:
-        found = [process for process, worker in self.workers.items() if condition(worker)]
-        return data.draw(st.sampled_from(found)) if found else None
+        result = [process for process, worker in self.workers.items() if condition(worker)]
+        return data.draw(st.sampled_from(result)) if result else None
 
     # -- clients ----------------------------------------------------------------------------------
 
@@ -167,7 +167,7 @@ class SchedulerMachine(RuleBasedStateMachine):
     # -- workers ----------------------------------------------------------------------------------
 
     @rule(data=st.data())
-    def worker_says_hello(self, data: st.DataObject) -> None:
+    def worker_registers(self, data: st.DataObject) -> None:
         process = self.some_worker(data, lambda worker: not worker.ready)
         if process is not None:
             self.workers[process].ready = True
@@ -190,7 +190,7 @@ class SchedulerMachine(RuleBasedStateMachine):
         self.perform()
 
     @rule(data=st.data())
-    def worker_blocks_or_goes_on(self, data: st.DataObject) -> None:
+    def worker_blocks_or_resumes(self, data: st.DataObject) -> None:
         process = self.some_worker(data, lambda worker: worker.ranges)
         if process is None:
             return
@@ -204,7 +204,7 @@ class SchedulerMachine(RuleBasedStateMachine):
 
     @precondition(lambda self: self.reclaims)
     @rule(hurry=st.booleans())
-    def worker_gives_back(self, hurry: bool) -> None:
+    def worker_returns_tasks(self, hurry: bool) -> None:
         process, count = self.reclaims.pop(0)
         worker = self.workers.get(process)
         if worker is None:
@@ -286,7 +286,7 @@ class SchedulerMachine(RuleBasedStateMachine):
     # -- invariants ------------------------------------------------------------------------------
 
     @invariant()
-    def the_machine_is_sound(self) -> None:
+    def invariants_hold(self) -> None:
         self.scheduler.check()
 
     @invariant()
@@ -302,7 +302,7 @@ class SchedulerMachine(RuleBasedStateMachine):
         assert set(everywhere) == self.open, "a task was lost, or runs after it has finished"
 
     @invariant()
-    def the_scheduler_knows_what_each_worker_has(self) -> None:
+    def scheduler_matches_worker_queues(self) -> None:
         for process, worker in self.workers.items():
             state = self.scheduler.workers[process]
             assert worker.tasks() == [
@@ -313,7 +313,7 @@ class SchedulerMachine(RuleBasedStateMachine):
             ]
 
     @invariant()
-    def what_fits_is_handed_out_or_a_worker_is_on_its_way(self) -> None:
+    def runnable_tasks_are_dispatched_or_a_worker_is_starting(self) -> None:
         for shape, queue in self.scheduler.queues.by_key.items():
             if queue and self.resources.fits(shape.amounts):
                 assert not self.scheduler.idle.get(()), "a worker is idle although a task fits"

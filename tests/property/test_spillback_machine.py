@@ -10,14 +10,14 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from tests.property.spillback_world import KINDS, ONE, LendingWorld, SimulatedNode
+from tests.property.spillback_world import KINDS, ONE, SimulatedNode, SpillbackWorld
 from zray.brokers.scheduling.types import Withdrawn, WorkerRequest
 
 
-class LendingMachine(RuleBasedStateMachine):
+class SpillbackMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
-        self.world = LendingWorld()
+        self.world = SpillbackWorld()
         self.next_number = 1
 
     def some_node(self, data: st.DataObject) -> SimulatedNode:
@@ -98,7 +98,7 @@ class LendingMachine(RuleBasedStateMachine):
     # -- workers ----------------------------------------------------------------------------------
 
     @rule(data=st.data())
-    def worker_says_hello(self, data: st.DataObject) -> None:
+    def worker_registers(self, data: st.DataObject) -> None:
         node = self.some_node(data)
         waiting = [process for process, worker in node.workers.items() if not worker.ready]
         if waiting:
@@ -120,20 +120,20 @@ class LendingMachine(RuleBasedStateMachine):
             self.world.finish(node, data.draw(st.sampled_from(busy)), count, busy_us)
 
     @rule(data=st.data())
-    def worker_blocks_or_goes_on(self, data: st.DataObject) -> None:
+    def worker_blocks_or_resumes(self, data: st.DataObject) -> None:
         node = self.some_node(data)
         busy = [process for process, worker in node.workers.items() if worker.ranges]
         if busy:
             process = data.draw(st.sampled_from(busy))
             worker = node.workers[process]
             worker.blocked = not worker.blocked
-            node.tell(process, "blocked" if worker.blocked else "unblocked")
+            node.report(process, "blocked" if worker.blocked else "unblocked")
 
     @rule(data=st.data(), hurry=st.booleans())
-    def worker_gives_back(self, data: st.DataObject, hurry: bool) -> None:
+    def worker_returns_tasks(self, data: st.DataObject, hurry: bool) -> None:
         node = self.some_node(data)
         if node.reclaims:
-            self.world.give_back(node, hurry=hurry)
+            self.world.return_stolen_tasks(node, hurry=hurry)
 
     @rule(data=st.data())
     def worker_dies(self, data: st.DataObject) -> None:
@@ -151,22 +151,22 @@ class LendingMachine(RuleBasedStateMachine):
 
     # -- network and time ------------------------------------------------------------------------
 
-    @precondition(lambda self: any(self.world.under_way.values()))
+    @precondition(lambda self: any(self.world.in_flight.values()))
     @rule(data=st.data(), count=st.integers(1, 10))
     def messages_arrive(self, data: st.DataObject, count: int) -> None:
-        ways = sorted(way for way, waiting in self.world.under_way.items() if waiting)
+        ways = sorted(way for way, waiting in self.world.in_flight.items() if waiting)
         way = data.draw(st.sampled_from(ways))
-        for _ in range(min(count, len(self.world.under_way[way]))):
+        for _ in range(min(count, len(self.world.in_flight[way]))):
             self.world.deliver(way)
 
     @rule(seconds=st.sampled_from((0.001, 0.01, 0.3, 10.0)))
     def time_passes(self, seconds: float) -> None:
         self.world.now += seconds
         for node in self.world.nodes.values():
-            node.passes()
+            node.run_periodic_checks()
 
     @rule(data=st.data(), arrive=st.integers(0, 5))
-    def a_link_ends(self, data: st.DataObject, arrive: int) -> None:
+    def link_breaks(self, data: st.DataObject, arrive: int) -> None:
         ways = sorted(
             (one, other)
             for one in self.world.nodes
@@ -177,7 +177,7 @@ class LendingMachine(RuleBasedStateMachine):
             self.world.break_link(*data.draw(st.sampled_from(ways)), arrive)
 
     @rule()
-    def links_are_made_again(self) -> None:
+    def links_reconnect(self) -> None:
         self.join_all()
 
     def join_all(self) -> None:
@@ -188,14 +188,14 @@ class LendingMachine(RuleBasedStateMachine):
 
     @precondition(lambda self: len(self.world.nodes) > 2)
     @rule(data=st.data(), arrive=st.integers(0, 5))
-    def a_node_dies(self, data: st.DataObject, arrive: int) -> None:
+    def node_dies(self, data: st.DataObject, arrive: int) -> None:
         # Two nodes always survive, so one still has the resources that tasks wait for.
         self.world.kill_node(data.draw(st.sampled_from(sorted(self.world.nodes))), arrive)
 
     # -- invariants ------------------------------------------------------------------------------
 
     @invariant()
-    def every_machine_is_sound(self) -> None:
+    def invariants_hold(self) -> None:
         for node in self.world.nodes.values():
             node.scheduler.check()
 
@@ -237,5 +237,5 @@ class LendingMachine(RuleBasedStateMachine):
                 assert node.resources.available == node.resources.total
 
 
-TestLendingMachine = LendingMachine.TestCase
-TestLendingMachine.settings = settings(max_examples=100, stateful_step_count=60, deadline=None)
+TestSpillbackMachine = SpillbackMachine.TestCase
+TestSpillbackMachine.settings = settings(max_examples=100, stateful_step_count=60, deadline=None)

@@ -17,7 +17,7 @@ from tests.brokers.transfer_world import MIB, Node, World, name_of
 from zray.protocol.purposes import PULLED, Purpose
 
 
-def assert_quiet_ends_everything(world: World) -> None:
+def assert_quiesces(world: World) -> None:
     world.run()
     world.wait(60.0)
     for node in world.nodes.values():
@@ -133,12 +133,12 @@ class TransferMachine(RuleBasedStateMachine):
             node.settle()
 
     @invariant()
-    def books_agree(self) -> None:
+    def invariants_hold(self) -> None:
         for node in self.world.nodes.values():
             node.transfer.check()
 
     def teardown(self) -> None:
-        assert_quiet_ends_everything(self.world)
+        assert_quiesces(self.world)
 
 
 TestTransferMachine = TransferMachine.TestCase
@@ -147,7 +147,7 @@ TestTransferMachine.settings = settings(
 )
 
 
-STORM_SIZES = {name_of(1): 13 * MIB, name_of(2): 6 * MIB, name_of(3): 3 * MIB + 1}
+RANDOM_WALK_SIZES = {name_of(1): 13 * MIB, name_of(2): 6 * MIB, name_of(3): 3 * MIB + 1}
 ACTIONS = {
     "carry": 100,
     "answer": 40,
@@ -163,13 +163,13 @@ ACTIONS = {
 }
 
 
-class Storm:
+class RandomWalk:
     """A long random walk, which reaches states that Hypothesis's short runs miss."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
         self.world = World(4, budget_bytes=16 * MIB)
-        for identity, nbytes in STORM_SIZES.items():
+        for identity, nbytes in RANDOM_WALK_SIZES.items():
             for number in self.random.sample(range(4), 2):
                 self.world[number].store(identity, nbytes)
         self.joined = 4
@@ -196,11 +196,11 @@ class Storm:
     def want(self) -> None:
         node = self.node()
         node.settle()
-        identity = self.random.choice(list(STORM_SIZES))
+        identity = self.random.choice(list(RANDOM_WALK_SIZES))
         others = [name for name in self.world.nodes if name != node.name]
         sources = self.random.sample(others, self.random.randint(1, len(others)))
         if identity not in node.stored:
-            node.want(identity, STORM_SIZES[identity], sources, self.random.choice(PULLED))
+            node.want(identity, RANDOM_WALK_SIZES[identity], sources, self.random.choice(PULLED))
 
     def cancel(self) -> None:
         wanting = [node for node in self.world.nodes.values() if node.wanted]
@@ -247,14 +247,14 @@ class Storm:
             getattr(self, name)()
             for node in self.world.nodes.values():
                 node.transfer.check()
-        assert_quiet_ends_everything(self.world)
+        assert_quiesces(self.world)
 
 
 @pytest.mark.parametrize("first", range(0, 100, 10))
 def test_every_pull_ends_and_nothing_leaks_in_a_long_random_walk(first, seed):
     for each in range(first, first + 10) if seed is None else [seed]:
         try:
-            Storm(each).run(500)
+            RandomWalk(each).run(500)
         except Exception as error:
             error.add_note(f"replay it with --seed {each}")
             raise

@@ -25,27 +25,27 @@ SHOWN_MAX = 10
 
 
 class Run(NamedTuple):
-    """The result of one seed. `story` is the trace of its failure, or "" if it passed."""
+    """The result of one seed. `trace` is the trace of its failure, or "" if it passed."""
 
     seed: int
     events: int = 0
-    story: str = ""
-    seen: Counter[str] = Counter()
+    trace: str = ""
+    coverage: Counter[str] = Counter()
 
 
 def run(nodes: int | None, voters: int | None, seed: int) -> Run:
     try:
         if voters is not None:
             world = simulate_voters(seed, voters)
-            return Run(seed, world.events, seen=world.seen)
+            return Run(seed, world.events, coverage=world.coverage)
         simulation = simulate(seed) if nodes is None else simulate_nodes(seed, nodes)
-        return Run(seed, simulation.world.events, seen=simulation.world.seen)
+        return Run(seed, simulation.world.events, coverage=simulation.world.coverage)
     except SimulationFailedError as error:
-        return Run(seed, story=str(error))
+        return Run(seed, trace=str(error))
     except Exception as error:
         if voters is None:
             raise  # These simulations report every finding as SimulationFailedError.
-        return Run(seed, story="".join(traceback.format_exception(error)))
+        return Run(seed, trace="".join(traceback.format_exception(error)))
     finally:
         gc.collect()
 
@@ -93,19 +93,19 @@ def main() -> int:
     gc.freeze()
     gc.disable()
     started, events, failed = time.monotonic(), 0, []
-    seen: Counter[str] = Counter()
+    coverage: Counter[str] = Counter()
     with multiprocessing.Pool(min(arguments.jobs, len(seeds))) as pool:
         each = partial(run, arguments.nodes, arguments.voters)
         for one in pool.imap_unordered(each, seeds, chunksize=8):
             events += one.events
-            seen += one.seen
-            if one.story:
-                failed.append((one.seed, one.story))
+            coverage += one.coverage
+            if one.trace:
+                failed.append((one.seed, one.trace))
     if failed:
         print(min(failed)[1], file=sys.stderr)
-        print("failed seeds:", *sorted(seed for seed, _story in failed)[:SHOWN_MAX])
-    for what in sorted(seen):
-        print(f"{seen[what]:10} {what}")
+        print("failed seeds:", *sorted(seed for seed, _trace in failed)[:SHOWN_MAX])
+    for what in sorted(coverage):
+        print(f"{coverage[what]:10} {what}")
     print(
         f"{len(seeds) - len(failed)} of {len(seeds)} seeds passed: {events} events in"
         f" {time.monotonic() - started:.0f} s"

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from tests.sim.memory import View
-from tests.sim.network import Way
+from tests.sim.network import Connection
 from zray.brokers.transfer.io_thread import TransferThread, _Loop, _Queues
 from zray.brokers.transfer.manager import TICK_S, TransferManager
 from zray.protocol.ids import node_of
@@ -28,22 +28,22 @@ def _nothing() -> None:
 
 
 class _Wake:
-    def __init__(self, rouse: Callable[[], None]) -> None:
-        self.set = rouse
+    def __init__(self, wake: Callable[[], None]) -> None:
+        self.set = wake
 
     def close(self) -> None:
         return
 
 
-class SimBulkLink:
+class SimTransferSockets:
     """Simulates zray/net/transfer_sockets.py."""
 
-    def __init__(self, bulk: SimBulk, own: bytes) -> None:
+    def __init__(self, bulk: SimTransferThread, own: bytes) -> None:
         self.bulk = bulk
         self.node = bulk.node
         self.own = own
         self._inbound: deque[tuple[bytes, bytes, bytes | None]] = deque()
-        self._ways: dict[bytes, Way] = {}
+        self._connections: dict[bytes, Connection] = {}
         self._payload: bytes | None = None
         self.descriptors: list[int] = []
         self.endpoint, self.port = "tcp://sim:2", 2
@@ -51,10 +51,10 @@ class SimBulkLink:
         """Always false: there are no real connections to close."""
 
     def connect(self, peer: bytes, _endpoint: str, _server_key: bytes = b"") -> None:
-        if peer not in self._ways:
-            self._ways[peer] = self._open(peer)
+        if peer not in self._connections:
+            self._connections[peer] = self._open(peer)
 
-    def _open(self, peer: bytes) -> Way:
+    def _open(self, peer: bytes) -> Connection:
         world = self.node.world
 
         def arrived(message: _Sent) -> None:
@@ -68,7 +68,7 @@ class SimBulkLink:
             if other is not None and not other.node.dead:
                 other.link.take(self.own, message.header, data)
 
-        return Way(
+        return Connection(
             world.network, self.node.node_id, node_of(peer), arrived, _nothing, _Sent.release
         )
 
@@ -79,27 +79,27 @@ class SimBulkLink:
 
     def broken(self, peer: bytes) -> None:
         """Break the connection to a peer, and reconnect."""
-        if peer in self._ways:
-            self._ways[peer].end()
-            self._ways[peer] = self._open(peer)
+        if peer in self._connections:
+            self._connections[peer].end()
+            self._connections[peer] = self._open(peer)
 
     def knows(self, peer: bytes) -> bool:
-        return peer in self._ways
+        return peer in self._connections
 
     def disconnect(self, peer: bytes) -> None:
-        way = self._ways.pop(peer, None)
-        if way is not None:
-            way.end()
+        connection = self._connections.pop(peer, None)
+        if connection is not None:
+            connection.end()
 
     def send(self, peer: bytes, header: bytes) -> None:
-        if peer in self._ways:
-            self._ways[peer].send(_Sent(header))
+        if peer in self._connections:
+            self._connections[peer].send(_Sent(header))
 
     def send_chunk(
         self, peer: bytes, header: bytes, view: View, on_released: Callable[[], Any]
     ) -> None:
-        if peer in self._ways:
-            self._ways[peer].send(_Sent(header, view, on_released))
+        if peer in self._connections:
+            self._connections[peer].send(_Sent(header, view, on_released))
         else:
             on_released()
 
@@ -107,7 +107,7 @@ class SimBulkLink:
         if not self._inbound:
             return None
         peer, header, self._payload = self._inbound.popleft()
-        return peer if peer in self._ways else b"", header, self._payload is not None
+        return peer if peer in self._connections else b"", header, self._payload is not None
 
     def receive_into(self, view: View) -> int:
         assert self._payload is not None
@@ -121,7 +121,7 @@ class SimBulkLink:
         return
 
     def close(self) -> None:
-        for peer in list(self._ways):
+        for peer in list(self._connections):
             self.disconnect(peer)
 
 
@@ -146,8 +146,8 @@ class _Sent:
             self._on_released()
 
 
-class SimBulk(TransferThread):
-    """The real Bulk. Its loop runs on each message, and on a timer while transfers are active."""
+class SimTransferThread(TransferThread):
+    """The real TransferThread. Its loop runs on each message, and on a timer during transfers."""
 
     def __init__(
         self,
@@ -161,7 +161,7 @@ class SimBulk(TransferThread):
         self._queues = _Queues(wake=_Wake(self.step_soon))  # type: ignore[arg-type]
         self._queues.sleeping = True
         self._requests = {}
-        self.link = SimBulkLink(self, own)
+        self.link = SimTransferSockets(self, own)
         self.endpoint, self.port = self.link.endpoint, self.link.port
         self.transfer = TransferManager(own, node.store.pulled_bytes_max)
         segment: Any = node.store.segment

@@ -41,7 +41,7 @@ ROW_BYTES = 150
 """The serialized size of one row of the load table."""
 
 _TICK_S = 0.005
-_LOOK_EVERY_S = 0.001
+_SPILLBACK_INTERVAL_S = 0.001
 """The minimum interval between spillback checks. A real node checks in every loop iteration."""
 _FORK_S = 0.003
 
@@ -95,7 +95,7 @@ class Costs:
 
 
 @dataclass
-class Outcome:
+class RunStats:
     """The statistics of one run.
 
     Args:
@@ -106,7 +106,7 @@ class Outcome:
         delays_ms: the time from submission to start, for a sample of tasks.
         moved: the number of tasks that ran on a node other than the one that queued them.
         received: by node, the number of tasks that it ran for other nodes.
-        lent: by node, the number of worker leases that it granted to other nodes.
+        granted: by node, the number of worker leases that it granted to other nodes.
     """
 
     submitted: int = 0
@@ -116,7 +116,7 @@ class Outcome:
     delays_ms: list[float] = field(default_factory=list)
     moved: int = 0
     received: dict[bytes, int] = field(default_factory=dict)
-    lent: dict[bytes, int] = field(default_factory=dict)
+    granted: dict[bytes, int] = field(default_factory=dict)
 
     def delay_ms(self, share: float) -> float:
         """Return a quantile of the scheduling delay."""
@@ -157,7 +157,7 @@ class SimWorker:
         report = [work.task_class.client, work.first, low, high, int((high - low) * task_s * 1e6)]
         if self.queue:
             self._begin()
-        self._say(lambda node: node.scheduler.finished(self.process, [report], node.cluster.now))
+        self._report(lambda node: node.scheduler.finished(self.process, [report], node.cluster.now))
 
     def reclaim(self, count: int | None) -> None:
         """Return unstarted tasks from the tail of the queue, for work stealing."""
@@ -170,16 +170,16 @@ class SimWorker:
                 self.queue.append((work, low, keep))
             left -= high - keep
             rows.insert(0, [work.task_class.client, work.first, keep, high])
-        self._say(lambda node: node.scheduler.reclaimed(self.process, rows))
+        self._report(lambda node: node.scheduler.reclaimed(self.process, rows))
 
-    def _say(self, words: Callable[[ClusterNode], None]) -> None:
+    def _report(self, handler: Callable[[ClusterNode], None]) -> None:
         """Report to the node that leases this worker, or else to its own node."""
-        loan = self.node.scheduler.remote_grants.leases.get(self.process)
-        if loan is None:
-            words(self.node)
+        lease = self.node.scheduler.remote_grants.leases.get(self.process)
+        if lease is None:
+            handler(self.node)
             self.node.settle()
         else:
-            self.node.send(loan.requester, words)
+            self.node.send(lease.requester, handler)
 
 
 class ClusterNode:
@@ -191,7 +191,7 @@ class ClusterNode:
         self.resources = ResourceSet({CPU: cpus * RESOURCE_UNITS})
         self.scheduler = Scheduler(self.resources, pool_size=cpus, node=self.id)
         self.workers: dict[bytes, SimWorker] = {}
-        self.looked_at = -1.0
+        self.checked_at = -1.0
         self.tick_at = float("inf")
         self.free_at = 0.0
         self.done = 0
@@ -209,7 +209,7 @@ class ClusterNode:
     def submit(self, number: int, first: int, count: int) -> None:
         """Submit a batch from a local driver. The node queues it after its earlier work."""
         self.when_free(
-            count * self.cluster.costs.local_us, lambda: self.take_in(number, first, count)
+            count * self.cluster.costs.local_us, lambda: self.enqueue(number, first, count)
         )
 
     def when_free(self, cost_us: float, action: Callable[[], None]) -> None:
@@ -221,7 +221,7 @@ class ClusterNode:
         """Keep the node process busy, which delays its later work."""
         self.free_at = max(self.cluster.now, self.free_at) + cost_us * 1e-6
 
-    def take_in(self, number: int, first: int, count: int) -> None:
+    def enqueue(self, number: int, first: int, count: int) -> None:
         """Queue a batch."""
         scheduler = self.scheduler
         if (self.id, number) not in scheduler.classes:
@@ -235,7 +235,7 @@ class ClusterNode:
 
     # -- other nodes -----------------------------------------------------------------------------
 
-    def send(self, node: bytes, words: Callable[[ClusterNode], None]) -> None:
+    def send(self, node: bytes, handler: Callable[[ClusterNode], None]) -> None:
         """Send a message to another node, which handles it in order once it is free."""
         receiver = self.cluster.by_id[node]
 
@@ -243,13 +243,13 @@ class ClusterNode:
             receiver.when_free(self.cluster.costs.message_us, heard)
 
         def heard() -> None:
-            words(receiver)
+            handler(receiver)
             receiver.settle()
 
         self.spend(self.cluster.costs.message_us)
         self.cluster.post(self.id, node, arrived)
 
-    def heard_table(self, rows: list[NodeLoad]) -> None:
+    def on_load_table(self, rows: list[NodeLoad]) -> None:
         """Apply a load table that the GCS has published."""
         for row in rows:
             if row.node != self.id:
@@ -261,8 +261,8 @@ class ClusterNode:
         """Execute commands, and mirror the hook in brokers/scheduling/spillback_handlers.py."""
         scheduler, now = self.scheduler, self.cluster.now
         self.perform()
-        if self.cluster.way == BOTTOM_UP and now - self.looked_at >= _LOOK_EVERY_S:
-            self.looked_at = now
+        if self.cluster.policy == BOTTOM_UP and now - self.checked_at >= _SPILLBACK_INTERVAL_S:
+            self.checked_at = now
             scheduler.remote_grants.tick(now)
             if scheduler.spillback.needs_tick:
                 self.spend(self.cluster.costs.look_us)
@@ -276,10 +276,10 @@ class ClusterNode:
         """Arm the timer for the next deadline of the state machines."""
         scheduler, now = self.scheduler, self.cluster.now
         due = _TICK_S if scheduler.needs_tick() else float("inf")
-        if self.cluster.way == BOTTOM_UP:
+        if self.cluster.policy == BOTTOM_UP:
             if scheduler.spillback.needs_tick or scheduler.remote_grants.needs_tick:
                 due = min(due, _TICK_S)
-            due = min(due, max(_LOOK_EVERY_S, scheduler.idle_offers.due_s(now)))
+            due = min(due, max(_SPILLBACK_INTERVAL_S, scheduler.idle_offers.due_s(now)))
         if now + due < self.tick_at - 1e-9:
             self.tick_at = now + due
             self.cluster.after(due, partial(self.tick, self.tick_at))
@@ -299,7 +299,7 @@ class ClusterNode:
                 if isinstance(command, Fork):
                     started += [self._fork() for _ in range(command.count)]
                 else:
-                    self._obey(command)
+                    self._execute(command)
         return started
 
     def _fork(self) -> bytes:
@@ -314,32 +314,32 @@ class ClusterNode:
         self.cluster.after(_FORK_S, ready)
         return process
 
-    def _obey(self, command: Command | Notify | Send) -> None:
+    def _execute(self, command: Command | Notify | Send) -> None:
         match command:
             case Run(worker=process, work=work, low=low, high=high):
-                self._tell_worker(process, lambda worker: worker.run(work, low, high))
+                self._send_to_worker(process, lambda worker: worker.run(work, low, high))
             case Notify(process, messages.STEAL_REQUEST, (count,)):
-                self._tell_worker(process, lambda worker: worker.reclaim(count))
+                self._send_to_worker(process, lambda worker: worker.reclaim(count))
             case RequestRemoteWorker() | GrantWorker() | ReturnWorker() | Send() | Offer():
-                self._obey_about_loans(command)
+                self._execute_spillback(command)
             case _:
                 assert isinstance(command, ProbeWorker), command
 
-    def _tell_worker(self, process: bytes, words: Callable[[SimWorker], None]) -> None:
+    def _send_to_worker(self, process: bytes, handler: Callable[[SimWorker], None]) -> None:
         if process in self.workers:
-            words(self.workers[process])
+            handler(self.workers[process])
         else:
-            self.send(node_of(process), lambda node: words(node.workers[process]))
+            self.send(node_of(process), lambda node: handler(node.workers[process]))
 
-    def _obey_about_loans(self, command: Command | Send) -> None:
+    def _execute_spillback(self, command: Command | Send) -> None:
         own, cluster = self.id, self.cluster
         match command:
             case RequestRemoteWorker(
                 node=node, request=number, placement=placement, resources=resources
             ):
-                patient = command.may_wait
+                may_wait = command.may_wait
 
-                def borrow(other: ClusterNode) -> None:
+                def request_worker(other: ClusterNode) -> None:
                     other.spend(cluster.costs.loan_us)
                     other.scheduler.remote_grants.on_request(
                         own,
@@ -348,18 +348,18 @@ class ClusterNode:
                         resources,
                         (),
                         for_actor=False,
-                        may_wait=patient,
+                        may_wait=may_wait,
                         now=cluster.now,
                     )
 
-                self.send(node, borrow)
-            case GrantWorker(node=node, request=number, worker=lent):
-                if lent is not None:
-                    cluster.outcome.lent[own] = cluster.outcome.lent.get(own, 0) + 1
+                self.send(node, request_worker)
+            case GrantWorker(node=node, request=number, worker=granted):
+                if granted is not None:
+                    cluster.outcome.granted[own] = cluster.outcome.granted.get(own, 0) + 1
                 self.send(
                     node,
                     lambda other: other.scheduler.spillback.on_grant(
-                        own, number, lent, (), cluster.now
+                        own, number, granted, (), cluster.now
                     ),
                 )
             case ReturnWorker(worker=process, grantor=node, spent=spent):
@@ -384,7 +384,7 @@ class Cluster:
 
     Args:
         count: the number of nodes.
-        way: the placement policy: BOTTOM_UP, RANDOM or CENTRAL.
+        policy: the placement policy: BOTTOM_UP, RANDOM or CENTRAL.
         load: the workload.
         cpus: the CPUs per node.
         seed: seeds the network latencies and the arrival times.
@@ -394,18 +394,18 @@ class Cluster:
     def __init__(
         self,
         count: int,
-        way: str,
+        policy: str,
         load: Load,
         *,
         cpus: int = 4,
         seed: int = 1,
         costs: Costs | None = None,
     ) -> None:
-        self.way = way
+        self.policy = policy
         self.load = load
         self.rng = random.Random(seed)
         self.now = 0.0
-        self.outcome = Outcome()
+        self.outcome = RunStats()
         self.costs = costs or Costs()
         self.central_free_at = 0.0
         self._heap: list[tuple[float, int, Callable[[], None]]] = []
@@ -438,7 +438,7 @@ class Cluster:
         self._arrivals[sender, receiver] = arrival
         self.after(arrival - self.now, action)
 
-    def run(self) -> Outcome:
+    def run(self) -> RunStats:
         """Run until every task has finished, and return the statistics."""
         kinds = range(len(self.load.task_us))
         mean_count = sum(self.load.count(kind) for kind in kinds) / len(kinds)
@@ -470,8 +470,8 @@ class Cluster:
     def publish(self) -> None:
         """Publish the load table to every node, at the interval that the real GCS uses."""
         rows = [node.row() for node in self.nodes]
-        for node in self.nodes if self.way == BOTTOM_UP else ():
-            node.heard_table(rows)
+        for node in self.nodes if self.policy == BOTTOM_UP else ():
+            node.on_load_table(rows)
             if self._batches:
                 node.settle()
         count = len(self.nodes)
@@ -497,9 +497,9 @@ class Cluster:
         self._submitted[number] = self.now
         self._left[number] = count
         self.outcome.submitted += count
-        if self.way == BOTTOM_UP:
+        if self.policy == BOTTOM_UP:
             node.submit(kind, first, count)
-        elif self.way == RANDOM:
+        elif self.policy == RANDOM:
             other = self.rng.choice(self.nodes)
             self.post(node.id, other.id, lambda: other.submit(kind, first, count))
         else:

@@ -9,11 +9,11 @@ from __future__ import annotations
 import random
 from typing import Protocol
 
-OF_WORKERS = (
+WORKER_POINTS = (
     *("publish: before", "publish: after", "cell", "checkpoint: before", "checkpoint: after"),
     *("cut: before", "cut: after", "send: before", "send: after", "start: before", "start: after"),
 )
-OF_NODES = (
+NODE_POINTS = (
     *("copy: sent", "copy: arrives", "kept: sent", "kept: arrives"),
     *("give: sent", "give: arrives", "over: sent", "over: arrives"),
     *("leave: sent", "leave: arrives"),
@@ -21,24 +21,24 @@ OF_NODES = (
 _PASSES = (0, 0, 1, 3, 10, 30)
 
 
-class Mortal(Protocol):
+class Crashable(Protocol):
     """A worker or node that can die at a crash point."""
 
-    def dies_at(self, point: str) -> None:
+    def crash_at(self, point: str) -> None:
         """Die immediately."""
 
 
-class Points:
+class CrashPoints:
     """The armed crash points of one run."""
 
     def __init__(self) -> None:
         self._left: dict[str, list[int]] = {}
         """By crash point, the number of passes left before each planned crash."""
 
-    def plan(self, luck: random.Random, *, nodes: bool) -> str:
+    def plan(self, rng: random.Random, *, nodes: bool) -> str:
         """Arm a random crash point, and return a description for the trace."""
-        point = luck.choice(OF_NODES if nodes else OF_WORKERS)
-        passes = luck.choice(_PASSES)
+        point = rng.choice(NODE_POINTS if nodes else WORKER_POINTS)
+        passes = rng.choice(_PASSES)
         self.add(point, passes)
         return f"{point}, {passes} passes later"
 
@@ -49,7 +49,7 @@ class Points:
     def __bool__(self) -> bool:
         return bool(self._left)
 
-    def reached(self, point: str, who: Mortal) -> None:
+    def reached(self, point: str, who: Crashable) -> None:
         """Count one pass of a crash point, and kill the caller if the point fires."""
         left = self._left.get(point)
         if left is None:
@@ -60,4 +60,4 @@ class Points:
         del left[0]
         if not left:
             del self._left[point]
-        who.dies_at(point)
+        who.crash_at(point)

@@ -1,9 +1,9 @@
 """A simulated disk that loses unsynced data on power loss.
 
-SimFolder holds the files of the write-ahead log. On power loss, each unsynced sector survives or
+SimDirectory holds the files of the write-ahead log. On power loss, each unsynced sector survives or
 not, independently of the order of the writes. The same applies to unsynced file creations and
-removals. SimTables commits atomically, as LMDB does. Fuse selects the disk operation at which the
-power fails.
+removals. SimTables commits atomically, as LMDB does. DiskFaults selects the disk operation at which
+the power fails.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from zray.errors import GcsUnavailableError
 SECTOR_BYTES = 64
 
 
-class PowerCut(BaseException):
+class PowerLoss(BaseException):
     """The machine has lost power in the middle of a disk operation."""
 
 
-class Fuse:
+class DiskFaults:
     """Injects a power loss after a number of disk operations, or a full disk."""
 
     def __init__(self) -> None:
@@ -33,37 +33,39 @@ class Fuse:
         """Whether operations that need free space fail."""
 
     def step(self) -> None:
-        """Count one disk operation, and raise PowerCut if none is left."""
+        """Count one disk operation, and raise PowerLoss if none is left."""
         if self.steps == 0:
-            raise PowerCut
+            raise PowerLoss
         if self.steps is not None:
             self.steps -= 1
 
-    def room(self) -> None:
+    def require_space(self) -> None:
         """Raise OSError if the disk is full."""
         if self.is_full:
             raise OSError("no space left on device")
 
 
-class SimFolder:
+class SimDirectory:
     """The files of a write-ahead log. Implements zray.brokers.storage.wal.WalDirectory.
 
     Args:
         rng: decides which unsynced data survives a power loss.
-        fuse: this disk's fault injector.
+        disk_faults: this disk's fault injector.
         reserves: whether new files are preallocated. If not, a first write can fail on a full disk.
     """
 
-    def __init__(self, rng: random.Random, fuse: Fuse, *, reserves: bool = True) -> None:
+    def __init__(
+        self, rng: random.Random, disk_faults: DiskFaults, *, reserves: bool = True
+    ) -> None:
         self.rng = rng
-        self.fuse = fuse
+        self.disk_faults = disk_faults
         self._reserves = reserves
         self.files: dict[str, bytearray] = {}
         """The contents that a process sees, as in the page cache."""
         self._disk: dict[str, bytearray] = {}
         self._dirty: dict[str, list[range]] = {}
         """The sectors of each file that were written since its last sync."""
-        self._unsure: dict[str, None] = {}
+        self._unsynced_names: dict[str, None] = {}
         """The files created or removed since the last directory sync. This is a dict because the
         order of a set of strings differs between processes."""
 
@@ -75,41 +77,41 @@ class SimFolder:
 
     def create(self, name: str, head: bytes, nbytes: int) -> None:
         assert name not in self.files, "a file is created twice"
-        self.fuse.room()
+        self.disk_faults.require_space()
         self.files[name] = bytearray(nbytes)
         self._disk[name] = bytearray(nbytes)
-        self._unsure[name] = None
+        self._unsynced_names[name] = None
         self.write(name, 0, head)
         self.sync(name)
         self._sync_names()
 
     def _sync_names(self) -> None:
-        for name in self._unsure.keys() - self.files.keys():
+        for name in self._unsynced_names.keys() - self.files.keys():
             self._disk.pop(name, None)
-        self._unsure.clear()
+        self._unsynced_names.clear()
 
     def write(self, name: str, at: int, data: bytes) -> None:
         if not self._reserves and not any(self.files[name][at : at + len(data)]):
-            self.fuse.room()
+            self.disk_faults.require_space()
         self.files[name][at : at + len(data)] = data
         sectors = range(at // SECTOR_BYTES, (at + len(data) - 1) // SECTOR_BYTES + 1)
         self._dirty.setdefault(name, []).append(sectors)
-        self.fuse.step()
+        self.disk_faults.step()
 
     def sync(self, name: str) -> None:
-        self.fuse.step()
+        self.disk_faults.step()
         for sectors in self._dirty.pop(name, ()):
-            self._bring(name, sectors[0], sectors[-1])
-        self.fuse.step()
+            self._persist(name, sectors[0], sectors[-1])
+        self.disk_faults.step()
 
-    def _bring(self, name: str, first: int, last: int) -> None:
+    def _persist(self, name: str, first: int, last: int) -> None:
         part = slice(first * SECTOR_BYTES, (last + 1) * SECTOR_BYTES)
         self._disk[name][part] = self.files[name][part]
 
     def remove(self, name: str) -> None:
         del self.files[name]
-        self._unsure[name] = None
-        self.fuse.step()
+        self._unsynced_names[name] = None
+        self.disk_faults.step()
 
     def close(self, *, remove: bool = False) -> None:
         if remove:
@@ -123,13 +125,13 @@ class SimFolder:
             if name in self.files:
                 for each in set(chain.from_iterable(written)):
                     if self.rng.random() < 0.5:
-                        self._bring(name, each, each)
-        for name in self._unsure:
+                        self._persist(name, each, each)
+        for name in self._unsynced_names:
             if self.rng.random() < 0.5:
                 self._disk.pop(name, None)
         self.files = {name: bytearray(data) for name, data in self._disk.items()}
         self._dirty.clear()
-        self._unsure.clear()
+        self._unsynced_names.clear()
 
 
 class SimTables(MemoryStore):
@@ -137,9 +139,9 @@ class SimTables(MemoryStore):
 
     is_stuck = False
 
-    def __init__(self, fuse: Fuse) -> None:
+    def __init__(self, disk_faults: DiskFaults) -> None:
         super().__init__()
-        self.fuse = fuse
+        self.disk_faults = disk_faults
         self.index = 0
         self.log_metadata = b""
         self.replaced = 0
@@ -148,28 +150,28 @@ class SimTables(MemoryStore):
     def commit(
         self, changes: Sequence[Change], *, index: int | None = None, log_metadata: bytes = b""
     ) -> None:
-        if self.fuse.is_full:
+        if self.disk_faults.is_full:
             raise GcsUnavailableError("the disk is full")
-        self.fuse.step()
+        self.disk_faults.step()
         if changes:
             super().commit(changes)
         if index is not None:
             self.index, self.log_metadata = index, log_metadata
-        self.fuse.step()
+        self.disk_faults.step()
 
     def replace(
         self, rows: Iterable[Row], revision: int, *, index: int, log_metadata: bytes
     ) -> None:
-        if self.fuse.is_full:
+        if self.disk_faults.is_full:
             raise GcsUnavailableError("the disk is full")
-        self.fuse.step()
+        self.disk_faults.step()
         self.tables, self._keys = {}, {}
         for table, key, entry in rows:
             self.tables.setdefault(table, {})[key] = entry
         self.revision = revision
         self.index, self.log_metadata = index, log_metadata
         self.replaced += 1
-        self.fuse.step()
+        self.disk_faults.step()
 
     def lose(self, table: str, key: bytes) -> None:
         """Simulate corruption by removing a row."""

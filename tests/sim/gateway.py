@@ -15,7 +15,7 @@ import msgpack
 from tests.sim.driver import NAMES
 from tests.sim.process import Program, SimError, SimRef, Wait
 from tests.sim.runtime import SimRuntime
-from tests.sim.scripts import BOOM, Want, make, want
+from tests.sim.scripts import BOOM, Expected, expected_result, make_script
 from zray import errors
 from zray.gateway.calls import OK, VERSION, Gateway
 from zray.gateway.clients import Call, Frames
@@ -25,7 +25,7 @@ from zray.serialization import blob
 _ROUTING_IDS = (b"one", b"two")
 _TIMEOUT_S = 0.5
 _SWEEP_S = 0.25
-_MAY_COME = (
+_ACCEPTED_ERRORS = (
     *("ActorNotFoundError", "ActorDiedError", "ActorUnavailableError", "TaskCancelledError"),
     BOOM,
 )
@@ -37,18 +37,20 @@ class SimClient:
     """One client connection."""
 
     def __init__(self) -> None:
-        self.asked: dict[bytes, Want] = {}
+        self.pending: dict[bytes, Expected] = {}
         """The unanswered calls and their expected results."""
         self.count = 0
         self.reads = True
 
-    def told(self, identity: bytes, status: bytes, value: Any) -> None:
+    def check_reply(self, identity: bytes, status: bytes, value: Any) -> None:
         """Check a reply. A KeyError means that the reply is unsolicited or a duplicate."""
-        wanted = self.asked.pop(identity)
+        expected = self.pending.pop(identity)
         if status == OK:
-            assert value == wanted, f"a client got {value}, expected {wanted}"
+            assert value == expected, f"a client got {value}, expected {expected}"
         else:
-            assert value["type"] in (wanted, *_MAY_COME), f"a client got {value}, expected {wanted}"
+            assert value["type"] in (expected, *_ACCEPTED_ERRORS), (
+                f"a client got {value}, expected {expected}"
+            )
 
 
 class SimGateway(SimRuntime):
@@ -57,61 +59,59 @@ class SimGateway(SimRuntime):
     Args:
         world: the simulated world.
         identity: the process id.
-        luck: a separate RNG, so that the clients do not change the seed's other programs.
+        rng: a separate RNG, so that the clients do not change the seed's other programs.
     """
 
-    def __init__(self, world: Any, identity: bytes, luck: random.Random) -> None:
-        self.luck = luck
+    def __init__(self, world: Any, identity: bytes, rng: random.Random) -> None:
+        self.rng = rng
         self.gateway = Gateway(Exports(NAMES), timeout_s=_TIMEOUT_S)
         self.clients: dict[bytes, SimClient] = {}
         self.running: dict[Call, SimRef] = {}
         self._scripts = [0]
         self._is_closing = False
         super().__init__(world, identity)
-        for _ in range(luck.choice((5, 20, 60))):
-            self._later(luck.expovariate(1 / 0.1), self._client_acts)
+        for _ in range(rng.choice((5, 20, 60))):
+            self._later(rng.expovariate(1 / 0.1), self._client_acts)
 
     # -- clients ---------------------------------------------------------------------------------
 
     def _client_acts(self) -> None:
         if self._is_closing:
             return
-        luck, gateway, now = self.luck, self.gateway, self.world.now
-        routing_id = luck.choice(_ROUTING_IDS)
+        rng, gateway, now = self.rng, self.gateway, self.world.now
+        routing_id = rng.choice(_ROUTING_IDS)
         client = self.clients.get(routing_id)
-        if client is None or luck.random() < 0.1:
+        if client is None or rng.random() < 0.1:
             gateway.on_connected(routing_id, now)
             client = self.clients[routing_id] = SimClient()
-        act = luck.choices(("call", "cancel", "read", "leave"), (10, 2, 2, 1))[0]
+        act = rng.choices(("call", "cancel", "read", "leave"), (10, 2, 2, 1))[0]
         if act == "call":
-            gateway.on_messages(
-                [self._call(routing_id, client) for _ in range(luck.choice((1, 6)))]
-            )
-        elif act == "cancel" and client.asked:
-            gateway.on_messages([[routing_id, VERSION, luck.choice(list(client.asked)), b""]])
+            gateway.on_messages([self._call(routing_id, client) for _ in range(rng.choice((1, 6)))])
+        elif act == "cancel" and client.pending:
+            gateway.on_messages([[routing_id, VERSION, rng.choice(list(client.pending)), b""]])
         elif act == "read":
             client.reads = not client.reads
         elif act == "leave":
             gateway.on_disconnected(routing_id, now)
             del self.clients[routing_id]
         self.check()
-        self._after()
+        self._reschedule()
 
     def _call(self, routing_id: bytes, client: SimClient) -> list[bytes]:
-        luck = self.luck
-        script = make(luck, self._scripts, 0, crashes=False)
-        script = {**script, "out": luck.choice(("plain", "plain", BOOM))}
+        rng = self.rng
+        script = make_script(rng, self._scripts, 0, crashes=False)
+        script = {**script, "out": rng.choice(("plain", "plain", BOOM))}
         client.count += 1
         identity = b"%d" % client.count
-        client.asked[identity] = want(script, [])
-        target = luck.choice(NAMES) + ".m"
+        client.pending[identity] = expected_result(script, [])
+        target = rng.choice(NAMES) + ".m"
         return [routing_id, VERSION, identity, target.encode(), msgpack.packb([script])]
 
     def _send(self, frames: Frames) -> bool:
         client = self.clients[bytes(frames[0])]
         if client.reads:
             _routing_id, _version, identity, status, value = map(bytes, frames)
-            client.told(identity, status, msgpack.unpackb(value))
+            client.check_reply(identity, status, msgpack.unpackb(value))
         return client.reads
 
     def close(self) -> None:
@@ -123,9 +123,9 @@ class SimGateway(SimRuntime):
     # -- I/O layer -------------------------------------------------------------------------------
 
     def program(self) -> Program:
-        while not self._is_closing or self.running or any(c.asked for c in self.clients.values()):
+        while not self._is_closing or self.running or any(c.pending for c in self.clients.values()):
             yield Wait(self._has_work, _SWEEP_S)
-            yield from self._obey()
+            yield from self._execute()
             self._settle()
             self.gateway.deliver(self._send)
             self.gateway.flush_backlogs(self._send)
@@ -139,10 +139,10 @@ class SimGateway(SimRuntime):
             return True
         return any(self.ready(ref.key) for ref in self.running.values())
 
-    def _obey(self) -> Program:
+    def _execute(self) -> Program:
         gateway, commands = self.gateway, self.gateway.commands
-        finds, commands.lookups = commands.lookups, []
-        for name in finds:
+        lookups, commands.lookups = commands.lookups, []
+        for name in lookups:
             handle = yield from self.named(name)
             gateway.on_actor_found(name, None if handle is None else {"m": handle})
         calls, commands.calls = commands.calls, []

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from tests.sim.disk import Fuse, PowerCut, SimFolder, SimTables
+from tests.sim.disk import DiskFaults, PowerLoss, SimDirectory, SimTables
 from zray.brokers.gcs.permissions import Permissions
 from zray.brokers.gcs.proxied_clients import Peers
 from zray.brokers.gcs.raft_node import RaftNode
@@ -51,20 +51,20 @@ class SimGcs(GcsServer):
 
     def __init__(self, world: NodesWorld) -> None:
         self.world = world
-        self._luck = random.Random(world.rng.random())
-        self.fuse = Fuse()
-        self._folder = SimFolder(self._luck, self.fuse, reserves=False)
-        self._tables = SimTables(self.fuse)
-        self.store = self._opened()
+        self._rng = random.Random(world.rng.random())
+        self.disk_faults = DiskFaults()
+        self._folder = SimDirectory(self._rng, self.disk_faults, reserves=False)
+        self._tables = SimTables(self.disk_faults)
+        self.store = self._open_store()
         self._checkpoint_at = 0.0
         self.alive = False
-        self.lives = 0
+        self.incarnations = 0
         self._starts = 0
         """Counts the deaths of heads, to cancel a restart that a dead head had scheduled."""
         self.peer: SimGcsPeer | None = None
-        self.beside: SimGcsPeer | None = None
+        self.leader_peer: SimGcsPeer | None = None
         """The connection of the node that runs the leader."""
-        self.ways: list[SimGcsPeer] = []
+        self.connections: list[SimGcsPeer] = []
         """The connections of all live voter nodes."""
         self._log_lines = 0
         self._waking = False
@@ -72,9 +72,9 @@ class SimGcs(GcsServer):
 
     def start(self) -> None:
         """Start the process, and recover the committed state."""
-        self.lives += 1
+        self.incarnations += 1
         self.alive = True
-        self.store = self._opened()
+        self.store = self._open_store()
         self._checkpoint_at = self.world.now + _CHECKPOINT_S
         self.raft_node = RaftNode(
             self.store,
@@ -84,20 +84,20 @@ class SimGcs(GcsServer):
             send=lambda _address, _frame: None,
             now=self.world.now,
             wall=self.world.now,
-            random=self._luck.random,
+            random=self._rng.random,
         )
         self._permissions = Permissions(self._session_identity)
         self._peers = Peers(self)
         self._inbound: deque[tuple[bytes, list[bytes]]] = deque()
-        self.world.tell(f"the GCS serves, life {self.lives}")
+        self.world.log(f"the GCS starts, incarnation {self.incarnations}")
         self._tick_later()
 
-    def _opened(self) -> WalStore:
+    def _open_store(self) -> WalStore:
         log = WriteAheadLog(
             self._folder,
             Path("log"),
             file_bytes=_LOG_FILE_BYTES,
-            new_salt=lambda: self._luck.randbytes(8),
+            new_salt=lambda: self._rng.randbytes(8),
         )
         return WalStore(self._tables, log, has_voters=True, history_len_max=_HISTORY_LEN)
 
@@ -107,14 +107,14 @@ class SimGcs(GcsServer):
             self._starts += 1
         if not self.alive:
             return
-        self.world.tell("the GCS CRASHES")
+        self.world.log("the GCS CRASHES")
         if self.world.rng.random() < 0.5:
             self._receive_all(self.world.now)
-            self.fuse.steps = self._luck.randrange(_STEPS_MAX)
-            with contextlib.suppress(PowerCut):
+            self.disk_faults.steps = self._rng.randrange(_STEPS_MAX)
+            with contextlib.suppress(PowerLoss):
                 self.raft_node.run(self.world.now, self.world.now, lambda _peer, _frame: False)
-            self.fuse.steps = None
-        if self._luck.random() < 0.5:
+            self.disk_faults.steps = None
+        if self._rng.random() < 0.5:
             self._folder.lose_power()
         self.alive = False
         if self.peer is not None:
@@ -131,9 +131,9 @@ class SimGcs(GcsServer):
 
     def node_died(self, node: SimNode) -> None:
         """Remove a dead node's voter, and elect a new leader if that voter was the leader."""
-        self.ways = [way for way in self.ways if way.node is not node]
-        if self.beside is not None and self.beside.node is node:
-            self.beside = None
+        self.connections = [peer for peer in self.connections if peer.node is not node]
+        if self.leader_peer is not None and self.leader_peer.node is node:
+            self.leader_peer = None
             self.crash(again=False)
             self._elect_later()
 
@@ -141,31 +141,31 @@ class SimGcs(GcsServer):
         self.world.after(self.world.rng.uniform(*_ELECTION_S), "gcs", self._elect)
 
     def _elect(self) -> None:
-        if self.alive or not self.ways:
+        if self.alive or not self.connections:
             return
-        if len(self.ways) < _MAJORITY:
+        if len(self.connections) < _MAJORITY:
             self._elect_later()
             return
-        self.beside = self._luck.choice(self.ways)
+        self.leader_peer = self._rng.choice(self.connections)
         self.start()
-        self.tell_ways()
+        self.announce_leader()
 
-    def tell_ways(self) -> None:
+    def announce_leader(self) -> None:
         """Notify all voter nodes of the current leader."""
-        for way in self.ways:
-            way.learn()
+        for peer in self.connections:
+            peer.notify_leader()
 
     @property
-    def place(self) -> bytes:
+    def leader_info(self) -> bytes:
         """Return the leader notification that a GCS process sends to its node."""
-        leader = "" if self.beside is None else self.beside.address
-        return packb((self.lives, leader, [way.address for way in self.ways]))
+        leader = "" if self.leader_peer is None else self.leader_peer.address
+        return packb((self.incarnations, leader, [peer.address for peer in self.connections]))
 
     # -- connection ------------------------------------------------------------------------------
 
-    def arrived(self, peer: bytes, frames: list[bytes], life: int) -> None:
+    def arrived(self, peer: bytes, frames: list[bytes], incarnation: int) -> None:
         """Queue a message, unless it was sent to an earlier incarnation."""
-        if self.alive and life == self.lives:
+        if self.alive and incarnation == self.incarnations:
             self._inbound.append((peer, frames))
             self._wake_soon()
 
@@ -181,10 +181,10 @@ class SimGcs(GcsServer):
         """Send a message to the head, with a random delay and in order."""
         if self.peer is None or not self.peer.is_up:
             return False
-        peer, life = self.peer, self.lives
+        peer, incarnation = self.peer, self.incarnations
         delay_s = self.world.rng.expovariate(1 / 0.0001)
         peer.last = max(peer.last, self.world.now + delay_s)
-        self.world.at(peer.last, "gcs", lambda: peer.arrived(list(frames), life))
+        self.world.at(peer.last, "gcs", lambda: peer.arrived(list(frames), incarnation))
         return True
 
     def can_send(self, _peer: bytes) -> bool:
@@ -192,16 +192,16 @@ class SimGcs(GcsServer):
         return True
 
     def _publish_leader_info(self, connection: bytes) -> None:
-        self.send(connection, b"", self.place)
+        self.send(connection, b"", self.leader_info)
 
     # -- event loop ------------------------------------------------------------------------------
 
     def _wake_soon(self) -> None:
         if not self._waking:
             self._waking = True
-            self.world.after(self.world.rng.expovariate(1 / 0.0003), "gcs", self._turn)
+            self.world.after(self.world.rng.expovariate(1 / 0.0003), "gcs", self._run_iteration)
 
-    def _turn(self) -> None:
+    def _run_iteration(self) -> None:
         self._waking = False
         if not self.alive:
             return
@@ -242,18 +242,20 @@ class SimGcsPeer:
         self._sent_until = 0.0
         self._received: deque[list[bytes]] = deque()
         self.address: str = node.cluster.inbox.address
-        gcs.ways.append(self)
-        if gcs.beside is None and gcs.alive:
-            gcs.beside = self
+        gcs.connections.append(self)
+        if gcs.leader_peer is None and gcs.alive:
+            gcs.leader_peer = self
         self._connect()
-        gcs.tell_ways()
+        gcs.announce_leader()
 
-    def learn(self) -> None:
+    def notify_leader(self) -> None:
         """Deliver a leader notification from this node's GCS process."""
-        told = [b"", self.gcs.place]
-        self.world.after(self.world.rng.expovariate(1 / 0.0003), "gcs", lambda: self._hear(told))
+        frames = [b"", self.gcs.leader_info]
+        self.world.after(
+            self.world.rng.expovariate(1 / 0.0003), "gcs", lambda: self._deliver(frames)
+        )
 
-    def _hear(self, frames: list[bytes]) -> None:
+    def _deliver(self, frames: list[bytes]) -> None:
         if not self.node.dead:
             self._received.append(frames)
             self.node.wake_soon()
@@ -263,7 +265,7 @@ class SimGcsPeer:
         return bool(self._received)
 
     def _connect(self) -> None:
-        if self.gcs.alive and self.gcs.beside is self and not self.node.dead:
+        if self.gcs.alive and self.gcs.leader_peer is self and not self.node.dead:
             self.is_up = True
             self.gcs.peer = self
         elif not self.node.dead:
@@ -274,24 +276,26 @@ class SimGcsPeer:
         self.is_up = False
         self._connect()
 
-    def arrived(self, frames: list[bytes], life: int) -> None:
+    def arrived(self, frames: list[bytes], incarnation: int) -> None:
         """Queue a message, unless it is from an earlier incarnation of the GCS."""
-        if life == self.gcs.lives and self.is_up:
+        if incarnation == self.gcs.incarnations and self.is_up:
             self._received.append(frames)
             self.node.wake_soon()
 
     def send(self, *frames: bytes) -> bool:
-        if self.gcs.beside is not self and len(self.gcs.ways) > 1:
+        if self.gcs.leader_peer is not self and len(self.gcs.connections) > 1:
             if frames[0] == b"":
-                self.learn()
+                self.notify_leader()
             return True  # A follower drops messages for the leader.
         if not self.is_up:
             return False
-        gcs, life = self.gcs, self.gcs.lives
+        gcs, incarnation = self.gcs, self.gcs.incarnations
         delay_s = self.world.rng.expovariate(1 / 0.0001)
         self._sent_until = max(self._sent_until, self.world.now + delay_s)
         identity = self.node.node_id
-        self.world.at(self._sent_until, "gcs", lambda: gcs.arrived(identity, list(frames), life))
+        self.world.at(
+            self._sent_until, "gcs", lambda: gcs.arrived(identity, list(frames), incarnation)
+        )
         return True
 
     def has_message(self) -> bool:
@@ -320,7 +324,7 @@ class SimGcsProcess:
     starts = 1
 
     def __init__(self, gcs: SimGcs) -> None:
-        if not gcs.ways:
+        if not gcs.connections:
             gcs.start()
 
     def tick(self, _now: float) -> None:
@@ -343,9 +347,9 @@ class SimProber:
 
     def probe(self, name: bytes, address: str) -> None:
         delay_s = self.world.rng.uniform(*_PROBE_S)
-        self.world.after(delay_s, "probe", lambda: self._look(name, address))
+        self.world.after(delay_s, "probe", lambda: self._check_port(name, address))
 
-    def _look(self, name: bytes, address: str) -> None:
+    def _check_port(self, name: bytes, address: str) -> None:
         # A probe is inconclusive if the node is alive or partitioned, or if its port was reused.
         if name not in self.world.nodes and address not in self.world.inboxes:
             self._gone.append(name)

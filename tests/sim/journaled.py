@@ -1,8 +1,9 @@
 """Runs the real code of journaled actors inside a simulated worker.
 
-SimWorkplace is the execution context for the real ActorRunner, Recovery and RepeatableCalls, and
-the journals are real files. The actors' only method appends a row and returns its position, so a
-call never blocks. The worker can be killed at each step of the protocol (crash_points.py).
+SimExecutionContext is the execution context for the real ActorExecutor, Recovery and
+IdempotentCalls, and the journals are real files. The actors' only method appends a row and returns
+its position, so a call never blocks. The worker can be killed at each step of the protocol
+(crash_points.py).
 """
 
 from __future__ import annotations
@@ -100,7 +101,7 @@ class _Cells:
 
     def __setitem__(self, at: int, value: int) -> None:
         self._worker.reaches("cell")
-        self._worker.lives_on()
+        self._worker.raise_if_killed()
         self._cells[at] = value
 
 
@@ -126,15 +127,15 @@ class SimJournal(journal.Journal):
     def append(self, kind: int, data: bytes) -> int:
         name = "checkpoint" if kind == journal_reader.CHECKPOINT else "publish"
         self._writer.reaches(f"{name}: before")
-        self._writer.lives_on()
-        self._writer.world.tell(f"    {self._writer.name} writes {_KINDS[kind]}, {len(data)} bytes")
+        self._writer.raise_if_killed()
+        self._writer.world.log(f"    {self._writer.name} writes {_KINDS[kind]}, {len(data)} bytes")
         begin = super().append(kind, data)
         self._writer.reaches(f"{name}: after")
         return begin
 
     def start_at(self, begin: int) -> None:
         self._writer.reaches("cut: before")
-        self._writer.lives_on()
+        self._writer.raise_if_killed()
         super().start_at(begin)
         if type(self.cells) is memoryview:
             self._watch_cells()
@@ -171,7 +172,7 @@ class _Notes:
 
 
 class _Runtime(AllParts):
-    """Adapts a simulated worker to the part of Runtime that the journal code uses."""
+    """Adapts a simulated worker to the part of CoreWorker that the journal code uses."""
 
     node_died = None
     reads = 0
@@ -195,7 +196,7 @@ class _Runtime(AllParts):
         return call_rows(self._worker, route, method, *rest)
 
 
-class SimWorkplace(ExecutionContext):
+class SimExecutionContext(ExecutionContext):
     """The execution context that a simulated worker gives to the real actor code."""
 
     def __init__(self, worker: SimWorker) -> None:
@@ -216,7 +217,7 @@ class SimWorkplace(ExecutionContext):
         self.shared = False
         self.journaled = None
         self.actors = ActorExecutor(self)
-        self.actors.incarnations = cast("Any", worker.lives)
+        self.actors.incarnations = cast("Any", worker.incarnations)
         self.actors.instances = self.actors.incarnations.current
         self.repeatable = IdempotentCalls(self)
 
@@ -224,7 +225,7 @@ class SimWorkplace(ExecutionContext):
     def has_sent_all(self) -> bool:
         worker = self.worker
         waits = self.outbound.unsent or worker.session.outbox.messages
-        return not waits and not worker.world.has_under_way(worker.identity)
+        return not waits and not worker.world.has_in_flight(worker.identity)
 
     def load_code(self, _identity: bytes) -> Any:
         return Rows
@@ -260,12 +261,12 @@ class SimWorkplace(ExecutionContext):
         worker = self.worker
         SimJournal.worker = worker
         worker.reaches("start: before")
-        worker.lives_on()
+        worker.raise_if_killed()
         self.actors.start(start)
-        worker.lives_on()
+        worker.raise_if_killed()
         instance = self.actors.instances.get(start.actor)
         if instance is not None and instance.error is None:
-            worker.world.ledger.begins(start.actor, instance.value.rows)
+            worker.world.reply_oracle.begins(start.actor, instance.value.rows)
         worker.reaches("start: after")
 
     # -- tasks that call actors ------------------------------------------------------------------
@@ -279,8 +280,8 @@ class SimWorkplace(ExecutionContext):
         for number in range(1, script["rows"] + 1):
             current_task.main = running
             try:
-                its = (handle.route, "append", 1, (who, number), {}, -1, handle)
-                refs.append(SimRef(worker, self.repeatable.call(*its)))
+                other_value = (handle.route, "append", 1, (who, number), {}, -1, handle)
+                refs.append(SimRef(worker, self.repeatable.call(*other_value)))
             finally:
                 current_task.main = None
             if script["waits"]:
@@ -294,7 +295,7 @@ class SimWorkplace(ExecutionContext):
             attempts[key] = attempts.get(key, 0) + 1
             worker.crash_from_within(who)
 
-    def look_idle(self) -> None:
+    def report_if_idle(self) -> None:
         """Report the finished parent tasks if the worker is idle."""
         if self.repeatable.has_unreported and not self.queue.items and self.worker.current is None:
             self.repeatable.report_finished()
@@ -314,10 +315,10 @@ def add_reply(process: SimRuntime, handle: SimHandle, call: tuple[str, int, SimR
     """Wait for a call's reply and pass it to the oracle. Raises SimError if the call failed."""
     who, number, ref = call
     yield from process.await_keys([ref.key])
-    found = process.results[ref.key]
-    if found[0] == outcome.ERROR:
-        raise SimError(process.error(ref.id, found).kind)
-    process.world.ledger.replied(handle.route.actor, (who, number), blob.decode(found))
+    result = process.results[ref.key]
+    if result[0] == outcome.ERROR:
+        raise SimError(process.error(ref.id, result).kind)
+    process.world.reply_oracle.replied(handle.route.actor, (who, number), blob.decode(result))
 
 
-__all__ = ["ProcessExitError", "SimWorkplace", "add_reply", "call_rows", "system"]
+__all__ = ["ProcessExitError", "SimExecutionContext", "add_reply", "call_rows", "system"]

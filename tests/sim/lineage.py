@@ -13,7 +13,7 @@ from zray.brokers.lineage.job_logs import FlushedRange
 from zray.brokers.storage.lineage_log import pack_blob
 
 
-class SimLedger:
+class SimLineageLog:
     """One lineage log: records by position, possibly with gaps."""
 
     first_position = 0
@@ -44,10 +44,10 @@ class SimLedger:
 
     def read_blobs(self, position: int) -> list[tuple[int, bytes]]:
         """Return up to two blobs, starting with the one that contains a position."""
-        found = [(begin, end) for begin, end in self._blobs if end > position][:2]
+        result = [(begin, end) for begin, end in self._blobs if end > position][:2]
         return [
             (begin, bytes(pack_blob([self.records[at] for at in range(begin, end)])))
-            for begin, end in found
+            for begin, end in result
         ]
 
     def blobs_from(self, position: int) -> list[tuple[int, bytes]]:
@@ -66,21 +66,21 @@ class SimLineage:
     """The lineage logs of one node, by job."""
 
     def __init__(self) -> None:
-        self.by_job: dict[str, SimLedger] = {}
+        self.by_job: dict[str, SimLineageLog] = {}
 
     def append(self, job: str, records: list[bytes]) -> int:
-        return self.by_job.setdefault(job, SimLedger()).append(records)
+        return self.by_job.setdefault(job, SimLineageLog()).append(records)
 
     def flush(self) -> list[FlushedRange]:
-        return [FlushedRange(job, 0, ledger.flush()) for job, ledger in self.by_job.items()]
+        return [FlushedRange(job, 0, log.flush()) for job, log in self.by_job.items()]
 
     def read(self, job: str, position: int) -> list[tuple[int, bytes]]:
-        ledger = self.by_job.get(job)
-        return [] if ledger is None else ledger.read_blobs(position)
+        log = self.by_job.get(job)
+        return [] if log is None else log.read_blobs(position)
 
     def record(self, job: str, position: int) -> bytes | None:
-        ledger = self.by_job.get(job)
-        return None if ledger is None else ledger.records.get(position)
+        log = self.by_job.get(job)
+        return None if log is None else log.records.get(position)
 
     def drop(self, job: str) -> None:
         self.by_job.pop(job, None)

@@ -2,7 +2,7 @@
 
 SimLinks is the sending side: it connects, buffers messages until the connection is up, and reports
 state changes. SimLinkInbox is the receiving side: it reports the end of a stream after the stream's
-last message, or when the same peer opens a new stream. SimDeliveries relays messages from remote
+last message, or when the same peer opens a new stream. SimRelaySender relays messages from remote
 processes to local ones.
 """
 
@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from tests.sim.network import Network, Way
+from tests.sim.network import Connection, Network
 from tests.sim.world import DELIVERIES
 from zray.net.peer_dealers import LinkEvent, LinkState
 from zray.net.peer_router import Sender
@@ -22,8 +22,8 @@ from zray.protocol.roles import Role
 if TYPE_CHECKING:
     from tests.sim.member import SimMember
 
-_SHORT_LIFE_S = 1.0
-_SHORT_LIVES_MAX = 3
+_SHORT_CONNECTION_S = 1.0
+_SHORT_CONNECTIONS_MAX = 3
 _REDIAL_S = (0.1, 0.5)
 
 
@@ -34,13 +34,13 @@ class Link:
         self.links = links
         self.peer = peer
         self.endpoint = endpoint
-        self.way: Way | None = None
+        self.connection: Connection | None = None
         self.is_up = False
         """Whether the node has seen the connection come up. Until then, messages are buffered."""
         self.backlog: list[tuple[bytes, tuple[Any, ...]]] = []
         self.dropped = False
         self.up_since = 0.0
-        self.short_lives = 0
+        self.short_connections = 0
         self.host = b""
         """The id of the node at the other end."""
 
@@ -58,26 +58,28 @@ class Link:
             return
         self.host = inbox.node.node_id
         stream = inbox.connected(links.node.node_id)
-        self.way = Way(
+        self.connection = Connection(
             links.network,
             links.node.node_id,
             self.host,
-            lambda message: inbox.brought(stream, message),
+            lambda message: inbox.on_message(stream, message),
             lambda: inbox.ended(stream),
         )
-        links.tell(self, LinkState.CONNECTED)
+        links.queue_event(self, LinkState.CONNECTED)
 
     def broken(self) -> None:
         """Break the connection. Each side notices after its own delay."""
-        way = self.way
-        if way is not None and way.is_open:
-            way.end()
+        connection = self.connection
+        if connection is not None and connection.is_open:
+            connection.end()
             links = self.links
-            links.world.after(links.network.delay_s(), "link", lambda: self._tell_end(way))
+            links.world.after(
+                links.network.delay_s(), "link", lambda: self._report_disconnect(connection)
+            )
 
-    def _tell_end(self, way: Way) -> None:
-        if self.way is way:
-            self.links.tell(self, LinkState.DISCONNECTED)
+    def _report_disconnect(self, connection: Connection) -> None:
+        if self.connection is connection:
+            self.links.queue_event(self, LinkState.DISCONNECTED)
 
 
 class SimLinks:
@@ -119,11 +121,11 @@ class SimLinks:
         if link is None:
             return False
         message = (header, tuple(payloads))
-        self.world.tell_message(f"{self.node.name} >> {self._name(link)}", header)
-        if self.world.points:
-            self.node.passes(header, "sent")
-        if link.is_up and link.way is not None:
-            link.way.send(message)
+        self.world.log_message(f"{self.node.name} >> {self._name(link)}", header)
+        if self.world.crash_points:
+            self.node.pass_crash_point(header, "sent")
+        if link.is_up and link.connection is not None:
+            link.connection.send(message)
         else:
             link.backlog.append(message)
         return True
@@ -131,51 +133,55 @@ class SimLinks:
     def _name(self, link: Link) -> str:
         return self.world.name(link.host) if link.host else link.endpoint
 
-    def tell(self, link: Link, state: LinkState) -> None:
+    def queue_event(self, link: Link, state: LinkState) -> None:
         """Queue a state change of a link."""
         self._events.append((link, state))
         self.node.wake_soon()
 
     def events(self) -> list[LinkEvent]:
-        told: list[LinkEvent] = []
+        events: list[LinkEvent] = []
         while self._events:
             link, state = self._events.popleft()
             if self.by_peer.get(link.peer) is not link:
                 continue  # The events of a dropped link are discarded.
             if state is LinkState.CONNECTED:
                 self._connected(link)
-                told.append(LinkEvent(link.peer, state))
+                events.append(LinkEvent(link.peer, state))
             else:
-                self.world.tell(f"{self.node.name} is told: link to {self._name(link)} is broken")
-                told += self._disconnected(link)
-        return told
+                self.world.log(
+                    f"{self.node.name} detects that the link to {self._name(link)} is broken"
+                )
+                events += self._disconnected(link)
+        return events
 
     def _connected(self, link: Link) -> None:
-        assert link.way is not None
+        assert link.connection is not None
         link.is_up, link.up_since = True, self.world.now
         for message in link.backlog:
-            link.way.send(message)
+            link.connection.send(message)
         link.backlog.clear()
 
     def _disconnected(self, link: Link) -> list[LinkEvent]:
-        told = [LinkEvent(link.peer, LinkState.DISCONNECTED)]
+        events = [LinkEvent(link.peer, LinkState.DISCONNECTED)]
         link.backlog.clear()
-        link.is_up, link.way = False, None
-        is_short = self.world.now - link.up_since < _SHORT_LIFE_S
-        link.short_lives = link.short_lives + 1 if is_short else 0
-        if link.short_lives < _SHORT_LIVES_MAX:
+        link.is_up, link.connection = False, None
+        is_short = self.world.now - link.up_since < _SHORT_CONNECTION_S
+        link.short_connections = link.short_connections + 1 if is_short else 0
+        if link.short_connections < _SHORT_CONNECTIONS_MAX:
             link.dial()
         else:
             del self.by_peer[link.peer]
-            told.append(LinkEvent(link.peer, LinkState.REFUSED, "it ends every connection"))
-        return told
+            events.append(
+                LinkEvent(link.peer, LinkState.REFUSED, "the peer closes every connection")
+            )
+        return events
 
     def drop(self, peer: bytes) -> None:
         link = self.by_peer.pop(peer, None)
         if link is not None:
             link.dropped = True
-            if link.way is not None:
-                link.way.end()
+            if link.connection is not None:
+                link.connection.end()
 
     def tick(self) -> None:
         return
@@ -222,7 +228,7 @@ class SimLinkInbox:
         self.node.wake_soon()
         return inbound
 
-    def brought(self, inbound: _Inbound, message: Any) -> None:
+    def on_message(self, inbound: _Inbound, message: Any) -> None:
         """Queue a message from a stream."""
         self._queue.append((inbound, message))
         self.node.wake_soon()
@@ -257,9 +263,9 @@ class SimLinkInbox:
             else:
                 header, payloads = message
                 who = f"{self.node.name} << {self.world.name(inbound.sender.peer)}"
-                self.world.tell_message(who, header)
-                if self.world.points:
-                    self.node.passes(header, "arrives")
+                self.world.log_message(who, header)
+                if self.world.crash_points:
+                    self.node.pass_crash_point(header, "arrives")
                 return inbound.sender, header, list(payloads)
         return None
 
@@ -291,7 +297,7 @@ class _Quiet:
     readable = False
 
 
-class SimDeliveries:
+class SimRelaySender:
     """Relays messages from remote processes to local ones. Simulates zray/net/relay_sender.py."""
 
     readable = False
@@ -308,7 +314,7 @@ class SimDeliveries:
             if whole is not None:
                 source, header, payloads = whole
                 who = f"{self.world.name(source)} .. {self.world.name(process)}"
-                self.world.tell_message(who, header)
+                self.world.log_message(who, header)
                 self.world.post(source, process, header, tuple(payloads), DELIVERIES)
         return True
 

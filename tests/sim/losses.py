@@ -13,11 +13,11 @@ from zray.protocol.ids import node_of, owner_of
 LOST_KINDS = ("ObjectLostError", "OwnerDiedError")
 
 
-class Losses:
+class LossOracle:
     """The failures of one run, and the dependencies of its objects."""
 
     def __init__(self) -> None:
-        self.touched: set[bytes] = set()
+        self.affected: set[bytes] = set()
         """The nodes that have died, have lost a peer, or were lost by a peer."""
         self.dead: set[bytes] = set()
         """The dead processes and nodes."""
@@ -25,7 +25,7 @@ class Losses:
         """The nodes that were drained. They must have moved other nodes' objects away first."""
         self.exposed: set[bytes] = set()
         """The nodes that an injected fault may have hit. Only these may be treated as lost."""
-        self._makers: dict[bytes, set[bytes]] = {}
+        self._creator_nodes: dict[bytes, set[bytes]] = {}
         self._containers: dict[bytes, set[bytes]] = {}
         """By object, the other objects whose loss explains its loss."""
         self._orphaned: set[bytes] = set()
@@ -36,11 +36,11 @@ class Losses:
             f"{node.hex()} loses {other.hex()}, but no fault has hit either"
         )
         if other not in self.left:
-            self.touched.update((node, other))
+            self.affected.update((node, other))
 
-    def made(self, node: bytes, identity: bytes, contained: list[bytes]) -> None:
+    def created(self, node: bytes, identity: bytes, contained: list[bytes]) -> None:
         """Record that a node holds an object, and the references nested in that object."""
-        self._makers.setdefault(identity, set()).add(node)
+        self._creator_nodes.setdefault(identity, set()).add(node)
         for inner in contained:
             self._containers.setdefault(inner, set()).add(identity)
 
@@ -53,17 +53,17 @@ class Losses:
         """Record that the sender of a reference no longer tracks its receiver."""
         self._orphaned.add(identity)
 
-    def excuse(self, identity: bytes) -> bool:
+    def is_explained(self, identity: bytes) -> bool:
         """Return whether a fault explains the loss of an object that is still referenced."""
         seen: set[bytes] = set()
-        looked_at = [identity]
-        while looked_at:
-            each = looked_at.pop()
+        pending = [identity]
+        while pending:
+            each = pending.pop()
             if each in seen:
                 continue
             seen.add(each)
-            nodes = self._makers.get(each, set()) | {node_of(each)}
-            if each in self._orphaned or nodes & self.touched or owner_of(each) in self.dead:
+            nodes = self._creator_nodes.get(each, set()) | {node_of(each)}
+            if each in self._orphaned or nodes & self.affected or owner_of(each) in self.dead:
                 return True
-            looked_at += self._containers.get(each, ())
+            pending += self._containers.get(each, ())
         return False

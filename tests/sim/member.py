@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from tests.sim.bulk import SimBulk
+from tests.sim.bulk import SimTransferThread
 from tests.sim.gcs import SimGcs, SimGcsPeer, SimGcsProcess, SimProber
-from tests.sim.links import SimDeliveries, SimLinkInbox, SimLinks
-from tests.sim.losses import Losses
+from tests.sim.links import SimLinkInbox, SimLinks, SimRelaySender
+from tests.sim.losses import LossOracle
 from tests.sim.network import Network
 from tests.sim.node import SimNode
 from tests.sim.world import World
@@ -35,20 +35,20 @@ _STEPS = {
 class NodesWorld(World):
     """A world with several nodes, a network and the GCS."""
 
-    losses: Losses
+    loss_oracle: LossOracle
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
-        self.losses = Losses()
+        self.loss_oracle = LossOracle()
         self.network = Network(self)
         self.inboxes: dict[str, SimLinkInbox] = {}
-        self.bulks: dict[bytes, SimBulk] = {}
+        self.bulks: dict[bytes, SimTransferThread] = {}
         self.gcs = SimGcs(self)
-        self.begin_anew: Callable[[str], None]
+        self.restart_node: Callable[[str], None]
         """Starts a new node at the address of one that has exited."""
         self.in_groups = 0
         """The number of results that came from placement groups."""
-        self.refusals: list[str] = []
+        self.rejections: list[str] = []
         """The messages that a node rejected unexpectedly. Any entry fails the run."""
 
     def check_names(self) -> None:
@@ -94,8 +94,8 @@ class SimCluster(Cluster):
     def node_lost(self, identity: bytes, reason: str) -> None:
         node: Any = self.node
         if identity in self.members:
-            node.world.tell(f"{node.name} loses {node.world.name(identity)}: {reason}")
-            node.world.losses.lost(node.node_id, identity)
+            node.world.log(f"{node.name} loses {node.world.name(identity)}: {reason}")
+            node.world.loss_oracle.lost(node.node_id, identity)
         super().node_lost(identity, reason)
 
 
@@ -129,86 +129,86 @@ class SimMember(SimNode):
         )
         self.cluster: SimCluster
         leases: Any = SimLeaseTable()
-        self.join(SimCluster(self, self._open_ways(address), leases))
+        self.join(SimCluster(self, self._open_cluster_io(address), leases))
 
-    def _open_ways(self, address: str) -> ClusterIO:
+    def _open_cluster_io(self, address: str) -> ClusterIO:
         """Return the cluster's I/O objects, backed by the simulated network."""
         context: Any = None
         inbox: Any = SimLinkInbox(self, address)
         links: Any = SimLinks(self)
-        deliveries: Any = SimDeliveries(self)
+        deliveries: Any = SimRelaySender(self)
         return ClusterIO(
             context=context,
             inbox=inbox,
             links=links,
             deliveries=deliveries,
-            bulk=SimBulk(self, self.node_id + self.world.rng.randbytes(8)),
+            bulk=SimTransferThread(self, self.node_id + self.world.rng.randbytes(8)),
             bulk_address="tcp://sim:2",
         )
 
-    def have_tables(self, *, begins: bool) -> None:
+    def start_gcs(self, *, bootstraps: bool) -> None:
         """Run a GCS process on this node, as the head or as an additional voter."""
         process: Any = SimGcsProcess(self.world.gcs)
         peer: Any = SimGcsPeer(self, self.world.gcs)
         prober: Any = SimProber(self.world, self.loop.wakeup.set)
         links: Any = SimLinks(self)
         self.cluster.gcs_service.process_started(
-            process, peer, prober, links=links, bootstraps=begins
+            process, peer, prober, links=links, bootstraps=bootstraps
         )
 
     # -- recording objects for the oracle --------------------------------------------------------
 
     def handle_rpc(self, process: Any, packed: bytes) -> None:
         message = frames.unpack(packed)
-        losses = self.world.losses
+        loss_oracle = self.world.loss_oracle
         if message[1] == messages.REGISTER:
-            losses.made(self.node_id, message[3], message[6])
+            loss_oracle.created(self.node_id, message[3], message[6])
         elif message[1] == messages.ADD_NESTED_REFS:
-            losses.made(self.node_id, message[3], message[4])
+            loss_oracle.created(self.node_id, message[3], message[4])
         elif message[1] == messages.SHARE:
-            losses.made(self.node_id, message[3], message[5])
+            loss_oracle.created(self.node_id, message[3], message[5])
         super().handle_rpc(process, packed)
 
     # -- crashes and exits -----------------------------------------------------------------------
 
-    def passes(self, header: bytes, way: str) -> None:
+    def pass_crash_point(self, header: bytes, direction: str) -> None:
         """Pass the crash point for a message that is sent or received."""
         step = _STEPS.get(frames.unpack(header)[1])
         if step is not None:
-            self.world.points.reached(f"{step}: {way}", self)
+            self.world.crash_points.reached(f"{step}: {direction}", self)
 
-    def dies_at(self, point: str) -> None:
+    def crash_at(self, point: str) -> None:
         if self.cluster.gcs_proxy is None:  # Killing a voter node could take down the GCS.
             self.world.after(0.0, "crash", lambda: self.crash(point))
 
     def end(self) -> None:
-        exposed = self.node_id in self.world.losses.exposed
+        exposed = self.node_id in self.world.loss_oracle.exposed
         assert exposed, f"{self.name} exits without a fault: {self.loop.stopping}"
         if self.loop.stopping == "drained":
-            self.world.losses.left.add(self.node_id)
+            self.world.loss_oracle.left.add(self.node_id)
             if self.cluster.gcs is not None:
                 self.cluster.gcs.close()  # Announces the departure.
-        self.crash(f"it stops: {self.loop.stopping}")
+        self.crash(f"the node stops: {self.loop.stopping}")
         if self.will_restart:
-            self.world.begin_anew(self.cluster.inbox.address)
+            self.world.restart_node(self.cluster.inbox.address)
 
     def crash(self, reason: str) -> None:
         """Kill the node and all of its processes, as with SIGKILL."""
         if self.dead:
             return
         world = self.world
-        world.tell(f"node {self.name} CRASHES: {reason}")
-        world.chaos = True
-        losses = world.losses
-        losses.exposed.add(self.node_id)
-        losses.dead.add(self.node_id)
-        if self.node_id not in losses.left:
-            losses.touched.add(self.node_id)
+        world.log(f"node {self.name} CRASHES: {reason}")
+        world.had_faults = True
+        loss_oracle = world.loss_oracle
+        loss_oracle.exposed.add(self.node_id)
+        loss_oracle.dead.add(self.node_id)
+        if self.node_id not in loss_oracle.left:
+            loss_oracle.affected.add(self.node_id)
         self.dead = True
         world.gcs.node_died(self)
         for process in list(world.processes.values()):
             if node_of(process.identity) == self.node_id:
-                process.crash("its node is dead")
+                process.crash("its node died")
         links: Any = self.cluster.links
         links.close()
         bulk: Any = self.cluster.remote_objects.bulk
@@ -247,51 +247,51 @@ class SimMember(SimNode):
             self.placement_groups.election.coordinator.check()
         if self.cluster.gcs is not None:
             self.cluster.gcs.session.check()
-        assert not self.world.refusals, self.world.refusals
+        assert not self.world.rejections, self.world.rejections
 
     def leaks(self) -> list[str]:
         self.check()
         left = super().leaks()
-        books, objects = self.cluster, self.cluster.remote_objects
+        cluster, objects = self.cluster, self.cluster.remote_objects
         scheduler = self.scheduler
         bulk: Any = objects.bulk
         tables = {
-            "borrowed": self._without_hosts(scheduler.spillback.remote_workers),
+            "remote workers": self._without_shared_workers(scheduler.spillback.remote_workers),
             "requests": scheduler.spillback.requests,
-            "loans": self._without_hosts(scheduler.remote_grants.leases),
-            "asked": scheduler.remote_grants.pending,
-            "borrowed processes": self._without_hosts(books.remote_workers),
-            "watchers": books.actor_subscriptions.by_actor,
+            "granted leases": self._without_shared_workers(scheduler.remote_grants.leases),
+            "pending grants": scheduler.remote_grants.pending,
+            "remote processes": self._without_shared_workers(cluster.remote_workers),
+            "watchers": cluster.actor_subscriptions.by_actor,
             # A shared worker outlives its actors, to serve other actors of its job.
             "places": {
                 worker: who
-                for (_home, worker), who in books.actor_subscriptions.by_place.items()
+                for (_owner_node, worker), who in cluster.actor_subscriptions.by_place.items()
                 if who and self.world.processes[worker].dead
             },
-            "code_wanted": books.remote_functions._outgoing_requests,
-            "code_asked": books.remote_functions._incoming_requests,
-            "code_tries": books.remote_functions._tries,
+            "outgoing function requests": cluster.remote_functions._outgoing_requests,
+            "incoming function requests": cluster.remote_functions._incoming_requests,
+            "function request attempts": cluster.remote_functions._tries,
             "waiting_for_function": {
                 function: who
                 for function, who in self.processes.waiting_for_function.items()
                 if who
             },
-            "early": objects._pending_messages,
+            "pending messages": objects._pending_messages,
             "dying": objects._dying,
-            "uncounted": objects._unacked_refs,
+            "unacknowledged references": objects._unacked_refs,
             "expected": objects._expected,
-            "no room": objects._allocation_errors,
-            "fence": {} if objects.barrier.is_open else objects.barrier.statistics(),
+            "allocation errors": objects._allocation_errors,
+            "barrier": {} if objects.barrier.is_open else objects.barrier.statistics(),
             "pulls": bulk._requests,
             "bundles": self.placement_groups.reservations.bundles,
             "groups": self.placement_groups.table.specs,
-            "unreached": objects._deferred_pulls._waiting,
+            "deferred pulls": objects._deferred_pulls._waiting,
             "pins": self.store.pins,
         }
-        left += [f"{name}: {self._shown(table)}" for name, table in tables.items() if table]
+        left += [f"{name}: {self._format_table(table)}" for name, table in tables.items() if table]
         return [f"{self.name}: {each}" for each in left]
 
-    def _without_hosts(self, workers: Mapping[bytes, Any]) -> dict[bytes, Any]:
+    def _without_shared_workers(self, workers: Mapping[bytes, Any]) -> dict[bytes, Any]:
         """Exclude the shared workers that are kept for a job that is still running."""
         hosts = {
             host
@@ -300,7 +300,7 @@ class SimMember(SimNode):
         }
         return {worker: each for worker, each in workers.items() if worker not in hosts}
 
-    def _shown(self, table: Any) -> str:
+    def _format_table(self, table: Any) -> str:
         keys = [
             self.world.name(key) if isinstance(key, bytes) and len(key) in (8, 16) else repr(key)
             for key in table

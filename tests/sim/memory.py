@@ -30,7 +30,7 @@ class View:
         return self
 
 
-class SimRoom:
+class SimAvailableMemory:
     """A machine that never runs out of memory."""
 
     def shortage(self, _nbytes: int, *, reserves: int) -> str:
@@ -69,7 +69,7 @@ class SimSegment:
         self.memory = node.memory
         self.capacity_bytes = capacity_bytes
         self.client_locks = SimClientLocks()
-        self.available_memory = SimRoom()
+        self.available_memory = SimAvailableMemory()
         self.disk = SimDisk(node.memory)
 
     def fds(self) -> tuple[int, int]:

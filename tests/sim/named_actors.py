@@ -22,11 +22,11 @@ SLICE_ROWS = 3
 _ACTORS = 10
 
 
-def register_some(session: GcsSession, node: bytes, incarnation: int) -> None:
+def register_actors(session: GcsSession, node: bytes, incarnation: int) -> None:
     """Register named actors for one incarnation of a node."""
-    life = node[:4] + bytes(4) + incarnation.to_bytes(4, "big")
+    key_prefix = node[:4] + bytes(4) + incarnation.to_bytes(4, "big")
     for number in range(_ACTORS):
-        actor = life + number.to_bytes(4, "big")
+        actor = key_prefix + number.to_bytes(4, "big")
         record = {"actor_id": actor, "class_id": b"c", "name": actor.hex(), "node_id": node}
         session.request(Command("ACTOR_REGISTER", (record,)), _ignore)
 
@@ -35,25 +35,27 @@ def _ignore(_result: Any, _error: Exception | None) -> None:
     """Ignore errors, because the node may be declared dead before the command arrives."""
 
 
-def look_at_ended_lives(state: State) -> int:
+def check_dead_incarnations(state: State) -> int:
     """Assert that every cleanup is complete, and return the number of dead incarnations."""
     assert not state.scan(CLEANUPS).entries, "a cleanup is unfinished"
-    lives = defaultdict(set)
+    incarnations = defaultdict(set)
     for key, entry in state.scan("actors").entries:
-        lives[key[:4], int.from_bytes(key[8:12], "big")].add(ActorRecord.unpack(entry.value).state)
-    for (home, incarnation), states in lives.items():
+        incarnations[key[:4], int.from_bytes(key[8:12], "big")].add(
+            ActorRecord.unpack(entry.value).state
+        )
+    for (owner_node, incarnation), states in incarnations.items():
         assert len(states) == 1, (
-            f"incarnation {incarnation} of {home!r} has actors in the states {states}"
+            f"incarnation {incarnation} of {owner_node!r} has actors in the states {states}"
         )
     for _key, entry in state.scan("nodes").entries:
         node = NodeRecord.unpack(entry.value)
         if node.state == "alive":
-            states = lives[node.node_id[:4], node.incarnation]
+            states = incarnations[node.node_id[:4], node.incarnation]
             assert states <= {"pending"}, f"{node.node_id!r} is alive, but its actors are dead"
     named = {entry.value for _key, entry in state.scan("names").entries}
     for actor in named:
-        life = actor[:4], int.from_bytes(actor[8:12], "big")
-        assert lives[life] == {"pending"}, (
-            f"a dead actor of incarnation {life} still holds its name"
+        owner = actor[:4], int.from_bytes(actor[8:12], "big")
+        assert incarnations[owner] == {"pending"}, (
+            f"a dead actor of incarnation {owner} still holds its name"
         )
-    return sum(states == {"dead"} for states in lives.values())
+    return sum(states == {"dead"} for states in incarnations.values())

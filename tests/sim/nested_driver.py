@@ -10,72 +10,72 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from tests.sim.chains import ChainDriver
-from tests.sim.driver import Held
+from tests.sim.driver import TrackedRef
 from tests.sim.process import Program, SimError
-from tests.sim.scripts import want
+from tests.sim.scripts import expected_result
 from zray.brokers.gcs.records import NodeRecord
 from zray.protocol.ids import node_of
 
 if TYPE_CHECKING:
     from tests.sim.member import NodesWorld
 
-COPIED_S = 0.05
+LINEAGE_REPLICATION_S = 0.05
 """The time within which new lineage is replicated to the successor."""
 
 
-class OutlivingDriver(ChainDriver):
+class NestedTaskDriver(ChainDriver):
     """Gets the results of nested tasks, whose owner node may have died."""
 
     def program(self) -> Program:
-        luck = self.luck
-        for _ in range(luck.choice((1, 2, 4))):
+        rng = self.rng
+        for _ in range(rng.choice((1, 2, 4))):
             try:
-                yield from self._have_submitted()
+                yield from self._submit_nested()
             except SimError as error:
-                if not self.world.chaos:
+                if not self.world.had_faults:
                     raise AssertionError(f"{self.name} got {error.kind} for a task") from error
-        yield from self.sleep(luck.choice((0.0, COPIED_S, 1.0)))
+        yield from self.sleep(rng.choice((0.0, LINEAGE_REPLICATION_S, 1.0)))
         while self.held:
-            yield from self._want(self.held.pop())
+            yield from self._get_and_check(self.held.pop())
         for _ in range(4):
             self.flush()
             yield from self.wait_until(lambda: False, 0.1)
         self.flush()
 
-    def _have_submitted(self) -> Program:
-        luck = self.luck
+    def _submit_nested(self) -> Program:
+        rng = self.rng
         children: list[dict[str, Any]] = [
-            {**self._script(0), "out": luck.choice(("stored", "plain")), "crash": 0}
-            for _ in range(luck.randint(1, 4))
+            {**self._script(0), "out": rng.choice(("stored", "plain")), "crash": 0}
+            for _ in range(rng.randint(1, 4))
         ]
         kinds = ["ever"] * len(children)
         script = {**self._script(0), "out": "refs", "spawn": children, "kinds": kinds, "get": True}
         script["crash"] = 0
-        (ref,) = yield from self.submit(f"near:{luck.choice(self.members).hex()}", script)
+        (ref,) = yield from self.submit(f"near:{rng.choice(self.members).hex()}", script)
         value = yield from self.get(ref)
-        self._compare(value, want(script, []))
-        self.held += [Held(inner, wanted) for inner, wanted in value["refs"]]
+        self._compare(value, expected_result(script, []))
+        self.held += [TrackedRef(inner, expected) for inner, expected in value["refs"]]
 
-    def _want(self, held: Held) -> Program:
+    def _get_and_check(self, held: TrackedRef) -> Program:
         try:
             value = yield from self.get(held.ref)
         except SimError as error:
             if may_be_lost(self.world, node_of(held.ref.id)):
                 return
             name = self.world.name(held.ref.id)
-            raise AssertionError(f"{self.name} got {error.kind} of {name}") from error
-        self._compare(value, held.wanted)
+            raise AssertionError(f"{self.name} got {error.kind} for {name}") from error
+        self._compare(value, held.expected)
 
 
-def may_be_lost(world: NodesWorld, home: bytes) -> bool:
+def may_be_lost(world: NodesWorld, owner_node: bytes) -> bool:
     """Return whether the faults exceed the death of one node that had a successor.
 
     Args:
         world: the simulated world.
-        home: the owner node of the lost object or actor.
+        owner_node: the owner node of the lost object or actor.
     """
-    losses, gcs = world.losses, world.gcs
-    if len(losses.exposed) > 1 or gcs.lives > 1 or not gcs.alive:
+    loss_oracle, gcs = world.loss_oracle, world.gcs
+    if len(loss_oracle.exposed) > 1 or gcs.incarnations > 1 or not gcs.alive:
         return True
-    row = gcs.store.get("nodes", home)
+    row = gcs.store.get("nodes", owner_node)
     return row is None or not NodeRecord.unpack(row.value).successor

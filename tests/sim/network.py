@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from tests.sim.world import World
 
 
-class Way:
+class Connection:
     """One direction of one connection.
 
     Args:
@@ -44,7 +44,7 @@ class Way:
         self._lost = lost
         self._queue: deque[Any] = deque()
         self._last = 0.0
-        network.ways.append(self)
+        network.connections.append(self)
 
     def send(self, message: Any) -> None:
         """Queue a message, or drop it if the connection is closed."""
@@ -62,7 +62,7 @@ class Way:
         if self._queue and not self.network.is_cut(self.source, self.target):
             message = self._queue.popleft()
             if message is _END:
-                self.network.ways.remove(self)
+                self.network.connections.remove(self)
                 self._ended()
             else:
                 self._arrived(message)
@@ -95,18 +95,18 @@ class Network:
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self.ways: list[Way] = []
+        self.connections: list[Connection] = []
         self.breakable: list[Callable[[], tuple[bytes, bytes] | None]] = []
         self._cuts: dict[tuple[bytes, bytes], int] = {}
         self.slow = world.rng.choice((0.0, 0.0, 0.02, 0.15))
         self.lags: dict[tuple[bytes, bytes], float] = {}
         """The mean latency of the slow links, by (source, target)."""
 
-    def delay_s(self, way: tuple[bytes, bytes] = (b"", b"")) -> float:
+    def delay_s(self, connection: tuple[bytes, bytes] = (b"", b"")) -> float:
         """Draw the latency of the next message."""
         rng = self.world.rng
-        if way in self.lags:
-            return rng.uniform(0.5, 1.5) * self.lags[way]
+        if connection in self.lags:
+            return rng.uniform(0.5, 1.5) * self.lags[connection]
         if rng.random() < self.slow:
             return rng.uniform(0.001, 0.1)
         return rng.expovariate(1 / 0.0003)
@@ -130,6 +130,6 @@ class Network:
             self._cuts[source, target] = left
             return
         del self._cuts[source, target]
-        for way in list(self.ways):
-            if (way.source, way.target) == (source, target):
-                way.healed()
+        for connection in list(self.connections):
+            if (connection.source, connection.target) == (source, target):
+                connection.healed()

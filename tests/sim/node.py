@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import msgpack
 
-from tests.sim.lineage import SimLedger, SimLineage
+from tests.sim.lineage import SimLineage, SimLineageLog
 from tests.sim.memory import SimAllocator, SimSegment, SimSpill, SimSpillThread
 from zray.actors.process.lease_fencing import LeaseFencing
 from zray.brokers.io_ports import NodeIO
@@ -129,16 +129,16 @@ class SimPeers:
             self._forward(peer, [header, *payloads])
             return True
         if peer not in self.known:
-            world.tell_message(
+            world.log_message(
                 f"{world.name(self.own)} -| {world.name(peer)} (not connected)", header
             )
             return False
-        world.tell_message(f"{world.name(self.own)} -> {world.name(peer)}", header)
+        world.log_message(f"{world.name(self.own)} -> {world.name(peer)}", header)
         world.post(self.own, peer, header, tuple(payloads))
         return True
 
 
-SECOND_RUNS_SHARE = 10.0
+SPECULATION_SHARE = 10.0
 """A large budget for speculative attempts. With the real 5%, these short programs would have none.
 """
 
@@ -187,9 +187,9 @@ class SimZygote:
         process = self.world.processes.get(identity)
         if process is None or process.dead:
             return
-        self.world.tell(f"{process.name} gets {signal.Signals(signum).name}")
+        self.world.log(f"{process.name} gets {signal.Signals(signum).name}")
         if signum == signal.SIGCONT:
-            process.go_on()
+            process.resume()
         else:
             process.stopped = True
 
@@ -218,13 +218,13 @@ class SimWorkers:
 
     def is_stopped(self, process: bytes) -> bool:
         """Return whether the zygote has stopped a worker."""
-        found = self.world.processes.get(process)
-        return found is not None and found.stopped
+        result = self.world.processes.get(process)
+        return result is not None and result.stopped
 
     def cpu_s(self, process: bytes) -> float:
         """Return a worker's CPU time. A simulated worker is either always busy or always idle."""
-        found = self.world.processes.get(process)
-        return self.world.now if found is None or found.uses_cpu else 0.0
+        result = self.world.processes.get(process)
+        return self.world.now if result is None or result.uses_cpu else 0.0
 
     def guard(self, process: bytes, slot: int, table: Any) -> None:
         """Ask the zygote to stop a worker while the lease in the given slot is expired."""
@@ -235,7 +235,7 @@ class SimWorkers:
         )
 
     def kill(self, process: bytes, _signum: int = 9) -> None:
-        self.world.tell(f"{self.node.name} kills {self.world.name(process)}")
+        self.world.log(f"{self.node.name} kills {self.world.name(process)}")
         self.world.after(0.0001, "kill", lambda: self._kill(process))
 
     def _kill(self, process: bytes) -> None:
@@ -247,22 +247,22 @@ class SimWorkers:
         return None
 
     def started_calls(self, worker: SimWorkerProcess) -> StartedCalls | None:
-        found = self.world.processes.get(worker.process)
-        assert found is not None
-        assert found.dead, "the task log of a live worker is incomplete"
-        return found.begun
+        result = self.world.processes.get(worker.process)
+        assert result is not None
+        assert result.dead, "the task log of a live worker is incomplete"
+        return result.begun
 
     def task_log(self, worker: SimWorkerProcess) -> AtMostOnceRecord | None:
-        found = self.world.processes.get(worker.process)
-        assert found is not None
-        assert found.dead, "the task log of a live worker is incomplete"
-        return read_record(found.task_notes[:])
+        result = self.world.processes.get(worker.process)
+        assert result is not None
+        assert result.dead, "the task log of a live worker is incomplete"
+        return read_record(result.task_notes[:])
 
     def forget(self, process: bytes) -> SimWorkerProcess | None:
         return self.by_process.pop(process, None)
 
 
-class SimCatalog:
+class SimLocalTables:
     """A stub of the local tables that keeps only actor names, code and lineage."""
 
     def __init__(self) -> None:
@@ -290,11 +290,11 @@ class SimCatalog:
     def renew(self, job: str, record: bytes) -> int:
         return self.lineage.append(job, [record])
 
-    def open_replica_log(self, _path: Any) -> SimLedger:
-        return SimLedger()
+    def open_replica_log(self, _path: Any) -> SimLineageLog:
+        return SimLineageLog()
 
-    def value_shared(self, job: str, identity: bytes, found: bytes) -> None:
-        self.lineage.append(job, [msgpack.packb(("value", identity, found))])
+    def value_shared(self, job: str, identity: bytes, result: bytes) -> None:
+        self.lineage.append(job, [msgpack.packb(("value", identity, result))])
 
     def flush(self, _now: float) -> None:
         self.flush_lineage()
@@ -460,17 +460,17 @@ class SimNode(Node):
         self.spill = SimSpill(self.memory)
         world.names[process] = name
         world.nodes[process] = self
-        outside = self._open_outside(process, total, capacity_bytes, start_worker)
+        outside = self._open_io(process, total, capacity_bytes, start_worker)
         directory = os.path.join(world.directory, name)
         if os.path.isdir(world.directory):
             os.mkdir(directory)
         super().__init__(directory, settings or {}, outside)
         self.store.allocator = SimAllocator(self.memory, capacity_bytes)
         self.scheduler.state.now = self.loop.now
-        self.scheduler.speculation.share_max = SECOND_RUNS_SHARE
+        self.scheduler.speculation.share_max = SPECULATION_SHARE
         self._tick_later()
 
-    def _open_outside(
+    def _open_io(
         self,
         process: bytes,
         total: dict[str, int],
@@ -491,7 +491,7 @@ class SimNode(Node):
             "segment": SimSegment(self, capacity_bytes),
             "spill": self.spill,
             "spill_thread": SimSpillThread(world),
-            "local_tables": SimCatalog(),
+            "local_tables": SimLocalTables(),
             "output_log": None,
         }
         return NodeIO(
@@ -514,7 +514,7 @@ class SimNode(Node):
         self.wake_soon()
         return stream
 
-    def mail_arrived(self, envelope: Envelope) -> None:
+    def on_envelope(self, envelope: Envelope) -> None:
         """Queue a message on the node's socket."""
         self._mail.append(envelope)
         self.wake_soon()
@@ -570,7 +570,7 @@ class SimNode(Node):
         raise AssertionError(f"the node stops: {self.loop.stopping}")
 
     def handle_rpc(self, process: Any, packed: bytes) -> None:
-        self.world.tell_message(f"{self.world.name(process.process_id)} => {self.name}", packed)
+        self.world.log_message(f"{self.world.name(process.process_id)} => {self.name}", packed)
         super().handle_rpc(process, packed)
 
     def routing_id(self, identity: bytes) -> bytes:
@@ -580,7 +580,7 @@ class SimNode(Node):
         raise AssertionError(f"{self.name} rejected a message from {process}: {error!r}") from error
 
     def process_died(self, identity: bytes, reason: str) -> None:
-        self.world.tell(f"{self.name} sees the death of {self.world.name(identity)}")
+        self.world.log(f"{self.name} detects the death of {self.world.name(identity)}")
         super().process_died(identity, reason)
 
     def check(self) -> None:

@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from tests.sim.driver import CHAOS_ERRORS, Held, SimDriver
+from tests.sim.driver import FAULT_ERRORS, SimDriver, TrackedRef
 from tests.sim.process import Program, SimError
 from tests.sim.runtime import SimHandle
-from tests.sim.scripts import ANY, WHERE, in_group, want
+from tests.sim.scripts import ANY, STRATEGIES, expected_result, in_group
 from zray.protocol import messages
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 GROUP_ERRORS = ("TaskPlacementGroupRemovedError", "ActorPlacementGroupRemovedError")
 GROUPS_MAX = 2
-LASTING_MAX = 3
+LONG_LIVED_MAX = 3
 KEEPERS_MAX = 3
 
 
@@ -30,9 +30,9 @@ class NodesDriver(SimDriver):
 
     world: NodesWorld
     last_wait_s = 0.1
-    far = True
-    chaos_errors = CHAOS_ERRORS | {"TaskUnschedulableError", "ActorUnschedulableError"}
-    chaos_errors |= {"ClusterError", "GcsUnavailableError"}
+    is_multi_node = True
+    fault_errors = FAULT_ERRORS | {"TaskUnschedulableError", "ActorUnschedulableError"}
+    fault_errors |= {"ClusterError", "GcsUnavailableError"}
 
     def __init__(
         self,
@@ -49,31 +49,31 @@ class NodesDriver(SimDriver):
         """Whether the driver starts before all nodes have joined, so placement may fail."""
         super().__init__(world, identity, steps=steps, crashes=crashes, small_store=False)
         self.leaves = self.rng.random() < 0.5
-        self.lingers = self.rng.random() < 0.25
-        self.groups: dict[bytes, list[Held]] = {}
+        self.runs_long = self.rng.random() < 0.25
+        self.groups: dict[bytes, list[TrackedRef]] = {}
         """The placement groups, each with the results of its tasks and calls."""
-        self.lasting: list[SimHandle] = []
+        self.long_lived: list[SimHandle] = []
 
     def actions(self) -> list[tuple[int, Callable[[], Program]]]:
         return [
             *super().actions(),
-            (8, self._far_tasks),
+            (8, self._remote_tasks),
             (6, self._keep),
             (4, self._group),
-            (60 if self.lingers else 0, self._linger),
+            (60 if self.runs_long else 0, self._call_long_lived),
         ]
 
-    def bears(self, error: SimError) -> bool:
+    def tolerates(self, error: SimError) -> bool:
         away = ("GcsUnavailableError", "ClusterError", "ActorUnavailableError")
-        return super().bears(error) or (self.world.chaos and error.kind in away)
+        return super().tolerates(error) or (self.world.had_faults and error.kind in away)
 
     def ends(self) -> Program:
         """Remove all placement groups, so that no other program waits for their resources."""
         while self.groups:
             yield from self._end_group()
-        self.lasting.clear()
+        self.long_lived.clear()
 
-    def on_lifeline(self, message: list[Any]) -> None:
+    def on_control_message(self, message: list[Any]) -> None:
         """Accept only log messages."""
         assert message[1] == messages.LOG, f"{self.name} got the unexpected message {message}"
 
@@ -81,24 +81,24 @@ class NodesDriver(SimDriver):
         if self.leaves:
             self.leave()
 
-    def _far_tasks(self) -> Program:
+    def _remote_tasks(self) -> Program:
         rng = self.rng
         node = rng.choice(self.members).hex()
         kind = rng.choice(("spread", "left", "side", f"on:{node}", f"near:{node}"))
         for _ in range(rng.choice((1, 2, 5))):
             script = self._script(0 if kind == "side" else 2)
             script["open"] = script["open"] and kind != "side"
-            arguments = self._some(rng.choice((0, 1)))
+            arguments = self._sample_refs(rng.choice((0, 1)))
             script["refs"] = [
-                (held.ref, held.wanted) for held in self._some(rng.choice((0, 0, 1, 2)))
+                (held.ref, held.expected) for held in self._sample_refs(rng.choice((0, 0, 1, 2)))
             ]
             refs = yield from self.submit(
                 kind, script, [held.ref for held in arguments], large=rng.random() < 0.1
             )
-            wanted = want(script, [held.wanted for held in arguments])
-            if self.early or (kind.startswith("on:") and self.world.chaos):
-                wanted = ANY  # The node may be dead, or may not have joined yet.
-            self.held += [Held(ref, wanted) for ref in refs]
+            expected = expected_result(script, [held.expected for held in arguments])
+            if self.early or (kind.startswith("on:") and self.world.had_faults):
+                expected = ANY  # The node may be dead, or may not have joined yet.
+            self.held += [TrackedRef(ref, expected) for ref in refs]
 
     def actor_options(self) -> dict[str, Any]:
         rng = self.rng
@@ -107,7 +107,11 @@ class NodesDriver(SimDriver):
             return options
         if options["isolation"] == "process" and rng.random() < 0.5:
             node = rng.choice(self.members)
-            places = (*WHERE.values(), ["DEFAULT", node, True, {}], ["DEFAULT", node, False, {}])
+            places = (
+                *STRATEGIES.values(),
+                ["DEFAULT", node, True, {}],
+                ["DEFAULT", node, False, {}],
+            )
             options["where"] = rng.choice(places)
         return options
 
@@ -117,20 +121,22 @@ class NodesDriver(SimDriver):
             yield from self._new_actor()
         handle, _fails = self.rng.choice(self.handles)
         script = {**self._script(0), "keep": True, "out": "plain", "open": False}
-        script["refs"] = [(held.ref, held.wanted) for held in self._some(self.rng.choice((1, 2)))]
+        script["refs"] = [
+            (held.ref, held.expected) for held in self._sample_refs(self.rng.choice((1, 2)))
+        ]
         (ref,) = yield from self.call_actor(handle, script, [])
-        self.held.append(Held(ref, ANY))
+        self.held.append(TrackedRef(ref, ANY))
 
-    def _linger(self) -> Program:
+    def _call_long_lived(self) -> Program:
         """Keep calling restartable actors for long enough that faults outlast their leases."""
-        if len(self.lasting) < LASTING_MAX:
+        if len(self.long_lived) < LONG_LIVED_MAX:
             script = {**self._script(0), "out": "plain", "crash": 0}
             options = {**self.actor_options(), "restarts": -1, "isolation": "process"}
-            self.lasting.append((yield from self.create_actor(script, [], options)))
-        for handle in self.lasting:
+            self.long_lived.append((yield from self.create_actor(script, [], options)))
+        for handle in self.long_lived:
             script = {**self._script(0), "open": False}
             (ref,) = yield from self.call_actor(handle, script, [], retries=-1)
-            self.held.append(Held(ref, want(script, [])))
+            self.held.append(TrackedRef(ref, expected_result(script, [])))
         yield from self.sleep(self.rng.uniform(0.2, 1.2))
 
     # -- placement groups ------------------------------------------------------------------------
@@ -150,7 +156,7 @@ class NodesDriver(SimDriver):
             bundle = rng.choice((-1, rng.randrange(count)))
             script = {**self._script(0), "open": False}
             refs = yield from self.submit(f"in:{group.hex()}:{bundle}", script)
-            held += [Held(ref, want(script, [])) for ref in refs]
+            held += [TrackedRef(ref, expected_result(script, [])) for ref in refs]
         if rng.random() < 0.5:
             options = {
                 "restarts": rng.choice((0, -1)),
@@ -164,7 +170,7 @@ class NodesDriver(SimDriver):
             )
             script = {**self._script(0), "open": False}
             (ref,) = yield from self.call_actor(handle, script, [])
-            held.append(Held(ref, want(script, [])))
+            held.append(TrackedRef(ref, expected_result(script, [])))
         yield from self.sleep(rng.choice((0.0, 0.01, 0.3)))
 
     def _end_group(self) -> Program:
@@ -177,7 +183,7 @@ class NodesDriver(SimDriver):
                 yield from self.request(messages.GROUP, "remove", [group])
                 break
             except SimError as error:
-                if not self.bears(error):
+                if not self.tolerates(error):
                     raise
         del self.groups[group]
         for each in held:
@@ -185,7 +191,7 @@ class NodesDriver(SimDriver):
                 value = yield from self.get(each.ref)
             except SimError as error:
                 if error.kind not in GROUP_ERRORS:
-                    self._judge(error, each.wanted, each.ref)
+                    self._check_error(error, each.expected, each.ref)
             else:
-                self._compare(value, each.wanted)
+                self._compare(value, each.expected)
                 self.world.in_groups += 1

@@ -14,16 +14,16 @@ import random
 
 from tests.sim.chains import ChainDriver
 from tests.sim.driver import SimDriver
-from tests.sim.failover_driver import HeirDriver
+from tests.sim.failover_driver import FailoverDriver
 from tests.sim.faults import Faults
 from tests.sim.journal_driver import JournalDriver
 from tests.sim.journaled import system
 from tests.sim.member import NodesWorld, SimMember
-from tests.sim.nested_driver import OutlivingDriver
+from tests.sim.nested_driver import NestedTaskDriver
 from tests.sim.nodes_driver import NodesDriver
 from tests.sim.process import STORED_BYTES
 from tests.sim.service import SimService
-from tests.sim.shrinking import Case, smallest, transcript
+from tests.sim.shrinking import Case, shrink, transcript
 from tests.sim.simulation import SimulationFailedError
 from tests.sim.worker import SimWorker
 from zray.brokers.placement_groups import table as group_table
@@ -32,9 +32,9 @@ from zray.protocol.ids import node_id, process_id
 TIME_MAX_S = 100.0
 EVENTS_MAX = 150_000
 READY_S = 5.0
-OUTLIVING_SHARE = 0.3
+NESTED_TASKS_SHARE = 0.3
 JOURNALS_SHARE = 0.4
-HEIRS_SHARE = 0.2
+FAILOVER_SHARE = 0.2
 VOTERS_SHARE = 0.3
 VOTERS = 3
 CLEAN_S = 14.0
@@ -48,19 +48,19 @@ class NodesSimulation:
         self.case = case
         self.world = world = NodesWorld(case.seed)
         rng = world.rng
-        self.lives = 0
+        self.nodes_started = 0
         self.drivers: list[SimDriver] = []
         self.services: list[SimService] = []
         self.faults = Faults(self, rng.random(), case.without)
-        self.luck_of_journals: random.Random | None = random.Random(f"journals {case.seed}")
-        if self.luck_of_journals.random() < JOURNALS_SHARE:
+        self.journal_rng: random.Random | None = random.Random(f"journals {case.seed}")
+        if self.journal_rng.random() < JOURNALS_SHARE:
             self.faults.add_points(random.Random(f"points {case.seed}"))
         else:
-            self.luck_of_journals = None
+            self.journal_rng = None
         self.has_voters = random.Random(f"voters {case.seed}").random() < VOTERS_SHARE
         """Whether nodes other than the head are GCS voters."""
         self.head: SimMember
-        world.begin_anew = self._begin_anew
+        world.restart_node = self._restart_node
         for _ in range((case.nodes or rng.choice((2, 3, 3, 3, 4, 5))) - 1):
             world.after(rng.choice((0.0, 0.01, 0.3)), "start", self._add_another)
 
@@ -73,28 +73,28 @@ class NodesSimulation:
     def add_member(self, address: str | None, *, is_head: bool = False) -> SimMember:
         """Start a node and let it join."""
         world, rng = self.world, self.world.rng
-        self.lives += 1
+        self.nodes_started += 1
         cpus = rng.choice((1, 1, 2, 4))
         total = {"CPU": cpus * 10000, "disk": 10000, "seat": 1000, "berth": 20000}
         if is_head:
             total["side"] = 20000
         if address is None or address in world.inboxes:
-            address = f"tcp://sim:{self.lives}"
+            address = f"tcp://sim:{self.nodes_started}"
         member = SimMember(
             world,
             lambda identity: self._start_worker(identity),
-            process=node_id(b"nd" + self.lives.to_bytes(2, "big")),
-            name=chr(ord("A") + self.lives - 1),
+            process=node_id(b"nd" + self.nodes_started.to_bytes(2, "big")),
+            name=chr(ord("A") + self.nodes_started - 1),
             address=address,
             total=total,
             capacity_bytes=4000 * STORED_BYTES,
             labels={"side": "left" if is_head else rng.choice(("left", "right"))},
         )
         if is_head:
-            member.have_tables(begins=True)
-        elif self.has_voters and len(world.gcs.ways) < VOTERS:
-            member.have_tables(begins=False)
-        if not is_head or len(world.gcs.ways) > 1:
+            member.start_gcs(bootstraps=True)
+        elif self.has_voters and len(world.gcs.connections) < VOTERS:
+            member.start_gcs(bootstraps=False)
+        if not is_head or len(world.gcs.connections) > 1:
             known = next((each for each in world.members if each is not member), self.head)
             member.cluster.dial(known.cluster.inbox.address)
         member.wake_soon()
@@ -103,7 +103,7 @@ class NodesSimulation:
     def _add_another(self) -> None:
         self.add_member(None)
 
-    def _begin_anew(self, address: str) -> None:
+    def _restart_node(self, address: str) -> None:
         self.world.after(0.3, "start", lambda: self._add_at(address))
 
     def _add_at(self, address: str) -> None:
@@ -120,7 +120,7 @@ class NodesSimulation:
             one, other = rng.sample(members, 2)
             lag_s = rng.choice((0.005, 0.03, 0.1))
             world.network.lags[one.node_id, other.node_id] = lag_s
-            world.tell(f"slow: from {one.name} to {other.name}, {lag_s} s")
+            world.log(f"slow: from {one.name} to {other.name}, {lag_s} s")
         for number in range(rng.choice((1, 2, 2, 3))):
             node = rng.choice(members)
             identity = process_id(node.node_id, b"d" + (number + 1).to_bytes(3, "big"))
@@ -134,43 +134,43 @@ class NodesSimulation:
                 early=early,
             )
             self.drivers.append(driver)
-        luck = random.Random(f"chains {self.case.seed}")
-        if not early and luck.random() < 0.3:
-            node = luck.choice(members)
+        program_rng = random.Random(f"chains {self.case.seed}")
+        if not early and program_rng.random() < 0.3:
+            node = program_rng.choice(members)
             identity = process_id(node.node_id, b"c" + (1).to_bytes(3, "big"))
             world.names[identity] = f"{node.name}.c1"
-            homes = [each.node_id for each in members]
-            self.drivers.append(ChainDriver(world, identity, luck, homes))
-        luck = random.Random(f"outliving {self.case.seed}")
-        if not early and luck.random() < OUTLIVING_SHARE:
-            node = luck.choice(members)
+            node_ids = [each.node_id for each in members]
+            self.drivers.append(ChainDriver(world, identity, program_rng, node_ids))
+        program_rng = random.Random(f"outliving {self.case.seed}")
+        if not early and program_rng.random() < NESTED_TASKS_SHARE:
+            node = program_rng.choice(members)
             identity = process_id(node.node_id, b"o" + (1).to_bytes(3, "big"))
             world.names[identity] = f"{node.name}.o1"
-            homes = [each.node_id for each in members]
-            self.drivers.append(OutlivingDriver(world, identity, luck, homes))
-        luck = self.luck_of_journals
-        if luck is not None and not early:
-            node = luck.choice(members)
+            node_ids = [each.node_id for each in members]
+            self.drivers.append(NestedTaskDriver(world, identity, program_rng, node_ids))
+        program_rng = self.journal_rng
+        if program_rng is not None and not early:
+            node = program_rng.choice(members)
             identity = process_id(node.node_id, b"j" + (1).to_bytes(3, "big"))
             world.names[identity] = f"{node.name}.j1"
-            homes = [each.node_id for each in members]
-            self.drivers.append(JournalDriver(world, identity, luck, homes))
-        luck = random.Random(f"heirs {self.case.seed}")
-        if not early and len(members) > 2 and luck.random() < HEIRS_SHARE:
-            node = luck.choice(members)
+            node_ids = [each.node_id for each in members]
+            self.drivers.append(JournalDriver(world, identity, program_rng, node_ids))
+        program_rng = random.Random(f"heirs {self.case.seed}")
+        if not early and len(members) > 2 and program_rng.random() < FAILOVER_SHARE:
+            node = program_rng.choice(members)
             identity = process_id(node.node_id, b"h" + (1).to_bytes(3, "big"))
             world.names[identity] = f"{node.name}.h1"
-            homes = [each.node_id for each in members]
-            self.drivers.append(HeirDriver(world, identity, luck, homes))
-        luck = random.Random(f"services {self.case.seed}")
-        for number in range(luck.choice((0, 0, 1, 2))):
-            node = luck.choice(members)
+            node_ids = [each.node_id for each in members]
+            self.drivers.append(FailoverDriver(world, identity, program_rng, node_ids))
+        program_rng = random.Random(f"services {self.case.seed}")
+        for number in range(program_rng.choice((0, 0, 1, 2))):
+            node = program_rng.choice(members)
             identity = process_id(node.node_id, b"s" + (number + 1).to_bytes(3, "big"))
             world.names[identity] = f"{node.name}.s{number + 1}"
-            service = SimService(world, identity, luck)
+            service = SimService(world, identity, program_rng)
             self.services.append(service)
-            if luck.random() < 0.4:
-                world.after(luck.expovariate(1 / 0.1), "close", service.close)
+            if program_rng.random() < 0.4:
+                world.after(program_rng.expovariate(1 / 0.1), "close", service.close)
 
     # -- the run ---------------------------------------------------------------------------------
 
@@ -180,22 +180,22 @@ class NodesSimulation:
         self.add_head(None)
         early = world.rng.random() < 0.2
         while not early and not self._all_joined():
-            self._step("the nodes do not find each other", READY_S)
+            self._step("the nodes have not joined", READY_S)
         while early and not self.head.cluster.is_settled:
-            self._step("the head does not find the GCS", READY_S)
+            self._step("the head has not reached the GCS", READY_S)
         self._start_drivers(early=early)
         self.faults.begin()
-        while self.faults.happening or not all(each.done or each.dead for each in self.drivers):
-            self._step("a driver still waits")
+        while self.faults.active or not all(each.done or each.dead for each in self.drivers):
+            self._step("a driver is still waiting")
         for service in self.services:
             service.close()
         while not all(service.dead for service in self.services):
-            self._step("a program that serves objects does not close")
+            self._step("a service has not closed")
         self._settle()
 
     def _all_joined(self) -> bool:
         members = self.world.members
-        return self.lives == len(members) > 1 and all(
+        return self.nodes_started == len(members) > 1 and all(
             each.cluster.is_settled and len(each.cluster.members) == len(members) - 1
             for each in members
         )
@@ -205,18 +205,18 @@ class NodesSimulation:
         world = self.world
         until = world.now + CLEAN_S
         pause_s = 0.5
-        left = ["nobody has looked"]
+        left = ["not checked yet"]
         while left and world.now < until:
-            looks_at = world.now + pause_s
-            while world.now < looks_at:
-                self._step("it does not settle")
+            check_at = world.now + pause_s
+            while world.now < check_at:
+                self._step("the run has not settled")
             gc.collect()
             for process in list(world.processes.values()):
                 if not process.dead:
                     process.read_all()  # Apply the messages that the program does not wait for.
-                process.give_back()
+                process.release_memory()
             left = self._left()
-        assert not left, "left behind:\n" + "\n".join(left)
+        assert not left, "leaked:\n" + "\n".join(left)
 
     def _left(self) -> list[str]:
         left: list[str] = []
@@ -235,15 +235,15 @@ class NodesSimulation:
     def _step(self, what: str, time_max_s: float = TIME_MAX_S) -> None:
         world = self.world
         if world.now > time_max_s or world.events > EVENTS_MAX:
-            told = [f"{each.name} {each.held_for()}" for each in self.drivers]
-            told += [f"{each.name}: {each.state()}" for each in world.members]
+            report = [f"{each.name} {each.describe_wait()}" for each in self.drivers]
+            report += [f"{each.name}: {each.state()}" for each in world.members]
             raise AssertionError(
-                f"{what} at {world.now:.1f} s after {world.events} events:\n" + "\n".join(told)
+                f"{what} at {world.now:.1f} s after {world.events} events:\n" + "\n".join(report)
             )
         world.step()
 
 
-_OF_THE_LOST = (
+_EXPECTED_REJECTIONS = (
     "a message of a node that is not a member",
     "of a node that is dead",
     "GCS_REQUEST before LINK_HELLO",
@@ -252,7 +252,7 @@ _OF_THE_LOST = (
 """The expected rejections: a lost node keeps sending until it learns that it is lost."""
 
 
-class _Story:
+class _TraceWriter:
     """A stdout that appends the nodes' output to the trace."""
 
     def __init__(self, world: NodesWorld) -> None:
@@ -261,9 +261,11 @@ class _Story:
     def write(self, text: str) -> int:
         for line in text.splitlines():
             if line.strip():
-                self.world.tell(f"    log: {line}")
-            if line.startswith("refused") and not any(each in line for each in _OF_THE_LOST):
-                self.world.refusals.append(line)
+                self.world.log(f"    log: {line}")
+            if line.startswith("refused") and not any(
+                each in line for each in _EXPECTED_REJECTIONS
+            ):
+                self.world.rejections.append(line)
         return len(text)
 
     def flush(self) -> None:
@@ -281,13 +283,13 @@ def simulate_nodes(seed: int, nodes: int = 0) -> NodesSimulation:
     simulation, error = run_case(case)
     if error is None:
         return simulation
-    small = smallest(case, lambda each: run_case(each)[1], len(simulation.faults.planned))
+    small = shrink(case, lambda each: run_case(each)[1], len(simulation.faults.planned))
     simulation, error = run_case(small)
-    told = f"seed {seed}: {type(error).__name__}: {error}"
+    report = f"seed {seed}: {type(error).__name__}: {error}"
     left_out = f"without the faults {list(small.without)}, at most {small.steps_max} steps"
-    again = f"see it again: scripts/sim --nodes {nodes} --seeds {seed}"
+    again = f"reproduce with: scripts/sim --nodes {nodes} --seeds {seed}"
     raise SimulationFailedError(
-        f"{transcript(simulation.world.lines(), told)}\n\n{told}\n({left_out})\n{again}"
+        f"{transcript(simulation.world.lines(), report)}\n\n{report}\n({left_out})\n{again}"
     ) from error
 
 
@@ -299,9 +301,9 @@ def run_case(case: Case) -> tuple[NodesSimulation, Exception | None]:
     try:
         simulation = NodesSimulation(case)
         world = simulation.world
-        story = _Story(world)
+        trace = _TraceWriter(world)
         try:
-            with contextlib.redirect_stdout(story), system(world):
+            with contextlib.redirect_stdout(trace), system(world):
                 simulation.run()
         except Exception as error:
             failure = error

@@ -99,7 +99,7 @@ class SimProcess:
         self.session.tasks.split_values = lambda values, item: pack(unpack(values)[item])
         if self.role == "driver":
             self.session.tasks.leases.capacity = dict(node.resources.total)
-        if world.losses is not None:
+        if world.loss_oracle is not None:
             self.session.tasks.leases.backlog_us = LEASED_IN_CLUSTER_US
         references = self.session.references
         references.free_private = self._free_private
@@ -113,7 +113,7 @@ class SimProcess:
         """The calls that this worker has started, which its node reads after its death."""
         self.stopped = False
         """Whether the process is paused by SIGSTOP. Its events are deferred until SIGCONT."""
-        self._held: deque[Callable[[], None]] = deque()
+        self._deferred: deque[Callable[[], None]] = deque()
         self.done = False
         self.in_user_code = False
         self.abandoned: deque[Callable[[], None]] = deque()
@@ -122,21 +122,21 @@ class SimProcess:
         self._private: dict[int, int] = {}
         self._cache: list[int] = []
         self._waiting: Wait | None = None
-        self._turn = 0
-        self._answers: deque[list[Any]] = deque()
+        self._wait_id = 0
+        self._replies: deque[list[Any]] = deque()
         self._reconcile_at: float | None = None
         self._reading = False
-        self._looking = False
-        self._coming: set[float] = set()
+        self._drain_scheduled = False
+        self._armed_timers: set[float] = set()
         self._armed = False
         self._interrupt: str | None = None
         self._interruptible = True
         self.main: Program = self.program()
         world.processes[identity] = self
-        self.lifeline = node.connect(self._lifeline_arrived)
-        self.calls = self.lifeline
+        self.control_channel = node.connect(self._on_control_frame)
+        self.calls = self.control_channel
         hello = frames.pack(messages.HELLO, identity, self.role, 1, {"endpoint": self.name})
-        self.lifeline.write(hello)
+        self.control_channel.write(hello)
 
     def program(self) -> Program:
         """Return the generator that models the main thread."""
@@ -169,7 +169,7 @@ class SimProcess:
         for peer, header, payloads in queued:
             self.peers.send(peer, header, payloads)
         self.send_forwarded()
-        self._after()
+        self._reschedule()
 
     def send_forwarded(self) -> None:
         """Pass the messages for remote processes to the node."""
@@ -177,7 +177,7 @@ class SimProcess:
             self.calls.write(packed)
 
     def _forward(self, peer: bytes, parts: list[bytes]) -> None:
-        self.world.tell_message(f"{self.name} -> {self.world.name(peer)}", parts[0])
+        self.world.log_message(f"{self.name} -> {self.world.name(peer)}", parts[0])
         for envelope in relay.seal(peer, self.identity, parts):
             self.forwarded.append(frames.pack(messages.FORWARD, envelope))
 
@@ -187,9 +187,9 @@ class SimProcess:
             self.flush()
         elif not self._armed:
             self._armed = True
-            self._later(FLUSH_DELAY_US / 1e6, self._linger_over)
+            self._later(FLUSH_DELAY_US / 1e6, self._on_flush_timer)
 
-    def _linger_over(self) -> None:
+    def _on_flush_timer(self) -> None:
         self._armed = False
         self.flush()
 
@@ -203,35 +203,35 @@ class SimProcess:
         """Send an RPC and wait for its reply. Raises SimError if the reply is an error."""
         self.flush()
         self.calls.write(frames.pack(kind, *fields))
-        yield Wait(lambda: bool(self._answers), None, reads=False)
-        error, value = self._answers.popleft()[3:5]
+        yield Wait(lambda: bool(self._replies), None, reads=False)
+        error, value = self._replies.popleft()[3:5]
         if error is not None:
             raise SimError(type(decode_exception(error)).__name__)
         return value
 
     # -- I/O layer: receiving --------------------------------------------------------------------
 
-    def mail_arrived(self, envelope: Envelope) -> None:
+    def on_envelope(self, envelope: Envelope) -> None:
         """Queue a message in the inbox."""
         self.inbox.append(envelope)
         if not self.stopped:
-            self._after()
+            self._reschedule()
 
     def _reads(self) -> bool:
         waits = self._waiting is not None and self._waiting.reads
         return not self.dead and (waits or any(self.session.needs_reader))
 
-    def _after(self) -> None:
+    def _reschedule(self) -> None:
         """After a state change, schedule reads, resume the program and arm the timers."""
         if self.dead:
             return
         if self.inbox and not self._reading and self._reads():
             self._reading = True
             self._later(self.world.rng.expovariate(1 / 0.00005), self._read)
-        elif self.inbox and not self._looking and self.session.expects_results:
+        elif self.inbox and not self._drain_scheduled and self.session.expects_results:
             # The program is not waiting, so the I/O thread reads the message later.
-            self._looking = True
-            self._later(DRAIN_INTERVAL_S, self._look)
+            self._drain_scheduled = True
+            self._later(DRAIN_INTERVAL_S, self._drain)
         wait = self._waiting
         if wait is not None and wait.ready is not None and wait.ready():
             self._resume_soon()
@@ -239,20 +239,20 @@ class SimProcess:
             self._reconcile_at = self.world.now + RECONCILE_GRACE_S
             self._later(RECONCILE_GRACE_S, self._reconcile)
         leases = self.session.tasks.leases
-        self._due(LEASE_TURN_S, leases.end_turn, wanted=leases.is_turn_running)
-        self._due(TICK_S, self.session.resolver.tick, wanted=self.session.needs_tick)
-        self._due(LEASE_IDLE_S, leases.release_idle, wanted=bool(leases.held))
+        self._arm_timer(LEASE_TURN_S, leases.end_turn, needed=leases.is_turn_running)
+        self._arm_timer(TICK_S, self.session.resolver.tick, needed=self.session.needs_tick)
+        self._arm_timer(LEASE_IDLE_S, leases.release_idle, needed=bool(leases.held))
 
     def _read(self) -> None:
         self._reading = False
         if self.inbox and self._reads():
             self.apply(self.inbox.popleft())
-        self._after()
+        self._reschedule()
 
-    def _look(self) -> None:
-        self._looking = False
+    def _drain(self) -> None:
+        self._drain_scheduled = False
         self.read_all()
-        self._after()
+        self._reschedule()
 
     def read_all(self) -> None:
         """Apply all messages in the inbox, unless the main thread is reading it."""
@@ -277,7 +277,7 @@ class SimProcess:
 
     def _count(self, message: list[Any]) -> None:
         """Count the lease events that a message is about to cause."""
-        seen, tasks = self.world.seen, self.session.tasks
+        seen, tasks = self.world.coverage, self.session.tasks
         if message[frames.KIND] == messages.TASKS_RETURNED:
             _first, low, _high = message[frames.FIELDS]
             seen["tail requeued" if low else "whole batch requeued"] += 1
@@ -296,25 +296,25 @@ class SimProcess:
         self.session.reconcile()
         self.flush()
 
-    def _due(self, after_s: float, act: Callable[[], object], *, wanted: bool) -> None:
+    def _arm_timer(self, after_s: float, act: Callable[[], object], *, needed: bool) -> None:
         """Arm a timer, unless it is already armed."""
-        if wanted and after_s not in self._coming:
-            self._coming.add(after_s)
-            self._later(after_s, lambda: self._now(after_s, act))
+        if needed and after_s not in self._armed_timers:
+            self._armed_timers.add(after_s)
+            self._later(after_s, lambda: self._on_timer(after_s, act))
 
-    def _now(self, after_s: float, act: Callable[[], object]) -> None:
-        self._coming.discard(after_s)
+    def _on_timer(self, after_s: float, act: Callable[[], object]) -> None:
+        self._armed_timers.discard(after_s)
         act()
         self.flush()
 
     # -- I/O layer: the control channel ----------------------------------------------------------
 
-    def _lifeline_arrived(self, packed: bytes) -> None:
-        self._act(lambda: self._told(packed))
+    def _on_control_frame(self, packed: bytes) -> None:
+        self._act(lambda: self._handle_control_message(packed))
 
-    def _told(self, packed: bytes) -> None:
+    def _handle_control_message(self, packed: bytes) -> None:
         message = frames.unpack(packed)
-        self.world.tell_message(f"{self.own_node.name} => {self.name}", packed)
+        self.world.log_message(f"{self.own_node.name} => {self.name}", packed)
         kind = message[1]
         if kind == messages.WELCOME:
             self._welcome()
@@ -324,35 +324,37 @@ class SimProcess:
             self.flush()
         elif kind == messages.REVOKE_LEASE:
             leases = self.session.tasks.leases
-            self.world.seen["lease revoked" if message[3] in leases.held else "early revoke"] += 1
+            self.world.coverage[
+                "lease revoked" if message[3] in leases.held else "early revoke"
+            ] += 1
             leases.on_revoked(message[3], busy=self.world.rng.random() < 0.5)
             self.flush()
         elif kind == messages.INCARNATIONS_ENDED:
             for actor, incarnation in message[3]:
                 self.session.actors.incarnation_ended(actor, incarnation)
         elif kind == messages.RECLAIM_STORE:
-            self.give_back()
+            self.release_memory()
         else:
-            self.on_lifeline(message)
-        self._after()
+            self.on_control_message(message)
+        self._reschedule()
 
-    def on_lifeline(self, message: list[Any]) -> None:
+    def on_control_message(self, message: list[Any]) -> None:
         """Handle a control message that only subclasses expect."""
         raise AssertionError(f"{self.name} got the unexpected message {message}")
 
     def _welcome(self) -> None:
-        self.calls = self.own_node.connect(self._answered)
+        self.calls = self.own_node.connect(self._on_reply)
         self.calls.write(frames.pack(messages.HELLO, self.identity, "calls", 1, {}))
         self.peers.connect(self.node, "node")
         self._resume_soon()
 
-    def _answered(self, packed: bytes) -> None:
-        self._answers.append(frames.unpack(packed))
+    def _on_reply(self, packed: bytes) -> None:
+        self._replies.append(frames.unpack(packed))
         if not self.stopped:
-            self._after()
+            self._reschedule()
 
-    def give_back(self) -> None:
-        """Mirror Objects.give_back()."""
+    def release_memory(self) -> None:
+        """Mirror StoreClient.release_memory()."""
         self.references.collect()
         cached, self._cache = self._cache, []
         if cached:
@@ -369,25 +371,25 @@ class SimProcess:
 
     def _act(self, action: Callable[[], None]) -> None:
         if self.stopped:
-            self._held.append(action)
+            self._deferred.append(action)
         elif not self.dead:
             action()
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Resume the process, as with SIGCONT."""
         self.stopped = False
-        while self._held and not self.stopped:
-            self._act(self._held.popleft())
-        self._after()
+        while self._deferred and not self.stopped:
+            self._act(self._deferred.popleft())
+        self._reschedule()
 
     def _resume_soon(self) -> None:
-        self._turn += 1
-        turn = self._turn
+        self._wait_id += 1
+        wait_id = self._wait_id
         self._waiting = None
-        self._later(self.world.rng.expovariate(1 / 0.00002), lambda: self._resume(turn))
+        self._later(self.world.rng.expovariate(1 / 0.00002), lambda: self._resume(wait_id))
 
-    def _resume(self, turn: int) -> None:
-        if turn != self._turn or self.done:
+    def _resume(self, wait_id: int) -> None:
+        if wait_id != self._wait_id or self.done:
             return
         try:
             if self._interrupt is not None and self.in_user_code and self._interruptible:
@@ -406,12 +408,12 @@ class SimProcess:
         self._waiting = wait
         # An interrupt must not abandon an RPC in progress.
         self._interruptible = wait.reads or wait.ready is None
-        self._turn += 1
-        mine = self._turn
+        self._wait_id += 1
+        own_wait_id = self._wait_id
         if wait.seconds is not None:
-            self._later(wait.seconds, lambda: self._resume(mine))
+            self._later(wait.seconds, lambda: self._resume(own_wait_id))
         self.check()
-        self._after()
+        self._reschedule()
 
     def interrupt(self, kind: str) -> None:
         """Raise an error in the program's user code at its next wait."""
@@ -426,14 +428,14 @@ class SimProcess:
         """Kill the process, as with SIGKILL."""
         if self.dead:
             return
-        self.world.tell(f"{self.name} CRASHES: {reason}")
-        self.world.chaos = True
+        self.world.log(f"{self.name} CRASHES: {reason}")
+        self.world.had_faults = True
         self.dead = True
-        if self.world.losses is not None:
-            self.world.losses.dead.add(self.identity)
+        if self.world.loss_oracle is not None:
+            self.world.loss_oracle.dead.add(self.identity)
         self.world.lose_suffixes(self.identity)
-        self.lifeline.hang_up()
-        if self.calls is not self.lifeline:
+        self.control_channel.hang_up()
+        if self.calls is not self.control_channel:
             self.calls.hang_up()
         self.main.close()
 
@@ -441,14 +443,14 @@ class SimProcess:
         """Exit cleanly, so that all sent messages arrive."""
         if self.dead:
             return
-        self.world.tell(f"{self.name} leaves")
+        self.world.log(f"{self.name} exits")
         self.flush()
         self.call(messages.GOODBYE, False, not self.session.is_needed)
-        self.world.chaos = True
+        self.world.had_faults = True
         self.dead = True
-        if self.world.losses is not None:
-            self.world.losses.dead.add(self.identity)
-        self.lifeline.hang_up()
+        if self.world.loss_oracle is not None:
+            self.world.loss_oracle.dead.add(self.identity)
+        self.control_channel.hang_up()
         self.calls.hang_up()
         self.main.close()
 
@@ -499,7 +501,9 @@ class SimProcess:
         data = pack(
             {
                 **value,
-                "refs": [[ref.id, want] for ref, want in zip(refs, value["wants"], strict=True)],
+                "refs": [
+                    [ref.id, expected] for ref, expected in zip(refs, value["wants"], strict=True)
+                ],
             }
         )
         if stored:
@@ -516,11 +520,11 @@ class SimProcess:
 
     def ready(self, key: Key) -> bool:
         """Return whether the result is available locally."""
-        found = self.results.get(key)
-        return found is not None and found[0] != outcome.REMOTE
+        result = self.results.get(key)
+        return result is not None and result[0] != outcome.REMOTE
 
     def wait_until(self, ready: Callable[[], bool], timeout_s: float | None = None) -> Program:
-        """Mirror Client.wait_until(), in which a worker reports that it is blocked."""
+        """Mirror Receiver.wait_until(), in which a worker reports that it is blocked."""
         if ready():
             return True
         self.flush()
@@ -557,10 +561,10 @@ class SimProcess:
         def ready() -> bool:
             nonlocal position
             while position < len(keys):
-                found = self.results.get(keys[position])
-                if found is None:
+                result = self.results.get(keys[position])
+                if result is None:
                     return False
-                if found[0] == outcome.REMOTE:
+                if result[0] == outcome.REMOTE:
                     self.locate(keys[position : position + 1], purpose)
                     if self.session.outbox:
                         self.flush()
@@ -578,28 +582,28 @@ class SimProcess:
             yield from self.await_keys([ref.key], timeout_s)
         return self.value(ref.id, ref.key, self.results[ref.key])
 
-    def value(self, identity: ObjectId, key: Key, found: bytes) -> Any:
+    def value(self, identity: ObjectId, key: Key, result: bytes) -> Any:
         """Decode a result, and turn its nested references into SimRefs."""
-        if found[0] == outcome.ERROR:
-            raise self.error(identity, found)
-        if found[0] == outcome.WITH_REFS:
-            return self.value(identity, key, outcome.split_refs(found)[1])
-        if found[0] == outcome.STORED:
-            return self.decode(self._read_extent(identity, key, found))
-        assert found[0] == PLAIN[0], f"an outcome of kind {found[:1]!r} reached a reader"
-        return self.decode(unpack(found))
+        if result[0] == outcome.ERROR:
+            raise self.error(identity, result)
+        if result[0] == outcome.WITH_REFS:
+            return self.value(identity, key, outcome.split_refs(result)[1])
+        if result[0] == outcome.STORED:
+            return self.decode(self._read_extent(identity, key, result))
+        assert result[0] == PLAIN[0], f"an outcome of kind {result[:1]!r} reached a reader"
+        return self.decode(unpack(result))
 
-    def error(self, identity: ObjectId, found: bytes) -> SimError:
+    def error(self, identity: ObjectId, result: bytes) -> SimError:
         """Convert an error result to a SimError, and check any object loss with the oracle."""
-        kind = error_kind(found)
-        if found[1:5] == b"sim:":
-            return SimError(kind, found[5:].partition(b"@")[2])
+        kind = error_kind(result)
+        if result[1:5] == b"sim:":
+            return SimError(kind, result[5:].partition(b"@")[2])
         if kind not in LOST_KINDS:
             return SimError(kind)
-        losses = self.world.losses
-        if losses is not None and not self.is_awaited():
-            losses.orphaned(identity)
-        assert losses is None or losses.excuse(identity), (
+        loss_oracle = self.world.loss_oracle
+        if loss_oracle is not None and not self.is_awaited():
+            loss_oracle.orphaned(identity)
+        assert loss_oracle is None or loss_oracle.is_explained(identity), (
             f"{self.name} got {kind} for {self.world.name(identity)}, but no fault explains the "
             "loss"
         )
@@ -609,9 +613,9 @@ class SimProcess:
         """Return whether a caller still awaits the running task, which may be a duplicate."""
         return True
 
-    def _read_extent(self, identity: ObjectId, key: Key, found: bytes) -> Any:
+    def _read_extent(self, identity: ObjectId, key: Key, result: bytes) -> Any:
         """Read an extent, and assert that it stays unchanged until its view is closed."""
-        offset, _nbytes = outcome.stored_location(found)
+        offset, _nbytes = outcome.stored_location(result)
         memory = self.own_node.memory
         name = self.world.name(identity)
         assert offset in memory, f"{self.name} reads {name} from the freed extent at {offset}"
@@ -633,10 +637,10 @@ class SimProcess:
         """Replace the object ids in a value with references."""
         if isinstance(value, dict) and value.get("refs"):
             restored = []
-            for identity, want in value["refs"]:
+            for identity, expected in value["refs"]:
                 key = self.references.key_of(identity)
                 self.references.restore(key)
-                restored.append((SimRef(self, key), want))
+                restored.append((SimRef(self, key), expected))
             value = {**value, "refs": restored}
         return value
 
@@ -644,7 +648,7 @@ class SimProcess:
         """Return the id of this process's object with the given index."""
         return object_id(self.identity, number)
 
-    def held_for(self) -> str:
+    def describe_wait(self) -> str:
         """Describe what the program is waiting for, for the report of a hang."""
         pending = [
             f"{batch.first}: {batch.done!r}" for batch in self.session.tasks.batches.values()
@@ -669,7 +673,7 @@ class SimProcess:
             "contained": references.contained,
             "views": references.views,
             "dropped": references.dropped_pending,
-            "doubtful": references.orphaned,
+            "orphaned": references.orphaned,
             "publish": references.unpublished,
             "located": references.locating,
             "adopted": references.adopted,
@@ -695,6 +699,6 @@ class SimProcess:
 
 def _taken(rows: list[Any]) -> list[Any]:
     """Empty a list in place, and return its former contents."""
-    found = list(rows)
+    result = list(rows)
     rows.clear()
-    return found
+    return result

@@ -10,7 +10,7 @@ import random
 from itertools import count
 from typing import Any, Protocol
 
-from tests.history import Operation, fault_in
+from tests.history import Operation, find_violation
 from zray.brokers.gcs.commands import Command
 from zray.brokers.gcs_client.session import GcsSession
 from zray.errors import GcsError
@@ -29,20 +29,20 @@ class Registers:
 
     Args:
         clock: the simulation's clock.
-        luck: the RNG that picks the operations.
+        rng: the RNG that picks the operations.
     """
 
-    def __init__(self, clock: _Clock, luck: random.Random) -> None:
-        self._clock, self._luck = clock, luck
+    def __init__(self, clock: _Clock, rng: random.Random) -> None:
+        self._clock, self._rng = clock, rng
         self._numbers = count()
         self._last: dict[bytes, bytes] = {}
         """The last value read from each key, so that a swap has a chance to succeed."""
         self.history: list[Operation] = []
 
-    def ask(self, client: str, session: GcsSession, *, reads_only: bool = False) -> None:
+    def request(self, client: str, session: GcsSession, *, reads_only: bool = False) -> None:
         """Issue one random operation through a node's session."""
-        luck = self._luck
-        key, name = luck.choice(KEYS), "get" if reads_only else luck.choice(CALLS)
+        rng = self._rng
+        key, name = rng.choice(KEYS), "get" if reads_only else rng.choice(CALLS)
         value = b"%d" % next(self._numbers)
         arguments: tuple[Any, ...] = ()
         if name in ("put", "add"):
@@ -56,20 +56,20 @@ class Registers:
         begin = self._clock.now
 
         def done(result: Any, error: GcsError | None) -> None:
-            told = (client, name, key.decode(), arguments, begin)
+            fields = (client, name, key.decode(), arguments, begin)
             if error is not None:
-                self.history.append(Operation(*told))
+                self.history.append(Operation(*fields))
                 return
             result = result[0] if name == "swap" else result
             if name == "get" and result is not None:
                 self._last[key] = result
-            self.history.append(Operation(*told, self._clock.now, result))
+            self.history.append(Operation(*fields, self._clock.now, result))
 
         session.request(command, done)
 
     def check(self) -> None:
         """Assert that the history is linearizable."""
-        fault = fault_in(self.history)
+        fault = find_violation(self.history)
         assert not fault, fault
 
 

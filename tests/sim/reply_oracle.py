@@ -16,14 +16,14 @@ Row = tuple[str, int]
 """A caller and the sequence number of its call."""
 
 
-class Ledger:
+class ReplyOracle:
     """The replies of all journaled actors in one run."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.replies: dict[bytes, dict[Row, int]] = {}
         """By actor, the position that callers have received for each row."""
-        self.lives = 0
+        self.recoveries = 0
         """The number of incarnations that started with recovered rows."""
         self.over: set[bytes] = set()
         """The actors whose driver is dead. A late incarnation of one is killed at once."""
@@ -37,7 +37,11 @@ class Ledger:
         assert known == position or again, (
             f"{name} returned position {position} for {row}, but {known} earlier"
         )
-        others = [each for each, its in replies.items() if its == position and each != row]
+        others = [
+            each
+            for each, other_position in replies.items()
+            if other_position == position and each != row
+        ]
         assert not others, f"{name} returned position {position} for both {row} and {others}"
 
     def begins(self, actor: bytes, rows: list[Row]) -> None:
@@ -45,8 +49,8 @@ class Ledger:
         if actor in self.over:
             return
         name = self.world.name(actor)
-        self.lives += bool(rows)
-        self.world.tell(f"{name} begins with {len(rows)} rows")
+        self.recoveries += bool(rows)
+        self.world.log(f"{name} starts with {len(rows)} rows")
         for row, position in self.replies.get(actor, {}).items():
             assert rows[position : position + 1] == [row], (
                 f"{name} restarts without {row}, which it acknowledged at {position}: {rows}"
@@ -56,15 +60,16 @@ class Ledger:
     def check(self, actor: bytes, rows: list[Row]) -> None:
         """Assert that each caller's calls appear exactly once and in order."""
         last: dict[str, int] = {}
-        for who, number in rows:
-            follows = number == last.get(who, 0) + 1
-            again = number == 1 and self._may_run_again((who, number))
+        for caller, number in rows:
+            follows = number == last.get(caller, 0) + 1
+            again = number == 1 and self._may_run_again((caller, number))
             assert follows or again, (
-                f"{self.world.name(actor)} has {number} of {who} behind {last.get(who, 0)}: {rows}"
+                f"{self.world.name(actor)} has {number} of {caller}"
+                f" after {last.get(caller, 0)}: {rows}"
             )
-            last[who] = number
+            last[caller] = number
 
     def _may_run_again(self, row: Row) -> bool:
         """Return whether a fault may have rerun the task after its idempotency keys expired."""
-        losses = self.world.losses
-        return row[0].startswith("task") and losses is not None and bool(losses.exposed)
+        loss_oracle = self.world.loss_oracle
+        return row[0].startswith("task") and loss_oracle is not None and bool(loss_oracle.exposed)

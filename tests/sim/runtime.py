@@ -107,17 +107,17 @@ class SimRuntime(SimProcess):
         slots: RefArgs = {}
         for position, ref in enumerate(arguments):
             slots.setdefault(ref.key, []).append(position)
-        inner = [ref for ref, _want in script["refs"]]
+        inner = [ref for ref, _expected in script["refs"]]
         inner += [handle.ref for handle in script["actors"]]
         for ref in inner:
             self.references.share(ref.key)
             keep.append(ref)
         plain = {
             **script,
-            "refs": [[ref.id, wanted] for ref, wanted in script["refs"]],
+            "refs": [[ref.id, expected] for ref, expected in script["refs"]],
             "actors": [handle.route.actor for handle in script["actors"]],
         }
-        nested = dict.fromkeys(ref.id for ref, _want in script["refs"] if is_task)
+        nested = dict.fromkeys(ref.id for ref, _expected in script["refs"] if is_task)
         if not large:
             return ArgumentRecord(pack(plain), {}, nested), slots, keep
         offset = yield from self.write(pack(plain))
@@ -132,13 +132,13 @@ class SimRuntime(SimProcess):
 
     def task_class(self, kind: str) -> TaskClass:
         """Return the task class of a kind, and declare it on first use."""
-        found = self._classes.get(kind)
-        if found is None:
+        result = self._classes.get(kind)
+        if result is None:
             resources, returns, retries, where = kind_of(kind)
             spec = TaskSpec(self.code(kind), kind, resources, returns, retries, generator_backlog=2)
             spec = spec._replace(where=where, speculate=kind == PURE)
-            found = self._classes[kind] = self.session.tasks.register_class(spec)
-        return found
+            result = self._classes[kind] = self.session.tasks.register_class(spec)
+        return result
 
     def code(self, name: str) -> bytes:
         """Export a function's code on first use, and return its hash."""
@@ -170,17 +170,17 @@ class SimRuntime(SimProcess):
         )
         keys, resolver = list(slots), self.session.resolver
         number = resolver.submit_task(task_class, record, slots, keep)
-        self.world.seen["soft dependency"] += number in resolver.soft
+        self.world.coverage["soft dependency"] += number in resolver.soft
         if keys:
             self._depends(number, task_class.returns, keys)
         return number
 
     def _depends(self, number: int, returns: int, slots: Iterable[Key]) -> None:
-        losses = self.world.losses
-        if losses is not None:
+        loss_oracle = self.world.loss_oracle
+        if loss_oracle is not None:
             arguments = [self.references.id_of(key) for key in slots]
             for index in range(max(1, returns)):
-                losses.depends(self.object_id(return_number(number, index)), arguments)
+                loss_oracle.depends(self.object_id(return_number(number, index)), arguments)
 
     def submit_stream(self, script: dict[str, Any]) -> Program:
         """Submit a generator task."""
@@ -199,7 +199,7 @@ class SimRuntime(SimProcess):
             keep = [ref for ref in refs if ref is not None]
             calls = [(ArgumentRecord(pack(chunk), {}, {}), {})]
             if keep:
-                self.world.seen["map with references"] += 1
+                self.world.coverage["map with references"] += 1
                 calls = []
                 for script, ref in zip(chunk, refs, strict=True):
                     taken = [] if ref is None else [ref]
@@ -251,10 +251,10 @@ class SimRuntime(SimProcess):
         number = ref.key
         if not isinstance(number, int) or self.ready(number):
             return
-        self.world.chaos = True
+        self.world.had_faults = True
         self.flush()
         number, tasks = task_number_of(number), self.session.tasks
-        self.world.seen["cancel while waiting for a grant"] += any(
+        self.world.coverage["cancel while waiting for a grant"] += any(
             0 <= number - first < batch.count for first, batch in tasks.leases.waiting.items()
         )
         if self.session.cancel_unsent(number, user_error("TaskCancelledError")):
@@ -289,7 +289,7 @@ class SimRuntime(SimProcess):
         session = self.session
         number = session.tasks.take_numbers()
         actor = object_id(self.identity, number)
-        self.world.witness.actor_created(actor, details)
+        self.world.placement_oracle.actor_created(actor, details)
         route = session.actors.route(actor, -1)
         route.watched = True
         session.references.actor_created(number)
@@ -323,20 +323,20 @@ class SimRuntime(SimProcess):
         number = self.session.tasks.take_numbers()
         self.references.actor_created(number)
         answer = SimRef(self, number)  # As in ActorClient.reply_holder().
-        found = yield from self.request(messages.NAMED_ACTOR, name, "", answer.id)
-        return None if found is None else self.handle(found[0])
+        result = yield from self.request(messages.NAMED_ACTOR, name, "", answer.id)
+        return None if result is None else self.handle(result[0])
 
     def kill_actor(self, actor: bytes, *, no_restart: bool) -> Program:
         """Mirror ActorClient.kill()."""
         calls = self.session.actors
-        lives = yield from self.request(messages.KILL_ACTOR, actor, no_restart)
+        incarnations = yield from self.request(messages.KILL_ACTOR, actor, no_restart)
         if no_restart:
             died = error_outcome("actor", "killed")
             calls.state_changed(actor, "DEAD", None, None, 1 << 30, died)
         else:
-            calls.incarnation_ended(actor, lives - 2)
+            calls.incarnation_ended(actor, incarnations - 2)
         self.session.after_arrival()
-        self._after()
+        self._reschedule()
 
     def handle(self, actor: bytes) -> SimHandle:
         """Create a handle, as unpickling one does."""

@@ -1,8 +1,9 @@
 """Scripts: the bodies of simulated tasks and actor methods, and their expected results.
 
 A script is a dict that is passed as an argument. It specifies how long the task runs, which tasks
-it submits and awaits, and what it returns. want() computes the expected result, so every get can be
-checked. A running script draws no random numbers, so a retry behaves like the first attempt.
+it submits and awaits, and what it returns. expected_result() computes the expected result, so every
+get can be checked. A running script draws no random numbers, so a retry behaves like the first
+attempt.
 """
 
 from __future__ import annotations
@@ -16,21 +17,28 @@ if TYPE_CHECKING:
     from tests.sim.runtime import SimRuntime
     from zray.actors.work_queue import ActorCall
 
-Want = int | str
+Expected = int | str
 BOOM = "boom"
 ANY = "any"
 
 
-def make(
-    rng: random.Random, numbers: list[int], depth: int, *, crashes: bool, far: bool = False
+def make_script(
+    rng: random.Random,
+    numbers: list[int],
+    depth: int,
+    *,
+    crashes: bool,
+    is_multi_node: bool = False,
 ) -> dict[str, Any]:
-    """Return a random script. ``numbers`` is the id counter; ``far`` enables cluster features."""
+    """Return a random script. ``numbers`` is the id counter."""
     numbers[0] += 1
-    outs, weights = (FAR_OUTS, (8, 4, 3, 1, 3, 3, 3)) if far else (OUTS, (10, 4, 3, 1))
+    outs, weights = (
+        (CLUSTER_OUTPUTS, (8, 4, 3, 1, 3, 3, 3)) if is_multi_node else (OUTPUTS, (10, 4, 3, 1))
+    )
     out = rng.choices(outs, weights)[0]
     children = rng.choice((0, 0, 1, 2)) if depth > 0 else 0
     kinds = CHILD_KINDS
-    if far:
+    if is_multi_node:
         # Only leaf tasks may take "side": a parent that held it could deadlock with its children.
         kinds = (*CHILD_KINDS, "spread", *(("side",) if depth == 1 else ()))
     return {
@@ -38,7 +46,10 @@ def make(
         "v": rng.randint(1, 1000),
         "out": out,
         "us": rng.choice((0, 0, 20, 300, 3000, 20000)),
-        "spawn": [make(rng, numbers, depth - 1, crashes=crashes, far=far) for _ in range(children)],
+        "spawn": [
+            make_script(rng, numbers, depth - 1, crashes=crashes, is_multi_node=is_multi_node)
+            for _ in range(children)
+        ],
         # Children never take "disk", which their parent may hold while it waits for them.
         "kinds": [rng.choice(kinds) for _ in range(children)],
         "get": rng.random() < 0.7,
@@ -70,11 +81,11 @@ KINDS: dict[str, tuple[dict[str, int], int, int]] = {
 }
 """The (resources, returns, max_retries) of each kind of task."""
 
-OUTS = ("plain", "stored", "refs", BOOM)
-FAR_OUTS = (*OUTS, "pass", "put", "put stored")
+OUTPUTS = ("plain", "stored", "refs", BOOM)
+CLUSTER_OUTPUTS = (*OUTPUTS, "pass", "put", "put stored")
 """In a cluster, a script may also return its references, directly or nested in a new object."""
 
-WHERE: dict[str, list[Any]] = {
+STRATEGIES: dict[str, list[Any]] = {
     "spread": ["SPREAD", b"", False, {}],
     "left": ["DEFAULT", b"", False, {"side": "left"}],
 }
@@ -88,7 +99,7 @@ def kind_of(name: str) -> tuple[dict[str, int], int, int, list[Any] | None]:
     "in:GROUP:BUNDLE" runs in a placement group.
     """
     kind, _colon, place = name.partition(":")
-    where = WHERE.get(kind)
+    where = STRATEGIES.get(kind)
     if kind == "in":
         where = in_group(*place.split(":"))
     elif place:
@@ -107,29 +118,29 @@ CHILD_KINDS = ("plain", "plain", "half", "free", "once", "ever", PURE)
 KIND_NAMES = (*CHILD_KINDS, "disk")
 
 
-def want(script: dict[str, Any], arguments: list[Want]) -> Want:
+def expected_result(script: dict[str, Any], arguments: list[Expected]) -> Expected:
     """Return the script's expected value, or the name of its expected error."""
     if any(isinstance(argument, str) for argument in arguments):
         return _error(arguments)
     total: int = script["v"] + sum(int(argument) for argument in arguments)
     if script["open"]:
-        inner: list[Want] = [wanted for _ref, wanted in script["refs"]]
-        if any(isinstance(wanted, str) for wanted in inner):
+        inner: list[Expected] = [expected for _ref, expected in script["refs"]]
+        if any(isinstance(expected, str) for expected in inner):
             return _error(inner)
-        total += sum(int(wanted) for wanted in inner)
+        total += sum(int(expected) for expected in inner)
     if script["get"]:
-        got = [want(child, []) for child in script["spawn"]]
+        got = [expected_result(child, []) for child in script["spawn"]]
         if any(isinstance(value, str) for value in got):
             return _error(got)
         total += sum(int(value) for value in got)
     return BOOM if script["out"] == BOOM else total
 
 
-def _error(wanted: list[Want]) -> str:
-    return ANY if ANY in wanted else BOOM
+def _error(expected: list[Expected]) -> str:
+    return ANY if ANY in expected else BOOM
 
 
-class Order:
+class CallOrderOracle:
     """Asserts that an incarnation runs each caller's calls at most once and in submission order."""
 
     def __init__(self) -> None:
@@ -149,7 +160,7 @@ class Scripts:
 
     def __init__(self, worker: SimRuntime) -> None:
         self.worker = worker
-        self.order = Order()
+        self.order = CallOrderOracle()
         self.slowness = 1
         """The factor by which the next script runs slower than normal."""
 
@@ -168,10 +179,10 @@ class Scripts:
             yield Wait(None, script["us"] / 1e6 * self.slowness, reads=False)
         self._crash(script)
         total = script["v"] + sum(argument["v"] for argument in arguments)
-        spawned: list[tuple[SimRef, Want]] = []
+        spawned: list[tuple[SimRef, Expected]] = []
         for child, kind in zip(script["spawn"], script["kinds"], strict=True):
             ref = (yield from worker.submit(kind, child))[0]
-            spawned.append((ref, want(child, [])))
+            spawned.append((ref, expected_result(child, [])))
         for actor in script["actors"]:
             handle = worker.handle(actor)
             if script.get("rows"):
@@ -191,10 +202,10 @@ class Scripts:
                 yield from self._tolerant(ref)
                 del ref
         if script["open"]:
-            for ref, _wanted in script["refs"]:
+            for ref, _expected in script["refs"]:
                 total += (yield from worker.get(ref))["v"]
         if script["get"]:
-            for ref, _wanted in spawned:
+            for ref, _expected in spawned:
                 total += (yield from worker.get(ref))["v"]
         if script["out"] == BOOM:
             raise SimError(BOOM)
@@ -206,9 +217,9 @@ class Scripts:
             refs = script["refs"]
         elif script["out"].startswith("put"):
             inner = script["refs"]
-            value = {"v": total, "wants": [wanted for _ref, wanted in inner]}
+            value = {"v": total, "wants": [expected for _ref, expected in inner]}
             stored = script["out"] == "put stored"
-            ref = yield from worker.put(value, [each for each, _wanted in inner], stored=stored)
+            ref = yield from worker.put(value, [each for each, _expected in inner], stored=stored)
             refs = [(ref, total)]
         if script.get("makes"):
             handle = yield from worker.create_actor(script, [], script["makes"])

@@ -13,12 +13,12 @@ from typing import Any
 from tests.sim.driver import NAMES
 from tests.sim.process import Program, SimError
 from tests.sim.runtime import SimHandle
-from tests.sim.scripts import make
+from tests.sim.scripts import make_script
 from tests.sim.values import error_outcome
 from tests.sim.worker import SimWorker
 from zray.protocol import messages
 
-_CUT_OFF = ("GcsUnavailableError", "ClusterError", "ActorUnavailableError")
+_PARTITION_ERRORS = ("GcsUnavailableError", "ClusterError", "ActorUnavailableError")
 """The errors with which registering a name may fail during a partition."""
 _SERVED = {"isolation": "service", "restarts": 0}
 
@@ -29,27 +29,27 @@ class SimService(SimWorker):
     Args:
         world: the simulated world.
         identity: the process id.
-        luck: a separate RNG, so that this program does not change the seed's other programs.
+        rng: a separate RNG, so that this program does not change the seed's other programs.
     """
 
     role = "driver"
 
-    def __init__(self, world: Any, identity: bytes, luck: random.Random) -> None:
-        self.luck = luck
+    def __init__(self, world: Any, identity: bytes, rng: random.Random) -> None:
+        self.rng = rng
         self.served: list[SimHandle] = []
         self._unread: list[list[Any]] = []
         """The control messages that arrived while a method was running."""
         super().__init__(world, identity)
 
     def program(self) -> Program:
-        for name in self.luck.sample(NAMES, self.luck.choice((1, 2))):
-            script = make(self.luck, [0], 0, crashes=False)
+        for name in self.rng.sample(NAMES, self.rng.choice((1, 2))):
+            script = make_script(self.rng, [0], 0, crashes=False)
             script = {**script, "out": "plain", "open": False, "us": 0}
             try:
                 handle = yield from self.create_actor(script, [], {**_SERVED, "name": name})
             except SimError as error:
                 if error.kind != "NameTakenError" and not (
-                    self.world.chaos and error.kind in _CUT_OFF
+                    self.world.had_faults and error.kind in _PARTITION_ERRORS
                 ):
                     raise
             else:
@@ -60,28 +60,28 @@ class SimService(SimWorker):
         """Load nothing, because the object is already in this process."""
         yield from ()
 
-    def on_lifeline(self, message: list[Any]) -> None:
+    def on_control_message(self, message: list[Any]) -> None:
         if message[1] == messages.END_ACTOR and self.in_user_code:
             self._unread.append(message)
         elif message[1] != messages.LOG:
-            super().on_lifeline(message)
+            super().on_control_message(message)
 
-    def _linger(self) -> None:
+    def _maybe_flush(self) -> None:
         """Handle the deferred control messages before the next call."""
         unread, self._unread = self._unread, []
         for message in unread:
-            super().on_lifeline(message)
-        super()._linger()
+            super().on_control_message(message)
+        super()._maybe_flush()
 
     def close(self) -> None:
         """Exit after the current method has returned."""
         self.exiting = True
-        self._after()
+        self._reschedule()
 
     def finished(self) -> None:
         """Mirror Service.close(), and end the session."""
-        for actor in list(self.lives.current):
-            self.world.witness.actor_ended(self, actor)
+        for actor in list(self.incarnations.current):
+            self.world.placement_oracle.actor_ended(self, actor)
             self.call(messages.ACTOR_EXIT, actor, error_outcome("actor", "closed"))
         self.served.clear()
         self.leave()

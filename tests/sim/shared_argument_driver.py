@@ -11,26 +11,26 @@ import random
 from collections.abc import Callable
 from typing import Any
 
-from tests.sim.driver import Held, SimDriver
+from tests.sim.driver import SimDriver, TrackedRef
 from tests.sim.process import STORED_BYTES, Program
-from tests.sim.scripts import want
+from tests.sim.scripts import expected_result
 from zray.protocol import outcome
 from zray.protocol.limits import BATCH_TASKS, COPIED_BYTES_MAX
 
 
-class SharingDriver(SimDriver):
+class SharedArgumentDriver(SimDriver):
     """Submits batches of tasks that take the same reference.
 
     Args:
         world: the simulated world.
         identity: the process id.
-        luck: a separate RNG, so that this driver does not change the seed's other programs.
+        rng: a separate RNG, so that this driver does not change the seed's other programs.
         how: `crashes` and `small_store`, as for the other drivers.
     """
 
-    def __init__(self, world: Any, identity: bytes, luck: random.Random, **how: bool) -> None:
-        super().__init__(world, identity, steps=luck.choice((3, 8)), **how)
-        self.rng = luck
+    def __init__(self, world: Any, identity: bytes, rng: random.Random, **how: bool) -> None:
+        super().__init__(world, identity, steps=rng.choice((3, 8)), **how)
+        self.rng = rng
         self.references.store_private = self._store_private
 
     def actions(self) -> list[tuple[int, Callable[[], Program]]]:
@@ -42,7 +42,7 @@ class SharingDriver(SimDriver):
         for _ in range(rng.choice((3, 12, 12, BATCH_TASKS + 2))):
             script = {**self._script(0), "us": rng.choice((0, 10)), "out": "plain"}
             (ref,) = yield from self.submit("plain", script, [weights.ref])
-            self.held.append(Held(ref, want(script, [weights.wanted])))
+            self.held.append(TrackedRef(ref, expected_result(script, [weights.expected])))
 
     def _weights(self) -> Program:
         rng = self.rng
@@ -50,18 +50,18 @@ class SharingDriver(SimDriver):
         if size == "made":
             script = self._script(0)
             (ref,) = yield from self.submit("plain", script)
-            return Held(ref, want(script, []))
+            return TrackedRef(ref, expected_result(script, []))
         value: dict[str, Any] = {"v": rng.randint(1, 99), "wants": []}
         if size == "middle":
             value["padding"] = bytes(COPIED_BYTES_MAX // 5)
             yield from self.put(value, [], stored=True)  # Leaves a free extent in the cache.
             self.references.collect()
-        return Held((yield from self.put(value, [], stored=size == "large")), value["v"])
+        return TrackedRef((yield from self.put(value, [], stored=size == "large")), value["v"])
 
     def _store_private(self, number: int) -> None:
-        """Mirror Objects.store()."""
+        """Mirror StoreClient.move_to_store()."""
         if self._cache:
             offset = self._private[number] = self._cache.pop()
             self.own_node.memory[offset] = self.results[number]
             self.results[number] = outcome.stored(offset, STORED_BYTES)
-            self.world.seen["often-copied value stored"] += 1
+            self.world.coverage["often-copied value stored"] += 1

@@ -1,6 +1,6 @@
 """Shrinks a failing seed, and condenses its trace.
 
-smallest() greedily removes faults and shortens the programs while the same failure occurs.
+shrink() greedily removes faults and shortens the programs while the same failure occurs.
 transcript() keeps the major events, the lines about the processes and objects that the error names,
 and the end of the trace.
 """
@@ -16,9 +16,10 @@ if TYPE_CHECKING:
 
 END_LINES = 60
 NAMED_LINES = 60
-TURNING_LINES = 50
-_TURNING = re.compile(
-    r"FAULT|CRASHES|loses|slow: |serves, life|sees the death|begins another|ends$| log: |kills"
+MAJOR_EVENT_LINES = 50
+_MAJOR_EVENT = re.compile(
+    r"FAULT|CRASHES|loses|slow: |starts, incarnation|detects the death"
+    r"|begins another|ends$| log: |kills"
 )
 _NAME = re.compile(r"\b[A-Z]\.[dw]\d+(?:\.[0-9a-f]+)?")
 _STEPS = (1, 2, 3, 4, 6, 8, 12)
@@ -41,7 +42,7 @@ class Case:
     steps_max: int = 1000
 
 
-def smallest(case: Case, run: Callable[[Case], BaseException | None], faults: int) -> Case:
+def shrink(case: Case, run: Callable[[Case], BaseException | None], faults: int) -> Case:
     """Return the smallest case found that fails in the same way.
 
     Args:
@@ -49,24 +50,24 @@ def smallest(case: Case, run: Callable[[Case], BaseException | None], faults: in
         run: runs a case, and returns its error or None.
         faults: the number of planned faults.
     """
-    failure = _words(run(case))
+    failure = _signature(run(case))
 
-    def still(smaller: Case) -> bool:
-        found = run(smaller)
-        return found is not None and _words(found) == failure
+    def still_fails(smaller: Case) -> bool:
+        result = run(smaller)
+        return result is not None and _signature(result) == failure
 
     for number in range(faults):
         smaller = replace(case, without=(*case.without, number))
-        if still(smaller):
+        if still_fails(smaller):
             case = smaller
     for steps_max in _STEPS:
         smaller = replace(case, steps_max=steps_max)
-        if still(smaller):
+        if still_fails(smaller):
             return smaller
     return case
 
 
-def _words(error: BaseException | None) -> str:
+def _signature(error: BaseException | None) -> str:
     """Return a failure's signature: its type and first words, without names and numbers."""
     words = re.findall(r"(?<![\w.])[a-z]{2,}(?![\w.])", str(error))
     return " ".join([type(error).__name__, *words[:6]])
@@ -76,11 +77,11 @@ def transcript(lines: list[str], failure: str) -> str:
     """Return the lines of a trace that are most relevant to a failure."""
     keep = set(range(max(0, len(lines) - END_LINES), len(lines)))
     named = set(_NAME.findall(failure))
-    for wanted, count in (
-        (lambda line: _TURNING.search(line) is not None, TURNING_LINES),
+    for matches, count in (
+        (lambda line: _MAJOR_EVENT.search(line) is not None, MAJOR_EVENT_LINES),
         (lambda line: not named.isdisjoint(_NAME.findall(line)), NAMED_LINES),
     ):
-        keep.update([at for at, line in enumerate(lines) if wanted(line)][-count:])
+        keep.update([at for at, line in enumerate(lines) if matches(line)][-count:])
     shown: list[str] = []
     before = -1
     for at in sorted(keep):

@@ -14,17 +14,17 @@ from tests.sim.gateway import SimGateway
 from tests.sim.node import NODE, SimNode
 from tests.sim.process import STORED_BYTES, SimProcess
 from tests.sim.service import SimService
-from tests.sim.shared_argument_driver import SharingDriver
+from tests.sim.shared_argument_driver import SharedArgumentDriver
 from tests.sim.worker import SimWorker
 from tests.sim.world import World
 from zray.protocol.ids import process_id
 
 TIME_MAX_S = 100.0
 EVENTS_MAX = 200_000
-LAST_WORDS = 2
+CLEANUP_ROUNDS = 2
 """The rounds of cleanup. Dropping an actor's last handle releases the actor's references in turn.
 """
-STORY_SHOWN = 3000
+TRACE_LINES_SHOWN = 3000
 
 
 class SimulationFailedError(AssertionError):
@@ -47,9 +47,9 @@ class Simulation:
             total={"CPU": cpus * 10000, "disk": 10000, "seat": 1000},
         )
         # Kills use a separate RNG, so that they do not change the programs.
-        self.fate = random.Random(rng.random())
-        self.kills = self.fate.choice((0, 0, 0, 1, 3, 8))
-        crashes = self.kills > 0 and self.fate.random() < 0.5
+        self.fault_rng = random.Random(rng.random())
+        self.kills = self.fault_rng.choice((0, 0, 0, 1, 3, 8))
+        crashes = self.kills > 0 and self.fault_rng.random() < 0.5
         self.drivers = []
         for number in range(rng.choice((1, 1, 2, 3))):
             identity = process_id(NODE, b"d" + (number + 1).to_bytes(3, "big"))
@@ -64,56 +64,58 @@ class Simulation:
                 )
             )
         for _ in range(self.kills):
-            world.after(self.fate.expovariate(1 / 0.05), "fate", self._kill_somebody)
+            world.after(self.fault_rng.expovariate(1 / 0.05), "fault", self._kill_random_process)
         self.services: list[SimService] = []
-        luck = random.Random(f"services {seed}")
-        for number in range(luck.choice((0, 0, 1, 2))):
+        program_rng = random.Random(f"services {seed}")
+        for number in range(program_rng.choice((0, 0, 1, 2))):
             identity = process_id(NODE, b"s" + (number + 1).to_bytes(3, "big"))
             world.names[identity] = f"s{number + 1}"
-            service = SimService(world, identity, luck)
+            service = SimService(world, identity, program_rng)
             self.services.append(service)
-            if luck.random() < 0.4:
-                world.after(luck.expovariate(1 / 0.05), "close", service.close)
+            if program_rng.random() < 0.4:
+                world.after(program_rng.expovariate(1 / 0.05), "close", service.close)
         self.gateways: list[SimGateway] = []
-        luck = random.Random(f"gateways {seed}")
-        if luck.random() < 0.3:
+        program_rng = random.Random(f"gateways {seed}")
+        if program_rng.random() < 0.3:
             identity = process_id(NODE, b"g" + (1).to_bytes(3, "big"))
             world.names[identity] = "g1"
-            self.gateways.append(SimGateway(world, identity, luck))
-        luck = random.Random(f"sharing {seed}")
-        if luck.random() < 0.25:
+            self.gateways.append(SimGateway(world, identity, program_rng))
+        program_rng = random.Random(f"sharing {seed}")
+        if program_rng.random() < 0.25:
             identity = process_id(NODE, b"d" + (9).to_bytes(3, "big"))
             world.names[identity] = "d9"
             self.drivers.append(
-                SharingDriver(world, identity, luck, crashes=crashes, small_store=small)
+                SharedArgumentDriver(
+                    world, identity, program_rng, crashes=crashes, small_store=small
+                )
             )
 
     def _start_worker(self, identity: bytes) -> None:
         SimWorker(self.world, identity)
 
-    def _kill_somebody(self) -> None:
+    def _kill_random_process(self) -> None:
         living = [process for process in self.world.processes.values() if not process.dead]
         workers = [process for process in living if isinstance(process, SimWorker)]
         drivers = [
             process for process in living if isinstance(process, SimDriver) and not process.done
         ]
         victims: list[SimProcess] = [*workers]
-        if len(self.drivers) > 1 and self.fate.random() < 0.15:
+        if len(self.drivers) > 1 and self.fault_rng.random() < 0.15:
             victims = [*drivers]
         if victims:
-            self.fate.choice(victims).crash("fate")
+            self.fault_rng.choice(victims).crash("injected fault")
 
     def run(self) -> None:
         """Run to the end. Raises AssertionError if an invariant is violated."""
         world = self.world
         while not all(driver.done or driver.dead for driver in self.drivers):
-            self._step("a driver still waits")
+            self._step("a driver is still waiting")
         for each in (*self.gateways, *self.services):
             each.close()
         while not all(service.dead for service in self.services):
-            self._step("a program that serves objects does not close")
+            self._step("a service has not closed")
         while not all(gateway.done for gateway in self.gateways):
-            self._step("a client of a gateway still waits")
+            self._step("a gateway client is still waiting")
         self._settle()
         left = self.node.leaks()
         for process in (*self.drivers, *self.gateways):
@@ -122,27 +124,29 @@ class Simulation:
         for process in world.processes.values():
             if isinstance(process, SimWorker) and not process.dead:
                 left += process.leaks()
-        assert not left, "left behind:\n" + "\n".join(left)
+        assert not left, "leaked:\n" + "\n".join(left)
 
     def _settle(self) -> None:
         """Deliver the remaining messages after the programs have dropped all references."""
         until = self.world.now + 3.0
         while self.world.now < until:
-            self._step("it does not settle")
-        for _ in range(LAST_WORDS):
+            self._step("the run has not settled")
+        for _ in range(CLEANUP_ROUNDS):
             gc.collect()
             for process in list(self.world.processes.values()):
                 if not process.dead:
                     process.read_all()  # Apply the messages that the program does not wait for.
-                process.give_back()
+                process.release_memory()
             until = self.world.now + 1.0
             while self.world.now < until:
-                self._step("it does not settle")
+                self._step("the run has not settled")
 
     def _step(self, what: str) -> None:
         world = self.world
         if world.now > TIME_MAX_S or world.events > EVENTS_MAX:
-            drivers = "; ".join(f"{driver.name} {driver.held_for()}" for driver in self.drivers)
+            drivers = "; ".join(
+                f"{driver.name} {driver.describe_wait()}" for driver in self.drivers
+            )
             raise AssertionError(
                 f"{what} at {world.now:.1f} s after {world.events} events:"
                 f" {drivers}; node: {self.node.state()}"
@@ -159,10 +163,10 @@ def simulate(seed: int) -> Simulation:
         try:
             simulation.run()
         except Exception as error:
-            story = "\n".join(simulation.world.lines()[-STORY_SHOWN:])
+            trace = "\n".join(simulation.world.lines()[-TRACE_LINES_SHOWN:])
             raise SimulationFailedError(
-                f"{story}\n\nseed {seed}: {type(error).__name__}: {error}\n"
-                f"see it again: scripts/test tests/sim --seed {seed}"
+                f"{trace}\n\nseed {seed}: {type(error).__name__}: {error}\n"
+                f"reproduce with: scripts/test tests/sim --seed {seed}"
             ) from error
     finally:
         if enabled:

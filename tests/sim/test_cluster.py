@@ -10,7 +10,7 @@ from statistics import median
 
 import pytest
 
-from tests.sim.cluster import BOTTOM_UP, CENTRAL, RANDOM, Cluster, Costs, Load, Outcome
+from tests.sim.cluster import BOTTOM_UP, CENTRAL, RANDOM, Cluster, Costs, Load, RunStats
 
 pytestmark = pytest.mark.sim
 
@@ -19,7 +19,7 @@ IDLE = Load(task_us=(5_000,), batch_us=80_000, seconds=0.0)
 """A load that submits nothing by itself. The tests submit batches of 16 tasks of 5 ms."""
 
 
-def ran(cluster: Cluster) -> Outcome:
+def ran(cluster: Cluster) -> RunStats:
     outcome = cluster.run()
     cluster.rest(1.5)
     cluster.check()
@@ -40,14 +40,14 @@ def test_no_cpu_is_used_by_two_tasks_at_once():
     cluster = Cluster(10, BOTTOM_UP, MIX, seed=3)
     busy_max = dict.fromkeys(cluster.by_id, 0)
 
-    def look() -> None:
+    def poll() -> None:
         for node in cluster.nodes:
             node.scheduler.check()
             busy = sum(worker.busy for worker in node.workers.values())
             busy_max[node.id] = max(busy_max[node.id], busy)
-        cluster.after(0.002, look)
+        cluster.after(0.002, poll)
 
-    look()
+    poll()
     ran(cluster)
     assert set(busy_max.values()) == {4}, "each node must use all of its CPUs, and no more"
 
@@ -97,10 +97,10 @@ def test_few_tasks_move_between_equally_busy_nodes():
 
 def test_cpus_are_rarely_idle_while_tasks_are_queued_elsewhere():
     cluster = Cluster(20, BOTTOM_UP, MIX, seed=5)
-    looks = wasted = 0
+    samples = wasted = 0
 
-    def look() -> None:
-        nonlocal looks, wasted
+    def poll() -> None:
+        nonlocal samples, wasted
         busy = sum(worker.busy for node in cluster.nodes for worker in node.workers.values())
         # Spillback starts after 5 ms. Tasks that are pipelined to a worker do not count.
         waiting = sum(
@@ -109,13 +109,13 @@ def test_cpus_are_rarely_idle_while_tasks_are_queued_elsewhere():
             for work in node.scheduler.queues.all_ranges()
             if cluster.waited_s(work) > 0.015
         )
-        looks += cluster.slots
+        samples += cluster.slots
         wasted += min(cluster.slots - busy, waiting)
-        cluster.after(0.001, look)
+        cluster.after(0.001, poll)
 
-    look()
+    poll()
     ran(cluster)
-    assert wasted < 0.05 * looks, "CPUs were idle while tasks waited elsewhere"
+    assert wasted < 0.05 * samples, "CPUs were idle while tasks waited elsewhere"
 
 
 def test_bottom_up_scheduling_scales_better_than_random_and_central_scheduling():
@@ -126,11 +126,11 @@ def test_bottom_up_scheduling_scales_better_than_random_and_central_scheduling()
     costs = Costs(central_us=300.0, local_us=6.0, look_us=50.0, loan_us=20.0, message_us=10.0)
     p99: dict[tuple[str, int], float] = {}
     rate: dict[tuple[str, int], float] = {}
-    for way, nodes in product((BOTTOM_UP, RANDOM, CENTRAL), (10, 30)):
+    for policy, nodes in product((BOTTOM_UP, RANDOM, CENTRAL), (10, 30)):
         # Take a median: in 0.3 s, one burst in a small cluster can determine the p99.
-        runs = [ran(Cluster(nodes, way, MIX, costs=costs, seed=seed)) for seed in (1, 2, 3)]
-        p99[way, nodes] = median(outcome.delay_ms(0.99) for outcome in runs)
-        rate[way, nodes] = median(each.done_in_time / each.submitted for each in runs)
+        runs = [ran(Cluster(nodes, policy, MIX, costs=costs, seed=seed)) for seed in (1, 2, 3)]
+        p99[policy, nodes] = median(outcome.delay_ms(0.99) for outcome in runs)
+        rate[policy, nodes] = median(each.done_in_time / each.submitted for each in runs)
     assert p99[BOTTOM_UP, 30] < 0.3 * p99[RANDOM, 30]
     assert p99[BOTTOM_UP, 30] < 1.5 * p99[BOTTOM_UP, 10] < 45
     assert p99[CENTRAL, 30] > 3 * p99[BOTTOM_UP, 30]

@@ -20,7 +20,7 @@ from tests.sim.nodes_simulation import simulate_nodes
 ROOT = Path(__file__).parents[2]
 SEEDS = 90
 GROUPS = 6
-FOUND = ((40107, 0), (51448, 0), (52908, 0), (1158, 3))
+REGRESSIONS = ((40107, 0), (51448, 0), (52908, 0), (1158, 3))
 """Regression cases as (seed, nodes), where 0 lets the seed choose. Their bugs were: a resent call
 dropped with the actor's previous incarnation, a value forwarded before its creator's registration
 was read, a handshake lost with its peer, and a worker that was not notified of its job's end."""
@@ -42,7 +42,7 @@ def test_only_state_on_failed_nodes_is_lost(group: int, seed: int | None) -> Non
     if seed is not None:
         seeds = [(seed, 0)] if group == 0 else []
     else:
-        seeds = [*((each, 0) for each in range(group, SEEDS, GROUPS)), *FOUND[group:][:1]]
+        seeds = [*((each, 0) for each in range(group, SEEDS, GROUPS)), *REGRESSIONS[group:][:1]]
     for number, nodes in seeds:
         simulate_nodes(number, nodes)
 
@@ -52,7 +52,7 @@ def test_actors_survive_successive_deaths_of_their_owner_nodes(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Regression: each seed exposed a different bug."""
-    monkeypatch.setattr(nodes_simulation, "HEIRS_SHARE", 1.0)
+    monkeypatch.setattr(nodes_simulation, "FAILOVER_SHARE", 1.0)
     simulate_nodes(seed, 3 + seed % 3)
 
 
@@ -60,7 +60,7 @@ def test_a_multi_node_seed_gives_the_same_trace_in_every_process() -> None:
     program = (
         "from tests.sim.nodes_simulation import simulate_nodes as s; print(s(9).world.digest())"
     )
-    stories = [
+    digests = [
         subprocess.run(
             [sys.executable, "-c", program],
             cwd=ROOT,
@@ -71,4 +71,4 @@ def test_a_multi_node_seed_gives_the_same_trace_in_every_process() -> None:
         ).stdout
         for hash_seed in ("1", "2")
     ]
-    assert stories[0] == stories[1]
+    assert digests[0] == digests[1]

@@ -60,7 +60,7 @@ def test_every_get_returns_and_nothing_leaks(group: int, seed: int | None) -> No
 def test_the_seeds_reach_every_path_of_the_lease_policy_and_the_resolver() -> None:
     missing = set(RARE_PATHS)
     for seed in range(SEEDS):
-        missing -= set(+simulate(seed).world.seen)
+        missing -= set(+simulate(seed).world.coverage)
         if not missing:
             break
     assert not missing
@@ -74,7 +74,7 @@ def test_the_same_seed_gives_the_same_trace() -> None:
 def test_a_seed_gives_the_same_trace_in_every_process() -> None:
     """Set order depends on the hash seed, so no state machine may depend on it."""
     program = "from tests.sim.simulation import simulate; print(simulate(9).world.digest())"
-    stories = [
+    digests = [
         subprocess.run(
             [sys.executable, "-c", program],
             cwd=ROOT,
@@ -85,4 +85,4 @@ def test_a_seed_gives_the_same_trace_in_every_process() -> None:
         ).stdout
         for hash_seed in ("1", "2")
     ]
-    assert stories[0] == stories[1]
+    assert digests[0] == digests[1]

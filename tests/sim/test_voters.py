@@ -33,8 +33,8 @@ def test_voters_lose_no_acknowledged_write(group: int, seed: int | None) -> None
 
 
 def test_voters_are_removed_and_added_during_faults() -> None:
-    worlds = (voter_changes.ChurnWorld(seed, 3 + seed % 3, checked=32) for seed in range(60))
-    seen = [run_world(world, seed).seen["removed voters"] for seed, world in enumerate(worlds)]
+    worlds = (voter_changes.ChurnWorld(seed, 3 + seed % 3, check_every=32) for seed in range(60))
+    seen = [run_world(world, seed).coverage["removed voters"] for seed, world in enumerate(worlds)]
     assert sum(seen) > 60
 
 

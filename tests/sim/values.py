@@ -36,8 +36,8 @@ def user_error(kind: str, lost: bytes = b"") -> bytes:
     return outcome.error(b"sim:" + kind.encode() + b"@" + lost)
 
 
-def error_kind(found: bytes) -> str:
+def error_kind(result: bytes) -> str:
     """Return the name of the error in a result."""
-    if found[1:5] == b"sim:":
-        return found[5:].partition(b"@")[0].decode()
-    return type(decode_exception(found[1:])).__name__
+    if result[1:5] == b"sim:":
+        return result[5:].partition(b"@")[0].decode()
+    return type(decode_exception(result[1:])).__name__

@@ -20,37 +20,37 @@ _LIMIT_S = 20.0
 class ChurnWorld(VotersWorld):
     """The usual faults, and an operator who removes voters and adds them again."""
 
-    def _break(self) -> None:
+    def _inject_fault(self) -> None:
         if self.now < self._ends_at and self.rng.random() < 0.4:
             one = self.rng.choice(list(self.voters.values()))
-            self.tell(f"remove {one.address}")
+            self.log(f"remove {one.address}")
 
             def done(was_member: Any, _error: GcsError | None) -> None:
-                self.seen["removed voters"] += bool(was_member)
+                self.coverage["removed voters"] += bool(was_member)
                 self.after(self.rng.uniform(0.0, 1.0), lambda: self._add(one))
 
             session = next(iter(self.nodes.values())).session
             session.request(Command("VOTER_REMOVE", (one.voter_id,)), done)
-        super()._break()
+        super()._inject_fault()
 
 
 class ScriptedWorld(VotersWorld):
     """A reliable network on which only the scenario causes faults."""
 
     def __init__(self, seed: int, voters: int, scenario: Callable[[ScriptedWorld], None]) -> None:
-        super().__init__(seed, voters, checked=32)
-        self.loss, self.is_over = 0.0, True
+        super().__init__(seed, voters, check_every=32)
+        self.loss, self.faults_ended = 0.0, True
         self._scenario = scenario
 
-    def _break(self) -> None:
+    def _inject_fault(self) -> None:
         """Cause no random fault."""
 
     def run(self) -> None:
         """Wait until every voter is promoted, run the scenario, and require a write to commit."""
         self.until(lambda: self.votes() == len(self.voters), "all voters to vote")
-        self.passes(0.5)
+        self.run_for(0.5)
         self._scenario(self)
-        assert self.ask("KV_PUT", "n", b"last", b"v", True) is None
+        assert self.request("KV_PUT", "n", b"last", b"v", True) is None
 
     def until(self, condition: Callable[[], object], what: str) -> None:
         """Run until a condition holds."""
@@ -60,33 +60,33 @@ class ScriptedWorld(VotersWorld):
             self.now, _number, event = heapq.heappop(self._events)
             event()
 
-    def passes(self, seconds: float) -> None:
+    def run_for(self, seconds: float) -> None:
         """Run for a while."""
         end = self.now + seconds
         self.until(lambda: self.now >= end, "the clock")
 
-    def ask(self, name: str, *fields: Any) -> GcsError | None:
+    def request(self, name: str, *fields: Any) -> GcsError | None:
         """Send a command, wait for its reply, and return its error."""
         errors: list[GcsError | None] = []
         session = next(iter(self.nodes.values())).session
         session.request(Command(name, fields), lambda _result, error: errors.append(error))
-        self.until(lambda: errors, f"the answer to {name}")
+        self.until(lambda: errors, f"the reply to {name}")
         return errors[0]
 
     def leader(self) -> SimVoter | None:
         """Return a voter that is serving as the leader."""
-        return next((one for one in self.voters.values() if one.leads), None)
+        return next((one for one in self.voters.values() if one.is_leader), None)
 
     def votes(self) -> int:
         """Return the size of the leader's committed configuration."""
         one = self.leader()
         return len(one.voter.raft.committed_config.voters) if one and one.voter else 0
 
-    def switch_off(self, one: SimVoter) -> None:
+    def power_off(self, one: SimVoter) -> None:
         """Power off a machine until its start() is called."""
-        self.tell(f"{one.address} is switched off")
+        self.log(f"{one.address} is powered off")
         one.voter = one.store = None
-        one.folder.lose_power()
+        one.directory.lose_power()
 
 
 def removal_with_dead_voters(world: ScriptedWorld) -> None:
@@ -94,13 +94,13 @@ def removal_with_dead_voters(world: ScriptedWorld) -> None:
     voters = list(world.voters.values())
     dead = world.rng.sample(voters, world.rng.randint(0, len(voters) // 2))
     for one in dead:
-        world.switch_off(one)
-    world.passes(1.0)
+        world.power_off(one)
+    world.run_for(1.0)
     world.until(world.leader, "a leader")
-    world.passes(0.3)
+    world.run_for(0.3)
     removed = world.rng.choice(voters)
     live = len([one for one in voters if one not in dead and one is not removed])
-    error = world.ask("VOTER_REMOVE", removed.voter_id)
+    error = world.request("VOTER_REMOVE", removed.voter_id)
     assert (error is None) == (live > (len(voters) - 1) // 2), error
 
 
@@ -109,32 +109,32 @@ def leader_dies_during_a_demotion(world: ScriptedWorld) -> None:
     leader = world.leader()
     assert leader is not None
     assert leader.voter is not None
-    consensus = leader.voter.raft
+    raft = leader.voter.raft
     removed = world.rng.choice([one for one in world.voters.values() if one is not leader])
-    world.switch_off(removed)
+    world.power_off(removed)
     send = world.send
 
     def only_to_the_demoted(sender: str, to: str, arrives: Callable[[], None]) -> None:
-        group = consensus.config
+        group = raft.config
         is_demoting = sender == leader.address and len(group.voters) == 3
         if not (is_demoting and to in world.voters and world.voters[to].voter_id in group.voters):
             send(sender, to, arrives)
 
     world.send = only_to_the_demoted  # type: ignore[method-assign]
-    assert world.ask("VOTER_REMOVE", removed.voter_id) is None
-    world.until(lambda: len(consensus.config.voters) == 3, "the demotion")
-    world.passes(0.2)
-    world.switch_off(leader)
+    assert world.request("VOTER_REMOVE", removed.voter_id) is None
+    world.until(lambda: len(raft.config.voters) == 3, "the demotion")
+    world.run_for(0.2)
+    world.power_off(leader)
 
 
 def voters_start_one_after_another(world: ScriptedWorld) -> None:
     """After a power loss any majority elects a leader, however long its first voters waited."""
     voters = list(world.voters.values())
-    assert world.ask("KV_PUT", "n", b"before", b"v", True) is None
+    assert world.request("KV_PUT", "n", b"before", b"v", True) is None
     for one in voters:
-        world.switch_off(one)
+        world.power_off(one)
     for one in world.rng.sample(voters, len(voters) // 2 + 1):
-        world.passes(world.rng.choice((0.0, 1.0, 15.0)))
+        world.run_for(world.rng.choice((0.0, 1.0, 15.0)))
         assert world.leader() is None
         one.start()
     world.until(world.leader, "a leader")

@@ -23,8 +23,8 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from tests.sim.disk import Fuse, PowerCut, SimFolder, SimTables
-from tests.sim.named_actors import SLICE_ROWS, look_at_ended_lives, register_some
+from tests.sim.disk import DiskFaults, PowerLoss, SimDirectory, SimTables
+from tests.sim.named_actors import SLICE_ROWS, check_dead_incarnations, register_actors
 from tests.sim.registers import Registers
 from zray.brokers.gcs import apply_deaths
 from zray.brokers.gcs.commands import Command
@@ -40,33 +40,33 @@ from zray.errors import GcsError, GcsUnavailableError
 
 _LOG_FILE_BYTES = 20_000
 _CHECKPOINT_S = 1.0
-_CALM_BEFORE_S = 0.2
+_READ_ONLY_BEFORE_S = 0.2
 _READS_S = 2.0
-_RECALLED = 20
+_REPLAYED_ENTRIES = 20
 _START_S = (0.01, 2.0)
 _WAKES_S = (0.0003, 0.003, 0.01)
 """The mean delays until a voter handles a message. A slow voter handles several in one batch."""
 _STEP_S = (0.02, 0.3)
 """The range of intervals between a client's steps, so that writes come in bursts and singly."""
-_ASKS_MAX = 20
+_IN_FLIGHT_MAX = 20
 _SHARED = (1, 1, 2, 3)
 """The choices for the number of operations on shared keys in one client step."""
-_CALM_S = 12.0
+_QUIET_S = 12.0
 """The quiet period after the last fault, in which the cluster must converge."""
-_REST_S = 0.25
+_CONVERGENCE_POLL_S = 0.25
 """The interval of the convergence check. Most seeds converge within a second."""
-_CALM_SEEDS = 64
+_FULL_QUIET_SEEDS = 64
 """One seed in this many runs through the whole quiet period, to check that it stays stable."""
-_CHECKED = 32
+_CHECK_EVERY = 32
 """The number of a voter's steps between full invariant checks."""
 _STEPS_MAX = 8
 _FAULTS_S = 0.42
 """The mean time between faults."""
 _NODE_SILENT_S = (1.8, 3.5)
 """The range of durations for isolating a client, from about one lease upwards."""
-_BEAT_S = 0.5
+_HEARTBEAT_S = 0.5
 """The lease renewal interval. It is twice the real one, because each renewal costs a Raft round."""
-_GONE_S = 1.0
+_UNREACHABLE_S = 1.0
 """The shortened silence after which a spare replaces a voter. A group of four has one spare."""
 
 
@@ -77,51 +77,51 @@ class SimVoter:
         self.world = world
         self.address = f"tcp://voter:{number}"
         self.voter_id = b"voter%03d" % number
-        self.luck = random.Random(world.rng.random())
-        self.wakes_s = self.luck.choice(_WAKES_S)
-        self.fuse = Fuse()
-        self.folder = SimFolder(self.luck, self.fuse)
-        self.tables = SimTables(self.fuse)
-        self.begins = number == 0
-        self.lives = 0
+        self.rng = random.Random(world.rng.random())
+        self.wakes_s = self.rng.choice(_WAKES_S)
+        self.disk_faults = DiskFaults()
+        self.directory = SimDirectory(self.rng, self.disk_faults)
+        self.tables = SimTables(self.disk_faults)
+        self.bootstraps = number == 0
+        self.incarnations = 0
         self.voter: RaftNode | None = None
         self.store: WalStore | None = None
         self.paused_until = 0.0
         self._inbox: list[Callable[[], None]] = []
         self._wakes_at = float("inf")
         self._checkpoint_at = 0.0
-        self.seen = 0
+        self.checked_index = 0
         """The index of the last entry that the world has checked."""
         self.steps = 0
 
     def start(self) -> None:
         """Start the process, and recover from the disk."""
-        self.lives += 1
+        self.incarnations += 1
         self._inbox.clear()
         log = WriteAheadLog(
-            self.folder,
+            self.directory,
             Path("log"),
             file_bytes=_LOG_FILE_BYTES,
-            new_salt=lambda: self.luck.randbytes(8),
+            new_salt=lambda: self.rng.randbytes(8),
         )
         self.store = WalStore(self.tables, log, has_voters=True, history_len_max=300)
-        self.seen = self.store.applied_index
+        self.checked_index = self.store.applied_index
         now = self.world.now
         self.voter = RaftNode(
             self.store,
             voter_id=self.voter_id,
             address=self.address,
-            bootstrap=self.begins,
+            bootstrap=self.bootstraps,
             send=self._send_to_voter,
             now=now,
             wall=now,
-            random=self.luck.random,
+            random=self.rng.random,
         )
         self._checkpoint_at = now  # Checkpoint the recovered log at once.
         self._wake_at(now)
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         return self.voter is not None and self.voter.leader is not None
 
     def crash(self) -> None:
@@ -129,32 +129,32 @@ class SimVoter:
         if self.voter is None:
             return
         self.voter.check()  # The last check of this incarnation.
-        self.fuse.steps = self.luck.randrange(_STEPS_MAX)
+        self.disk_faults.steps = self.rng.randrange(_STEPS_MAX)
         self._try(self._run)
-        self.fuse.steps = None
+        self.disk_faults.steps = None
         self._die()
 
     def _die(self) -> None:
-        self.world.tell(f"{self.address} CRASHES")
+        self.world.log(f"{self.address} CRASHES")
         self.voter = self.store = None
-        if self.luck.random() < 0.5:
-            self.folder.lose_power()
-            self.world.seen["losses of power"] += 1
-        self.world.after(self.luck.uniform(*_START_S), self._start_again)
+        if self.rng.random() < 0.5:
+            self.directory.lose_power()
+            self.world.coverage["power losses"] += 1
+        self.world.after(self.rng.uniform(*_START_S), self._start_again)
 
     def _start_again(self) -> None:
         if self.voter is None:
             self.start()
 
     def _try(self, what: Callable[[], None]) -> None:
-        with contextlib.suppress(PowerCut):
+        with contextlib.suppress(PowerLoss):
             what()
 
-    def heard(self, what: Callable[[], None]) -> None:
+    def enqueue(self, what: Callable[[], None]) -> None:
         """Queue a received message."""
         if self.voter is not None:
             self._inbox.append(what)
-            self._wake_at(self.world.now + self.luck.expovariate(1 / self.wakes_s))
+            self._wake_at(self.world.now + self.rng.expovariate(1 / self.wakes_s))
 
     def _wake_at(self, at: float) -> None:
         at = max(at, self.paused_until, self.world.now)
@@ -185,7 +185,7 @@ class SimVoter:
             self._checkpoint_at = world.now + _CHECKPOINT_S
             with contextlib.suppress(GcsUnavailableError):
                 self.store.checkpoint()
-        world.look(self, voter, self.store)
+        world.check_step(self, voter, self.store)
         due = world.now + 0.0005 if voter.has_requests else voter.next_deadline()
         if due < float("inf"):
             self._wake_at(max(due, world.now + 0.0005))
@@ -201,7 +201,7 @@ class SimVoter:
             if voter is not None:
                 voter.on_message(frame, world.now)
 
-        world.send(self.address, address, lambda: other.heard(arrives))
+        world.send(self.address, address, lambda: other.enqueue(arrives))
 
     def _send_to_node(self, peer: bytes, frame: bytes) -> bool:
         node = self.world.nodes[peer]
@@ -220,11 +220,11 @@ class SimClient:
         self.target = world.first
         self.numbers = count()
         self.written: set[bytes] = set()
-        self.under_way: set[bytes] = set()
+        self.in_flight: set[bytes] = set()
         self.reads_until = 0.0
         self.steps = 0
         self.joined = False
-        self._said: list[bytes] = []
+        self._outgoing: list[bytes] = []
         self.session = GcsSession(
             send=self._send,
             new_id=lambda: self.rng.randbytes(16),
@@ -241,30 +241,30 @@ class SimClient:
         if error is not None:
             self._join()
         else:
-            register_some(self.session, self.node, incarnation)
+            register_actors(self.session, self.node, incarnation)
 
     def _lost(self, _error: GcsError) -> None:
         self.joined = False
         self._join()
 
     def _send(self, frame: bytes) -> bool:
-        if not self._said:
-            self.world.after(0.0, self._sends)
-        self._said.append(frame)
+        if not self._outgoing:
+            self.world.after(0.0, self._flush)
+        self._outgoing.append(frame)
         return True
 
-    def _sends(self) -> None:
+    def _flush(self) -> None:
         """Send the frames of one loop iteration together and in order, as a stream would."""
         target, node, world = self.target, self.node, self.world
-        said, self._said = self._said, []
+        frames, self._outgoing = self._outgoing, []
 
         def arrives() -> None:
-            for frame in said:
+            for frame in frames:
                 voter = target.voter
                 if voter is not None and voter.leader is not None:
                     voter.leader.on_message(node, frame, world.now, node)
 
-        world.send(self.name, target.address, lambda: target.heard(arrives))
+        world.send(self.name, target.address, lambda: target.enqueue(arrives))
 
     def received(self, frame: bytes) -> None:
         """Handle a frame from a voter."""
@@ -276,24 +276,24 @@ class SimClient:
         if leader is not None and leader is not self.target:
             self.target = leader
             self.session.on_rerouted()
-        if self.joined and not self.world.is_over and len(self.under_way) < _ASKS_MAX:
+        if self.joined and not self.world.faults_ended and len(self.in_flight) < _IN_FLIGHT_MAX:
             reads_only = self.world.now < self.reads_until
             for _ in range(0 if reads_only else self.rng.choice((0, 1, 5, 20))):
                 self._write()
             for _ in range(self.rng.choice(_SHARED)):
-                self.world.registers.ask(self.name, self.session, reads_only=reads_only)
+                self.world.registers.request(self.name, self.session, reads_only=reads_only)
         self.session.tick(self.world.now)
         self.steps += 1
-        if self.steps % self.world.checked == 0:
+        if self.steps % self.world.check_every == 0:
             self.session.check()
         self.world.after(self.rng.uniform(*_STEP_S), self.step)
 
     def _write(self) -> None:
         key = b"%s %d" % (self.node, next(self.numbers))
-        self.under_way.add(key)
+        self.in_flight.add(key)
 
         def done(is_new: Any, error: GcsError | None) -> None:
-            self.under_way.discard(key)
+            self.in_flight.discard(key)
             if error is None:
                 assert is_new is True, f"{key!r} was written twice"
                 self.written.add(key)
@@ -308,43 +308,45 @@ class VotersWorld:
     Args:
         seed: determines the whole run.
         voters: the final number of voters, which join one by one.
-        checked: the number of a voter's steps between full invariant checks.
+        check_every: the number of a voter's steps between full invariant checks.
         faults_s: the length of the period with faults.
     """
 
-    def __init__(self, seed: int, voters: int, *, checked: int = 1, faults_s: float = 10.5) -> None:
+    def __init__(
+        self, seed: int, voters: int, *, check_every: int = 1, faults_s: float = 10.5
+    ) -> None:
         self.rng = random.Random(seed)
-        self.checked = checked
+        self.check_every = check_every
         self.now = 100.0
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._numbers = count()
-        self.story: list[str] = []
+        self.trace: list[str] = []
         self.cut: set[tuple[str, str]] = set()
         self.loss = self.rng.choice((0.0, 0.01, 0.2))
         self.delay_s = self.rng.choice((0.0002, 0.002, 0.02))
-        self.is_over = False
+        self.faults_ended = False
         self.registers = Registers(self, random.Random(seed))
         self.leaders: dict[int, str] = {}
         self.committed: dict[int, tuple[int, bytes]] = {}
         self.ended: dict[bytes, int] = {}
         """The last incarnation of each node that was declared dead, or 0."""
         self.events = 0
-        self.seen: Counter[str] = Counter()
+        self.coverage: Counter[str] = Counter()
         """Coverage counters, which show whether the seeds reach the interesting events."""
-        made = [SimVoter(self, number) for number in range(voters)]
-        self.first = made[0]
-        self.voters = {one.address: one for one in made}
-        for one in made:
+        created = [SimVoter(self, number) for number in range(voters)]
+        self.first = created[0]
+        self.voters = {one.address: one for one in created}
+        for one in created:
             one.start()
         self.nodes = {one.node: one for one in (SimClient(self, number) for number in range(3))}
         for node in self.nodes.values():
             node.step()
-        for number, one in enumerate(made[1:], 1):
+        for number, one in enumerate(created[1:], 1):
             self.after(0.3 * number, lambda one=one: self._add(one))
         self._ends_at = self.now + faults_s
-        self._is_calm_to_the_end = seed % _CALM_SEEDS == 0
-        self._is_at_rest = False
-        self.after(2.0, self._break)
+        self._runs_full_quiet_period = seed % _FULL_QUIET_SEEDS == 0
+        self._has_converged = False
+        self.after(2.0, self._inject_fault)
 
     # -- time ------------------------------------------------------------------------------------
 
@@ -356,24 +358,24 @@ class VotersWorld:
         """Schedule an event after a delay."""
         self.at(self.now + delay_s, what)
 
-    def tell(self, text: str) -> None:
+    def log(self, text: str) -> None:
         """Append a line to the trace."""
-        self.story.append(f"{self.now:9.3f}  {text}")
+        self.trace.append(f"{self.now:9.3f}  {text}")
 
     def run(self) -> None:
         """Run until the cluster converges after the faults, and check the final state."""
-        until = self._ends_at + _CALM_S
-        while self._events[0][0] < until and not self._is_at_rest:
+        until = self._ends_at + _QUIET_S
+        while self._events[0][0] < until and not self._has_converged:
             self.now, _number, what = heapq.heappop(self._events)
             self.events += 1
             what()
-        if not self._is_at_rest:
-            self._look_at_the_end()
+        if not self._has_converged:
+            self._check_final_state()
         for one in self.voters.values():
             assert one.voter is not None
             one.voter.check()
         self.registers.check()
-        self._sum_up()
+        self._record_coverage()
 
     # -- network ---------------------------------------------------------------------------------
 
@@ -389,10 +391,10 @@ class VotersWorld:
         for address, one in self.voters.items():
             if one.voter is None or one.paused_until > self.now:
                 continue
-            ways = (node.name, address), (address, node.name)
-            if not self.cut or self.cut.isdisjoint(ways):
-                news = one.voter.leader_info
-                last = news if news > last else last
+            directions = (node.name, address), (address, node.name)
+            if not self.cut or self.cut.isdisjoint(directions):
+                info = one.voter.leader_info
+                last = info if info > last else last
         return self.voters.get(last[1])
 
     # -- faults ----------------------------------------------------------------------------------
@@ -411,23 +413,23 @@ class VotersWorld:
         except GcsError as error:
             done(None, error)
 
-    def _break(self) -> None:
+    def _inject_fault(self) -> None:
         if self.now >= self._ends_at:
-            self.tell("all is well again")
-            self.is_over = True
+            self.log("the faults end")
+            self.faults_ended = True
             self.cut.clear()
             self.loss, self.delay_s = 0.0, 0.0002
             for one in self.voters.values():
-                one.fuse.is_full = False
-            if not self._is_calm_to_the_end:
-                self._look_for_rest()
+                one.disk_faults.is_full = False
+            if not self._runs_full_quiet_period:
+                self._poll_convergence()
             return
-        leading = [one for one in self.voters.values() if one.leads]
+        leading = [one for one in self.voters.values() if one.is_leader]
         one = self.rng.choice([*self.voters.values(), *leading, *leading])
         kinds = ("crash", "crash", "pause", "cut", "cut", "one way", "heal", "lead", "full")
         kind = self.rng.choice((*kinds, *kinds, "node"))
-        self.tell(f"{kind} {one.address}")
-        self.seen[f"faults: {kind}"] += 1
+        self.log(f"{kind} {one.address}")
+        self.coverage[f"faults: {kind}"] += 1
         if kind == "crash":
             one.crash()
         elif kind == "pause":
@@ -435,29 +437,35 @@ class VotersWorld:
         elif kind == "heal":
             self.cut.clear()
         elif kind == "full":
-            one.fuse.is_full = not one.fuse.is_full
+            one.disk_faults.is_full = not one.disk_faults.is_full
         elif kind == "lead":
             for each in leading:
-                self._hand_over(each, one)
+                self._transfer_leadership(each, one)
         elif kind == "node":
-            self._silence(self.rng.choice(list(self.nodes.values())))
+            self._isolate(self.rng.choice(list(self.nodes.values())))
         else:
-            self._cut(one, is_both_ways=kind == "cut")
-        self.after(self.rng.expovariate(1 / _FAULTS_S), self._break)
+            self._cut(one, is_symmetric=kind == "cut")
+        self.after(self.rng.expovariate(1 / _FAULTS_S), self._inject_fault)
 
-    def _hand_over(self, leader: SimVoter, heir: SimVoter) -> None:
+    def _transfer_leadership(self, leader: SimVoter, transferee: SimVoter) -> None:
         node = self.rng.choice(list(self.nodes.values()))
         if node.target is leader:
-            node.session.request(Command("VOTER_LEAD", (heir.voter_id,)), lambda *_done: None)
+            node.session.request(Command("VOTER_LEAD", (transferee.voter_id,)), lambda *_done: None)
 
-    def _silence(self, node: SimClient) -> None:
+    def _isolate(self, node: SimClient) -> None:
         """Isolate a client node for about the length of its lease."""
-        self.tell(f"{node.name} is alone")
-        ways = {way for voter in self.voters for way in ((node.name, voter), (voter, node.name))}
-        self.cut |= ways
-        self.after(self.rng.uniform(*_NODE_SILENT_S), lambda: self.cut.difference_update(ways))
+        self.log(f"{node.name} is isolated")
+        directions = {
+            direction
+            for voter in self.voters
+            for direction in ((node.name, voter), (voter, node.name))
+        }
+        self.cut |= directions
+        self.after(
+            self.rng.uniform(*_NODE_SILENT_S), lambda: self.cut.difference_update(directions)
+        )
 
-    def _cut(self, one: SimVoter, *, is_both_ways: bool) -> None:
+    def _cut(self, one: SimVoter, *, is_symmetric: bool) -> None:
         others = [*self.voters, *(node.name for node in self.nodes.values())]
         how = self.rng.choice(("all", "some", "island"))
         if how == "island":
@@ -465,7 +473,7 @@ class VotersWorld:
             return
         if how == "some":
             others = self.rng.sample(others, self.rng.randint(1, len(others)))
-        self._part([one.address], others, is_both_ways=is_both_ways)
+        self._partition([one.address], others, is_symmetric=is_symmetric)
 
     def _cut_with_readers(self, one: SimVoter) -> None:
         """Isolate a voter together with some clients, to provoke stale reads.
@@ -475,58 +483,60 @@ class VotersWorld:
         """
         near = self.rng.sample(list(self.nodes.values()), self.rng.randint(1, 2))
         for node in self.nodes.values():
-            node.reads_until = self.now + _CALM_BEFORE_S
+            node.reads_until = self.now + _READ_ONLY_BEFORE_S
         for node in near:
             node.reads_until += _READS_S
         side = [one.address, *(node.name for node in near)]
         others = [each for each in self.voters if each not in side]
         others += [node.name for node in self.nodes.values() if node not in near]
-        self.after(_CALM_BEFORE_S, lambda: self._part(side, others, is_both_ways=True))
+        self.after(_READ_ONLY_BEFORE_S, lambda: self._partition(side, others, is_symmetric=True))
 
-    def _part(self, side: list[str], others: list[str], *, is_both_ways: bool) -> None:
-        if self.is_over:
+    def _partition(self, side: list[str], others: list[str], *, is_symmetric: bool) -> None:
+        if self.faults_ended:
             return
         for each in side:
             for other in others:
                 self.cut.add((each, other))
-                if is_both_ways:
+                if is_symmetric:
                     self.cut.add((other, each))
 
     # -- invariants ------------------------------------------------------------------------------
 
-    def _look_for_rest(self) -> None:
+    def _poll_convergence(self) -> None:
         """End the run as soon as the final checks pass."""
         try:
-            self._look_at_the_end()
+            self._check_final_state()
         except AssertionError:
-            self.after(_REST_S, self._look_for_rest)
+            self.after(_CONVERGENCE_POLL_S, self._poll_convergence)
         else:
-            self._is_at_rest = True
+            self._has_converged = True
 
-    def look(self, one: SimVoter, voter: RaftNode, store: WalStore) -> None:
+    def check_step(self, one: SimVoter, voter: RaftNode, store: WalStore) -> None:
         """Check election safety, state machine safety and lease safety after a voter's step."""
         one.steps += 1
-        if one.steps % self.checked == 0:
+        if one.steps % self.check_every == 0:
             voter.check()
-        consensus = voter.raft
-        if consensus.role == "leader":
-            leader = self.leaders.setdefault(consensus.term, one.address)
-            assert leader == one.address, f"term {consensus.term} has two leaders"
-        if one.seen == store.applied_index:
+        raft = voter.raft
+        if raft.role == "leader":
+            leader = self.leaders.setdefault(raft.term, one.address)
+            assert leader == one.address, f"term {raft.term} has two leaders"
+        if one.checked_index == store.applied_index:
             return
-        for entry in store.entries.entries_after(max(one.seen, store.entries.compacted_index)):
+        for entry in store.entries.entries_after(
+            max(one.checked_index, store.entries.compacted_index)
+        ):
             if entry.index > store.applied_index:
                 break
             if entry.index not in self.committed:
-                self.seen["changes of the group"] += entry.kind == ENTRY_CONF_CHANGE
+                self.coverage["configuration changes"] += entry.kind == ENTRY_CONF_CHANGE
                 if b"nodes" in entry.body:
                     self._note_deaths(changes_of(entry))
             known = self.committed.setdefault(entry.index, (entry.term, entry.body))
             assert known == (entry.term, entry.body), (
                 f"voters committed different entries at index {entry.index}"
             )
-        one.seen = store.applied_index
-        self._look_at_leases()
+        one.checked_index = store.applied_index
+        self._check_leases()
 
     def _note_deaths(self, changes: list[Change]) -> None:
         for change in changes:
@@ -534,7 +544,7 @@ class VotersWorld:
                 record = NodeRecord.unpack(change.value)
                 self.ended[change.key] = record.incarnation - (record.state != "dead")
 
-    def _look_at_leases(self) -> None:
+    def _check_leases(self) -> None:
         for node in self.nodes.values():
             incarnation = node.session.incarnation
             if incarnation and incarnation <= self.ended.get(node.node, 0):
@@ -543,9 +553,9 @@ class VotersWorld:
                     f"{node.name} was declared dead with {left_s} s of its lease left"
                 )
 
-    def _look_at_the_end(self) -> None:
-        leading = [one for one in self.voters.values() if one.leads]
-        assert len(leading) == 1, f"{len(leading)} lead"
+    def _check_final_state(self) -> None:
+        leading = [one for one in self.voters.values() if one.is_leader]
+        assert len(leading) == 1, f"{len(leading)} voters are leaders"
         (leader,) = leading
         assert leader.store is not None
         assert leader.voter is not None
@@ -554,8 +564,8 @@ class VotersWorld:
             assert not waits, f"{node.name} has unanswered commands: {waits}"
         votes = leader.voter.raft.config.voters
         odd = len(self.voters) - (len(self.voters) % 2 == 0)
-        assert len(votes) == odd, f"{len(votes)} of {len(self.voters)} vote"
-        self.seen["ended lives of nodes"] = look_at_ended_lives(leader.store)
+        assert len(votes) == odd, f"{len(votes)} of {len(self.voters)} members are voters"
+        self.coverage["dead node incarnations"] = check_dead_incarnations(leader.store)
         for one in self.voters.values():
             assert one.voter is not None, f"{one.address} is not running"
             assert one.store is not None
@@ -563,18 +573,26 @@ class VotersWorld:
                 f"{one.address} is behind the leader"
             )
         # A stored key is the namespace, a zero byte, and the client's key.
-        kept = {found.partition(b"\0")[2] for found, _entry in leader.store.scan("kv").entries}
+        kept = {
+            stored_key.partition(b"\0")[2] for stored_key, _entry in leader.store.scan("kv").entries
+        }
         written = {key for node in self.nodes.values() for key in node.written}
         assert written, "nothing was written"
         assert written <= kept, f"{len(written - kept)} acknowledged writes are lost"
         tables = [self._tables_of(one) for one in self.voters.values()]
         assert all(each == tables[0] for each in tables), "the tables differ"
 
-    def _sum_up(self) -> None:
-        self.seen["terms with a leader"] = len(self.leaders)
-        self.seen["copies of the tables"] = sum(one.tables.replaced for one in self.voters.values())
-        self.seen["acknowledged writes"] = sum(len(node.written) for node in self.nodes.values())
-        self.seen["answers on shared keys"] = sum(one.end < inf for one in self.registers.history)
+    def _record_coverage(self) -> None:
+        self.coverage["terms with a leader"] = len(self.leaders)
+        self.coverage["installed snapshots"] = sum(
+            one.tables.replaced for one in self.voters.values()
+        )
+        self.coverage["acknowledged writes"] = sum(
+            len(node.written) for node in self.nodes.values()
+        )
+        self.coverage["replies on shared keys"] = sum(
+            one.end < inf for one in self.registers.history
+        )
 
     def _tables_of(self, one: SimVoter) -> dict[str, Any]:
         assert one.store is not None
@@ -599,7 +617,7 @@ def simulate_voters(seed: int, voters: int = 0) -> VotersWorld:
     """
     voters = voters or random.Random(seed).choice((3, 3, 5))
     try:
-        return run_world(VotersWorld(seed, voters, checked=_CHECKED), seed)
+        return run_world(VotersWorld(seed, voters, check_every=_CHECK_EVERY), seed)
     except Exception as error:
         late = error
     run_world(VotersWorld(seed, voters), seed)
@@ -611,13 +629,13 @@ def run_world(world: VotersWorld, seed: int) -> VotersWorld:
     try:
         with (
             mock.patch.object(apply_deaths, "SLICE_ROWS", SLICE_ROWS),
-            mock.patch.object(wal_store, "REPLAYED_ENTRIES", _RECALLED),
-            mock.patch("zray.brokers.gcs.raft_node.UNREACHABLE_S", _GONE_S),
-            mock.patch("zray.brokers.gcs_client.session.HEARTBEAT_INTERVAL_S", _BEAT_S),
+            mock.patch.object(wal_store, "REPLAYED_ENTRIES", _REPLAYED_ENTRIES),
+            mock.patch("zray.brokers.gcs.raft_node.UNREACHABLE_S", _UNREACHABLE_S),
+            mock.patch("zray.brokers.gcs_client.session.HEARTBEAT_INTERVAL_S", _HEARTBEAT_S),
         ):
             world.run()
     except BaseException as error:
         failed = f"seed {seed} of {len(world.voters)} voters fails"
-        error.add_note("\n".join([*world.story[-40:], f"{world.now:9.3f}  {failed}"]))
+        error.add_note("\n".join([*world.trace[-40:], f"{world.now:9.3f}  {failed}"]))
         raise
     return world

@@ -1,8 +1,8 @@
 """A simulated worker: a model of actors/worker_loop.py that runs scripts instead of Python code.
 
-It uses the real WorkQueue and Outbound, and mirrors TaskRunner, ActorRunner and Values step by
-step. Task and method bodies are the scripts of scripts.py. Journaled actors run the real code
-instead (journaled.py).
+It uses the real WorkQueue and ResultBatcher, and mirrors TaskExecutor, ActorExecutor and ValueIO
+step by step. Task and method bodies are the scripts of scripts.py. Journaled actors run the real
+code instead (journaled.py).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any, cast
 
 import msgpack
 
-from tests.sim.journaled import IDLE_S, SimWorkplace
+from tests.sim.journaled import IDLE_S, SimExecutionContext
 from tests.sim.process import STORED_BYTES, ProcessExitError, Program, SimError, SimRef, Wait
 from tests.sim.runtime import SimHandle, SimRuntime
 from tests.sim.scripts import Scripts
@@ -46,8 +46,8 @@ SLOW_SHARE, SLOWNESS = 0.2, 20
 """The fraction of workers that are slow, and their slowdown on tasks that allow speculation."""
 BACKLOG = 2
 """The generator backpressure limit. It is smaller than a consumer's acknowledgement batch."""
-LONG_S, LOOK_MAX_S = 2 * LEASED_TASK_US / 1e6, 0.25
-"""The first and the longest interval at which LongTasks checks on a leased worker's task."""
+LONG_S, POLL_MAX_S = 2 * LEASED_TASK_US / 1e6, 0.25
+"""The first and the longest interval at which LongTaskMonitor checks on a leased worker's task."""
 REPORTED_US = (20, 100, 100, 400, 400, 1000, 6000)
 """Reported durations are random, so the lease policy also works with wrong estimates."""
 
@@ -95,7 +95,7 @@ class SimWorker(SimRuntime):
         self.forwarded: list[bytes] = []
         self.outbound = ResultBatcher(cast(CoreWorker, self))
         self.classes: dict[tuple[bytes, int], LoadedTaskClass] = {}
-        self.lives: Incarnations[Instance] = Incarnations()
+        self.incarnations: Incarnations[Instance] = Incarnations()
         self.exiting = False
         self.current: tuple[bytes, int] | None = None
         self.step: Step | None = None
@@ -104,16 +104,16 @@ class SimWorker(SimRuntime):
         """Whether a crash point has fired. Code that runs while the stack unwinds must have no
         effect."""
         super().__init__(world, identity)
-        self.place: SimWorkplace | None = None
+        self.context: SimExecutionContext | None = None
         """The execution context for journaled actors, created on first use."""
         self.task_notes = mmap.mmap(-1, AREA_BYTES)
         """The progress of at-most-once tasks, which the node reads after the worker's death."""
         self.notes = AtMostOnceWriter(self.task_notes, 0)
         self.before_flush = self.outbound.move_to_outbox
         self.scripts = Scripts(self)
-        luck = random.Random(identity)
-        self.slowness = SLOWNESS if luck.random() < SLOW_SHARE else 1
-        self.uses_cpu = luck.random() < 0.5
+        rng = random.Random(identity)
+        self.slowness = SLOWNESS if rng.random() < SLOW_SHARE else 1
+        self.uses_cpu = rng.random() < 0.5
         """If false, this worker's tasks only sleep, so a straggler releases its CPU."""
 
     # -- the worker loop -------------------------------------------------------------------------
@@ -128,8 +128,8 @@ class SimWorker(SimRuntime):
                     self.flush()
                 if self.outbound.unsent or self.session.outbox:
                     self.flush()
-                if self.place is not None:
-                    self._later(IDLE_S, self.place.look_idle)
+                if self.context is not None:
+                    self._later(IDLE_S, self.context.report_if_idle)
                 yield Wait(lambda: bool(items) or self.exiting, None)
                 continue
             item = items.popleft()
@@ -141,40 +141,40 @@ class SimWorker(SimRuntime):
                 yield from self._start(item)
             elif isinstance(item, ActorEnd):
                 self._end(item)
-            self._linger()
+            self._maybe_flush()
         self.flush()
-        if self.place is not None:
-            self.place.actors.close()
+        if self.context is not None:
+            self.context.actors.close()
 
     def finished(self) -> None:
         self.flush()
-        self.crash("it left")
+        self.crash("normal exit")
 
-    def the_place(self) -> SimWorkplace:
+    def execution_context(self) -> SimExecutionContext:
         """Return the execution context that runs and calls journaled actors."""
-        if self.place is None:
-            self.place = SimWorkplace(self)
-        return self.place
+        if self.context is None:
+            self.context = SimExecutionContext(self)
+        return self.context
 
     # -- crash points ----------------------------------------------------------------------------
 
     def reaches(self, point: str) -> None:
         """Pass a crash point, which may kill this worker."""
         if not self.is_killed:
-            self.world.points.reached(point, self)
+            self.world.crash_points.reached(point, self)
 
-    def dies_at(self, point: str) -> None:
+    def crash_at(self, point: str) -> None:
         self.is_killed = True
-        self.world.tell(f"{self.name} is killed at {point}")
+        self.world.log(f"{self.name} is killed at {point}")
         self.world.after(0.0, "crash", lambda: self.crash(point))
 
-    def lives_on(self) -> None:
+    def raise_if_killed(self) -> None:
         """Unwind the stack if a crash point has killed this worker."""
         if self.is_killed:
             raise ProcessExitError
 
     def flush(self) -> None:
-        replies = self.place is not None and bool(self.outbound.unsent)
+        replies = self.context is not None and bool(self.outbound.unsent)
         if replies:
             self.reaches("send: before")
         if not self.is_killed:
@@ -182,7 +182,7 @@ class SimWorker(SimRuntime):
             if replies:
                 self.reaches("send: after")
 
-    def _linger(self) -> None:
+    def _maybe_flush(self) -> None:
         if self.outbound.unsent and self.world.rng.random() < 0.3:
             self.flush()
 
@@ -218,12 +218,12 @@ class SimWorker(SimRuntime):
         )
         if direct:
             ahead = [*self.queue.ranges(), self.queue.running]
-            self.world.seen["batch pipelined"] += any(each and each.direct for each in ahead)
-            self.world.seen["leased batch of several tasks"] += count > 1
+            self.world.coverage["batch pipelined"] += any(each and each.direct for each in ahead)
+            self.world.coverage["leased batch of several tasks"] += count > 1
         work.transferred = self.session.references.accept_transfer(held)
         self.queue.items.append(work)
 
-    def on_lifeline(self, message: list[Any]) -> None:
+    def on_control_message(self, message: list[Any]) -> None:
         kind = message[1]
         if kind == messages.STEAL_REQUEST:
             self.read_all()
@@ -240,14 +240,14 @@ class SimWorker(SimRuntime):
             self.read_all()
             client, first, item = message[3:6]
             self.queue.supersede(client, first, item)
-            self.world.witness.task_superseded(self, client, first + item)
+            self.world.placement_oracle.task_superseded(self, client, first + item)
             if self.current == (client, first + item):
                 self.interrupt("TaskCancelledError")
             else:
                 self._cancel_waiting(client, first, item)
         elif kind == messages.EXIT:
             if self.in_user_code:
-                self.crash("told to leave")
+                self.crash("exit requested during user code")
             self.exiting = True
         elif kind == messages.END_ACTOR:
             self.read_all()
@@ -257,13 +257,13 @@ class SimWorker(SimRuntime):
                 self.call(messages.ACTOR_KILLED, end.actor, end.incarnation)
             else:
                 self.queue.items.append(end)
-        elif self.place is not None and kind in self.place.control_handlers:
-            self.place.control_handlers[kind](*message[frames.FIELDS])
+        elif self.context is not None and kind in self.context.control_handlers:
+            self.context.control_handlers[kind](*message[frames.FIELDS])
         else:
-            super().on_lifeline(message)
+            super().on_control_message(message)
 
     def _release(self) -> None:
-        """Mirror TaskRunner.release() and, at random, held_up()."""
+        """Mirror TaskExecutor.unclaim_rest() and, at random, on_long_task()."""
         step = self.step
         if step is None:
             return
@@ -273,8 +273,8 @@ class SimWorker(SimRuntime):
             self._send(step)
             self.flush()
 
-    def _give_back(self, work: TaskRange) -> None:
-        """Mirror LongTasks.look(), which the I/O thread may call at any time."""
+    def _requeue(self, work: TaskRange) -> None:
+        """Mirror LongTaskMonitor.tick(), which the I/O thread may call at any time."""
         self.read_all()
         self._release()
         low, high = self.queue.requeue_unstarted(work)
@@ -288,12 +288,12 @@ class SimWorker(SimRuntime):
     def _watch(self, work: TaskRange, after_s: float) -> None:
         """Periodically requeue the tasks that wait for a leased batch, while that batch runs."""
 
-        def look() -> None:
+        def poll() -> None:
             if self.queue.running is work:
-                self._give_back(work)
-                self._watch(work, min(2 * after_s, LOOK_MAX_S))
+                self._requeue(work)
+                self._watch(work, min(2 * after_s, POLL_MAX_S))
 
-        self._later(after_s, look)
+        self._later(after_s, poll)
 
     def _cancel_waiting(self, client: bytes, first: int, item: int) -> None:
         ranges = [work for work in self.queue.items if isinstance(work, TaskRange)]
@@ -323,13 +323,13 @@ class SimWorker(SimRuntime):
             yield from self._step(Step(work, low, high), calls, failed)
             has_more = work.next < work.high or self.queue.items or self.inbox
             if work.direct and has_more and self.world.rng.random() < 0.3:
-                self._give_back(work)
-            self._linger()
+                self._requeue(work)
+            self._maybe_flush()
         self.queue.running = None
         self.references.garbage.extend(work.transferred)
 
     def _load_code(self, function: bytes) -> Program:
-        """Mirror Host.load_code()."""
+        """Mirror ExecutionContext.load_code()."""
         if function not in self.functions:
             yield from self.request(messages.GET_FUNCTION, function)
             self.functions.add(function)
@@ -342,20 +342,20 @@ class SimWorker(SimRuntime):
             if notes is not None:
                 notes.record_start(step.item)
             if work.cancelled is not None and step.item in work.cancelled:
-                found = [user_error("TaskCancelledError")] * max(1, work.task_class.returns)
+                result = [user_error("TaskCancelledError")] * max(1, work.task_class.returns)
             elif failed:
-                found = [failed] * max(1, work.task_class.returns)
+                result = [failed] * max(1, work.task_class.returns)
             else:
-                found = yield from self._item(work, step.item, calls[step.item])
-            step.outcomes.extend(found)
+                result = yield from self._item(work, step.item, calls[step.item])
+            step.outcomes.extend(result)
             if notes is not None:
-                notes.record_outcomes(work.client, work.first, step.item, msgpack.packb(found))
+                notes.record_outcomes(work.client, work.first, step.item, msgpack.packb(result))
             step.item += 1
         self.step = None
         self._send(step)
 
     def _notes_for(self, work: TaskRange, low: int) -> AtMostOnceWriter | None:
-        """Mirror TaskRunner._notes_for()."""
+        """Mirror TaskExecutor._at_most_once_record()."""
         if not work.task_class.runs_once or work.direct:
             return None
         if self.notes.has_outcomes and not (self.outbound.unsent or self.session.outbox.messages):
@@ -379,7 +379,7 @@ class SimWorker(SimRuntime):
         return (yield from super().wait_until(ready, timeout_s))
 
     def send_step(self) -> None:
-        """Mirror TaskRunner._before_wait()."""
+        """Mirror TaskExecutor._before_wait()."""
         step = self.step
         if step is not None:
             # Send the finished results, and make the unstarted tasks available for stealing.
@@ -391,35 +391,35 @@ class SimWorker(SimRuntime):
         if low == high:
             return
         step.low, step.outcomes = high, []
-        special = any(found[0] != outcome.PICKLE for found in outcomes)
+        special = any(result[0] != outcome.PICKLE for result in outcomes)
         rng = self.world.rng
         busy_us = rng.choice(REPORTED_US) * (high - low)
         if work.superseded is not None:
-            self._send_heard(work, low, outcomes)
+            self._send_unless_superseded(work, low, outcomes)
         elif work.mode == MODE_MAP and not special and not work.reconstruct:
-            values = pack([unpack(found) for found in outcomes])
+            values = pack([unpack(result) for result in outcomes])
             self.outbound.map_results(work, low, high - low, values, busy_us)
         elif work.direct and work.count == 1 == work.task_class.returns and rng.random() < 0.7:
             self.outbound.reply(work.client, work.first, outcomes[0], special)
         else:
             self.outbound.results(work, low, high - low, outcomes, special, busy_us)
 
-    def _send_heard(self, work: TaskRange, low: int, outcomes: list[bytes]) -> None:
-        """Mirror TaskRunner._send_heard()."""
+    def _send_unless_superseded(self, work: TaskRange, low: int, outcomes: list[bytes]) -> None:
+        """Mirror TaskExecutor._send_unless_superseded()."""
         assert work.task_class.returns == 1
-        for item, found in enumerate(outcomes, start=low):
-            if found[0] == outcome.ERROR and item in (work.superseded or ()):
+        for item, result in enumerate(outcomes, start=low):
+            if result[0] == outcome.ERROR and item in (work.superseded or ()):
                 self.outbound.superseded(work, item, 100)
             else:
-                self.outbound.results(work, item, 1, [found], True, 100)
+                self.outbound.results(work, item, 1, [result], True, 100)
 
     def _item(self, work: TaskRange, item: int, data: Any) -> Program:
         client, number = work.client, work.first + item
         returns = work.task_class.returns
         self.current = (client, number)
         self.in_user_code = True
-        self.world.tell(f"{self.name} begins {self.world.name(object_id(client, number))}")
-        self.world.witness.task_begins(
+        self.world.log(f"{self.name} starts {self.world.name(object_id(client, number))}")
+        self.world.placement_oracle.task_started(
             self, work.task_class.name, client, number, was_lost=work.reconstruct > 0
         )
         self.scripts.slowness = self.slowness if work.task_class.speculates else 1
@@ -442,7 +442,7 @@ class SimWorker(SimRuntime):
         finally:
             self.in_user_code = False
             self.current = self._interrupt = None
-            self.world.witness.task_ended(self)
+            self.world.placement_oracle.task_ended(self)
 
     def _stream(
         self, work: TaskRange, number: int, script: dict[str, Any], arguments: list[Any]
@@ -459,17 +459,17 @@ class SimWorker(SimRuntime):
         try:
             for _ in range(script["items"]):
                 value = yield from self.scripts.run({**script, "crash": 0}, arguments)
-                found = yield from self._outcome(value, client, return_number(number, index + 1))
+                result = yield from self._outcome(value, client, return_number(number, index + 1))
                 index += 1
-                if not (yield from self._yield_item(client, number, index - 1, found)):
+                if not (yield from self._yield_item(client, number, index - 1, result)):
                     break
         finally:
             outbound.end_stream(client, number)
         return (yield from self._outcome({"v": index, "refs": []}, client, number))
 
-    def _yield_item(self, client: bytes, number: int, index: int, found: bytes) -> Program:
-        """Mirror Outbound.yield_item(), and yield where it would block."""
-        self.session.outbox.message(client, messages.YIELDED, number, index, found)
+    def _yield_item(self, client: bytes, number: int, index: int, result: bytes) -> Program:
+        """Mirror ResultBatcher.yield_item(), and yield where it would block."""
+        self.session.outbox.message(client, messages.YIELDED, number, index, result)
         self.flush()
         outbound = self.outbound
         if not outbound.has_credit(client, number, index + 1, BACKLOG):
@@ -487,19 +487,19 @@ class SimWorker(SimRuntime):
             script = self.decode(unpack(values))
         else:
             script = yield from self._fetch(values.object_id, values.outcome)
-        for identity, found in nested.items():
+        for identity, result in nested.items():
             key = self.references.key_of(identity)
-            if found is not None and self.references.is_shared(key):
-                self.references.accept_piggybacked(key, found)
+            if result is not None and self.references.is_shared(key):
+                self.references.accept_piggybacked(key, result)
         arguments = []
-        for _position, (identity, found) in sorted(entries.items()):
-            arguments.append((yield from self._fetch(identity, found)))
+        for _position, (identity, result) in sorted(entries.items()):
+            arguments.append((yield from self._fetch(identity, result)))
         return script, arguments
 
-    def _fetch(self, identity: bytes, found: bytes) -> Program:
-        """Mirror Values.fetch()."""
-        if found[0] not in (outcome.STORED, outcome.REMOTE):
-            return self.value(identity, identity, found)
+    def _fetch(self, identity: bytes, result: bytes) -> Program:
+        """Mirror ValueIO.fetch()."""
+        if result[0] not in (outcome.STORED, outcome.REMOTE):
+            return self.value(identity, identity, result)
         references = self.references
         key = references.key_of(identity)
         known = self.results.get(key) if references.is_shared(key) else None
@@ -519,16 +519,16 @@ class SimWorker(SimRuntime):
             references.garbage.append(key)
 
     def _outcome(self, value: dict[str, Any], client: bytes, number: int) -> Program:
-        """Mirror Values.make_outcome()."""
+        """Mirror ValueIO.make_outcome()."""
         refs: list[tuple[SimRef, int | str]] = value.get("refs", [])
         held = []
-        for ref, _want in refs:
+        for ref, _expected in refs:
             self.references.share(ref.key)
             held.append(ref.id)
         identity = object_id(client, number)
         work = self.queue.running
         holder = node_of(client) if work is not None and work.reconstruct else client
-        plain = {"v": value["v"], "refs": [[ref.id, want] for ref, want in refs]}
+        plain = {"v": value["v"], "refs": [[ref.id, expected] for ref, expected in refs]}
         if value.get("stored"):
             offset = yield from self.write(pack({**plain, "me": identity}))
             self.call(messages.REGISTER, identity, offset, STORED_BYTES, held, holder)
@@ -547,20 +547,20 @@ class SimWorker(SimRuntime):
     # -- actors -----------------------------------------------------------------------------------
 
     def _start(self, start: ActorStart) -> Program:
-        life = (start.actor, start.incarnation)
+        incarnation = (start.actor, start.incarnation)
         if start.details.get("recovery"):
             yield from self._load_code(start.class_id)
-            self.world.witness.actor_begins(self, *life)
-            self.the_place().start(start)
+            self.world.placement_oracle.actor_started(self, *incarnation)
+            self.execution_context().start(start)
             return
-        if not self.lives.may_start(start):
+        if not self.incarnations.may_start(start):
             return
         owner, endpoint = start.owner
         if endpoint:
             self.peers.connect(owner, endpoint)
         instance = Instance(start)
         self.in_user_code = True
-        self.world.witness.actor_begins(self, *life)
+        self.world.placement_oracle.actor_started(self, *incarnation)
         try:
             yield from self._load_code(start.class_id)
             script, arguments = yield from self._load_arguments(start.arguments)
@@ -569,9 +569,9 @@ class SimWorker(SimRuntime):
             instance.error = user_error(error.kind, error.lost)
         finally:
             self.in_user_code = False
-        early = self.lives.register(instance)
+        early = self.incarnations.register(instance)
         if early is None:
-            self.world.witness.actor_ended(self, start.actor)
+            self.world.placement_oracle.actor_ended(self, start.actor)
             return
         self.queue.items.extendleft(reversed(early))
         self.session.outbox.message(
@@ -580,35 +580,35 @@ class SimWorker(SimRuntime):
         self.outbound.actor_started()
 
     def _call(self, call: ActorCall) -> Program:
-        instance = self.lives.lookup(call)
+        instance = self.incarnations.lookup(call)
         if instance is None:
             return
-        if self.place is not None:
-            self.world.witness.actor_moves(self, call.actor)
+        if self.context is not None:
+            self.world.placement_oracle.actor_runs(self, call.actor)
             caller = self.world.name(call.client)
-            self.world.tell(f"{self.name} takes call {call.number:x} of {caller}")
-            self.place.actors.call(call)
-            self.lives_on()
+            self.world.log(f"{self.name} dispatches call {call.number:x} of {caller}")
+            self.context.actors.call(call)
+            self.raise_if_killed()
             return
-        answers = self.outbound.reply_cache
+        replies = self.outbound.reply_cache
         if call.number <= instance.last.get(call.client, 0):
-            again = answers.replies_for_duplicate(
+            again = replies.replies_for_duplicate(
                 call.client, call.number, call.returns, lost=_lost
             )
-            for number, found in again:
-                self.outbound.reply(call.client, number, found, True)
+            for number, result in again:
+                self.outbound.reply(call.client, number, result, True)
             return
         if call.client not in instance.last:
-            answers.add_caller(call.client)
+            replies.add_caller(call.client)
         instance.last[call.client] = call.number
-        if call.client in answers.running:
-            answers.running[call.client][call.number] = None
+        if call.client in replies.running:
+            replies.running[call.client][call.number] = None
         if not self.peers.knows(call.client):
             self.peers.connect(call.client, "")
-        self.world.tell(f"{self.name} runs call {call.number:x} of {self.world.name(call.client)}")
+        self.world.log(f"{self.name} runs call {call.number:x} of {self.world.name(call.client)}")
         self.scripts.order.called(call, instance.incarnation)
         self.begun.setdefault(call.actor, {})[call.client] = call.number
-        self.world.witness.actor_moves(self, call.actor)
+        self.world.placement_oracle.actor_runs(self, call.actor)
         if instance.error is not None:
             return
         self.in_user_code = True
@@ -618,9 +618,9 @@ class SimWorker(SimRuntime):
             value = yield from self.scripts.run(script, arguments, instance.kept)
             for index in range(max(1, call.returns)):
                 number = return_number(call.number, index)
-                found = yield from self._outcome(value, call.client, number)
+                result = yield from self._outcome(value, call.client, number)
                 self.outbound.reply(
-                    call.client, number, found, call.returns > 1 or found[0] != outcome.PICKLE
+                    call.client, number, result, call.returns > 1 or result[0] != outcome.PICKLE
                 )
         except SimError as error:
             self._reply_all(call, user_error(error.kind, error.lost))
@@ -628,31 +628,31 @@ class SimWorker(SimRuntime):
             self.in_user_code = False
             self.current = None
 
-    def _reply_all(self, call: ActorCall, found: bytes) -> None:
+    def _reply_all(self, call: ActorCall, result: bytes) -> None:
         for index in range(max(1, call.returns)):
-            self.outbound.reply(call.client, return_number(call.number, index), found, True)
+            self.outbound.reply(call.client, return_number(call.number, index), result, True)
 
     def _end(self, end: ActorEnd) -> None:
-        """Mirror ActorRunner.end()."""
-        if self.place is not None and end.actor in self.place.actors.instances:
-            self.place.actors.end(end)
-            self.world.witness.actor_ended(self, end.actor)
+        """Mirror ActorExecutor.end()."""
+        if self.context is not None and end.actor in self.context.actors.instances:
+            self.context.actors.end(end)
+            self.world.placement_oracle.actor_ended(self, end.actor)
             return
-        instance = self.lives.resolve_end(end)
+        instance = self.incarnations.resolve_end(end)
         if instance is None:
             return
-        self.lives.record_death(instance, b"")
-        self.world.witness.actor_ended(self, end.actor)
+        self.incarnations.record_death(instance, b"")
+        self.world.placement_oracle.actor_ended(self, end.actor)
         if not end.killed:
             self.call(messages.ACTOR_EXIT, end.actor, b"")
 
     def add_rows(self, handle: SimHandle, script: dict[str, Any]) -> Program:
-        yield from self.the_place().rows_of_task(handle, script)
+        yield from self.execution_context().rows_of_task(handle, script)
 
     def blocked(self) -> None:
-        self.world.witness.task_blocked(self)
+        self.world.placement_oracle.task_blocked(self)
 
     def crash(self, reason: str) -> None:
         if not self.dead:
-            self.world.witness.worker_died(self)
+            self.world.placement_oracle.worker_died(self)
         super().crash(reason)

@@ -14,19 +14,19 @@ from collections import Counter, deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from tests.sim.crash_points import Points
-from tests.sim.placement_oracle import Witness
-from tests.sim.reply_oracle import Ledger
+from tests.sim.crash_points import CrashPoints
+from tests.sim.placement_oracle import PlacementOracle
+from tests.sim.reply_oracle import ReplyOracle
 from zray.protocol import frames, messages, peer_messages
 from zray.protocol.ids import node_of
 
 if TYPE_CHECKING:
     from tests.sim.journaled import SimJournal
-    from tests.sim.losses import Losses
+    from tests.sim.losses import LossOracle
     from tests.sim.node import SimNode
     from tests.sim.process import SimProcess
 
-STORY_LINES = 6000
+TRACE_LINES = 6000
 DELIVERIES = b"deliveries"
 """The channel on which a node relays messages from remote processes to local ones."""
 _NAMES = {row.kind: row.name for row in peer_messages.PEER_MESSAGES} | messages.NAMES
@@ -54,22 +54,23 @@ class Envelope:
 
 
 class World:
-    """The state of one run. ``chaos`` becomes true once anything is killed, cancelled or lost."""
+    """The state of one run. ``had_faults`` becomes true once anything is killed, cancelled or
+    lost."""
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
         self.rng = random.Random(seed)
         self.now = 0.0
-        self.chaos = False
-        self.losses: Losses | None = None
+        self.had_faults = False
+        self.loss_oracle: LossOracle | None = None
         """The oracle for object loss, in runs with several nodes."""
-        self.story: deque[Line] = deque(maxlen=STORY_LINES)
+        self.trace: deque[Line] = deque(maxlen=TRACE_LINES)
         self.nodes: dict[bytes, SimNode] = {}
         self.processes: dict[bytes, SimProcess] = {}
         self.names: dict[bytes, str] = {}
-        self.witness = Witness(self)
-        self.ledger = Ledger(self)
-        self.points = Points()
+        self.placement_oracle = PlacementOracle(self)
+        self.reply_oracle = ReplyOracle(self)
+        self.crash_points = CrashPoints()
         self.directory = "/nonexistent"
         """The parent of the nodes' directories, in runs with journals."""
         self.journals: list[SimJournal] = []
@@ -77,11 +78,11 @@ class World:
         """By script id, the number of times that the script has crashed its worker."""
         self.slow = self.rng.choice((0.0, 0.0, 0.02, 0.1))
         self.events = 0
-        self.seen: Counter[str] = Counter()
+        self.coverage: Counter[str] = Counter()
         """Counts rare paths, so that tests can assert that the seeds reach them."""
         self._heap: list[tuple[float, int, str, Callable[[], None]]] = []
         self._count = 0
-        self._under_way: dict[tuple[bytes, bytes], deque[Envelope]] = {}
+        self._in_flight: dict[tuple[bytes, bytes], deque[Envelope]] = {}
         self._arrivals: dict[tuple[bytes, bytes], float] = {}
 
     def node_of(self, identity: bytes) -> SimNode:
@@ -125,7 +126,7 @@ class World:
         receiver: bytes,
         header: bytes,
         payloads: tuple[bytes, ...],
-        way: bytes = b"",
+        channel: bytes = b"",
     ) -> None:
         """Send a message, in FIFO order for this sender and receiver.
 
@@ -134,13 +135,13 @@ class World:
             receiver: the receiver's id.
             header: the packed header.
             payloads: the remaining frames.
-            way: the channel, if it is not the sender's own; DELIVERIES for a relayed message.
+            channel: the channel, if it is not the sender's own; DELIVERIES for a relayed message.
         """
         envelope = Envelope(sender, receiver, header, payloads)
         self._count += 1
         envelope.number = self._count
-        pair = (way or sender, receiver)
-        self._under_way.setdefault(pair, deque()).append(envelope)
+        pair = (channel or sender, receiver)
+        self._in_flight.setdefault(pair, deque()).append(envelope)
         arrival = max(self._arrivals.get(pair, 0.0), self.now + self.delay_s())
         self._arrivals[pair] = arrival
         self.at(arrival, "mail", lambda: self._deliver(pair, envelope))
@@ -148,37 +149,37 @@ class World:
     def _deliver(self, pair: tuple[bytes, bytes], envelope: Envelope) -> None:
         if envelope.lost or envelope.arrived:
             return
-        first = self._under_way[pair].popleft()
+        first = self._in_flight[pair].popleft()
         assert first is envelope, "the network reordered a pair"
         envelope.arrived = True
         node = self.nodes.get(envelope.receiver)
         if node is not None:
-            node.mail_arrived(envelope)
+            node.on_envelope(envelope)
             return
         process = self.processes.get(envelope.receiver)
         if process is None or process.dead:
             return
-        way = (DELIVERIES, envelope.receiver)
+        channel = (DELIVERIES, envelope.receiver)
         if envelope.sender in self.nodes:
             # A process reads its direct channels before it reads a later message from its node.
-            delivered = self._under_way.get(way)
+            delivered = self._in_flight.get(channel)
             while delivered and delivered[0].number < envelope.number:
-                self._deliver(way, delivered[0])
-        process.mail_arrived(envelope)
+                self._deliver(channel, delivered[0])
+        process.on_envelope(envelope)
 
-    def has_under_way(self, sender: bytes) -> bool:
+    def has_in_flight(self, sender: bytes) -> bool:
         """Return whether the sender has messages in flight, which a crash could lose."""
-        return any(queue for (source, _to), queue in self._under_way.items() if source == sender)
+        return any(queue for (source, _to), queue in self._in_flight.items() if source == sender)
 
     def lose_suffixes(self, sender: bytes) -> None:
         """Drop a random suffix of a crashed sender's messages to each receiver."""
-        for (source, receiver), queue in self._under_way.items():
+        for (source, receiver), queue in self._in_flight.items():
             if source != sender or not queue:
                 continue
             kept = self.rng.randint(0, len(queue))
             while len(queue) > kept:
                 queue.pop().lost = True
-                self.tell(f"    lost: a message of {self.name(sender)} to {self.name(receiver)}")
+                self.log(f"    lost: a message from {self.name(sender)} to {self.name(receiver)}")
 
     # -- the trace -------------------------------------------------------------------------------
 
@@ -187,35 +188,35 @@ class World:
         known = self.names.get(identity[:8], identity[:8].hex())
         return known if len(identity) == 8 else f"{known}.{int.from_bytes(identity[8:], 'big'):x}"
 
-    def tell(self, line: str) -> None:
+    def log(self, line: str) -> None:
         """Append a line to the trace."""
-        self.story.append((self.now, line, None))
+        self.trace.append((self.now, line, None))
 
-    def tell_message(self, who: str, header: bytes) -> None:
+    def log_message(self, prefix: str, header: bytes) -> None:
         """Append a message to the trace."""
-        self.story.append((self.now, who, header))  # Formatted lazily: few traces are read.
+        self.trace.append((self.now, prefix, header))  # Formatted lazily: few traces are read.
 
     def lines(self) -> list[str]:
         """Return the trace, with ids replaced by names."""
-        return [self._spelled(*line) for line in self.story]
+        return [self._format_line(*line) for line in self.trace]
 
     def digest(self) -> str:
         """Return a hash of the trace, for checking determinism."""
         return hashlib.sha256("\n".join(self.lines()).encode()).hexdigest()
 
-    def _spelled(self, when: float, text: str, header: bytes | None) -> str:
+    def _format_line(self, when: float, text: str, header: bytes | None) -> str:
         if header is not None:
             message = frames.unpack(header)
             kind = _NAMES.get(message[1], str(message[1]))
-            fields = ", ".join(self._readable(field) for field in message[3:])
+            fields = ", ".join(self._format_field(field) for field in message[3:])
             text = f"{text} {kind} {fields}"[:240]
         return f"{when * 1000:10.3f}  {text}"
 
-    def _readable(self, field: Any) -> str:
+    def _format_field(self, field: Any) -> str:
         if isinstance(field, bytes):
             return self.name(field) if len(field) in (8, 16) else f"<{field[:14]!r}>"
         if isinstance(field, list | tuple):
-            return "[" + " ".join(self._readable(part) for part in field) + "]"
+            return "[" + " ".join(self._format_field(part) for part in field) + "]"
         if isinstance(field, dict):
             return "{}"
         # The journal directory has a different name in each run.

@@ -87,7 +87,7 @@ def test_each_call_is_recorded_as_started_before_it_runs_and_is_answered(log: Lo
         call(3, oldest=1),
         None,
     ],
-    ids=["again", "caller", "life", "actor", "late", "no call"],
+    ids=["duplicate", "caller", "incarnation", "actor", "late", "no call"],
 )
 def test_a_call_that_differs_leaves_the_fast_path(log: Log, other: Any) -> None:
     last = call(4)

@@ -37,7 +37,7 @@ class Heard:
         (RESTARTING, 1, 7, []),
         (ALIVE, 1, None, []),
     ],
-    ids=["it waits for a place", "it has one at once", "first life", "it is known", "old news"],
+    ids=["awaits placement", "placed immediately", "first incarnation", "already known", "stale"],
 )
 def test_the_end_of_an_incarnation_is_announced_if_the_started_calls_are_unknown(
     state: str, incarnation: int, begun: int | None, told: list[Any]

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.brokers.lease_world import HOST, Span, World
+from tests.brokers.lease_world import EXECUTING_NODE, Span, World
 from zray.brokers.actor_manager.leases import LEASE_S, RENEW_INTERVAL_S, ActorLeases
 from zray.brokers.peers.membership import LEASE_MARGIN_S
 from zray.brokers.processes.outbox import Notify, Send
@@ -93,7 +93,14 @@ def test_an_actor_lease_does_not_outlast_the_node_lease_of_the_owner_node() -> N
 SPANS = st.builds(
     lambda who, begin, length: Span(frozenset(who), begin, begin + length),
     st.sampled_from(
-        [("home",), ("host",), ("gcs",), ("home", "host"), ("home", "gcs"), ("host", "gcs")]
+        [
+            ("owner",),
+            ("executing",),
+            ("gcs",),
+            ("owner", "executing"),
+            ("owner", "gcs"),
+            ("executing", "gcs"),
+        ]
     ),
     st.floats(0.0, 6.0),
     st.floats(0.0, 6.0),
@@ -117,12 +124,12 @@ def test_two_incarnations_never_overlap_under_partitions_delays_stalls_and_resta
     slow = chance.choice((0.001, 0.1, 1.0))
     world = World(rates, lambda: chance.uniform(0.0, slow), spans)
     for at in restarts:
-        world.later(world.works_at(at, "gcs"), world.gcs_restarts)
+        world.later(world.next_fault_free(at, "gcs"), world.gcs_restarts)
     for at in breaks:
-        name = chance.choice(("home", "host"))
-        world.later(world.works_at(at, "gcs"), partial(world.declare_dead, name))
+        name = chance.choice(("owner", "executing"))
+        world.later(world.next_fault_free(at, "gcs"), partial(world.declare_dead, name))
     for at in losses:
-        world.later(world.works_at(at, "home"), world.home_loses_host)
+        world.later(world.next_fault_free(at, "owner"), world.lose_executing_node)
     world.run(15.0)
 
 
@@ -130,12 +137,12 @@ def test_two_incarnations_never_overlap_under_partitions_delays_stalls_and_resta
 def test_an_actor_restarts_soon_after_its_executing_node_becomes_unreachable(lost: str) -> None:
     spans = {
         "link": [],
-        "cut": [Span(frozenset(("host", each)), 3.0, 99.0) for each in ("home", "gcs")],
-        "host stands still": [Span(frozenset(("host",)), 3.0, 99.0)],
+        "cut": [Span(frozenset(("executing", each)), 3.0, 99.0) for each in ("owner", "gcs")],
+        "host stands still": [Span(frozenset(("executing",)), 3.0, 99.0)],
     }[lost]
     world = World((1.0, 1.0, 1.0), lambda: 0.001, spans)
     if lost == "link":
-        world.later(3.0, world.home_loses_host)
+        world.later(3.0, world.lose_executing_node)
     world.run(2.9)
     assert world.runs()
     world.run(3.0 + LEASE_S + 0.5)
@@ -151,9 +158,11 @@ def test_an_actor_keeps_running_through_a_short_gcs_restart() -> None:
 
 
 def test_an_actor_resumes_after_a_short_partition_from_its_owner_node() -> None:
-    world = World((1.0, 1.0, 1.0), lambda: 0.001, [Span(frozenset(("home", "host")), 3.0, 5.5)])
+    world = World(
+        (1.0, 1.0, 1.0), lambda: 0.001, [Span(frozenset(("owner", "executing")), 3.0, 5.5)]
+    )
     world.run(5.4)
     assert not world.runs()
     world.run(6.0)
     assert world.runs()
-    assert world.home.leases.stopped_by(HOST) > 7.0
+    assert world.owner_node.leases.stopped_by(EXECUTING_NODE) > 7.0

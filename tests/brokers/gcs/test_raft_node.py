@@ -167,13 +167,13 @@ def test_a_sole_voter_answers_heartbeats_while_its_disk_is_full() -> None:
     one.hear(JOIN)
     world.settle()
     replica = one.voter.leader
-    one.folder.fuse.is_full = True
+    one.folder.disk_faults.is_full = True
     one.hear(LARGE)
     one.hear(("RENEW", (world.now, 0.0, None)), soft=True)
     world.settle()
     assert len(one.said(UNAVAILABLE)) == len(one.said(RENEWED)) == 1
     assert one.voter.leader is replica
-    one.folder.fuse.is_full = False
+    one.folder.disk_faults.is_full = False
     world.numbers = count(next(world.numbers) - 1)  # Retry the command, as a session does.
     one.hear(put(b"one"))
     world.passes(0.5)
@@ -184,11 +184,11 @@ def test_a_sole_voter_answers_heartbeats_while_its_disk_is_full() -> None:
 def test_a_term_that_began_on_a_full_disk_is_not_reused() -> None:
     world = World(1)
     (one,) = world.voters
-    one.folder.fuse.is_full = True
+    one.folder.disk_faults.is_full = True
     one.open()
     term = one.voter.raft.term
     assert one.voter.leader is not None
-    one.folder.fuse.is_full = False
+    one.folder.disk_faults.is_full = False
     one.hear(put(b"one"))
     world.settle()
     one.open()
@@ -200,12 +200,12 @@ def test_a_term_is_not_announced_before_it_is_on_disk() -> None:
     world = World(2)
     one, other = world.voters
     world.add(other)
-    one.folder.fuse.is_full = True
+    one.folder.disk_faults.is_full = True
     one.open()
     world.passes(1.0)
     assert one.voter.leader is not None
     assert other.voter.raft.term < one.voter.raft.term
-    one.folder.fuse.is_full = False
+    one.folder.disk_faults.is_full = False
     world.passes(1.0)
     assert other.voter.raft.term == one.voter.raft.term
 
@@ -241,7 +241,7 @@ def test_a_follower_with_a_full_disk_keeps_entries_until_it_can_write_them(
     entries = second.store.entries
     forget = entries.compact
     monkeypatch.setattr(entries, "compact", lambda index, _nbytes_max: forget(index, 0))
-    second.folder.fuse.is_full = True
+    second.folder.disk_faults.is_full = True
     for command in (LARGE, put(b"one")):
         first.hear(command)
         world.passes(0.5)
@@ -249,7 +249,7 @@ def test_a_follower_with_a_full_disk_keeps_entries_until_it_can_write_them(
     assert not second.voter.raft.take_messages_after_sync(), (
         "messages accumulate while the disk is full"
     )
-    second.folder.fuse.is_full = False
+    second.folder.disk_faults.is_full = False
     world.passes(0.5)
     second.open()
     world.passes(0.5)

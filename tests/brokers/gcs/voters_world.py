@@ -7,7 +7,7 @@ from collections import deque
 from itertools import count
 from pathlib import Path
 
-from tests.sim.disk import Fuse, SimFolder, SimTables
+from tests.sim.disk import DiskFaults, SimDirectory, SimTables
 from zray.brokers.gcs.raft_node import RaftNode
 from zray.brokers.gcs.wire import COMMANDS, SOFT, pack, unpack
 from zray.brokers.storage.wal import WriteAheadLog
@@ -25,9 +25,9 @@ class One:
         self.world = world
         self.address = f"tcp://voter:{number}"
         self.voter_id = b"voter%03d" % number
-        self.luck = random.Random(number)
-        self.folder = SimFolder(self.luck, Fuse())
-        self.tables = SimTables(Fuse())
+        self.rng = random.Random(number)
+        self.folder = SimDirectory(self.rng, DiskFaults())
+        self.tables = SimTables(DiskFaults())
         self.begins = begins
         self.told: list[tuple[int, list[object]]] = []
         """The messages that the voter has sent to the session."""
@@ -45,11 +45,11 @@ class One:
             send=lambda to, frame: self.world.coming.append((self.address, to, frame)),
             now=self.world.now,
             wall=self.world.now,
-            random=self.luck.random,
+            random=self.rng.random,
         )
 
     def _mark(self) -> bytes:
-        return self.luck.randbytes(8)
+        return self.rng.randbytes(8)
 
     def run(self) -> None:
         """Run one iteration of the event loop."""

@@ -13,7 +13,14 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from tests.brokers.nodes_world import COPIES_DIED, HOME_DIED, PLAIN, Node, NodesWorld, is_there
+from tests.brokers.nodes_world import (
+    COPIES_DIED,
+    OWNER_NODE_DIED,
+    PLAIN,
+    Node,
+    NodesWorld,
+    has_value,
+)
 from zray.brokers.objects.borrow_barrier import BorrowBarrier
 from zray.brokers.objects.types import NotifyOrphaned
 from zray.protocol import outcome
@@ -53,8 +60,8 @@ def _given_to_all(trio: Trio) -> bytes:
     """Return an object of A that processes on B and C reference."""
     world = trio.world
     made = world.put(trio.a, [], large=True)
-    world.give(trio.a, trio.b, made)
-    world.give(trio.a, trio.c, made)
+    world.send_ref(trio.a, trio.b, made)
+    world.send_ref(trio.a, trio.c, made)
     world.settle()
     return made
 
@@ -63,10 +70,10 @@ def test_a_release_does_not_overtake_the_new_reference_of_the_receiver(trio: Tri
     """B passes A's object to C and releases it. Only C's link to A is slow."""
     world = trio.world
     made = world.put(trio.a, [], large=True)
-    world.give(trio.a, trio.b, made)
+    world.send_ref(trio.a, trio.b, made)
     world.settle()
     world.drop(trio.a, made)
-    world.give(trio.b, trio.c, made)
+    world.send_ref(trio.b, trio.c, made)
     trio.step()
     trio.link(1, 2)
     assert world.read(trio.c)
@@ -86,7 +93,7 @@ def test_a_release_does_not_overtake_the_new_reference_of_the_receiver(trio: Tri
 def test_a_message_to_the_owner_node_does_not_wait_for_the_barrier(trio: Trio) -> None:
     world = trio.world
     made = world.put(trio.a, [], large=True)
-    world.give(trio.a, trio.b, made)
+    world.send_ref(trio.a, trio.b, made)
     trio.step()
     trio.link(0, 1)
     assert world.read(trio.b)
@@ -100,7 +107,7 @@ def test_a_new_reference_is_sent_before_a_reply_from_the_same_loop_iteration(tri
     """Commands run at the end of an iteration, while replies are sent during it."""
     world = trio.world
     made = world.put(trio.a, [], large=True)
-    world.give(trio.a, trio.b, made)
+    world.send_ref(trio.a, trio.b, made)
     trio.step()
     trio.link(0, 1)
     world.read(trio.b)  # B's commands do not run.
@@ -118,11 +125,11 @@ def test_a_result_used_on_the_node_that_produced_it_is_freed_there(trio: Trio) -
     world = trio.world
     made = world.compute(trio.b, trio.a, [], large=True)
     world.settle()
-    world.give(trio.a, trio.b, made)
+    world.send_ref(trio.a, trio.b, made)
     world.settle()
     world.locate(trio.b, made)
     world.settle()
-    assert world.process(trio.b).told[made][0] == outcome.STORED
+    assert world.process(trio.b).locations[made][0] == outcome.STORED
     assert not trio.nodes[0].store.objects, "nothing was transferred"
     world.drop(trio.b, made)
     world.drop(trio.a, made)
@@ -148,7 +155,7 @@ def test_a_later_requester_gets_earlier_requesters_as_sources(trio: Trio) -> Non
         trio.nodes[1].node_id,
     ]
     world.settle()
-    assert is_there(world.process(trio.c).told[made])
+    assert has_value(world.process(trio.c).locations[made])
     world.finish()
 
 
@@ -164,10 +171,10 @@ def test_a_copy_is_dropped_and_fetched_again(trio: Trio) -> None:
     world.settle()
     assert not node.store.objects
     assert node.node_id not in trio.nodes[0].objects.entries[made].locations
-    world.process(trio.b).told.clear()
+    world.process(trio.b).locations.clear()
     world.locate(trio.b, made)
     world.settle()
-    assert is_there(world.process(trio.b).told[made])
+    assert has_value(world.process(trio.b).locations[made])
     world.finish()
 
 
@@ -175,15 +182,15 @@ def test_the_only_copy_cannot_be_dropped(trio: Trio) -> None:
     world = trio.world
     made = world.compute(trio.b, trio.a, [], large=True)
     world.settle()
-    keeper, home = trio.nodes[1], trio.nodes[0]
+    keeper, owner_node = trio.nodes[1], trio.nodes[0]
     assert not keeper.objects.drop_copy(made), "the owner node relies on this copy"
     world.locate(trio.a, made)
     world.settle()
-    home.objects.unpinned(trio.a, [made])
-    assert home.objects.drop_copy(made), "another node has the primary copy"
+    owner_node.objects.unpinned(trio.a, [made])
+    assert owner_node.objects.drop_copy(made), "another node has the primary copy"
     own = world.put(trio.a, [], large=True)
-    home.objects.unpinned(trio.a, [own])
-    assert not home.objects.drop_copy(own)
+    owner_node.objects.unpinned(trio.a, [own])
+    assert not owner_node.objects.drop_copy(own)
     world.finish()
 
 
@@ -191,7 +198,7 @@ def test_an_object_stored_only_on_a_dead_node_is_lost(trio: Trio) -> None:
     world = trio.world
     made = world.compute(trio.b, trio.a, [], large=True)
     world.settle()
-    world.give(trio.a, trio.c, made)
+    world.send_ref(trio.a, trio.c, made)
     world.settle()
     world.kill(trio.nodes[1].node_id)
     for node in world.living:
@@ -199,8 +206,8 @@ def test_an_object_stored_only_on_a_dead_node_is_lost(trio: Trio) -> None:
     world.locate(trio.a, made)
     world.locate(trio.c, made)
     world.settle()
-    assert world.process(trio.a).told[made] == COPIES_DIED
-    assert world.process(trio.c).told[made] == COPIES_DIED
+    assert world.process(trio.a).locations[made] == COPIES_DIED
+    assert world.process(trio.c).locations[made] == COPIES_DIED
     world.finish()
 
 
@@ -208,7 +215,7 @@ def test_a_secondary_copy_survives_the_node_of_the_primary_copy(trio: Trio) -> N
     world = trio.world
     made = world.compute(trio.b, trio.a, [], large=True)
     world.settle()
-    world.give(trio.a, trio.c, made)
+    world.send_ref(trio.a, trio.c, made)
     world.settle()
     world.locate(trio.c, made)
     world.settle()
@@ -217,15 +224,15 @@ def test_a_secondary_copy_survives_the_node_of_the_primary_copy(trio: Trio) -> N
         world.notice(node, trio.nodes[1].node_id)
     world.locate(trio.a, made)
     world.settle()
-    assert is_there(world.process(trio.a).told[made])
+    assert has_value(world.process(trio.a).locations[made])
     world.finish()
 
 
 def test_an_object_is_lost_when_the_node_with_its_last_copy_releases_it(trio: Trio) -> None:
-    world, home = trio.world, trio.nodes[0]
+    world, owner_node = trio.world, trio.nodes[0]
     made = world.compute(trio.b, trio.a, [], large=True)
     world.settle()
-    world.give(trio.a, trio.c, made)
+    world.send_ref(trio.a, trio.c, made)
     world.settle()
     world.locate(trio.c, made)
     world.settle()
@@ -233,13 +240,13 @@ def test_an_object_is_lost_when_the_node_with_its_last_copy_releases_it(trio: Tr
     for node in world.living:
         world.notice(node, trio.nodes[1].node_id)
     world.settle()
-    assert home.objects.entries[made].is_remote
-    assert not home.objects.entries[made].is_lost
+    assert owner_node.objects.entries[made].is_remote
+    assert not owner_node.objects.entries[made].is_lost
     world.drop(trio.c, made)
     world.settle()
     world.locate(trio.a, made)
     world.settle()
-    assert world.process(trio.a).told[made] == home.objects.all_copies_lost_outcome
+    assert world.process(trio.a).locations[made] == owner_node.objects.all_copies_lost_outcome
 
 
 def test_an_object_of_a_dead_owner_node_fails_unless_there_is_a_local_copy(trio: Trio) -> None:
@@ -250,12 +257,12 @@ def test_an_object_of_a_dead_owner_node_fails_unless_there_is_a_local_copy(trio:
     world.kill(trio.nodes[0].node_id)
     for node in world.living:
         world.notice(node, trio.nodes[0].node_id)
-    world.process(trio.c).told.clear()
+    world.process(trio.c).locations.clear()
     world.locate(trio.b, made)
     world.locate(trio.c, made)
     world.settle()
-    assert world.process(trio.b).told[made] == HOME_DIED
-    assert is_there(world.process(trio.c).told[made]), "the copy is still valid"
+    assert world.process(trio.b).locations[made] == OWNER_NODE_DIED
+    assert has_value(world.process(trio.c).locations[made]), "the copy is still valid"
     world.finish()
 
 
@@ -263,9 +270,9 @@ def test_the_barrier_does_not_wait_for_a_dead_node(trio: Trio) -> None:
     """C replies to B although A will never acknowledge C's reference."""
     world = trio.world
     made = world.put(trio.a, [], large=True)
-    world.give(trio.a, trio.b, made)
+    world.send_ref(trio.a, trio.b, made)
     world.settle()
-    world.give(trio.b, trio.c, made)
+    world.send_ref(trio.b, trio.c, made)
     trio.step()
     trio.link(1, 2)
     world.read(trio.c)
@@ -280,35 +287,35 @@ def test_the_barrier_does_not_wait_for_a_dead_node(trio: Trio) -> None:
 def test_nodes_register_their_references_again_after_a_reconnect(trio: Trio) -> None:
     made = _given_to_all(trio)
     world = trio.world
-    world.part(trio.nodes[0], trio.nodes[1])
+    world.break_link(trio.nodes[0], trio.nodes[1])
     world.settle()
     assert trio.nodes[1].node_id in trio.nodes[0].objects.entries[made].holders
     world.locate(trio.b, made)
     world.settle()
-    assert is_there(world.process(trio.b).told[made])
+    assert has_value(world.process(trio.b).locations[made])
     world.finish()
 
 
 def test_a_reference_is_registered_when_its_unknown_owner_node_joins(trio: Trio) -> None:
     """Links come up one by one, so C learns of A's object before it learns of A."""
     world = trio.world
-    c, home = trio.nodes[2], trio.nodes[0].node_id
-    del c.cluster.members[home]
-    c.objects.nodes.discard(home)
+    c, owner_node = trio.nodes[2], trio.nodes[0].node_id
+    del c.cluster.members[owner_node]
+    c.objects.nodes.discard(owner_node)
     made = world.put(trio.a, [], large=True)
-    world.give(trio.a, trio.b, made)
+    world.send_ref(trio.a, trio.b, made)
     world.settle()
-    world.give(trio.b, trio.c, made)
+    world.send_ref(trio.b, trio.c, made)
     trio.step()
     trio.link(1, 2)
     world.read(trio.c)
     world.locate(trio.c, made)
     trio.step()
     assert not trio.link(2, 1)
-    world.join(c, home)
+    world.join(c, owner_node)
     world.settle()
-    assert is_there(world.process(trio.c).told[made])
-    assert not world.process(trio.b).lent
+    assert has_value(world.process(trio.c).locations[made])
+    assert not world.process(trio.b).unacked
     world.finish()
 
 
@@ -329,9 +336,9 @@ def test_the_barrier_waits_only_for_earlier_references() -> None:
 def test_a_draining_node_moves_objects_and_their_nested_references_to_the_owner_node(
     trio: Trio,
 ) -> None:
-    world, (home, keeper, _third) = trio.world, trio.nodes
+    world, (owner_node, keeper, _third) = trio.world, trio.nodes
     inner = world.put(trio.c, [], large=True)
-    world.give(trio.c, trio.b, inner)
+    world.send_ref(trio.c, trio.b, inner)
     world.settle()
     made = world.compute(trio.b, trio.a, [inner], large=True)
     small = world.compute(trio.b, trio.a, [inner], large=False)
@@ -341,36 +348,36 @@ def test_a_draining_node_moves_objects_and_their_nested_references_to_the_owner_
     world.drop(trio.b, inner)
     world.drop(trio.c, inner)
     world.settle()
-    assert list(home.store.objects.values()) == [made]
+    assert list(owner_node.store.objects.values()) == [made]
     assert made not in keeper.store.objects.values()
     assert keeper.cluster.remote_objects.stored_for_others == 0
     world.kill(keeper.node_id)
-    for node in (home, trio.nodes[2]):
+    for node in (owner_node, trio.nodes[2]):
         world.notice(node, keeper.node_id)
         node.objects.process_died(keeper.node_id)
     world.settle()
     world.locate(trio.a, made)
     world.settle()
-    assert world.process(trio.a).told[made][0] == outcome.STORED
+    assert world.process(trio.a).locations[made][0] == outcome.STORED
     assert inner in trio.nodes[2].store.objects.values(), (
         "the owner node keeps the nested object alive"
     )
     world.drop(trio.a, made)
     world.drop(trio.a, small)
     world.settle()
-    assert not home.store.objects
+    assert not owner_node.store.objects
     assert not trio.nodes[2].store.objects
 
 
 def test_an_owner_is_notified_of_orphaned_results_on_another_node(trio: Trio) -> None:
-    world, (home, keeper, _third) = trio.world, trio.nodes
+    world, (owner_node, keeper, _third) = trio.world, trio.nodes
     made = world.compute(trio.b, trio.a, [], large=True)
     world.settle()
     keeper.objects.process_died(trio.b)
     assert keeper.objects.commands == [NotifyOrphaned(trio.a, [made])]
     keeper.objects.commands.clear()
-    home.objects.node_lost(keeper.node_id)
-    assert NotifyOrphaned(trio.a, [made]) in home.objects.commands, (
+    owner_node.objects.node_lost(keeper.node_id)
+    assert NotifyOrphaned(trio.a, [made]) in owner_node.objects.commands, (
         "no other node could send this notification now"
     )
 
@@ -423,25 +430,27 @@ class NodesMachine(RuleBasedStateMachine):
         self.world.compute(worker, caller, self.some_held(data, worker), large=large)
 
     @rule(data=st.data())
-    def give(self, data: st.DataObject) -> None:
-        found = self.one_with_something(data)
-        others = [each for each in self.processes() if found and each != found[0]]
-        if found and others:
-            giver, subject = found
+    def send_ref(self, data: st.DataObject) -> None:
+        result = self.one_with_something(data)
+        others = [each for each in self.processes() if result and each != result[0]]
+        if result and others:
+            giver, subject = result
             if subject in self.world.process(giver).results:
-                self.world.hold(giver, subject)  # A session does this when it shares a result.
-            self.world.give(giver, data.draw(st.sampled_from(others)), subject)
+                self.world.add_ref(giver, subject)  # A session does this when it shares a result.
+            self.world.send_ref(giver, data.draw(st.sampled_from(others)), subject)
 
     @rule(data=st.data())
-    def hand_on(self, data: st.DataObject) -> None:
+    def forward_ref(self, data: st.DataObject) -> None:
         """Pass a reference and release it, delivering everything except on the slow link."""
-        found = self.one_with_something(data)
-        others = [each for each in self.processes() if found and node_of(each) != node_of(found[0])]
-        if found and others:
-            giver, subject = found
+        result = self.one_with_something(data)
+        others = [
+            each for each in self.processes() if result and node_of(each) != node_of(result[0])
+        ]
+        if result and others:
+            giver, subject = result
             if subject in self.world.process(giver).results:
-                self.world.hold(giver, subject)
-            self.world.give(giver, data.draw(st.sampled_from(others)), subject)
+                self.world.add_ref(giver, subject)
+            self.world.send_ref(giver, data.draw(st.sampled_from(others)), subject)
             self.world.settle(self.slow)
             if self.world.process(giver).may_drop(subject):
                 self.world.drop(giver, subject)
@@ -449,23 +458,23 @@ class NodesMachine(RuleBasedStateMachine):
 
     @rule(data=st.data())
     def open_result(self, data: st.DataObject) -> None:
-        found = self.one_with_something(data)
-        if found:
-            identity, subject = found
+        result = self.one_with_something(data)
+        if result:
+            identity, subject = result
             for inner in self.world.process(identity).results.get(subject, ()):
-                self.world.hold(identity, inner)
+                self.world.add_ref(identity, inner)
 
     @rule(data=st.data())
     def drop(self, data: st.DataObject) -> None:
-        found = self.one_with_something(data)
-        if found and self.world.process(found[0]).may_drop(found[1]):
-            self.world.drop(*found)
+        result = self.one_with_something(data)
+        if result and self.world.process(result[0]).may_drop(result[1]):
+            self.world.drop(*result)
 
     @rule(data=st.data())
     def locate(self, data: st.DataObject) -> None:
-        found = self.one_with_something(data)
-        if found and found[1] in self.world.primary:
-            self.world.locate(*found)
+        result = self.one_with_something(data)
+        if result and result[1] in self.world.primary:
+            self.world.locate(*result)
 
     @rule(data=st.data(), count=st.integers(1, 3))
     def deliver(self, data: st.DataObject, count: int) -> None:
@@ -508,16 +517,16 @@ class NodesMachine(RuleBasedStateMachine):
             node.objects.drop_copy(identity)
 
     @rule(data=st.data())
-    def want_twice(self, data: st.DataObject) -> None:
+    def request_replication(self, data: st.DataObject) -> None:
         """Request the replication of an object, as an actor does, and run a sweep."""
-        found = self.one_with_something(data)
-        if found:
-            objects = self.world.nodes[node_of(found[0])].objects
-            objects.replication.request(found[0], 1, [found[1]])
+        result = self.one_with_something(data)
+        if result:
+            objects = self.world.nodes[node_of(result[0])].objects
+            objects.replication.request(result[0], 1, [result[1]])
             objects.replication.tick()
 
     @rule(data=st.data())
-    def move_out(self, data: st.DataObject) -> None:
+    def evacuate(self, data: st.DataObject) -> None:
         """Move a node's objects to their owner nodes, as even an aborted drain does."""
         data.draw(st.sampled_from(self.world.living)).cluster.remote_objects.evacuate()
 
@@ -536,13 +545,13 @@ class NodesMachine(RuleBasedStateMachine):
 
     @precondition(lambda self: not self.world.dead)
     @rule(data=st.data(), chance=st.integers(0, 3))
-    def part(self, data: st.DataObject, chance: int) -> None:
+    def break_link(self, data: st.DataObject, chance: int) -> None:
         if not chance:
             one, other = data.draw(st.permutations(self.world.living))[:2]
-            self.world.part(one, other)
+            self.world.break_link(one, other)
 
     @invariant()
-    def what_is_referred_to_is_there(self) -> None:
+    def referenced_objects_exist(self) -> None:
         self.world.check()
 
     def teardown(self) -> None:
@@ -556,9 +565,9 @@ TestNodes.settings = settings(max_examples=100, stateful_step_count=30, deadline
 def test_a_small_value_is_inlined_in_the_location_reply(trio: Trio) -> None:
     world = trio.world
     made = world.put(trio.a, [], large=False)
-    world.give(trio.a, trio.b, made)
+    world.send_ref(trio.a, trio.b, made)
     world.settle()
     world.locate(trio.b, made)
     world.settle()
-    assert world.process(trio.b).told[made] == PLAIN
+    assert world.process(trio.b).locations[made] == PLAIN
     world.finish()

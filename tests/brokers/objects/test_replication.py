@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.brokers.nodes_world import COPIES_DIED, PLAIN, Node, is_there
+from tests.brokers.nodes_world import COPIES_DIED, PLAIN, Node, has_value
 from tests.brokers.objects.test_directory_nodes import Trio
 from tests.brokers.objects.test_ownership import _die, _told
 
@@ -15,7 +15,7 @@ ACTOR = b"actor"
 def trio() -> Trio:
     """Return three nodes that know each other from the GCS."""
     trio = Trio()
-    trio.world.introduce()
+    trio.world.publish_nodes()
     return trio
 
 
@@ -42,12 +42,12 @@ def test_a_value_reaches_the_successor_before_its_reference_is_released_to_calle
     assert _copied(trio, made)
     for identity in (inner, made):
         assert [_is_at(each, identity) for each in trio.nodes] == [True, True, False]
-    world.give(trio.a, trio.c, made)
+    world.send_ref(trio.a, trio.c, made)
     world.settle()
     _die(trio, heir=1)
-    assert is_there(_told(trio, trio.c, made))
-    world.hold(trio.c, inner)
-    assert is_there(_told(trio, trio.c, inner))
+    assert has_value(_told(trio, trio.c, made))
+    world.add_ref(trio.c, inner)
+    assert has_value(_told(trio, trio.c, inner))
     world.finish()
 
 
@@ -55,7 +55,7 @@ def test_a_small_value_is_replicated_to_the_successor(trio: Trio) -> None:
     world = trio.world
     made = world.put(trio.a, [], large=False)
     assert _copied(trio, made)
-    world.give(trio.a, trio.c, made)
+    world.send_ref(trio.a, trio.c, made)
     world.settle()
     _die(trio, heir=1)
     assert _told(trio, trio.c, made) == PLAIN
@@ -69,9 +69,9 @@ def test_a_result_is_replicated_to_the_node_of_its_caller(trio: Trio) -> None:
     assert _copied(trio, made)
     world.drop(trio.a, inner)
     _die(trio, heir=1)
-    assert is_there(_told(trio, trio.c, made))
-    world.hold(trio.c, inner)
-    assert is_there(_told(trio, trio.c, inner)), "the nested object is replicated too"
+    assert has_value(_told(trio, trio.c, made))
+    world.add_ref(trio.c, inner)
+    assert has_value(_told(trio, trio.c, inner)), "the nested object is replicated too"
     world.finish()
 
 
@@ -113,7 +113,7 @@ def test_the_successor_creates_a_new_replica(trio: Trio) -> None:
     world, third = trio.world, trio.nodes[2]
     made = world.put(trio.a, [], large=True)
     assert _copied(trio, made)
-    world.give(trio.a, trio.b, made)
+    world.send_ref(trio.a, trio.b, made)
     world.settle()
     _die(trio, heir=1)
     trio.nodes[1].objects.replication.tick()
@@ -153,7 +153,7 @@ def test_an_actor_waits_until_the_replica_node_is_known(trio: Trio) -> None:
 
 def test_an_unreplicated_object_is_lost_with_its_node(trio: Trio) -> None:
     made = trio.world.put(trio.a, [], large=True)
-    trio.world.give(trio.a, trio.c, made)
+    trio.world.send_ref(trio.a, trio.c, made)
     trio.world.settle()
     _die(trio, heir=1)
     assert _told(trio, trio.c, made) == COPIES_DIED

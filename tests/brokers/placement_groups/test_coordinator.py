@@ -621,13 +621,13 @@ class GroupsMachine(RuleBasedStateMachine):
         self.world.kill_coordinator()
 
     @rule(number=st.integers(1, 3))
-    def cut_the_link(self, number: int) -> None:
+    def break_link(self, number: int) -> None:
         """Drop the messages in flight in both directions."""
         self.world.to_node[number].clear()
         self.world.from_node[number].clear()
 
     @invariant()
-    def nothing_is_held_twice(self) -> None:
+    def no_resource_is_reserved_twice(self) -> None:
         self.world.check()
         for group in self.created:
             indexes = [
@@ -639,7 +639,7 @@ class GroupsMachine(RuleBasedStateMachine):
             assert len(indexes) == len(set(indexes)), "a bundle is committed on two nodes"
 
     @invariant()
-    def who_is_ready_is_whole(self) -> None:
+    def ready_groups_have_all_bundles(self) -> None:
         for group, record in self.created.items():
             if self.world.groups.state(group) == CREATED:
                 held = self.world.held(group)

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.kernel import TELLS_EXIT_STATUS
+from tests.kernel import EXPOSES_EXIT_STATUS
 from zray.brokers.processes.exit_status import DriverExits
 from zray.brokers.processes.loop import Loop
 from zray.net.wakeup_fd import WakeupFd
@@ -48,7 +48,7 @@ def ends(loop: Loop, status: int, *, is_reaped: bool) -> list[bool]:
 def test_the_exit_status_decides_whether_a_driver_has_failed(
     loop: Loop, status: int, is_reaped: bool
 ) -> None:
-    is_known = TELLS_EXIT_STATUS or not is_reaped
+    is_known = EXPOSES_EXIT_STATUS or not is_reaped
     assert ends(loop, status, is_reaped=is_reaped) == [is_known and status != 0]
 
 

@@ -250,7 +250,7 @@ class Account(RuleBasedStateMachine):
             assert self.account.available[name] == max(0, total - used[name])
 
     @invariant()
-    def no_gpu_is_given_out_beyond_its_whole(self) -> None:
+    def no_gpu_is_overcommitted(self) -> None:
         shares: Counter[str] = Counter()
         for grant in self.held.values():
             gpu = grant.amounts["GPU"]

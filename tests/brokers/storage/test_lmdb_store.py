@@ -418,7 +418,7 @@ def test_a_flipped_bit_in_a_value_is_detected(tmp_path):
         lambda content: content[:8192],
         lambda content: content[:100],
     ],
-    ids=["overwritten head", "cut to its head", "cut inside its head"],
+    ids=["overwritten header", "truncated after the header", "truncated inside the header"],
 )
 def test_a_damaged_file_raises_a_typed_error_with_advice(tmp_path, damage):
     with LmdbStore(tmp_path) as store:

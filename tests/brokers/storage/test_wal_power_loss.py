@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.sim.disk import Fuse, PowerCut, SimFolder, SimTables
+from tests.sim.disk import DiskFaults, PowerLoss, SimDirectory, SimTables
 from zray.brokers.raft.log import LogEntry
 from zray.brokers.storage import wal_store as logged_module
 from zray.brokers.storage.store import Change, Delete, Entry, Put, Row, Write
@@ -32,9 +32,9 @@ class World:
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
-        self.fuse = Fuse()
-        self.folder = SimFolder(self.rng, self.fuse, reserves=seed % 2 == 0)
-        self.tables = SimTables(self.fuse)
+        self.disk_faults = DiskFaults()
+        self.folder = SimDirectory(self.rng, self.disk_faults, reserves=seed % 2 == 0)
+        self.tables = SimTables(self.disk_faults)
         self.changes: list[Change] = []
         """All committed changes."""
         self.in_doubt: list[Change] = []
@@ -61,12 +61,12 @@ class World:
         elif kind == "stop":
             self.store.close()
             self.store = None
-            if not self.fuse.is_full:
+            if not self.disk_faults.is_full:
                 last = self.changes[-1].revision if self.changes else 0
                 assert self.tables.revision == last, "the tables are missing entries"
                 assert not self.folder.files, "an older release would reject these files"
         else:
-            self.fuse.is_full = not self.fuse.is_full
+            self.disk_faults.is_full = not self.disk_faults.is_full
 
     def commit(self) -> None:
         assert self.store is not None
@@ -107,17 +107,17 @@ class World:
     def run(self) -> None:
         for _ in range(STEPS):
             if self.rng.random() < 0.15:
-                self.fuse.steps = self.rng.randrange(6)
+                self.disk_faults.steps = self.rng.randrange(6)
             try:
                 self.step()
             except GcsUnavailableError:
-                assert self.fuse.is_full
+                assert self.disk_faults.is_full
                 self.in_doubt = []
-            except PowerCut:
-                self.store, self.fuse.steps = None, None
+            except PowerLoss:
+                self.store, self.disk_faults.steps = None, None
                 if self.rng.random() < 0.7:  # Otherwise only the process dies.
                     self.folder.lose_power()
-        self.fuse.steps, self.fuse.is_full = None, False
+        self.disk_faults.steps, self.disk_faults.is_full = None, False
         self.store = self.store or self.open()
         self.look()
 
@@ -140,18 +140,18 @@ def test_committed_data_survives_a_power_loss_at_any_step(
 
 
 def test_the_log_stays_valid_if_a_full_disk_rejects_a_snapshot() -> None:
-    fuse, rng = Fuse(), random.Random(1)
-    folder, tables = SimFolder(rng, Fuse()), SimTables(fuse)
+    disk_faults, rng = DiskFaults(), random.Random(1)
+    folder, tables = SimDirectory(rng, DiskFaults()), SimTables(disk_faults)
 
     def opened() -> WalStore:
         log = WriteAheadLog(folder, Path("log"), new_salt=lambda: rng.randbytes(8))
         return WalStore(tables, log)
 
     store = opened()
-    fuse.is_full = True
+    disk_faults.is_full = True
     with pytest.raises(GcsUnavailableError):
         store.replace([], 0, index=7, term=1)
-    fuse.is_full = False
+    disk_faults.is_full = False
     for key in (b"1", b"2"):
         write(store, [Put("kv", key, b"value")])
         store.checkpoint()
@@ -160,14 +160,16 @@ def test_the_log_stays_valid_if_a_full_disk_rejects_a_snapshot() -> None:
 
 
 def test_a_snapshot_is_installed_even_if_the_disk_has_no_space_for_its_log() -> None:
-    fuse, rng = Fuse(), random.Random(1)
-    log = WriteAheadLog(SimFolder(rng, fuse), Path("log"), new_salt=lambda: rng.randbytes(8))
-    store = WalStore(SimTables(Fuse()), log)
-    fuse.is_full = True
+    disk_faults, rng = DiskFaults(), random.Random(1)
+    log = WriteAheadLog(
+        SimDirectory(rng, disk_faults), Path("log"), new_salt=lambda: rng.randbytes(8)
+    )
+    store = WalStore(SimTables(DiskFaults()), log)
+    disk_faults.is_full = True
     store.replace([Row("kv", b"1", Entry(b"value", 3, 3))], 3, index=7, term=1)
     with pytest.raises(GcsUnavailableError):
         write(store, [Put("kv", b"2", b"value")])
-    fuse.is_full = False
+    disk_faults.is_full = False
     write(store, [Put("kv", b"2", b"value")])
     assert [key for key, _entry in store.scan("kv").entries] == [b"1", b"2"]
     assert store.applied_index == 8
@@ -175,8 +177,8 @@ def test_a_snapshot_is_installed_even_if_the_disk_has_no_space_for_its_log() -> 
 
 def test_an_old_log_is_ignored_after_a_snapshot() -> None:
     """The power fails after the first of its files has been removed."""
-    fuse, rng = Fuse(), random.Random(1)
-    folder, tables = SimFolder(rng, fuse), SimTables(Fuse())
+    disk_faults, rng = DiskFaults(), random.Random(1)
+    folder, tables = SimDirectory(rng, disk_faults), SimTables(DiskFaults())
 
     def opened() -> WalStore:
         log = WriteAheadLog(folder, Path("log"), file_bytes=300, new_salt=lambda: rng.randbytes(8))
@@ -185,10 +187,10 @@ def test_an_old_log_is_ignored_after_a_snapshot() -> None:
     store = opened()
     for index in range(1, 20):
         store.append([LogEntry(index, packb([]), 1)])
-    fuse.steps = 0
-    with pytest.raises(PowerCut):
+    disk_faults.steps = 0
+    with pytest.raises(PowerLoss):
         store.replace([Row("kv", b"1", Entry(b"value", 3, 3))], 3, index=17, term=2)
-    fuse.steps = None
+    disk_faults.steps = None
     assert len(folder.files) > 1
     assert opened().entries.last_index == 17
 
@@ -197,7 +199,7 @@ def test_a_restart_rewrites_the_entries_whose_sync_failed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     rng = random.Random(1)
-    folder = SimFolder(rng, Fuse())
+    folder = SimDirectory(rng, DiskFaults())
 
     def opened() -> WriteAheadLog:
         return WriteAheadLog(folder, Path("log"), new_salt=lambda: rng.randbytes(8))

@@ -51,7 +51,7 @@ def one_by_one(*calls):
     return refs
 
 
-@pytest.mark.parametrize("is_late", [False, True], ids=["at once", "when it is known to be long"])
+@pytest.mark.parametrize("is_late", [False, True], ids=["immediately", "once known to be long"])
 def test_pipelined_tasks_do_not_wait_for_a_long_task(tmp_path, is_late):
     on_leases()
     begun, sign = tmp_path / "begun", tmp_path / "sign"

@@ -466,7 +466,7 @@ class CallsMachine(RuleBasedStateMachine):
         """Calls that may fail with their actor, because they had or may have started."""
 
     @initialize(has_order=st.booleans())
-    def is_sync_or_not(self, has_order: bool) -> None:
+    def set_ordering(self, has_order: bool) -> None:
         self.client.route.has_order = has_order
 
     def take(self) -> None:
@@ -515,7 +515,7 @@ class CallsMachine(RuleBasedStateMachine):
 
     @precondition(lambda self: self.worker is not None)
     @rule(is_behind=st.booleans())
-    def keeps_up_or_not(self, is_behind: bool) -> None:
+    def toggle_backpressure(self, is_behind: bool) -> None:
         assert self.worker is not None
         self.client.calls.set_congested(self.worker, is_behind)
 
@@ -563,12 +563,12 @@ class CallsMachine(RuleBasedStateMachine):
         self.last, self.late = 0, LateCalls()
 
     @invariant()
-    def it_is_sound(self) -> None:
+    def invariants_hold(self) -> None:
         self.client.calls.check()
         self.client.references.check()
 
     @invariant()
-    def no_call_runs_more_often_than_it_may(self) -> None:
+    def retries_stay_within_the_limit(self) -> None:
         for number, count in self.runs.items():
             assert self.retries[number] < 0 or count <= self.retries[number] + 1
 
@@ -601,7 +601,7 @@ TestCallsMachine.settings = settings(max_examples=150, stateful_step_count=40, d
         (worker_id(b"another-", 1), [[1]], [[]]),
         (external_process_id(NODE, b"gues"), [[1]], [[]]),
     ],
-    ids=["alone", "together", "another node", "a program"],
+    ids=["single", "batched", "remote node", "served by a driver"],
 )
 def test_a_call_sent_alone_transfers_the_references_of_its_large_arguments(
     client: Client, worker: bytes, calls: list[list[int]], transfers: list[list[int]]

@@ -342,7 +342,9 @@ def test_a_forked_child_keeps_its_arrays_and_reports_nothing(segment: Segment) -
     wait_until(lambda: released == [1], what="the view to go after the child")
 
 
-@pytest.mark.parametrize("can_wait", [True, False], ids=["told of its end", "no descriptor left"])
+@pytest.mark.parametrize(
+    "can_wait", [True, False], ids=["notified of the exit", "no descriptor left"]
+)
 def test_the_views_of_a_forked_child_are_pinned_until_it_exits(
     segment: Segment, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, can_wait: bool
 ) -> None:
