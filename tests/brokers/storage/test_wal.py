@@ -283,7 +283,7 @@ def test_entries_after_a_snapshot_are_recovered_in_order(tmp_path: Path) -> None
     log.append(b"one")
     log.compact(0)
     first_file = log.file_number + 1
-    log.restart(7)
+    log.reset(7)
     entries = [LogEntry(index, bytes(1500), 1) for index in range(8, 14)]
     for entry in entries:
         log.write([entry])
