@@ -73,7 +73,7 @@ def system(world: World) -> Iterator[None]:
             (call_log, "_now", lambda: world.now),
             (checkpointer, "_now", lambda: world.now),
             (journaled_executor, "_now", lambda: world.now),
-            (recovery, "recorded_clocks", SimpleNamespace(record=lambda *_all: None)),
+            (recovery, "recorded_clocks", SimpleNamespace(install=lambda *_all: None)),
             (recovery, "Journal", SimJournal),
             (journal, "_COMPACT_BYTES", CUT_BYTES),
             (journal, "_STEP_BYTES", STEP_BYTES),
