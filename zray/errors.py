@@ -26,6 +26,8 @@ ZrayError
 │   │   ├── ActorDiedError
 │   │   │   ├── ActorPlacementGroupRemovedError
 │   │   │   └── ReplayError         a journaled actor cannot be recovered
+│   │   │       └── DurabilityError a durable actor's files cannot be used
+│   │   ├── UpgradeError            zray.upgrade() has failed; the old class still runs
 │   │   └── ActorUnavailableError
 │   ├── TaskCancelledError
 │   ├── TaskPlacementGroupRemovedError
@@ -430,11 +432,26 @@ class ReplayError(ActorDiedError):
     """
 
 
+class DurabilityError(ReplayError):
+    """A durable actor's files are locked, damaged or unsafe, or its disk is full or failing.
+
+    Who acts: the operator. What to do: remove the cause that the message names, and create the
+    actor again. The files were left as they were, with the state behind every reply.
+    """
+
+
 class ActorPlacementGroupRemovedError(ActorDiedError):
     """The actor died because its placement group was removed.
 
     Who acts: the program that removed the group. What to do: create the actor in another group, or
     without one.
+    """
+
+
+class UpgradeError(ActorError):
+    """zray.upgrade() has failed. The actor goes on with its old class and its state.
+
+    Who acts: the class's author. What to do: fix the error in the message, and upgrade again.
     """
 
 

@@ -8,6 +8,7 @@ Files (P = pure state machine, S = does I/O):
     stepper.py             S  replays a journal call by call, for `zray-node replay`
     checkpointer.py        S  decides when to checkpoint; writes and loads checkpoints
     checkpoint.py          S  serializes an instance and the RNG state
+    checksums.py           P  the checksums of results, which detect divergence
     determinants.py        S  records and replays nondeterministic values
     recorded_clocks.py     S  routes the clocks and os.urandom() through the determinant log
     interactions.py        S  detects calls that replay cannot repeat

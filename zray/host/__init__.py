@@ -2,6 +2,7 @@
 
 archives.py           Packs directories and modules into reproducible zip files.
 backup_file.py        The file format of a GCS backup.
+durable_directory.py  The permissions, file names and locks of a `durable=` directory.
 fsync.py              Makes directory entries durable.
 gitignore.py          Matches paths against gitignore patterns.
 log_stream.py         Timestamped lines in node.log.

@@ -43,6 +43,16 @@ class MethodSpec(NamedTuple):
     """The signature, in the form of zray/_method_signature.py. The default accepts any call."""
 
 
+class DurableSpec(NamedTuple):
+    """The identity of a durable actor, which outlives its id, and the place of its files."""
+
+    directory: str
+    namespace: str
+    name: str
+    token: str
+    """The directory's random id. Another machine may have another directory of the same name."""
+
+
 ActorSpec = TypedDict(
     "ActorSpec",
     {
@@ -65,6 +75,8 @@ ActorSpec = TypedDict(
         "writable": bool,
         "checkpoint_every": NotRequired[int | None],
         "survives": NotRequired[str | None],
+        "durable": NotRequired[Sequence[str] | None],  # A row of DurableSpec.
+        "main_classes": NotRequired[dict[str, str]],  # See actors/replay/versions.py.
         "learns": NotRequired[Sequence[str]],  # As TaskSpec.auto_resources.
         "data_only": NotRequired[bool],
         "pins": NotRequired[list[bytes]],  # The objects that the node holds for the constructor.

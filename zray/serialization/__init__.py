@@ -23,6 +23,12 @@ Code that is pickled by value:
     main_module.py        lets plain pickle find by-value code in a worker
     annotations.py        reads annotations on all Python versions
     legacy_pickles.py     loads the pickles of earlier releases
+    stored_code.py        the code that values name by digest, for journals
+
+The state of an actor:
+    instance_state.py     encodes an instance for a checkpoint, and restores it into any class
+    aliasing.py           keeps the views and gradients of arrays and tensors
+    fingerprint.py        hashes the code that a class can run
 
 Exceptions and diagnosis:
     exceptions.py         carries a task's exception to its caller

@@ -29,7 +29,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from zray.errors import SerializationError
 
-from . import class_state, functions, sources
+from . import class_state, functions, sources, stored_code
 from .reducers import by_value_pickler
 from .snapshots import NotCacheableError, Snapshot, modules_by_value
 
@@ -98,18 +98,6 @@ def cache_put(cache: dict[Any, Any], key: Any, value: Any) -> None:
     cache[key] = value
 
 
-def fetch(digest: bytes) -> bytes:
-    """Return code from the GCS."""
-    runtime = sources.current_runtime()
-    if runtime is None:
-        raise SerializationError(
-            "a value of a class that is defined in a program can't be read without that"
-            " program's session: call zray.init() first"
-        )
-    data: bytes = runtime.functions.fetch(digest)
-    return data
-
-
 # -------------------------------------------------------------------------------------- sending
 
 
@@ -137,6 +125,7 @@ class Definitions(list[Definition]):
         if runtime is None:
             return load_class, (definition.digest, definition.data)
         runtime.functions.put(definition.digest, definition.data)
+        stored_code.add(definition.digest, definition.data)
         return load_class, (definition.digest,)
 
     def is_shared_with(self, pickler: pickle.Pickler, function_ids: Collection[int] = ()) -> bool:
@@ -317,7 +306,9 @@ def load_class(digest: bytes, data: bytes | None = None) -> type[Any]:
         data = sent.data
     loaded = _loaded.get(digest)
     if loaded is None or not (loaded.is_local or loaded.reuse()):
-        loaded = _Loaded(digest, loaded.definition.data if loaded else data or fetch(digest))
+        loaded = _Loaded(
+            digest, loaded.definition.data if loaded else data or stored_code.fetch(digest)
+        )
         loaded.install()
         loaded.reference_counts = loaded.count_references()
         cache_put(_loaded, digest, loaded)
@@ -329,7 +320,7 @@ def included_class(digest: bytes, index: int) -> type[Any]:
     sent = _sent_by_digest.get(digest)
     if sent is not None:
         return sent.snapshot.classes[index]
-    return (_loaded.get(digest) or _Loaded(digest, fetch(digest))).pairs[index][0]
+    return (_loaded.get(digest) or _Loaded(digest, stored_code.fetch(digest))).pairs[index][0]
 
 
 # An extension code spares the reader an import per pickle. Stored pickles contain these codes.

@@ -16,7 +16,7 @@ from typing import Any
 
 from zray.errors import SerializationError
 
-from . import class_cache, functions, main_module, sources
+from . import class_cache, functions, main_module, sources, stored_code
 from .annotations import annotations_of
 from .snapshots import NotCacheableError, global_names, is_by_reference
 
@@ -55,6 +55,7 @@ def reduce_function(function: FunctionType, namespace: dict[str, Any]) -> tuple[
         del variables[name]
     digest, data = _template(function, modules)
     runtime.functions.put(digest, data)
+    stored_code.add(digest, data)
     state = (
         variables,
         cells,
@@ -105,7 +106,7 @@ def make_function(digest: bytes, namespace: dict[str, Any]) -> FunctionType:
     """Return a new function from a template. Stored pickles name this function."""
     known = _templates.get(digest)
     if known is None:
-        known = functions.load(class_cache.fetch(digest))
+        known = functions.load(stored_code.fetch(digest))
         class_cache.cache_put(_templates, digest, known)
     template, labels = known
     namespace.update(template.__globals__)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any
 
-from . import class_cache, functions
+from . import class_cache, functions, stored_code
 from .class_state import set_class_state
 from .snapshots import NotCacheableError, Snapshot
 
@@ -17,7 +17,7 @@ def class_of(digest: bytes, data: bytes | None = None) -> Any:
     known, loaded, snapshot = _loaded.get(digest, (data, None, None))
     if snapshot is not None and snapshot.is_unchanged():
         return loaded
-    data = known or class_cache.fetch(digest)
+    data = known or stored_code.fetch(digest)
     loaded, snapshot = functions.load(data), None
     if isinstance(loaded, type):
         with suppress(NotCacheableError):  # Without a snapshot, each use loads the class again.

@@ -8,13 +8,14 @@ node. If the text is unavailable, the code still runs.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import io
 import linecache
 import os
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from types import CodeType
 from typing import Any, NamedTuple
 
@@ -83,6 +84,17 @@ def publish(code: CodeType) -> tuple[bytes, bool]:
         if runtime is not None:
             runtime.functions.put(text.source_id, text.data)
     return text.source_id, code.co_filename == getattr(sys.modules.get("__main__"), "__file__", 0)
+
+
+@contextlib.contextmanager
+def without_fetch() -> Generator[None]:
+    """Show local files for the code loaded here, whose text was in the GCS of an earlier cluster."""
+    global _fetch
+    fetch, _fetch = _fetch, None
+    try:
+        yield
+    finally:
+        _fetch = fetch
 
 
 def install(filename: str, source_id: bytes, is_main: bool) -> None:

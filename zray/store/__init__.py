@@ -7,6 +7,7 @@ This package provides access to the bytes. The node decides which process may us
     available_memory.py     The memory that the host and the cgroups have left.
     client_locks.py         File locks that protect the extents which a disconnected client reads.
     cow_mapping.py          Copy-on-write mappings of the segment.
+    durable_journal.py      A journal that survives a power cut.
     fallback_allocation.py  Extents on disk, for objects that do not fit into the segment.
     journal.py              The journal file of a recoverable actor.
     journal_reader.py       The record types of a journal, and their parser.

@@ -6,9 +6,9 @@ leave. journal_reader.py defines the records, and actors/replay/ writes and repl
 is deleted when the actor ends.
 
 Durability. A record is written through a shared mapping, so it survives a kill of the worker as
-soon as append() returns, usually without a system call. The file is never synced: to survive the
-loss of its node, a journal is replicated. Disk space is reserved before it is mapped, so a full
-disk raises OSError instead of SIGBUS.
+soon as append() returns, usually without a system call. To survive the loss of its node, a
+journal is replicated. To survive a reboot, it is synced (durable_journal.py). Disk space is
+reserved before it is mapped, so a full disk raises OSError instead of SIGBUS.
 
 Format. The first page is an array of 8-byte cells. Each is updated by one atomic store, so a kill
 never tears it.
@@ -50,22 +50,23 @@ from zray.errors import InternalError
 from zray.protocol.ids import ActorId
 
 _MAGIC = b"zrjrnl\x00\x01"
+DURABLE_MAGIC = b"zrjrnl\x00\x02"
 """The last byte is the format version."""
-_PAGE_BYTES = mmap.PAGESIZE
+PAGE_BYTES = mmap.PAGESIZE
 _HEADER = struct.Struct("<IBxxxI")
 _HEADER_BYTES, _pack_header, _crc32 = _HEADER.size, _HEADER.pack_into, zlib.crc32
 _STEP_BYTES = 1 << 20
 """The amount of disk space that is reserved and mapped at a time."""
 _LARGE_BYTES = 1 << 20
 """A reader gets a view of a record of this size or more, because a copy would dominate its time."""
-_FIRST_STEP_BYTES = 4 * _PAGE_BYTES
+_FIRST_STEP_BYTES = 4 * PAGE_BYTES
 """A new journal reserves less, because thousands of actors may share a worker."""
 _DISK_FULL = (errno.ENOSPC, errno.EDQUOT)
 _COMPACT_BYTES = 64 << 20
 """The size of the dead prefix above which the journal is compacted."""
 Record = tuple[int, bytes | memoryview]
 """(kind, data)."""
-_START, _END, _FILE = 1, 2, 8
+START, END, _FILE = 1, 2, 8
 """The cells with the start offset, the end offset and the file id."""
 RUNNING, DONE, SENT, FATAL, FATAL_COUNT = 3, 4, 5, 6, 7
 """The cells that belong to the writer: the running call, the last finished call, the last call
@@ -87,7 +88,8 @@ def journal_path(directory: str, actor: ActorId) -> str:
 def remove_journal(directory: str, actor: ActorId) -> None:
     """Delete the journal of an actor that has ended, with its temporary files."""
     path = journal_path(directory, actor)
-    for each in (path, _compacted_path(path), _partial_path(path)):
+    keys = (f"{path}.keys", f"{path}.keys-lock")  # The database of a shard of KeyedActors.
+    for each in (path, _compacted_path(path), _partial_path(path), *keys):
         with contextlib.suppress(FileNotFoundError):  # Never created, or removed with the node.
             os.unlink(each)
 
@@ -115,10 +117,10 @@ def journal_exists(path: str) -> bool:
     """Return whether a journal exists. A file whose creation was interrupted does not count."""
     try:
         with open(path, "rb") as file:
-            header = file.read(_PAGE_BYTES + 1)
+            header = file.read(PAGE_BYTES + 1)
     except FileNotFoundError:
         return False
-    return len(header) > _PAGE_BYTES or header[: len(_MAGIC)] > bytes(len(_MAGIC))
+    return len(header) > PAGE_BYTES or header[: len(_MAGIC)] > bytes(len(_MAGIC))
 
 
 class Journal:
@@ -128,6 +130,8 @@ class Journal:
         FileNotFoundError: the file does not exist, and ``create`` is false.
         OSError: the disk is full.
     """
+
+    magic = _MAGIC
 
     def __init__(self, path: str, *, create: bool) -> None:
         self.path = path
@@ -147,24 +151,24 @@ class Journal:
 
     def _initialize(self, *, create: bool) -> None:
         if create:
-            os.posix_fallocate(self._descriptor, 0, _PAGE_BYTES)
+            os.posix_fallocate(self._descriptor, 0, PAGE_BYTES)
             number = int.from_bytes(os.urandom(6), "big") + 1
-            cells = struct.pack("=QQ40xQ", _PAGE_BYTES, _PAGE_BYTES, number)
-            os.pwrite(self._descriptor, cells, 8 * _START)
-            os.pwrite(self._descriptor, _MAGIC, 0)  # Last, because it makes the file valid.
+            cells = struct.pack("=QQ40xQ", PAGE_BYTES, PAGE_BYTES, number)
+            os.pwrite(self._descriptor, cells, 8 * START)
+            os.pwrite(self._descriptor, self.magic, 0)  # Last, because it makes the file valid.
         self._open_cells()
-        self._map_window(self.cells[_END], 0)
+        self._map_window(self.cells[END], 0)
 
     def _open_cells(self) -> None:
-        page = mmap.mmap(self._descriptor, _PAGE_BYTES)
-        if page[: len(_MAGIC)] != _MAGIC:
+        page = mmap.mmap(self._descriptor, PAGE_BYTES)
+        if page[: len(_MAGIC)] != self.magic:
             raise DamagedJournalError(f"{self.path} is not a journal of this release")
         self.cells = memoryview(page).cast("Q")
         """The first page. The caller may write the cells that have public names in this module."""
 
     def _map_window(self, end: int, nbytes: int) -> None:
         """Map the file from offset ``end`` on, with at least ``nbytes`` of reserved space."""
-        base = end // _PAGE_BYTES * _PAGE_BYTES
+        base = end // PAGE_BYTES * PAGE_BYTES
         step = min(max(_FIRST_STEP_BYTES, base), _STEP_BYTES)
         capacity = ((end - base + nbytes) // step + 1) * step
         os.posix_fallocate(self._descriptor, base, capacity)
@@ -198,7 +202,7 @@ class Journal:
         window = self._window
         _pack_header(window, at, nbytes, kind, _crc32(data, kind))
         window[at + _HEADER_BYTES : end] = data
-        self._end = self.cells[_END] = self._base + end
+        self._end = self.cells[END] = self._base + end
         return begin
 
     def append_parts(self, kind: int, parts: Sequence[bytes | memoryview]) -> int:
@@ -211,13 +215,18 @@ class Journal:
         for part in (_header(nbytes, kind, checksum), *parts):
             # pwrite() takes half as long as writing to newly mapped pages.
             at = _write_at(self._descriptor, part, at)
-        self._end = self.cells[_END] = at
+        self._end = self.cells[END] = at
         return begin
 
     @property
     def start(self) -> int:
         """Return the offset of the first live record."""
-        return self.cells[_START]
+        return self.cells[START]
+
+    @property
+    def end(self) -> int:
+        """Return the offset of the next record."""
+        return self._end
 
     @property
     def needs_compaction(self) -> bool:
@@ -237,11 +246,11 @@ class Journal:
         """
         partial = _compacted_path(self.path)
         try:
-            new = Journal(partial, create=True)
+            new = _NewFile(partial, self.magic)
         except OSError as error:
             return _abandon_file(error, partial)
         try:
-            os.posix_fallocate(new._descriptor, _PAGE_BYTES, nbytes + _STEP_BYTES)
+            os.posix_fallocate(new._descriptor, PAGE_BYTES, nbytes + _STEP_BYTES)
         except OSError as error:
             new.close()
             return _abandon_file(error, partial)
@@ -255,44 +264,46 @@ class Journal:
 
     def start_at(self, begin: int) -> None:
         """Make the record at this offset the first live one, and compact if that is worthwhile."""
-        self.cells[_START] = begin
+        self.cells[START] = begin
         if self._previous is not None:
             (descriptor, cells), self._previous = self._previous, None
             _copy_cells(cells, self.cells)
-            os.replace(_compacted_path(self.path), self.path)
+            self._replace_file(_compacted_path(self.path))
             os.close(descriptor)
             return
         if begin <= _COMPACT_BYTES:
             return
         partial = _compacted_path(self.path)
         try:
-            new = Journal(partial, create=True)
+            new = _NewFile(partial, self.magic)
             try:
                 self._copy_to(new, begin)
             except BaseException:
                 new.close()
                 raise
         except OSError as error:
-            os.unlink(partial)
-            if error.errno not in _DISK_FULL:
-                raise
+            _abandon_file(error, partial)
             return  # The file stays long until the next checkpoint tries again.
-        os.replace(partial, self.path)
         self.close()
         self._switch_to(new)
+        self._replace_file(partial)
+
+    def _replace_file(self, partial: str) -> None:
+        """Give the open file, which is at `partial`, the journal's name."""
+        os.replace(partial, self.path)
 
     def _copy_to(self, new: Journal, begin: int) -> None:
         """Copy the live records into the file that will replace this one."""
         left, at = self._end - begin, begin
-        os.posix_fallocate(new._descriptor, _PAGE_BYTES, left)
+        os.posix_fallocate(new._descriptor, PAGE_BYTES, left)
         while at < self._end:
-            write_at = _PAGE_BYTES + at - begin
+            write_at = PAGE_BYTES + at - begin
             at += copy_file_range(
                 self._descriptor, new._descriptor, self._end - at, read_at=at, write_at=write_at
             )
         _copy_cells(self.cells, new.cells)
-        new.cells[_END] = _PAGE_BYTES + left
-        new._map_window(new.cells[_END], 0)
+        new.cells[END] = PAGE_BYTES + left
+        new._map_window(new.cells[END], 0)
 
     def records(self) -> Iterator[Record]:
         """Yield (kind, data) for each live record.
@@ -300,7 +311,7 @@ class Journal:
         Raises:
             DamagedJournalError: a record is corrupt.
         """
-        return _records(self.path, self._descriptor, self.cells[_START], self.cells[_END])
+        return read_records(self.path, self._descriptor, self.cells[START], self.cells[END])
 
     def close(self) -> None:
         os.close(self._descriptor)
@@ -321,6 +332,14 @@ class Journal:
         if self._descriptor < 0:
             self._descriptor = os.open(self.path, os.O_RDWR | os.O_CLOEXEC)
             self._initialize(create=False)
+
+
+class _NewFile(Journal):
+    """The file that will replace a journal."""
+
+    def __init__(self, path: str, magic: bytes) -> None:
+        self.magic = magic
+        super().__init__(path, create=True)
 
 
 def _copy_cells(previous: memoryview, new: memoryview) -> None:
@@ -378,16 +397,16 @@ def read_part(path: str, file: int, end: int, nbytes_max: int) -> JournalPart:
     with open(path, "rb", buffering=0) as journal:
         # Read the progress cells before the end offset, so that the range covers every finished
         # call.
-        page = os.pread(journal.fileno(), _PAGE_BYTES, 0)
-        bounds = os.pread(journal.fileno(), 16, 8 * _START)
+        page = os.pread(journal.fileno(), PAGE_BYTES, 0)
+        bounds = os.pread(journal.fileno(), 16, 8 * START)
         start, journal_end = struct.unpack("=QQ", bounds)
         # The inode would not identify the file, because a replacement may reuse an earlier inode.
         (file_id,) = struct.unpack_from("=Q", page, 8 * _FILE)
         is_first = file_id != file
-        begin = max(start, _PAGE_BYTES if is_first else end)
+        begin = max(start, PAGE_BYTES if is_first else end)
         data = os.pread(journal.fileno(), min(nbytes_max, journal_end - begin), begin)
         is_complete = begin + len(data) == journal_end
-        page = page[: 8 * _START] + bounds + page[8 * _END + 8 :] if is_complete else b""
+        page = page[: 8 * START] + bounds + page[8 * END + 8 :] if is_complete else b""
         started, done = struct.unpack_from("=QQ", page, 8 * RUNNING) if is_complete else (0, 0)
         return JournalPart(file_id, is_first, begin, data, page, done, started)
 
@@ -435,20 +454,21 @@ def read_journal(path: str, *, whole: bool = False, kind: int = 0) -> Iterator[R
         DamagedJournalError: the file is not a journal, or a record is corrupt.
     """
     with open(path, "rb") as file:
-        header = file.read(_PAGE_BYTES)
-        if header[: len(_MAGIC)] != _MAGIC:
+        header = file.read(PAGE_BYTES)
+        if header[: len(_MAGIC)] not in (_MAGIC, DURABLE_MAGIC):
             raise DamagedJournalError(f"{path} is not a journal of this release")
-        start, end = struct.unpack_from("=QQ", header, 8 * _START)
-        yield from _records(path, file.fileno(), _PAGE_BYTES if whole else start, end, kind=kind)
+        start, end = struct.unpack_from("=QQ", header, 8 * START)
+        yield from read_records(path, file.fileno(), PAGE_BYTES if whole else start, end, kind=kind)
 
 
-def _records(
+def read_records(
     path: str, descriptor: int, start: int, end: int, *, kind: int = 0
 ) -> Iterator[Record]:
-    base = start // _PAGE_BYTES * _PAGE_BYTES
+    """Yield (kind, data) for each record between two offsets of an open journal."""
+    base = start // PAGE_BYTES * PAGE_BYTES
     if start == end:
         return
-    if not _PAGE_BYTES <= start < end <= os.fstat(descriptor).st_size:
+    if not PAGE_BYTES <= start < end <= os.fstat(descriptor).st_size:
         raise DamagedJournalError(
             f"{path} is damaged: its header gives the invalid range of bytes {start} to {end}"
         )
@@ -463,7 +483,8 @@ def _records(
             continue
         span = slice(at + _HEADER_BYTES, at + _HEADER_BYTES + nbytes)
         data = view[span] if nbytes >= _LARGE_BYTES else content[span]
-        if len(data) != nbytes or _crc32(data, record_kind) != checksum:
+        # A header of zeros has a valid checksum, but no kind.
+        if not record_kind or len(data) != nbytes or _crc32(data, record_kind) != checksum:
             raise DamagedJournalError(f"{path} is damaged at byte {base + at}")
         at += _HEADER_BYTES + nbytes
         yield record_kind, data

@@ -1,0 +1,115 @@
+"""Checksums of results, with which a replay detects that it has diverged.
+
+A checksum covers a result's content and ignores the identity of its parts, on which a pickle would
+depend. Plain data, arrays and tensors count in full. Of any other object only the arrays and
+tensors among its attributes count, because its other parts may differ without harm.
+"""
+
+from __future__ import annotations
+
+import marshal
+import sys
+from typing import Any
+from zlib import crc32
+
+from zray.protocol import outcome
+from zray.serialization import blob
+
+ATOMS = frozenset((int, float, bool, type(None)))
+"""The types whose checksum is that of their pickle, which is identical for equal values."""
+_PLAIN = ATOMS | {str, bytes, bytearray, complex}
+_DEPTH_MAX = 32
+
+
+def checksum_of(value: Any) -> int:
+    """Return the checksum of a result that is not one of ATOMS."""
+    if type(value) is blob.EncodedSnapshot:
+        value = value.value
+    checksum = _Checksum()
+    checksum.add(value, 0, has_data=True)
+    return checksum.value
+
+
+class _Checksum:
+    def __init__(self) -> None:
+        self.value = 0
+        self._numpy: Any = sys.modules.get("numpy")
+        self._torch: Any = sys.modules.get("torch")
+        self._entered: set[int] = set()
+        """The containers that enclose the current value, and all objects seen so far."""
+
+    def _add_data(self, data: Any) -> None:
+        # Version 0 of marshal writes no back references.
+        self.value = crc32(marshal.dumps(data, 0), self.value)
+
+    def add(self, value: Any, depth: int, *, has_data: bool) -> None:
+        """Add a value. Plain data counts only if `has_data` is true."""
+        kind, numpy = type(value), self._numpy
+        if kind in _PLAIN:
+            if has_data:
+                self._add_data(value)
+        elif numpy is not None and issubclass(kind, (numpy.ndarray, numpy.generic)):
+            self._add_array(numpy.asarray(value), depth)
+        elif self._torch is not None and issubclass(kind, self._torch.Tensor):
+            self._add_tensor(value)
+        elif depth < _DEPTH_MAX and id(value) not in self._entered:
+            self._entered.add(id(value))
+            if issubclass(kind, (list, tuple, dict, set, frozenset)):
+                self._add_container(value, depth + 1, has_data=has_data)
+                self._entered.discard(id(value))
+            elif not kind.__module__.startswith(("zray.", "builtins")):
+                self._add_object(value, depth + 1)
+
+    def _add_container(self, value: Any, depth: int, *, has_data: bool) -> None:
+        members = [*value, *value.values()] if isinstance(value, dict) else [*value]
+        is_unordered = isinstance(value, set | frozenset)
+        if _PLAIN.issuperset(map(type, members)):
+            if has_data:
+                self._add_data(sorted(map(ascii, members)) if is_unordered else members)
+        elif not is_unordered:
+            for member in members:
+                self.add(member, depth, has_data=has_data)
+
+    def _add_object(self, value: Any, depth: int) -> None:
+        if type(value).__module__.startswith("jax") and hasattr(value, "__array__"):
+            self._add_array(self._numpy.asarray(value), depth)
+        elif hasattr(type(value), "__dataclass_fields__"):
+            for name in type(value).__dataclass_fields__:
+                self.add(getattr(value, name, None), depth, has_data=False)
+        elif self._torch is not None and isinstance(value, self._torch.nn.Module):
+            self.add([*value.parameters(), *value.buffers()], depth, has_data=False)
+
+    def _add_array(self, array: Any, depth: int) -> None:
+        self._add_data((array.dtype.str, array.shape))
+        if array.dtype.fields:  # The padding between fields is not initialized.
+            for name in array.dtype.names:
+                self._add_array(array[name], depth)
+        elif array.dtype.hasobject:
+            self.add(array.ravel().tolist(), depth + 1, has_data=True)
+        elif array.dtype.char in "gG":  # A long double has padding too.
+            self._add_array(array.astype(complex), depth)
+        elif array.nbytes:
+            flat = self._numpy.ascontiguousarray(array).reshape(-1)
+            self.value = crc32(flat.view("u1"), self.value)
+
+    def _add_tensor(self, tensor: Any) -> None:
+        torch = self._torch
+        if tensor.layout != torch.strided or tensor.is_nested or tensor.is_meta:
+            return
+        tensor = tensor.int_repr() if tensor.is_quantized else tensor.detach()
+        self._add_data((str(tensor.dtype), (*tensor.shape,)))
+        # A copy, because numpy() would forbid resizing the original.
+        flat = torch.empty(tensor.numel(), dtype=tensor.dtype, device="cpu")
+        flat.copy_(tensor.reshape(-1))
+        if flat.numel():
+            self.value = crc32(flat.view(torch.uint8).numpy(), self.value)
+
+
+def checksum_of_release_0_1(value: Any, result: bytes) -> int:
+    """Return the checksum that release 0.1 wrote, which covered only small, plain results."""
+    if result[0] != outcome.PICKLE:
+        return 0
+    try:
+        return crc32(result if type(value) in ATOMS else marshal.dumps(value, 0))
+    except ValueError:
+        return 0

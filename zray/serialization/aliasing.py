@@ -1,0 +1,298 @@
+"""Saves numpy arrays and torch tensors so that those which share memory share it again.
+
+pickle gives each array its own copy. An actor whose layers are views of one flat vector would
+therefore stop learning after a restore, without any error. Here a pickle holds only an index into a
+table. The table merges overlapping address ranges into *regions*, saves each region once, and
+describes every array as a view of one. That covers slices, transposes, strided views, and memory
+that numpy and torch share.
+
+Tensors keep their gradients. An autograd graph cannot be saved, so a backward pass through a
+restored intermediate result raises ReplayError instead of producing no gradient.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Sequence
+from functools import cache
+from typing import Any, NamedTuple
+
+from zray.errors import ReplayError
+
+_ALIGNMENT_BYTES = 64
+"""A region keeps its address modulo this, because vectorized sums depend on the alignment."""
+_COPIED_BYTES_MAX = 64 << 10
+"""Smaller regions are concatenated, so that a million small arrays are not a million writes."""
+
+
+class _View(NamedTuple):
+    """One array or tensor. Its strides are in bytes for an array, and in elements for a tensor."""
+
+    region: int
+    offset: int
+    dtype: Any
+    """A numpy dtype, or the name of a torch dtype."""
+    shape: tuple[int, ...]
+    strides: tuple[int, ...]
+    flag: bool
+    """Whether an array is writable, or a tensor requires a gradient."""
+
+
+class _Region(NamedTuple):
+    nbytes: int
+    padding: int
+    has_tensor: bool
+    is_one_array: bool
+    """The region is exactly one array that owns its memory, and may therefore be resized."""
+
+
+class _Span(NamedTuple):
+    low: int
+    high: int
+    position: int
+
+
+class _Memory:
+    """Exposes a range of addresses to numpy, and keeps its owner alive."""
+
+    def __init__(self, owner: Any, address: int, nbytes: int) -> None:
+        self.owner = owner
+        self.__array_interface__ = {
+            "version": 3,
+            "shape": (nbytes,),
+            "typestr": "|u1",
+            "data": (address, False),
+        }
+
+
+def saved_view(position: int) -> Any:
+    """Stand for an entry of the table in a pickle. The unpickler replaces this function."""
+    raise NotImplementedError
+
+
+class MemoryTable:
+    """The arrays and tensors of one pickle. They must not change until the parts are written."""
+
+    def __init__(self) -> None:
+        self._values: list[Any] = []
+        self._views: list[_View] = []
+        self._spans: list[_Span] = []
+        self.has_graph = False
+        """Whether a tensor depends on an autograd graph, which the table does not save."""
+
+    def _add(self, value: Any, view: _View, strides: Sequence[int], itemsize: int) -> Any:
+        low = high = view.offset
+        for size, stride in zip(view.shape, strides, strict=True):
+            if stride < 0:
+                low += (size - 1) * stride
+            else:
+                high += (size - 1) * stride
+        position = len(self._values)
+        self._values.append(value)
+        self._views.append(view)
+        self._spans.append(_Span(low, high + itemsize, position))
+        return saved_view, (position,)
+
+    def reduce_array(self, array: Any) -> Any:
+        """Return the reduction of an ndarray, or NotImplemented to leave it to numpy."""
+        if not array.nbytes:
+            return NotImplemented
+        address, base = _address_of(array), array.base
+        if not array.dtype.hasobject:
+            view = _View(0, address, array.dtype, array.shape, array.strides, array.flags.writeable)
+            return self._add(array, view, array.strides, array.itemsize)
+        if type(base) is type(array) and base.flags.c_contiguous and base.dtype == array.dtype:
+            first = (address - _address_of(base)) // array.itemsize
+            return _view_of_objects, (base, first, array.shape, array.strides)
+        return NotImplemented
+
+    def reduce_tensor(self, tensor: Any, torch: Any) -> Any:
+        """Return the reduction of any tensor, with its gradient and attributes."""
+        if tensor.grad_fn is not None:
+            return self._reduce_intermediate(tensor)
+        attributes: dict[str, Any] = {}
+        if type(tensor) is torch.Tensor and _is_strided_cpu(tensor, torch):
+            size, strides = tensor.element_size(), tensor.stride()
+            dtype = str(tensor.dtype).removeprefix("torch.")
+            view = _View(
+                0, tensor.data_ptr(), dtype, (*tensor.shape,), strides, tensor.requires_grad
+            )
+            reduced = self._add(tensor, view, [stride * size for stride in strides], size)
+            attributes = vars(tensor)
+        else:
+            reduced = tensor.__reduce_ex__(5)  # A Parameter reduces to its plain tensor.
+        if len(reduced) > 2 or (tensor.grad is None and not attributes):
+            return reduced
+        return *reduced, (tensor.grad, attributes), None, None, _set_tensor_state
+
+    def _reduce_intermediate(self, tensor: Any) -> Any:
+        base = tensor._base
+        if base is not None and base.is_leaf and base.requires_grad and base.dtype == tensor.dtype:
+            first = tensor.storage_offset() - base.storage_offset()
+            return _view_of_leaf, (base, first, (*tensor.shape,), tensor.stride())
+        self.has_graph = True
+        return _without_graph, (tensor.detach(),)
+
+    def finish(self) -> tuple[Any, list[bytes | memoryview]]:
+        """Return the description for load_views(), and the bytes of all regions in order."""
+        regions: list[_Region] = []
+        parts: list[bytes | memoryview] = []
+        small: list[bytes] = []
+        for low, high, members in _merged(self._spans):
+            first = self._values[members[0]]
+            has_tensor = any(type(self._views[each].dtype) is str for each in members)
+            is_one_array = len(members) == 1 and not has_tensor and first.flags.c_contiguous
+            padding = 0 if is_one_array else low % _ALIGNMENT_BYTES
+            for each in members:
+                view = self._views[each]
+                offset = view.offset - low + padding
+                self._views[each] = view._replace(region=len(regions), offset=offset)
+            regions.append(_Region(high - low, padding, has_tensor, is_one_array))
+            if high - low <= _COPIED_BYTES_MAX:
+                small.append(ctypes.string_at(low, high - low))
+            else:
+                parts += (b"".join(small), _bytes_at(first, low, high - low).data)
+                small.clear()
+        parts.append(b"".join(small))
+        return ([*map(tuple, regions)], [*map(tuple, self._views)]), parts
+
+
+def _address_of(array: Any) -> int:
+    address: int = array.__array_interface__["data"][0]
+    return address
+
+
+def _bytes_at(owner: Any, address: int, nbytes: int) -> Any:
+    import numpy as np
+
+    return np.asarray(_Memory(owner, address, nbytes))
+
+
+def _is_strided_cpu(tensor: Any, torch: Any) -> bool:
+    """Return whether an address and strides describe a tensor completely."""
+    return (
+        tensor.is_cpu
+        and tensor.layout == torch.strided
+        and not (tensor.is_nested or tensor.is_quantized or tensor.is_conj() or tensor.is_neg())
+        and bool(tensor.numel() and tensor.data_ptr())
+    )
+
+
+def _merged(spans: list[_Span]) -> list[tuple[int, int, list[int]]]:
+    """Merge overlapping spans. These belong to one allocation, so their union is readable."""
+    merged: list[tuple[int, int, list[int]]] = []
+    for low, high, position in sorted(spans):
+        if merged and low < merged[-1][1]:
+            start, end, members = merged[-1]
+            members.append(position)
+            merged[-1] = start, max(end, high), members
+        else:
+            merged.append((low, high, [position]))
+    return merged
+
+
+# -- Loading ---------------------------------------------------------------------------------------
+
+
+def load_views(description: Any, data: memoryview) -> list[Any]:
+    """Return the arrays and tensors of a table, in new memory."""
+    rows, views = description
+    regions = [_Region(*row) for row in rows]
+    sources: list[memoryview] = []
+    for region in regions:
+        sources.append(data[: region.nbytes])
+        data = data[region.nbytes :]
+    memories: dict[int, tuple[Any, Any]] = {}
+    values = []
+    for view in map(_View._make, views):
+        region, source = regions[view.region], sources[view.region]
+        if region.is_one_array:
+            values.append(_own_array(view, source))
+            continue
+        if view.region not in memories:
+            memories[view.region] = _allocate(region, source)
+        values.append(_view(view, *memories[view.region]))
+    return values
+
+
+def _own_array(view: _View, source: memoryview) -> Any:
+    import numpy as np
+
+    array = np.empty(view.shape, view.dtype)
+    array.reshape(-1).view(np.uint8)[:] = np.frombuffer(source, np.uint8)
+    array.flags.writeable = view.flag
+    return array
+
+
+def _allocate(region: _Region, source: memoryview) -> tuple[Any, Any]:
+    """Return a copy of a region as an array of bytes, and its torch storage if it needs one."""
+    import numpy as np
+
+    nbytes, storage = region.padding + region.nbytes, None
+    if region.has_tensor:
+        import torch  # type: ignore[import-not-found,unused-ignore]
+
+        storage = torch.empty(nbytes, dtype=torch.uint8, device="cpu").untyped_storage()
+        memory = _bytes_at(storage, storage.data_ptr(), nbytes)
+    else:
+        memory = np.empty(nbytes + _ALIGNMENT_BYTES, np.uint8)
+        memory = memory[-_address_of(memory) % _ALIGNMENT_BYTES :][:nbytes]
+    memory[region.padding :] = np.frombuffer(source, np.uint8)
+    return memory, storage
+
+
+def _view(view: _View, memory: Any, storage: Any) -> Any:
+    if type(view.dtype) is not str:
+        array = type(memory)(view.shape, view.dtype, memory, view.offset, view.strides)
+        array.flags.writeable = view.flag
+        return array
+    import torch  # type: ignore[import-not-found,unused-ignore]
+
+    tensor = torch.empty(0, dtype=getattr(torch, view.dtype), device="cpu")
+    tensor.set_(storage, view.offset // tensor.element_size(), view.shape, view.strides)
+    return tensor.requires_grad_(view.flag)
+
+
+# Stored checkpoints name the following functions.
+
+
+def _view_of_objects(base: Any, first: int, shape: Any, strides: Any) -> Any:
+    from numpy.lib.stride_tricks import as_strided
+
+    return as_strided(base.reshape(-1)[first:], shape, strides)
+
+
+def _view_of_leaf(base: Any, first: int, shape: Any, strides: Any) -> Any:
+    return base.as_strided(shape, strides, base.storage_offset() + first)
+
+
+def _set_tensor_state(tensor: Any, state: tuple[Any, dict[str, Any]]) -> None:
+    tensor.grad, attributes = state
+    vars(tensor).update(attributes)
+
+
+def _without_graph(tensor: Any) -> Any:
+    return _lost_graph().apply(tensor.requires_grad_())
+
+
+@cache
+def _lost_graph() -> Any:
+    import torch  # type: ignore[import-not-found,unused-ignore]
+
+    function: Any = torch.autograd.Function
+
+    class LostGraph(function):  # type: ignore[misc]
+        @staticmethod
+        def forward(_context: Any, tensor: Any) -> Any:
+            return tensor.clone()
+
+        @staticmethod
+        def backward(_context: Any, _gradient: Any) -> Any:
+            reason = "a checkpoint cannot hold an autograd graph"
+            raise ReplayError(
+                f"this tensor was restored without its history, because {reason}: call"
+                ' backward() in the method that computes the tensor, or use recovery="replay"',
+                reason=reason,
+            )
+
+    return LostGraph
