@@ -241,21 +241,25 @@ def test_a_slow_call_is_not_replayed(node, tmp_path, caller):
     assert path.read_text() == "trained " * 2
 
 
-def test_a_call_that_kills_three_incarnations_in_a_row_is_named(node):
+def test_a_call_that_kills_three_incarnations_in_a_row_is_named(node, tmp_path):
     @zray.remote(recovery="replay")
     class Fragile:
         def add(self, number):
             return number
 
-        def fall(self):
-            os.kill(os.getpid(), signal.SIGKILL)
+        def fall(self, path):
+            with open(path, "a") as crashes:
+                crashes.write("x")
+            if os.path.getsize(path) <= 3:  # A fourth attempt would succeed.
+                os.kill(os.getpid(), signal.SIGKILL)
 
     fragile = Fragile.remote()
     assert zray.get(fragile.add.remote(1), timeout=20) == 1
     with pytest.raises(
         ReplayError, match=r"its call 2, of Fragile.fall, has killed 3 incarnations"
     ):
-        zray.get(fragile.fall.remote(), timeout=20)
+        zray.get(fragile.fall.remote(str(tmp_path / "crashes")), timeout=20)
+    assert (tmp_path / "crashes").read_text() == "xxx"
 
 
 def test_a_call_with_visible_side_effects_completes_even_if_its_caller_died(node, tmp_path):

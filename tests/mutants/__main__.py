@@ -1,4 +1,4 @@
-"""Runs the mutants, and reports those that survive."""
+"""Runs the mutants, and reports those that survive or whose test cannot run."""
 
 from __future__ import annotations
 
@@ -19,11 +19,16 @@ TEST_S = 120
 COPIES = 2
 
 
-def is_found(fault: Fault, tree: Path) -> bool:
+class InvalidMutantError(Exception):
+    """The mutant does not match the code, or its test cannot run."""
+
+
+def is_killed(fault: Fault, tree: Path) -> bool:
     """Inject one bug into the copy, run its test, and restore the file."""
     file = tree / fault.file
-    whole = file.read_text()
-    assert whole.count(fault.before) == 1, f"{fault.file} has no place for: {fault.name}"
+    whole = file.read_text() if file.is_file() else ""
+    if whole.count(fault.before) != 1:
+        raise InvalidMutantError(f"{fault.file} does not contain the snippet exactly once")
     file.write_text(whole.replace(fault.before, fault.after))
     command = [sys.executable, "-m", "pytest", "-q", "-x", *fault.test.split()]
     environment = {**os.environ, "PYTHONPATH": str(tree)}
@@ -36,12 +41,13 @@ def is_found(fault: Fault, tree: Path) -> bool:
     finally:
         file.write_text(whole)
     if done.returncode not in (0, 1):
-        raise SystemExit(f"{fault.test} can't run:\n{done.stdout.decode()}{done.stderr.decode()}")
+        output = (done.stdout + done.stderr).decode(errors="replace")
+        raise InvalidMutantError(f"{fault.test} cannot run:\n{output}")
     return done.returncode == 1
 
 
-def survivors(faults: list[Fault]) -> int:
-    """Run these mutants in one copy of the project, and return how many survived."""
+def count_not_killed(faults: list[Fault]) -> int:
+    """Run these mutants in one copy of the project, and return how many were not killed."""
     missed = 0
     with tempfile.TemporaryDirectory(prefix="zray-mutants-") as directory:
         tree = Path(directory)
@@ -49,17 +55,23 @@ def survivors(faults: list[Fault]) -> int:
             shutil.copytree(ROOT / name, tree / name, symlinks=True)
         shutil.copy(ROOT / "pyproject.toml", tree)
         for fault in faults:
-            killed = is_found(fault, tree)
+            try:
+                killed = is_killed(fault, tree)
+            except InvalidMutantError as error:
+                missed += 1
+                print(f"INVALID   {fault.name}: {error}", flush=True)
+                continue
             missed += not killed
             print(f"{'killed  ' if killed else 'SURVIVED'}  {fault.name}", flush=True)
     return missed
 
 
 def main() -> int:
-    """Run the mutants whose names contain the arguments; fail if one survives."""
+    """Run the mutants whose names contain the arguments; fail unless all are killed."""
     wanted = [fault for fault in FAULTS if all(word in fault.name for word in sys.argv[1:])]
+    shards = [wanted[first::COPIES] for first in range(COPIES)]
     with ThreadPoolExecutor(COPIES) as pool:
-        missed = sum(pool.map(survivors, [wanted[first::COPIES] for first in range(COPIES)]))
+        missed = sum(pool.map(count_not_killed, shards))
     print(f"{len(wanted) - missed} of {len(wanted)} mutants killed")
     return 1 if missed else 0
 

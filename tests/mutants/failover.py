@@ -7,7 +7,6 @@ from tests.mutants.fault import Fault
 _COPIES = "tests/brokers/actor_manager/test_journal_replication.py::"
 _HEIRS = "tests/brokers/actor_manager/test_spec_replication.py::"
 _MEMBERS = "tests/brokers/peers/test_membership.py::"
-_LOST_HOMES = "tests/sim/test_nodes.py::test_actors_survive_successive_deaths_of_their_owner_nodes"
 
 HOMES = (
     Fault(
@@ -99,14 +98,14 @@ HOMES = (
         "            self.actor_failover.take_over(dead_node)\n",
         "            self.actor_failover.take_over(dead_node)\n"
         "            self.actor_failover.finish_takeover()\n",
-        _LOST_HOMES + "[2008]",
+        "tests/brokers/test_failover_order.py",
     ),
     Fault(
         "a reconnected owner node counts its holders twice",
         "brokers/objects/ownership.py",
         "is_new_ref = entry.counted_by_owner and not was_held",
         "is_new_ref = entry.counted_by_owner",
-        _LOST_HOMES + "[2340]",
+        "tests/brokers/objects/test_ownership.py::test_a_repeated_report_adds_no_second_reference",
     ),
     Fault(
         "an actor stays bound to a node that dies after its worker",

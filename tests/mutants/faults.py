@@ -41,7 +41,7 @@ FAULTS = (
         "brokers/storage/wal.py",
         " or last > index:\n",
         ":\n",
-        _POWER,
+        _LOG + "test_compaction_keeps_every_entry_after_its_index",
     ),
     Fault(
         "a damaged entry is mistaken for a torn tail",

@@ -21,7 +21,7 @@ VOTERS = (
         "a new leader treats node leases as expired",
         "brokers/gcs/leader.py",
         "{node: now + lease_s for node, lease_s in self._lease_s.items()}",
-        "dict.fromkeys(self.machine.alive, now)",
+        "dict.fromkeys(self.state_machine.alive, now)",
         _TERMS + "test_a_new_leader_gives_every_node_a_full_lease",
     ),
     Fault(
@@ -121,7 +121,7 @@ VOTERS = (
         "                self._revision = changes[-1].revision\n"
         "                self._history.extend(changes)\n",
         "                self._revision = changes[-1].revision\n"
-        "                self._history.restart(self._revision)\n",
+        "                self._history.reset(self._revision)\n",
         "tests/brokers/storage/test_wal.py::"
         "test_a_killed_store_recovers_its_data_and_watch_history",
     ),

@@ -19,7 +19,7 @@ RECOVERY = (
         "        self._end = self.cells[_END] = self._base + end\n",
         "        self._end = self.cells[_END] = self._base + end\n"
         "        window[at + _HEADER_BYTES : end] = data\n",
-        _JOURNAL + "test_a_killed_writer_has_written_every_record_that_it_marked_done",
+        _JOURNAL + "test_a_record_is_complete_before_its_end_is_published",
     ),
     Fault(
         "a journal record with a bad checksum is accepted",
@@ -68,7 +68,7 @@ RECOVERY = (
         "actors/replay/reply_log.py",
         "        waits = self.withheld or (",
         "        waits = False or (",
-        _CRASH + " -k start_at1",
+        "tests/actors/replay/test_reply_log.py",
     ),
     Fault(
         "a duplicate call gets no reply",
@@ -95,7 +95,7 @@ RECOVERY = (
         "random generators restart after a checkpoint",
         "actors/replay/checkpointer.py",
         "            checkpoint.load_rng_state(rng_state)\n",
-        "            checkpoint.seed_streams(1)\n",
+        "            checkpoint.seed_rngs(1)\n",
         _RECOVERY + "test_replay_reproduces_random_numbers_and_clocks",
     ),
     Fault(
@@ -185,7 +185,7 @@ RECOVERY = (
         "the calls that a checkpoint awaits are not resubmitted",
         "actors/replay/checkpointer.py",
         "        resubmitted = self._pins.pending.resubmit(contents.pending_tasks)\n",
-        "        resubmitted = self._pins.pending_tasks.resubmit([])\n",
+        "        resubmitted = self._pins.pending.resubmit([])\n",
         _CALLERS + "test_the_refs_and_handles_of_an_actor_survive_its_worker",
     ),
     Fault(
@@ -270,6 +270,6 @@ RECOVERY = (
         "brokers/actor_manager/manager.py",
         "(\n            not actor.survives_node or self.is_node_available(journal_node)\n        )",
         "True",
-        "tests/brokers/actor_manager/test_manager.py -k only_who_survives",
+        "tests/brokers/actor_manager/test_manager.py -k restarts_remotely_after_node_loss",
     ),
 )

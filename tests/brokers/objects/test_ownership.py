@@ -131,6 +131,21 @@ def test_an_object_is_declared_lost_only_after_all_nodes_have_reported(trio: Tri
     world.finish()
 
 
+def test_a_repeated_report_adds_no_second_reference(trio: Trio) -> None:
+    """C reconnects to the successor, which then announces the failover again."""
+    world, (_first, successor, holder) = trio.world, trio.nodes
+    object_id = world.put(trio.a, [], large=False)
+    for other in (trio.b, trio.c):
+        world.send_ref(trio.a, other, object_id)
+    world.settle()
+    _die(trio, heir=1)
+    world.break_link(successor, holder)
+    world.settle()
+    world.release_dead()
+    assert successor.objects.entries[object_id].holders[holder.node_id] == 1
+    world.finish()
+
+
 def test_metadata_fails_over_again_when_the_successor_dies(trio: Trio) -> None:
     world, (first, second, last) = trio.world, trio.nodes
     made = world.put(trio.a, [], large=True)

@@ -72,6 +72,21 @@ def test_entries_are_read_in_order_across_files_and_restarts(tmp_path: Path) -> 
     assert bodies_in(tmp_path / "log") == [*bodies, b"of the next life"]
 
 
+def test_compaction_keeps_every_entry_after_its_index(tmp_path: Path) -> None:
+    """The later entries fill more files than the log retains in any case."""
+    path, bodies = tmp_path / "log", [bytes([index]) * 1000 for index in range(1, 31)]
+    log = opened(path)
+    log.recover(0)
+    log.open_for_append(0)
+    for body in bodies:
+        log.append(body)
+    oldest = min(path.iterdir())
+    log.compact(10)
+    log.close()
+    assert not oldest.exists()
+    assert bodies_in(path, after=10)[-20:] == bodies[10:]
+
+
 def test_an_oversized_entry_gets_its_own_file(tmp_path: Path) -> None:
     bodies = [b"small", bytes(3 * FILE_BYTES), b"small again"]
     written(tmp_path / "log", *bodies)

@@ -61,8 +61,9 @@ def test_arguments_arrive_as_they_were_given(runtime, args, kwargs, writable):
             assert found.flags.writeable == (writable or sent.flags.writeable)
 
 
-def test_an_array_that_several_arguments_share_arrives_as_one_object(runtime):
-    array = np.arange(3)
+@pytest.mark.parametrize("count", [3, 90_000], ids=["in-band", "out-of-band"])
+def test_an_array_that_several_arguments_share_arrives_as_one_object(runtime, count):
+    array = np.arange(count)
     (first, second), named = through(runtime, (array, array), {"third": array})
     assert first is second is named["third"]
     (first, (second,)), _named = through(runtime, (array, [array]), {})
@@ -79,6 +80,14 @@ def test_arguments_are_a_snapshot(runtime, count, is_deferred):
     record = placed(runtime, (deferred if is_deferred else array,), {})
     array += 1
     assert runtime.values.load_arguments(record.pack())[0][0].sum() == count
+
+
+def test_a_deferred_call_copies_the_buffers_of_nested_arrays(runtime):
+    array = np.ones(90_000)
+    deferred = encode_arguments(runtime, ([array],), {}).snapshot()
+    array += 1
+    ((received,),), _named = through(runtime, (deferred,), {})
+    assert received.sum() == 90_000
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from types import FrameType
 from typing import Any
 
 import pytest
@@ -147,6 +148,31 @@ def test_a_killed_writer_has_written_every_record_that_it_marked_done(path: str)
             assert data == number.to_bytes(8, "little") * (number % 50)
         done = Journal(path, create=False).cells[DONE]
         assert len(records) - 1 <= done <= len(records)
+
+
+def test_a_record_is_complete_before_its_end_is_published(path: str) -> None:
+    """A kill leaves the file as it is, so the journal must be valid at each line of append()."""
+    written = Journal(path, create=True)
+    written.append(1, b"first")
+    snapshots: list[bytes] = []
+
+    def trace(frame: FrameType, _event: str, _argument: object) -> Any:
+        if frame.f_code is not Journal.append.__code__:
+            return None
+        snapshots.append(Path(path).read_bytes())
+        return trace
+
+    previous = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        written.append(2, b"second")
+    finally:
+        sys.settrace(previous)
+    copy, recovered = Path(path + ".copy"), set()
+    for snapshot in snapshots:
+        copy.write_bytes(snapshot)
+        recovered.add(tuple(read_journal(str(copy))))
+    assert recovered == {((1, b"first"),), ((1, b"first"), (2, b"second"))}
 
 
 def test_compaction_drops_the_records_before_the_checkpoint(
