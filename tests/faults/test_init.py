@@ -34,7 +34,7 @@ def test_a_failed_system_call_gives_a_clear_error_and_the_next_init_works(
     faults, place, call, error, skip, under
 ):
     place.env |= faults.env
-    under = under.format(folder=place.working_dir)
+    under = under.format(folder=place.folder)
     faults.fail(call, error=error, program="driver0.py", skip=skip, count=1, under=under)
     child = place.launch(PROGRAM, embedded=True)
     told = child.stdout.readline()

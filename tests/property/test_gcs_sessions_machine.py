@@ -130,7 +130,7 @@ class BadNetwork(RuleBasedStateMachine):
     @rule(data=st.data(), twice=st.booleans())
     def is_answered(self, data, twice):
         peer, frame = self.pick(data, self.world.coming, twice)
-        self.world.clients[peer].session.received(frame, self.world.now)
+        self.world.clients[peer].session.on_frame(frame, self.world.now)
 
     @precondition(lambda self: any(client.sent for client in self.clients))
     @rule(data=st.data())

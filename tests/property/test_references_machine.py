@@ -315,8 +315,8 @@ class ReferencesMachine(RuleBasedStateMachine):
                 "extra",
                 "contained",
                 "views",
-                "dropped",
-                "publish",
+                "dropped_pending",
+                "unpublished",
                 "adopted",
             ):
                 assert not getattr(references, name), (name, getattr(references, name))
