@@ -24,6 +24,7 @@ from zray.protocol.ids import node_of
 from zray.protocol.limits import LINEAGE_COPIES
 from zray.protocol.roles import Role
 
+from .actor_manager.journal_copies import JournalCopies
 from .actor_manager.journal_gc import JournalCollector
 from .actor_manager.journal_replication import JournalReplication
 from .actor_manager.lease_enforcement import LeaseEnforcement
@@ -140,6 +141,7 @@ class Cluster:
             actor_manager=node.actor_manager,
             processes=node.processes,
             would_survive=self.actor_failover.would_survive,
+            other_copies=self.journal_copies.other_copies,
         )
         self.open_handlers = open_handlers(self)
         self.member_handlers = member_handlers(self)
@@ -251,6 +253,16 @@ class Cluster:
             owner_node_of=self.successors.owner_node_of,
             successor=self.actor_failover.successor_of,
             is_draining=lambda member: member in self.draining.others,
+            on_complete=self.actor_failover.on_journal_replicated,
+            replicate_objects=node.objects.replication.replicate,
+        )
+        self.journal_copies: JournalCopies = JournalCopies(
+            node.node_id,
+            node.actor_manager,
+            self.actor_failover.spec_replication,
+            self.journals,
+            linked=self.members,
+            is_dead=self.membership.is_dead,
         )
         node.actor_manager.is_node_available = self.journals.is_available
         self._journal_collector = JournalCollector(
@@ -372,6 +384,7 @@ class Cluster:
         self.remote_objects.tick()
         self.lineage.tick()
         self.actor_failover.tick()
+        self.journal_copies.tick()
         self.rejections.tick()
         self.draining.tick()
         self._journal_collector.tick(self.node.loop.now)

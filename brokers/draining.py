@@ -2,7 +2,9 @@
 
 A draining node accepts no work, spills its queued tasks to other nodes and revokes the workers that
 it has leased out. Actors that can restart move to other nodes. Objects that it stores for other
-nodes go to their owner nodes, and its own shared objects go to its successor.
+nodes go to their owner nodes, and its own shared objects go to its successor. The node
+stays while it has the only up-to-date copy of a journal. If the two nodes with the copies of a
+journal drain at the same time, the one with the lower id leaves first.
 
 The node stops once nothing would be lost, and its successor takes over. If the timeout comes first,
 the node resumes normal operation, or with `force` stops anyway.
@@ -31,6 +33,7 @@ class Draining:
 
     Args:
         would_survive: returns whether this node's successor would take an actor over.
+        other_copies: JournalCopies.other_copies().
     """
 
     def __init__(
@@ -44,6 +47,7 @@ class Draining:
         actor_manager: ActorManager,
         processes: Processes,
         would_survive: Callable[[ActorId], bool] = lambda _actor: False,
+        other_copies: Callable[[], dict[ActorId, NodeId]] = dict,
     ) -> None:
         self._node = node
         self._members = members
@@ -53,6 +57,8 @@ class Draining:
         self._actor_manager = actor_manager
         self._processes = processes
         self._would_survive = would_survive
+        self._other_copies = other_copies
+        self._begun_at = 0.0
         self._deadline: float | None = None
         self._force = False
         self._announced_at = 0.0
@@ -78,7 +84,7 @@ class Draining:
             force: stop after the timeout even if something is lost, rather than cancel the drain.
         """
         print(f"this node is leaving, in {timeout_s:g} s at the latest", flush=True)
-        self._deadline = self._loop.now + timeout_s
+        self._begun_at, self._deadline = self._loop.now, self._loop.now + timeout_s
         self._force = force
         self._scheduler.remote_grants.set_draining(draining=True)
         self.tick()
@@ -97,7 +103,9 @@ class Draining:
         self._scheduler.remote_grants.revoke_all()
         self._move_actors()
         blockers = self.blockers()
-        if not blockers:
+        # The node with the other copy of a journal may have begun to drain at the same moment.
+        is_early = loop.now < min(self._begun_at + ANNOUNCE_S, self._deadline)
+        if not blockers and not (is_early and self._other_copies()):
             loop.stop("drained")
         elif loop.now >= self._deadline:
             if self._force:
@@ -134,6 +142,11 @@ class Draining:
         yield "workers leased to other nodes", sum(not lease.for_actor for lease in leases)
         yield "objects on their way to their owner node", self._objects.stored_for_others
         yield "objects on their way to its successor", self._objects.at_risk
+        sole = sum(
+            not other or (other in self.others and other < self._node)
+            for other in self._other_copies().values()
+        )
+        yield "actors whose journal has no up-to-date copy on a node that stays", sole
 
     def _announce(self, blockers: list[str] | None) -> None:
         self._announced, self._announced_at = blockers, self._loop.now
@@ -150,6 +163,11 @@ class Draining:
             self._objects.drain_cancelled(node)
         else:
             self.others[node] = blockers
+            # A node revokes a worker only once, possibly before its actors' replicas are complete.
+            manager = self._actor_manager
+            for worker, actors in list(manager.by_worker.items()):
+                if node_of(worker) == node and any(manager.actors[a].survives_node for a in actors):
+                    manager.migrate(worker)
 
     def node_lost(self, node: NodeId) -> None:
         self.others.pop(node, None)

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from zray.protocol.ids import ActorId, NodeId, ProcessId
     from zray.protocol.roles import Role
 
+    from .actor_manager.journal_copies import JournalCopies
     from .actor_manager.journal_replication import JournalReplication
     from .actor_manager.lease_enforcement import LeaseEnforcement
     from .actor_manager.manager import ActorManager
@@ -176,6 +177,7 @@ class ClusterInterface(Protocol):
     actor_subscriptions: ActorSubscriptions
     lease_enforcement: LeaseEnforcement
     journals: JournalReplication
+    journal_copies: JournalCopies
     spillback_handlers: SpillbackHandlers
     remote_workers: dict[bytes, Process]
     remote_functions: RemoteFunctions

@@ -312,6 +312,7 @@ class Node:
             remote_objects=cluster.remote_objects,
             lineage=cluster.lineage,
             journals=cluster.journals,
+            journal_copies=cluster.journal_copies,
             gcs=lambda: cluster.gcs,
             acl=lambda: cluster.gcs_service.key_list,
             gcs_proxy=lambda: cluster.gcs_proxy,

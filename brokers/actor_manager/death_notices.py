@@ -80,10 +80,12 @@ def journal_lost_error(actor: Actor, journal_node: NodeId) -> errors.ReplayError
     lost."""
     description = describe_actor(actor.details["class"], actor.details["name"] or "")
     reason = f"its journal was lost with node {journal_node.hex()}"
-    text = (
-        f"{description} ({actor.actor.hex()}) can't be recovered: {reason};"
-        ' survives="node" keeps a copy on another node'
+    advice = (
+        "no other node has an up-to-date copy"
+        if actor.survives_node
+        else 'survives="node" keeps a copy on another node'
     )
+    text = f"{description} ({actor.actor.hex()}) can't be recovered: {reason}; {advice}"
     return errors.ReplayError(text, actor_id=actor.actor.hex(), reason=reason)
 
 

@@ -2,7 +2,8 @@
 
 The worker reports that a journal has grown, and holds its replies back until the replica has caught
 up (output commit). The replica is on the actor's owner node, or on that node's successor if the
-actor runs on its owner node.
+actor runs on its owner node. Replication also starts at the owner node's request
+(journal_copies.py), and starts over whenever the replica's node changes.
 
 One part of a journal is in flight at a time, and whatever is appended meanwhile goes with the next
 part. A part that the receiver cannot write to disk is sent again.
@@ -10,6 +11,7 @@ part. A part that the receiver cannot write to disk is sent again.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import re
@@ -21,6 +23,7 @@ from zray.protocol import messages, peer_messages
 from zray.protocol.ids import ActorId, NodeId, ObjectId, ProcessId, node_of
 from zray.protocol.packing import unpackb
 from zray.store.journal import (
+    DamagedJournalError,
     JournalPart,
     drop_partial,
     is_partial,
@@ -37,18 +40,24 @@ from ..peers.members import Members
 from ..processes.sender import ProcessSender
 
 _PART_BYTES = 1 << 20
+_NOT_PLACED_HERE = "that node does not know that the actor runs here"
 _JOURNAL_NAME = re.compile(r"([0-9a-f]{32})\.journal(?:\.copy)?")
 
 
 @define
 class _Replica:
-    worker: ProcessId
+    worker: ProcessId = b""
+    """The worker that waits for acknowledgements, or b"" if none has sent JOURNALED."""
     node: NodeId = b""
     """The node that has the replica. If it changes, replication starts again from the beginning."""
     file: int = 0
     end: int = 0
     is_dirty: bool = True
     in_flight: bool = False
+    is_last_part: bool = False
+    """The part in flight completes the replica."""
+    is_complete: bool = False
+    """The node has acknowledged a complete replica, which covers every released reply."""
     progress: tuple[int, int] = (0, 0)
     """(done, begun): the number of finished calls in the replica, and the call that is running."""
     request: int = 0
@@ -66,6 +75,8 @@ class JournalReplication:
         successor: returns the node that takes over an actor of this node: b"" if that is not known
             yet, and None if no node will.
         is_draining: returns whether another node is draining.
+        on_complete: called on both nodes when a replica is complete, with the sending node.
+        replicate_objects: replicates the objects that a journal refers to.
     """
 
     def __init__(
@@ -79,6 +90,8 @@ class JournalReplication:
         owner_node_of: Callable[[ActorId], NodeId | None] = node_of,
         successor: Callable[[ActorId], NodeId | None] = lambda _actor: None,
         is_draining: Callable[[NodeId], bool] = lambda _node: False,
+        on_complete: Callable[[ActorId, NodeId], None] = lambda _actor, _source: None,
+        replicate_objects: Callable[[list[ObjectId]], object] = lambda _objects: None,
     ) -> None:
         self._node = node
         self._directory = directory
@@ -88,6 +101,8 @@ class JournalReplication:
         self._owner_node_of = owner_node_of
         self._successor = successor
         self._is_draining = is_draining
+        self._on_complete = on_complete
+        self._replicate_objects = replicate_objects
         self._replicas: dict[ActorId, _Replica] = {}
         self._unwritten: dict[ActorId, tuple[int, str]] = {}
         """The actors that are to restart here but whose journal could not be written: the bytes
@@ -95,9 +110,36 @@ class JournalReplication:
 
     # -- on the executing node -------------------------------------------------------------------
 
+    def request(self, actor: ActorId, source: NodeId) -> None:
+        """Have the node with the primary copy of a journal replicate it."""
+        if source == self._node:
+            self.start(actor)
+        else:
+            self._members.send(source, peer_messages.REPLICATE_JOURNAL, actor)
+
+    def start(self, actor: ActorId) -> None:
+        """Handle REPLICATE_JOURNAL: keep a replica of a journal, although no reply waits for it."""
+        if actor not in self._replicas and not is_partial(journal_path(self._directory, actor)):
+            self._replicas[actor] = replica = _Replica()
+            self._send_next_part(actor, replica)
+
+    def stop(self, actor: ActorId) -> None:
+        """Stop replicating a journal whose primary copy is no longer on this node."""
+        self._replicas.pop(actor, None)
+
+    def replica_nodes(self) -> dict[ActorId, NodeId | None]:
+        """Map each journal to the node with a complete replica: b"" if no node has one, and None if
+        the journal needs none."""
+        nodes = {}
+        for actor, replica in self._replicas.items():
+            node = self._replica_node(actor)
+            is_current = replica.is_complete and node == replica.node
+            nodes[actor] = node if is_current or node is None else b""
+        return nodes
+
     def on_journaled(self, worker: ProcessId, actor: ActorId) -> None:
         """Handle JOURNALED: replicate the new part of a journal."""
-        replica = self._replicas.setdefault(actor, _Replica(worker))
+        replica = self._replicas.setdefault(actor, _Replica())
         replica.worker, replica.is_dirty = worker, True
         self._send_next_part(actor, replica)
 
@@ -109,7 +151,7 @@ class JournalReplication:
         replica_node = self._replica_node(actor)
         if replica_node is not None and replica_node != replica.node:
             replica.node, replica.file, replica.end = replica_node, 0, 0
-            replica.in_flight, replica.is_dirty = False, True
+            replica.in_flight, replica.is_dirty, replica.is_complete = False, True, False
         if replica.in_flight or not replica.is_dirty or replica_node == b"":
             return
         path = journal_path(self._directory, actor)
@@ -117,21 +159,23 @@ class JournalReplication:
             if replica_node is None:
                 replica.is_dirty = False
                 self._release_replies(actor, replica, *read_progress(path))
+                self._on_complete(actor, self._node)  # The actor needs no second copy.
                 return
             part = read_part(path, replica.file, replica.end, _PART_BYTES)
         except FileNotFoundError:
             del self._replicas[actor]  # The actor has ended.
             return
-        replica.is_dirty = not part.page
+        replica.is_dirty, replica.is_last_part = not part.page, bool(part.page)
         replica.in_flight = self._send(replica_node, peer_messages.JOURNAL_PART, actor, part)
         # If the node is unreachable, retry later.
         replica.is_dirty = replica.is_dirty or not replica.in_flight
 
     def _release_replies(self, actor: ActorId, replica: _Replica, done: int, begun: int) -> None:
         replica.progress = done, begun
-        self._sender.notify(
-            replica.worker, messages.JOURNAL_ACK, actor, done, begun, replica.request
-        )
+        if replica.worker:
+            self._sender.notify(
+                replica.worker, messages.JOURNAL_ACK, actor, done, begun, replica.request
+            )
 
     def objects_replicated(self, actor: ActorId, request: int) -> None:
         """Release the replies that waited for the objects of this request to be replicated."""
@@ -172,6 +216,12 @@ class JournalReplication:
         if replica is None or replica.node != replica_node:
             return
         replica.file, replica.end, replica.in_flight, replica.error = file, end, False, ""
+        if replica.is_last_part and not replica.is_complete:
+            replica.is_complete = True
+            self._on_complete(actor, self._node)
+            if not replica.worker:  # Otherwise the worker names the objects in JOURNALED.
+                with contextlib.suppress(OSError, DamagedJournalError):
+                    self._replicate_objects(self.objects_of(actor))
         if done or begun:
             self._release_replies(actor, replica, done, begun)
         self._send_next_part(actor, replica)
@@ -184,6 +234,9 @@ class JournalReplication:
         replica = self._replicas.get(actor)
         if replica is not None and replica.node == peer:
             replica.in_flight, replica.is_dirty, replica.error = False, True, reason
+            is_from_owner = reason == _NOT_PLACED_HERE and peer == self._owner_node_of(actor)
+            if is_from_owner and self._sender.process_of(replica.worker) is None:
+                self.stop(actor)  # The actor has moved, or else its owner node will ask again.
         elif self._journal_node_of(actor) == peer:
             self.transfer(actor, peer)
 
@@ -196,6 +249,7 @@ class JournalReplication:
         for actor, replica in list(self._replicas.items()):
             if replica.node == replica_node:
                 replica.in_flight, replica.is_dirty, replica.file = False, True, 0
+                replica.is_complete = False
                 self._send_next_part(actor, replica)
 
     def stored(self) -> list[ActorId]:
@@ -232,13 +286,15 @@ class JournalReplication:
         ):
             # Either the actor has restarted on another node and this part is stale, or this node
             # does not know of a failover of its owner node yet.
-            self._refuse(executing_node, actor, "that node does not know that the actor runs here")
+            self._refuse(executing_node, actor, _NOT_PLACED_HERE)
             return
         try:
             write_part(journal_path(self._directory, actor), part)
         except OSError as error:  # The file's length is unchanged, so the part can be resent.
             self._refuse(executing_node, actor, str(error))
             return
+        if part.page:
+            self._on_complete(actor, executing_node)
         end = part.begin + len(part.data)
         self._members.send(
             executing_node,
@@ -258,7 +314,7 @@ class JournalReplication:
         """Send the replica to the node where the actor restarts, ahead of START_ACTOR.
 
         If there is no replica, no reply of an earlier incarnation was released, so the actor starts
-        fresh.
+        fresh. The caller checks that (Actor.has_journal).
         """
         file, end, path = 0, 0, journal_path(self._directory, actor)
         if executing_node == self._node:
@@ -275,6 +331,7 @@ class JournalReplication:
         here."""
         if part.is_first:
             self._unwritten.pop(actor, None)
+            self.stop(actor)  # The progress of an earlier incarnation no longer applies.
         elif actor in self._unwritten:
             return  # An earlier part is missing.
         try:

@@ -29,8 +29,9 @@ end the actor, and the kill is complete when they confirm that they start no mor
 
 Two incarnations never run at once. If a worker is unreachable rather than dead, its actors wait in
 `fenced` until its lease has expired (leases.py). An actor with a journal restarts on the node that
-has the journal, unless it has a replica and that node is gone. If this node dies, its successor
-takes over the actors that are to outlive it (spec_replication.py).
+has the journal, unless it has a replica and that node is gone. Once replies may depend on the
+journal, a restart without an up-to-date copy fails instead of running __init__. If this node dies,
+its successor takes over the actors that are to outlive it (spec_replication.py).
 
 The manager is a pure state machine. brokers/handlers/commands.py carries out its ``commands``.
 """
@@ -156,6 +157,7 @@ class Actor:
         "details",
         "ending",
         "grant",
+        "has_replica",
         "incarnation",
         "journal_node",
         "owner",
@@ -187,6 +189,9 @@ class Actor:
         self.incarnation = 0
         self.journal_node: NodeId = b""
         """The node that has the actor's journal, or b"". The actor restarts there."""
+        self.has_replica = False
+        """With survives="node": the owner node's copy of the journal covers every reply. The file
+        alone does not prove that, because it may be left from an earlier placement."""
         self.restarts_left: int = details["restarts"]
         self.cause: Cause = b""
         """The reason why the previous incarnation ended."""
@@ -242,6 +247,16 @@ class Actor:
     def survives_node(self) -> bool:
         """Whether its journal is replicated to a second node before replies are sent."""
         return self.details.get("survives") == "node"
+
+    @property
+    def has_journal(self) -> bool:
+        """Whether replies may depend on the journal, so that a restart needs it."""
+        return self.details.get("has_journal", False)
+
+    @property
+    def can_change_node(self) -> bool:
+        """Whether a restart away from the journal's node loses no acknowledged call."""
+        return self.survives_node and (self.has_replica or not self.has_journal)
 
     @property
     def outlives_owner_node(self) -> bool:
@@ -358,7 +373,7 @@ class ActorManager:
         where = read_where(actor.details.get("where"))
         if self._is_pinned_to_journal(actor) and not where.group:
             # This node has a replica.
-            soft = actor.survives_node and (where.soft or not where.node)
+            soft = actor.can_change_node and (where.soft or not where.node)
             where = replace(where, node=actor.journal_node, soft=soft, preferred=())
         self.commands.append(
             WorkerRequest(
@@ -373,10 +388,9 @@ class ActorManager:
 
     def _is_pinned_to_journal(self, actor: Actor) -> bool:
         """Return whether the actor must restart on the node that has its journal."""
-        # With survives="node", this node has a replica that covers every reply that was sent.
         journal_node = actor.journal_node
         return bool(journal_node) and (
-            not actor.survives_node or self.is_node_available(journal_node)
+            not actor.can_change_node or self.is_node_available(journal_node)
         )
 
     def _find_shared_worker(self, actor: Actor) -> None:
@@ -445,6 +459,20 @@ class ActorManager:
         actor = self.actors.get(actor_id)
         return b"" if actor is None else actor.journal_node
 
+    def journal_replicated(self, actor_id: ActorId) -> None:
+        """Record that a journal's replica is complete, so this node has an up-to-date copy."""
+        actor = self.actors.get(actor_id)
+        if actor is not None:
+            actor.has_replica = True
+            if not actor.has_journal:
+                self._require_journal(actor)
+                self.commands.append(RecordActorState(actor_id))
+
+    def _require_journal(self, actor: Actor) -> None:
+        # Other actors share the interned spec, so this one gets a copy.
+        details: ActorSpec = {**actor.details, "has_journal": True}
+        actor.details = self._intern_spec(actor.class_id + b"/has_journal", details)
+
     def _place(self, actor: Actor, worker: ProcessId, grant: Grant | None) -> None:
         actor.worker = worker
         actor.grant = grant if actor.shared else None
@@ -471,6 +499,8 @@ class ActorManager:
             self._end(actor, error)
             return
         actor.state = ALIVE
+        if actor.is_journaled and not actor.survives_node:
+            self._require_journal(actor)
         self.commands.append(RecordActorState(actor_id))
         if actor.restarts_left == 0:
             actor.arguments = b""
@@ -481,6 +511,8 @@ class ActorManager:
         """Take over an actor of a dead node. Without a worker, it restarts after
         worker_stopped()."""
         self._add(actor)
+        if actor.has_replica:
+            self._require_journal(actor)  # The dead node may not have replicated the flag yet.
         if actor.worker is not None:
             self.by_worker.setdefault(actor.worker, set()).add(actor.actor)
             self.commands.append(RecordActorState(actor.actor))
@@ -737,6 +769,8 @@ class ActorManager:
         Returns False and moves none of them if any actor has no restarts left, is not ALIVE, or has
         a journal without a replica.
         """
+        if worker in self.restart_reasons:
+            return True  # The worker is already being killed.
         actors = [self.actors[each] for each in sorted(self.by_worker.get(worker, ()))]
         if any(actor.restarts_left == 0 or actor.state != ALIVE for actor in actors):
             return False

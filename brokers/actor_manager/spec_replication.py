@@ -45,6 +45,8 @@ class SpecReplication:
         """The actors that the successor has a replica of."""
         self.replicas: dict[NodeId, dict[ActorId, tuple[Actor, Job | None]]] = {}
         """The replicas of other nodes' actors, by owner node."""
+        self._journals: dict[NodeId, set[ActorId]] = {}
+        """By owner node: the actors whose journal has an up-to-date replica on this node."""
         self.pids: dict[ProcessId, int] = {}
         """The pids of the workers in which those actors may keep running."""
         self.outbox: Outbox[Never] = Outbox()
@@ -91,6 +93,11 @@ class SpecReplication:
     def node_joined(self, node: NodeId) -> None:
         """Drop the replicas of a node that has reconnected. It will send them all again."""
         self.replicas.pop(node, None)
+        self._journals.pop(node, None)
+
+    def journal_replicated(self, owner_node: NodeId, actor_id: ActorId) -> None:
+        """Record that this node has a complete replica of the owner node's copy of a journal."""
+        self._journals.setdefault(owner_node, set()).add(actor_id)
 
     def store_replica(
         self,
@@ -113,6 +120,9 @@ class SpecReplication:
         replicas = self.replicas.setdefault(owner_node, {})
         before = replicas.get(actor_id)
         replicas[actor_id] = actor, job
+        if before is not None and actor.journal_node not in (before[0].journal_node, owner_node):
+            # The actor has moved, and replicates to its owner node from now on.
+            self._journals.get(owner_node, set()).discard(actor_id)
         return None if before is None else self._drop_pid(before[0], actor.worker)
 
     def _drop_pid(self, actor: Actor, worker: ProcessId | None = None) -> Actor:
@@ -123,11 +133,14 @@ class SpecReplication:
     def remove_replica(self, owner_node: NodeId, actor_id: ActorId) -> Actor | None:
         """Handle FORGET_ACTOR: remove and return a replica."""
         replica = self.replicas.get(owner_node, {}).pop(actor_id, None)
+        self._journals.get(owner_node, set()).discard(actor_id)
         return None if replica is None else self._drop_pid(replica[0])
 
     def pop_replicas(self, owner_node: NodeId) -> list[tuple[Actor, Job | None]]:
         """Remove and return the replicas of a dead node's actors, sorted by id."""
         replicas = self.replicas.pop(owner_node, {})
+        for actor_id in self._journals.pop(owner_node, set()) & replicas.keys():
+            replicas[actor_id][0].has_replica = True
         return [replicas[actor_id] for actor_id in sorted(replicas)]
 
 

@@ -83,8 +83,15 @@ class ActorFailover:
         actor = self._node.actor_manager.actors.get(actor_id)
         if actor is None or actor_id not in self.spec_replication.replicated:
             return False
-        has_replica = actor.details.get("survives") == "node"
-        return has_replica or actor.journal_node != self._node.node_id
+        # Draining separately waits until a replica is complete.
+        return actor.survives_node or actor.journal_node != self._node.node_id
+
+    def on_journal_replicated(self, actor_id: ActorId, source: NodeId) -> None:
+        """Record that the replica of a journal is complete, as its owner node or the successor."""
+        if actor_id in self._node.actor_manager.actors:
+            self._node.actor_manager.journal_replicated(actor_id)
+        elif source != self._node.node_id:
+            self.spec_replication.journal_replicated(source, actor_id)
 
     def successor(self) -> NodeId | None:
         """Return this node's successor, b"" if it is unconfirmed, or None if there is none."""
@@ -179,12 +186,14 @@ class ActorFailover:
             node.local_tables.actor_created(actor.actor, actor.class_id, job, actor.details)
             gcs.tables.take_over_actor(actor)
             node.objects.actor_taken_over(actor.actor)
-            if actor.journal_node == owner_node:
+            if actor.journal_node == owner_node or actor.has_replica:
                 objects = self._cluster.journals.objects_of(actor.actor)
                 node.restart_pins.pin_journal_objects(actor.actor, objects)
             node.restart_pins.pin_arguments(actor.actor, actor.details)
             node.fate_sharing.watch(actor.ends_with)
             node.actor_manager.take_over(actor, owner_node, cause)
+            actor.has_replica |= actor.journal_node == node.node_id
+            self._cluster.journal_copies.actor_changed(actor.actor)
             self._taken_over.add(actor.actor)
         self.worker_failover.replay_messages()
         self._end_orphans()

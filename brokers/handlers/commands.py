@@ -14,7 +14,7 @@ from zray.protocol.cancelled import task_cancelled
 from zray.protocol.ids import node_of
 from zray.protocol.runtime_env import setup_timeout_s
 from zray.serialization.exceptions import encode_exception
-from zray.store.journal import remove_journal
+from zray.store.journal import journal_exists, journal_path, remove_journal
 
 from ..actor_manager import death_notices, manager
 from ..failover import object_recovery
@@ -362,6 +362,7 @@ def _record_actor_state(node: NodeInterface, command: manager.RecordActorState) 
     actor = node.actor_manager.actors.get(command.actor)
     if node.cluster is not None:
         node.cluster.actor_failover.on_actor_changed(command.actor)
+        node.cluster.journal_copies.actor_changed(command.actor)
     if actor is None or actor.state == manager.ALIVE:
         node.restart_pins.release(command.actor)
     is_last_start = actor is None or (actor.state == manager.ALIVE and not actor.restarts_left)
@@ -408,11 +409,12 @@ def _transfer_journal(node: NodeInterface, command: manager.TransferJournal) -> 
     actor = node.actor_manager.actors.get(command.actor)
     if actor is None or node.cluster is None:
         return
-    if actor.survives_node:
+    is_missing = actor.has_journal and not journal_exists(journal_path(node.directory, actor.actor))
+    if actor.can_change_node and not is_missing:
         node.cluster.journals.transfer(command.actor, command.executing_node)
         return
-    # The actor's placement group has moved. Restarting it without its state would be worse than
-    # failing.
+    # The actor's placement group has moved, or its replica is gone. Restarting the actor without
+    # its state would be worse than failing.
     error = death_notices.journal_lost_error(actor, command.journal_node)
     node.actor_manager.kill(
         command.actor, outcome.error(encode_exception(error, where="node")), no_restart=True

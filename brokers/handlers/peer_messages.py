@@ -363,6 +363,7 @@ def actor_handlers(cluster: ClusterInterface) -> Handlers:
         link.FORGET_ACTOR: cluster.actor_failover.handle_actor_ended,
         link.FAILOVER_WORKERS: cluster.actor_failover.handle_failover_workers,
         link.JOURNAL_DELETE: partial(_journal_delete, cluster),
+        link.REPLICATE_JOURNAL: lambda _owner_node, actor: cluster.journals.start(actor),
         link.JOURNAL_PART: partial(_journal_part, cluster.journals.on_part),
         link.JOURNAL_RESTORE: partial(_journal_part, cluster.journals.on_transferred_part),
         link.JOURNAL_PART_ACK: cluster.journals.on_ack,

@@ -23,6 +23,7 @@ _LOSS_SHOWN_S = 600.0
 _CLOCK_AHEAD_S = 0.5
 _GCS_SILENT_S = 2.0
 _LINK_QUEUED_BYTES = 16 * 1024 * 1024
+_ACTORS_SHOWN = 5
 _STUCK_S = 1.0
 """If a busy worker has not reported for this long, the check tests whether it is stopped."""
 
@@ -47,6 +48,7 @@ def problems(node: NodeComponents, *, not_repeatable: int) -> Iterator[str]:
         yield "the process that forks workers has died: start the node again"
     if node.cluster is not None:
         yield from _cluster(node, node.cluster)
+        yield from _journals(node.cluster)
 
 
 # -- this node -------------------------------------------------------------------------------------
@@ -176,6 +178,16 @@ def _cluster(node: NodeComponents, cluster: ClusterComponents) -> Iterator[str]:
     gcs = cluster.gcs()
     if gcs is not None:
         yield from _gcs(node, cluster, gcs)
+
+
+def _journals(cluster: ClusterComponents) -> Iterator[str]:
+    if actors := cluster.journal_copies.under_replicated():
+        names = [actor.details["name"] or actor.actor.hex() for actor in actors[:_ACTORS_SHOWN]]
+        more = ", ..." if len(actors) > _ACTORS_SHOWN else ""
+        yield (
+            f'{len(actors)} actors with survives="node" have fewer than two copies of their'
+            f" journal ({', '.join(names)}{more}): if this lasts, add a node or free disk space"
+        )
 
 
 def _gcs(node: NodeComponents, cluster: ClusterComponents, gcs: GcsConnection) -> Iterator[str]:

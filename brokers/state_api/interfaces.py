@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from zray.protocol.ids import NodeId
     from zray.protocol.roles import Role
 
+    from ..actor_manager.journal_copies import JournalCopies
     from ..actor_manager.journal_replication import JournalReplication
     from ..actor_manager.manager import ActorManager
     from ..gcs_client.acl import AclSync
@@ -57,6 +58,7 @@ class ClusterComponents:
     remote_objects: RemoteObjects
     lineage: LineageReplicas
     journals: JournalReplication
+    journal_copies: JournalCopies
     gcs: Callable[[], GcsConnection | None]
     """Returns None if the cluster has no GCS process, or this node has not found it yet."""
     acl: Callable[[], AclSync | None]

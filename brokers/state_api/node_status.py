@@ -50,6 +50,7 @@ def inspect(node: NodeComponents, name: str, arguments: dict[str, Any]) -> Steps
 def _status(node: NodeComponents, _arguments: dict[str, Any]) -> Steps[dict[str, Any]]:
     objects = yield from _count_objects(node)
     actors = yield from _count_actors(node)
+    copies = None if node.cluster is None else node.cluster.journal_copies
     return {
         "node": node.process.hex(),
         "pid": os.getpid(),
@@ -73,7 +74,22 @@ def _status(node: NodeComponents, _arguments: dict[str, Any]) -> Steps[dict[str,
         "problems": list(problems(node, not_repeatable=objects["not_repeatable"])),
         "losses": _losses(node),
         "uses": _usage_notes(node),
+        "replicated_journals": 0 if copies is None else len(copies.other_copies()),
+        "under_replicated_actors": [
+            {
+                "actor_id": actor.actor.hex(),
+                "class_name": actor.details["class"],
+                "name": actor.details["name"] or "",
+            }
+            for actor in ([] if copies is None else copies.under_replicated())
+        ],
     }
+
+
+def _sole_journals(node: NodeComponents, _arguments: dict[str, Any]) -> list[str]:
+    """Return the actors with survives="node" that may not survive a stop of this node."""
+    copies = {} if node.cluster is None else node.cluster.journal_copies.other_copies()
+    return [actor.hex() for actor, other in copies.items() if not other]
 
 
 def _usage_notes(node: NodeComponents) -> list[dict[str, Any]]:
@@ -404,6 +420,7 @@ _HANDLERS: dict[str, Callable[[NodeComponents, dict[str, Any]], Any]] = {
     "cluster": _cluster,
     "actors": _actors,
     "missing_actor": _missing_actor,
+    "sole_journals": _sole_journals,
     "workers": _workers,
     "tasks": _tasks,
     "objects": _objects,

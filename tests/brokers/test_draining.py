@@ -34,6 +34,8 @@ class World(dict[bytes, Any]):
         self.stored_for_others = self.at_risk = 0
         self.stay: list[bytes] = []
         self.moves = 0
+        self.copies: dict[bytes, bytes] = {}
+        self.manager = ActorManager(shared_workers_max=1)
         self.processes = Processes()
         self.scheduler = Scheduler(ResourceSet({"CPU": 10_000}), pool_size=1, node=OWN)
         world: Any = self
@@ -43,8 +45,9 @@ class World(dict[bytes, Any]):
             world,
             loop=world,
             scheduler=self.scheduler,
-            actor_manager=ActorManager(shared_workers_max=1),
+            actor_manager=self.manager,
             processes=self.processes,
+            other_copies=lambda: self.copies,
         )
 
     def send(self, node: bytes, kind: int, blockers: list[str] | None) -> None:
@@ -132,3 +135,44 @@ def test_a_node_tracks_the_drain_blockers_of_a_peer_until_the_peer_stays_or_dies
         assert world.draining.others == {OTHER: WAITS}
         over()
         assert not world.draining.others
+
+
+def test_a_draining_node_stays_while_it_has_the_only_copy_of_a_journal(world: World) -> None:
+    world.copies = {b"actor": b""}
+    world.draining.begin(10.0, force=False)
+    world.passes(5.0)
+    assert not world.why_stopped
+    assert "journal" in world.draining.blockers()[0]
+    world.copies = {b"actor": OTHER}
+    world.passes(ANNOUNCE_S)
+    assert world.why_stopped == "drained"
+
+
+@pytest.mark.parametrize(("other", "leaves"), [(node_id(b"aaaa"), False), (OTHER, True)])
+def test_the_lower_id_leaves_first_if_both_nodes_of_a_journal_drain(
+    world: World, other: bytes, leaves: bool
+) -> None:
+    world.copies = {b"actor": other}
+    world.draining.begin(10.0, force=False)
+    assert (world.why_stopped, world.told) == ("", [[]]), "the node announces its drain first"
+    world.draining.on_leaving(other, [])
+    world.passes(ANNOUNCE_S)
+    assert bool(world.why_stopped) == leaves
+
+
+def test_an_actor_leaves_a_draining_node_once_its_replica_is_complete(world: World) -> None:
+    manager, worker = world.manager, process_id(OTHER, b"work")
+    details: Any = {"name": None, "restarts": 2, "isolation": "process", "detached": False}
+    details |= {"env": {}, "placement": {}, "resources": {}}
+    details |= {"recovery": "state", "survives": "node", "has_journal": True}
+    manager.is_node_available = lambda _node: False
+    manager.create(DRIVER, b"actor", b"class", details, b"")
+    manager.worker_assigned(b"actor", worker, None, in_shared_worker=False)
+    manager.started(worker, b"actor", 0, None)
+    world.draining.on_leaving(OTHER, [])
+    assert not manager.restart_reasons
+    manager.journal_replicated(b"actor")
+    for _ in range(2):
+        world.draining.on_leaving(OTHER, [])
+    manager.worker_died(worker, "killed")
+    assert manager.actors[b"actor"].restarts_left == 2

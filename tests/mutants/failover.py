@@ -111,7 +111,7 @@ HOMES = (
     Fault(
         "an actor stays bound to a node that dies after its worker",
         "brokers/actor_manager/manager.py",
-        "soft = actor.survives_node and (where.soft or not where.node)",
+        "soft = actor.can_change_node and (where.soft or not where.node)",
         "soft = False",
         "tests/brokers/actor_manager/test_manager.py::"
         "test_an_actor_that_survives_its_node_restarts_with_soft_affinity",
@@ -119,7 +119,7 @@ HOMES = (
     Fault(
         "a rejected journal segment is dropped silently",
         "brokers/actor_manager/journal_replication.py",
-        'self._refuse(executing_node, actor, "that node does not know that the actor runs here")',
+        "self._refuse(executing_node, actor, _NOT_PLACED_HERE)",
         "pass",
         _COPIES + "test_a_part_that_arrives_before_its_actor_is_known_is_resent",
     ),

@@ -268,7 +268,7 @@ RECOVERY = (
     Fault(
         "an actor that should survive its node is bound to it",
         "brokers/actor_manager/manager.py",
-        "(\n            not actor.survives_node or self.is_node_available(journal_node)\n        )",
+        "not actor.can_change_node or self.is_node_available(journal_node)",
         "True",
         "tests/brokers/actor_manager/test_manager.py -k only_who_survives",
     ),

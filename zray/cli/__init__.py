@@ -19,6 +19,7 @@ most implementations only when they run.
     gcs.py             `gcs`: shows and changes the voters.
     help_format.py     The layout of --help.
     join.py            `keygen`, and the cluster settings of `start`.
+    journal_copies.py  Makes `drain` and `stop` wait for the replication of journals.
     keys.py            `keys`: issues, rotates and revokes keys.
     launch.py          `launch`.
     lineage.py         `lineage`.

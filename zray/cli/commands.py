@@ -414,8 +414,9 @@ def drain(
 
     The node accepts no new work and takes back the workers that it has leased to other nodes.
     Restartable actors restart on other nodes, and objects that it stores for other nodes move to
-    their owner nodes. It waits for its connected drivers, and for work that cannot move. The exit
-    code is 0 if the node has left, and 1 if it stays.
+    their owner nodes. It waits for its connected drivers, and for work that cannot move. The
+    command then waits until actors with survives="node" have two copies of their journal again. The
+    exit code is 0 if the node has left, and 1 if it stays or the wait for the copies times out.
     """
     from zray.cli import drain
 
@@ -454,6 +455,8 @@ def stop(
 
     The command also succeeds if no node is running. The files in the node's directory are kept. If
     programs are connected and the command runs in a terminal, it lists them and requires --force.
+    Without --force, it waits up to 20 s until another node has the journals of actors with
+    survives="node".
     """
     if every and directory is not None:
         raise errors.OptionError("--all and --dir exclude each other", option="dir")

@@ -7,15 +7,25 @@ import time
 from typing import Any
 
 from zray import errors
+from zray.cli.journal_copies import wait_after_drain
 from zray.launch.admin_client import AdminClient
 
 _POLL_S = 0.1
 _GRACE_S = 5.0
 """The draining node enforces the timeout. This allows extra time for its report to arrive."""
+_FAILOVER_S = 10.0
+"""The wait for new copies is at least this long, because a failover precedes them."""
+_COPIES_TEXT = {
+    "too_few_nodes": 'too few nodes remain: actors with survives="node" have one copy of their'
+    " journal until another node joins",
+    "timeout": "some journals still have fewer than two copies: see `zray-node status`",
+    "unknown": "no node on this machine can confirm that the journals have two copies again: run"
+    " `zray-node status` on another node before you remove the next one",
+}
 
 
 def drain(directory: str, target: str, *, timeout_s: float, force: bool, as_json: bool) -> int:
-    """Drain a node. Return 0 if it has left, and 1 if it stays.
+    """Drain a node. Return 0 if it has left, and 1 if it stays or re-replication times out.
 
     Args:
         directory: the directory of the local node, which forwards the request.
@@ -25,16 +35,27 @@ def drain(directory: str, target: str, *, timeout_s: float, force: bool, as_json
     Raises OptionError unless exactly one node matches.
     """
     with AdminClient(directory) as client:
-        node = _find(client.query("nodes"), target, directory)
+        rows = client.query("nodes")
+        node = _find(rows, target, directory)
+        status = client.query("cluster_status")["status_of"].get(node)
         client.drain(bytes.fromhex(node), timeout_s, force=force)
         blockers = _follow(client, node, timeout_s, quiet=as_json)
+    copies, actors = "unchanged", list[str]()
+    if blockers is None and (status is None or status["replicated_journals"]):
+        peers = [row for row in rows if row["NodeID"] != node]
+        if not as_json:
+            print("waiting for: a second copy of each journal", flush=True)
+        copies, actors = wait_after_drain(node, peers, max(timeout_s, _FAILOVER_S))
     if as_json:
-        print(json.dumps({"node": node, "gone": blockers is None, "waited_for": blockers or []}))
+        report = {"node": node, "gone": blockers is None, "waited_for": blockers or []}
+        print(json.dumps({**report, "journal_copies": copies, "under_replicated": actors}))
     elif blockers is None:
         print(f"node {node} has left")
+        if copies in _COPIES_TEXT:
+            print(_COPIES_TEXT[copies])
     else:
         print(f"node {node} stays: {'; '.join(blockers) or 'it did not say why'}")
-    return 0 if blockers is None else 1
+    return 0 if blockers is None and (force or copies != "timeout") else 1
 
 
 def _find(nodes: list[dict[str, Any]], target: str, directory: str) -> str:

@@ -201,7 +201,7 @@ def stop(directory: str | None, *, force: bool, as_json: bool) -> int:
     path = selected_directory(directory)
     node_address.check_accessible(path)
     _check_connected_programs([path], force=force)
-    report, text = _stop_node(path, force=force)
+    report, text = _stop_node(path, [path], force=force)
     print(json.dumps(report) if as_json else text, flush=True)
     return 0
 
@@ -209,9 +209,10 @@ def stop(directory: str | None, *, force: bool, as_json: bool) -> int:
 def stop_all(*, force: bool, as_json: bool) -> int:
     """Stop all nodes that this user has started on this host, newest first."""
     reports = []
-    _check_connected_programs(node_address.registered(), force=force)
-    for path in node_address.registered():
-        report, text = _stop_node(path, force=force)
+    paths = node_address.registered()
+    _check_connected_programs(paths, force=force)
+    for path in paths:
+        report, text = _stop_node(path, paths, force=force)
         reports.append(report)
         if not as_json:
             print(text, flush=True)
@@ -244,7 +245,9 @@ def _check_connected_programs(directories: Sequence[str], *, force: bool) -> Non
         print(f"zray-node: {message}", file=sys.stderr)
 
 
-def _stop_node(path: str, *, force: bool) -> tuple[dict[str, Any], str]:
+def _stop_node(path: str, stopping: Sequence[str], *, force: bool) -> tuple[dict[str, Any], str]:
+    from zray.cli.journal_copies import wait_before_stop
+
     pid = node_directory.running_pid(path)
     if pid is None:
         node_address.unregister(path)
@@ -258,6 +261,7 @@ def _stop_node(path: str, *, force: bool) -> tuple[dict[str, Any], str]:
     elif other_release(path):
         os.kill(pid, signal.SIGTERM)  # Every release shuts down cleanly on SIGTERM.
     else:
+        wait_before_stop(path, stopping)
         _request_stop(path)
     if not _wait_for_exit(path, processes):
         raise errors.NodeDiedError(

@@ -6,6 +6,7 @@ import json
 import time
 from typing import TYPE_CHECKING, Any
 
+from zray.cli.journal_copies import under_replicated
 from zray.launch.admin_client import AdminClient
 from zray.protocol.labels import NODE_ID_LABEL
 from zray.protocol.units import MEMORY, STORE
@@ -45,6 +46,7 @@ def status(directory: str, *, as_json: bool, check: bool = False) -> int:
         **replies.pop("status"),
         **replies,
         "problems": cluster_status["problems"],
+        "under_replicated_actors": under_replicated(cluster_status),
         "missing": cluster_status["missing"],
         "all_nodes": cluster_status["nodes"],
         "status_of": cluster_status["status_of"],

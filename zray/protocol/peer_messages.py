@@ -331,6 +331,15 @@ FAILOVER_WORKERS = _row(
     authorize=_authorize_failover_workers,
     uses_barrier=False,
 )
+REPLICATE_JOURNAL = _row(
+    190,
+    "REPLICATE_JOURNAL",
+    _NODES_AND_CLIENTS,
+    {"actor": is_object},
+    "Asks the executing node to replicate the journal of this actor of the sender now,"
+    " and again whenever the actor's owner node changes.",
+    authorize=sender_owns,
+)
 JOURNAL_PART = _row(
     182,
     "JOURNAL_PART",

@@ -70,6 +70,7 @@ ActorSpec = TypedDict(
         "pins": NotRequired[list[bytes]],  # The objects that the node holds for the constructor.
         "creator": NotRequired[bytes],  # The actor that creates this one; the node removes it.
         "gpus": NotRequired[list[str]],  # Added by the node that starts the actor.
+        "has_journal": NotRequired[bool],  # Set by the owner node: a restart needs the journal.
     },
 )
 """The options of one actor. The functional form allows the keys "class" and "async"."""

@@ -14,6 +14,7 @@ from zray.brokers.actor_manager import journal_replication
 from zray.brokers.actor_manager.journal_replication import JournalReplication
 from zray.protocol import messages, peer_messages
 from zray.protocol.ids import node_id, object_id, worker_id
+from zray.protocol.packing import packb
 from zray.store.journal import (
     DONE,
     Journal,
@@ -23,6 +24,7 @@ from zray.store.journal import (
     read_journal,
     write_part,
 )
+from zray.store.journal_reader import PINNED_OBJECTS
 
 HOME, HOST = node_id(b"home"), node_id(b"host")
 ACTOR = object_id(worker_id(HOME, 1), 7)
@@ -37,6 +39,9 @@ class World:
         self.told: list[tuple[Any, ...]] = []
         self.host_of = HOST
         self.is_cut_off = False
+        self.owner_node: bytes | None = HOME
+        self.completed: list[bytes] = []
+        self.objects: list[bytes] = []
         self.nodes = {node: self.node(node, folder) for node in (HOME, HOST)}
 
     def node(self, node: bytes, folder: Path) -> JournalReplication:
@@ -49,7 +54,14 @@ class World:
             cast("Any", others),
             cast("Any", self),
             journal_node_of=lambda _actor: self.host_of,
+            owner_node_of=lambda _actor: self.owner_node,
+            successor=lambda _actor: HOME,
+            on_complete=lambda _actor, _source: self.completed.append(node),
+            replicate_objects=self.objects.extend,
         )
+
+    def process_of(self, process: bytes) -> object:
+        return process or None
 
     def notify(self, process: bytes, kind: int, *fields: Any) -> None:
         self.told.append((process, kind, *fields))
@@ -68,6 +80,8 @@ class World:
             part = JournalPart(file, is_first, begin, data, page, done, begun)
             take = its.on_part if kind == peer_messages.JOURNAL_PART else its.on_transferred_part
             take(other, actor, part)
+        elif kind == peer_messages.REPLICATE_JOURNAL:
+            its.start(*fields)
         elif kind == peer_messages.JOURNAL_REFUSED:
             its.on_refused(other, *fields)
         else:
@@ -168,6 +182,65 @@ def test_a_part_that_arrives_before_its_actor_is_known_is_resent(
     host.tick()
     world.deliver()
     assert [calls for *_who, calls, _begun, _question in world.told] == [3]
+
+
+# -- idle actors ---------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("calls", [0, 9])
+def test_a_journal_and_its_objects_are_replicated_on_request(
+    world: World, tmp_path: Path, calls: int
+) -> None:
+    journal = written(tmp_path, calls)
+    journal.append(PINNED_OBJECTS, packb([b"an object"]))
+    world.nodes[HOME].request(ACTOR, HOST)
+    world.deliver_one()
+    while world.sent:
+        assert world.nodes[HOST].replica_nodes() == {ACTOR: b""}
+        world.deliver_one()
+    assert world.nodes[HOST].replica_nodes() == {ACTOR: HOME}
+    assert copy_in(tmp_path) == list(journal.records())
+    assert world.completed == [HOME, HOST]
+    assert world.objects == [b"an object"]
+    assert not world.told, "no worker waits for an acknowledgement"
+
+
+def test_an_idle_journal_is_replicated_again_after_a_failover(world: World, tmp_path: Path) -> None:
+    written(tmp_path, 1)
+    host = world.nodes[HOST]
+    host.start(ACTOR)
+    world.deliver()
+    world.owner_node = None
+    assert host.replica_nodes() == {ACTOR: b""}
+    world.owner_node = successor = node_id(b"next")
+    host.tick()
+    assert [node for node, _kind, _fields in world.sent] == [successor]
+    assert host.replica_nodes() == {ACTOR: b""}
+
+
+def test_a_former_executing_node_stops_replicating(world: World, tmp_path: Path) -> None:
+    written(tmp_path, 1)
+    world.host_of = HOME
+    world.nodes[HOST].start(ACTOR)
+    world.deliver()
+    assert not world.nodes[HOST].replica_nodes()
+    assert not world.completed
+
+
+def test_an_owner_node_retries_if_its_successor_does_not_know_of_the_failover_yet(
+    world: World, tmp_path: Path
+) -> None:
+    written(tmp_path, 1)
+    world.owner_node, world.host_of = HOST, b""
+    world.nodes[HOST].start(ACTOR)
+    world.owner_node = None
+    world.deliver_one()
+    world.owner_node = HOST
+    world.deliver()
+    assert world.nodes[HOST].replica_nodes() == {ACTOR: b""}
+    world.nodes[HOST].tick()
+    world.deliver()
+    assert world.nodes[HOST].replica_nodes() == {ACTOR: HOME}
 
 
 # -- full disks ----------------------------------------------------------------------------------

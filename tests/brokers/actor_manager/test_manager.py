@@ -496,6 +496,23 @@ def test_an_actor_that_survives_its_node_restarts_with_soft_affinity(
         actors.commands()
 
 
+@pytest.mark.parametrize("survives", ["node", "process"])
+def test_a_restart_needs_the_journal_once_replies_may_depend_on_it(
+    actors: Actors, survives: str
+) -> None:
+    for actor in (A, B):
+        actors.create(actor, restarts=-1, recovery="state", survives=survives)
+    first, second = actors.dispatcher.actors.values()
+    actors.place(A)
+    if survives == "node":
+        assert "has_journal" not in first.details
+        actors.commands()
+        actors.dispatcher.journal_replicated(A)
+        assert actors.commands(RecordActorState) == [RecordActorState(A)]
+    assert first.details["has_journal"]
+    assert not second.has_journal
+
+
 def test_the_cache_of_class_specs_is_bounded() -> None:
     dispatcher = ActorManager(shared_workers_max=1)
     for number in range(3000):

@@ -81,6 +81,7 @@ HONEST: dict[int, list[Any]] = {
     peer_messages.PROBE_WORKER: [_process(OURS)],
     peer_messages.STOPPED: [_process(THEIRS)],
     peer_messages.JOURNAL_DELETE: [_object(THEIRS)],
+    peer_messages.REPLICATE_JOURNAL: [_object(THEIRS)],
     peer_messages.REPLICATE_ACTOR: [
         *(_object(THEIRS), _process(THEIRS), bytes(16), ACTOR, b"arguments", 1, -1),
         *([_process(OURS), 77], OTHER),
