@@ -7,7 +7,6 @@ from tests.mutants.fault import Fault
 _COPIES = "tests/brokers/actor_manager/test_journal_replication.py::"
 _HEIRS = "tests/brokers/actor_manager/test_spec_replication.py::"
 _MEMBERS = "tests/brokers/peers/test_membership.py::"
-_LOST_HOMES = "tests/sim/test_nodes.py::test_actors_survive_successive_deaths_of_their_owner_nodes"
 
 HOMES = (
     Fault(
@@ -99,19 +98,19 @@ HOMES = (
         "            self.actor_failover.take_over(dead_node)\n",
         "            self.actor_failover.take_over(dead_node)\n"
         "            self.actor_failover.finish_takeover()\n",
-        _LOST_HOMES + "[2008]",
+        "tests/brokers/test_failover_order.py",
     ),
     Fault(
         "a reconnected owner node counts its holders twice",
         "brokers/objects/ownership.py",
         "is_new_ref = entry.counted_by_owner and not was_held",
         "is_new_ref = entry.counted_by_owner",
-        _LOST_HOMES + "[2340]",
+        "tests/brokers/objects/test_ownership.py::test_a_repeated_report_adds_no_second_reference",
     ),
     Fault(
         "an actor stays bound to a node that dies after its worker",
         "brokers/actor_manager/manager.py",
-        "soft = actor.survives_node and (where.soft or not where.node)",
+        "soft = actor.can_change_node and (where.soft or not where.node)",
         "soft = False",
         "tests/brokers/actor_manager/test_manager.py::"
         "test_an_actor_that_survives_its_node_restarts_with_soft_affinity",
@@ -119,7 +118,7 @@ HOMES = (
     Fault(
         "a rejected journal segment is dropped silently",
         "brokers/actor_manager/journal_replication.py",
-        'self._refuse(executing_node, actor, "that node does not know that the actor runs here")',
+        "self._refuse(executing_node, actor, _NOT_PLACED_HERE)",
         "pass",
         _COPIES + "test_a_part_that_arrives_before_its_actor_is_known_is_resent",
     ),
