@@ -7,6 +7,7 @@ worker_loop.py.
 
 Packages:
     embedded/     serves actors inside the event loop of a program that embeds zray
+    keyed/        the shards of zray.KeyedActors
     methods/      executes actor methods: serially, in threads or on an asyncio loop
     process/      the zygote, and the start, fencing and cleanup of worker processes
     replay/       recovers actors by deterministic replay; deduplicates repeated calls

@@ -29,16 +29,28 @@ RESULT_DELAY_S = RESULT_DELAY_US / 1e6
 class Journaled(Protocol):
     """The view of a journaled actor that its outgoing calls need."""
 
-    @property
-    def checkpoint_failure(self) -> str:
-        """The reason why a checkpoint has failed, so that finished calls replay; or ""."""
+    is_skipping: bool
+    """A replay is passing a call that must get its key, but must not be sent."""
 
     @property
     def parent_id(self) -> bytes:
         """The id of the running call in idempotency keys. It is the same after a restart."""
 
+    @property
+    def has_pending(self) -> bool:
+        """Whether on_idle() may have to record more answers."""
+
     def before_outgoing_call(self) -> None:
         """Prepare for a call to another actor, which cannot be undone."""
+
+    def on_sent(self, actor: bytes, number: int) -> None:
+        """Take on a call that must reach its actor even if this process dies."""
+
+    def may_repeat(self, number: int) -> bool:
+        """Return whether a later incarnation could send this call again."""
+
+    def on_idle(self) -> None:
+        """Record the answers that have arrived since the last call."""
 
 
 class ExecutionContext(ABC):

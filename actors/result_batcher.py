@@ -122,6 +122,8 @@ class ResultBatcher:
                     _client, header, payloads = row
                 if client in self._remote_calls:
                     self.reply_cache.record_sent(client, (number,), (result,))
+                if runtime.hooks.before_send is not None:
+                    runtime.hooks.before_send()
                 runtime.connection.transport.send(client, header, payloads, unsent.pop)
                 if runtime.sender.forwarded:
                     runtime.sender.send_forwarded()

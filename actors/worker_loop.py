@@ -180,6 +180,8 @@ class WorkerLoop:
                     self.tasks.drop_cached_items()
                     values.evict_pins(idle=True)
                     runtime.sender.flush()
+                    if context.journaled is not None and self.idempotent_calls.has_unreported:
+                        continue  # Its calls to other actors are still unanswered.
                 runtime.receiver.wait_for_work(has_work)
                 continue
             try:

@@ -13,9 +13,10 @@ The first call starts a local node, unless ``zray.init()`` has connected to a cl
 names are imported on first use, so ``import zray`` does not load zmq, numpy or cloudpickle.
 
 Public API:
-    api.py                get(), put(), wait(), cancel(), kill() and get_actor()
+    api.py                get(), put(), wait(), cancel(), kill(), get_actor() and upgrade()
     remote_function.py    remote functions
     actor.py              actor classes, actor handles and the Actor base class
+    keyed_actors.py       KeyedActors: many small actors, addressed by key
     refs.py               ObjectRef and ObjectRefGenerator
     context.py            get_runtime_context() and fencing_token()
     state.py              nodes(), cluster_resources() and other queries about the cluster
@@ -42,6 +43,7 @@ Private modules:
     _global_state.py      init(), shutdown() and the core worker of this process
     _decorators.py        the remote and method decorators
     _delegation.py        tasks that act on behalf of a remote driver
+    _durable.py           creates durable actors
     _dynamic_returns.py   generators with num_returns="dynamic" or 1
     _exception_fields.py  copies and formats users' exceptions
     _import_hooks.py      redirects moved modules and explains missing Ray modules
@@ -50,6 +52,7 @@ Private modules:
     _records.py           lightweight dataclasses
     _syscalls.py          system calls that a Python build may lack
     _timeline.py          timeline(), an export in Chrome's trace format
+    _upgrade.py           the caller's side of upgrade()
 
 The runtime:
     client/               the core worker, which connects a driver or worker to its node
@@ -83,7 +86,7 @@ from zray import _import_hooks
 from zray.protocol.version import VERSION as __version__
 
 _MODULE_OF = {
-    **dict.fromkeys(("cancel", "get", "get_actor", "kill", "put", "wait"), "zray.api"),
+    **dict.fromkeys(("cancel", "get", "get_actor", "kill", "put", "upgrade", "wait"), "zray.api"),
     **dict.fromkeys(("init", "is_initialized", "shutdown"), "zray._global_state"),
     **dict.fromkeys(("method", "remote"), "zray._decorators"),
     **dict.fromkeys(("ObjectID", "ObjectRef", "ObjectRefGenerator"), "zray.refs"),
@@ -99,6 +102,7 @@ _MODULE_OF = {
     ),
     "Actor": "zray.actor",
     "DynamicObjectRefGenerator": "zray._dynamic_returns",
+    "KeyedActors": "zray.keyed_actors",
     "LoggingConfig": "zray.logging_config",
     "embed": "zray.embedding.embed",
     "fencing_token": "zray.context",
@@ -133,13 +137,15 @@ if TYPE_CHECKING:
     from zray.api import cancel
     from zray.context import fencing_token, get_runtime_context
     from zray.embedding.embed import embed
+    from zray.keyed_actors import KeyedActors
     from zray.logging_config import LoggingConfig
     from zray.refs import ObjectRef, ObjectRefGenerator
-    from zray.signatures import Actor, get, get_actor, kill, method, put, remote, wait
+    from zray.signatures import Actor, get, get_actor, kill, method, put, remote, upgrade, wait
     from zray.state import available_resources, cluster_resources, get_gpu_ids, nodes
 
 __all__ = [
     "Actor",
+    "KeyedActors",
     "LoggingConfig",
     "ObjectRef",
     "ObjectRefGenerator",
@@ -162,6 +168,7 @@ __all__ = [
     "remote",
     "shutdown",
     "timeline",
+    "upgrade",
     "wait",
 ]
 

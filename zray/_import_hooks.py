@@ -12,7 +12,7 @@ from types import ModuleType
 from typing import Any
 
 MOVED = {
-    "zray.actors.states": "zray.actors.replay.checkpoint",
+    "zray.actors.states": "zray.actors.replay.legacy_checkpoint",
     "zray.client.put_off": "zray.client.deferred_calls",
     "zray.current": "zray._global_state",
     "zray.dynamic_returns": "zray._dynamic_returns",

@@ -252,7 +252,12 @@ class ActorClass(CalledWithOptions):
         _runtime, class_id, refs = facts.exported
         if details["resources"] and runtime.session.tasks.open:
             runtime.sender.flush()  # Earlier tasks go first: the actor may take their resources.
-        ref, route = runtime.actors.create(class_id, details, args, kwargs, keepalive=refs)
+        if self._options.durable:
+            from zray._durable import create  # Few programs need it.
+
+            ref, route = create(runtime, self._options, (class_id, details, args, kwargs, refs))
+        else:
+            ref, route = runtime.actors.create(class_id, details, args, kwargs, keepalive=refs)
         route.is_journaled = details.get("recovery") in JOURNALED
         route.has_order = _is_ordered(details)
         return ActorHandle(runtime, ref, self.__name__, details["methods"], route)
@@ -268,6 +273,7 @@ class ActorClass(CalledWithOptions):
     def _prepare(self) -> CoreWorker:
         runtime = _global_state.runtime()
         options = self._options
+        options.check_durable()
         # A shared actor runs in a worker with other actors, so it has no placement of its own.
         where = None if options.isolation == "shared" else placement_of(options, runtime)
         check_request(runtime, where, options.placement_request(), self.__name__, actor=True)
@@ -437,6 +443,8 @@ class ActorMethod(CalledWithOptions):
                 (runtime.lock._is_owned() or runtime.deferred.calls)
                 and runtime.deferred.must_defer()
             ):
+                if runtime.hooks.recorder is not None and self._is_recorded():
+                    return self._submit_recorded(args, kwargs)
                 name = self._call_name
                 number = self._call(route, name, returns, args, kwargs, self._retries, self._ref)
                 if runtime.hooks.on_submitted is not None:
@@ -449,12 +457,28 @@ class ActorMethod(CalledWithOptions):
         encoded = runtime.actors.snapshot(route, self._call_name, args, kwargs)
         return runtime.deferred.add(partial(self._submit_deferred, encoded), returns)
 
-    def _submit_deferred(self, encoded: object) -> Any:
-        call: Any = (self._route, self._call_name, self._returns, (encoded,), {})
+    def _submit(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> int:
+        call = (self._route, self._call_name, self._returns, args, kwargs)
         number = self._call(*call, self._retries, self._ref)
-        if self._runtime.hooks.on_submitted is not None:
+        if number and self._runtime.hooks.on_submitted is not None:
             self._runtime.hooks.on_submitted(number)
-        return refs_of(self._runtime, number, self._returns)
+        return number
+
+    def _submit_deferred(self, encoded: object) -> Any:
+        return refs_of(self._runtime, self._submit((encoded,), {}), self._returns)
+
+    def _is_recorded(self) -> bool:
+        """Return whether a journal can have this call. Otherwise a checkpoint follows it."""
+        recorder = self._runtime.hooks.recorder
+        # Only a checkpoint has what it takes to retry a call to an actor without a journal.
+        is_simple = self._returns in (0, 1) and (self._route.is_journaled or not self._retries)
+        return is_simple and recorder is not None and recorder.is_recording()
+
+    def _submit_recorded(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        recorder = self._runtime.hooks.recorder
+        assert recorder is not None
+        ref = recorder.call(self._route, self._name, partial(self._submit, args, kwargs))
+        return ref if self._returns else None
 
     def options(self, **options: Any) -> ActorMethod:
         """Return a copy of this method whose calls use other options."""
@@ -519,7 +543,7 @@ class ActorMethod(CalledWithOptions):
     def _reduce(self) -> tuple[Any, ...]:
         """Return the __reduce__ value, which preserves the method's options."""
         route = self._route
-        route_fields = [route.actor, route.pending_calls_max, *_route_flags(route)]
+        route_fields = [route.actor, route.pending_calls_max, *route.flags()]
         spec = [self._name, self._returns, self._retries, self._group, self._parameters]
         return _restore_method, (route_fields, spec, self._call_name)
 
@@ -554,6 +578,8 @@ class ActorHandle:
             _runtime=runtime, _ref=ref, _class_name=class_name, _specs=specs, _route=route
         )
         route.class_name = class_name
+        if route.durable is not None:
+            runtime.actors.durable.handle_refs[id(ref)] = ref
 
     @property
     def _actor_id(self) -> bytes:
@@ -601,7 +627,7 @@ class ActorHandle:
         if self._packed is None:
             parts: tuple[Any, ...] = (self._class_name, self._specs, route.pending_calls_max)
             if route.data_only or route.is_journaled or not route.has_order:
-                parts = (*parts, *_route_flags(route))
+                parts = (*parts, *route.flags())
             self._packed = packb(parts)
         return restore_packed, (route.actor, self._packed)
 
@@ -616,10 +642,10 @@ class ActorHandle:
         return ["__init__", *_SYSTEM_METHODS, *self._specs]
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, ActorHandle) and other._actor_id == self._actor_id
+        return isinstance(other, ActorHandle) and other._route.identity == self._route.identity
 
     def __hash__(self) -> int:
-        return hash(self._actor_id)
+        return hash(self._route.identity)
 
     def __repr__(self) -> str:
         return f"Actor({self._class_name}, {self._actor_id.hex()})"
@@ -633,14 +659,14 @@ def restore_handle(
     data_only: bool = False,
     is_journaled: bool = False,
     has_order: bool = True,
+    durable: Sequence[str] | None = None,
+    *,
+    is_current: bool = False,
 ) -> ActorHandle:
     """Create the handle of an actor. Pickles of earlier releases name this function."""
     runtime = _global_state.runtime()
-    route = runtime.actors.watch(actor, pending_calls_max)
-    # An actor's handle to itself passes the defaults, which must not reset the flags.
-    route.data_only = route.data_only or data_only
-    route.is_journaled = route.is_journaled or is_journaled
-    route.has_order = route.has_order and has_order
+    flags = (data_only, is_journaled, has_order, durable)
+    route = runtime.actors.route_to(actor, pending_calls_max, *flags, is_current=is_current)
     return ActorHandle(runtime, restore(actor), class_name, specs, route)
 
 
@@ -692,13 +718,8 @@ def named_handle(name: str, namespace: str | None) -> ActorHandle | None:
         actor, details = reply
         class_fields = (details["class"], details["methods"], details["pending"])
         is_journaled = details.get("recovery") in JOURNALED
-        data_only = details.get("data_only", False)
-        return restore_handle(actor, *class_fields, data_only, is_journaled, _is_ordered(details))
-
-
-def _route_flags(route: ActorRoute) -> tuple[bool, bool, bool]:
-    """Return the flags of a route that are pickled with a handle."""
-    return route.data_only, route.is_journaled, route.has_order
+        flags = (details.get("data_only", False), is_journaled, _is_ordered(details))
+        return restore_handle(actor, *class_fields, *flags, details.get("durable"), is_current=True)
 
 
 def _is_ordered(details: ActorSpec) -> bool:

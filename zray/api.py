@@ -1,7 +1,8 @@
-"""The core API: get(), put(), wait(), cancel(), kill() and get_actor()."""
+"""The core API: get(), put(), wait(), cancel(), kill(), get_actor() and upgrade()."""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
@@ -13,6 +14,7 @@ from zray.protocol import messages
 from zray.protocol.outcome import REMOTE
 from zray.refs import ObjectRef, ObjectRefGenerator, RefSequence
 from zray.serialization.blob import EncodedSnapshot
+from zray.session.routes import UNBOUND
 
 if TYPE_CHECKING:
     from zray.actor import ActorHandle
@@ -84,6 +86,9 @@ def put(value: Any) -> Any:
         raise TypeError("zray.put() of an ObjectRef would be a ref to a ref: pass the ref itself")
     try:
         if not (current.lock._is_owned() and current.connection.is_reentered()):
+            recorder = current.hooks.recorder
+            if recorder is not None and recorder.is_recording():
+                return recorder.put(sys._getframe(1).f_code.co_name, partial(put, value))
             return current.objects.put(value, partial(ObjectRef, current))
     except errors.ReentrantWaitError:
         pass  # A signal handler needs store memory, but has interrupted a request of its thread.
@@ -127,6 +132,17 @@ def wait(
     if not ref_list:
         return [], []
     current = runtime_if_ready()
+    recorder = None if current is None else current.hooks.recorder
+    if recorder is not None and recorder.is_recording():
+        if all(type(ref) is ObjectRef for ref in ref_list):
+            options: Any = {
+                "num_returns": num_returns,
+                "timeout": timeout,
+                "fetch_local": fetch_local,
+            }
+            ready, others = recorder.wait(ref_list, partial(wait, ref_list, **options))
+            return ready, others
+        runtime().hooks.on_unreplayable()
     is_short = len(ref_list) <= _FAST_WAIT_REFS_MAX and fetch_local
     if is_short and current is not None and current.connection.node_died is None:
         result = _split_ready(current, ref_list, num_returns)
@@ -225,7 +241,7 @@ def cancel(
         stop()
 
 
-def kill(actor: ActorHandle, *, no_restart: bool = True) -> None:
+def kill(actor: ActorHandle, *, no_restart: bool = True, delete_state: bool = False) -> None:
     """Kill an actor immediately. Its unfinished calls fail with ActorDiedError.
 
     When this function returns, the actor is dead for all callers and its name is free.
@@ -234,6 +250,8 @@ def kill(actor: ActorHandle, *, no_restart: bool = True) -> None:
         actor: a handle to the actor.
         no_restart: if false, only the current process is killed, and the actor restarts if
             max_restarts allows it.
+        delete_state: if true, also delete the files of a durable actor, which may be dead already.
+            Otherwise they stay, and creating the actor again resumes it.
     """
     from zray.actor import ActorHandle as Handle
 
@@ -243,11 +261,20 @@ def kill(actor: ActorHandle, *, no_restart: bool = True) -> None:
             option="actor",
         )
     _check_bool("no_restart", no_restart)
+    _check_bool("delete_state", delete_state)
+    if delete_state and not (no_restart and actor._route.durable):
+        raise errors.OptionError(
+            "delete_state=True is for a durable actor that does not restart", option="delete_state"
+        )
     actor._runtime.connection.check_usable()
-    current = actor._runtime
+    current, route = actor._runtime, actor._route
 
     def end() -> None:
-        current.actors.kill(actor._actor_id, actor._class_name, no_restart=no_restart)
+        current.hooks.on_unreplayable()  # A replay must not kill again.
+        if route.state != UNBOUND or current.actors.durable.resolve(route):
+            current.actors.kill(route.actor, actor._class_name, no_restart=no_restart)
+        if delete_state and route.durable is not None:
+            current.actors.durable.delete_state(route.durable)
 
     if current.deferred.must_defer():
         current.deferred.add(end, returns=0)
@@ -288,6 +315,21 @@ def get_actor(name: str, namespace: str | None = None) -> ActorHandle:
     return handle
 
 
+def upgrade(actor: ActorHandle, cls: Any) -> None:
+    """Move a running actor to a new class, and return when that is done.
+
+    The actor first runs the calls that this process has already sent. Its state is then pickled,
+    and unpickled as an instance of `cls`, whose __setstate__ can migrate it. Its queued calls, its
+    options and all handles stay valid. This handle and later ones have the new methods.
+
+    Raises:
+        UpgradeError: the upgrade has failed, and the actor goes on with its old class.
+    """
+    from zray._upgrade import upgrade_actor
+
+    upgrade_actor(actor, cls)
+
+
 # init(), is_initialized() and shutdown() are listed because stored pickles may name them here.
 __all__ = [
     "cancel",
@@ -299,5 +341,6 @@ __all__ = [
     "kill",
     "put",
     "shutdown",
+    "upgrade",
     "wait",
 ]

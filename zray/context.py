@@ -232,9 +232,8 @@ class RuntimeContext:
     def current_actor(self) -> ActorHandle:
         """A handle to the current actor. Raises UserError outside an actor."""
         place = self._require_actor("current_actor").info
-        return restore_handle(
-            place.actor_id, place.class_name, place.methods, place.pending_calls_max
-        )
+        fields = (place.class_name, place.methods, place.pending_calls_max)
+        return restore_handle(place.actor_id, *fields, durable=place.durable, is_current=True)
 
     def is_canceled(self) -> bool:
         """Return whether the current task or call has been cancelled. Poll this to stop early."""

@@ -148,6 +148,7 @@ class ObjectRef(Generic[T_co]):
     # wait_for() that timed out would then cancel it for every waiter.
     def done(self) -> bool:
         """Return whether the value or error is available."""
+        self.client.hooks.on_unreplayable()
         return self.client.waiter.is_ready(self.key)
 
     def cancelled(self) -> bool:
@@ -213,6 +214,7 @@ class ObjectRef(Generic[T_co]):
 
     def future(self) -> concurrent.futures.Future[T_co]:
         """Return a concurrent.futures.Future for the value."""
+        self.client.hooks.on_unreplayable()
         return future_of(self)
 
 
@@ -272,7 +274,10 @@ def restore(object_id: bytes, inlined: bytes | None = None) -> ObjectRef[Any]:
         references.restore(key)
         if inlined is not None:
             references.accept_piggybacked(key, inlined)
-    return ObjectRef(client, key)
+    ref: ObjectRef[Any] = ObjectRef(client, key)
+    if client.hooks.recorder is not None:
+        client.hooks.recorder.track(ref)
+    return ref
 
 
 def _reduce_in_value(ref: ObjectRef[Any], refs: list[Any]) -> tuple[Any, ...]:

@@ -21,6 +21,7 @@ class, mypy understands `zray.remote(Class)`, and pyright understands the decora
 # mypy: disable-error-code="overload-overlap"
 # pyright: reportOverlappingOverload=false
 
+import os
 from collections.abc import (
     AsyncIterator,
     Callable,
@@ -110,6 +111,7 @@ class ActorKeywords(PlacedKeywords, total=False):
     recovery: Literal["none", "restart", "replay", "state"] | None
     checkpoint_every: int | None
     survives: Literal["process", "node"] | None
+    durable: str | os.PathLike[str] | bool | None
     max_restarts: int | None
     max_task_retries: int | None
     max_concurrency: int | None
@@ -458,5 +460,6 @@ def wait(
 ) -> tuple[list[T], list[T]]: ...
 
 # A handle is typed as an instance of its class, which is unknown for a named actor.
-def kill(actor: object, *, no_restart: bool = True) -> None: ...
+def kill(actor: object, *, no_restart: bool = True, delete_state: bool = False) -> None: ...
+def upgrade(actor: object, cls: object) -> None: ...
 def get_actor(name: str, namespace: str | None = None) -> Any: ...

@@ -10,4 +10,6 @@ Files (P = pure state machine, S = does I/O):
     event_loop.py          S  runs the methods of async actors
     concurrency_groups.py  S  one event loop for each concurrency group of an async actor
     reply_cache.py         P  resends replies that a broken peer link may have lost
+    upgrade.py             S  moves a running actor to a new class
+    versions.py            S  the class that an actor runs, with its fingerprints
 """

@@ -15,8 +15,8 @@ import threading
 import time
 import traceback
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -29,13 +29,13 @@ from zray.options.table import JOURNALED
 from zray.protocol import messages, outcome
 from zray.protocol.ids import number_of, owner_of
 from zray.serialization.exceptions import encode_exception
+from zray.serialization.instance_state import START_HOOK
 from zray.store.journal import DIGESTS_MAX
 
 from .. import current_task
 from ..execution_context import RESULT_DELAY_S, ExecutionContext
 from ..replay.context_switch import ContextSwitcher
 from ..replay.recovery import Recovery
-from ..telemetry import log_prefix
 from ..telemetry.events import CALL, CoalescedSpan
 from ..work_queue import ActorCall, ActorEnd, ActorStart, captured_group_of
 from .call_executor import CallExecutor
@@ -44,6 +44,7 @@ from .event_loop import EventLoop
 from .incarnations import Incarnations
 from .instance import Executor, Instance
 from .thread_pool import ThreadPools
+from .upgrade import upgrade
 
 _CANCELLED_MAX = 10_000
 _BATCH_MAX = DIGESTS_MAX - 1
@@ -80,6 +81,10 @@ class ActorExecutor:
         """The journaled actors that were killed, but may write until their running call ends."""
         self._initializing: dict[IncarnationId, ActorEnd | None] = {}
         """The actors whose async __init__ is running, each with any ActorEnd that came early."""
+        self._system_methods: dict[str, Callable[..., Any]] = {
+            "__zray_checkpoint__": lambda instance: instance.recovery.request_checkpoint(),
+            "__zray_upgrade__": partial(upgrade, context),
+        }
 
     def make_loop(self, external: asyncio.AbstractEventLoop | None = None) -> EventLoop:
         """Create the loop for async actors, or adopt the embedding program's loop."""
@@ -108,7 +113,7 @@ class ActorExecutor:
         owner, endpoint = start.owner
         if endpoint:
             context.runtime.connection.transport.connect(owner, endpoint)
-        instance = Instance(start)
+        instance = Instance(start, self._system_methods)
         context.runtime.hooks.check_wait = self._refuse_self_wait
         self.holds_cpu = bool(start.details["resources"].get("CPU"))
         context.runtime.job.captured_group = captured_group_of(instance.place.group)
@@ -126,12 +131,14 @@ class ActorExecutor:
                 make()
         except BaseException as error:
             raised = error
-        if instance.init_coroutine is None or self.loop is None:
+        executor = instance.executor
+        loop = executor.default if isinstance(executor, GroupLoops) else self.loop
+        if instance.init_coroutine is None or loop is None:
             self._finish_start(instance, start, started, raised)
             return
         self._initializing[start.actor, start.incarnation] = None
         finish = partial(self._finish_start, instance, start, started)
-        self.loop.start_hook(instance.init_coroutine, instance.running, finish)
+        loop.start_hook(instance.init_coroutine, instance.running, finish)
 
     def _finish_start(
         self, instance: Instance, start: ActorStart, started: float, raised: BaseException | None
@@ -163,9 +170,9 @@ class ActorExecutor:
             early = self.incarnations.register(instance)
             # Put them ahead of later calls, before another thread can dequeue those.
             context.queue.items.extendleft(reversed(early or ()))
-            interrupted = instance.recovery and instance.recovery.log.interrupted
-            if early is not None and interrupted:
-                context.queue.items.appendleft(interrupted)
+            if early is not None and instance.recovery is not None:
+                interrupted = instance.recovery.log.interrupted
+                context.queue.items.extendleft(each.call for each in reversed(interrupted))
         end = self._initializing.pop((start.actor, start.incarnation), None)
         if end is not None:
             context.queue.items.append(end)  # After the calls that preceded it.
@@ -191,7 +198,7 @@ class ActorExecutor:
         routes = self.context.runtime.session.actors.by_number
         for key in keys:
             route = routes.get(key) if type(key) is int else None
-            if route is None or route.actor != running.info.actor_id:
+            if route is None or route.identity != running.info.identity:
                 continue
             if threading.get_ident() != self.context.main_thread:
                 return  # The actor continues while one of its threads waits.
@@ -251,13 +258,11 @@ class ActorExecutor:
             finally:
                 current_task.local.reset(before)
 
+    @calls_user_code
     def _instantiate(self, instance: Instance, start: ActorStart) -> None:
-        cls = self.context.load_code(start.class_id)
-
         @calls_user_code
-        def make() -> Any:
-            load = self.context.values.load_arguments
-            args, kwargs = load(start.arguments, instance.writable)
+        def construct(cls: Any, arguments: bytes) -> Any:
+            args, kwargs = self.context.values.load_arguments(arguments, instance.writable)
             if not inspect.iscoroutinefunction(getattr(cls, "__init__", None)):
                 return cls(*args, **kwargs)
             # Do what calling the class does, but leave __init__ to the loop.
@@ -265,11 +270,16 @@ class ActorExecutor:
             instance.init_coroutine = value.__init__(*args, **kwargs)
             return value
 
-        if instance.recovery is None:
-            instance.value = make()
-        else:
-            with log_prefix.silent() if instance.incarnation else nullcontext():
-                instance.recovery.restore(cls, make, start)
+        if instance.recovery is not None:
+            instance.recovery.restore(construct, start)
+            return
+        cls = self.context.load_code(start.class_id)
+        instance.value = construct(cls, start.arguments)
+        hook = getattr(cls, START_HOOK, None)
+        if hook is not None and (instance.init_coroutine or inspect.iscoroutinefunction(hook)):
+            instance.init_coroutine = _start_async(instance.init_coroutine, instance.value)
+        elif hook is not None:
+            instance.run_start_hook()
 
     @contextmanager
     def _switched_to(self, instance: Instance) -> Iterator[None]:
@@ -716,6 +726,9 @@ class ActorExecutor:
         which calls `then` after the hook.
         """
         executor = instance.executor
+        if instance.recovery is not None and instance.value is not None:
+            with self._switched_to(instance):
+                instance.recovery.before_exit()
         running = Execution(b"", 0, f"{instance.class_name}.__ray_shutdown__", instance.place)
         value, instance.value = instance.value, None
         instance.methods.clear()  # They refer to the instance.
@@ -765,3 +778,11 @@ class ActorExecutor:
 @calls_user_code
 async def _await_hook(hook: Callable[[], Awaitable[object]]) -> None:
     await hook()
+
+
+@calls_user_code
+async def _start_async(init: Coroutine[Any, Any, None] | None, value: Any) -> None:
+    if init is not None:
+        await init
+    if inspect.iscoroutine(result := getattr(value, START_HOOK)()):
+        await result

@@ -8,7 +8,8 @@ from __future__ import annotations
 import inspect
 import pickle
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
+from functools import partial
 from typing import Any, Protocol, cast
 
 import msgpack
@@ -17,16 +18,21 @@ from zray import errors
 from zray.actor import ActorExit
 from zray.client.task_context import Execution, ExecutionInfo
 from zray.protocol.limits import GENERATOR_BACKLOG_MAX
-from zray.protocol.specs import ActorSpec, MethodSpec
+from zray.protocol.specs import ActorSpec, DurableSpec, MethodSpec
 from zray.remote_function import with_dynamic_returns, with_one_value
+from zray.serialization import stored_code
+from zray.serialization.instance_state import START_HOOK, run_start_hook
 
 from ..work_queue import ActorCall, ActorStart, group_of
+from .versions import ClassVersion
 
 _PRINTED_NAME_LEN_MAX = 100
 """The longest name that prefixes the actor's output lines."""
 
 _METHOD_OPTIONS = "__zray_method_options__"
 TERMINATE = "__ray_terminate__"
+SYSTEM_METHODS = frozenset(("__ray_ready__", "__zray_checkpoint__", "__zray_upgrade__"))
+"""The methods whose replay runs no user code."""
 METHOD_CACHE_MAX = 1024
 """The size of the method cache. It is bounded because each call may have its own name."""
 _LATE_MIN = 64
@@ -136,18 +142,29 @@ class Instance:
         "recovery",
         "running",
         "slots",
+        "system_methods",
+        "transient",
         "value",
+        "version",
         "waiting",
         "writable",
     )
 
-    def __init__(self, start: ActorStart) -> None:
+    def __init__(
+        self, start: ActorStart, system_methods: Mapping[str, Callable[..., Any]] = {}
+    ) -> None:
         details: ActorSpec = start.details
         self.actor = start.actor
         self.incarnation = start.incarnation
         self.details = details
         self.writable: bool = details.get("writable", False)
+        self.system_methods = system_methods
+        """The methods that the worker implements. Each takes this object first."""
         self.value: Any = None
+        self.version: ClassVersion | None = None
+        """The class of `value`, if the actor has a journal or has been upgraded."""
+        self.transient: Mapping[str, Any] = {}
+        """The attributes that __zray_start__ has set, with their earlier values."""
         self.init_coroutine: Coroutine[Any, Any, None] | None = None
         """The coroutine of an async __init__, which the loop runs before any call."""
         self.error: bytes | None = None
@@ -181,7 +198,26 @@ class Instance:
         self.place.incarnation = start.incarnation
         self.place.methods = details["methods"]
         self.place.pending_calls_max = details["pending"]
+        if durable := details.get("durable"):
+            self.place.durable = DurableSpec(*durable)
         self.running = Execution(b"", 0, "", self.place)
+
+    def adopt(self, version: ClassVersion, value: Any) -> None:
+        """Replace the instance and its class."""
+        self.version, self.value, self.transient = version, value, {}
+        self.methods.clear()
+        stored_code.main_classes.update(version.main_classes)
+
+    def run_start_hook(self) -> bool:
+        """Run a synchronous __zray_start__, and return whether the class has one."""
+        transient = run_start_hook(self.value)
+        self.transient = transient or {}
+        return transient is not None
+
+    def stop_started(self) -> None:
+        """Let an instance that is being replaced release what its __zray_start__ has acquired."""
+        if hasattr(type(self.value), START_HOOK) and hasattr(type(self.value), "__ray_shutdown__"):
+            self.value.__ray_shutdown__()
 
     def allows_fast_path(self, client: bytes) -> bool:
         """Return whether a known caller's calls need no executor, journal or error handling."""
@@ -283,6 +319,8 @@ class Instance:
             )
         if name == "__ray_call__":
             return lambda function, *args, **kwargs: function(self.value, *args, **kwargs)
+        if name in self.system_methods:
+            return partial(self.system_methods[name], self)
         if name == TERMINATE:
             return _terminate
         function: Any = getattr(self.value, name)

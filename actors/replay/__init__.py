@@ -1,25 +1,33 @@
 """Recovers an actor from its journal by deterministic replay. Start with recovery.py.
 
 Files (P = pure state machine, S = does I/O):
-    recovery.py            S  assembles these parts and restores an actor after a restart
+    recovery.py            S  the interface of an actor's journal to its worker
+    components.py          S  opens the journal and assembles the parts below
+    restore.py             S  creates, restarts or resumes an actor
     journaled_executor.py  S  logs, executes and commits each call
     call_log.py            S  writes calls to the journal before they run
+    running_cell.py        P  the flags in the journal's cell for the running call
     replayer.py            S  reruns the logged calls and checks their results
-    stepper.py             S  replays a journal call by call, for `zray-node replay`
-    checkpointer.py        S  decides when to checkpoint; writes and loads checkpoints
-    checkpoint.py          S  serializes an instance and the RNG state
     checksums.py           P  the checksums of results, which detect divergence
+    stepper.py             S  replays a journal call by call, for `zray-node replay`
+    checkpointer.py        S  decides when to checkpoint, and writes checkpoints
+    legacy_checkpoint.py   S  reads the states of release 0.1
+    rng_state.py           S  saves, loads and switches the global random generators
     determinants.py        S  records and replays nondeterministic values
     recorded_clocks.py     S  routes the clocks and os.urandom() through the determinant log
+    interaction_log.py     S  records and replays put, get, wait and actor calls
     interactions.py        S  detects calls that replay cannot repeat
     reply_log.py           S  retains replies until a crash can no longer lose them
     output_commit.py       S  withholds replies until another node has the journal
+    durability.py          S  withholds all messages until the journal is on the disk
     reference_pins.py      S  pins the objects that the journal refers to
-    pending_refs.py        S  resubmits the pending tasks that a checkpoint refers to
+    object_archive.py      S  copies code and objects into the journal
+    pending_refs.py        S  resubmits the tasks and calls that were pending at a checkpoint
+    sent_calls.py          P  the outgoing calls that must take effect exactly once
+    outgoing_calls.py      S  journals those calls and their answers
     idempotency_keys.py    P  assigns keys that stay the same when a caller is retried
     idempotent_calls.py    S  attaches those keys to this worker's outgoing calls
     dedup_table.py         P  the outcomes of keyed calls, for call deduplication
     deduplication.py       S  answers repeated calls from that table
     context_switch.py      S  switches between the journaled actors of a shared worker
-    rng_state.py           S  gives each of those actors its own RNG state
 """

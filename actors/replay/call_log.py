@@ -6,7 +6,7 @@ import time
 from array import array
 from collections import deque
 from sys import modules
-from typing import Any
+from typing import Any, NamedTuple
 
 from zray.protocol import outcome
 from zray.protocol.packing import packb, packer
@@ -14,15 +14,23 @@ from zray.store import journal_reader
 from zray.store.journal import DIGESTS_MAX, Journal
 
 from ..work_queue import ActorCall
-from .checkpoint import NUMPY_RNG_MODULE
 from .interactions import InteractionTracker
+from .object_archive import ObjectArchive
 from .reference_pins import ReferencePins
 from .reply_log import ReplyLog
+from .rng_state import NUMPY_RNG_MODULE, TORCH_RNG_MODULE
 
 BATCH_MAX = DIGESTS_MAX
 _now = time.monotonic
 _pack = packer()
 """Only the thread that runs calls may use this packer."""
+
+
+class InterruptedCall(NamedTuple):
+    """A call that an earlier incarnation had started and not committed."""
+
+    call: ActorCall
+    attempt: journal_reader.JournaledCall
 
 
 class CallLog:
@@ -35,19 +43,25 @@ class CallLog:
         replies: ReplyLog,
         pins: ReferencePins,
         interactions: InteractionTracker,
+        archive: ObjectArchive,
         *,
         is_replayed: bool,
     ) -> None:
         self.journal, self.queue = journal, queue
-        self._replies, self._pins, self._interactions = replies, pins, interactions
+        self.replies, self.pins, self.interactions = replies, pins, interactions
+        self.archive = archive
         self.is_replayed = is_replayed
         """False with recovery="state", which counts calls but does not log them."""
         self.running = self.completed = 0
         """The sequence numbers of the last call that started and the last that finished."""
         self.pending: deque[ActorCall] = deque()
         """Logged calls that have not started."""
-        self.interrupted: ActorCall | None = None
-        """The call that was running when the previous incarnation died. It runs first."""
+        self.unlogged: list[tuple[Any, ...]] = []
+        """With recovery="state", the rows of the calls since the checkpoint."""
+        self.interrupted: deque[InterruptedCall] = deque()
+        """The calls that run before all others. No checkpoint may drop their records until then."""
+        self.is_rerun = False
+        """Whether the running call is one of those."""
         self.digests = array("I")
         """Result checksums that go into the next record."""
         self.started_at = _now()
@@ -56,23 +70,27 @@ class CallLog:
 
     def append(self, call: ActorCall) -> None:
         """Log a call and the calls queued after it in one record."""
-        replies = self._replies
+        replies = self.replies
         if len(replies.unconfirmed) > replies.trim_at and not replies.recovered:
             replies.trim(self.completed)
         self.started_at = _now()
+        row = (call.client, call.number, call.method, call.returns, call.arguments)
         if self.is_replayed:
-            rows = [(call.client, call.number, call.method, call.returns, call.arguments)]
+            rows = [row]
             if call.arguments[0] == outcome.RECORD:
-                self._pins.pin_arguments(call.arguments)
+                self.pins.pin_arguments(call.arguments)
             if self.queue:
                 self._add_queued(rows)
             data = _pack((self.completed + 1, rows, self.digests.tobytes()))
             del self.digests[:]
             self.nbytes += len(data)
             self.journal.append(journal_reader.CALLS, data)
-        tracker = self._interactions  # Inlines tracker.reset().
+        else:
+            self.unlogged.append(row)
+        tracker = self.interactions  # Inlines tracker.reset().
         count = tracker.tasks.next_number + tracker.references.restored + tracker.waits.reads
-        tracker.baseline = count + tracker.unreplayable + (NUMPY_RNG_MODULE in modules)
+        count += (NUMPY_RNG_MODULE in modules) + (TORCH_RNG_MODULE in modules)
+        tracker.baseline = count + tracker.unreplayable
 
     def _add_queued(self, rows: list[tuple[Any, ...]]) -> None:
         pending, queue = self.pending, self.queue
@@ -83,7 +101,15 @@ class CallLog:
             pending.append(each)
             rows.append((each.client, each.number, each.method, each.returns, each.arguments))
             if each.arguments[0] == outcome.RECORD:
-                self._pins.pin_arguments(each.arguments)
+                self.pins.pin_arguments(each.arguments)
+
+    def mark_sending(self) -> None:
+        """Record that the running call must finish after a crash, even if its caller has died."""
+        for *_fields, arguments in self.unlogged:
+            self.pins.pin_arguments(arguments)
+        self.pins.retain_created()
+        self.archive.write_code()
+        self.journal.append(journal_reader.SENDING, packb((self.running, self.unlogged)))
 
     def skip(self) -> None:
         """Record that the next logged call finished without running."""
@@ -91,9 +117,12 @@ class CallLog:
         if self.is_replayed:
             self.journal.append(journal_reader.CANCELLED, packb(self.completed))
             self.digests.append(0)
+        else:
+            self.unlogged.pop()
 
     def truncate(self) -> None:
         """Forget the calls before a new checkpoint. Pending calls must be logged again."""
         self.pending.clear()
+        self.unlogged.clear()
         del self.digests[:]
         self.busy_s, self.nbytes = 0.0, 0

@@ -1,33 +1,51 @@
-"""Decides when a journaled actor takes a checkpoint, and writes and loads checkpoints."""
+"""Decides when a journaled actor takes a checkpoint, and writes checkpoints.
+
+A checkpoint depends on earlier records: the deduplication table, code and archived objects. Writing
+this *preamble* each time would be wasteful for an actor that checkpoints on every call. So the
+journal's start moves, and the preamble is written again, only after enough stale data has built up.
+"""
 
 from __future__ import annotations
 
 import sys
 import time
+from collections.abc import Callable
 
 from zray import errors
 from zray.client.core_worker import CoreWorker
 from zray.protocol.method_names import name_of
 from zray.protocol.packing import packb
-from zray.serialization import blob
+from zray.refs import restore
+from zray.serialization import stored_code
 from zray.serialization.inspect import culprits
+from zray.serialization.instance_state import EncodedState
 from zray.store import journal_reader
 from zray.store.journal import DONE
+from zray.store.journal_reader import Checkpoint, Origin
 
 from ..methods.instance import Instance
+from ..methods.versions import ClassVersion
 from ..work_queue import ActorCall
-from . import checkpoint
 from .call_log import BATCH_MAX, CallLog
-from .deduplication import Deduplicator, Reply
-from .interactions import InteractionTracker
-from .reference_pins import ReferencePins
-from .reply_log import ReplyLog
+from .deduplication import Deduplicator
+from .durability import Durability
+from .object_archive import Ref
+from .outgoing_calls import OutgoingCalls
+from .pending_refs import PendingSubmissions, Row
+from .rng_state import RngChanges
 
 REPLAY_S_MAX, LOG_BYTES_MAX = 0.2, 64 << 20
-"""A checkpoint is due when the logged calls exceed this run time or size."""
+"""A checkpoint is due when the logged calls exceed this run time, or both this size and the
+state's."""
+AFTER_CHECKPOINT = "_zray_after_checkpoint"
+"""The name of a method that zray's own actors may have. It takes a function that syncs."""
 _OVERHEAD_RATIO = 50
-"""Such checkpoints take at most 1/50 of the actor's time."""
+"""Checkpoints that bound the run time take at most 1/50 of the actor's time."""
+_GRAPH_S_MAX = 60.0
+"""Those wait this long for a state without an autograd graph, which a replay would rebuild."""
 _SMALL_STATE_BYTES = 1 << 20
+_STALE_BYTES, _STALE_RATIO = 64 << 10, 3
+"""The start moves if the live records exceed this size, and this multiple of the preamble."""
 _QUICK_CALL_S = 0.0002
 _PEAK_DECAY = 0.9
 """Without decay, one slow run of a method would disable group commit for it permanently."""
@@ -43,8 +61,12 @@ class CheckpointPolicy:
         """The number of calls between checkpoints, or 0 for no fixed interval."""
         self.last_call = 0
         """The sequence number of the last call in the latest checkpoint."""
+        self.log_bytes_max = LOG_BYTES_MAX
         self._last_time, self._last_duration_s = _now(), 0.0
         self._peak_s: dict[str, float] = {}
+
+    def is_log_full(self) -> bool:
+        return self._log.nbytes + self._log.pins.nbytes > self.log_bytes_max
 
     def is_within_budget(self) -> bool:
         """Return whether enough time has passed to amortize the latest checkpoint."""
@@ -60,100 +82,209 @@ class CheckpointPolicy:
         label = f"{self._instance.class_name}.{name_of(following.method)}"
         return self._peak_s.get(label, 1.0) < _QUICK_CALL_S and withheld < BATCH_MAX
 
-    def record_checkpoint(self, started_at: float) -> None:
-        """Account for a checkpoint that has just been written."""
-        self.last_call, self._last_time = self._log.completed, _now()
+    def record_cost(self, started_at: float) -> None:
+        """Account for the time of a checkpoint, whether or not it was written."""
+        self._last_time = _now()
         self._last_duration_s = self._last_time - started_at
 
 
 class Checkpointer:
-    """Saves and loads the state, the RNG state and the unconfirmed replies of one actor."""
+    """Saves the state, the RNG state and the unconfirmed replies and calls of one actor."""
 
     def __init__(
         self,
         runtime: CoreWorker,
         instance: Instance,
         log: CallLog,
-        replies: ReplyLog,
-        pins: ReferencePins,
-        interactions: InteractionTracker,
         deduplicator: Deduplicator,
+        outgoing: OutgoingCalls,
+        durability: Durability | None,
     ) -> None:
-        self._runtime, self._instance = runtime, instance
-        self._log, self._replies, self._pins = log, replies, pins
-        self._interactions, self._deduplicator = interactions, deduplicator
+        self._runtime, self._instance, self._log = runtime, instance, log
+        self._deduplicator, self._outgoing, self._durability = deduplicator, outgoing, durability
+        self.pending = PendingSubmissions(runtime)
         self.policy = CheckpointPolicy(instance, log)
         self.failure = ""
         """The reason why the state could not be pickled, if that has happened."""
+        self.actor = instance.actor
+        """The actor that checkpoints name as their origin."""
+        self.after_next: list[Callable[[], None]] = []
+        """Called once, after the next checkpoint."""
+        self._rng = RngChanges()
+        self._has_hook_failed = False
+        self._preamble_bytes: int | None = None
+        """None until this incarnation has written a preamble."""
+        self._origin_key: tuple[object, ...] = ()
 
-    def load(self, cls: type, contents: journal_reader.JournalContents) -> list[Reply]:
-        """Restore the actor from its latest checkpoint, and return the replies stored there."""
-        assert contents.checkpoint is not None
-        self._log.completed, last, replies, rng_state, state, _is_final = contents.checkpoint
-        resubmitted = self._pins.pending.resubmit(contents.pending_tasks)
-        self._instance.value = checkpoint.restore_instance(cls, state)
-        resubmitted.clear()  # The state holds its own references now.
-        if rng_state:
-            checkpoint.load_rng_state(rng_state)
-        self._instance.last_numbers.update(last)
-        return list(map(tuple, replies))
+    @property
+    def _version(self) -> ClassVersion:
+        assert self._instance.version is not None
+        return self._instance.version
 
-    def is_state_small(self) -> bool:
-        """Return whether the state can be pickled and is cheap to write."""
-        encoded = self._encode()
-        return encoded is not None and encoded.nbytes <= _SMALL_STATE_BYTES
+    def write_if_small(self) -> None:
+        """Write a checkpoint after __init__ if that is cheap. A restart then skips __init__."""
+        encoded = self.encode()
+        if encoded is not None and encoded.nbytes <= _SMALL_STATE_BYTES and not encoded.has_graph:
+            self._write(encoded, _now())
+
+    def write_optional(self, *, may_postpone: bool = True) -> None:
+        """Write a checkpoint that only shortens the log. The log remains valid if that fails."""
+        if self._log.interrupted:
+            return
+        started_at, encoded = _now(), self.encode()
+        if encoded is None:
+            return
+        is_urgent = self._log.busy_s > _GRAPH_S_MAX or self.policy.is_log_full()
+        if encoded.has_graph and may_postpone and not is_urgent:
+            self.policy.record_cost(started_at)
+        else:
+            self._write(encoded, started_at)
 
     def write(self) -> None:
-        """Write a checkpoint, truncate the log and release the withheld replies."""
-        started_at, log, replies = _now(), self._log, self._replies
-        encoded = self._encode()
-        if encoded is None:
-            # A later incarnation cannot recover the call that has just finished.
-            log.journal.append(journal_reader.UNRECOVERABLE, packb(self.failure))
-        else:
+        """Write a checkpoint on which the last call depends, and release the withheld replies."""
+        if self._log.interrupted:
+            return  # The last of the interrupted calls writes it.
+        started_at, encoded = _now(), self.encode()
+        if encoded is not None:
+            self._write(encoded, started_at)
+            return
+        if self._durability is not None:
+            advice = "set such attributes in __zray_start__, and create the actor again"
+            self._durability.abort(self.failure, advice)
+        # A later incarnation cannot recover the call that has just finished.
+        self._log.journal.append(journal_reader.UNRECOVERABLE, packb(self.failure))
+        self._commit()
+
+    def _write(self, encoded: EncodedState, started_at: float) -> None:
+        log = self._log
+        try:
             self._append(encoded)
-            self._pins.commit_checkpoint(encoded.refs)
-            log.truncate()
-            self.policy.record_checkpoint(started_at)
-        self._interactions.reset()
+        except OSError as error:
+            if self._durability is None:
+                raise
+            self._durability.abort(f"{log.journal.path} could not be written ({error})")
+        log.pins.commit_checkpoint(encoded.refs)
+        log.truncate()
+        self.policy.last_call = log.completed
+        self.policy.record_cost(started_at)
+        self._commit()
+        while self.after_next:
+            self.after_next.pop()()
+        after: Callable[..., None] | None = getattr(
+            type(self._instance.value), AFTER_CHECKPOINT, None
+        )
+        if after is not None:
+            self._run_hook(after)
+
+    def _run_hook(self, after: Callable[..., None]) -> None:
+        durability = self._durability
+        try:
+            after(self._instance.value, durability.sync if durability else lambda: None)
+        except errors.DurabilityError as error:
+            if durability is not None:
+                durability.abort(str(error))
+            if not self._has_hook_failed:  # The state is still in the checkpoint.
+                print(f"{self._instance.description}: {error}", file=sys.stderr)
+            self._has_hook_failed = True
+
+    def _commit(self) -> None:
+        log, replies = self._log, self._log.replies
+        log.interactions.reset()
         log.journal.cells[DONE] = log.completed
         withheld, replies.withheld = replies.withheld, []
         replies.release(withheld, log.completed)
 
-    def _append(self, encoded: blob.Encoded) -> None:
-        log, journal = self._log, self._log.journal
+    def _append(self, encoded: EncodedState) -> None:
+        log, journal, archive = self._log, self._log.journal, self._log.archive
         table, is_large = self._deduplicator.table, encoded.nbytes > _SMALL_STATE_BYTES
-        if is_large and journal.needs_compaction and journal.begin_new_file(encoded.nbytes):
+        pending, refs = self._references(encoded)
+        live_bytes = journal.end - journal.start + encoded.nbytes
+        preamble_bytes = self._preamble_bytes
+        moves_start = preamble_bytes is None or live_bytes > max(
+            _STALE_BYTES, _STALE_RATIO * preamble_bytes
+        )
+        objects = archive.collect(refs, set() if moves_start else archive.written) if refs else ()
+        if moves_start and is_large and journal.needs_compaction:
+            journal.begin_new_file(encoded.nbytes)
+        begin = journal.end
+        if moves_start:
+            archive.forget()
+        if moves_start and table.parents:
             table.write_snapshot()
         else:
             table.write_update()
-        start = self._pins.prepare_checkpoint(encoded.refs, self._deduplicator.refs())
+        archive.write(objects)
+        if self._durability is not None:
+            stored_code.fetch(self._version.class_id)  # This adds it to the used code.
+        archive.write_code()
+        log.pins.replicate([ref.id for ref in refs])
         if self._runtime.session.outbox.calls:
-            # The node must know every object that the checkpoint names.
-            self._runtime.sender.flush()
-        rng_state = checkpoint.dump_rng_state() if log.is_replayed else b""
-        fields = (log.completed, self._instance.last_numbers, self._replies.unconfirmed, rng_state)
-        is_final = self._interactions.has_interacted()
+            self._runtime.sender.flush()  # The node must know every object that the journal names.
+        header = Checkpoint(
+            log.completed,
+            self._instance.last_numbers,
+            log.replies.unconfirmed,
+            self._rng.dump(always=moves_start),
+            log.interactions.has_interacted(),
+            self._origin(always=moves_start),
+            pending,
+        ).header()
         if is_large:
-            parts = journal_reader.large_checkpoint(fields, encoded.to_parts(), is_final=is_final)
-            offset = journal.append_parts(journal_reader.CHECKPOINT, parts)
+            offset = journal.append_parts(journal_reader.CHECKPOINT, [header, *encoded.parts])
         else:
-            data = packb((*fields, blob.to_bytes(encoded), is_final))
-            offset = journal.append(journal_reader.CHECKPOINT, data)
-        journal.start_at(table.start_offset(min(start, offset), journal.start))
+            offset = journal.append(journal_reader.CHECKPOINT, b"".join([header, *encoded.parts]))
+        if moves_start:
+            self._preamble_bytes = offset - begin
+            journal.start_at(begin)
 
-    def _encode(self) -> blob.Encoded | None:
+    def _references(self, encoded: EncodedState) -> tuple[list[Row], list[Ref]]:
+        """Return the submissions without an outcome, and all objects that a restart needs."""
+        sent = self._outgoing.calls
+        refs = [*encoded.refs, *self._deduplicator.refs()]
+        sent.has_resubmitted = False
+        if sent.pending:
+            self._outgoing.take_answered()  # The checkpoint records that by leaving them out.
+        if not (encoded.refs or sent.pending):
+            return [], refs
+        self._log.pins.share(encoded.refs)
+        if self._runtime.session.tasks.open or self._runtime.session.tasks.ready:
+            self._runtime.sender.flush()  # This turns the tasks into batches, which rows() reads.
+        with self._runtime.lock:
+            keys = [*sent.pending_numbers(), *(ref.key for ref in encoded.refs)]
+            rows = self.pending.rows(keys)
+            refs += (restore(each) for row in rows for each in row.inputs)
+        return rows, refs
+
+    def _origin(self, *, always: bool) -> Origin | None:
+        version = self._version
+        key, previous = (version, self.actor, len(version.codec.imported)), self._origin_key
+        self._origin_key = key
+        is_same = key == previous and not always
+        return None if is_same else version.origin(self._deduplicator.identity, self.actor)
+
+    def encode(self) -> EncodedState | None:
+        """Encode the state, or set `failure` and return None."""
+        instance = self._instance
         try:
-            return checkpoint.encode_state(self._instance.value)
+            encoded = self._version.codec.encode(instance.value, instance.transient)
         except errors.SerializationError as error:
-            if not self.failure:
-                paths = ", ".join(culprits(self._instance.value, "self")) or "self"
-                self.failure = f"its state can't be pickled: {error.__cause__}; at fault: {paths}"
-                if self._log.is_replayed:
-                    subject = f"{self._instance.description} keeps its whole journal, and"
-                    text = (
-                        f"{subject} can't be recovered after a call has interacted with other tasks"
-                        " or actors"
-                    )
-                    print(f"{text}: {self.failure}", file=sys.stderr)
+            self._report_failure(error)
             return None
+        self.policy.log_bytes_max = max(LOG_BYTES_MAX, encoded.nbytes)
+        return encoded
+
+    def _report_failure(self, error: errors.SerializationError) -> None:
+        if self.failure:
+            return
+        instance = self._instance
+        transient = tuple(f"self.{name}" for name in instance.transient)
+        paths = [
+            each for each in culprits(instance.value, "self") if not each.startswith(transient)
+        ]
+        at_fault = ", ".join(paths) or "self"
+        self.failure = f"its state can't be pickled: {error.__cause__}; at fault: {at_fault}"
+        if self._log.is_replayed:
+            text = (
+                "keeps its whole journal, and can't be recovered after a call has submitted a task"
+            )
+            print(f"{instance.description} {text}: {self.failure}", file=sys.stderr)

@@ -8,31 +8,70 @@ tensors among its attributes count, because its other parts may differ without h
 from __future__ import annotations
 
 import marshal
+import pickle
 import sys
-from typing import Any
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
 from zray.protocol import outcome
 from zray.serialization import blob
 
+if TYPE_CHECKING:
+    from ..values import ValueIO
+
 ATOMS = frozenset((int, float, bool, type(None)))
 """The types whose checksum is that of their pickle, which is identical for equal values."""
 _PLAIN = ATOMS | {str, bytes, bytearray, complex}
 _DEPTH_MAX = 32
+_dumps = pickle.dumps
 
 
-def checksum_of(value: Any) -> int:
-    """Return the checksum of a result that is not one of ATOMS."""
+class ChecksummedValues:
+    """Wraps ValueIO and keeps the checksum of a call's results, which a replay must reproduce.
+
+    Args:
+        encode: replaces ValueIO.make_outcome().
+    """
+
+    def __init__(self, values: ValueIO, encode: Callable[[Any, bytes, int], bytes]) -> None:
+        self.load_arguments = values.load_arguments
+        self._make_error, self._encode = values.make_error, encode
+        self.digest = 0
+        """The reader resets it after each call."""
+
+    def make_outcome(self, value: Any, client: bytes, number: int) -> bytes:
+        if type(value) in ATOMS:  # Inlines the fast path of ValueIO.
+            result = _dumps(value, 5)
+            self.digest = crc32(result, self.digest)
+            return result
+        self.digest = checksum_of(value, self.digest)
+        return self._encode(value, client, number)
+
+    def make_error(self, error: BaseException, where: str) -> bytes:
+        # A result that could not be stored counts as that result, because a replay stores none.
+        self.digest = self.digest or checksum_of_error(error)
+        return self._make_error(error, where)
+
+
+def checksum_of(value: Any, initial: int = 0) -> int:
+    """Return the checksum of a result. `initial` is that of the call's earlier results."""
+    if type(value) in ATOMS:
+        return crc32(_dumps(value, 5), initial)
     if type(value) is blob.EncodedSnapshot:
         value = value.value
-    checksum = _Checksum()
+    checksum = _Checksum(initial or 1)
     checksum.add(value, 0, has_data=True)
     return checksum.value
 
 
+def checksum_of_error(error: BaseException) -> int:
+    return crc32(type(error).__name__.encode())
+
+
 class _Checksum:
-    def __init__(self) -> None:
-        self.value = 0
+    def __init__(self, initial: int) -> None:
+        self.value = initial
         self._numpy: Any = sys.modules.get("numpy")
         self._torch: Any = sys.modules.get("torch")
         self._entered: set[int] = set()

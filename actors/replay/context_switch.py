@@ -12,21 +12,19 @@ import threading
 from collections import OrderedDict
 from collections.abc import Callable
 from threading import get_ident
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
-from ..execution_context import ExecutionContext, Journaled
+from ..execution_context import ExecutionContext
 from . import recorded_clocks
 from .idempotency_keys import KeyGenerator
 from .idempotent_calls import IdempotentCalls
-
-if TYPE_CHECKING:
-    from .rng_state import RngState
+from .rng_state import RngState
 
 _DESCRIPTORS = 3
 """The number of descriptors that an open journal uses."""
 
 
-class ActorContext(Journaled, Protocol):
+class ActorContext(Protocol):
     """The state and the hooks of one actor that a context switch installs."""
 
     rng_state: RngState | None
@@ -38,8 +36,8 @@ class ActorContext(Journaled, Protocol):
     def mark_unreplayable(self) -> None:
         """Force a checkpoint, because the running call cannot be replayed."""
 
-    def before_passing(self, passed: list[Any]) -> None:
-        """Prepare for the running call to pass these references to another process."""
+    def install_hooks(self) -> None:
+        """Direct what the worker's user code does to this actor's journal."""
 
     def set_blocked(self, *, is_blocked: bool) -> None:
         """Record that the running call blocks or resumes."""
@@ -50,14 +48,14 @@ class ActorContext(Journaled, Protocol):
     def suspend_journal(self) -> None:
         """Close the journal, to free its descriptors."""
 
+    def close(self) -> None:
+        """Close the journal for good."""
+
 
 class ContextSwitcher:
     """Lets one journaled actor of a worker run at a time."""
 
     def __init__(self, context: ExecutionContext, idempotent_calls: IdempotentCalls) -> None:
-        from .rng_state import RngState  # Imported late, so that workers get their own seeds.
-
-        self.new_rng_state = RngState
         self._context = context
         self._idempotent_calls = idempotent_calls
         self._active_lock, self._turnstile = threading.Lock(), threading.Lock()
@@ -79,18 +77,18 @@ class ContextSwitcher:
         context.runtime.hooks.before_wait = self._count_wait
         recorded_clocks.install(
             self._read_determinant,
-            self._is_active_thread,
+            self.is_active_thread,
             self._mark_unreplayable,
             thread=lambda: self._thread,
         )
 
     # -- Hooks that go to the active actor -------------------------------------------------------
 
-    def _is_active_thread(self) -> bool:
+    def is_active_thread(self) -> bool:
         return self._thread == get_ident()
 
     def _count_wait(self) -> None:
-        if self._is_active_thread():
+        if self.is_active_thread():
             self.reads += 1
 
     def _read_determinant(self, source: Callable[[], Any]) -> Any:
@@ -105,7 +103,7 @@ class ContextSwitcher:
 
     def activate(self, actor: ActorContext) -> bool:
         """Wait until this thread can activate an actor; return False if it is already active."""
-        if self._is_active_thread():
+        if self.is_active_thread():
             return False
         with self._turnstile:
             self._active_lock.acquire()
@@ -118,10 +116,8 @@ class ContextSwitcher:
         if previous is not None and previous.rng_state is not None:
             previous.rng_state.save()
         actor.rng_state.install()
-        self._active = self._context.journaled = actor
-        runtime = self._context.runtime
-        runtime.hooks.on_unreplayable, runtime.objects.before_result = actor.mark_unreplayable, None
-        runtime.hooks.before_passing = actor.before_passing
+        self._active, self._context.runtime.objects.before_result = actor, None
+        actor.install_hooks()
         self._idempotent_calls.keys = actor.keys
         self._open_journal(actor)
         return True
@@ -143,7 +139,7 @@ class ContextSwitcher:
 
     def on_blocked(self) -> None:
         """Let other actors run while this thread blocks, if it is the active one."""
-        if self._is_active_thread():
+        if self.is_active_thread():
             objects, actor = self._context.runtime.objects, self._active
             assert actor is not None
             self._waiting[get_ident()] = (actor, objects.before_result)
@@ -164,7 +160,7 @@ class ContextSwitcher:
         """Forget an actor that has ended and has no running call."""
         self._open.pop(actor, None)
         self._callers.pop(actor, None)
-        actor.suspend_journal()
+        actor.close()
 
     # -- Finished parents ------------------------------------------------------------------------
 

@@ -34,9 +34,6 @@ _UNWRITTEN_MAX = 4096
 _REMOTE_BYTES = 1 << 20
 """The assumed size of an outcome that is stored on its caller's node."""
 _END = 1 << 62
-_STALE_BYTES = 1 << 20
-_STALE_RATIO = 8
-"""The table is rewritten if the journal before the checkpoint exceeds this multiple of it."""
 _ENTRY_BYTES = 150
 """The overhead of one entry."""
 IN_MEMORY = (outcome.STORED, outcome.REMOTE)
@@ -136,17 +133,15 @@ class DedupTable:
         Args:
             call: its sequence number in the journal. The record is valid only if that call commits.
         """
-        rest = (
-            finished_call.method,
-            finished_call.client,
-            finished_call.number,
-            finished_call.outcomes,
-        )
-        self._insert(finished_call.parent, finished_call.position, packb(rest))
+        self.replace(finished_call)
         self._latest_unwritten.append(finished_call.position)
         self._last_added = call
         self._evict()
         self.write_update()
+
+    def replace(self, finished_call: FinishedCall) -> None:
+        """Replace an entry in memory only. A snapshot must follow."""
+        self._insert(finished_call.parent, finished_call.position, _encode_entry(finished_call))
 
     def _calls_of(self, parent: ParentId) -> dict[int, bytes]:
         """Return a parent's entries, and make it the most recently used one."""
@@ -274,26 +269,15 @@ class DedupTable:
         self.written_up_to = max(self.written_up_to, self._last_added)
         self._append(journal_reader.DEDUP_SNAPSHOT, (self.written_up_to, dict(self.parents)))
 
-    def start_offset(self, checkpoint: int, start: int) -> int:
-        """Return the offset at which readers of the journal must start after a new checkpoint.
-
-        The table's records precede the checkpoint. An actor may checkpoint on every call, so the
-        table is rewritten only after much stale data has accumulated.
-
-        Args:
-            checkpoint: the offset of the checkpoint.
-            start: the previous start offset.
-        """
-        if self.parents:
-            if checkpoint - start <= max(_STALE_BYTES, _STALE_RATIO * self.nbytes):
-                return start
-            self.write_snapshot()
-        return checkpoint
-
 
 @lru_cache(maxsize=256)
 def _entry_prefix(method: str) -> bytes:
     return method.encode() + b"\0"
+
+
+def _encode_entry(call: FinishedCall) -> bytes:
+    packed: bytes = packb((call.method, call.client, call.number, call.outcomes))
+    return packed
 
 
 def _decode_entry(parent: ParentId, position: int, entry: bytes) -> FinishedCall:

@@ -8,6 +8,7 @@ stored result is then copied into a new object for the new caller.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from itertools import chain
 from typing import Any
 
@@ -41,6 +42,8 @@ class Deduplicator:
         self._objects = context.runtime.objects
         self._journal = journal
         self._actor: bytes = instance.actor
+        self.identity: bytes = instance.actor
+        """The actor's id in idempotency keys. It stays the same if the actor resumes."""
         self._running = instance.running
         self._last: tuple[bytes, int, IdempotencyKey | None] = (b"", 0, None)
         """The caller, number and key of the last call that may have had a key."""
@@ -71,6 +74,27 @@ class Deduplicator:
             if refs:
                 self._refs[entry.parent, entry.position] = refs
 
+    def rebind_objects(self) -> None:
+        """Store each outcome with objects anew, because the actor has resumed under a new id."""
+        runtime = self._context.runtime
+        for entry in list(self.table.with_objects()):
+            refs = self._refs.pop((entry.parent, entry.position), [])
+            for index, result in enumerate(entry.outcomes):
+                if result[0] == outcome.WITH_REFS:
+                    value = runtime.objects.value(b"", result)
+                    ref: ObjectRef[Any] = runtime.objects.put(value, partial(ObjectRef, runtime))
+                elif result[0] in IN_MEMORY:
+                    ref = self._ref_to(_result_id(entry, index))
+                else:
+                    continue
+                with runtime.lock:
+                    runtime.session.references.share(ref.key)
+                refs.append(ref)
+                entry.outcomes[index] = outcome.REMOTE_OUTCOME + ref.id
+            self.table.replace(entry)
+            if refs:
+                self._refs[entry.parent, entry.position] = self._references(entry)
+
     # -- calls -------------------------------------------------------------------------------------
 
     @property
@@ -78,10 +102,10 @@ class Deduplicator:
         """The id of the running call in the keys of its own outgoing calls."""
         client, number = self._running.submitter, self._running.number
         if not number:
-            return self._actor  # The call is __init__.
+            return self.identity  # The call is __init__.
         caller, last, idempotency_key = self._last
         is_last = caller == client and last == number
-        return parent_id_of(self._actor, client, number, idempotency_key if is_last else None)
+        return parent_id_of(self.identity, client, number, idempotency_key if is_last else None)
 
     def enter_fast(self, call: ActorCall) -> bool:
         """Start a new keyed call on the fast path; return False if it needs enter().
@@ -103,12 +127,12 @@ class Deduplicator:
         self._objects.before_result = self._hold_early
         return True
 
-    def record_with_objects(self, reply: Reply, number: int) -> int:
+    def record_with_objects(self, reply: Reply, number: int) -> None:
         """Do as record() does for a fast-path call whose outcome turns out to refer to objects."""
         client, call_number, result, _special = reply
         self.hold_nested(result)
         call = ActorCall(client, [self._actor, call_number, self.table.method, 1, b""], 0)
-        return self.record(call, [reply], number)
+        self.record(call, [reply], number)
 
     def record_replayed(self, method: str | bytes, result: bytes, number: int) -> None:
         """Add the call that has just been replayed, unless the journal already has its entry."""
@@ -184,19 +208,19 @@ class Deduplicator:
         if idempotency_key is not None and result[0] == outcome.WITH_REFS:
             self.early_refs += map(restore, outcome.split_refs(result)[0])
 
-    def record(self, call: ActorCall, replies: list[Reply], number: int) -> int:
-        """Add the entered call to the table if it has a key; return the number of references taken.
+    def record(self, call: ActorCall, replies: list[Reply], number: int) -> None:
+        """Add the entered call to the table if it has a key.
 
         Args:
             number: the call's sequence number in the journal.
         """
         _client, _number, idempotency_key = self._last
         if idempotency_key is None:
-            return 0
+            return
         self._objects.before_result = None
         early, self.early_refs = self.early_refs, []
         if call.returns < 0 or not replies:
-            return len(early)
+            return
         outcomes = [result for _client, _number, result, _special in replies]
         caller_fields = (call.client, call.number, outcomes)
         entry = FinishedCall(
@@ -210,7 +234,7 @@ class Deduplicator:
         if refs:
             # Last, because add() may drop an old entry.
             self._refs[idempotency_key.parent, idempotency_key.position] = refs
-        return len(refs) + len(early)
+        early.clear()
 
     def _ref_to(self, result_id: bytes) -> ObjectRef[Any]:
         """Return a reference to a result, whose caller may be an actor of this same worker."""
@@ -230,8 +254,7 @@ class Deduplicator:
         refs: list[ObjectRef[Any]] = []
         for index, result in enumerate(entry.outcomes):
             if result[0] in IN_MEMORY:
-                number = return_number(entry.number, index)
-                refs.append(self._ref_to(object_id(entry.client, number)))
+                refs.append(self._ref_to(_result_id(entry, index)))
             elif result[0] == outcome.WITH_REFS:
                 refs += map(restore, outcome.split_refs(result)[0])
         return refs
@@ -263,3 +286,10 @@ class Deduplicator:
             return values.make_outcome(ref.result(), client, number)
         except errors.ZrayError as error:  # The object was lost with a node.
             return values.make_error(error, "the call that this one repeats")
+
+
+def _result_id(entry: FinishedCall, index: int) -> bytes:
+    """Return the id of a stored outcome. After rebind_objects(), the outcome contains it."""
+    result = entry.outcomes[index]
+    rebound = result[1:] if result[0] == outcome.REMOTE else b""
+    return rebound or object_id(entry.client, return_number(entry.number, index))

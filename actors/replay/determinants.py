@@ -12,7 +12,7 @@ from zray.store.journal import RUNNING
 
 from .call_log import CallLog
 from .checkpointer import Checkpointer
-from .interactions import InteractionTracker
+from .running_cell import NUMBER_MASK
 
 _DETERMINANTS_PER_CALL_MAX = 100_000
 
@@ -20,10 +20,10 @@ _DETERMINANTS_PER_CALL_MAX = 100_000
 class DeterminantLog:
     """Records clock readings and random bytes in the journal, and returns them during replay."""
 
-    def __init__(
-        self, log: CallLog, interactions: InteractionTracker, checkpointer: Checkpointer
-    ) -> None:
-        self._log, self._interactions, self._checkpointer = log, interactions, checkpointer
+    def __init__(self, log: CallLog, checkpointer: Checkpointer) -> None:
+        self._log, self._checkpointer = log, checkpointer
+        self.is_paused = False
+        """The running code is not part of a replay."""
         self._replayed: deque[Any] = deque()
         self._is_recording = False
         self._last_call = self._count = 0
@@ -35,18 +35,23 @@ class DeterminantLog:
 
     def read(self, source: Callable[[], Any]) -> Any:
         """Return the next replayed value, or a new value from `source`."""
-        if self._replayed:
+        if self.is_paused:
+            return source()
+        if self._replayed and not self._log.is_rerun:
             return self._replayed.popleft()
         if not self._is_recording:
             return source()
-        value, number = source(), self._log.journal.cells[RUNNING]
-        if number and number <= self._log.completed:
-            return value  # The call has finished, so the reader is zray itself.
+        number = self._log.journal.cells[RUNNING] & NUMBER_MASK
+        if number <= self._log.completed and self._log.running:
+            return source()  # The call has finished, so the reader is zray itself.
+        # A rerun has a new record in the journal, which needs the old values too.
+        value = self._replayed.popleft() if self._replayed else source()
         if number != self._last_call:
             self._last_call, self._count = number, 0
         self._count += 1
         if self._count > _DETERMINANTS_PER_CALL_MAX and not self._checkpointer.failure:
-            self._interactions.mark_unreplayable()  # A checkpoint costs less than a polling loop.
+            # A checkpoint costs less than a polling loop.
+            self._log.interactions.mark_unreplayable()
         else:
             self._log.journal.append(journal_reader.VALUE, packb((number, value)))
         return value

@@ -131,6 +131,10 @@ class KeyGenerator:
         position = self._calls.counts[actor] = self._calls.counts.get(actor, 0) + 1
         return IdempotencyKey(self._parent, position, list(self._unreported.pop(actor, ())))
 
+    def skip(self, actor: bytes) -> None:
+        """Count a call that an earlier incarnation has made."""
+        self._calls.counts[actor] = self._calls.counts.get(actor, 0) + 1
+
     def next_position(self, actor: bytes) -> int:
         """Return only the next position, for an actor that this parent has called before."""
         counts = self._calls.counts

@@ -16,7 +16,7 @@ from typing import Any
 from zray import errors
 from zray.client.actor_client import STREAMING
 from zray.client.task_context import Execution
-from zray.session.routes import ActorRoute
+from zray.session.routes import RETRY_UNTIL_DELETED, ActorRoute
 
 from .. import current_task
 from ..execution_context import ExecutionContext
@@ -80,9 +80,9 @@ class IdempotentCalls:
             and current.number == number
             and returns != STREAMING
         ):
-            prefix = self._prefixes.get((route.actor, method))
+            prefix = self._prefixes.get((route.identity, method))
             if prefix is not None:
-                keys, actor = self.keys, route.actor
+                keys, actor = self.keys, route.identity
                 with self._lock:
                     position = keys.next_position(actor)
                 keyed_name = prefix + position.to_bytes(POSITION_BYTES, "big")
@@ -100,29 +100,37 @@ class IdempotentCalls:
             return call(route, method, returns, args, kwargs, retries, keepalive)
         journaled = self._context.journaled
         if journaled is not None:
+            if journaled.is_skipping:
+                self.keys.begin(parent)
+                self.keys.skip(route.identity)
+                self.has_unreported = True
+                return 0
             journaled.before_outgoing_call()
-        with self._lock:
-            has_returned_parents = self.keys.begin(parent, self._context.queue.running)
-            if not has_returned_parents:
-                key = self.keys.next(route.actor)
-        if has_returned_parents:
-            # Report them now, because the actor keeps their outcomes, which may be large.
-            self._flush_results()
-            self._settle()
-            with self._lock:
-                key = self.keys.next(route.actor)
-        self.has_unreported = True
+            retries = RETRY_UNTIL_DELETED if route.durable else retries
+        key = self._next_key(parent, route.identity)
         try:
-            keyed_name = with_key(method, key)
-            number = call(route, keyed_name, returns, args, kwargs, retries, keepalive)
+            number = call(route, with_key(method, key), returns, args, kwargs, retries, keepalive)
         except BaseException:
             with self._lock:
-                self.keys.roll_back(route.actor, key)
+                self.keys.roll_back(route.identity, key)
             raise
-        self.keys.record_number(route.actor, number)
+        self.keys.record_number(route.identity, number)
         if journaled is None:
             self._cache_prefix(route, method, parent)
+        else:
+            journaled.on_sent(route.identity, number)
         return number
+
+    def _next_key(self, parent: ParentId, actor: bytes) -> IdempotencyKey:
+        self.has_unreported = True
+        with self._lock:
+            if not self.keys.begin(parent, self._context.queue.running):
+                return self.keys.next(actor)
+        # Report the returned parents now, because the actor keeps their outcomes until then.
+        self._flush_results()
+        self._settle()
+        with self._lock:
+            return self.keys.next(actor)
 
     def _cache_prefix(self, route: ActorRoute, method: str | bytes, parent: ParentId) -> None:
         """Cache the keyed prefix for the running task's next calls to this method."""
@@ -132,7 +140,7 @@ class IdempotentCalls:
         if self._task != (execution, execution.number):
             self._prefixes.clear()
             self._task = execution, execution.number
-        self._prefixes[route.actor, method] = keyed_prefix(method, parent, [])
+        self._prefixes[route.identity, method] = keyed_prefix(method, parent, [])
 
     # -- Finished parents ------------------------------------------------------------------------
 
@@ -147,13 +155,16 @@ class IdempotentCalls:
     def _settle(self) -> None:
         """Mark returned parents as finished, if their results have been sent or journaled."""
         journaled = self._context.journaled
-        if self._context.has_sent_all if journaled is None else not journaled.checkpoint_failure:
+        if journaled is not None or self._context.has_sent_all:
+            is_pending = self._runtime.session.actors.by_number.__contains__
             with self._lock:
-                self.keys.settle(self._runtime.session.actors.by_number.__contains__)
+                self.keys.settle(is_pending if journaled is None else journaled.may_repeat)
 
     def report_finished(self) -> None:
         """Report all finished parents. This is called after the worker has been idle."""
-        runtime = self._runtime
+        runtime, journaled = self._runtime, self._context.journaled
+        if journaled is not None:
+            journaled.on_idle()
         self._task = None, 0
         with self._lock:
             self.keys.end()
@@ -161,11 +172,11 @@ class IdempotentCalls:
         with self._lock:
             finished = self.keys.take_finished()
         for actor, parents in finished.items():
-            route = runtime.session.actors.routes.get(actor)
+            route = runtime.session.actors.route_of(actor)
             if route is not None:
                 self._send_report(route, IdempotencyKey(b"", 0, parents))
         runtime.sender.flush()
-        self.has_unreported = self.keys.has_unreported
+        self.has_unreported = journaled.has_pending if journaled else self.keys.has_unreported
 
     def _send_report(self, route: ActorRoute, key: IdempotencyKey) -> None:
         """Send a report as a call whose result and errors are ignored."""
@@ -174,7 +185,7 @@ class IdempotentCalls:
             number = runtime.actors.call(route, with_key(_READY, key), 0, (), {}, -1, None)
         except errors.PendingCallsLimitError:  # Try again later.
             with self._lock:
-                self.keys.roll_back(route.actor, key)
+                self.keys.roll_back(route.identity, key)
             return
         with runtime.lock:
             tracker = runtime.session.references.unhandled_errors

@@ -6,49 +6,28 @@ a few methods of the other parts.
 
 from __future__ import annotations
 
-import pickle
 import time
 from collections.abc import Callable
+from functools import partial
 from sys import modules
-from typing import Any
-from zlib import crc32
 
+from zray.serialization.stored_code import used as used_code
 from zray.store.journal import DIGESTS, DIGESTS_MAX, DONE, RUNNING
 
 from ..execution_context import ExecutionContext
 from ..methods.call_executor import CallExecutor
 from ..methods.instance import Instance
 from ..telemetry.events import CoalescedSpan
-from ..values import ValueIO
 from ..work_queue import ActorCall
 from .call_log import CallLog
-from .checkpoint import NUMPY_RNG_MODULE
 from .checkpointer import LOG_BYTES_MAX, REPLAY_S_MAX, Checkpointer
+from .checksums import ChecksummedValues
 from .deduplication import PLAIN, Deduplicator, Reply
-from .interactions import InteractionTracker
-from .replayer import ATOMS, digest_of
-from .reply_log import ReplyLog
+from .interaction_log import InteractionLog
+from .outgoing_calls import OutgoingCalls
+from .rng_state import NUMPY_RNG_MODULE, TORCH_RNG_MODULE
 
 _now = time.monotonic
-_dumps = pickle.dumps
-
-
-class _ChecksummedValues:
-    """Wraps ValueIO and keeps the checksum of the last result, which a replay must reproduce."""
-
-    def __init__(self, values: ValueIO) -> None:
-        self.load_arguments, self.make_error = values.load_arguments, values.make_error
-        self._make_outcome = values.make_outcome
-        self.digest = 0
-
-    def make_outcome(self, value: Any, client: bytes, number: int) -> bytes:
-        if type(value) in ATOMS:  # Inlines the fast path of ValueIO.
-            result = _dumps(value, 5)
-            self.digest = crc32(result)
-        else:
-            result = self._make_outcome(value, client, number)
-            self.digest = digest_of(value, result)
-        return result
 
 
 class JournaledExecutor:
@@ -60,15 +39,17 @@ class JournaledExecutor:
         instance: Instance,
         exits: Callable[..., None],
         log: CallLog,
-        replies: ReplyLog,
-        interactions: InteractionTracker,
         deduplicator: Deduplicator,
         checkpointer: Checkpointer,
+        outgoing: OutgoingCalls,
+        recorder: InteractionLog,
     ) -> None:
-        self._instance, self._log, self._replies = instance, log, replies
-        self._interactions, self._deduplicator = interactions, deduplicator
+        self._instance, self._log, self._replies = instance, log, log.replies
+        self._interactions, self._deduplicator = log.interactions, deduplicator
         self._checkpointer, self._policy = checkpointer, checkpointer.policy
-        self._values = values = _ChecksummedValues(context.values)
+        self._pins, self._archive = log.pins, log.archive
+        self._outgoing, self._recorder, self._sent = outgoing, recorder, outgoing.calls.pending
+        self._values = values = ChecksummedValues(context.values, context.values.make_outcome)
         self._execute = CallExecutor(context, exits, values=values, reply=self._commit).execute
         self._buffering = CallExecutor(context, exits, values=values, reply=self._buffer)
         self._buffered: list[Reply] = []
@@ -78,13 +59,16 @@ class JournaledExecutor:
     def run(self, call: ActorCall, span: CoalescedSpan | None) -> None:
         """Log a call unless an earlier record has it, and run it."""
         log = self._log
+        if log.interrupted and log.interrupted[0].call is call:
+            self._rerun(span)
+            return
         pending = log.pending
         if pending and pending[0] is call:
             pending.popleft()
         else:
             pending.clear()
             log.append(call)
-        if self._replies.recovered and call is not log.interrupted:
+        if self._replies.recovered and not log.is_rerun:
             self._replies.recovered.pop(call.client, None)  # The caller has finished its retries.
         if type(call.method) is bytes:
             self._has_key = True
@@ -96,11 +80,41 @@ class JournaledExecutor:
         else:
             log.journal.cells[RUNNING] = log.running = log.completed + 1
             self._execute(self._instance, call, self._instance.running, span)
+        if self._pins.dropped and not self._replies.withheld:
+            self._pins.release_dropped()
         if not pending and log.is_replayed:
             log.busy_s += _now() - log.started_at
-            is_due = log.busy_s > REPLAY_S_MAX or log.nbytes > LOG_BYTES_MAX
-            if is_due and not self._checkpointer.failure and self._policy.is_within_budget():
-                self._checkpointer.write()
+            if log.busy_s > REPLAY_S_MAX or log.nbytes + self._pins.nbytes > LOG_BYTES_MAX:
+                self._checkpoint_if_due()
+
+    def _rerun(self, span: CoalescedSpan | None) -> None:
+        log = self._log
+        call, attempt = log.interrupted.popleft()
+        log.is_rerun = True
+        self._recorder.load(attempt)
+        try:
+            self.run(call, span)
+        finally:
+            log.is_rerun = False
+            self._recorder.load(None)
+
+    def _checkpoint_if_due(self) -> None:
+        policy = self._policy
+        is_slow = self._log.busy_s > REPLAY_S_MAX and policy.is_within_budget()
+        is_exiting = self._log.running > self._log.completed
+        if (is_slow or policy.is_log_full()) and not (self._checkpointer.failure or is_exiting):
+            self._checkpointer.write_optional()
+
+    def _journal_effects(self) -> None:
+        """Journal what a replay of the running call will need, before the call commits."""
+        log, tracker = self._log, self._interactions
+        if log.is_replayed and not tracker.has_interacted():  # Otherwise a checkpoint follows.
+            tracker.suspend()
+            with self._recorder.paused():
+                self._outgoing.record_answers()
+                self._pins.retain_created()
+            self._archive.write_code()
+            tracker.resume()
 
     def _commit(self, client: bytes, number: int, result: bytes, special: bool) -> None:
         """Mark a call with one result as finished in the journal, then release its reply."""
@@ -112,10 +126,14 @@ class JournaledExecutor:
             if result[0] in PLAIN and not deduplicator.early_refs:
                 deduplicator.table.add_plain(result, log.running)
             else:
-                tracker.baseline += deduplicator.record_with_objects(reply, log.running)
+                self._record_outcome(partial(deduplicator.record_with_objects, reply, log.running))
+        if self._sent or self._pins.created or len(used_code) != self._archive.code_count:
+            self._journal_effects()
         # Inlines tracker.count().
         count = tracker.tasks.next_number + tracker.references.restored + tracker.waits.reads
-        count += tracker.unreplayable + (NUMPY_RNG_MODULE in modules)
+        count += (
+            tracker.unreplayable + (NUMPY_RNG_MODULE in modules) + (TORCH_RNG_MODULE in modules)
+        )
         log.completed = completed = log.running
         digest, self._values.digest = self._values.digest, 0
         log.digests.append(digest)
@@ -154,11 +172,12 @@ class JournaledExecutor:
         deduplicator.hold_results()
         self._buffering.execute(self._instance, call, self._instance.running, span)
         results, self._buffered = self._buffered, []
-        tracker.baseline += deduplicator.record(call, results, log.running)
+        self._record_outcome(partial(deduplicator.record, call, results, log.running))
         digest, self._values.digest = self._values.digest, 0
         if not results:
             return  # The method has exited the actor.
         replies.unconfirmed += results
+        self._journal_effects()
         log.completed = log.running
         has_interacted = tracker.count() != tracker.baseline
         if policy.interval and log.completed - policy.last_call >= policy.interval:
@@ -174,13 +193,21 @@ class JournaledExecutor:
         if log.completed != policy.last_call:
             log.digests.append(digest)
 
+    def _record_outcome(self, record: Callable[[], None]) -> None:
+        """Add an outcome to the deduplication table. Taking references for it is no interaction."""
+        self._interactions.suspend()
+        record()
+        self._interactions.resume()
+
     def _buffer(self, client: bytes, number: int, result: bytes, special: bool) -> None:
         self._buffered.append((client, number, result, special))
         self._deduplicator.hold_nested(result)
 
     def skip(self, call: ActorCall, *, cancelled: bool) -> None:
         """Account for a cancelled or duplicate call, which does not run."""
-        pending = self._log.pending
+        pending, interrupted = self._log.pending, self._log.interrupted
+        if interrupted and interrupted[0].call is call:
+            interrupted.popleft()
         if pending and pending[0] is call:
             pending.popleft()
         elif cancelled:

@@ -21,6 +21,7 @@ from zray.protocol.ids import ActorId, ObjectId, object_id
 
 from ..methods.instance import Instance
 from .deduplication import Reply
+from .running_cell import NUMBER_MASK, SENDING
 
 _POLL_S = 0.5
 _NAMES_OBJECTS = frozenset((outcome.STORED, outcome.REMOTE, outcome.WITH_REFS))
@@ -50,8 +51,10 @@ class OutputCommit:
         self.waiting: deque[tuple[int, int, Reply]] = deque()
         """Each reply, with its call's sequence number and the last request id that it waits for."""
         self._is_in_flight = False
-        self._replicated_start = 0
+        self.replicated_start = 0
         """The last call whose start the replica has."""
+        self._is_sending = False
+        """Whether the replica knows that this call sends to other actors."""
         self._unrequested: dict[ObjectId, None] = {}
         """The objects that no request has listed yet."""
         self._request_id = self._acknowledged = instance.incarnation << 32
@@ -86,10 +89,13 @@ class OutputCommit:
             messages.JOURNALED, self._actor, self._request_id, objects or []
         )
 
-    def await_started(self, call: int) -> None:
-        """Block until the replica has the start of this call and all calls before it."""
+    def await_started(self, call: int, *, is_sending: bool) -> None:
+        """Block until the replica has the start of this call, and perhaps its SENDING record."""
+        connection = self._runtime.connection
         with self._progress:
-            while self._replicated_start < call and self._runtime.connection.node_died is None:
+            while (self.replicated_start, self._is_sending) < (call, is_sending):
+                if connection.node_died is not None:
+                    return
                 if not self._is_in_flight:
                     self._request()
                 self._progress.wait(_POLL_S)
@@ -114,7 +120,8 @@ class OutputCommit:
             self._send(*reply)
         self._is_in_flight = False
         with self._progress:
-            self._replicated_start = started
+            self.replicated_start = started & NUMBER_MASK
+            self._is_sending = bool(started & SENDING)
             self._progress.notify_all()
         if waiting:
             self._request()

@@ -1,35 +1,50 @@
-"""Resubmits, after a restart, the pending tasks and calls that an actor's state refers to.
+"""Resubmits, after a restart, the tasks and calls that had no outcome at an actor's checkpoint.
 
-A checkpoint may contain references to results that had not arrived. The journal stores the task or
-call that produces each of them. If the result arrived before the crash, the node has it. Otherwise
-the new incarnation submits the same work again, so a task may run twice. Only the actor's own
-references are mapped to the new result: copies in other processes raise OwnerDiedError.
+These are all its calls to journaled actors (sent_calls.py), and the tasks and other calls that its
+state refers to. If a result arrived before the crash, the node has it. Otherwise the new
+incarnation submits the same work again, so a task may run twice. Only the actor's own references
+are mapped to the new result: copies in other processes raise OwnerDiedError.
 
 Maps, generators, tasks without retries and calls that must not run twice are not resubmitted, and
-their references raise OwnerDiedError too.
+their references raise OwnerDiedError too. An actor that resumes in another run resubmits only its
+calls to journaled actors.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from typing import Any
+from collections.abc import Container, Iterable, Iterator
+from typing import Any, NamedTuple
 
 from zray import errors
 from zray.client.core_worker import CoreWorker
 from zray.protocol import messages, outcome
 from zray.protocol.arguments import unpack_record
-from zray.protocol.ids import number_of, object_id, return_number, task_number_of
-from zray.protocol.legacy_arguments import argument_positions
+from zray.protocol.ids import ObjectId, number_of, object_id, return_number, task_number_of
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.specs import TaskSpec
 from zray.refs import ObjectRef, restore
 from zray.serialization.exceptions import decode_exception
 from zray.session.batches import MODE_CALLS, TaskClass
-from zray.session.routes import ActorCall
+from zray.session.reference_counter import Key
 
-_TASK, _CALL = 0, 1
-Row = list[Any]
-"""[id, returns, kind, details, arguments, positions of unresolved arguments, ids to hold]."""
+from ..values import ValueIO
+from .sent_calls import SentCalls
+
+
+class Row(NamedTuple):
+    """One pending submission in a checkpoint."""
+
+    result: ObjectId
+    returns: int
+    spec: Any
+    """The TaskSpec of a task, or None."""
+    call: Any
+    """[actor, the route's flags, method, retries] of a call, or None."""
+    arguments: bytes
+    unresolved: Any
+    """[id, positions] of each reference that the arguments still lack."""
+    inputs: list[ObjectId]
+    """The objects that the submission keeps alive."""
 
 
 def _refs_in(keepalive: Any) -> Iterator[ObjectRef[Any]]:
@@ -51,48 +66,43 @@ class PendingSubmissions:
 
     # -- Before a crash --------------------------------------------------------------------------
 
-    def rows(self, refs: Iterable[ObjectRef[Any]]) -> list[Row]:
-        """Return a row for each pending submission that these refs need, dependencies first."""
+    def rows(self, keys: Iterable[Key]) -> list[Row]:
+        """Return the pending submissions that these objects need, dependencies first.
+
+        The caller holds the session's lock.
+        """
         rows: dict[int, Row] = {}
-        with self._runtime.lock:
-            for ref in refs:
-                self._add(ref.key, rows)
+        for key in keys:
+            self._add(key, rows)
         return list(rows.values())
 
-    def _add(self, key: int | bytes, rows: dict[int, Row]) -> None:
+    def _add(self, key: Key, rows: dict[int, Row]) -> None:
         session = self._session
         if type(key) is not int or key in session.results or key in session.references.adopted:
             return
         number = task_number_of(key)
         if number in rows:
             return
-        row = (
-            self._describe_call(number)
-            if number in session.actors.by_number
-            else self._describe_task(number)
-        )
-        if row is None:
+        is_call = number in session.actors.by_number
+        found = self._describe_call(number) if is_call else self._describe_task(number)
+        if found is None:
             return
-        *details, ref_args, keepalive = row
+        returns, spec, call, arguments, ref_args, keepalive = found
         for needed in ref_args:
             self._add(needed, rows)
-        references = session.references
-        inputs = {*ref_args, *(ref.key for ref in _refs_in(keepalive))}
+        id_of, inputs = session.references.id_of, {*ref_args}
+        inputs.update(ref.key for ref in _refs_in(keepalive))
         for each in inputs:
-            references.share(each)
-        unresolved = [[references.id_of(each), positions] for each, positions in ref_args.items()]
-        ids = [references.id_of(each) for each in inputs]
-        rows[number] = [references.id_of(number), *details, unresolved, ids]
+            session.references.share(each)
+        unresolved = [[id_of(each), positions] for each, positions in ref_args.items()]
+        ids = [*map(id_of, inputs)]
+        rows[number] = Row(id_of(number), returns, spec, call, arguments, unresolved, ids)
 
-    def _describe_task(self, number: int) -> list[Any] | None:
+    def _describe_task(self, number: int) -> tuple[Any, ...] | None:
         waiting = self._session.resolver.tasks.get(number)
         if waiting is not None:
-            task_class, ref_args, keepalive = (
-                waiting.task_class,
-                dict(waiting.ref_args),
-                waiting.keepalive,
-            )
-            arguments = waiting.record.pack()
+            task_class, ref_args = waiting.task_class, dict(waiting.ref_args)
+            keepalive, arguments = waiting.keepalive, waiting.record.pack()
         else:
             batch = self._session.tasks.batch_of(number)
             if batch is None or batch.mode != MODE_CALLS or batch.task_class.returns < 0:
@@ -101,94 +111,102 @@ class PendingSubmissions:
             arguments = unpackb(batch.payload)[number - batch.first]
         if task_class.max_retries == 0:
             return None
-        details = [task_class.spec]
         keepalive = [keepalive, task_class.keepalive]
-        return [task_class.returns, _TASK, details, arguments, ref_args, keepalive]
+        return task_class.returns, task_class.spec, None, arguments, ref_args, keepalive
 
-    def _describe_call(self, number: int) -> list[Any] | None:
+    def _describe_call(self, number: int) -> tuple[Any, ...] | None:
         route = self._session.actors.by_number[number]
         call = route.pending[number]
-        if call.retries_left == 0 and not route.is_journaled:
+        if call.returns < 0 or (call.retries_left == 0 and not route.is_journaled):
             return None
-        details = [route.actor, call.method, call.retries_left, route.is_journaled]
-        keepalive = [call.keepalive]
+        details = [route.actor, route.flags(), call.method, call.retries_left]
+        is_durable = self._runtime.actors.is_durable
+        keepalive = [ref for ref in _refs_in(call.keepalive) if not is_durable(ref)]
         if call.arguments is not None:
-            return [call.returns, _CALL, details, call.arguments, {}, keepalive]
+            return call.returns, None, details, call.arguments, {}, keepalive
         for waiting in self._session.resolver.calls():
             if waiting.origin.first == number:
-                return [
-                    call.returns,
-                    _CALL,
-                    details,
-                    waiting.record.pack(),
-                    dict(waiting.ref_args),
-                    keepalive,
-                ]
+                arguments, ref_args = waiting.record.pack(), dict(waiting.ref_args)
+                return call.returns, None, details, arguments, ref_args, keepalive
         return None
 
     # -- After a restart -------------------------------------------------------------------------
 
-    def resubmit(self, rows: list[Row]) -> list[ObjectRef[Any]]:
-        """Resubmit the rows whose results were lost, and map their old ids to the new results.
-
-        Returns references that the caller must keep until the restored state has its own.
-        """
+    def lost(self, rows: list[Row], finished: Container[ObjectId]) -> tuple[list[Row], list[Any]]:
+        """Return the rows whose results were lost, and references to the results of the others."""
+        runtime, refs = self._runtime, list[Any]()
+        rows = [row for row in rows if row.result not in finished]
         if not rows:
-            return []
-        runtime, references = self._runtime, self._session.references
-        replies = dict(runtime.rpc.request(messages.ADD_REF, [result for result, *_ in rows], True))
-        refs: list[ObjectRef[Any]] = []
+            return [], refs
+        replies = dict(runtime.rpc.request(messages.ADD_REF, [row.result for row in rows], True))
         for result_id, location in replies.items():
             if location is not None:
                 with runtime.lock:
-                    references.ref_granted(result_id, location)
+                    self._session.references.ref_granted(result_id, location)
                 refs.append(ObjectRef(runtime, result_id))
-        for result_id, returns, kind, details, arguments, unresolved, ids in rows:
-            if not _is_lost(replies.get(result_id)):
-                continue
-            inputs = [restore(each) for each in ids]
-            ref_args = {
-                references.key_of(each): argument_positions(packed_positions)
-                for each, packed_positions in unresolved
-            }
+        return [row for row in rows if _is_lost(replies.get(row.result))], refs
+
+    def resubmit(self, rows: list[Row], values: ValueIO, sent: SentCalls) -> list[ObjectRef[Any]]:
+        """Resubmit rows, and map their old ids to the new results.
+
+        Returns references that the caller must keep until the restored state has its own.
+        """
+        runtime, references = self._runtime, self._session.references
+        refs: list[ObjectRef[Any]] = []
+        for row in rows:
+            inputs = [restore(each) for each in row.inputs]
+            if row.call is None:
+                number = self._resubmit_task(row, inputs)
+            else:
+                number = self._resubmit_call(row, inputs, values, sent)
             with runtime.lock:
-                submit = self._resubmit_task if kind == _TASK else self._resubmit_call
-                number = submit(details, returns, arguments, ref_args, inputs)
-                for index in range(max(1, returns)):
+                for index in range(max(1, row.returns)):
                     key = return_number(number, index)
-                    old_number = return_number(number_of(result_id), index)
-                    references.recreated[object_id(result_id[:8], old_number)] = key
+                    old_number = return_number(number_of(row.result), index)
+                    references.recreated[object_id(row.result[:8], old_number)] = key
                     references.share(key)
                     refs.append(ObjectRef(runtime, key))
-        runtime.sender.flush()
+            sent.has_resubmitted = True
+        if rows:
+            runtime.sender.flush()
         return refs
 
-    def _resubmit_task(
-        self, details: list[Any], returns: int, arguments: bytes, ref_args: Any, inputs: list[Any]
-    ) -> int:
-        spec, *_derived = details  # Older releases also stored derived fields.
-        packed = packb(details)
-        session = self._session
-        task_class = self._classes.get(packed)
-        if task_class is None:
-            task_class = self._classes[packed] = session.tasks.register_class(TaskSpec(*spec))
-        hard = {key: positions for key, positions in ref_args.items() if positions}
-        return session.resolver.submit_task(task_class, unpack_record(arguments), hard, inputs)
+    def _resubmit_task(self, row: Row, inputs: list[Any]) -> int:
+        session, packed = self._session, packb(row.spec)
+        with self._runtime.lock:
+            task_class = self._classes.get(packed)
+            if task_class is None:
+                task_class = session.tasks.register_class(TaskSpec(*row.spec))
+                self._classes[packed] = task_class
+            key_of = session.references.key_of
+            hard = {key_of(each): positions for each, positions in row.unresolved if positions}
+            record = unpack_record(row.arguments)
+            return session.resolver.submit_task(task_class, record, hard, inputs)
 
-    def _resubmit_call(
-        self, details: list[Any], returns: int, arguments: bytes, ref_args: Any, inputs: list[Any]
-    ) -> int:
-        actor, method, retries, is_journaled = details
-        session = self._session
-        route = self._runtime.actors.watch(actor, -1)
-        route.is_journaled = is_journaled
-        number = session.tasks.take_numbers()
-        record = unpack_record(arguments)
-        data = None if ref_args else record.pack()
-        session.actors.call(route, ActorCall(number, method, returns, data, inputs, retries))
-        if ref_args:
-            session.resolver.add_actor_call(route, number, method, record, ref_args)
+    def _resubmit_call(self, row: Row, inputs: list[Any], values: ValueIO, sent: SentCalls) -> int:
+        actors = self._runtime.actors
+        actor, flags, method, retries = row.call
+        route = actors.route_to(actor, -1, *flags)
+        # Encoding the arguments again gives the objects in them their current ids.
+        loaded, kwargs = values.load_arguments(row.arguments)
+        args = list(loaded)
+        for each, positions in row.unresolved:
+            for position in positions:
+                target: Any = kwargs if type(position) is str else args
+                target[position] = restore(each)
+        submit = actors.call_with_data if route.data_only else actors.call
+        number = submit(route, method, row.returns, (*args,), kwargs, retries, inputs)
+        if route.is_journaled:
+            sent.add(route.identity, number)
         return number
+
+
+def is_journaled_call(row: Row) -> bool:
+    """Return whether a row is a call to a journaled actor."""
+    if row.call is None:
+        return False
+    _actor, (_data_only, is_journaled, *_others), *_rest = row.call
+    return bool(is_journaled)
 
 
 def _is_lost(location: bytes | None) -> bool:

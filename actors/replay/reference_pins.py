@@ -1,12 +1,26 @@
-"""Pins the objects that the checkpoint and the logged calls of an actor refer to."""
+"""Keeps alive the objects that a restart of an actor needs.
+
+The node holds all references of a dead worker until its actor has restarted. So it is enough that
+this process holds them, and that the node knows it. There are three kinds:
+
+- The references in the latest checkpoint.
+- The objects that logged calls have read, as arguments or with get(). These are *pinned* until the
+  next checkpoint, and count towards the size of the log.
+- The references that logged calls have created or received, and that the actor still has. Each is
+  *retained* until the call that drops it has committed.
+
+If the journal has a replica, these objects are replicated too. If it is durable, they are archived.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import weakref
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from zray.protocol import outcome
 from zray.protocol.arguments import stored_inputs
-from zray.protocol.ids import ObjectId
+from zray.protocol.ids import ObjectId, task_number_of
 from zray.protocol.packing import packb
 from zray.refs import ObjectRef
 from zray.session.reference_counter import Key
@@ -14,76 +28,161 @@ from zray.store import journal_reader
 from zray.store.journal import Journal
 
 from ..execution_context import ExecutionContext
+from .object_archive import ObjectArchive, Ref
 from .output_commit import OutputCommit
-from .pending_refs import PendingSubmissions
 
-NO_RECORD = 1 << 62
-"""An offset beyond the end of any journal."""
+_REMOTE_BYTES = 1 << 20
+"""The assumed size of an object that is not on this node."""
 
 
 class ReferencePins:
-    """The objects that a restart needs. With `output_commit` they are also replicated."""
+    """The pinned and retained objects of one actor."""
 
     def __init__(
-        self, context: ExecutionContext, journal: Journal, output_commit: OutputCommit | None
+        self,
+        context: ExecutionContext,
+        journal: Journal,
+        output_commit: OutputCommit | None,
+        archive: ObjectArchive,
     ) -> None:
         self._runtime, self._values = context.runtime, context.values
-        self._journal, self._output_commit = journal, output_commit
-        self.pending = PendingSubmissions(context.runtime)
-        self._state_refs: list[ObjectRef[Any]] = []
-        self._arguments: dict[bytes, Key] = {}
+        self._references = context.runtime.session.references
+        self._journal, self._output_commit, self._archive = journal, output_commit, archive
+        self.nbytes = 0
+        """The size of the objects that the next checkpoint will release."""
+        self.is_replaying = False
+        """The journal already names the objects, so they only need to be held."""
+        self.created: list[weakref.ref[Ref]] = []
+        """The references that the running call has created or received."""
+        self.dropped: list[weakref.ref[Ref]] = []
+        """The retained references that the actor no longer has. Any thread may append."""
+        self._retained: dict[int, tuple[weakref.ref[Ref], Ref]] = {}
+        """The actor's reference and a second one, by the id() of the weak reference."""
+        self._state_refs: list[Ref] = []
+        self._later_returns: dict[int, list[Ref]] = {}
+        """Those that are not the first result of their call, by that call."""
+        self._pinned: dict[ObjectId, Ref] = {}
+        self._pinned_before: set[ObjectId] = set()
+        self._recreated: list[Ref] = []
+        self._recreated_ids: list[ObjectId] = []
+
+    # -- Logged calls ----------------------------------------------------------------------------
 
     def pin_arguments(self, arguments: bytes) -> None:
-        """Pin the shared-memory arguments of a logged call until the next checkpoint."""
-        unpinned = [each for each in stored_inputs(arguments) if each not in self._arguments]
+        """Pin the shared-memory arguments of a logged call."""
+        self.pin(stored_inputs(arguments))
+
+    def pin(self, objects: Iterable[ObjectId]) -> None:
+        unpinned = [each for each in objects if each not in self._pinned]
         if unpinned:
-            self._log_replicated(unpinned)
-            self._arguments.update(self._values.acquire(unpinned))
+            keys = self._values.acquire(unpinned)
+            refs: dict[ObjectId, Ref] = {
+                each: ObjectRef(self._runtime, key) for each, key in keys.items()
+            }
+            self._protect([*refs.values()])
+            self._hold(refs)
 
-    def prepare_checkpoint(
-        self, state_refs: Sequence[ObjectRef[Any]], result_refs: Iterable[ObjectRef[Any]]
-    ) -> int:
-        """Log what the state and the deduplicated results refer to, and return the first offset."""
-        offset = self._log_pending(state_refs) if state_refs else NO_RECORD
-        if self._output_commit is not None:
-            offset = min(offset, self._log_replicated([ref.id for ref in result_refs]))
-        return offset
+    def _hold(self, refs: Mapping[ObjectId, Ref]) -> None:
+        self._pinned.update(refs)
+        for object_id, ref in refs.items():
+            # An object that outlasts checkpoints, such as a shared table, is no reason for one.
+            if object_id not in self._pinned_before:
+                self.nbytes += self._size_of(ref.key)
 
-    def commit_checkpoint(self, state_refs: Sequence[ObjectRef[Any]]) -> None:
-        """Pin the references of a new checkpoint, and release all earlier pins."""
-        self._state_refs = list(state_refs)
-        self._runtime.garbage.extend(self._arguments.values())
-        self._arguments.clear()
+    def _size_of(self, key: Key) -> int:
+        result = self._runtime.results.get(key, b"-")
+        if result[0] == outcome.STORED:
+            return outcome.stored_location(result)[1]
+        return _REMOTE_BYTES if result[0] == outcome.REMOTE else len(result)
+
+    def retain_created(self) -> None:
+        """Retain the new references that the actor still has. This precedes the call's commit."""
+        refs = [ref for each in self.created if (ref := each()) is not None]
+        self.created.clear()
+        if not refs:
+            return
+        with self._runtime.lock:
+            for ref in refs:
+                self._references.add(ref.key)
+                second: Ref = ObjectRef(self._runtime, ref.key)
+                if self._output_commit is None:
+                    watcher = weakref.ref(ref, self.dropped.append)
+                    self._retained[id(watcher)] = watcher, second
+                elif ref.id not in self._pinned:  # The replica may lag behind the commit.
+                    self._hold({ref.id: second})
+        self._protect(refs)
+
+    def release_dropped(self) -> None:
+        """Release what the actor has dropped. All its calls must have been committed."""
+        while self.dropped:
+            self._retained.pop(id(self.dropped.pop()), None)
+
+    def protect_results(self, numbers: list[int]) -> None:
+        """Archive the results of answered calls, if the actor still refers to them."""
+        references = self._references
+        with self._runtime.lock:
+            shared = [number for number in numbers if references.is_shared(number)]
+            for number in shared:
+                references.add(number)
+            refs: list[Ref] = [ObjectRef(self._runtime, number) for number in shared]
+        if self._later_returns:
+            refs += (ref for number in numbers for ref in self._later_returns.get(number, ()))
+        if refs:
+            self._protect(refs)
+
+    def _protect(self, refs: Sequence[Ref]) -> None:
+        """Make objects survive this worker, and also its node or its cluster if the actor does."""
+        self.share(refs)
+        if not self.is_replaying:
+            end = self._journal.end
+            self._archive.write(self._archive.collect(refs, self._archive.written))
+            self.nbytes += self._journal.end - end
+            self.replicate([ref.id for ref in refs])
+        if any(type(ref.key) is int for ref in refs) and self._runtime.session.outbox.calls:
+            self._runtime.sender.flush()  # The node must know every object that the journal names.
+
+    def share(self, refs: Sequence[Ref]) -> None:
+        with self._runtime.lock:
+            for ref in refs:
+                self._references.share(ref.key)
+
+    def replicate(self, objects: list[ObjectId]) -> None:
+        """Withhold later replies until a second node has these objects, if one has the journal."""
+        if self._output_commit is not None and objects:
+            self._output_commit.require_objects(objects)
+            self._journal.append(journal_reader.PINNED_OBJECTS, packb(objects))
 
     def await_replicas(self, passed: list[Any]) -> None:
         """Block until the objects that a call passes on are stored on two nodes."""
         if self._output_commit is None:
             return
-        session = self._runtime.session
+        results = self._runtime.results
         refs = [each for each in passed if isinstance(each, ObjectRef)]
-        ready = [ref for ref in refs if type(ref.key) is not int or ref.key in session.results]
-        self._share(ready)
+        ready = [ref for ref in refs if type(ref.key) is not int or ref.key in results]
+        self.share(ready)
         if ready:
             self._output_commit.await_replicas([ref.id for ref in ready])
 
-    def _share(self, refs: Sequence[ObjectRef[Any]]) -> None:
-        with self._runtime.lock:
-            for ref in refs:
-                self._runtime.session.references.share(ref.key)
+    # -- Checkpoints -----------------------------------------------------------------------------
 
-    def _log_pending(self, refs: Sequence[ObjectRef[Any]]) -> int:
-        self._share(refs)
-        # The flush turns coalescing tasks into batches, which rows() reads.
-        self._runtime.sender.flush()
-        rows = self.pending.rows(refs)
-        offset = (
-            self._journal.append(journal_reader.PENDING_TASKS, packb(rows)) if rows else NO_RECORD
-        )
-        inputs = [object_id for *_fields, object_ids in rows for object_id in object_ids]
-        return min(offset, self._log_replicated([ref.id for ref in refs] + inputs))
+    def recreate(self, objects: Mapping[ObjectId, bytes | memoryview]) -> None:
+        """Store a durable journal's objects again. Their old ids work until the next checkpoint."""
+        self._recreated_ids = [*objects]
+        self._recreated = self._archive.recreate(objects)
 
-    def _log_replicated(self, objects: list[ObjectId]) -> int:
-        if self._output_commit is None or not objects:
-            return NO_RECORD
-        self._output_commit.require_objects(objects)
-        return self._journal.append(journal_reader.PINNED_OBJECTS, packb(objects))
+    def commit_checkpoint(self, state_refs: Sequence[Ref]) -> None:
+        """Pin the references of a new checkpoint, and release everything else."""
+        self._state_refs, self._later_returns = list(state_refs), {}
+        for ref in state_refs:
+            if type(ref.key) is int and task_number_of(ref.key) != ref.key:
+                self._later_returns.setdefault(task_number_of(ref.key), []).append(ref)
+        self._pinned_before = {*self._pinned, *(ref.id for ref in state_refs)}
+        self._pinned, self._retained, self.nbytes = {}, {}, 0
+        self.created.clear()
+        if self._recreated:
+            # The old objects may still exist, and a caller may pass them again.
+            self._values.evict_pins(idle=True)
+            self._values.release_ahead()
+            for old_id in self._recreated_ids:
+                self._references.recreated.pop(old_id, None)
+            self._recreated = []

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Generator
+from typing import Any
+
 from zray.protocol.ids import return_number
 from zray.serialization import blob
 from zray.store.journal import SENT, Journal
@@ -16,6 +20,15 @@ DEFERRED = b"\xff"
 _TRIM_INTERVAL = 64
 """The log is trimmed after this many replies. It retains as many if callers are on other nodes,
 because replies in transit can be lost with this node."""
+
+
+class _Discard:
+    """Stands in for an OutputCommit, and drops every reply."""
+
+    waiting = ()
+
+    def withhold(self, call: int, reply: Reply) -> None:
+        pass
 
 
 class ReplyLog:
@@ -40,6 +53,18 @@ class ReplyLog:
         for reply in replies:
             client, number, _result, _special = reply
             self.recovered.setdefault(client, {})[number] = reply
+
+    @contextlib.contextmanager
+    def muted(self) -> Generator[None]:
+        """Drop the replies of calls whose callers knew the actor under an earlier id."""
+        discard: Any = _Discard()
+        output_commit, self.output_commit = self.output_commit, discard
+        try:
+            yield
+        finally:
+            self.output_commit = output_commit
+            self.unconfirmed.clear()
+            self.withheld.clear()
 
     def release(self, replies: list[Reply], completed: int) -> None:
         """Send replies that the journal covers up to the call `completed`."""

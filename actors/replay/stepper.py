@@ -1,7 +1,7 @@
 """Replays a journal one call at a time, for debugging with `zray-node replay`.
 
 Each step shows the call's arguments and result, and whether that result matches the recorded one. A
-call that interacted with other processes is skipped, and the state after it comes from its
+call that interacted with other processes is skipped, and the state after it comes from the next
 checkpoint. Nothing is sent or submitted.
 """
 
@@ -14,12 +14,15 @@ from typing import Any
 from zray import errors
 from zray._records import define
 from zray.protocol.method_names import name_of
-from zray.serialization import blob
+from zray.serialization import blob, stored_code
+from zray.serialization.instance_state import run_start_hook
 from zray.store.journal_reader import JournalContents, JournaledCall
 
+from ..methods.instance import SYSTEM_METHODS
+from ..methods.versions import ClassVersion
 from ..values import ValueIO
-from . import checkpoint, recorded_clocks
-from .replayer import digest_of
+from . import legacy_checkpoint, recorded_clocks, rng_state
+from .checksums import checksum_of, checksum_of_error, checksum_of_release_0_1
 
 
 @define
@@ -65,7 +68,7 @@ class Stepper:
         self._values = values
         self._load = load
         self._run = run
-        self._cls: type = object
+        self._versions: dict[bytes, ClassVersion] = {}
         self.value: Any = None
         """The instance in its state after the last step."""
         self._determinants: deque[Any] = deque()
@@ -73,31 +76,49 @@ class Stepper:
 
     def __iter__(self) -> Iterator[ReplayStep]:
         recorded_clocks.install(self._read_determinant, lambda: self._is_running, lambda: None)
-        segment = next(self._segments)
-        if not segment.class_id:
-            raise errors.ReplayError(
-                "the journal has been truncated, and no longer names the actor's class"
-            )
-        self._cls = self._load(segment.class_id)
-        yield self._create(segment)
-        for following in [*self._segments, None]:
+        segments = [*self._segments]
+        stored_code.provide(segments[-1].code)
+        if not segments[0].class_id:  # The journal has been truncated.
+            del segments[0]
+        if not segments or not (segments[0].class_id or segments[0].origin):
+            raise errors.ReplayError("the journal no longer names the actor's class")
+        for segment, following in zip(segments, [*segments[1:], None], strict=True):
+            if segment.checkpoint is None:
+                yield self._create(segment)
+            else:
+                self._load_checkpoint(segment)
             yield from self._calls_of(segment, following)
-            if following is not None:
-                assert following.checkpoint is not None
-                *_fields, rng_state, state, _is_final = following.checkpoint
-                self.value = checkpoint.restore_instance(self._cls, state)
-                if rng_state:
-                    checkpoint.load_rng_state(rng_state)
-                segment = following
+
+    def _version_of(self, segment: JournalContents) -> ClassVersion:
+        origin = segment.origin
+        class_id = segment.class_id if origin is None else origin.class_id
+        if class_id not in self._versions:
+            main_classes = {} if origin is None else origin.main_classes
+            self._versions[class_id] = ClassVersion(self._load(class_id), class_id, main_classes)
+        return self._versions[class_id]
+
+    def _load_checkpoint(self, segment: JournalContents) -> None:
+        version = self._version_of(segment)
+        if segment.origin is None:
+            self.value = legacy_checkpoint.restore_instance(version.cls, segment.state)
+        else:
+            self.value = version.decode(segment.state)
+            if segment.calls:
+                run_start_hook(self.value)
+        if segment.rng_state:
+            rng_state.load_rng_state(segment.rng_state)
 
     def _read_determinant(self, source: Callable[[], Any]) -> Any:
         return self._determinants.popleft() if self._determinants else source()
 
     def _create(self, segment: JournalContents) -> ReplayStep:
-        checkpoint.seed_rngs(segment.seed)
+        cls = self._version_of(segment).cls
+        rng_state.seed_rngs(segment.seed)
+        if segment.rng_state:
+            rng_state.load_rng_state(segment.rng_state)
         args, kwargs = self._values.load_arguments(segment.arguments)
         step = ReplayStep(0, b"", "__init__", args, kwargs)
-        self._call(step, self._cls, segment.values)
+        self._call(step, cls, segment.values)
         self.value, step.value = step.value, None
         return step
 
@@ -108,29 +129,31 @@ class Stepper:
         interacting = 0
         if following is not None:
             assert following.checkpoint is not None
-            completed, *_fields, is_final = following.checkpoint
+            completed = following.checkpoint.completed
             count = completed - segment.first + 1
-            interacting = completed if is_final else 0
+            interacting = completed if following.checkpoint.is_final else 0
+        has_gap = False
         for number, call in enumerate(segment.calls[:count], segment.first):
-            step = self._step(number, call, is_final=number == interacting)
-            if step is not None:
-                yield step
+            step = ReplayStep(number, call.identity[0], name_of(call.method))
+            if call.is_cancelled:
+                step.skipped = "it did not run: it was cancelled, or was a duplicate"
+            elif number == interacting or call.interactions:
+                step.skipped = "it interacted with other tasks or actors, and does not run again"
+                has_gap = True
+            elif has_gap:
+                step.skipped = "its state depends on a call that did not run again"
+            elif step.method in SYSTEM_METHODS:
+                step.skipped = "it is a call of zray's own"
+            else:
+                self._step(step, call, is_legacy=segment.origin is None)
+            yield step
 
-    def _step(self, number: int, call: JournaledCall, *, is_final: bool) -> ReplayStep | None:
-        client, _number, method, _returns, arguments = call.row
-        name = name_of(method)
-        step = ReplayStep(number, client, name)
-        if call.is_cancelled:
-            step.skipped = "it did not run: it was cancelled, or was a duplicate"
-            return step
-        if is_final:
-            step.skipped = "it interacted with other tasks or actors, and does not run again"
-            return step
+    def _step(self, step: ReplayStep, call: JournaledCall, *, is_legacy: bool) -> None:
+        *_fields, returns, arguments = call.row
         step.args, step.kwargs = self._values.load_arguments(arguments)
-        self._call(step, getattr(self.value, name), call.values)
-        if call.digest is not None:
-            step.differs = _digest(step) != call.digest
-        return step
+        self._call(step, getattr(self.value, step.method), call.values)
+        if call.digest is not None and (returns == 1 or step.error is not None):
+            step.differs = _digest(step, is_legacy=is_legacy) != call.digest
 
     def _call(self, step: ReplayStep, method: Callable[..., Any], determinants: list[Any]) -> None:
         self._determinants, self._is_running = deque(determinants), True
@@ -142,8 +165,10 @@ class Stepper:
             self._is_running = False
 
 
-def _digest(step: ReplayStep) -> int:
+def _digest(step: ReplayStep, *, is_legacy: bool) -> int:
     if step.error is not None:
-        return 0
+        return 0 if is_legacy else checksum_of_error(step.error)
+    if not is_legacy:
+        return checksum_of(step.value)
     encoded = blob.encode(step.value)
-    return 0 if encoded.refs else digest_of(step.value, blob.to_bytes(encoded))
+    return 0 if encoded.refs else checksum_of_release_0_1(step.value, blob.to_bytes(encoded))

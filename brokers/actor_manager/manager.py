@@ -41,6 +41,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import replace
+from typing import Any
 
 from zray._records import define, frozen
 from zray.protocol import messages
@@ -506,6 +507,18 @@ class ActorManager:
             actor.arguments = b""
         if actor.unreferenced:
             self._end_if_unreferenced(actor)
+
+    def upgraded(
+        self, worker: ProcessId, actor_id: ActorId, class_id: bytes, class_name: str, methods: Any
+    ) -> Actor | None:
+        """Handle ACTOR_UPGRADED: restarts and new handles use this class. Return the actor."""
+        actor = self.actors.get(actor_id)
+        if actor is None or actor.worker != worker or actor.is_served:
+            return None
+        actor.class_id = class_id
+        actor.details = {**actor.details, "class": class_name, "methods": methods}
+        self.commands.append(RecordActorState(actor_id))
+        return actor
 
     def take_over(self, actor: Actor, dead_node: NodeId, cause: Cause) -> None:
         """Take over an actor of a dead node. Without a worker, it restarts after

@@ -56,6 +56,10 @@ class SharedTables(Protocol):
         """Record the new state or worker of an actor that this node owns."""
         ...
 
+    def class_changed(self, actor: ActorId, class_id: bytes, details: ActorSpec) -> None:
+        """Record the new class of an upgraded actor, for lookups by name."""
+        ...
+
     def actor_died(self, actor: ActorId, *, keeps_name: bool) -> None:
         """Record an actor's death and free its name, or keep the name until free_name().
 
@@ -154,6 +158,9 @@ class StandaloneTables:
         self, actor: ActorId, state: str, worker: ProcessId, incarnation: int, restarts_left: int
     ) -> None:
         """Do nothing: there is no other node to inform."""
+
+    def class_changed(self, actor: ActorId, class_id: bytes, details: ActorSpec) -> None:
+        """Do nothing: lookups read the actor manager's record."""
 
     def actor_died(self, actor: ActorId, *, keeps_name: bool) -> None:
         """Report the name as free, because the local tables have already released it."""

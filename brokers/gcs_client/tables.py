@@ -38,7 +38,9 @@ from .shared_tables import AddRef, Done, LocalActor, Settled, StandaloneTables
 _OWNER_TIMEOUT_S = 5.0
 _RETRY_S = 0.1
 """The delay before retrying a name that a dead actor is about to free."""
-_HANDLE_FIELDS = ("class", "methods", "pending", "data_only", "recovery", "async", "concurrency")
+_HANDLE_FIELDS = (
+    *("class", "methods", "pending", "data_only", "recovery", "async", "concurrency", "durable"),
+)
 """The fields of an actor's details that a handle needs."""
 
 
@@ -263,6 +265,12 @@ class GcsTables:
         }
         record.update(changes)
         self._update("ACTOR_UPDATE", actor, changes)
+
+    def class_changed(self, actor: ActorId, class_id: bytes, details: ActorSpec) -> None:
+        record = self._registered.get(actor)
+        if record is not None:
+            record["options"] = self._record(actor, class_id, "", details)["options"]
+            self._update("ACTOR_UPDATE", actor, {"options": record["options"]})
 
     def actor_died(self, actor: ActorId, *, keeps_name: bool) -> None:
         """Free the name of a dead actor that this node owned, or keep it until free_name()."""

@@ -45,6 +45,7 @@ def notification_handlers(node: NodeInterface) -> Handlers:
         messages.RETURN_LEASE: scheduler.unlease,
         messages.ACTOR_ARGUMENTS: actor_manager.arguments_arrived,
         messages.ACTOR_EXIT: actor_manager.exited,
+        messages.ACTOR_UPGRADED: partial(_actor_upgraded, node),
         messages.ACTOR_KILLED: actor_manager.kill_confirmed,
         messages.JOURNALED: partial(_journaled, node),
     }
@@ -80,6 +81,12 @@ def request_handlers(node: NodeInterface) -> Handlers:
         messages.STATE: node.process_queries.on_state,
         messages.GOODBYE: partial(_goodbye, node),
     }
+
+
+def _actor_upgraded(node: NodeInterface, worker: ProcessId, actor_id: bytes, *fields: Any) -> None:
+    actor = node.actor_manager.upgraded(worker, actor_id, *fields)
+    if actor is not None:
+        node.shared_tables.class_changed(actor_id, actor.class_id, actor.details)
 
 
 def _journaled(

@@ -91,7 +91,7 @@ IMPURE_LIBRARIES = {
 # Only for paths: remote tracebacks omit zray's frames, which are recognized by directory.
 ALLOWED = {("zray._exception_fields", "os")}
 # Each library is confined to one package, so that sockets and tables have a single owner.
-ONLY_IN = {"zmq": "zray.net", "lmdb": "zray.brokers.storage"}
+ONLY_IN = {"zmq": ("zray.net",), "lmdb": ("zray.brokers.storage", "zray.actors.keyed")}
 
 
 @dataclass(frozen=True)
@@ -284,12 +284,13 @@ def test_brokers_and_actors_are_imported_through_zray():
     assert not problems, report(problems)
 
 
-def test_zmq_and_lmdb_are_each_confined_to_one_package():
+def test_zmq_and_lmdb_are_confined_to_their_packages():
     problems = [
-        f"{result}; only {owner} may"
+        f"{result}; only {owners} may"
         for result in imports()
-        for library, owner in ONLY_IN.items()
-        if is_in(result.target, library) and not is_in(result.source.module, owner)
+        for library, owners in ONLY_IN.items()
+        if is_in(result.target, library)
+        and not any(is_in(result.source.module, owner) for owner in owners)
     ]
     assert not problems, report(problems)
 

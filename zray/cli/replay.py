@@ -25,7 +25,8 @@ from zray.protocol.packing import packb, unpackb
 if TYPE_CHECKING:
     from zray.store.journal import Record
 
-_FORMAT = 1
+_FORMAT = 2
+"""Format 1 has one class as `code`. Format 2 has all classes there, by their ids."""
 _KEY = "zray journal"
 _short_repr = reprlib.Repr()
 _short_repr.maxstring = _short_repr.maxother = 60
@@ -120,10 +121,13 @@ def _export(
 ) -> int:
     from zray.store.journal_reader import JournalContents
 
-    code = fetch(JournalContents(records[:1]).class_id)
+    code: dict[bytes, bytes] = {}
+    for segment in JournalContents.split_at_checkpoints(records):
+        if segment.origin is not None and (class_id := segment.origin.class_id) not in code:
+            code[class_id] = segment.code.get(class_id) or fetch(class_id)
     with open(path, "wb") as file:
         file.write(packb({_KEY: _FORMAT, "actor": actor_id, "code": code, "records": records}))
-    print(f"{path} has {len(records)} records and the class: zray-node replay {path}")
+    print(f"{path} has {len(records)} records and their classes: zray-node replay {path}")
     return 0
 
 
@@ -134,11 +138,16 @@ def _replay_file(path: str, request: ReplayRequest) -> int:
     contents: Any = None
     with contextlib.suppress(ValueError), open(path, "rb") as file:
         contents = unpackb(file.read(), strict_map_key=False)
-    if type(contents) is not dict or contents.get(_KEY) != _FORMAT:
+    if type(contents) is not dict or contents.get(_KEY) not in (1, _FORMAT):
         raise errors.OptionError(
             f"{path} was not written by `zray-node replay --export` of this release", option="actor"
         )
-    load = partial(_load, request.diff, lambda _code: functions.load(contents["code"]))
+    code = contents["code"]
+    load = partial(
+        _load,
+        request.diff,
+        lambda each: functions.load(code if contents[_KEY] == 1 else code[each]),
+    )
     return _step(contents["records"], ValueIO(cast("Any", None)), load, request)
 
 

@@ -19,6 +19,7 @@ CoreWorker (core_worker.py) assembles these parts. Each one is given only those 
     slab.py                one shared object for the mid-sized arguments of many calls
     task_client.py         submits and cancels tasks
     actor_client.py        creates, calls and kills actors
+    durable_routes.py      finds durable actors again after they have resumed
     reclaim.py             gives memory and leased workers back to the node
     periodic.py            the work that timers trigger
     io_thread.py           the background thread

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
-from typing import Any
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, cast
 
 from zray import errors
 from zray.client.arguments import Arguments, encode_arguments, plain_arguments
@@ -16,12 +17,16 @@ from zray.protocol import messages, outcome
 from zray.protocol.arguments import ArgumentRecord
 from zray.protocol.ids import object_id
 from zray.protocol.limits import INLINE_BYTES_MAX
-from zray.protocol.specs import ActorSpec
+from zray.protocol.specs import ActorSpec, DurableSpec
 from zray.refs import ObjectRef, drop_returns
 from zray.serialization import blob
 from zray.serialization.exceptions import encode_exception
 from zray.session.dependency_resolver import RefArgs
 from zray.session.routes import ActorCall, ActorRoute
+
+if TYPE_CHECKING:
+    from zray.client.core_worker import JobState
+    from zray.client.durable_routes import DurableRoutes
 
 STREAMING = -1
 
@@ -40,7 +45,10 @@ class ActorClient:
 
     sends_data_only = False
 
-    def __init__(self, client: Client, slab: Slab | None, lineage: LineageReporter) -> None:
+    def __init__(
+        self, client: Client, slab: Slab | None, lineage: LineageReporter, job: JobState
+    ) -> None:
+        self._job = job
         self._client = client
         self._connection = client.connection
         self._session = client.session
@@ -53,6 +61,23 @@ class ActorClient:
         client.connection.control_handlers[messages.INCARNATIONS_ENDED] = (
             self._on_incarnations_ended
         )
+
+    @cached_property
+    def durable(self) -> DurableRoutes:
+        from zray.client.durable_routes import DurableRoutes  # Few programs need it.
+
+        with self._lock:  # Two threads must not create one each.
+            if "durable" not in vars(self):
+                vars(self)["durable"] = DurableRoutes(self._client, self, self._job)
+        return cast("DurableRoutes", vars(self)["durable"])
+
+    def is_durable(self, ref: ObjectRef[Any]) -> bool:
+        """Return whether a reference is that of a durable actor's handle."""
+        return "durable" in vars(self) and id(ref) in self.durable.handle_refs
+
+    def close(self) -> None:
+        if "durable" in vars(self):
+            self.durable.close()
 
     @property
     def current_actor(self) -> bytes:
@@ -146,6 +171,33 @@ class ActorClient:
             if not route.watched:
                 route.watched = True
                 self._session.outbox.call(messages.WATCH_ACTOR, actor)
+        return route
+
+    def route_to(
+        self,
+        actor: bytes,
+        pending_calls_max: int,
+        data_only: bool = False,
+        is_journaled: bool = False,
+        has_order: bool = True,
+        durable: Sequence[str] | None = None,
+        *,
+        is_current: bool = False,
+    ) -> ActorRoute:
+        """Return the route to an actor, given ActorRoute.flags().
+
+        Args:
+            is_current: the id is not a stored one, which a durable actor may have outlived.
+        """
+        if durable:
+            route = self.durable.route(DurableSpec(*durable), actor, is_current=is_current)
+            route.pending_calls_max = pending_calls_max
+            return route
+        route = self.watch(actor, pending_calls_max)
+        # An actor's handle to itself passes the defaults, which must not reset the flags.
+        route.data_only = route.data_only or data_only
+        route.is_journaled = route.is_journaled or is_journaled
+        route.has_order = route.has_order and has_order
         return route
 
     @interrupt_safe

@@ -115,7 +115,7 @@ class CoreWorker:
         self.deferred = DeferredCalls(self)
         self.slab = None if connection.welcome["in_cluster"] else Slab(self)
         self.tasks = TaskClient(self, self.slab, self.deferred)
-        self.actors = self.actors_type(self, self.slab, self.lineage)
+        self.actors = self.actors_type(self, self.slab, self.lineage, self.job)
 
         connection.control_handlers.update(Reclaimer(self).handlers())
         self.periodic = Periodic(
@@ -197,6 +197,7 @@ class CoreWorker:
         connection = self.connection
         if self.hooks.reader_loop is not None:
             self.hooks.reader_loop.before_close()
+        self.actors.close()
         if not connection.closed and connection.node_died is None:
             self.deferred.finish()
             self.receiver.read_pending()

@@ -74,6 +74,9 @@ class Getter:
     def get_one(self, ref: _Ref, timeout_s: float | None, *, writable: bool = False) -> Any:
         """Wait for one ref and return its value, or raise its error."""
         key = ref.key
+        if self._hooks.recorder is not None and self._hooks.recorder.is_recording():
+            read = partial(self._get_as_list, ref, timeout_s, writable=writable)
+            return self._hooks.recorder.get([ref], read, writable=writable)[0]
         try:
             result = self._results.get(key)
             if result is None and type(key) is int and key not in self._session.references.adopted:
@@ -100,6 +103,9 @@ class Getter:
         except BaseException:
             self.after_interrupt()
             raise
+
+    def _get_as_list(self, ref: _Ref, timeout_s: float | None, *, writable: bool) -> list[Any]:
+        return [self.get_one(ref, timeout_s, writable=writable)]
 
     def mark_retrieved(self, key: Key) -> None:
         """Mark an error as retrieved, so that it is not logged as unhandled."""
@@ -128,7 +134,10 @@ class Getter:
         self, refs: Sequence[_Ref], timeout_s: float | None, *, writable: bool = False
     ) -> list[Any]:
         """Wait for all refs and return their values in order, or raise the first error at once."""
-        results = self._results
+        results, recorder = self._results, self._hooks.recorder
+        if recorder is not None and recorder.is_recording():
+            read = partial(self.get_many, refs, timeout_s, writable=writable)
+            return list(recorder.get(refs, read, writable=writable))
         keys = [ref.key for ref in refs]
         for key in keys:
             result = results.get(key)

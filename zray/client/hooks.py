@@ -14,7 +14,9 @@ from zray._records import define
 
 if TYPE_CHECKING:
     from zray.client.task_context import Execution
+    from zray.refs import ObjectRef
     from zray.session.reference_counter import Key
+    from zray.session.routes import ActorRoute
 
 
 def _noop() -> None:
@@ -46,6 +48,34 @@ class EmbeddingLoop(CallbackLoop, Protocol):
         """Call back once ready() is true; the loop checks after each iteration (any thread)."""
 
 
+class Recorder(Protocol):
+    """Journals what the calls of a recoverable actor learn from other processes.
+
+    Each interaction takes the function that performs it, which a replay does not call.
+    """
+
+    def is_recording(self) -> bool:
+        """Return whether the calling thread's interactions must go through this object."""
+        ...
+
+    def track(self, ref: ObjectRef[Any]) -> None:
+        """Take note of a reference that has been unpickled."""
+
+    def put(self, site: str, store: Callable[[], ObjectRef[Any]]) -> ObjectRef[Any]:
+        """Store a value for the function that is named `site`."""
+        ...
+
+    def get(self, refs: Sequence[Any], read: Callable[[], list[Any]], *, writable: bool) -> Any:
+        """Return the list of the references' values."""
+
+    def wait(self, refs: list[Any], split: Callable[[], tuple[list[Any], list[Any]]]) -> Any:
+        """Return the ready references and the others."""
+
+    def call(self, route: ActorRoute, method: str, submit: Callable[[], int]) -> ObjectRef[Any]:
+        """Call an actor. `submit` returns the number of the call's only result."""
+        ...
+
+
 @define
 class ReaderLoop:
     """An event loop that receives the process's messages in place of the I/O thread.
@@ -74,6 +104,8 @@ class Hooks:
     """Handles RUN, CALL, START_ACTOR and CONSUMED; takes the sender, the message and payloads."""
     before_flush: Callable[[], None] | None = None
     """Turns finished work into messages. The session is locked."""
+    before_send: Callable[[], None] | None = None
+    """Syncs the journals of durable actors before any message leaves."""
     on_blocked: Callable[[bool], None] | None = None
     """A thread has blocked in a wait (True) or has resumed (False)."""
     blocked_after_s: Callable[[bool], float | None] | None = None
@@ -109,6 +141,7 @@ class Hooks:
     """Raises in the thread of a task that has been cancelled."""
     check_wait: Callable[[Sequence[Key], float | None], None] | None = None
     """Raises if an actor's wait for these keys, with this timeout, is a deadlock."""
+    recorder: Recorder | None = None
     on_unreplayable: Callable[[], None] = _noop
     """User code has learned something that a replay of the actor would not reproduce."""
     before_passing: Callable[[list[Any]], None] | None = None

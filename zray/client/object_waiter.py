@@ -128,6 +128,7 @@ class ObjectWaiter:
             send_soon: schedules a flush, so that more submissions can join it.
         """
         self._connection.check_usable()
+        self._hooks.on_unreplayable()
         with self._lock:
             if self.is_ready(key):
                 return True

@@ -177,6 +177,8 @@ class Sender:
                 self._send_calls(calls, connections)
             elif not (count or self.forwarded or references.garbage or references.unwanted):
                 return
+            if count and self._hooks.before_send is not None:
+                self._hooks.before_send()
             for _ in range(count):
                 peer, header, payloads = queued[0]
                 if self.forwarded and peer == session.node:

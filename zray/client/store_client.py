@@ -260,6 +260,11 @@ class StoreClient:
             self.cached_views[key] = cached
         return value
 
+    def read_encoded(self, key: Key) -> bytes | memoryview:
+        """Return the blob or the error outcome of a ready object."""
+        result, unpin = self._pin(key, self._connection.session.results[key])
+        return result if unpin is None else self._view(result, unpin)
+
     def _read(self, key: Key, result: bytes, writable: bool) -> Any:
         result, unpin = self._pin(key, result)
         if unpin is None:

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from zray.protocol.ids import object_id
+from zray.protocol.specs import DurableSpec
 
 
 class ExecutionInfo:
@@ -15,10 +16,12 @@ class ExecutionInfo:
         "actor_id",
         "actor_name",
         "class_name",
+        "durable",
         "gpus",
         "group",
         "incarnation",
         "is_serial",
+        "journal_path",
         "methods",
         "pending_calls_max",
         "printed_name",
@@ -42,6 +45,13 @@ class ExecutionInfo:
         """Whether this is an actor that runs one call at a time."""
         self.methods: Mapping[str, Sequence[Any]] = {}
         self.pending_calls_max = -1
+        self.durable: DurableSpec | None = None
+        self.journal_path = ""
+
+    @property
+    def identity(self) -> bytes:
+        """The actor's identity, as in ActorRoute."""
+        return self.actor_id if self.durable is None else self.durable.identity
 
 
 class Execution:

@@ -38,6 +38,7 @@ class CompletionQueue:
         if len(self._refs) != before + len(refs):
             raise ValueError("the same ref is there twice: its result comes only once")
         client = self._client
+        client.hooks.on_unreplayable()
         with client.lock:
             client.session.add_to_wait_set(self._wait_set, keys)
 

@@ -34,14 +34,8 @@ _held: dict[str, int] = {}
 of its file would release it. Unlike a flock, it is not inherited by forked children."""
 
 
-def is_anonymous(namespace: str) -> bool:
-    """Return whether a namespace is that of a job which named none. Each run has a new one."""
-    return re.fullmatch(r"job-[0-9a-f]{16}", namespace) is not None
-
-
 def _stem(spec: DurableSpec) -> str:
-    namespace = "" if is_anonymous(spec.namespace) else spec.namespace
-    digest = hashlib.blake2b(packb([namespace, spec.name]), digest_size=12).hexdigest()
+    digest = hashlib.blake2b(packb([spec.stable_namespace, spec.name]), digest_size=12).hexdigest()
     readable = re.sub(r"[^A-Za-z0-9_-]", "_", spec.name)[:64]
     return os.path.join(spec.directory, f"{readable}.{digest}")
 

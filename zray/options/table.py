@@ -207,6 +207,12 @@ _ROWS = (
         " None means process.",
     ),
     Option(
+        "durable", "directory or True", {"actor": None}, validators.directory_or_true,
+        'Syncs the journal of a named actor with recovery="replay" or "state" before each'
+        " reply. With a directory, creating the actor again resumes it. With True, a detached"
+        " actor keeps its journal on its node and comes back by itself.",
+    ),
+    Option(
         "checkpoint_every", "integer >= 1", {"actor": None}, validators.integer_from(1),
         'The number of calls between the checkpoints of an actor with recovery="replay" or'
         ' "state". None means an automatic interval for replay, and every call for state.',
@@ -534,6 +540,7 @@ class ActorOptions(_PlacedOptions):
     writable: bool
     checkpoint_every: int | None
     survives: str | None
+    durable: str | bool | None
 
     def resource_request(self) -> dict[str, int]:
         """Return the nonzero amounts that the actor reserves for its lifetime, in units of 1/10000.
@@ -605,7 +612,7 @@ class ActorOptions(_PlacedOptions):
     def _check_journaled(self) -> None:
         """Raise OptionError for options that need a journal, or that rule one out."""
         if self.recovery not in JOURNALED:
-            for option in ("checkpoint_every", "survives"):
+            for option in ("checkpoint_every", "survives", "durable"):
                 if getattr(self, option) is not None:
                     raise OptionError(f'{option} needs recovery="replay" or "state"', option=option)
             return
@@ -615,6 +622,27 @@ class ActorOptions(_PlacedOptions):
                 f"{name} restores the effect of calls that ran one after the other, so it"
                 " can't be combined with max_concurrency or concurrency_groups",
                 option="recovery",
+            )
+        if self.durable and self.recovery == "state" and (self.checkpoint_every or 1) > 1:
+            raise OptionError(
+                'durable loses no answered call, so recovery="state" must checkpoint after each',
+                option="checkpoint_every",
+            )
+        if isinstance(self.durable, str) and self.survives == "node":
+            raise OptionError(
+                'a directory has one copy of the journal: use durable=True with survives="node"',
+                option="survives",
+            )
+
+    def check_durable(self) -> None:
+        """Raise OptionError if a durable actor can't be created. A decorator need not name it."""
+        if self.durable and self.name is None:
+            raise OptionError("a durable actor is found by its name: give it one", option="name")
+        if self.durable is True and self.lifetime != "detached":
+            raise OptionError(
+                'durable=True is for actors with lifetime="detached". For an actor that ends with'
+                " its program, use durable=DIRECTORY",
+                option="durable",
             )
 
 

@@ -6,6 +6,7 @@ A validator takes an option's name and the user's value, and returns the value i
 from __future__ import annotations
 
 import operator
+import os
 from collections.abc import Callable, Mapping
 from typing import Any, Literal
 
@@ -53,6 +54,17 @@ def integer_from(least: int, *, but_not: int | None = None) -> Validator:
         return number
 
     return check
+
+
+def directory_or_true(_name: str, value: Any) -> str | bool | None:
+    if isinstance(value, bool):
+        return value or None
+    if not isinstance(value, str | os.PathLike):
+        raise WrongTypeError(f"it must be a path or True, not {type(value).__name__}")
+    path = os.fsdecode(value)
+    if not path or "\0" in path or not path.isprintable():
+        raise WrongValueError("it must be the path of a directory, in printable characters")
+    return os.path.expanduser(path)
 
 
 def boolean(_name: str, value: Any) -> bool:

@@ -537,6 +537,18 @@ ACTOR_EXIT = _rpc(
     {"actor": is_object, "cause": is_bytes},
     "The actor has exited, either by itself or after END_ACTOR.",
 )
+ACTOR_UPGRADED = _rpc(
+    74,
+    "ACTOR_UPGRADED",
+    "worker",
+    {
+        "actor": is_object,
+        "class_id": is_bytes,
+        "class_name": is_text,
+        "methods": dict_of(is_text, anything),
+    },
+    "The actor runs another class from now on.",
+)
 ACTOR_KILLED = _rpc(
     66,
     "ACTOR_KILLED",

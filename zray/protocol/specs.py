@@ -5,6 +5,8 @@ msgpack arrays, so a new field goes at the end and needs a default: ``TaskSpec(*
 the shorter rows of older releases. ActorSpec is packed as a map.
 """
 
+import re
+import zlib
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, NotRequired, TypedDict
 
@@ -47,10 +49,39 @@ class DurableSpec(NamedTuple):
     """The identity of a durable actor, which outlives its id, and the place of its files."""
 
     directory: str
+    """Empty for durable=True, whose journal is in the node's data directory."""
     namespace: str
     name: str
     token: str
     """The directory's random id. Another machine may have another directory of the same name."""
+
+    @property
+    def stable_namespace(self) -> str:
+        """The namespace, or "" for that of a job which named none. Each run has a new one."""
+        is_anonymous = re.fullmatch(r"job-[0-9a-f]{16}", self.namespace) is not None
+        return "" if is_anonymous and self.directory else self.namespace
+
+    @property
+    def identity(self) -> bytes:
+        """A value that is equal for all actors that have had or will have this state."""
+        return ascii((self.token, self.stable_namespace, self.name)).encode()
+
+    @property
+    def hash_seed(self) -> str:
+        """The PYTHONHASHSEED with which sets have the same order in every replay."""
+        return str(zlib.crc32(self.token.encode(), 1))
+
+
+class UpgradeSpec(NamedTuple):
+    """The class that zray.upgrade() moves an actor to."""
+
+    class_id: bytes
+    class_name: str
+    methods: Any
+    """The rows of MethodSpec by name."""
+    main_classes: dict[str, str]
+    modules: list[str]
+    """The user's importable modules that the class needs."""
 
 
 ActorSpec = TypedDict(
@@ -76,12 +107,13 @@ ActorSpec = TypedDict(
         "checkpoint_every": NotRequired[int | None],
         "survives": NotRequired[str | None],
         "durable": NotRequired[Sequence[str] | None],  # A row of DurableSpec.
-        "main_classes": NotRequired[dict[str, str]],  # See actors/replay/versions.py.
+        "main_classes": NotRequired[dict[str, str]],  # See serialization/stored_code.py.
         "learns": NotRequired[Sequence[str]],  # As TaskSpec.auto_resources.
         "data_only": NotRequired[bool],
         "pins": NotRequired[list[bytes]],  # The objects that the node holds for the constructor.
         "creator": NotRequired[bytes],  # The actor that creates this one; the node removes it.
         "gpus": NotRequired[list[str]],  # Added by the node that starts the actor.
+        "is_revived": NotRequired[bool],  # The node has created it again, from its journal.
         "has_journal": NotRequired[bool],  # Set by the owner node: a restart needs the journal.
     },
 )

@@ -196,6 +196,7 @@ def _is_auto_resources(value: Any) -> bool:
 
 
 _is_objects = list_of(is_object)
+_is_durable = or_none(row_of(is_text, is_text, is_text, is_text))
 _ACTOR_SPEC_FIELDS: dict[str, Check] = {
     "name": or_none(is_text),
     "namespace": or_none(is_text),
@@ -220,6 +221,7 @@ def is_actor_spec(details: Any) -> bool:
         and is_placement(details.get("where"))
         and _is_auto_resources(details.get("learns", []))
         and _is_objects(details.get("pins", []))
+        and _is_durable(details.get("durable"))
         and ("creator" not in details or is_object(details["creator"]))
         and (details["isolation"] != "service" or _is_served(details))
     )

@@ -1,4 +1,4 @@
-"""A fingerprint of the code that an actor class can run, so that other code never replays its calls.
+"""A fingerprint of the code that an actor class can run, so that no other code replays its calls.
 
 The fingerprint hashes the bytecode of the class's methods and of the user's functions and classes
 that they refer to, transitively. Comments, docstrings and line numbers do not count. A library
@@ -49,6 +49,12 @@ class CodeInfo(NamedTuple):
 
 def name_of_class(cls: type) -> ClassName:
     return cls.__module__, cls.__qualname__
+
+
+def is_users_class(cls: type) -> bool:
+    """Return whether a class is neither zray's nor that of an installed library."""
+    package = cls.__module__.partition(".")[0]
+    return package != "zray" and not _is_library(package)
 
 
 def inspect_code(cls: type) -> CodeInfo:

@@ -1,4 +1,4 @@
-"""Serializes the state of an instance for a checkpoint, and restores it into any version of its class.
+"""Saves the state of an instance for a checkpoint, and restores it into any version of its class.
 
 The instance is reduced as pickle would do it, so __getstate__ and __setstate__ are honoured. Three
 things differ from an ordinary pickle:
@@ -29,10 +29,11 @@ from zray.errors import SerializationError
 
 from . import aliasing, contained_refs, functions, stored_code
 from .blob import PLAIN
-from .fingerprint import ClassName, name_of_class
+from .fingerprint import ClassName, is_users_class, name_of_class
 from .reducers import by_value_pickler, custom_reducers, dump_by_value, install_tensor_reducer
 from .snapshots import is_by_reference
 
+START_HOOK = "__zray_start__"
 UNSET: Any = object()
 """The earlier value of a transient attribute that did not exist before."""
 _TAG = b"S1"
@@ -90,6 +91,8 @@ class StateCodec:
         self.cls = cls
         self.classes = dict(classes)
         """Also has each top-level class of an earlier state, so that it is loaded only once."""
+        self.imported: dict[type, None] = {}
+        """The user's importable classes that a state has had, and that `cls` does not refer to."""
         self._definitions: WeakKeyDictionary[type, tuple[bytes, list[Any]]] = WeakKeyDictionary()
 
     def encode(self, value: Any, transient: Mapping[str, Any] = {}) -> EncodedState:
@@ -149,7 +152,7 @@ class StateCodec:
         """Invert reduce_class()."""
         cls = None if name is None else self.classes.get(name)
         if cls is None:
-            cls = functions.load(stored_code.fetch(digest))
+            cls = stored_code.load_class(name, digest)
             if name is not None:
                 self.classes[name] = cls
         return cls
@@ -166,7 +169,7 @@ class StateCodec:
 
 
 def _without(state: Any, transient: Mapping[str, Any]) -> Any:
-    """Replace the transient attributes of a state: a dict, or one for __dict__ and one for slots."""
+    """Replace the transient attributes of a state: a dict, or a pair with a dict for slots."""
     if type(state) is tuple and len(state) == 2:
         return tuple(_without(part, transient) for part in state)
     if type(state) is not dict:
@@ -206,6 +209,8 @@ def _pickler() -> Any:
             if issubclass(kind, type) and value.__module__ != "builtins":
                 if not is_by_reference(value):
                     return self.codec.reduce_class(value, self.refs)
+                if name_of_class(value) not in self.codec.classes and is_users_class(value):
+                    self.codec.imported[value] = None
             elif kind.__module__.startswith("pandas") and kind not in custom_reducers:
                 # Frames share memory until they are written to, but their pickles omit the
                 # bookkeeping for that. They must come back with separate memory.
@@ -238,6 +243,26 @@ class _Unpickler(pickle.Unpickler):
         loaded = self._classes.get((module, name)) or super().find_class(module, name)
         is_ours = module in (__name__, aliasing.__name__)
         return self._replacements.get(loaded, loaded) if is_ours else loaded
+
+
+def run_start_hook(value: Any) -> dict[str, Any] | None:
+    """Run __zray_start__, and return the attributes that it has set, for StateCodec.encode().
+
+    Returns None if the class has no such method.
+    """
+    if not hasattr(type(value), START_HOOK):
+        return None
+    before = _attributes_of(value)
+    getattr(value, START_HOOK)()
+    after = _attributes_of(value)
+    earlier = {name: before.get(name, UNSET) for name in after}
+    return {name: old for name, old in earlier.items() if old is not after[name]}
+
+
+def _attributes_of(value: Any) -> dict[str, Any]:
+    names: list[str] = copyreg._slotnames(type(value))  # type: ignore[attr-defined]
+    slots = {name: getattr(value, name) for name in names if hasattr(value, name)}
+    return {**getattr(value, "__dict__", {}), **slots}
 
 
 def build_instance(content: tuple[Any, ...]) -> Any:

@@ -88,7 +88,7 @@ def publish(code: CodeType) -> tuple[bytes, bool]:
 
 @contextlib.contextmanager
 def without_fetch() -> Generator[None]:
-    """Show local files for the code loaded here, whose text was in the GCS of an earlier cluster."""
+    """Show local files for the code loaded here, whose text an earlier cluster may have had."""
     global _fetch
     fetch, _fetch = _fetch, None
     try:

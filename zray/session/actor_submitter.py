@@ -9,10 +9,13 @@ which wait in a queue. Calls to async or threaded actors have no order and block
 The node decides whether an actor restarts, and reports which calls had started in the dead
 incarnation. Those use up a retry; the others simply go to the next incarnation. If only the
 connection was lost, all calls without an outcome are sent again.
+
+The route of a durable actor outlives the actor's id. Its calls then wait until the I/O layer has
+looked for the actor under its name (zray/client/durable_routes.py).
 """
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from zray.interrupts.atomic import atomically, called, run_all
@@ -34,10 +37,20 @@ from zray.protocol.limits import (
 )
 from zray.protocol.method_names import group_of
 from zray.protocol.packing import packb
+from zray.protocol.specs import DurableSpec
 
 from .outbox import Outbox
 from .reference_counter import Key, ReferenceCounter
-from .routes import CALL_BATCH_SIZE, DEAD, REMOTE_CALL_BATCH_SIZE, ActorCall, ActorRoute
+from .routes import (
+    CALL_BATCH_SIZE,
+    DEAD,
+    PENDING,
+    REMOTE_CALL_BATCH_SIZE,
+    RETRY_UNTIL_DELETED,
+    UNBOUND,
+    ActorCall,
+    ActorRoute,
+)
 
 _ALL = slice(None)
 _ARGUMENTS = 4  # A row of CALL is [actor, number, method, returns, arguments].
@@ -64,6 +77,10 @@ class ActorSubmitter:
         """Remote processes that apply backpressure. Calls to them wait here."""
         self.unlocated: dict[ActorId, ActorRoute] = {}
         """Routes whose calls wait for an ACTOR_STATE, so some thread must read the transport."""
+        self.durable: dict[bytes, ActorRoute] = {}
+        """The routes of durable actors by identity. Only the bound ones are in `routes`."""
+        self.on_unbound_call: Callable[[], None] = lambda: None
+        """Called if a call waits on an unbound route."""
 
     def route(self, actor: ActorId, pending_calls_max: int = -1) -> ActorRoute:
         """Return the route of an actor, creating it on first use."""
@@ -71,6 +88,9 @@ class ActorSubmitter:
         if route is None:
             route = self.routes[actor] = ActorRoute(actor, pending_calls_max)
         return route
+
+    def route_of(self, identity: bytes) -> ActorRoute | None:
+        return self.routes.get(identity) or self.durable.get(identity)
 
     def call(self, route: ActorRoute, call: ActorCall) -> None:
         """Add a call. If its arguments are None, it blocks the later calls of its queue."""
@@ -200,6 +220,8 @@ class ActorSubmitter:
             self.dirty[route.actor] = route
         else:
             self.unlocated[route.actor] = route
+            if route.state == UNBOUND:
+                self.on_unbound_call()
 
     def _update_unlocated(self, route: ActorRoute) -> None:
         """Update `unlocated` after a route's process or outgoing calls have changed."""
@@ -354,6 +376,10 @@ class ActorSubmitter:
         route = self.routes.get(actor)
         if route is None or incarnation < route.incarnation or route.state == DEAD:
             return
+        if state == DEAD and route.durable is not None:
+            self.references.actor_died(actor, cause, reported=bool(route.pending))
+            self._unbind(route, cause)
+            return
         if -1 < route.incarnation < incarnation and state != DEAD:
             is_known = last_started == NOTHING_LOST or incarnation == route.incarnation + 1
             self._on_restart(route, cause, last_started if is_known else None)
@@ -380,6 +406,59 @@ class ActorSubmitter:
             self._update_unlocated(route)
             if route.outgoing:
                 self.dirty[actor] = route
+
+    # -- Durable actors --------------------------------------------------------------------------
+
+    def durable_route(self, spec: DurableSpec, actor: ActorId, cause: bytes) -> ActorRoute:
+        """Return the route of a durable actor. A new one is unbound, and fails with `cause`."""
+        route = self.durable.get(spec.identity)
+        if route is None:
+            route = ActorRoute(actor, -1)
+            route.durable, route.identity, route.state = spec, spec.identity, UNBOUND
+            route.is_journaled, route.watched, route.cause = True, True, cause
+            self.durable[spec.identity] = route
+        return route
+
+    def bind(self, route: ActorRoute, actor: ActorId) -> None:
+        """Direct a durable route to the actor's current id."""
+        if route.state != UNBOUND:
+            if route.actor == actor:
+                return
+            self._unbind(route, route.cause)  # The notice of the old id's death is still unread.
+        if self.unlocated.get(route.actor) is route:
+            del self.unlocated[route.actor]
+        route.outgoing = [[actor, *row[1:]] for row in route.outgoing]
+        route.actor, route.state, self.routes[actor] = actor, PENDING, route
+        self._update_unlocated(route)
+        self.outbox.call(messages.WATCH_ACTOR, actor)
+
+    def _unbind(self, route: ActorRoute, cause: bytes) -> None:
+        self._detach(route)
+        self._resend(route, self._in_flight(route))
+        route.cause, route.state, route.keepalive = cause, UNBOUND, None
+        route.incarnation = route.last_dead_incarnation = -1
+        self.dirty.pop(route.actor, None)
+        if self.routes.get(route.actor) is route:
+            del self.routes[route.actor]
+        self.fail_calls(route, [*route.pending], even_persistent=False)
+        if route.pending:
+            self.on_unbound_call()
+
+    def fail_calls(
+        self, route: ActorRoute, numbers: Iterable[int], *, even_persistent: bool
+    ) -> None:
+        """Fail these calls of an unbound route with the cause of the actor's death."""
+        for number in numbers:
+            call = route.pending.get(number)
+            if call is not None and (even_persistent or call.retries_left != RETRY_UNTIL_DELETED):
+                self._fail(route, number, route.cause)
+            elif call is not None and number in self.cancelled:
+                self._fail(route, number, self.cancelled[number])
+        route.outgoing = [row for row in route.outgoing if row[_CALL_NUMBER] in route.pending]
+        self._drain_queues(route)
+        self._update_unlocated(route)
+
+    # -- Lost connections ------------------------------------------------------------------------
 
     def set_congested(self, process: ProcessId, is_congested: bool) -> None:
         """Handle FLOW_CONTROL: a remote process starts or stops applying backpressure."""
@@ -485,6 +564,8 @@ class ActorSubmitter:
                 self._on_death(route, route.cause)
             elif route.process is not None and route.outgoing:
                 self.dirty[route.actor] = route
+            elif route.state == UNBOUND:
+                self.on_unbound_call()
             self._update_unlocated(route)
         finished = [
             number for number, route in self.by_number.items() if number not in route.pending

@@ -7,12 +7,17 @@ from typing import Any
 from zray.errors import PendingCallsLimitError
 from zray.protocol.ids import ActorId, ProcessId, is_external_process
 from zray.protocol.limits import ACTOR_BACKLOG_BYTES_MAX
+from zray.protocol.specs import DurableSpec
 
 CALL_BATCH_SIZE, REMOTE_CALL_BATCH_SIZE = 64, 256
 """The batch size in a stream of calls. A message to another node wakes six threads."""
 _BATCH_SIZE_MAX, _BATCH_DIVISOR = 512, 4
 """A batch may grow to a quarter of the pending calls, because the actor has enough work."""
 PENDING, ALIVE, RESTARTING, DEAD = "PENDING", "ALIVE", "RESTARTING", "DEAD"
+UNBOUND = "UNBOUND"
+"""Replaces DEAD for a durable actor, which may resume under another id."""
+RETRY_UNTIL_DELETED = -2
+"""The retries of a persistent call, which waits for a durable actor as long as it has state."""
 
 
 class ActorCall:
@@ -62,10 +67,13 @@ class ActorRoute:
         "cause",
         "class_name",
         "data_only",
+        "durable",
         "has_order",
         "highest_overtaking",
+        "identity",
         "incarnation",
         "is_journaled",
+        "keepalive",
         "last_dead_incarnation",
         "outgoing",
         "pending",
@@ -81,6 +89,11 @@ class ActorRoute:
 
     def __init__(self, actor: ActorId, pending_calls_max: int) -> None:
         self.actor = actor
+        self.durable: DurableSpec | None = None
+        self.identity: bytes = actor
+        """The actor's id, or DurableSpec.identity."""
+        self.keepalive: object = None
+        """A reference to a durable actor whose handles have only earlier ids."""
         self.class_name = ""
         """Set by its handles, for the state API."""
         self.state = PENDING
@@ -111,6 +124,11 @@ class ActorRoute:
         self.watched = False
         self.resent = False
         """Calls of a dead incarnation wait to be resent. A late reply may still complete them."""
+
+    def flags(self) -> tuple[Any, ...]:
+        """Return the properties of the actor that another process needs for a route of its own."""
+        flags = self.data_only, self.is_journaled, self.has_order
+        return flags if self.durable is None else (*flags, self.durable)
 
     def check_limits(self) -> None:
         """Raise PendingCallsLimitError if another call would exceed a limit."""

@@ -107,7 +107,7 @@ class DurableJournal(Journal):
 
     def _seal(self) -> None:
         page = self.cells.cast("B")
-        # One copy is atomic under the GIL, so it is a state in which a kill could have left the file.
+        # One copy is atomic under the GIL, so a kill could have left the file in that state.
         snapshot = bytes(page[: _RING.stop])
         self._sequence += 1
         sealed = self._sequence.to_bytes(8, "little") + snapshot[_CELLS] + snapshot[_RING]

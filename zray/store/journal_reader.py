@@ -7,17 +7,18 @@ never unpickles.
 
 from __future__ import annotations
 
+import copy
 from array import array
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple, cast
 
-from zray._records import define
+from zray.protocol.ids import OBJECT_ID_BYTES, ActorId, ObjectId
 from zray.protocol.packing import packb, unpackb
 
 from .journal import Record
 
 CREATION = 1
-"""[random seed, class id, arguments of __init__]."""
+"""[random seed, class id, arguments of __init__, RNG state, Origin]."""
 CALLS = 2
 """Calls that are about to run: [number of the first, [[client, client's call number, method,
 returns, arguments], ...], checksums of the outcomes of the preceding calls]."""
@@ -27,8 +28,8 @@ __init__."""
 CANCELLED = 4
 """[call number] of a call that never ran."""
 CHECKPOINT = 5
-"""[number of preceding calls, last call number by client, replies that may be unsent, RNG state,
-actor state, whether the last call interacted with other processes and so cannot be replayed]."""
+"""The byte 1, an 8-byte length, the packed fields of Checkpoint, and the state. The state is out of
+band because msgpack would copy it, and is limited to 4 GiB."""
 UNRECOVERABLE = 6
 """The reason why later calls cannot be recovered: a required checkpoint could not be pickled."""
 DEDUP_UPDATE = 7
@@ -36,125 +37,211 @@ DEDUP_UPDATE = 7
 calls by parent task and position, removed ranges as [[parent task, first, end], ...]]."""
 DEDUP_SNAPSHOT = 9
 """[call number, calls as above]: a snapshot of that table, which replaces all earlier updates."""
-PENDING_TASKS = 10
-"""The pending tasks that the next checkpoint's state waits for (actors/replay/pending_refs.py)."""
 PINNED_OBJECTS = 11
 """[objects] that the next checkpoint or the next calls refer to. It is written only if the actor
 may restart on another node, which keeps the objects alive until then."""
-_OUT_OF_BAND = 0
-"""The first byte of a CHECKPOINT with an out-of-band state. The length of the packed fields, those
-fields and the raw state follow. msgpack would copy the state, and is limited to 4 GiB."""
-_DEDUP_KINDS = (DEDUP_UPDATE, DEDUP_SNAPSHOT)
+INTERACTION = 12
+"""[call number, key, result] of a put, get, wait or outgoing call
+(actors/replay/interaction_log.py)."""
+SENDING = 13
+"""[call number, rows]: this call is about to call a journaled actor, so it must finish after a
+crash. With recovery="state", the rows are those of all calls since the checkpoint."""
+ANSWERED = 14
+"""[result ids] of outgoing calls that must not be sent again."""
+CODE = 15
+"""[digest, pickle] of a by-value class or function that other records name."""
+OBJECT = 16
+"""An object's id, followed by its outcome. Only a durable journal has these."""
+
+_PENDING_TASKS_0_1 = 10
+_OUT_OF_BAND_0_1, _FORMAT = 0, 1
+"""The first byte of a CHECKPOINT. The small checkpoints of release 0.1 are a msgpack list."""
 
 
-def large_checkpoint(
-    fields: tuple[Any, ...], state: list[bytes | memoryview], *, is_final: bool
-) -> list[bytes | memoryview]:
-    """Return the data of a CHECKPOINT as a list of buffers, which saves two copies of the state.
+class Origin(NamedTuple):
+    """The actor and the code that have written a journal since its checkpoint."""
 
-    Args:
-        fields: the four fields before the state.
-        is_final: the field after the state.
-    """
-    packed = packb((*fields, is_final))
-    return [bytes([_OUT_OF_BAND]) + len(packed).to_bytes(8, "big") + packed, *state]
-
-
-def _unpack_large_checkpoint(data: bytes | memoryview) -> list[Any]:
-    """Return the fields of a checkpoint that large_checkpoint() has encoded."""
-    end = 9 + int.from_bytes(data[1:9], "big")
-    *fields, is_final = unpackb(data[9:end], strict_map_key=False)
-    return [*fields, data[end:], is_final]
+    identity: bytes
+    """The id of the first actor that wrote the journal. Idempotency keys derive from it."""
+    actor: ActorId
+    class_id: bytes
+    fingerprints: dict[str, bytes]
+    """The fingerprint of the class under "", and of each importable class in the state."""
+    main_classes: dict[str, str]
+    """The ids under which the actor's creator pickles the classes of its __main__."""
 
 
-@define
+class Checkpoint(NamedTuple):
+    """The fields of a CHECKPOINT before its state."""
+
+    completed: int
+    """The number of preceding calls."""
+    last_numbers: dict[bytes, int]
+    replies: list[Any]
+    """The replies that may be unsent."""
+    rng_state: bytes
+    """b"" if it is the same as in the previous checkpoint."""
+    is_final: bool
+    """Whether the last call cannot be replayed."""
+    origin: Any = None
+    """A row of Origin, or None if it is the same as in the previous checkpoint."""
+    pending: Any = ()
+    """The tasks and calls that had no outcome yet (actors/replay/pending_refs.py)."""
+
+    def header(self) -> bytes:
+        """Return the start of the record."""
+        packed: bytes = packb(self)
+        return bytes([_FORMAT]) + len(packed).to_bytes(8, "big") + packed
+
+
+def _unpack_checkpoint(data: bytes | memoryview) -> tuple[Checkpoint, bytes | memoryview]:
+    if data[0] in (_OUT_OF_BAND_0_1, _FORMAT):
+        end = 9 + int.from_bytes(data[1:9], "big")
+        return Checkpoint(*unpackb(data[9:end], strict_map_key=False)), data[end:]
+    *fields, state, is_final = unpackb(data, strict_map_key=False)
+    return Checkpoint._make((*fields, is_final, None, ())), state
+
+
 class JournaledCall:
-    """A call in the journal."""
+    """One attempt of a call in the journal."""
 
-    row: list[Any]
-    """[client, client's call number, method, returns, arguments]."""
-    values: list[Any]
-    digest: int | None = None
-    """The checksum of the outcome, or None if the incarnation ended before it was written."""
-    is_cancelled: bool = False
+    __slots__ = ("digest", "has_sent", "interactions", "is_cancelled", "row", "values")
+
+    def __init__(self, row: list[Any]) -> None:
+        self.row = row
+        """[client, client's call number, method, returns, arguments]."""
+        self.values: list[Any] = []
+        self.interactions: list[tuple[Any, Any]] = []
+        self.digest: int | None = None
+        """The checksum of the outcome, or None if the incarnation ended before it was written."""
+        self.is_cancelled = False
+        self.has_sent = False
+        """Whether the call may have called a journaled actor."""
+
+    @property
+    def identity(self) -> tuple[bytes, int]:
+        """The client and its number for the call, which all attempts share."""
+        client, number, *_rest = self.row
+        return client, number
+
+    @property
+    def method(self) -> str | bytes:
+        _client, _number, method, *_rest = self.row
+        return cast("str | bytes", method)
 
 
 class JournalContents:
     """The parsed contents of a journal."""
 
     def __init__(self, records: Iterable[Record]) -> None:
+        self.origin: Origin | None = None
+        """None in an empty journal, and in one of release 0.1."""
         self.seed = 0
-        self.checkpoint: list[Any] | None = None
-        self.first = 1
-        """The number of calls[0]."""
-        self.unrecoverable_reason = ""
-        self.values: list[Any] = []
-        """The nondeterministic values that __init__ read."""
-        self.calls: list[JournaledCall] = []
-        """The calls after the checkpoint. The last ones may not have finished, or even started."""
-        self.pending_tasks: list[Any] = []
-        self._next_pending_tasks: list[Any] = []
-        """The pending tasks of the next checkpoint."""
-        self.dedup_records: list[tuple[int, Any]] = []
-        """The deduplication records with their kinds. A checkpoint does not reset them."""
         self.class_id = self.arguments = b""
         """The class and arguments of __init__. Both are empty if the journal starts later."""
+        self.values: list[Any] = []
+        """The nondeterministic values that __init__ read."""
+        self.checkpoint: Checkpoint | None = None
+        self.state: bytes | memoryview = b""
+        self.rng_state = b""
+        self.first = 1
+        """The number of calls[0]."""
+        self.calls: list[JournaledCall] = []
+        """The calls after the checkpoint. The last ones may not have finished, or even started."""
+        self.answered: set[ObjectId] = set()
+        self.unrecoverable_reason = ""
+        self._attempts: dict[tuple[bytes, int], JournaledCall] = {}
+        # A checkpoint does not reset the following.
+        self.dedup_records: list[tuple[int, Any]] = []
+        self.code: dict[bytes, bytes] = {}
+        self.objects: dict[ObjectId, bytes | memoryview] = {}
+        """The archived objects. Each follows the objects that it refers to."""
         for kind, data in records:
             self._add(kind, data)
 
     @classmethod
     def split_at_checkpoints(cls, records: Iterable[Record]) -> Iterator[JournalContents]:
         """Yield the contents between each checkpoint and the next, from the first record on."""
-        interval = cls(())
+        contents = cls(())
         for kind, data in records:
             if kind == CHECKPOINT:
-                yield interval
-                interval = cls(((kind, data),))
-            else:
-                interval._add(kind, data)
-        yield interval
+                yield copy.copy(contents)
+            contents._add(kind, data)
+        yield contents
+
+    def sending_calls(self) -> list[JournaledCall]:
+        """Return the furthest attempt of each call that others may have seen effects of."""
+        self._keep_attempts(self.calls)
+        return list(self._attempts.values())
+
+    def _keep_attempts(self, calls: Iterable[JournaledCall]) -> None:
+        for call in calls:
+            if call.has_sent:
+                known = self._attempts.setdefault(call.identity, call)
+                if len(call.interactions) > len(known.interactions):
+                    self._attempts[call.identity] = call
 
     def _add(self, kind: int, data: bytes | memoryview) -> None:
-        if kind == CHECKPOINT and data[0] == _OUT_OF_BAND:
-            fields = _unpack_large_checkpoint(data)
-        else:
-            fields = unpackb(data, strict_map_key=False)
-        if kind in _DEDUP_KINDS:
-            self.dedup_records.append((kind, fields))
-        else:
-            self._READERS[kind](self, fields)
+        if kind == CHECKPOINT:
+            self._read_checkpoint(*_unpack_checkpoint(data))
+        elif kind == OBJECT:
+            self.objects[bytes(data[:OBJECT_ID_BYTES])] = data[OBJECT_ID_BYTES:]
+        elif kind in (DEDUP_UPDATE, DEDUP_SNAPSHOT):
+            self.dedup_records.append((kind, unpackb(data, strict_map_key=False)))
+        elif kind not in (PINNED_OBJECTS, _PENDING_TASKS_0_1):
+            self._READERS[kind](self, unpackb(data, strict_map_key=False))
 
     def _read_creation(self, fields: list[Any]) -> None:
-        self.seed, self.class_id, self.arguments = fields
+        self.seed, self.class_id, self.arguments, *added = fields
+        self.values = []
+        if added:
+            self.rng_state, origin = added
+            self.origin = Origin(*origin)
+
+    def _read_checkpoint(self, checkpoint: Checkpoint, state: bytes | memoryview) -> None:
+        self.checkpoint, self.state = checkpoint, state
+        self.rng_state = checkpoint.rng_state or self.rng_state
+        if checkpoint.origin is not None:
+            self.origin = Origin(*checkpoint.origin)
+        self.first = checkpoint.completed + 1
+        self.unrecoverable_reason = ""
+        self.calls, self.answered, self._attempts = [], set(), {}
 
     def _read_calls(self, fields: list[Any]) -> None:
         first, rows, packed = fields
+        self._keep_attempts(self.calls[first - self.first :])
         del self.calls[first - self.first :]
         digests = array("I", packed)
         if digests:
             for call, digest in zip(self.calls[-len(digests) :], digests, strict=True):
                 call.digest = digest
-        self.calls += [JournaledCall(row, []) for row in rows]
+        self.calls += map(JournaledCall, rows)
 
     def _read_value(self, fields: list[Any]) -> None:
         number, value = fields
         (self.calls[number - self.first].values if number else self.values).append(value)
 
+    def _read_interaction(self, fields: list[Any]) -> None:
+        number, key, result = fields
+        self.calls[number - self.first].interactions.append((key, result))
+
+    def _read_sending(self, fields: list[Any]) -> None:
+        number, rows = fields
+        calls = [*map(JournaledCall, rows)] or [self.calls[number - self.first]]
+        for call in calls:
+            call.has_sent = True
+        if rows:
+            self._keep_attempts(calls)
+
+    def _read_answered(self, ids: list[ObjectId]) -> None:
+        self.answered.update(ids)
+
+    def _read_code(self, fields: list[bytes]) -> None:
+        digest, data = fields
+        self.code[digest] = data
+
     def _read_cancelled(self, number: int) -> None:
         self.calls[number - self.first].is_cancelled = True
-
-    def _read_pending_tasks(self, rows: list[Any]) -> None:
-        self._next_pending_tasks = rows
-
-    def _read_checkpoint(self, fields: list[Any]) -> None:
-        self.checkpoint = fields
-        self.pending_tasks, self._next_pending_tasks = self._next_pending_tasks, []
-        self.first = fields[0] + 1
-        self.unrecoverable_reason = ""
-        self.calls = []
-
-    def _read_pinned_objects(self, objects: list[bytes]) -> None:
-        """Ignore the record: the state and the calls contain the same references."""
 
     def _read_unrecoverable(self, reason: str) -> None:
         self.unrecoverable_reason = reason
@@ -164,8 +251,9 @@ class JournalContents:
         CALLS: _read_calls,
         VALUE: _read_value,
         CANCELLED: _read_cancelled,
-        CHECKPOINT: _read_checkpoint,
         UNRECOVERABLE: _read_unrecoverable,
-        PENDING_TASKS: _read_pending_tasks,
-        PINNED_OBJECTS: _read_pinned_objects,
+        INTERACTION: _read_interaction,
+        SENDING: _read_sending,
+        ANSWERED: _read_answered,
+        CODE: _read_code,
     }

@@ -1,0 +1,63 @@
+"""The class that a journaled actor runs, and the fingerprints that tie its calls to that code."""
+
+from __future__ import annotations
+
+import importlib
+from functools import cache, reduce
+from typing import Any
+
+from zray.serialization import stored_code
+from zray.serialization.fingerprint import inspect_code
+from zray.serialization.instance_state import StateCodec
+from zray.store.journal_reader import Origin
+
+
+class ClassVersion:
+    """One version of an actor's class. Create it before any method can change a global.
+
+    Args:
+        main_classes: the ids under which the creator pickles the classes of its __main__.
+    """
+
+    def __init__(self, cls: type, class_id: bytes, main_classes: dict[str, str]) -> None:
+        self.cls, self.class_id, self.main_classes = cls, class_id, main_classes
+        self.code = _inspect(cls, class_id)
+        self.codec = StateCodec(cls, self.code.classes)
+
+    def decode(self, state: bytes | memoryview) -> Any:
+        """Return an instance of this class with a state that any version has saved."""
+        stored_code.main_classes.update(self.main_classes)
+        return self.codec.decode(state)
+
+    def origin(self, identity: bytes, actor: bytes) -> Origin:
+        """Return the Origin of the latest state that the codec has encoded."""
+        fingerprints = {"": self.code.fingerprint}
+        for cls in self.codec.imported:
+            fingerprints[f"{cls.__module__}:{cls.__qualname__}"] = _inspect(cls, b"").fingerprint
+        return Origin(identity, actor, self.class_id, fingerprints, self.main_classes)
+
+    def changed_since(self, origin: Origin) -> str:
+        """Return the name of a class whose code differs from a journal's, or "" if none does."""
+        for name, fingerprint in origin.fingerprints.items():
+            if not name:
+                if fingerprint != self.code.fingerprint:
+                    return self.cls.__name__
+            elif _fingerprint_of(name) != fingerprint:
+                return name.replace(":", ".")
+        return ""
+
+
+@cache
+def _inspect(cls: type, _class_id: bytes) -> Any:
+    """Inspect a class once. All versions of a by-value class are one object, with different ids."""
+    return inspect_code(cls)
+
+
+def _fingerprint_of(name: str) -> bytes:
+    module, _colon, qualified = name.partition(":")
+    try:
+        cls: Any = reduce(getattr, qualified.split("."), importlib.import_module(module))
+    except (ImportError, AttributeError):
+        return b""
+    fingerprint: bytes = _inspect(getattr(cls, "__wrapped__", cls), b"").fingerprint
+    return fingerprint

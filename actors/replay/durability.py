@@ -1,0 +1,133 @@
+"""The output gate of durable actors: no message leaves a worker before their journals are synced.
+
+The gate is in the sender, so it covers replies, calls and tasks alike. Calls commit to the mapped
+journal and go on, and one fdatasync() then covers all that a flush sends (group commit).
+
+If the disk fails or is full, the actor ends with DurabilityError. Its files then hold the state
+behind every reply that has left.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from functools import partial
+from typing import NoReturn
+
+from zray import errors
+from zray.host import durable_directory
+from zray.host.fsync import sync_directory
+from zray.protocol import frames, messages, outcome
+from zray.protocol.specs import DurableSpec
+from zray.serialization.exceptions import encode_exception
+from zray.store.durable_journal import DurableJournal
+from zray.store.journal import DamagedJournalError
+
+from ..execution_context import ExecutionContext
+from ..methods.instance import Instance
+
+_EXIT_WAIT_S = 1.0
+"""The node must learn why the actor has ended before it sees the worker's exit."""
+
+
+class _OutputGate:
+    """The Hooks.before_send of a worker with durable actors."""
+
+    def __init__(self) -> None:
+        self.unsynced: dict[Durability, None] = {}
+        self.active: Durability | None = None
+
+    def __call__(self) -> None:
+        for each in list(self.unsynced):
+            if each is not self.active:
+                del self.unsynced[each]
+                if each is self.active:  # Another thread has switched to it meanwhile.
+                    self.unsynced[each] = None
+            each.sync()
+
+
+class Durability:
+    """The locked and synced journal of one durable actor.
+
+    Args:
+        node_path: the journal's path if it is in the node's directory.
+
+    Raises:
+        DurabilityError: the journal is in use, damaged or missing, or the disk fails.
+    """
+
+    def __init__(
+        self, context: ExecutionContext, instance: Instance, spec: DurableSpec, node_path: str
+    ) -> None:
+        self._context, self._instance, self._spec = context, instance, spec
+        self._is_locked = False
+        try:
+            self.journal = self._open(node_path)
+        except BaseException:
+            self.unlock()
+            raise
+        self.journal.on_full = self._on_full
+        hooks, variables = context.runtime.hooks, context.runtime.job.env_vars
+        gate = hooks.before_send
+        self._gate = hooks.before_send = gate if isinstance(gate, _OutputGate) else _OutputGate()
+        self.activate()
+        if variables.get("PYTHONHASHSEED") == spec.hash_seed:
+            del variables["PYTHONHASHSEED"]  # The actor's tasks need no workers of their own.
+
+    def _open(self, path: str) -> DurableJournal:
+        spec, instance = self._spec, self._instance
+        try:
+            if spec.directory:
+                durable_directory.lock(spec, instance.description)
+                self._is_locked = True
+                durable_directory.forget_deletion(spec)
+                path = durable_directory.journal_path_of(spec)
+            if instance.details.get("has_journal") and not os.path.exists(path):
+                raise self.error(f"its journal {path} is missing", "restore the file from a backup")
+            return DurableJournal(path, partial(sync_directory, os.path.dirname(path)))
+        except DamagedJournalError as error:
+            raise self.error(str(error), DAMAGE_ADVICE) from None
+        except OSError as error:
+            raise self.error(f"{path} can't be written ({error})", _DISK_ADVICE) from None
+
+    def error(self, reason: str, advice: str) -> errors.DurabilityError:
+        text = f"{self._instance.description} can't run: {reason}. To go on, {advice}"
+        return errors.DurabilityError(text, actor_id=self._instance.actor.hex(), reason=reason)
+
+    def activate(self) -> None:
+        """Make the gate sync this journal, which is about to be written."""
+        self._gate.active = self
+        self._gate.unsynced[self] = None
+
+    def sync(self) -> None:
+        try:
+            self.journal.sync()
+        except OSError as error:
+            self.abort(f"{self.journal.path} could not be synced ({error})")
+
+    def _on_full(self, error: OSError) -> None:
+        self.abort(f"{self.journal.path} can't grow ({error})")
+
+    def abort(self, reason: str, advice: str = "") -> NoReturn:
+        """End the actor and its worker at once, and let no further message out (any thread)."""
+        connection, instance = self._context.runtime.connection, self._instance
+        error = self.error(reason, advice or _DISK_ADVICE)
+        cause = outcome.error(encode_exception(error, where=instance.class_name, pid=os.getpid()))
+        connection.send_lock.acquire()
+        with contextlib.suppress(OSError):
+            exit_message = frames.pack(messages.ACTOR_EXIT, instance.actor, cause)
+            connection.rpc_stream.send([exit_message], lambda: None)
+            time.sleep(_EXIT_WAIT_S)
+        os._exit(1)
+
+    def unlock(self) -> None:
+        if self._is_locked:
+            self._is_locked = False
+            durable_directory.unlock(self._spec)
+
+
+_DISK_ADVICE = "free or repair the disk, and create the actor again. No answered call is lost"
+DAMAGE_ADVICE = (
+    "restore the file from a backup, or give up its state with zray.kill(actor, delete_state=True)"
+)

@@ -1,0 +1,311 @@
+"""Creates a journaled actor, or brings it back from its journal.
+
+The journal's origin decides what happens:
+
+- None: the actor is new, and __init__ runs.
+- This actor: it *restarts*. The cluster still has its objects, and its callers send their calls
+  again. It runs the class that the journal names, which an upgrade may have changed.
+- Another actor of the same name: it *resumes*, perhaps years later. Its objects come from the
+  journal, and it takes the class that its new creator has passed.
+
+States may cross a change of code, but calls never do. An actor that resumes with the same code
+replays its calls with the old pickle of its class, because their arguments refer to that pickle's
+classes, and then moves its state to the new class.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from contextlib import nullcontext
+from itertools import chain
+from typing import Any
+
+from zray import errors
+from zray.protocol.method_names import name_of
+from zray.protocol.packing import packb
+from zray.serialization import functions, sources, stored_code
+from zray.store.journal import DONE, FATAL_COUNT, DamagedJournalError
+from zray.store.journal_reader import CREATION, JournalContents, JournaledCall, Origin
+
+from ..execution_context import ExecutionContext
+from ..methods.instance import SYSTEM_METHODS, Instance
+from ..methods.versions import ClassVersion
+from ..telemetry import log_prefix
+from ..work_queue import ActorCall, ActorStart
+from . import rng_state
+from .call_log import InterruptedCall
+from .checkpointer import REPLAY_S_MAX
+from .components import Components
+from .durability import DAMAGE_ADVICE
+from .pending_refs import Row, is_journaled_call
+from .replayer import Replayer
+
+Construct = Callable[[type, bytes], Any]
+"""Takes a class and packed arguments, and returns a new instance."""
+
+
+class Restorer:
+    """Brings one incarnation to the state in which it takes calls."""
+
+    def __init__(
+        self, context: ExecutionContext, instance: Instance, parts: Components, start: ActorStart
+    ) -> None:
+        self._context, self._instance, self._parts, self._start = context, instance, parts, start
+        self._log = parts.log
+        try:
+            self._contents = JournalContents(parts.log.journal.records())
+        except DamagedJournalError as error:
+            if parts.durability is not None:
+                raise parts.durability.error(str(error), DAMAGE_ADVICE) from None
+            raise self._error(f"can't be recovered: {error}", str(error)) from None
+        self._replayer = Replayer(self._error, self._contents, parts)
+        self._arguments: object = None
+        """Keeps the classes of the arguments of __init__ loaded."""
+
+    def _error(self, text: str, reason: str) -> errors.ReplayError:
+        text = f"{self._instance.description} {text}"
+        return errors.ReplayError(text, actor_id=self._instance.actor.hex(), reason=reason)
+
+    def run(self, construct: Construct) -> None:
+        contents, instance, log = self._contents, self._instance, self._log
+        origin = contents.origin
+        stored_code.provide(contents.code)
+        self._parts.deduplicator.identity = instance.actor if origin is None else origin.identity
+        is_resumed = origin is not None and origin.actor != instance.actor
+        has_new_class = is_resumed and not instance.details.get("is_revived")
+        if origin is None or (has_new_class and contents.checkpoint is None):
+            self._create(construct)
+        else:
+            if reason := contents.unrecoverable_reason:
+                raise self._error(f"can't be recovered: {reason}", reason)
+            if instance.incarnation:
+                self._replayer.check_poison_call(instance)
+            if is_resumed:
+                self._resume(origin, construct, has_new_class=has_new_class)
+            else:
+                self._restart(origin, construct)
+        if self._parts.checkpointer.failure and not log.is_replayed:
+            raise errors.SerializationError(self._parts.checkpointer.failure)
+        self._parts.determinants.load(record=log.is_replayed)
+        log.journal.cells[DONE] = log.completed
+
+    # -- Classes ---------------------------------------------------------------------------------
+
+    def _requested_version(self) -> ClassVersion:
+        class_id, details = self._start.class_id, self._instance.details
+        cls = self._context.load_code(class_id)
+        return ClassVersion(cls, class_id, details.get("main_classes", {}))
+
+    def _journaled_version(self, origin: Origin) -> ClassVersion:
+        is_old = self._parts.durability or self._instance.details.get("is_revived")
+        with sources.without_fetch() if is_old else nullcontext():
+            cls = self._context.load_code(origin.class_id)
+        return ClassVersion(cls, origin.class_id, origin.main_classes)
+
+    def _check_code(self, version: ClassVersion, origin: Origin) -> bool:
+        """Return whether the code is the journal's. Raise if it is not and must replay calls."""
+        changed, contents = version.changed_since(origin), self._contents
+        count = sum(
+            not call.is_cancelled and name_of(call.method) not in SYSTEM_METHODS
+            for call in self._replayer.finished_calls()
+        )
+        if changed and (count or contents.checkpoint is None):
+            what = f"{count} calls after its last checkpoint" if count else "its __init__"
+            reason = f"the code of {changed} has changed, and only the old code can replay {what}"
+            advice = "Use zray.upgrade() to change the code of a running actor"
+            if self._parts.durability is not None:
+                advice = (
+                    "Nothing is lost. Run the old code once and let the program exit normally,"
+                    " which writes a checkpoint, or give up the state with"
+                    " zray.kill(actor, delete_state=True)"
+                )
+            raise self._error(f"can't be recovered: {reason}. {advice}", reason)
+        return not changed
+
+    # -- A new actor -----------------------------------------------------------------------------
+
+    def _create(self, construct: Construct) -> None:
+        instance, parts, start = self._instance, self._parts, self._start
+        instance.adopt(version := self._requested_version(), None)
+        seed = int.from_bytes(os.urandom(8), "big") >> 1 | 1
+        rng_state.seed_rngs(seed)
+        rng = rng_state.dump_rng_state() if rng_state.TORCH_RNG_MODULE in sys.modules else b""
+        origin = version.origin(parts.deduplicator.identity, instance.actor)
+        creation = (seed, start.class_id, start.arguments, rng, origin)
+        self._log.journal.append(CREATION, packb(creation))
+        self._log.interactions.reset()
+        parts.determinants.load(record=True)
+        instance.value = construct(version.cls, start.arguments)
+        self._finish_creation()
+
+    def _finish_creation(self) -> None:
+        checkpointer, log = self._parts.checkpointer, self._log
+        has_started = self._run_start_hook()
+        log.archive.write_code()
+        if self._parts.durability is not None:
+            if checkpointer.encode() is None:
+                raise errors.SerializationError(checkpointer.failure)
+            checkpointer.write()
+        elif log.interactions.has_interacted():
+            checkpointer.write()
+        elif has_started or not log.is_replayed:
+            checkpointer.write_optional(may_postpone=False)
+        else:
+            checkpointer.write_if_small()
+
+    def _run_start_hook(self) -> bool:
+        with self._parts.outside_journal():
+            return self._instance.run_start_hook()
+
+    # -- An actor with a past --------------------------------------------------------------------
+
+    def _restart(self, origin: Origin, construct: Construct) -> None:
+        contents, log = self._contents, self._log
+        version = self._journaled_version(origin)
+        self._check_code(version, origin)
+        log.archive.written.update(contents.objects)
+        self._recover(version, construct, is_resumed=False)
+        self._queue_interrupted(self._replayer.running_call())
+        if contents.checkpoint is None and not contents.calls:
+            self._finish_creation_again()
+        elif self._parts.outgoing.calls.has_resubmitted:
+            log.busy_s += REPLAY_S_MAX  # If interrupted calls delay the checkpoint, it stays due.
+            self._parts.checkpointer.write_optional(may_postpone=False)
+
+    def _finish_creation_again(self) -> None:
+        """Checkpoint after __init__, because the first incarnation may have died in it."""
+        checkpointer = self._parts.checkpointer
+        if self._log.interactions.has_interacted() or self._parts.durability is not None:
+            checkpointer.write()
+        else:
+            checkpointer.write_if_small()
+
+    def _resume(self, origin: Origin, construct: Construct, *, has_new_class: bool) -> None:
+        contents, instance, parts = self._contents, self._instance, self._parts
+        for digest, data in contents.code.items():  # This cluster may never have seen that code.
+            self._context.runtime.functions.put(digest, data)
+        version = self._requested_version() if has_new_class else self._journaled_version(origin)
+        is_same_code = self._check_code(version, origin)
+        has_calls = bool(self._replayer.finished_calls() or contents.sending_calls())
+        uses_old_class = has_new_class and is_same_code and has_calls
+        if uses_old_class:
+            with sources.without_fetch():
+                old = functions.load(contents.code[origin.class_id])
+            interim = ClassVersion(old, origin.class_id, origin.main_classes)
+            parts.checkpointer.actor = origin.actor  # After a crash, the actor resumes again.
+        elif has_new_class:
+            self._load_argument_classes()
+        with sources.without_fetch():
+            self._log.pins.recreate(contents.objects)
+            self._recover(interim if uses_old_class else version, construct, is_resumed=True)
+        parts.deduplicator.rebind_objects()
+        with self._log.replies.muted():
+            with sources.without_fetch():
+                self._finish_orphans(is_same_code=is_same_code)
+            instance.last_numbers.clear()  # Only idempotency keys outlast an actor's id.
+            if uses_old_class:
+                self._move_to(version)
+            parts.checkpointer.write_optional(may_postpone=False)
+
+    def _load_argument_classes(self) -> None:
+        """Load the new versions of classes that the state has only through __init__'s arguments."""
+        self._arguments = self._context.values.load_arguments(self._start.arguments)
+
+    def _move_to(self, version: ClassVersion) -> None:
+        instance, checkpointer = self._instance, self._parts.checkpointer
+        encoded = checkpointer.encode()
+        if encoded is None:
+            return  # The old pickle of the class has the same code, and stays in use.
+        # Loading the old pickle may have overwritten the attributes of the same class object.
+        functions.load(self._context.runtime.functions.fetch(version.class_id))
+        self._load_argument_classes()
+        rng = rng_state.dump_rng_state()
+        with self._parts.outside_journal():
+            instance.stop_started()
+            instance.adopt(version, version.decode(b"".join(encoded.parts)))
+            instance.run_start_hook()
+        rng_state.load_rng_state(rng)
+        checkpointer.actor = instance.actor
+
+    def _recover(self, version: ClassVersion, construct: Construct, *, is_resumed: bool) -> None:
+        """Load the checkpoint, or run __init__ again, and replay the finished calls."""
+        contents, instance, parts, log = self._contents, self._instance, self._parts, self._log
+        instance.adopt(version, None)
+        log.interactions.reset()
+        if contents.checkpoint is None:
+            rng_state.seed_rngs(contents.seed)
+            if contents.rng_state:
+                rng_state.load_rng_state(contents.rng_state)
+            # The previous incarnation may have died in __init__, so new values can follow.
+            parts.determinants.load(contents.values, record=not contents.calls)
+            with log_prefix.silent() if instance.incarnation else nullcontext():
+                instance.value = construct(version.cls, contents.arguments)
+            self._run_start_hook()
+        else:
+            self._load_checkpoint(version, is_resumed=is_resumed)
+        # Without replay, the calls after the latest checkpoint are lost.
+        finished = max(log.completed, log.journal.cells[DONE]) if log.is_replayed else log.completed
+        parts.deduplicator.read(contents.dedup_records, finished=finished)
+        tables = parts.deduplicator.table.parents.values()
+        # Later checkpoints must keep the classes of the outcomes, which are not unpickled here.
+        stored_code.used.update(stored_code.named_in(chain(*map(dict.values, tables))))
+        with log_prefix.silent():
+            self._replayer.run(self._context, instance)
+        if not is_resumed:
+            log.replies.restore(self._replayer.replies)
+
+    def _load_checkpoint(self, version: ClassVersion, *, is_resumed: bool) -> None:
+        contents, instance, parts, log = self._contents, self._instance, self._parts, self._log
+        checkpoint, pending = contents.checkpoint, parts.checkpointer.pending
+        assert checkpoint is not None
+        log.completed = parts.checkpointer.policy.last_call = checkpoint.completed
+        instance.last_numbers.update(checkpoint.last_numbers)
+        self._replayer.replies += map(tuple, checkpoint.replies)
+        rows = [Row(*each) for each in checkpoint.pending]
+        if is_resumed:
+            finished = contents.answered | contents.objects.keys()
+            rows = [row for row in rows if is_journaled_call(row) and row.result not in finished]
+            held = list[Any]()
+        else:
+            rows, held = pending.lost(rows, contents.answered)
+        held += pending.resubmit(rows, self._context.values, parts.outgoing.calls)
+        with parts.replaying(), log_prefix.silent():
+            instance.value = version.decode(contents.state)
+            log.pins.retain_created()
+        held.clear()  # The state has its own references now.
+        self._run_start_hook()
+        rng_state.load_rng_state(contents.rng_state)
+
+    # -- Interrupted calls -----------------------------------------------------------------------
+
+    def _queue_interrupted(self, running: JournaledCall | None) -> None:
+        """Queue the uncommitted calls whose partial effects other processes may have seen."""
+        instance, log = self._instance, self._log
+        attempts = self._contents.sending_calls()
+        if running is not None and all(each.identity != running.identity for each in attempts):
+            attempts.append(JournaledCall(running.row))
+        for attempt in attempts:
+            client, number, *rest = attempt.row
+            if number > instance.last_numbers.get(client, 0):
+                call = ActorCall(client, [instance.actor, number, *rest], instance.incarnation)
+                log.interrupted.append(InterruptedCall(call, attempt))
+                self._parts.recorder.pin_earlier(attempt)
+
+    def _finish_orphans(self, *, is_same_code: bool) -> None:
+        """Finish the calls of an earlier run that have already called other journaled actors."""
+        instance, log = self._instance, self._log
+        self._queue_interrupted(None)
+        if log.interrupted and is_same_code and self._replayer.is_poisoned():
+            name = name_of(log.interrupted[-1].call.method)
+            text = f"drops its call of {name}, which kills it. What that call has sent has happened"
+            print(f"{instance.description} {text}", file=sys.stderr)
+            log.interrupted.clear()
+        if not instance.incarnation:
+            log.journal.cells[FATAL_COUNT] = 0
+        self._parts.determinants.load(record=log.is_replayed)
+        while log.interrupted:
+            call = log.interrupted[0].call
+            instance.last_numbers[call.client] = call.number
+            self._parts.executor.run(call, None)

@@ -1,0 +1,66 @@
+"""The calls that a journaled actor has sent to other journaled actors (a transactional outbox).
+
+Such a call must take effect exactly once, whichever side dies. The sender's next incarnation sends
+it again unless the journal says that it was answered, and the receiver drops the repeat by its
+idempotency key. The receiver may forget that key only after the sender can never repeat the call.
+So a call passes through these states:
+
+    pending     unanswered; every checkpoint includes it
+    answered    the journal says so, or has a later checkpoint
+    settled     the journal's replica, if any, has that record too; the key may be forgotten
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+
+
+class SentCalls:
+    """The unsettled calls of one incarnation, by this process's numbers for them."""
+
+    def __init__(self, *, has_replica: bool) -> None:
+        self.pending: dict[bytes, deque[int]] = {}
+        """The pending calls to each actor, which answers them in order."""
+        self.has_resubmitted = False
+        """Whether the journal still has some calls under the ids of an earlier incarnation. Their
+        answers can be recorded only after a checkpoint has replaced those."""
+        self._has_replica = has_replica
+        self._unsettled: set[int] = set()
+        self._unreplicated: deque[tuple[int, int]] = deque()
+        """The answered calls, each after the sender's call during which that was recorded."""
+
+    def add(self, actor: bytes, number: int) -> None:
+        self.pending.setdefault(actor, deque()).append(number)
+        self._unsettled.add(number)
+
+    def pending_numbers(self) -> list[int]:
+        """Return the pending calls in the order in which they were sent."""
+        return sorted(number for numbers in self.pending.values() for number in numbers)
+
+    def take_answered(self, is_pending: Callable[[int], bool], running: int) -> list[int]:
+        """Return the calls that have been answered. The caller must record them at once.
+
+        Args:
+            running: the sequence number of the sender's current or last call.
+        """
+        answered: list[int] = []
+        for actor, numbers in list(self.pending.items()):
+            while numbers and not is_pending(numbers[0]):
+                answered.append(numbers.popleft())
+            if not numbers:
+                del self.pending[actor]
+        if self._has_replica:
+            self._unreplicated.extend((running, number) for number in answered)
+        else:
+            self._unsettled.difference_update(answered)
+        return answered
+
+    def on_replicated(self, started: int) -> None:
+        """Record that the replica has everything up to the start of this call."""
+        while self._unreplicated and self._unreplicated[0][0] < started:
+            self._unsettled.discard(self._unreplicated.popleft()[1])
+
+    def may_repeat(self, number: int) -> bool:
+        """Return whether a later incarnation could send this call again."""
+        return number in self._unsettled

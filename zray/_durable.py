@@ -1,0 +1,39 @@
+"""Creates durable actors. Their workers' side is in actors/replay/durability.py."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from zray.client.core_worker import CoreWorker
+from zray.host import durable_directory
+from zray.options.table import ActorOptions
+from zray.protocol.specs import ActorSpec, DurableSpec
+from zray.refs import ObjectRef
+from zray.serialization.stored_code import main_class_ids
+from zray.session.routes import ActorRoute
+
+
+def create(
+    runtime: CoreWorker, options: ActorOptions, creation: tuple[Any, ...]
+) -> tuple[ObjectRef[Any], ActorRoute]:
+    """Do as ActorClient.create() does with the arguments `creation`, for a durable actor."""
+    class_id, shared_details, *rest = creation
+    details: ActorSpec = shared_details.copy()
+    name, namespace = details["name"] or "", details["namespace"] or ""
+    if isinstance(options.durable, str):
+        spec = durable_directory.prepare(options.durable, namespace, name)
+        if details["where"] is None and options.isolation == "process":
+            # Prefer this node, because other machines may not have the directory.
+            details["where"] = ["DEFAULT", runtime.connection.node, True, {}]
+    else:
+        spec = DurableSpec("", namespace, name, "")
+    details["durable"], details["main_classes"] = spec, main_class_ids()
+    if options.recovery == "replay":
+        details["env"] = {"PYTHONHASHSEED": spec.hash_seed, **details["env"]}
+    ref, created = runtime.actors.create(class_id, details, *rest)
+    route = runtime.actors.route_to(
+        created.actor, details["pending"], durable=spec, is_current=True
+    )
+    if not details["detached"] and runtime.connection.role == "driver":
+        runtime.actors.durable.created[route.identity] = route
+    return ref, route

@@ -1,0 +1,195 @@
+"""Keeps the handles of durable actors working after the actor has resumed under a new id.
+
+All handles of one durable actor in a process share one route. When the actor dies, that route
+becomes *unbound*, and the next call makes a thread look the actor up by name. If it is not running,
+the call fails. Only a call from a journaled actor waits, because it must take effect exactly once.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import queue
+import threading
+import time
+from typing import TYPE_CHECKING, Any
+from weakref import WeakValueDictionary
+
+from zray import errors
+from zray.host import durable_directory
+from zray.net.retry import start_thread
+from zray.protocol import messages, outcome
+from zray.protocol.specs import DurableSpec
+from zray.refs import ObjectRef, restore
+from zray.serialization.exceptions import encode_exception
+from zray.session.routes import UNBOUND, ActorRoute
+
+if TYPE_CHECKING:
+    from zray.client.actor_client import ActorClient
+    from zray.client.core_worker import JobState
+    from zray.client.parts import Client
+
+_log = logging.getLogger("zray")
+_POLL_MIN_S, _POLL_MAX_S = 0.02, 0.5
+_WARN_AFTER_S = 10.0
+_IDLE_EXIT_S, _BUSY_EXIT_S = 120.0, 2.0
+"""The longest waits for the last checkpoints: of idle actors, and of busy ones."""
+
+
+class DurableRoutes:
+    """The routes of one process to durable actors."""
+
+    def __init__(self, client: Client, actors: ActorClient, job: JobState) -> None:
+        self._client, self._actors, self._job = client, actors, job
+        self._submitter = client.session.actors
+        self.created: dict[bytes, ActorRoute] = {}
+        """The actors of this process that end with its job."""
+        self.handle_refs: WeakValueDictionary[int, ObjectRef[Any]] = WeakValueDictionary()
+        """The references inside the handles, by id(). They have no value, and need not survive."""
+        self._wakeups: queue.SimpleQueue[bool] = queue.SimpleQueue()
+        self._waiting_since: dict[bytes, float] = {}
+        self._submitter.on_unbound_call = lambda: self._wakeups.put(True)
+        thread = threading.Thread(target=self._run, name="zray-durable-routes", daemon=True)
+        start_thread(thread, client.connection.retry_s)
+
+    def route(self, spec: DurableSpec, actor: bytes, *, is_current: bool) -> ActorRoute:
+        """Return the route of a durable actor.
+
+        Args:
+            actor: an id that the actor has had.
+            is_current: whether it is known to be the current one.
+        """
+        with self._client.lock:
+            route = self._submitter.durable_route(spec, actor, _not_running(spec, actor))
+            if is_current:
+                route.durable = spec
+                self._submitter.bind(route, actor)
+        if is_current and route.pending:
+            self._client.sender.flush()
+        return route
+
+    def resolve(self, route: ActorRoute) -> bool:
+        """Look up the actor of an unbound route, and return whether it is running."""
+        spec = route.durable
+        assert spec is not None
+        namespaces = {spec.namespace: None, spec.stable_namespace or self._job.namespace: None}
+        for namespace in namespaces:
+            with self._actors.reply_holder() as holder:
+                reply = self._client.rpc.request(messages.NAMED_ACTOR, spec.name, namespace, holder)
+                if reply is None:
+                    continue
+                actor, details = reply
+                found = DurableSpec(*details["durable"]) if details.get("durable") else None
+                if found is not None and found.identity == spec.identity:
+                    # The handles keep only the id alive that they were created with.
+                    keepalive = route.keepalive if actor == route.actor else restore(actor)
+                    self.route(found, actor, is_current=True).keepalive = keepalive
+                    return True
+        return False
+
+    def has_state(self, spec: DurableSpec) -> bool:
+        """Return False if the actor's state is known to have been deleted."""
+        if spec.directory:
+            return not durable_directory.is_deleted(spec)
+        request = self._client.rpc.request
+        return bool(request(messages.HAS_DURABLE_STATE, spec.namespace, spec.name))
+
+    def delete_state(self, spec: DurableSpec) -> None:
+        """Delete the state of an actor that has been killed."""
+        if spec.directory:
+            durable_directory.delete_state(spec)
+        else:
+            self._client.rpc.request(messages.DELETE_DURABLE_STATE, spec.namespace, spec.name)
+
+    # -- The thread ------------------------------------------------------------------------------
+
+    def _run(self) -> None:
+        connection, delay_s = self._client.connection, _POLL_MIN_S
+        while not connection.closed and connection.node_died is None:
+            waiting = [each for each in [*self._submitter.durable.values()] if _is_waiting(each)]
+            since = self._waiting_since
+            self._waiting_since = {each.identity: since.get(each.identity, 0.0) for each in waiting}
+            for route in waiting:
+                with contextlib.suppress(errors.ZrayError, OSError):  # The session has ended.
+                    self._serve(route)
+            with contextlib.suppress(queue.Empty):
+                if not self._wakeups.get(timeout=delay_s if waiting else None):
+                    return
+                while not self._wakeups.empty() and self._wakeups.get():
+                    pass
+            delay_s = min(2 * delay_s, _POLL_MAX_S) if waiting else _POLL_MIN_S
+
+    def _serve(self, route: ActorRoute) -> None:
+        client, spec = self._client, route.durable
+        assert spec is not None
+        with client.lock:
+            numbers = [*route.pending]  # A later call gets a lookup of its own.
+        try:
+            if self.resolve(route):
+                return
+            is_deleted = not self.has_state(spec)
+        except errors.ClusterError:
+            is_deleted = False  # The GCS or the actor's node is unreachable now.
+        with client.lock:
+            if route.state == UNBOUND:
+                self._submitter.fail_calls(route, numbers, even_persistent=is_deleted)
+                client.session.after_arrival()
+        client.sender.flush()
+        client.connection.followers.wake_all()
+        client.connection.wake_reader()
+        self._warn_if_late(route, spec)
+
+    def _warn_if_late(self, route: ActorRoute, spec: DurableSpec) -> None:
+        now = time.monotonic()
+        since = self._waiting_since[route.identity] = self._waiting_since[route.identity] or now
+        if route.pending and now - since > _WARN_AFTER_S:
+            self._waiting_since[route.identity] = float("inf")
+            _log.warning(
+                "zray: calls wait for durable actor %r, which is not running. Create it again, or"
+                " delete its state with zray.kill(actor, delete_state=True)",
+                spec.name,
+            )
+
+    # -- The end of the session ------------------------------------------------------------------
+
+    def close(self) -> None:
+        """Have the actors that end with this job write a checkpoint, and stop the thread."""
+        client = self._client
+        try:
+            if not client.connection.closed and client.connection.node_died is None:
+                self._checkpoint_created()
+        finally:
+            self._wakeups.put(False)
+
+    def _checkpoint_created(self) -> None:
+        started_at, requests = time.monotonic(), list[Any]()
+        for route in self.created.values():
+            if route.state != UNBOUND:
+                deadline = started_at + (_BUSY_EXIT_S if route.pending else _IDLE_EXIT_S)
+                route.pending_calls_max = -1
+                number = self._actors.call(route, "__zray_checkpoint__", 1, (), {}, 0, None)
+                requests.append((route, ObjectRef(self._client, number), deadline))
+        for route, ref, deadline in requests:
+            try:
+                self._client.getter.get_one(ref, max(0.0, deadline - time.monotonic()))
+            except (errors.ActorDiedError, errors.NodeDiedError):
+                continue  # An actor whose last handle was dropped has written one as it ended.
+            except errors.ZrayError as error:
+                reason = "it is busy" if isinstance(error, errors.GetTimeoutError) else error
+                _log.warning(
+                    "zray: durable actor %r ends without a last checkpoint (%s). No answered call"
+                    " is lost, but only the same code can resume it",
+                    route.durable.name,
+                    reason,
+                )
+
+
+def _is_waiting(route: ActorRoute) -> bool:
+    return route.state == UNBOUND and bool(route.pending)
+
+
+def _not_running(spec: DurableSpec, actor: bytes) -> bytes:
+    reason = "it is not running"
+    text = f"durable actor {spec.name!r} can't be called: {reason}; create it again"
+    error = errors.ActorDiedError(text, actor_id=actor.hex(), reason=reason)
+    return outcome.error(encode_exception(error, where="zray"))

@@ -1,0 +1,194 @@
+"""KeyedActors: any number of small actors, addressed by key and created on first use."""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+import os
+from typing import Any
+
+from zray import api, errors
+from zray._method_signature import check_arguments
+from zray.actor import ActorClass, ActorHandle, ClassInfo
+from zray.options.table import ActorOptions
+from zray.protocol.packing import packb, unpackb
+
+Key = str | bytes | int | tuple[Any, ...]
+_FIXED_OPTIONS = ("recovery", "checkpoint_every", "survives", "get_if_exists")
+
+
+class KeyedActors:
+    """One instance of a class for each key, such as one cart for each user.
+
+    ``carts["user-17"].add.remote("tea")`` calls ``Cart("user-17")``, which is created on first use.
+    The instances live in a fixed number of shards, each an actor with recovery="state". Calls to
+    the keys of one shard run one at a time. Idle instances leave memory for a file.
+
+    This object can be passed to tasks and actors. Creating it again with the same name, while its
+    shards run, gives access to the same instances.
+
+    Args:
+        cls: a class whose __init__ takes the key. Its methods must not be async.
+        name: the shards are the named actors ``name/0``, ``name/1`` and so on.
+        shards: their number, which cannot change once there is state.
+        durable: a directory in which the state outlives the program. Without it, the state lasts
+            as long as the shards.
+        options: further options for the shards, such as namespace or lifetime.
+
+    Raises:
+        OptionError: an argument is invalid, or the name has a different number of shards.
+        DurabilityError: the directory is in use, damaged or unsafe.
+    """
+
+    def __init__(
+        self,
+        cls: Any,
+        *,
+        name: str,
+        shards: int = 8,
+        durable: str | os.PathLike[str] | None = None,
+        **options: Any,
+    ) -> None:
+        from zray.actors.keyed.shard import shard_class
+
+        cls = cls.__wrapped__ if isinstance(cls, ActorClass) else cls
+        info = _check(cls, name, shards, durable, options)
+        self._name, self._class_name = name, cls.__name__
+        self._parameters = {method: parameters for method, (*_, parameters) in info.methods.items()}
+        self._returns = {method: returns for method, (returns, *_) in info.methods.items()}
+        fixed = {"recovery": "state", "durable": durable, "get_if_exists": True}
+        shard = ActorClass(shard_class(cls), ActorOptions.parse({**options, **fixed}))
+        # The first shard knows the number. It must agree before other shards store a wrong one.
+        first = shard.options(name=f"{name}/0").remote(shards)
+        if (actual := api.get(first.shard_count.remote())) != shards:
+            raise errors.OptionError(
+                f"shards={shards}: {name!r} has {actual} shards, and its keys can't move to others",
+                option="shards",
+            )
+        others = [shard.options(name=f"{name}/{each}").remote(shards) for each in range(1, shards)]
+        self._shards: list[ActorHandle] = [first, *others]
+        api.get([each.shard_count.remote() for each in others])
+
+    def __getitem__(self, key: Key) -> KeyedHandle:
+        """Return the handle of an instance. A key is a str, bytes, an int or a tuple of them."""
+        return KeyedHandle(self, _pack_key(key))
+
+    def _shard_of(self, packed: bytes) -> ActorHandle:
+        # This function is part of the stored format.
+        digest = hashlib.blake2b(packed, digest_size=8).digest()
+        return self._shards[int.from_bytes(digest, "little") % len(self._shards)]
+
+    def keys(self) -> list[Key]:
+        """Return the keys that have an instance, in no particular order."""
+        per_shard = api.get([shard.keys.remote() for shard in self._shards])
+        return [unpackb(packed, use_list=False) for keys in per_shard for packed in keys]
+
+    def delete(self, key: Key) -> bool:
+        """Delete a key's instance after this process's earlier calls. Return whether it existed."""
+        packed = _pack_key(key)
+        return bool(api.get(self._shard_of(packed).delete.remote(packed)))
+
+    def close(self, *, delete_state: bool = False) -> None:
+        """Kill the shards. Durable state stays in its directory, unless `delete_state` is true."""
+        for shard in reversed(self._shards):  # The first shard guards the number of the others.
+            api.kill(shard, delete_state=delete_state and shard._route.durable is not None)
+
+    __iter__ = None  # Otherwise Python would iterate with __getitem__, over all integers.
+
+    def __repr__(self) -> str:
+        return f"KeyedActors({self._class_name}, name={self._name!r}, shards={len(self._shards)})"
+
+
+class KeyedHandle:
+    """The instance of one key, whose methods are called as ``handle.add.remote(1)``."""
+
+    __slots__ = ("_actors", "_key")
+
+    def __init__(self, actors: KeyedActors, packed_key: bytes) -> None:
+        self._actors, self._key = actors, packed_key
+
+    def __getattr__(self, name: str) -> KeyedMethod:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        actors = self._actors
+        if name not in actors._parameters:
+            raise AttributeError(f"class {actors._class_name} has no method {name!r}")
+        call = actors._shard_of(self._key).call
+        if (returns := actors._returns[name]) != 1:
+            call = call.options(num_returns="streaming" if returns < 0 else returns)
+        return KeyedMethod(call, self._key, name, actors._parameters[name])
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return KeyedHandle, (self._actors, self._key)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, KeyedHandle) and self._identity() == other._identity()
+
+    def __hash__(self) -> int:
+        return hash(self._identity())
+
+    def _identity(self) -> tuple[ActorHandle, bytes]:
+        return self._actors._shard_of(self._key), self._key
+
+    def __repr__(self) -> str:
+        return f"{self._actors!r}[{unpackb(self._key, use_list=False)!r}]"
+
+
+class KeyedMethod:
+    """A method of a KeyedHandle."""
+
+    def __init__(self, call: Any, packed_key: bytes, name: str, parameters: str) -> None:
+        self._call, self._key, self._name, self._parameters = call, packed_key, name, parameters
+
+    def remote(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Submit a call and return its ObjectRef, as ActorMethod.remote() does."""
+        check_arguments(self._name, self._parameters, len(args), *kwargs)
+        return self._call.remote(self._key, self._name, *args, **kwargs)
+
+    def options(self, **options: Any) -> KeyedMethod:
+        """Return a copy of this method whose calls use other options."""
+        return KeyedMethod(self._call.options(**options), self._key, self._name, self._parameters)
+
+
+def _pack_key(key: Any) -> bytes:
+    packed: bytes = packb(_plain_key(key))
+    return packed
+
+
+def _plain_key(key: Any) -> Any:
+    """Return a key in plain types, so that equal keys pack to equal bytes."""
+    if isinstance(key, tuple):
+        return [*map(_plain_key, key)]
+    if isinstance(key, str):
+        return str.__str__(key)
+    if isinstance(key, bytes):
+        return bytes(key)
+    if hasattr(key, "__index__") and -(1 << 63) <= (number := int(key.__index__())) < 1 << 64:
+        return number
+    raise TypeError(f"{key!r} is not a key: use a str, bytes, a 64-bit int, or a tuple of those")
+
+
+def _check(cls: Any, name: Any, shards: Any, durable: Any, options: dict[str, Any]) -> ClassInfo:
+    if not inspect.isclass(cls):
+        raise errors.OptionTypeError(f"KeyedActors takes a class, not {cls!r}", option="cls")
+    if not isinstance(name, str) or not name:
+        raise errors.OptionError(
+            f"name={name!r}: it must be a string, and not empty", option="name"
+        )
+    if type(shards) is not int or shards < 1:
+        raise errors.OptionError(f"shards={shards!r}: it must be 1 or more", option="shards")
+    if durable is True:
+        raise errors.OptionError(
+            'KeyedActors keeps its files in a directory of its own: use durable="DIRECTORY"',
+            option="durable",
+        )
+    for option in _FIXED_OPTIONS:
+        if option in options:
+            raise errors.OptionError(f"KeyedActors does not take {option}", option=option)
+    info = ClassInfo(cls)
+    if info.asynchronous:
+        raise errors.OptionError(
+            f"the calls of a shard run one after the other, and {cls.__name__} has async methods",
+            option="cls",
+        )
+    return info
