@@ -63,8 +63,7 @@ def main() -> int:
     runs_work = cluster.get("role", "node") == "node"
     try:
         lock = _lock_directory(arguments.dir, arguments.lock_fd)
-        for path in node_directory.stale_files(arguments.dir):
-            os.unlink(path)  # Left by a node that was killed.
+        _remove_stale_files(arguments.dir)
         # Start the zygote first, so that its 0.2 s of imports overlap with the node's.
         environment = zygote_environment(arguments.dir, cluster)
         zygote = Zygote(arguments.dir, environment) if runs_work else NoZygote()
@@ -81,6 +80,16 @@ def main() -> int:
     os.close(lock)  # Last, so that the next holder of the lock finds everything else finished.
     # Skip interpreter cleanup. Freeing ten thousand records one by one would take 0.15 s.
     os._exit(status)
+
+
+def _remove_stale_files(directory: str) -> None:
+    """Remove what a killed node has left, also in the state directory, which stays locked."""
+    state = node_directory.journal_directory(directory)
+    if state != directory:
+        node_directory.lock(state)
+    for each in {directory, state}:
+        for path in node_directory.stale_files(each):
+            os.unlink(path)
 
 
 def _lock_directory(directory: str, lock: int | None) -> int:

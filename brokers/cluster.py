@@ -246,7 +246,7 @@ class Cluster:
         node = self.node
         self.journals = JournalReplication(
             node.node_id,
-            node.directory,
+            node.journal_directory,
             self.members,
             node.sender,
             journal_node_of=node.actor_manager.journal_node_of,
@@ -255,6 +255,9 @@ class Cluster:
             is_draining=lambda member: member in self.draining.others,
             on_complete=self.actor_failover.on_journal_replicated,
             replicate_objects=node.objects.replication.replicate,
+            when_recorded=node.revival.when_recorded,
+            in_background=node.replica_syncs.run,
+            remove=node.revival.remove_journal,
         )
         self.journal_copies: JournalCopies = JournalCopies(
             node.node_id,
@@ -491,6 +494,7 @@ class Cluster:
             "total": node.resources.total,
             "load": node.scheduler.spillback.load_report(node.loop.now).fields(),
             "directory": node.directory,
+            "journals": None if node.revival.store is None else node.revival.store.holder,
             "hostname": os.uname().nodename,
             "labels": node.settings.get("labels", {}),
             "members": [[each.node, each.address] for each in self.members.nodes],
@@ -607,6 +611,7 @@ class Cluster:
         self.draining.node_lost(peer)
         self.actor_subscriptions.node_lost(peer, cause)
         self.remote_actors.node_lost(peer)
+        node.revival.node_lost(peer)
         self.actor_failover.refresh_owners()
         process_death.end_jobs_of_node(node, peer)
 

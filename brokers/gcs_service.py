@@ -207,6 +207,7 @@ class GcsService:
         cluster.gcs.session.watch_loads(cluster.spillback_handlers.on_loads_published)
         node.shared_tables = cluster.gcs.tables
         node.placement_groups.use_gcs(cluster.gcs.session)
+        node.revival.use_gcs(cluster.gcs.session)
         for member in cluster.members.values():
             cluster.send_hello(member.link)
 

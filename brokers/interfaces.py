@@ -25,6 +25,9 @@ if TYPE_CHECKING:
     from .actor_manager.subscriptions import ActorSubscriptions
     from .actor_manager.termination import ActorTerminations
     from .draining import Draining
+    from .failover.disk_jobs import DiskJobs
+    from .failover.journaled_names import JournaledNames
+    from .failover.revival import Revival
     from .gcs_client.admin import VoterAdmin
     from .gcs_client.connection import GcsConnection
     from .gcs_client.function_table import RemoteFunctions
@@ -69,6 +72,8 @@ class NodeInterface(Protocol):
 
     node_id: NodeId
     directory: str
+    journal_directory: str
+    started_at: float
     role: Role
     settings: dict[str, Any]
     embedded: bool
@@ -89,6 +94,9 @@ class NodeInterface(Protocol):
     objects: ObjectDirectory
     restart_pins: RestartPins
     fate_sharing: FateSharing
+    revival: Revival
+    journaled_names: JournaledNames
+    replica_syncs: DiskJobs
     store: Store
     local_tables: LocalTables
     standalone_tables: StandaloneTables

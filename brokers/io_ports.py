@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from zray._records import define
 
 if TYPE_CHECKING:
+    from zray.host.journal_store import JournalStore
     from zray.host.resources import NodeResources
     from zray.net.node_sockets import Context, NodeRouter, ProcessDealers
     from zray.net.peer_dealers import PeerDealers
@@ -55,6 +56,8 @@ class NodeIO:
     local_tables: LocalTables
     output_log: OutputLog | None
     """None on an embedded node, whose files are deleted when it ends."""
+    journal_store: JournalStore | None = None
+    """None if the node retains no journals."""
 
 
 @define

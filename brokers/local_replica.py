@@ -22,6 +22,8 @@ class LocalReplica:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._path = os.path.join(cluster.node.directory, _SETTING_FILE)
+        if not os.path.exists(self._path):
+            self._path = os.path.join(cluster.node.journal_directory, _SETTING_FILE)
 
     def is_wanted(self, *, default: bool) -> bool:
         """Return the operator's saved choice, or `default` if there is none."""

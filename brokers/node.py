@@ -60,7 +60,10 @@ from zray.protocol.roles import Role
 
 from .actor_manager.manager import ActorManager
 from .actor_manager.termination import ActorTerminations
+from .failover.disk_jobs import DiskJobs
+from .failover.journaled_names import JournaledNames
 from .failover.object_recovery import lost_object_outcome, maintain_lineage
+from .failover.revival import Revival
 from .gcs_client.shared_tables import SharedTables, StandaloneTables
 from .handlers.commands import perform_all
 from .handlers.fate_sharing import FateSharing
@@ -120,6 +123,7 @@ class Node:
 
     def __init__(self, directory: str, settings: dict[str, Any], io: NodeIO) -> None:
         self.directory = directory
+        self.journal_directory = io.journal_store.directory if io.journal_store else directory
         labels = {**(settings.get("labels") or {}), NODE_ID_LABEL: io.node_id.hex()}
         self.settings = {**settings, "labels": labels}
         self.embedded = bool(settings.get("embedded"))
@@ -164,6 +168,7 @@ class Node:
             watch_owner=self.fate_sharing.watch,
             random_bytes=self.random_bytes,
         )
+        self._set_up_revival(io)
         self.parts = self._state_api_parts()
         self.deadlock_detector = DeadlockMonitor(self.parts)
         self.notification_handlers = notification_handlers(self)
@@ -262,6 +267,11 @@ class Node:
         )
         self.loop.register(self.inbox.descriptor, READABLE)
 
+    def _set_up_revival(self, io: NodeIO) -> None:
+        self.replica_syncs = DiskJobs(self.loop.wakeup.set)
+        self.revival = Revival(self, io.journal_store)
+        self.journaled_names = JournaledNames(self, self.revival)
+
     def _state_api_parts(self) -> NodeComponents:
         return NodeComponents(
             process=self.node_id,
@@ -286,6 +296,8 @@ class Node:
             queries=self.queries,
             job_of=self.job_of,
             malformed=self.malformed,
+            revival=self.revival,
+            why_missing=self.journaled_names.why_missing,
         )
 
     def _query_handler(self, query: str) -> QueryHandler | None:
@@ -464,6 +476,8 @@ class Node:
                 self.process_died(worker.process, describe_exit(worker.status))
         self.placement_groups.serve()
         self.store.apply_completed()
+        self.replica_syncs.serve()
+        self.revival.serve()
         if self.store.waiting:
             self.store.serve_waiting(now)
         if now >= self._next_tick and self.scheduler.needs_tick():
@@ -490,6 +504,8 @@ class Node:
             self.fate_sharing.tick()
             self._sweep_jobs()
             self.actor_terminations.tick(now)
+            self.revival.tick()
+            self.journaled_names.retry()
             self.deadlock_detector.tick()
             self.log_forwarder.flush_repeats()
             if self.cluster is not None:
@@ -529,7 +545,8 @@ class Node:
             self.processes.forget_jobs(living)
         # In a cluster, deleted code is fetched again from the job's node or from the GCS.
         has_other_copy = self.cluster is None or self.cluster.gcs is not None
-        if has_other_copy and not (self.processes.drivers or self.actor_manager.actors):
+        is_needed = self.actor_manager.actors or self.revival.has_retained_journals
+        if has_other_copy and not (self.processes.drivers or is_needed):
             self.local_tables.collect_code()
 
     def job_of(self, process: Process) -> str:
@@ -596,6 +613,7 @@ class Node:
             "disk_extents": self.store.segment.disk.path,
             "resources": self.resources.total,
             "directory": self.directory,
+            "journal_directory": self.journal_directory,
             "role": self.role,
             "in_cluster": bool(self.objects.node_id),
         }
@@ -706,6 +724,8 @@ class Node:
         if self.output_log is not None:
             self.output_log.close()
         self.driver_exits.close()
+        self.replica_syncs.close()
+        self.revival.close()
         self.local_tables.close(self.clock())
         if self.cluster is not None:
             self.cluster.close(all_ended=all_ended)
@@ -718,7 +738,8 @@ class Node:
         self.inbox.close()
         self.context.destroy(0)
         self.loop.close()
-        for path in node_directory.stale_files(self.directory):
+        directories = {self.directory, self.journal_directory}
+        for path in [path for each in directories for path in node_directory.stale_files(each)]:
             # A driver that is still alive may remove its own files at the same time.
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(path)

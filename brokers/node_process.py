@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.host import node_directory, node_port, resources
+from zray.host.journal_store import JournalStore
 from zray.net import node_sockets, tokens, unix_stream
 from zray.net.fds import ACCEPT_RESERVE
 from zray.net.poller import new_poller
@@ -153,7 +154,15 @@ def _open_node_io(directory: str, settings: dict[str, Any], zygote: Zygote | NoZ
         listener=unix_stream.Listener(
             os.path.join(directory, "node.sock"), descriptor_reserve=ACCEPT_RESERVE
         ),
+        journal_store=_open_journal_store(directory, settings),
     )
+
+
+def _open_journal_store(directory: str, settings: dict[str, Any]) -> JournalStore | None:
+    cluster = settings.get("cluster")
+    if cluster is None:
+        return None if settings.get("embedded") else JournalStore(directory)
+    return JournalStore(directory) if Role(cluster.get("role", Role.NODE)) is Role.NODE else None
 
 
 def _implicit_resources(cluster: dict[str, Any] | None, capacity: int) -> dict[str, float]:
@@ -221,7 +230,8 @@ def _enter_cluster(node: Node, settings: dict[str, Any]) -> None:
     cluster = Cluster(node, io, LeaseTable.create(), keys=keys, key_role=key_role)
     node.join(cluster)
     try:
-        node_port.save(node.directory, cluster.inbox.port)
+        for directory in {node.directory, node.journal_directory}:
+            node_port.save(directory, cluster.inbox.port)
     except OSError as error:
         print(f"started again, this node will have another port: {error}")
     if node.role is Role.NODE:

@@ -75,11 +75,13 @@ def seed(request: pytest.FixtureRequest) -> int | None:
 def run_folder() -> Iterator[Path]:
     """Give this run its own temporary directory, so the leak check ignores concurrent runs."""
     folder = Path(tempfile.mkdtemp(prefix="zt", dir=SHORT_TMP))
-    before = {name: os.environ.get(name) for name in ("TMPDIR", "XDG_RUNTIME_DIR")}
+    before = {
+        name: os.environ.get(name) for name in ("TMPDIR", "XDG_RUNTIME_DIR", "XDG_STATE_HOME")
+    }
     was, tempfile.tempdir = tempfile.gettempdir(), str(folder)
     # pytest keeps tmp_path directories for debugging, so they must outlive this directory.
     os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", was)
-    os.environ.update(dict.fromkeys(before, str(folder)))
+    os.environ.update(dict.fromkeys(before, str(folder)), XDG_STATE_HOME=str(folder / "state"))
     try:
         yield folder
     finally:

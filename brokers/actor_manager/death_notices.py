@@ -85,6 +85,8 @@ def journal_lost_error(actor: Actor, journal_node: NodeId) -> errors.ReplayError
         if actor.survives_node
         else 'survives="node" keeps a copy on another node'
     )
+    if "generation" in actor.details:
+        advice += ", and zray.get_actor() finds the actor again if that node returns"
     text = f"{description} ({actor.actor.hex()}) can't be recovered: {reason}; {advice}"
     return errors.ReplayError(text, actor_id=actor.actor.hex(), reason=reason)
 

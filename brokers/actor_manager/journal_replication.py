@@ -7,6 +7,10 @@ actor runs on its owner node. Replication also starts at the owner node's reques
 
 One part of a journal is in flight at a time, and whatever is appended meanwhile goes with the next
 part. A part that the receiver cannot write to disk is sent again.
+
+The replica of a durable journal is synced before it is acknowledged. The owner node also delays an
+acknowledgement until the journal catalog lists the nodes that have the part
+(brokers/failover/in_sync_sets.py).
 """
 
 from __future__ import annotations
@@ -17,12 +21,16 @@ import os
 import re
 import shutil
 from collections.abc import Callable
+from functools import partial
 
 from zray._records import define
+from zray.host.fsync import sync_directory
 from zray.protocol import messages, peer_messages
 from zray.protocol.ids import ActorId, NodeId, ObjectId, ProcessId, node_of
 from zray.protocol.packing import unpackb
+from zray.store.durable_journal import mark_synced, stage_durable_part, sync_replica
 from zray.store.journal import (
+    DURABLE_MAGIC,
     DamagedJournalError,
     JournalPart,
     drop_partial,
@@ -41,7 +49,21 @@ from ..processes.sender import ProcessSender
 
 _PART_BYTES = 1 << 20
 _NOT_PLACED_HERE = "that node does not know that the actor runs here"
+_SYNC_FAILED = "syncing the copy has failed"
 _JOURNAL_NAME = re.compile(r"([0-9a-f]{32})\.journal(?:\.copy)?")
+
+
+WhenRecorded = Callable[[ActorId, list[NodeId], Callable[[], None]], None]
+InBackground = Callable[[Callable[[], None], Callable[[Exception | None], None]], None]
+
+
+def _run_inline(job: Callable[[], None], done: Callable[[Exception | None], None]) -> None:
+    try:
+        job()
+    except OSError as error:
+        done(error)
+    else:
+        done(None)
 
 
 @define
@@ -77,6 +99,9 @@ class JournalReplication:
         is_draining: returns whether another node is draining.
         on_complete: called on both nodes when a replica is complete, with the sending node.
         replicate_objects: replicates the objects that a journal refers to.
+        when_recorded: Revival.when_recorded().
+        in_background: DiskJobs.run().
+        remove: deletes a journal unless a revival may need it.
     """
 
     def __init__(
@@ -92,6 +117,9 @@ class JournalReplication:
         is_draining: Callable[[NodeId], bool] = lambda _node: False,
         on_complete: Callable[[ActorId, NodeId], None] = lambda _actor, _source: None,
         replicate_objects: Callable[[list[ObjectId]], object] = lambda _objects: None,
+        when_recorded: WhenRecorded = lambda _actor, _nodes, release: release(),
+        in_background: InBackground = _run_inline,
+        remove: Callable[[ActorId], None] | None = None,
     ) -> None:
         self._node = node
         self._directory = directory
@@ -103,7 +131,12 @@ class JournalReplication:
         self._is_draining = is_draining
         self._on_complete = on_complete
         self._replicate_objects = replicate_objects
+        self._when_recorded = when_recorded
+        self._in_background = in_background
+        self._remove = remove or partial(remove_journal, directory)
         self._replicas: dict[ActorId, _Replica] = {}
+        self._unacknowledged: dict[ActorId, tuple[NodeId, JournalPart]] = {}
+        """The received parts whose acknowledgement waits for the disk or the catalog."""
         self._unwritten: dict[ActorId, tuple[int, str]] = {}
         """The actors that are to restart here but whose journal could not be written: the bytes
         that it needs, and the error."""
@@ -158,7 +191,7 @@ class JournalReplication:
         try:
             if replica_node is None:
                 replica.is_dirty = False
-                self._release_replies(actor, replica, *read_progress(path))
+                self._commit(actor, replica, [self._node], *read_progress(path))
                 self._on_complete(actor, self._node)  # The actor needs no second copy.
                 return
             part = read_part(path, replica.file, replica.end, _PART_BYTES)
@@ -169,6 +202,17 @@ class JournalReplication:
         replica.in_flight = self._send(replica_node, peer_messages.JOURNAL_PART, actor, part)
         # If the node is unreachable, retry later.
         replica.is_dirty = replica.is_dirty or not replica.in_flight
+
+    def _commit(
+        self, actor: ActorId, replica: _Replica, nodes: list[NodeId], done: int, begun: int
+    ) -> None:
+        """Release the replies that these nodes have, once the catalog lists no other node."""
+
+        def release() -> None:
+            if self._replicas.get(actor) is replica and (done or begun or nodes == [self._node]):
+                self._release_replies(actor, replica, done, begun)
+
+        self._when_recorded(actor, nodes, release)
 
     def _release_replies(self, actor: ActorId, replica: _Replica, done: int, begun: int) -> None:
         replica.progress = done, begun
@@ -222,8 +266,8 @@ class JournalReplication:
             if not replica.worker:  # Otherwise the worker names the objects in JOURNALED.
                 with contextlib.suppress(OSError, DamagedJournalError):
                     self._replicate_objects(self.objects_of(actor))
-        if done or begun:
-            self._release_replies(actor, replica, done, begun)
+        if replica.is_last_part:
+            self._commit(actor, replica, [self._node, replica_node], done, begun)
         self._send_next_part(actor, replica)
 
     def on_refused(self, peer: NodeId, actor: ActorId, reason: str) -> None:
@@ -234,6 +278,8 @@ class JournalReplication:
         replica = self._replicas.get(actor)
         if replica is not None and replica.node == peer:
             replica.in_flight, replica.is_dirty, replica.error = False, True, reason
+            if reason.startswith(_SYNC_FAILED):
+                replica.file = 0  # Any unsynced part may be lost, so replication starts over.
             is_from_owner = reason == _NOT_PLACED_HERE and peer == self._owner_node_of(actor)
             if is_from_owner and self._sender.process_of(replica.worker) is None:
                 self.stop(actor)  # The actor has moved, or else its owner node will ask again.
@@ -246,6 +292,9 @@ class JournalReplication:
 
     def node_joined(self, replica_node: NodeId) -> None:
         """Restart replication to a node that has reconnected, because a part may have been lost."""
+        for actor, (source, _part) in list(self._unacknowledged.items()):
+            if source == replica_node:
+                del self._unacknowledged[actor]
         for actor, replica in list(self._replicas.items()):
             if replica.node == replica_node:
                 replica.in_flight, replica.is_dirty, replica.file = False, True, 0
@@ -266,7 +315,8 @@ class JournalReplication:
     def on_actor_died(self, _owner_node: NodeId, actor: ActorId) -> None:
         """Handle JOURNAL_DELETE: delete the journal of a dead actor."""
         self._replicas.pop(actor, None)
-        remove_journal(self._directory, actor)
+        self._unacknowledged.pop(actor, None)
+        self._remove(actor)
 
     # -- on the owner node or its successor ------------------------------------------------------
 
@@ -280,31 +330,75 @@ class JournalReplication:
 
     def on_part(self, executing_node: NodeId, actor: ActorId, part: JournalPart) -> None:
         """Handle JOURNAL_PART: append to the replica and acknowledge."""
-        if (
-            self._journal_node_of(actor) != executing_node
-            and self._owner_node_of(actor) != executing_node
-        ):
+        if not self._is_source(executing_node, actor):
             # Either the actor has restarted on another node and this part is stale, or this node
             # does not know of a failover of its owner node yet.
             self._refuse(executing_node, actor, _NOT_PLACED_HERE)
             return
+        path = journal_path(self._directory, actor)
+        self._unacknowledged[actor] = executing_node, part
         try:
-            write_part(journal_path(self._directory, actor), part)
+            if part.page.startswith(DURABLE_MAGIC):
+                staged = stage_durable_part(path, part)
+                synced = partial(self._on_synced, actor, part, staged)
+                self._in_background(partial(sync_replica, staged), synced)
+                return
+            write_part(path, part)
         except OSError as error:  # The file's length is unchanged, so the part can be resent.
+            del self._unacknowledged[actor]
             self._refuse(executing_node, actor, str(error))
             return
+        self._on_stored(actor, part)
+
+    def _is_source(self, node: NodeId, actor: ActorId) -> bool:
+        return node in (self._journal_node_of(actor), self._owner_node_of(actor))
+
+    def _source_of(self, actor: ActorId, part: JournalPart) -> NodeId:
+        """Return the node that waits for a part's acknowledgement, or b"" if none does any more."""
+        source, latest = self._unacknowledged.get(actor, (b"", None))
+        if latest is not part:
+            return b""
+        if not self._is_source(source, actor):
+            del self._unacknowledged[actor]
+            self._refuse(source, actor, _NOT_PLACED_HERE)
+            return b""
+        return source
+
+    def _on_synced(
+        self, actor: ActorId, part: JournalPart, staged: str, error: Exception | None
+    ) -> None:
+        """Acknowledge a synced part. A new replica first replaces the old one, durably."""
+        path, source = journal_path(self._directory, actor), self._source_of(actor, part)
+        if not source:
+            return
+        try:
+            if error is not None:
+                raise error
+            mark_synced(staged, part.begin + len(part.data))
+            if staged != path:
+                os.replace(staged, path)
+                synced = partial(self._on_synced, actor, part, path)
+                self._in_background(partial(sync_directory, self._directory), synced)
+                return
+        except OSError as failure:
+            del self._unacknowledged[actor]
+            self._refuse(source, actor, f"{_SYNC_FAILED}: {failure}")
+            return
+        self._on_stored(actor, part)
+
+    def _on_stored(self, actor: ActorId, part: JournalPart) -> None:
+        def acknowledge() -> None:
+            if self._source_of(actor, part):
+                del self._unacknowledged[actor]
+                progress = (part.file, part.begin + len(part.data), part.done, part.started)
+                self._members.send(source, peer_messages.JOURNAL_PART_ACK, actor, *progress)
+
+        source, _part = self._unacknowledged[actor]
         if part.page:
-            self._on_complete(actor, executing_node)
-        end = part.begin + len(part.data)
-        self._members.send(
-            executing_node,
-            peer_messages.JOURNAL_PART_ACK,
-            actor,
-            part.file,
-            end,
-            part.done,
-            part.started,
-        )
+            self._on_complete(actor, source)
+            self._when_recorded(actor, [source, self._node], acknowledge)
+        else:
+            acknowledge()
 
     def is_available(self, node: NodeId) -> bool:
         """Return whether an actor can restart on this node: it is reachable and not draining."""
@@ -317,6 +411,7 @@ class JournalReplication:
         fresh. The caller checks that (Actor.has_journal).
         """
         file, end, path = 0, 0, journal_path(self._directory, actor)
+        self._unacknowledged.pop(actor, None)
         if executing_node == self._node:
             drop_partial(path)  # The node that was to complete the copy is dead.
         while executing_node != self._node and os.path.exists(path):
@@ -331,10 +426,23 @@ class JournalReplication:
         here."""
         if part.is_first:
             self._unwritten.pop(actor, None)
+            self._unacknowledged.pop(actor, None)
             self.stop(actor)  # The progress of an earlier incarnation no longer applies.
         elif actor in self._unwritten:
             return  # An earlier part is missing.
         try:
-            write_part(journal_path(self._directory, actor), part)
+            _restore_part(journal_path(self._directory, actor), part)
         except OSError as error:
             self._unwritten[actor] = part.begin + len(part.data), str(error)
+
+
+def _restore_part(path: str, part: JournalPart) -> None:
+    """Write a part of a journal for a restart. The worker syncs the journal when it opens it."""
+    if not part.page.startswith(DURABLE_MAGIC):
+        write_part(path, part)
+        return
+    staged = stage_durable_part(path, part)
+    if os.path.exists(path):
+        sync_replica(staged)  # The catalog may count on the copy that this one replaces.
+    mark_synced(staged, part.begin + len(part.data))
+    os.replace(staged, path)

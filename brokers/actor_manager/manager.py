@@ -144,6 +144,8 @@ class Death:
     """A program served the actor in its own process, and may serve it again."""
     journal_node: NodeId = b""
     """The node that still has the actor's journal, or b""."""
+    is_lost: bool = False
+    """The actor was lost with a node, so it may be revived (brokers/failover/revival.py)."""
 
 
 class Actor:
@@ -256,7 +258,7 @@ class Actor:
     @property
     def can_change_node(self) -> bool:
         """Whether a restart away from the journal's node loses no acknowledged call."""
-        return self.survives_node and (self.has_replica or not self.has_journal)
+        return self.has_replica or (self.survives_node and not self.has_journal)
 
     @property
     def outlives_owner_node(self) -> bool:
@@ -323,9 +325,18 @@ class ActorManager:
         class_id: bytes,
         details: ActorSpec,
         arguments: bytes | None,
+        *,
+        journal_node: NodeId = b"",
+        may_move: bool = False,
     ) -> None:
-        """Handle CREATE_ACTOR: place an actor, or wait for its arguments if they are None."""
+        """Handle CREATE_ACTOR: place an actor, or wait for its arguments if they are None.
+
+        Args:
+            journal_node: the node with a journal that the actor takes over from an earlier one.
+            may_move: that is this node, and it may send the journal to another one.
+        """
         actor = Actor(actor_id, owner, class_id, self._intern_spec(class_id, details), arguments)
+        actor.journal_node, actor.has_replica = journal_node, may_move
         self._add(actor)
         self.commands.append(RecordActorState(actor_id))
         if arguments is not None:
@@ -446,10 +457,10 @@ class ActorManager:
         if others is None and actor is not None and actor.worker is None:
             self._find_worker(actor)
 
-    def request_refused(self, actor_id: ActorId, cause: bytes) -> None:
+    def request_refused(self, actor_id: ActorId, cause: bytes, *, lost: bool = False) -> None:
         """Fail an actor that no node can run. Actors that relied on its request make their own."""
         others = self.shared_workers.request_failed(actor_id)
-        self.kill(actor_id, cause, no_restart=True)
+        self.kill(actor_id, cause, no_restart=True, lost=lost)
         for each in others or ():
             if each != actor_id:
                 self._find_shared_worker(self.actors[each])
@@ -622,7 +633,9 @@ class ActorManager:
         elif actor is not None and actor.worker == worker:
             self._end(actor, cause or UNREFERENCED)
 
-    def kill(self, actor_id: ActorId, cause: Cause, *, no_restart: bool) -> None:
+    def kill(
+        self, actor_id: ActorId, cause: Cause, *, no_restart: bool, lost: bool = False
+    ) -> None:
         """Handle KILL_ACTOR: end an incarnation now. Its worker is killed too, unless it is
         shared."""
         actor = self.actors.get(actor_id)
@@ -630,7 +643,7 @@ class ActorManager:
             return
         if no_restart or actor.restarts_left == 0:
             actor.restarts_left = 0
-            self._end(actor, cause, killed=True, crashed=not no_restart)
+            self._end(actor, cause, killed=True, crashed=not no_restart, lost=lost)
         elif actor.worker is None:
             # As if it had been killed just after its start.
             actor.restarts_left -= actor.restarts_left > 0
@@ -663,7 +676,13 @@ class ActorManager:
             actor.grant = None
 
     def _end(
-        self, actor: Actor, cause: Cause, *, killed: bool = False, crashed: bool = False
+        self,
+        actor: Actor,
+        cause: Cause,
+        *,
+        killed: bool = False,
+        crashed: bool = False,
+        lost: bool = False,
     ) -> None:
         worker = actor.worker
         self._detach_from_worker(actor)
@@ -692,7 +711,7 @@ class ActorManager:
         is_served = actor.is_served
         fields = (cause, details["class"], details["name"] or "", details["restarts"])
         self.dead[actor.actor] = Death(
-            *fields, crashed and not is_served, is_served, actor.journal_node
+            *fields, crashed and not is_served, is_served, actor.journal_node, lost
         )
         if len(self.dead) > 10_000:
             self.dead.popitem(last=False)
@@ -732,7 +751,7 @@ class ActorManager:
             actor = self.actors[actor_id]
             self._detach_from_worker(actor)
             actor_calls = None if started_calls is None else started_calls.get(actor_id, {})
-            if self._restart_or_end(actor, cause, actor_calls):
+            if self._restart_or_end(actor, cause, actor_calls, lost=may_run):
                 self._restart_after(worker, actor, may_run=may_run)
 
     def _restart_after(self, worker: ProcessId, actor: Actor, *, may_run: bool) -> None:
@@ -749,11 +768,16 @@ class ActorManager:
                 self._find_worker(self.actors[actor_id])
 
     def _restart_or_end(
-        self, actor: Actor, cause: Cause, started_calls: dict[ProcessId, int] | None = None
+        self,
+        actor: Actor,
+        cause: Cause,
+        started_calls: dict[ProcessId, int] | None = None,
+        *,
+        lost: bool = False,
     ) -> bool:
         """Begin the next incarnation, or end the actor. Return whether it needs a new worker."""
         if actor.restarts_left == 0 or not self._is_still_referenced(actor):
-            self._end(actor, cause, crashed=not actor.ending and not actor.unreferenced)
+            self._end(actor, cause, crashed=not actor.ending and not actor.unreferenced, lost=lost)
             return False
         if actor.restarts_left > 0:
             actor.restarts_left -= 1

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any
 
 from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
 from zray.protocol.roles import Role
-from zray.store.journal import remove_journal
 
 from ..actor_manager.spec_replication import SpecReplication
 from ..processes.jobs import JOB_VARIABLE, is_actor_id
@@ -146,13 +145,13 @@ class ActorFailover:
         had_replica = previous is not None and previous.journal_node == owner_node
         if had_replica and fields[-2] not in (owner_node, self._node.node_id):
             # The current journal is now on the executing node.
-            remove_journal(self._node.directory, actor)
+            self._node.revival.remove_journal(actor)
 
     def handle_actor_ended(self, owner_node: NodeId, actor: ActorId) -> None:
         """Handle FORGET_ACTOR: delete the spec and the journal replica of an ended actor."""
         spec = self.spec_replication.remove_replica(owner_node, actor)
         if spec is not None and spec.journal_node == owner_node:
-            remove_journal(self._node.directory, actor)
+            self._node.revival.remove_journal(actor)
 
     def handle_failover_workers(
         self, peer: NodeId, owner_node: NodeId, workers: list[ProcessId]
@@ -192,7 +191,8 @@ class ActorFailover:
             node.restart_pins.pin_arguments(actor.actor, actor.details)
             node.fate_sharing.watch(actor.ends_with)
             node.actor_manager.take_over(actor, owner_node, cause)
-            actor.has_replica |= actor.journal_node == node.node_id
+            actor.has_replica |= actor.survives_node and actor.journal_node == node.node_id
+            node.revival.actor_changed(actor.actor)
             self._cluster.journal_copies.actor_changed(actor.actor)
             self._taken_over.add(actor.actor)
         self.worker_failover.replay_messages()
@@ -242,7 +242,7 @@ class ActorFailover:
             # Another node has taken it over.
             for actor, _job in self.spec_replication.pop_replicas(owner_node):
                 if actor.journal_node == owner_node:
-                    remove_journal(self._node.directory, actor.actor)
+                    self._node.revival.remove_journal(actor.actor)
         gcs = self._cluster.gcs
         if gcs is None:
             return

@@ -13,6 +13,7 @@ from hashlib import blake2b
 from typing import Any
 
 from zray.errors import GcsError
+from zray.protocol.journal_records import JournalRecord
 from zray.protocol.packing import packb, unpackb
 
 from ..raft.configuration import Configuration, RaftMember, cluster_mismatch_text, descends_from
@@ -220,6 +221,19 @@ def _actor_end(state: State, fields: Any, _now: float) -> Applied:
     if record.state == "dead":
         return False, []
     return True, actor_writes(state, replace(record, state="dead"), keeps_name=keeps_name)
+
+
+def _journal_update(state: State, fields: Any, _now: float) -> Applied:
+    key, actor_id, changes = fields
+    entry = state.get("cluster", key)
+    try:
+        record = None if entry is None else JournalRecord.unpack(entry.value)
+    except (ValueError, TypeError) as error:
+        raise GcsError(f"the record of a journal cannot be read: {error}") from None
+    if record is None or record.actor != actor_id:
+        return False, []
+    updated = record.updated(changes)
+    return True, [Put("cluster", key, updated.pack()) if updated else Delete("cluster", key)]
 
 
 def _actor_lookup(state: State, fields: Any, _now: float) -> Applied:
@@ -558,6 +572,7 @@ HANDLERS: dict[str, Handler] = {
     "ACTOR_REGISTER": _actor_register,
     "ACTOR_UPDATE": _actor_update,
     "ACTOR_END": _actor_end,
+    "JOURNAL_UPDATE": _journal_update,
     "ACTOR_LOOKUP": _actor_lookup,
     "ACTOR_LIST": _actor_list,
     "JOB_START": _job_start,

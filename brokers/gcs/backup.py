@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from itertools import groupby
 
 from zray.errors import GcsError
+from zray.protocol.journal_records import BACKUP_PART
 from zray.protocol.packing import packb, unpackb
 
 from ..storage.store import Change, Row
@@ -68,6 +69,6 @@ def rows_from_parts(parts: Iterable[bytes]) -> list[Row]:
             receiver.add_chunk(number, rows)
         elif kind == _CHANGES:
             changes += rows
-        else:
+        elif kind != BACKUP_PART:
             raise GcsError(f"the backup has a part {kind!r}, which this release does not know")
     return receiver.finish(changes)

@@ -10,6 +10,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from zray.protocol.journal_records import RECORD_PREFIX
+
 from ..storage.store import Delete, State, Write
 from .apply_deaths import SLICE_BYTES, SLICE_ROWS, job_key
 
@@ -26,8 +28,9 @@ def detached_key(actor: bytes) -> bytes:
 
 
 def is_quiescent(state: State) -> bool:
-    """Return whether the cluster has no running job and no actor that could outlive one."""
-    roots = (("cluster", job_key(b"")), ("cluster", detached_key(b"")), ("names", b""))
+    """Return whether the cluster has no running job and no actor that lives or may be revived."""
+    roots = [("cluster", prefix) for prefix in (job_key(b""), detached_key(b""), RECORD_PREFIX)]
+    roots.append(("names", b""))
     return not any(state.scan(table, prefix, 1).entries for table, prefix in roots)
 
 

@@ -18,10 +18,12 @@ from typing import Any, Literal, NamedTuple
 
 from zray.errors import GcsError, RemoteProtocolError
 from zray.protocol.ids import OBJECT_ID_BYTES, PROCESS_ID_BYTES
+from zray.protocol.journal_records import ENDED, LOST, RECORD_PREFIX
 from zray.protocol.limits import NODE_LEASE_S
 from zray.protocol.packing import packb
 from zray.protocol.roles import PEER_ROLES
-from zray.protocol.validators import is_count, is_flag
+from zray.protocol.task_validators import is_actor_spec
+from zray.protocol.validators import is_count, is_flag, row_of
 
 from ..raft.log import VOTER_ID_BYTES
 from ..storage.store import CHANGES_MAX, Entry, State
@@ -334,6 +336,19 @@ _CHANGE: dict[str, Check] = {
     "changes": _some_of(_ACTOR_CHANGES, frozenset()),
 }
 _ACTOR_END: dict[str, Check] = {"actor_id": _object_id, "keeps_name": is_flag}
+_JOURNAL_CHANGE: dict[str, Check] = {
+    "key": lambda value: _key(value) and value.startswith(RECORD_PREFIX),
+    "actor_id": _object_id,
+    "changes": _some_of(
+        {
+            "state": lambda value: value in (LOST, ENDED),
+            "holders": _list_of(row_of(_text, _bytes, _text)),
+            "class_id": _bytes,
+            "details": is_actor_spec,
+        },
+        frozenset(),
+    ),
+}
 _ACTORS: dict[str, Check] = {"state": _or_none(_text), "job_id": _or_none(_bytes), **_PAGED}
 _JOB: dict[str, Check] = {"record": _some_of(_JOB_FIELDS, frozenset(("job_id",)))}
 _JOB_END: dict[str, Check] = {
@@ -404,6 +419,12 @@ _ROWS: tuple[tuple[str, Effect, Mapping[str, Check], str], ...] = (
         "write",
         _ACTOR_END,
         "whether it was alive; may keep the name until NAME_RELEASE",
+    ),
+    (
+        "JOURNAL_UPDATE",
+        "write",
+        _JOURNAL_CHANGE,
+        "changes a record of the journal catalog; whether it is still this actor's",
     ),
     ("ACTOR_LOOKUP", "read", {"actor_id": _object_id}, "a packed record or None"),
     ("ACTOR_LIST", "read", _ACTORS, "[packed records, next cursor or None]"),

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from typing import Any
 
 from zray.errors import RemoteProtocolError
+from zray.protocol.journal_records import ENDED, RECORD_PREFIX
 from zray.protocol.packing import packb, unpack_plain
 from zray.protocol.roles import Role, may_claim
 
@@ -37,7 +38,9 @@ _READS = frozenset(name for name, row in COMMANDS.items() if row.effect in ("rea
 }
 _KEY_VALUE = frozenset(("KV_PUT", "KV_DELETE"))
 _WORK = frozenset(("FUNCTION_CHUNK", "FUNCTION_PUT", "TRANSACT"))
-_ACTORS = frozenset(("ACTOR_REGISTER", "ACTOR_UPDATE", "ACTOR_END", "NAME_RELEASE"))
+_ACTORS = frozenset(
+    ("ACTOR_REGISTER", "ACTOR_UPDATE", "ACTOR_END", "NAME_RELEASE", "JOURNAL_UPDATE")
+)
 
 _TABLE_COMMANDS = frozenset(("GET", "RANGE", "WATCH", "UNWATCH", "TRANSACT"))
 """The commands whose fields name tables."""
@@ -190,13 +193,21 @@ def _job_end(_role: Role, node: bytes, job: bytes, *_fields: Any) -> bool:
 
 
 def _transact(_role: Role, node: bytes, *branches: list[list[Any]]) -> bool:
-    """A client may write only the rows of its own jobs and detached actors."""
+    """A client may write only the rows of its own jobs and detached actors, and delete the state
+    of durable actors."""
     own = job_key(node[:NODE_PREFIX_BYTES]), detached_key(node[:NODE_PREFIX_BYTES])
     writes = [row for branch in branches[1:] for row in branch]
     return all(
-        row[_OP] == "get" or (row[_TABLE] == "cluster" and row[_KEY].startswith(own))
+        row[_OP] == "get"
+        or (row[_TABLE] == "cluster" and row[_KEY].startswith(own))
+        or (row[:_KEY] == ["delete", "cluster"] and row[_KEY].startswith(RECORD_PREFIX))
         for row in writes
     )
+
+
+def _end_journal(_role: Role, _node: bytes, _key: bytes, _actor: bytes, changes: Any) -> bool:
+    """A client may kill any actor, also one that awaits revival."""
+    return bool(changes == {"state": ENDED})
 
 
 _OWNERSHIP_CHECKS: dict[str, Callable[..., bool]] = {
@@ -206,6 +217,7 @@ _OWNERSHIP_CHECKS: dict[str, Callable[..., bool]] = {
     "ACTOR_UPDATE": _update,
     "ACTOR_END": _end,
     "NAME_RELEASE": _name,
+    "JOURNAL_UPDATE": _end_journal,
     "JOB_START": _record,
     "JOB_FINISH": _job_end,
     "TRANSACT": _transact,

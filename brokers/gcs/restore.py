@@ -2,8 +2,9 @@
 
 All nodes, jobs and actors of the old cluster are marked dead, so the new cluster waits for none of
 them, and a node that is still running is fenced. The key-value table, functions and detached
-placement groups are kept. The log continues at an index and a term that the old cluster never
-reached, so an old voter that returns receives a snapshot.
+placement groups are kept, and durable actors are revived from their journals. The log continues at
+an index and a term that the old cluster never reached, so an old voter that returns receives a
+snapshot.
 
 ``python -m zray.brokers.gcs.restore restore|look|recover DIR [FILE]`` prints one line of JSON. The
 caller (zray/cli/backup.py) must make sure that the old cluster is really gone.
@@ -12,6 +13,7 @@ caller (zray/cli/backup.py) must make sure that the old cluster is really gone.
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import sys
 import time
@@ -22,6 +24,7 @@ from typing import Any
 
 from zray.errors import GcsError, GcsUnavailableError, ZrayError
 from zray.host.backup_file import read_parts
+from zray.protocol.journal_records import CATALOG_ID_KEY
 
 from ..raft.configuration import Configuration
 from ..raft.log import HardState
@@ -33,6 +36,7 @@ from .apply_deaths import CLEANUPS, job_key
 from .backup import rows_from_parts
 from .code_gc import detached_key
 from .records import ActorRecord, JobRecord, NodeRecord
+from .restore_journals import restore_journals
 
 _DROPPED_TABLES = frozenset((VOTERS_TABLE, CLEANUPS))
 _LIVENESS_PREFIXES = (job_key(b""), detached_key(b""))
@@ -54,6 +58,9 @@ def mark_all_ended(rows: Iterable[Row], revision: int, wall: float, cause: str) 
         if table in _DROPPED_TABLES or (table == "cluster" and key.startswith(_LIVENESS_PREFIXES)):
             continue
         value = _ended_value(table, entry.value, wall, cause)
+        if (table, key) == ("cluster", CATALOG_ID_KEY):
+            # These tables may be outdated, so they must not declare any journal obsolete.
+            value = os.urandom(16).hex().encode()
         if value != entry.value:
             row = Row(table, key, Entry(value, entry.create_revision, revision))
         new_rows.append(row)
@@ -106,7 +113,9 @@ def restore(directory: Path, file: str) -> dict[str, Any]:
             f"{directory.parent} has the tables of a cluster already: give an empty directory with"
             " --dir, or start it without --restore"
         )
-    rows = rows_from_parts(read_parts(file))
+    parts = read_parts(file)
+    rows = restore_journals(str(directory.parent), parts, rows_from_parts(parts))
+    directory = directory.resolve()  # It may be a link into the state directory.
     staging = directory.with_name(f"{directory.name}.restored")
     shutil.rmtree(staging, ignore_errors=True)  # An interrupted attempt may have left it.
     store = open_wal_store(staging)

@@ -352,7 +352,8 @@ def serve(
         bootstrap = bootstrap and start_signal != START_JOIN
     try:
         # Lock the files before binding: a process that can't get them must not take the address.
-        store = open_with_recovery(Path(directory), partial(_open_store, directory))
+        tables = os.path.realpath(directory)  # Damaged tables are renamed, not a link to them.
+        store = open_with_recovery(Path(tables), partial(_open_store, tables))
         voter_id = load_voter_id(Path(directory))
         link = GcsEndpoint(bind, is_priority=is_renewal)
         server = GcsServer(

@@ -14,7 +14,7 @@ from zray.protocol.cancelled import task_cancelled
 from zray.protocol.ids import node_of
 from zray.protocol.runtime_env import setup_timeout_s
 from zray.serialization.exceptions import encode_exception
-from zray.store.journal import journal_exists, journal_path, remove_journal
+from zray.store.journal import journal_exists, journal_path
 
 from ..actor_manager import death_notices, manager
 from ..failover import object_recovery
@@ -250,10 +250,11 @@ def _worker_request_refused(node: NodeInterface, command: scheduling.WorkerReque
     )
     error: errors.ZrayError = kind(f"the actor can't be placed: {command.reason}")
     actor = node.actor_manager.actors.get(command.actor)
-    if actor is not None and actor.journal_node and not command.group:
+    is_lost = actor is not None and bool(actor.journal_node) and not command.group
+    if actor is not None and is_lost:
         error = death_notices.journal_lost_error(actor, actor.journal_node)
     cause = outcome.error(encode_exception(error, where="node"))
-    node.actor_manager.request_refused(command.actor, cause)
+    node.actor_manager.request_refused(command.actor, cause, lost=is_lost)
 
 
 def _cancelled_early(node: NodeInterface, command: scheduling.Cancelled) -> None:
@@ -319,7 +320,7 @@ def _gather_start(
     node: NodeInterface, command: manager.Start, starts: dict[bytes, list[Any]]
 ) -> None:
     actor = node.actor_manager.actors.get(command.actor)
-    if actor is None or actor.worker is None:
+    if actor is None or actor.worker is None or not node.revival.may_start(actor):
         return
     if node.cluster is not None and not node.cluster.lease_enforcement.prepare_start(command):
         return
@@ -360,6 +361,7 @@ def _release_grant(node: NodeInterface, command: manager.ReleaseGrant) -> None:
 
 def _record_actor_state(node: NodeInterface, command: manager.RecordActorState) -> None:
     actor = node.actor_manager.actors.get(command.actor)
+    node.revival.actor_changed(command.actor)
     if node.cluster is not None:
         node.cluster.actor_failover.on_actor_changed(command.actor)
         node.cluster.journal_copies.actor_changed(command.actor)
@@ -387,7 +389,7 @@ def _forget_journal(node: NodeInterface, actor: bytes) -> None:
     death = node.actor_manager.dead.get(actor)
     if death is None or not death.journal_node:
         return
-    remove_journal(node.directory, actor)  # The journal itself, or the owner node's replica.
+    node.revival.remove_journal(actor)  # The journal itself, or the owner node's replica.
     if death.journal_node != node.node_id and node.cluster is not None:
         node.cluster.members.send(death.journal_node, peer_messages.JOURNAL_DELETE, actor)
 
@@ -409,16 +411,23 @@ def _transfer_journal(node: NodeInterface, command: manager.TransferJournal) -> 
     actor = node.actor_manager.actors.get(command.actor)
     if actor is None or node.cluster is None:
         return
-    is_missing = actor.has_journal and not journal_exists(journal_path(node.directory, actor.actor))
+    path = journal_path(node.journal_directory, actor.actor)
+    is_missing = actor.has_journal and not journal_exists(path)
     if actor.can_change_node and not is_missing:
         node.cluster.journals.transfer(command.actor, command.executing_node)
         return
     # The actor's placement group has moved, or its replica is gone. Restarting the actor without
     # its state would be worse than failing.
     error = death_notices.journal_lost_error(actor, command.journal_node)
-    node.actor_manager.kill(
-        command.actor, outcome.error(encode_exception(error, where="node")), no_restart=True
-    )
+    cause = outcome.error(encode_exception(error, where="node"))
+    node.actor_manager.kill(command.actor, cause, no_restart=True, lost=True)
+
+
+def _granted_worker_died(node: NodeInterface, command: scheduling.GrantedWorkerDied) -> None:
+    # If the worker ends with this node, its actors must count as lost rather than as failed. The
+    # requester learns of that when the link closes.
+    if node.cluster is not None and not (node.loop.stopping and node.revival.has_retained_journals):
+        node.cluster.spillback_handlers.send_worker_died(command)
 
 
 # -- object directory ----------------------------------------------------------------------------
@@ -495,9 +504,7 @@ _PERFORM: dict[type, Callable[[Any, Any], None]] = {
     scheduling.GrantWorker: _in_cluster(lambda handlers, command: handlers.send_grant(command)),
     scheduling.MoveActors: _move_actors,
     scheduling.Offer: _in_cluster(lambda handlers, command: handlers.send_offer(command)),
-    scheduling.GrantedWorkerDied: _in_cluster(
-        lambda handlers, command: handlers.send_worker_died(command)
-    ),
+    scheduling.GrantedWorkerDied: _granted_worker_died,
     scheduling.Unschedulable: _unschedulable,
     scheduling.WorkerRequestRefused: _worker_request_refused,
 }

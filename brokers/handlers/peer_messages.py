@@ -37,6 +37,7 @@ from .process_messages import MESSAGE_HANDLERS
 from .process_rpc import KILLED
 
 if TYPE_CHECKING:
+    from ..failover.journal_claims import JournalClaims
     from ..interfaces import ClusterInterface, Handlers, NodeInterface
 
 _RELAY = link.PEER_ROWS[link.RELAY]
@@ -49,7 +50,7 @@ _CONTROL_MESSAGES = frozenset(
     )
 )
 """The control messages that a requester may send to a granted worker."""
-_NOT_FOR_GATEWAYS = frozenset(("log", "find"))
+_NOT_FOR_GATEWAYS = frozenset(("log", "find", "journal_part"))
 """The queries that a gateway may not make. Logs may contain anything, and a gateway is only meant
 to call actors."""
 
@@ -368,7 +369,15 @@ def actor_handlers(cluster: ClusterInterface) -> Handlers:
         link.JOURNAL_RESTORE: partial(_journal_part, cluster.journals.on_transferred_part),
         link.JOURNAL_PART_ACK: cluster.journals.on_ack,
         link.JOURNAL_REFUSED: cluster.journals.on_refused,
+        link.LINK_JOURNAL: lambda *fields: _claims(node).on_link_request(*fields),
+        link.JOURNAL_LINKED: lambda *fields: _claims(node).on_linked(*fields),
     }
+
+
+def _claims(node: NodeInterface) -> JournalClaims:
+    if node.revival.claims is None:
+        raise errors.RemoteProtocolError("this node retains no journals")
+    return node.revival.claims
 
 
 def _watch_actor(node: NodeInterface, peer: bytes, actor: bytes) -> None:

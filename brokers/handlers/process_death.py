@@ -250,7 +250,8 @@ def _journaled_remote_actors(
     return [
         actor
         for actor in started_calls or ()
-        if node_of(actor) != node.node_id and os.path.exists(journal_path(node.directory, actor))
+        if node_of(actor) != node.node_id
+        and os.path.exists(journal_path(node.journal_directory, actor))
     ]
 
 

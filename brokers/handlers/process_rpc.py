@@ -66,6 +66,8 @@ def request_handlers(node: NodeInterface) -> Handlers:
         messages.KILL_ACTOR: partial(_kill_actor, node),
         messages.NAMED_ACTOR: partial(_named_actor, node),
         messages.LIST_NAMED: partial(_list_named, node),
+        messages.HAS_DURABLE_STATE: partial(_has_durable_state, node),
+        messages.DELETE_DURABLE_STATE: partial(_delete_durable_state, node),
         messages.CANCEL: partial(cancel, node),
         messages.KV: partial(_kv, node),
         messages.GROUP: node.placement_groups.on_client_request,
@@ -283,8 +285,13 @@ def _create_actor(
     details["env"] = with_job_and_owner(details["env"], job, owner)
     node.objects.actor_created(process.process_id, actor_id)
 
-    def begin() -> None:
-        node.actor_manager.create(process.process_id, actor_id, class_id, details, arguments)
+    def begin(journal_node: NodeId = b"") -> None:
+        may_move = journal_node == node.node_id and details.get("survives") == "node"
+        node.actor_manager.create(
+            *(process.process_id, actor_id, class_id, details, arguments),
+            journal_node=journal_node,
+            may_move=may_move,
+        )
         node.restart_pins.pin_arguments(actor_id, details)
 
     if details["name"] is None:
@@ -294,7 +301,7 @@ def _create_actor(
         begin()
         return
 
-    def registered(is_free: bool, error: Exception | None) -> None:
+    def registered(is_free: bool, error: Exception | None, journal_node: NodeId) -> None:
         if not is_free:
             node.objects.actor_ended(actor_id)
             node.sender.reply(process, None, error or _name_taken(details))
@@ -306,10 +313,10 @@ def _create_actor(
             text = f"actor {details['name']!r} was given up by its creator or its job"
             node.sender.reply(process, None, errors.ActorDiedError(text, actor_id=actor_id.hex()))
         else:
-            begin()
+            begin(journal_node)
             node.sender.reply(process, True)
 
-    node.shared_tables.register_actor(actor_id, class_id, job, details, registered)
+    node.journaled_names.register(actor_id, class_id, job, details, registered)
 
 
 def _is_wanted(node: NodeInterface, actor_id: ActorId, details: ActorSpec) -> bool:
@@ -344,7 +351,11 @@ def _kill_actor(node: NodeInterface, process: Process, actor: ActorId, no_restar
     free."""
 
     def settled(incarnations: int, error: Exception | None) -> None:
-        node.sender.reply(process, incarnations, error)
+        reply = partial(node.sender.reply, process, incarnations)
+        if no_restart and not incarnations and error is None:
+            node.journaled_names.end_if_lost(actor, reply)
+        else:
+            reply(error)
 
     cluster = node.cluster
     if cluster is not None and cluster.membership.owner_node_of(actor) != node.node_id:
@@ -384,12 +395,20 @@ def _named_actor(
         if entry is not None:
             objects.add_nested_refs(reply_object, entry, [actor])
 
-    node.shared_tables.find_actor(name, namespace, hold, partial(node.sender.reply, process))
+    node.journaled_names.find(name, namespace, hold, partial(node.sender.reply, process))
 
 
 def _list_named(node: NodeInterface, process: Process, namespace: str | None) -> None:
     if not node.defer_rpc(process, messages.LIST_NAMED, namespace):
         node.shared_tables.actor_names(namespace, partial(node.sender.reply, process))
+
+
+def _has_durable_state(node: NodeInterface, process: Process, namespace: str, name: str) -> None:
+    node.journaled_names.has_state(namespace, name, partial(node.sender.reply, process))
+
+
+def _delete_durable_state(node: NodeInterface, process: Process, namespace: str, name: str) -> None:
+    node.journaled_names.delete_state(namespace, name, partial(node.sender.reply, process))
 
 
 # -- everything else -------------------------------------------------------------------------------

@@ -28,6 +28,7 @@ from . import gcs_rows, node_status, state_rows
 from .filters import StateQuery, parse_query
 from .incremental import Steps, in_steps
 from .interfaces import NodeComponents
+from .journal_backup import fetch_part
 from .local_handlers import MATCHES_MAX
 from .scatter_gather import GatherResult, merge_rows
 from .wait_graph import WaitGraphWalk, WaitTarget
@@ -519,6 +520,7 @@ HANDLERS: dict[str, Handler] = {
     "cluster_status": _cluster_status,
     "why": _why,
     "log": _log,
+    "journal_part": fetch_part,
     "lineage": _lineage,
     "identify": _identify,
 }

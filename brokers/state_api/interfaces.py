@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from ..actor_manager.journal_copies import JournalCopies
     from ..actor_manager.journal_replication import JournalReplication
     from ..actor_manager.manager import ActorManager
+    from ..failover.revival import Revival
     from ..gcs_client.acl import AclSync
     from ..gcs_client.connection import GcsConnection
     from ..gcs_client.proxy import GcsProxy
@@ -103,5 +104,8 @@ class NodeComponents:
     """Returns the job of a process, in hex."""
     malformed: Callable[[], int]
     """Returns the number of rejected messages and connections."""
+    revival: Revival
+    why_missing: Callable[[str, str], str]
+    """Given a name and a namespace, returns why the actor of that journal is not running, or ""."""
     cluster: ClusterComponents | None = None
     """None if the node is not in a cluster."""

@@ -31,6 +31,7 @@ class Place:
         }
         self.env.update(
             XDG_RUNTIME_DIR=str(folder),
+            XDG_STATE_HOME=str(folder / "home-state"),
             ZRAY_TMPDIR=str(folder),
             COLUMNS="200",
             PYTHONUNBUFFERED="1",

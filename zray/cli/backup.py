@@ -13,6 +13,9 @@ from zray.cli.options import Dir, Json, Keys
 from zray.host.backup_file import BackupFile
 from zray.launch.admin_client import AdminClient
 from zray.launch.discovery import NO_KEYS
+from zray.protocol.journal_records import BACKUP_PART, JournalRecord
+from zray.protocol.packing import packb
+from zray.store.journal import JournalPart
 
 _ATTEMPTS = 3
 _CONNECT_TIMEOUT_S = 2.0
@@ -25,34 +28,57 @@ def backup(
     directory: Dir = None,
     as_json: Json = False,
 ) -> None:
-    """Write a consistent backup of the GCS tables to a file, while the cluster keeps running."""
+    """Write a consistent backup of the GCS tables and of durable actors, while the cluster runs."""
     try:
         with AdminClient(nodes.running_directory(directory)) as client:
-            parts, nbytes = _write_backup(client, file)
+            parts, nbytes, omitted = _write_backup(client, file)
     except OSError as error:
         raise errors.GcsUnavailableError(f"{file} can't be written: {error.strerror}") from error
+    for label in omitted:
+        typer.echo(f"zray-node: the backup lacks {label}: no node with its journal runs", err=True)
     if as_json:
-        typer.echo(json.dumps({"file": file, "parts": parts, "bytes": nbytes}))
+        typer.echo(json.dumps({"file": file, "parts": parts, "bytes": nbytes, "omitted": omitted}))
     else:
         typer.echo(f"wrote a backup of the cluster's tables to {file}, {nbytes / 1e6:.1f} MB")
 
 
-def _write_backup(client: AdminClient, file: str) -> tuple[int, int]:
+def _write_backup(client: AdminClient, file: str) -> tuple[int, int, list[str]]:
     for tries_left in reversed(range(_ATTEMPTS)):
         with BackupFile(file) as backup_file:
             try:
+                # The list precedes the tables, so that they have the code of all its actors.
+                journals = client.query("durable_journals")
                 parts, cursor = 0, b""
                 while cursor or not parts:
                     cursor, part = client.backup(cursor)
                     backup_file.add(part)
                     parts += 1
-            except errors.GcsError:
-                # The snapshot has outlived the GCS's change history, or the leader has changed.
+                for packed, holders in journals:
+                    parts += _add_journal(client, backup_file, packed, holders[0]) if holders else 0
+            except errors.ClusterError:
+                # The snapshot has outlived the GCS's change history, the leader has changed, or a
+                # journal has moved.
                 if not tries_left:
                     raise
             else:
-                return parts, backup_file.finish()
+                omitted = [JournalRecord.unpack(each).label for each, at in journals if not at]
+                return parts, backup_file.finish(), omitted
     raise AssertionError("the last try returns or raises")
+
+
+def _add_journal(client: AdminClient, backup_file: BackupFile, packed: bytes, node: bytes) -> int:
+    """Copy a journal from a node as replication does, and return the number of parts."""
+    record = JournalRecord.unpack(packed)
+    parts = file = end = 0
+    while True:
+        fields = client.query(
+            "journal_part", node=node, key=record.key, actor=record.actor, file=file, end=end
+        )
+        backup_file.add(packb((BACKUP_PART, [packed, *fields])))
+        part = JournalPart(*fields)
+        parts, file, end = parts + 1, part.file, part.begin + len(part.data)
+        if part.page:
+            return parts
 
 
 def recover(

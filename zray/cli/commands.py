@@ -388,6 +388,30 @@ def lineage(
 
 
 @app.command(
+    "delete-state",
+    epilog="""Examples:
+
+    zray-node delete-state visits --namespace shop
+""",
+)
+def delete_state(
+    name: Annotated[str, typer.Argument(help="The actor's name.")],
+    namespace: Annotated[str, typer.Option(metavar="NAME", help="The actor's namespace.")],
+    directory: Dir = None,
+) -> None:
+    """Delete the journal of a named detached actor that has ended, or whose nodes are gone.
+
+    The state is lost for good, and the name can be used for a new actor. Nodes that return later
+    delete their copies.
+    """
+    from zray.launch.admin_client import AdminClient
+
+    with AdminClient(nodes.running_directory(directory)) as client:
+        client.delete_state(namespace, name)
+    typer.echo(f"actor {name!r} in namespace {namespace!r} has no state any more")
+
+
+@app.command(
     epilog="""Examples:
 
     zray-node drain 3f9a02c1

@@ -18,7 +18,7 @@ from zray import errors
 from zray.cli import join
 from zray.cli import restore as new_cluster
 from zray.cli.cleanup import node_directories
-from zray.host import node_directory
+from zray.host import node_directory, state_directory
 from zray.host.node_release import other_release
 from zray.launch import config, discovery, node_address
 from zray.protocol.limits import SHUTDOWN_GRACE_S
@@ -129,6 +129,8 @@ def start(
             f"a node runs in {path} already, with pid {pid}: use it, stop it with `zray-node stop"
             f" --dir {path}`, or start another one with --dir"
         )
+    if state_directory.is_default(path) and (reason := state_directory.attach(path)):
+        settings["state_error"] = reason
     if cluster is not None:
         join.refuse_second_cluster(path, cluster)
     if restore is not None:

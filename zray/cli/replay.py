@@ -67,6 +67,7 @@ def replay(actor: str, directory: str | None, request: ReplayRequest) -> int:
 
 def _journal_of(actor: str, directory: str) -> tuple[str, str]:
     """Return the path of an actor's journal, and the actor's id."""
+    from zray.host.node_directory import journal_directory
     from zray.launch.admin_client import AdminClient
 
     with AdminClient(directory) as client:
@@ -74,7 +75,7 @@ def _journal_of(actor: str, directory: str) -> tuple[str, str]:
     named = [row["actor_id"] for row in rows if row.get("name") == actor]
     journals = {
         entry.name.split(".")[0]: entry.path
-        for entry in os.scandir(directory)
+        for entry in os.scandir(journal_directory(directory))
         if entry.name.endswith((".journal", ".journal.failed"))
         and entry.name.startswith(tuple(named or [actor]))
     }

@@ -5,6 +5,7 @@ backup_file.py        The file format of a GCS backup.
 durable_directory.py  The permissions, file names and locks of a `durable=` directory.
 fsync.py              Makes directory entries durable.
 gitignore.py          Matches paths against gitignore patterns.
+journal_store.py      The journals that outlive a node, and their manifests.
 log_stream.py         Timestamped lines in node.log.
 malloc_tuning.py      Makes malloc retain freed memory for reuse.
 node_directory.py     The ownership, lock and stale files of a node's directory.
@@ -14,6 +15,7 @@ paths.py              File names that are not UTF-8, and the length limit of soc
 requirements.py       Rewrites pip requirements so that they mean the same on every node.
 resources.py          Detects the CPUs, memory and GPUs that this process may use.
 seed_addresses.py     Caches the addresses of a cluster's voters.
+state_directory.py    The persistent directory of a node that has no --dir.
 text_files.py         Decodes text files that were saved by Windows tools.
 thread_excepthook.py  Exits the process when one of zray's threads crashes.
 """

@@ -12,7 +12,8 @@ from typing import Self
 from zray.errors import GcsError
 from zray.host.fsync import sync_directory
 
-VERSION = 1
+VERSION = 2
+"""Format 2 adds the parts with the journals of durable actors."""
 _HEADER = struct.Struct("<10sH")
 _MAGIC = b"zraybackup"
 _LENGTH = struct.Struct("<Q")

@@ -23,3 +23,17 @@ def make_directory(path: str, mode: int) -> None:
     while path != existing:
         path = os.path.dirname(path)
         sync_directory(path)
+
+
+def write_atomically(path: str, data: bytes, *, sync: bool) -> None:
+    """Replace a private file. With `sync`, the new content survives a power loss."""
+    temporary = f"{path}.new"
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+    with open(descriptor, "wb") as file:
+        file.write(data)
+        file.flush()
+        if sync:
+            os.fsync(descriptor)
+    os.replace(temporary, path)
+    if sync:
+        sync_directory(os.path.dirname(path))

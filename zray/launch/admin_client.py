@@ -68,6 +68,10 @@ class AdminClient:
         next_cursor, part = self._request(messages.BACKUP, cursor)
         return next_cursor, part
 
+    def delete_state(self, namespace: str, name: str) -> None:
+        """Delete the journal of a named actor that is not running."""
+        self._request(messages.DELETE_DURABLE_STATE, namespace, name)
+
     def _request(self, kind: int, *fields: Any) -> Any:
         try:
             self._rpc.send(frames.pack(kind, *fields))

@@ -9,6 +9,7 @@ No module of this package opens a socket, reads a clock or draws a random number
     events.py             The field names of events, and the decoding of event batches.
     frames.py             The encoding and decoding of message headers.
     ids.py                The ids of nodes, processes, tasks, objects and actors.
+    journal_records.py    The records from which lost actors are revived.
     labels.py             Label selectors for nodes.
     legacy_arguments.py   Readers for the argument formats of release 0.1.
     limits.py             All limits, timeouts and sizes.

@@ -544,6 +544,23 @@ ACTOR_KILLED = _rpc(
     {"actor": is_object, "incarnation": is_count},
     "The reply to END_ACTOR with killed set: that incarnation starts no more calls.",
 )
+HAS_DURABLE_STATE = _rpc(
+    77,
+    "HAS_DURABLE_STATE",
+    "process",
+    {"namespace": is_text, "name": is_text},
+    "Asks whether an actor of this name has state from durable=True, whether or not it runs.",
+    is_request=True,
+)
+DELETE_DURABLE_STATE = _rpc(
+    78,
+    "DELETE_DURABLE_STATE",
+    "process",
+    {"namespace": is_text, "name": is_text},
+    "Deletes all copies of the journal of a named actor that is not running, including those on"
+    " nodes that return later. The reply is null.",
+    is_request=True,
+)
 JOURNALED = _rpc(
     69,
     "JOURNALED",

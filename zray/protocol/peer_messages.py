@@ -377,6 +377,23 @@ JOURNAL_REFUSED = _row(
     " retries later.",
     authorize=either_owns,
 )
+LINK_JOURNAL = _row(
+    191,
+    "LINK_JOURNAL",
+    _NODES,
+    {"actor": is_object, "catalog": is_text, "record": is_bytes},
+    "Asks the receiver to verify the journal of the record's previous actor, and to link it to"
+    " the id of this actor of the sender.",
+    authorize=sender_owns,
+)
+JOURNAL_LINKED = _row(
+    192,
+    "JOURNAL_LINKED",
+    _NODES,
+    {"actor": is_object, "error": is_text},
+    "The reply to LINK_JOURNAL. The error is empty if the journal is ready.",
+    authorize=receiver_owns,
+)
 RENEW_ACTOR_LEASE = _row(
     153,
     "RENEW_ACTOR_LEASE",

@@ -133,6 +133,7 @@ def _dict_with(**fields: Check) -> Check:
 
 is_job_details = _dict_with(job=is_job, cwd=or_none(is_text), path=is_texts)
 
+_is_holder = or_none(row_of(is_text, is_bytes, is_text))
 _is_rejection = _dict_with(refused=is_text, answers=is_text)
 _is_welcome = _dict_with(
     node=is_node,
@@ -155,4 +156,4 @@ _is_welcome = _dict_with(
 
 def is_handshake(value: Any) -> bool:
     """Check the details of LINK_HELLO: a description of the peer, or its reason for a rejection."""
-    return _is_rejection(value) or _is_welcome(value)
+    return _is_rejection(value) or (_is_welcome(value) and _is_holder(value.get("journals")))

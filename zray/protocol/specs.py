@@ -82,6 +82,7 @@ ActorSpec = TypedDict(
         "pins": NotRequired[list[bytes]],  # The objects that the node holds for the constructor.
         "creator": NotRequired[bytes],  # The actor that creates this one; the node removes it.
         "gpus": NotRequired[list[str]],  # Added by the node that starts the actor.
+        "generation": NotRequired[int],  # Set by the owner node if it is in the journal catalog.
         "has_journal": NotRequired[bool],  # Set by the owner node: a restart needs the journal.
     },
 )

@@ -34,7 +34,10 @@ from .journal import (
     START,
     DamagedJournalError,
     Journal,
+    JournalPart,
+    is_partial,
     read_records,
+    stage_part,
 )
 
 _SYNCED, _BOOT = 9, 10
@@ -80,6 +83,7 @@ class DurableJournal(Journal):
             self._sequence = _cut_torn_tail(path)
             super().__init__(path, create=False)
             self._begin()
+            sync_directory()  # A node may have renamed the file into place.
             return
         # A journal appears under its name only when it is complete.
         super().__init__(f"{path}.new", create=True)
@@ -88,7 +92,7 @@ class DurableJournal(Journal):
 
     def _begin(self) -> None:
         self.cells.cast("B")[_BOOT_BYTES] = boot_id().ljust(16, b"\0")
-        for _slot in _SLOTS:  # No slot may keep a seal whose records were cut off.
+        for _at in _SLOTS:  # No slot may keep a seal whose records were cut off.
             self._seal()
 
     def sync(self) -> None:
@@ -107,12 +111,11 @@ class DurableJournal(Journal):
 
     def _seal(self) -> None:
         page = self.cells.cast("B")
-        # One copy is atomic under the GIL, so it is a state in which a kill could have left the file.
+        # One copy is atomic under the GIL, so a kill could have left the file in this state.
         snapshot = bytes(page[: _RING.stop])
         self._sequence += 1
-        sealed = self._sequence.to_bytes(8, "little") + snapshot[_CELLS] + snapshot[_RING]
-        at = _SLOTS[self._sequence % 2]
-        page[at : at + 4 + len(sealed)] = zlib.crc32(sealed).to_bytes(4, "little") + sealed
+        slot, at = _slot(self._sequence, snapshot), _SLOTS[self._sequence % 2]
+        page[at : at + len(slot)] = slot
         try:
             os.fdatasync(self._descriptor)
         except OSError as error:
@@ -149,6 +152,57 @@ class DurableJournal(Journal):
     def resume(self) -> None:
         with self._lock:
             super().resume()
+
+
+def _slot(sequence: int, page: bytes) -> bytes:
+    """Return the seal of a first page."""
+    sealed = sequence.to_bytes(8, "little") + page[_CELLS] + page[_RING]
+    return zlib.crc32(sealed).to_bytes(4, "little") + sealed
+
+
+def stage_durable_part(path: str, part: JournalPart) -> str:
+    """Do as stage_part() does, for the part that completes a replica of a durable journal.
+
+    The replica gets its own seal, because the primary's seals may be older than its cells. The seal
+    of the replica's previous commit stays in the other slot until this one is synced.
+    """
+    previous = bytes(PAGE_BYTES)
+    if not part.is_first and not is_partial(path):
+        with open(path, "rb", buffering=0) as file:
+            previous = file.read(PAGE_BYTES)
+    page = bytearray(part.page)
+    page[8 * _SYNCED : 8 * _BOOT] = previous[8 * _SYNCED : 8 * _BOOT]
+    page[_BOOT_BYTES] = boot_id().ljust(16, b"\0")
+    page[_SLOTS[0] :] = previous[_SLOTS[0] :]
+    sequence = max((number for number, _sealed in _seals(previous)), default=0) + 1
+    slot, at = _slot(sequence, part.page), _SLOTS[sequence % 2]
+    page[at : at + len(slot)] = slot
+    fields = (part.file, part.is_first, part.begin, part.data, bytes(page))
+    return stage_part(path, JournalPart(*fields, part.done, part.started))
+
+
+def sync_replica(path: str) -> None:
+    """Sync a replica's file (any thread)."""
+    descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+    try:
+        os.fdatasync(descriptor)
+    except OSError:
+        os.pwrite(descriptor, bytes(16), _BOOT_BYTES.start)  # As in DurableJournal._seal().
+        raise
+    finally:
+        os.close(descriptor)
+
+
+def mark_synced(path: str, end: int) -> None:
+    """Record that a replica is synced up to an offset, so that damage there is no torn tail."""
+    with open(path, "r+b", buffering=0) as file:
+        os.pwrite(file.fileno(), struct.pack("=Q", end), 8 * _SYNCED)
+
+
+def is_from_this_boot(path: str) -> bool:
+    """Return whether a journal's cells are valid without a repair."""
+    with open(path, "rb", buffering=0) as file:
+        return file.read(PAGE_BYTES)[_BOOT_BYTES] == boot_id() != b""
 
 
 def _cut_torn_tail(path: str) -> int:

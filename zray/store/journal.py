@@ -38,6 +38,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import fcntl
 import mmap
 import os
 import struct
@@ -53,6 +54,8 @@ _MAGIC = b"zrjrnl\x00\x01"
 DURABLE_MAGIC = b"zrjrnl\x00\x02"
 """The last byte is the format version."""
 PAGE_BYTES = mmap.PAGESIZE
+MANIFEST_SUFFIX = ".manifest"
+"""A journal with such a file beside it outlives its node (zray/host/journal_store.py)."""
 _HEADER = struct.Struct("<IBxxxI")
 _HEADER_BYTES, _pack_header, _crc32 = _HEADER.size, _HEADER.pack_into, zlib.crc32
 _STEP_BYTES = 1 << 20
@@ -123,6 +126,22 @@ def journal_exists(path: str) -> bool:
     return len(header) > PAGE_BYTES or header[: len(_MAGIC)] > bytes(len(_MAGIC))
 
 
+def is_open(path: str) -> bool:
+    """Return whether any process has a journal open for writing."""
+    with open(path, "rb", buffering=0) as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
+
+
+def is_durable(path: str) -> bool:
+    """Return whether a journal has the durable format."""
+    with open(path, "rb", buffering=0) as file:
+        return file.read(len(DURABLE_MAGIC)) == DURABLE_MAGIC
+
+
 class Journal:
     """A journal that is open for writing. Only one worker at a time may have it open.
 
@@ -150,6 +169,8 @@ class Journal:
             raise
 
     def _initialize(self, *, create: bool) -> None:
+        with contextlib.suppress(OSError):  # Only is_open() needs the lock.
+            fcntl.flock(self._descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
         if create:
             os.posix_fallocate(self._descriptor, 0, PAGE_BYTES)
             number = int.from_bytes(os.urandom(6), "big") + 1
@@ -314,6 +335,8 @@ class Journal:
         return read_records(self.path, self._descriptor, self.cells[START], self.cells[END])
 
     def close(self) -> None:
+        with contextlib.suppress(OSError):  # The mappings would keep the lock.
+            fcntl.flock(self._descriptor, fcntl.LOCK_UN)
         os.close(self._descriptor)
 
     def suspend(self) -> None:
@@ -429,17 +452,22 @@ def _write_at(descriptor: int, data: bytes | memoryview, at: int) -> int:
 
 def write_part(path: str, part: JournalPart) -> None:
     """Add a part to a replica. A new replica replaces the old one only once it is complete."""
-    partial = _partial_path(path)
-    is_new_replica = part.is_first or is_partial(path)
+    written = stage_part(path, part)
+    if written != path and part.page:
+        os.replace(written, path)
+
+
+def stage_part(path: str, part: JournalPart) -> str:
+    """Write a part, and return the file that has it: the replica, or a new one beside it."""
+    written = _partial_path(path) if part.is_first or is_partial(path) else path
     flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | (os.O_TRUNC if part.is_first else 0)
-    descriptor = os.open(partial if is_new_replica else path, flags, 0o600)
+    descriptor = os.open(written, flags, 0o600)
     try:
         _write_at(descriptor, part.data, part.begin)
         _write_at(descriptor, part.page, 0)
     finally:
         os.close(descriptor)
-    if is_new_replica and part.page:
-        os.replace(partial, path)
+    return written
 
 
 def read_journal(path: str, *, whole: bool = False, kind: int = 0) -> Iterator[Record]:
@@ -459,6 +487,16 @@ def read_journal(path: str, *, whole: bool = False, kind: int = 0) -> Iterator[R
             raise DamagedJournalError(f"{path} is not a journal of this release")
         start, end = struct.unpack_from("=QQ", header, 8 * START)
         yield from read_records(path, file.fileno(), PAGE_BYTES if whole else start, end, kind=kind)
+
+
+def first_record(path: str, kind: int) -> bytes | memoryview | None:
+    """Return the data of a journal's first live record if it is of this kind."""
+    with open(path, "rb", buffering=0) as file:
+        start, end = struct.unpack("=QQ", os.pread(file.fileno(), 16, 8 * START))
+        _nbytes, first_kind, _checksum = _read_header(os.pread(file.fileno(), _HEADER_BYTES, start))
+        if start == end or first_kind != kind:
+            return None
+        return next(read_records(path, file.fileno(), start, end))[1]
 
 
 def read_records(

@@ -1,0 +1,164 @@
+"""Decides which copy of a journal may revive an actor, and which copy is obsolete.
+
+A copy is *usable* if the catalog lists its directory in the in-sync set, and the copy is either
+durable or from the current boot. A copy is *foreign* if its manifest comes from another catalog:
+the node has changed clusters, or the GCS was lost or restored. A foreign copy is never deleted
+automatically, and revives its actor only if it cannot have a newer replica.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from enum import Enum, auto
+from typing import Any, cast
+
+from zray.protocol.ids import JOB_VARIABLE, OWNER_VARIABLE, ActorId, NodeId
+from zray.protocol.journal_records import (
+    ENDED,
+    LIVE,
+    Holder,
+    JournalRecord,
+    Manifest,
+    is_node_durable,
+    is_revivable,
+)
+from zray.protocol.specs import ActorSpec
+
+Present = Mapping[NodeId, Holder]
+"""The directories of the reachable nodes."""
+
+
+class Creation(Enum):
+    """What the creation of a named actor does about an earlier journal of that name."""
+
+    FRESH = auto()
+    """There is no state to lose."""
+    RESUME = auto()
+    """The new actor takes over the journal of an actor that has ended."""
+    WAIT = auto()
+    """The earlier actor is alive, or will be revived."""
+    REFUSE = auto()
+    """The new actor would replace durable state with a journal that is not durable."""
+
+
+def is_usable(record: JournalRecord, own: Holder) -> bool:
+    """Return whether the copy in a directory has every reply that was released."""
+    return any(
+        holder.directory_id == own.directory_id
+        and (record.is_durable or holder.boot_id == own.boot_id != b"")
+        for holder in record.holders
+    )
+
+
+def usable_nodes(record: JournalRecord, present: Present) -> list[NodeId]:
+    return [node for node, holder in present.items() if is_usable(record, holder)]
+
+
+def absent_holders(record: JournalRecord, present: Present) -> list[Holder]:
+    directories = {holder.directory_id for holder in present.values()}
+    return [holder for holder in record.holders if holder.directory_id not in directories]
+
+
+def has_state(record: JournalRecord | None, present: Present) -> bool:
+    """Return whether a usable copy exists, or may return with its node."""
+    return record is not None and bool(
+        usable_nodes(record, present) or absent_holders(record, present)
+    )
+
+
+def on_creation(record: JournalRecord | None, details: ActorSpec, present: Present) -> Creation:
+    if record is None or not has_state(record, present):
+        return Creation.FRESH
+    if record.state != ENDED:
+        return Creation.WAIT
+    if is_node_durable(details):
+        return Creation.RESUME
+    return Creation.REFUSE if is_revivable(details) else Creation.FRESH
+
+
+def is_obsolete(copy: Manifest, catalog_id: str, record: JournalRecord | None) -> bool:
+    """Return whether the catalog has deleted a copy's state, or given it to a later actor."""
+    if record is None:
+        return copy.catalog_id == catalog_id
+    if copy.record.actor in (record.actor, record.previous):
+        return copy.record.actor != record.actor
+    is_uncommitted_claim = copy.record.previous == record.actor
+    return copy.catalog_id == catalog_id and not is_uncommitted_claim
+
+
+def is_sole_copy(copy: Manifest, own: Holder) -> bool:
+    """Return whether no other directory can have a newer state than this copy."""
+    is_standalone = copy.catalog_id == own.directory_id
+    return is_standalone or copy.record.details.get("survives") != "node"
+
+
+def newest(copies: Iterable[Manifest]) -> Manifest | None:
+    return max(copies, key=lambda copy: copy.record.generation, default=None)
+
+
+def next_record(
+    previous: JournalRecord | None,
+    actor: ActorId,
+    class_id: bytes,
+    details: ActorSpec,
+    job: dict[str, Any],
+    *,
+    holder: Holder | None,
+) -> JournalRecord:
+    """Return the record of an actor that takes over the holder's copy, or starts a new journal."""
+    if previous is None or holder is None:
+        details = {**details, "generation": 1}
+        return JournalRecord(actor, 1, b"", LIVE, (), class_id, details, job)
+    generation = previous.generation + 1
+    details = {**details, "generation": generation, "has_journal": True}
+    return JournalRecord(actor, generation, previous.actor, LIVE, (holder,), class_id, details, job)
+
+
+def may_lack_journal(record: JournalRecord) -> bool:
+    """Return whether an actor may have died before it created its journal, and so never replied."""
+    return not record.details.get("has_journal") and record.details.get("survives") != "node"
+
+
+def revived_spec(record: JournalRecord, job: str) -> ActorSpec:
+    """Return the spec of a revived actor, without ties to its former nodes, job and objects."""
+    details: dict[str, Any] = {**record.details, "is_revived": True, "pins": []}
+    variables = {**details["env"], JOB_VARIABLE: job}
+    variables.pop(OWNER_VARIABLE, None)
+    details["env"] = variables
+    if details.get("where") is not None:
+        strategy, _node, _soft, selector, *_group = details["where"]
+        details["where"] = [strategy, b"", False, selector]
+    return cast("ActorSpec", details)
+
+
+def delete_advice(record: JournalRecord) -> str:
+    name, namespace = record.details["name"], record.details["namespace"]
+    return f"`zray-node delete-state {name!r} --namespace {namespace!r}` gives its state up"
+
+
+def why_away(record: JournalRecord, present: Present) -> str:
+    """Return a sentence about an actor that is not running although it has a record."""
+    if usable_nodes(record, present):
+        if record.state == ENDED:
+            return f"{record.label} has ended; creating it with durable=True resumes its state"
+        return f"{record.label} is being revived; if this lasts, see `zray-node status`"
+    if absent := absent_holders(record, present):
+        locations = " or ".join(holder.location for holder in absent)
+        return (
+            f"{record.label} waits for the node in {locations}, which has the only up-to-date"
+            f" journal: start that node, or else {delete_advice(record)}"
+        )
+    if not record.holders:
+        return f"{record.label} was lost with its node before it had started"
+    return (
+        f"{record.label} is not resumed, because its journal was not synced and its machine has"
+        " rebooted, so the journal may lack calls; the file is kept. durable=True survives a reboot"
+    )
+
+
+def why_foreign(record: JournalRecord) -> str:
+    return (
+        f"{record.label} has a journal on this node that may be stale, because it belongs to"
+        " another cluster, or to this one before its GCS was replaced: start the node in that"
+        f" cluster, or else {delete_advice(record)}"
+    )

@@ -1,0 +1,321 @@
+"""Tests that named detached actors come back from their journals after their nodes were lost."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shutil
+import signal
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import zray
+from tests.cluster.nodes import Place
+from tests.multinode.test_voters import SMALL, start
+from tests.waiting import wait_until
+from zray import errors
+
+pytestmark = pytest.mark.timeout(150)
+
+Node = dict[str, Any]
+SLOT = ("--resources", '{"slot": 1}')
+ON_SLOT = {"resources": {"slot": 0.1}}
+REPLICATED = {"durable": True, "survives": "node"}
+
+
+def counter_class(step: int = 1) -> Any:
+    class Counter:
+        def __init__(self) -> None:
+            self.total = 0
+
+        def add(self) -> int:
+            self.total += step
+            return self.total
+
+        def pid(self) -> int:
+            return os.getpid()
+
+        def read(self, name: str) -> str:
+            return Path(name).read_text()
+
+        def leave(self) -> None:
+            zray.exit_actor()
+
+    base: Any = zray.remote(Counter)
+    return base.options(name="visits", lifetime="detached", recovery="state", num_cpus=0)
+
+
+@contextlib.contextmanager
+def connected(node: Node) -> Iterator[None]:
+    with zray.init(node["directory"], namespace="shop", log_to_driver=False):
+        yield
+
+
+def create(node: Node, calls: int = 3, step: int = 1, **options: Any) -> int:
+    with connected(node):
+        counter = counter_class(step).options(**options).remote()
+        return int(zray.get([counter.add.remote() for _ in range(calls)], timeout=30)[-1])
+
+
+def add(node: Node) -> int:
+    with connected(node):
+        return int(zray.get(zray.get_actor("visits").add.remote(), timeout=30))
+
+
+def why_missing(node: Node) -> str:
+    with connected(node), pytest.raises(errors.ActorNotFoundError) as raised:
+        zray.get_actor("visits")
+    return str(raised.value)
+
+
+def kill(place: Place, *nodes: Node) -> None:
+    """Kill all processes of the nodes, without giving any of them time to react."""
+    processes = [each for node in nodes for each in place.processes(node["directory"])]
+    for number in (signal.SIGSTOP, signal.SIGKILL):
+        for process in processes:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(process.pid, number)
+    wait_until(lambda: not any(place.processes(node["directory"]) for node in nodes))
+
+
+def stop(place: Place, node: Node) -> None:
+    assert place.run("stop", "--dir", node["directory"]).returncode == 0
+
+
+def journals(*nodes: Node) -> list[Path]:
+    return [path for node in nodes for path in Path(node["directory"]).glob("*.journal")]
+
+
+def problems(place: Place, node: Node) -> str:
+    status = json.loads(place.run("status", "--json", "--dir", node["directory"]).stdout)
+    return "\n".join(status["problems"])
+
+
+def delete_state(place: Place, node: Node) -> int:
+    command = ("delete-state", "visits", "--namespace", "shop", "--dir", node["directory"])
+    return place.run(*command).returncode
+
+
+# -- one node ------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("role", [(), ("--head",)], ids=["standalone", "head"])
+@pytest.mark.parametrize("options", [{}, {"durable": True, "max_restarts": 1}], ids=str)
+def test_an_actor_comes_back_after_a_stop_and_after_a_kill(
+    place: Place, role: tuple[str, ...], options: dict[str, Any]
+) -> None:
+    node = start(place, "a", *role)
+    assert create(node, **options) == 3
+    stop(place, node)
+    assert place.run("doctor", "--clean").returncode in (0, 1)
+    node = start(place, "a", *role)
+    assert add(node) == 4
+    kill(place, node)
+    node = start(place, "a", *role)
+    assert create(node, calls=1, get_if_exists=True, **options) == 5
+    wait_until(lambda: len(journals(node)) == 1, what="the removal of the earlier names")
+
+
+@pytest.mark.parametrize("role", [(), ("--head",)], ids=["standalone", "head"])
+def test_an_ended_actor_keeps_its_state_until_that_is_deleted(
+    place: Place, role: tuple[str, ...]
+) -> None:
+    node = start(place, "a", *role)
+    create(node, durable=True)
+    assert delete_state(place, node) == 1
+    with connected(node):
+        zray.kill(zray.get_actor("visits"))
+    kill(place, node)
+    node = start(place, "a", *role)
+    assert "has ended" in why_missing(node)
+    with pytest.raises(errors.OptionError, match="has durable state"):
+        create(node)
+    assert create(node, calls=1, step=10, durable=True) == 13
+    with connected(node):
+        zray.kill(zray.get_actor("visits"), delete_state=True)
+    assert not journals(node)
+    assert create(node, durable=True) == 3
+
+
+def test_an_actor_without_durable_is_not_revived_after_a_kill(place: Place) -> None:
+    node = start(place, "a", "--head")
+    create(node)
+    with connected(node):
+        zray.kill(zray.get_actor("visits"))
+    kill(place, node)
+    node = start(place, "a", "--head")
+    why_missing(node)
+    wait_until(lambda: not journals(node))
+
+
+def test_a_damaged_journal_is_reported_and_kept(place: Place) -> None:
+    node = start(place, "a")
+    create(node, durable=True)
+    kill(place, node)
+    (journal,) = journals(node)
+    intact = journal.read_bytes()
+    damaged = intact[:4096] + bytes(len(intact) - 4096)
+    journal.write_bytes(damaged)
+    node = start(place, "a")
+    assert "is damaged" in why_missing(node)
+    assert "is damaged" in problems(place, node)
+    with pytest.raises(errors.ActorUnavailableError, match="is damaged"):
+        create(node, durable=True)
+    assert journal.read_bytes() == damaged
+
+
+def test_an_actor_follows_its_node_into_a_cluster_and_out_of_it(place: Place) -> None:
+    node = start(place, "a")
+    create(node, durable=True)
+    for total, role in enumerate([("--head",), (), ("--head",)], 4):
+        stop(place, node)
+        node = start(place, "a", *role)
+        assert add(node) == total
+
+
+def test_a_private_node_refuses_durable_true() -> None:
+    with zray.init("local", num_cpus=1), pytest.raises(errors.OptionError, match="=DIRECTORY"):
+        counter_class().options(durable=True).remote()
+
+
+@pytest.mark.parametrize("role", [(), ("--head",)], ids=["standalone", "head"])
+def test_the_default_directory_may_be_deleted_by_a_reboot(
+    place: Place, role: tuple[str, ...]
+) -> None:
+    def start_default() -> Node:
+        done = place.run("start", *SMALL, *role)
+        assert done.returncode == 0, done.stderr
+        return dict(json.loads(done.stdout))
+
+    first, files = start_default(), place.program("from the working_dir", "note", "files").parent
+    create(first, durable=True, runtime_env={"working_dir": str(files)})
+    kill(place, first)
+    shutil.rmtree(first["directory"])
+    shutil.rmtree(files)
+    (state,) = Path(place.env["XDG_STATE_HOME"], "zray").iterdir()
+    assert stat.S_IMODE(state.stat().st_mode) == 0o700
+    second = start_default()
+    assert second.get("address") == first.get("address")
+    assert add(second) == 4
+    with connected(second):
+        assert zray.get(zray.get_actor("visits").read.remote("note")) == "from the working_dir"
+
+
+# -- several nodes -------------------------------------------------------------------------------
+
+
+def join(place: Place, name: str, head: Node, *options: str) -> Node:
+    return start(place, name, "--join", head["address"], *options)
+
+
+def test_the_replica_revives_an_actor_whose_node_stays_away(place: Place) -> None:
+    head = start(place, "head", "--head")
+    one = join(place, "one", head, *SLOT)
+    create(head, **REPLICATED, **ON_SLOT)
+    kill(place, head, one)
+    head = start(place, "head", "--head")
+    two = join(place, "two", head, *SLOT)
+    assert add(head) == 4
+    one = join(place, "one", head)
+    wait_until(lambda: not journals(one), what="the removal of the obsolete copy")
+    assert add(two) == 5
+
+
+def test_a_stale_copy_never_revives_an_actor(place: Place) -> None:
+    head = start(place, "head", "--head")
+    one = join(place, "one", head)
+    create(head, **REPLICATED, resources={"node:__internal_head__": 0.1})
+    kill(place, one)
+    assert add(head) == 4
+    kill(place, head)
+    # The head's directory keeps the GCS, but has lost the only up-to-date journal.
+    aside = place.folder / "aside"
+    aside.mkdir()
+    for path in Path(head["directory"]).glob("*journal*"):
+        path.rename(aside / path.name)
+    head = start(place, "head", "--head")
+    one = join(place, "one", head)
+    assert head["directory"] in why_missing(one)
+    assert "waits for the node" in problems(place, one)
+    with pytest.raises(errors.ActorUnavailableError, match="waits for the node"):
+        create(one, **REPLICATED, get_if_exists=True)
+    stop(place, head)
+    for path in aside.iterdir():
+        path.rename(Path(head["directory"], path.name))
+    assert add(start(place, "head", "--head")) == 5
+
+
+@pytest.mark.parametrize("removal", ["kill", "stop"])
+def test_an_actor_with_one_copy_waits_for_its_node(place: Place, removal: str) -> None:
+    head = start(place, "head", "--head")
+    one = join(place, "one", head, *SLOT)
+    create(head, durable=True, max_restarts=1, **ON_SLOT)
+    with connected(head):
+        counter = zray.get_actor("visits")
+        os.kill(zray.get(counter.pid.remote()), signal.SIGKILL)  # This uses up the restart.
+        assert zray.get(counter.add.remote(), timeout=30) == 4
+    (kill if removal == "kill" else stop)(place, one)
+    wait_until(lambda: one["directory"] in problems(place, head), 20)
+    join(place, "one", head, *SLOT)
+    assert add(head) == 5
+
+
+def test_a_deletion_reaches_a_node_that_returns_later(place: Place) -> None:
+    head = start(place, "head", "--head")
+    one = join(place, "one", head, *SLOT)
+    create(head, durable=True, **ON_SLOT)
+    kill(place, one)
+    wait_until(lambda: delete_state(place, head) == 0, 20)
+    assert create(head, calls=1, durable=True) == 1
+    one = join(place, "one", head, *SLOT)
+    wait_until(lambda: not journals(one))
+    assert add(one) == 2
+
+
+def test_another_node_resumes_an_actor_that_has_exited(place: Place) -> None:
+    head = start(place, "head", "--head")
+    one = join(place, "one", head, *SLOT)
+    create(one, durable=True, **ON_SLOT)
+    with connected(one), pytest.raises(errors.ActorDiedError):
+        zray.get(zray.get_actor("visits").leave.remote(), timeout=30)
+    assert "has ended" in why_missing(head)
+    assert create(head, calls=1, step=10, durable=True) == 13
+
+
+def test_an_actor_resumes_after_its_nodes_have_restarted_without_the_head(place: Place) -> None:
+    head_options = ("--head", "--num-cpus", "0", "--grace-s", "1")
+    head = start(place, "head", *head_options)
+    one, two = (join(place, name, head, *SLOT) for name in ("one", "two"))
+    create(one, survives="node", **ON_SLOT)
+    kill(place, head)
+    for node in (one, two):
+        log = Path(node["directory"], "node.log")
+        wait_until(lambda log=log: log.read_text().count(" runs in ") > 1, 20)  # type: ignore[misc]
+    assert add(start(place, "head", *head_options)) == 4
+
+
+@pytest.mark.parametrize("options", [{"durable": True}, REPLICATED], ids=str)
+def test_a_restored_cluster_has_the_actors_of_the_backup(
+    place: Place, options: dict[str, Any]
+) -> None:
+    head = start(place, "head", "--head")
+    one = join(place, "one", head, *SLOT)
+    create(head, **options, **ON_SLOT)
+    file = str(place.folder / "backup")
+    done = place.run("gcs", "backup", file, "--dir", head["directory"], "--json")
+    assert json.loads(done.stdout)["omitted"] == [], done.stderr
+    assert add(head) == 4
+    kill(place, head, one)
+    head = start(place, "new", "--head", "--restore", file)
+    join(place, "two", head, *SLOT)
+    assert add(head) == 4
+    later = journals(one)
+    one = join(place, "one", head)
+    wait_until(lambda: "may be stale" in problems(place, one))
+    assert journals(one) == later
+    assert add(head) == 5
