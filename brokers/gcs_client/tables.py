@@ -339,7 +339,8 @@ class GcsTables:
             if error is not None:
                 callback(0, error)
                 return
-            add_ref(actor)
+            if self._owner_node(actor):  # An ADD_REF to a dead node would hold up other messages.
+                add_ref(actor)
             if self._owner_node(actor) == self._node:
                 now = self._loop.now
                 self.after_registration(actor, lambda: self._when_settled(actor, now, callback))
