@@ -114,6 +114,7 @@ ActorSpec = TypedDict(
         "creator": NotRequired[bytes],  # The actor that creates this one; the node removes it.
         "gpus": NotRequired[list[str]],  # Added by the node that starts the actor.
         "is_revived": NotRequired[bool],  # The node has created it again, from its journal.
+        "generation": NotRequired[int],  # Set by the owner node if it is in the journal catalog.
         "has_journal": NotRequired[bool],  # Set by the owner node: a restart needs the journal.
     },
 )
