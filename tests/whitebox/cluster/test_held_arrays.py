@@ -97,7 +97,7 @@ mmap.PAGESIZE = 65536
 from tests.brokers.objects.test_store import Memory
 from zray.client.buffer_pool import _round_up_to_page
 store = Memory(pathlib.Path({str(tmp_path)!r})).store
-sizes = store.allocator.allocate(1).nbytes, store.disk_room.allocate(1).nbytes, _round_up_to_page(1)
+sizes = store.allocator.allocate(1).nbytes, store.fallback.allocate(1).nbytes, _round_up_to_page(1)
 store.close()
 assert sizes == (65536,) * 3, sizes
 """

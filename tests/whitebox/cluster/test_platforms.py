@@ -34,8 +34,8 @@ for ref in refs:
 @pytest.mark.parametrize(
     ("method", "kind"),
     [
-        ("thread_limits.MathThreads.follow", "OSError"),
-        ("task_executor.TaskRunner.run", "zray.exceptions.WorkerCrashedError"),
+        ("thread_limits.ThreadLimits.apply", "OSError"),
+        ("task_executor.TaskExecutor.run", "zray.exceptions.WorkerCrashedError"),
     ],
 )
 def test_an_error_between_two_tasks_fails_a_task_with_that_error(place, method, kind):

@@ -37,7 +37,7 @@ def test_code_stays_while_a_detached_actor_lives(cluster, tmp_path, monkeypatch,
 
     def living_pids():
         alive = state.list_actors(address=first.directory, filters=[("state", "=", "ALIVE")])
-        return {row["pid"] for row in alive}
+        return {row["pid"] for row in alive if row["pid"]}
 
     deploy(first, name)
     (pid,) = living_pids()
