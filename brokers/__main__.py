@@ -18,6 +18,7 @@ import sys
 from zray import errors
 from zray.host import log_stream, node_directory
 from zray.host.malloc_tuning import retain_freed_memory
+from zray.host.paths import journal_directory
 from zray.host.thread_excepthook import install_thread_excepthook
 
 from .restart import exec_restart, unblock_signals
@@ -84,7 +85,7 @@ def main() -> int:
 
 def _remove_stale_files(directory: str) -> None:
     """Remove what a killed node has left, also in the state directory, which stays locked."""
-    state = node_directory.journal_directory(directory)
+    state = journal_directory(directory)
     if state != directory:
         node_directory.lock(state)
     for each in {directory, state}:

@@ -494,7 +494,7 @@ class Cluster:
             "total": node.resources.total,
             "load": node.scheduler.spillback.load_report(node.loop.now).fields(),
             "directory": node.directory,
-            "journals": None if node.revival.store is None else node.revival.store.holder,
+            "journals": node.revival.holder,
             "hostname": os.uname().nodename,
             "labels": node.settings.get("labels", {}),
             "members": [[each.node, each.address] for each in self.members.nodes],

@@ -15,24 +15,25 @@ if TYPE_CHECKING:
     from zray.net.node_sockets import ProcessDealers
     from zray.net.peer_router import PeerRouter, Sender
     from zray.protocol.ids import ActorId, NodeId, ProcessId
+    from zray.protocol.journal_records import Holder
     from zray.protocol.roles import Role
+    from zray.protocol.specs import ActorSpec
 
     from .actor_manager.journal_copies import JournalCopies
     from .actor_manager.journal_replication import JournalReplication
     from .actor_manager.lease_enforcement import LeaseEnforcement
-    from .actor_manager.manager import ActorManager
+    from .actor_manager.manager import Actor, ActorManager
     from .actor_manager.remote_actors import RemoteActors
     from .actor_manager.subscriptions import ActorSubscriptions
     from .actor_manager.termination import ActorTerminations
     from .draining import Draining
     from .failover.disk_jobs import DiskJobs
-    from .failover.journaled_names import JournaledNames
-    from .failover.revival import Revival
     from .gcs_client.admin import VoterAdmin
     from .gcs_client.connection import GcsConnection
     from .gcs_client.function_table import RemoteFunctions
     from .gcs_client.proxy import GcsProxy
-    from .gcs_client.shared_tables import SharedTables, StandaloneTables
+    from .gcs_client.session import GcsSession
+    from .gcs_client.shared_tables import AddRef, Done, SharedTables, StandaloneTables
     from .handlers.fate_sharing import FateSharing
     from .lineage.local_tables import LocalTables
     from .lineage.replicas import LineageReplicas
@@ -94,8 +95,6 @@ class NodeInterface(Protocol):
     objects: ObjectDirectory
     restart_pins: RestartPins
     fate_sharing: FateSharing
-    revival: Revival
-    journaled_names: JournaledNames
     replica_syncs: DiskJobs
     store: Store
     local_tables: LocalTables
@@ -114,6 +113,12 @@ class NodeInterface(Protocol):
     def cluster(self) -> ClusterInterface | None:
         """None on a standalone node."""
 
+    @property
+    def revival(self) -> Revival: ...
+
+    @property
+    def journaled_names(self) -> JournaledNames: ...
+
     def job_of(self, process: Process) -> str: ...
 
     def routing_id(self, process_id: bytes) -> bytes: ...
@@ -129,6 +134,55 @@ class NodeInterface(Protocol):
     def defer_fork(self, command: Fork, error: OSError) -> None: ...
 
     def process_died(self, process_id: bytes, reason: str) -> None: ...
+
+
+class Revival(Protocol):
+    """The members of Revival (brokers/failover/revival.py) that handlers use."""
+
+    @property
+    def holder(self) -> Holder | None: ...
+
+    @property
+    def has_retained_journals(self) -> bool: ...
+
+    def use_gcs(self, session: GcsSession) -> None: ...
+
+    def actor_changed(self, actor_id: ActorId) -> None: ...
+
+    def may_start(self, actor: Actor) -> bool: ...
+
+    def when_recorded(
+        self, actor: ActorId, nodes: Iterable[NodeId], release: Callable[[], None]
+    ) -> None: ...
+
+    def remove_journal(self, actor: ActorId) -> None: ...
+
+    def on_link_request(self, peer: NodeId, *fields: Any) -> None: ...
+
+    def on_linked(self, peer: NodeId, actor: ActorId, problem: str) -> None: ...
+
+    def node_lost(self, node: NodeId) -> None: ...
+
+
+class JournaledNames(Protocol):
+    """The members of JournaledNames (brokers/failover/journaled_names.py) that handlers use."""
+
+    def register(
+        self,
+        actor: ActorId,
+        class_id: bytes,
+        job: str,
+        details: ActorSpec,
+        done: Callable[[bool, Exception | None, NodeId], None],
+    ) -> None: ...
+
+    def find(self, name: str, namespace: str, add_ref: AddRef, done: Done) -> None: ...
+
+    def end_if_lost(self, actor: ActorId, done: Callable[[Exception | None], None]) -> None: ...
+
+    def has_state(self, namespace: str, name: str, done: Done) -> None: ...
+
+    def delete_state(self, namespace: str, name: str, done: Done) -> None: ...
 
 
 class GcsService(Protocol):

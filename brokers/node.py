@@ -61,6 +61,7 @@ from zray.protocol.roles import Role
 from .actor_manager.manager import ActorManager
 from .actor_manager.termination import ActorTerminations
 from .failover.disk_jobs import DiskJobs
+from .failover.journal_backup import list_journals, read_local_part
 from .failover.journaled_names import JournaledNames
 from .failover.object_recovery import lost_object_outcome, maintain_lineage
 from .failover.revival import Revival
@@ -90,7 +91,7 @@ from .resources.bundles import ResourcePools
 from .scheduling.scheduler import Scheduler
 from .scheduling.types import Fork
 from .state_api.deadlock_monitor import DeadlockMonitor
-from .state_api.interfaces import ClusterComponents, NodeComponents
+from .state_api.interfaces import ClusterComponents, NodeComponents, RetainedJournals
 from .state_api.peer_queries import PeerQueries, QueryHandler
 from .state_api.process_queries import ProcessQueries
 
@@ -269,8 +270,8 @@ class Node:
 
     def _set_up_revival(self, io: NodeIO) -> None:
         self.replica_syncs = DiskJobs(self.loop.wakeup.set)
-        self.revival = Revival(self, io.journal_store)
-        self.journaled_names = JournaledNames(self, self.revival)
+        self.revival: Revival = Revival(self, io.journal_store)
+        self.journaled_names: JournaledNames = JournaledNames(self, self.revival)
 
     def _state_api_parts(self) -> NodeComponents:
         return NodeComponents(
@@ -296,8 +297,12 @@ class Node:
             queries=self.queries,
             job_of=self.job_of,
             malformed=self.malformed,
-            revival=self.revival,
-            why_missing=self.journaled_names.why_missing,
+            retained_journals=RetainedJournals(
+                problems=self.revival.problems,
+                why_missing=self.journaled_names.why_missing,
+                list_durable=partial(list_journals, self.revival),
+                read_part=partial(read_local_part, self.revival),
+            ),
         )
 
     def _query_handler(self, query: str) -> QueryHandler | None:

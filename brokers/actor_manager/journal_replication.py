@@ -32,16 +32,12 @@ from zray.store.durable_journal import mark_synced, stage_durable_part, sync_rep
 from zray.store.journal import (
     DURABLE_MAGIC,
     DamagedJournalError,
-    JournalPart,
-    drop_partial,
     is_partial,
     journal_path,
     read_journal,
-    read_part,
-    read_progress,
     remove_journal,
-    write_part,
 )
+from zray.store.journal_files import JournalPart, drop_partial, read_part, read_progress, write_part
 from zray.store.journal_reader import PINNED_OBJECTS
 
 from ..peers.members import Members

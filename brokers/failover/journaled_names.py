@@ -30,6 +30,7 @@ from .journal_catalog import GcsCatalog, Snapshot
 from .journal_claims import Claim
 from .revival import Revival
 from .revival_policy import Creation
+from .revival_texts import delete_advice, why_away, why_foreign
 
 if TYPE_CHECKING:
     from ..interfaces import NodeInterface
@@ -112,10 +113,10 @@ class JournaledNames:
         record = revival.catalog.records.get(key)
         if record is None:
             foreign = policy.newest(revival.foreign_copies(key))
-            return "" if foreign is None else policy.why_foreign(foreign.record)
+            return "" if foreign is None else why_foreign(foreign.record)
         if problem := revival.problem_of(key):
             return f"{record.label} cannot be revived here: {problem}"
-        return policy.why_away(record, revival.present())
+        return why_away(record, revival.present())
 
     # -- creation --------------------------------------------------------------------------------
 
@@ -188,12 +189,12 @@ class JournaledNames:
             if nodes := policy.usable_nodes(record, present):
                 self._claim(request, seen, nodes[0])
             else:
-                self._fail(request, policy.why_away(record, present))
+                self._fail(request, why_away(record, present))
         else:
             assert record is not None
             text = (
                 f"{record.label} has durable state: create it with durable=True to resume that,"
-                f" choose another name, or else {policy.delete_advice(record)}"
+                f" choose another name, or else {delete_advice(record)}"
             )
             request.done(False, errors.OptionError(text, option="durable"), b"")
 

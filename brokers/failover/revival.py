@@ -33,6 +33,7 @@ from . import revival_policy as policy
 from .in_sync_sets import InSyncSets
 from .journal_catalog import Catalog, GcsCatalog, LocalCatalog, Snapshot
 from .journal_claims import Claim, JournalClaims
+from .revival_texts import delete_advice, why_away, why_foreign
 
 if TYPE_CHECKING:
     from ..interfaces import NodeInterface
@@ -84,6 +85,10 @@ class Revival:
             )
         elif node.role is Role.CLIENT:
             self.catalog = GcsCatalog(session, str, self._on_records_changed)
+
+    @property
+    def holder(self) -> Holder | None:
+        return None if self.store is None else self.store.holder
 
     def present(self) -> dict[NodeId, Holder]:
         """Return the directories of this node and of the linked nodes."""
@@ -276,6 +281,14 @@ class Revival:
         if self.claims is not None:
             self.claims.repairs.serve()
 
+    def on_link_request(self, peer: NodeId, *fields: Any) -> None:
+        if self.claims is not None:
+            self.claims.on_link_request(peer, *fields)
+
+    def on_linked(self, peer: NodeId, actor: ActorId, problem: str) -> None:
+        if self.claims is not None:
+            self.claims.on_linked(peer, actor, problem)
+
     def node_lost(self, node: NodeId) -> None:
         if self.claims is not None:
             self.claims.node_lost(node)
@@ -434,7 +447,7 @@ class Revival:
             self.catalog.swap(record.key, seen, None, lambda *_reply: None)
         else:
             path = store.path(record.actor)
-            attempts.problem = f"{path} is missing; {policy.delete_advice(record)}"
+            attempts.problem = f"{path} is missing; {delete_advice(record)}"
 
     def _on_claimed(
         self,
@@ -476,7 +489,7 @@ class Revival:
             yield f"{path} cannot be read, so its journal is kept but not used: {reason}"
         for copy in self.foreign_copies():
             if not self.can_adopt(copy.record.key):
-                yield policy.why_foreign(copy.record)
+                yield why_foreign(copy.record)
             elif problem := self.problem_of(copy.record.key):
                 yield f"{copy.record.label} cannot be revived here: {problem}"
         is_leader = cluster is None or (cluster.gcs and cluster.gcs.leader_tracker.is_leader_local)
@@ -486,7 +499,7 @@ class Revival:
             if problem := self.problem_of(record.key):
                 yield f"{record.label} cannot be revived here: {problem}"
             elif is_leader and record.holders and not policy.usable_nodes(record, present):
-                yield policy.why_away(record, present)
+                yield why_away(record, present)
 
     def problem_of(self, key: bytes) -> str:
         """Return why this node's last attempt to revive an actor has failed, or ""."""

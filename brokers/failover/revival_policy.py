@@ -129,36 +129,3 @@ def revived_spec(record: JournalRecord, job: str) -> ActorSpec:
         strategy, _node, _soft, selector, *_group = details["where"]
         details["where"] = [strategy, b"", False, selector]
     return cast("ActorSpec", details)
-
-
-def delete_advice(record: JournalRecord) -> str:
-    name, namespace = record.details["name"], record.details["namespace"]
-    return f"`zray-node delete-state {name!r} --namespace {namespace!r}` gives its state up"
-
-
-def why_away(record: JournalRecord, present: Present) -> str:
-    """Return a sentence about an actor that is not running although it has a record."""
-    if usable_nodes(record, present):
-        if record.state == ENDED:
-            return f"{record.label} has ended; creating it with durable=True resumes its state"
-        return f"{record.label} is being revived; if this lasts, see `zray-node status`"
-    if absent := absent_holders(record, present):
-        locations = " or ".join(holder.location for holder in absent)
-        return (
-            f"{record.label} waits for the node in {locations}, which has the only up-to-date"
-            f" journal: start that node, or else {delete_advice(record)}"
-        )
-    if not record.holders:
-        return f"{record.label} was lost with its node before it had started"
-    return (
-        f"{record.label} is not resumed, because its journal was not synced and its machine has"
-        " rebooted, so the journal may lack calls; the file is kept. durable=True survives a reboot"
-    )
-
-
-def why_foreign(record: JournalRecord) -> str:
-    return (
-        f"{record.label} has a journal on this node that may be stale, because it belongs to"
-        " another cluster, or to this one before its GCS was replaced: start the node in that"
-        f" cluster, or else {delete_advice(record)}"
-    )

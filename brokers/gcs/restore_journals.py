@@ -17,7 +17,7 @@ from zray.protocol.journal_records import (
 )
 from zray.protocol.packing import unpackb
 from zray.store.durable_journal import stage_durable_part, sync_replica
-from zray.store.journal import JournalPart, stage_part
+from zray.store.journal_files import JournalPart, stage_part
 
 from ..storage.store import Entry, Row
 

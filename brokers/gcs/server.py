@@ -352,8 +352,7 @@ def serve(
         bootstrap = bootstrap and start_signal != START_JOIN
     try:
         # Lock the files before binding: a process that can't get them must not take the address.
-        tables = os.path.realpath(directory)  # Damaged tables are renamed, not a link to them.
-        store = open_with_recovery(Path(tables), partial(_open_store, tables))
+        store = _open_or_salvage(directory)
         voter_id = load_voter_id(Path(directory))
         link = GcsEndpoint(bind, is_priority=is_renewal)
         server = GcsServer(
@@ -391,6 +390,11 @@ def serve(
         return 1
     print(f"the GCS has ended: {server.stopping}")
     return 0
+
+
+def _open_or_salvage(directory: str) -> WalStore:
+    tables = os.path.realpath(directory)  # Damaged tables are renamed, not a link to them.
+    return open_with_recovery(Path(tables), partial(_open_store, tables))
 
 
 def _open_store(directory: str) -> WalStore:

@@ -19,7 +19,7 @@ from zray.protocol import frames, messages
 from zray.protocol import peer_messages as link
 from zray.protocol.ids import ActorId, NodeId, ObjectId
 from zray.protocol.roles import Role, may_claim
-from zray.store.journal import JournalPart
+from zray.store.journal_files import JournalPart
 
 from ..failover import object_recovery
 from ..objects.ownership import ReplicaRow
@@ -37,7 +37,6 @@ from .process_messages import MESSAGE_HANDLERS
 from .process_rpc import KILLED
 
 if TYPE_CHECKING:
-    from ..failover.journal_claims import JournalClaims
     from ..interfaces import ClusterInterface, Handlers, NodeInterface
 
 _RELAY = link.PEER_ROWS[link.RELAY]
@@ -369,15 +368,9 @@ def actor_handlers(cluster: ClusterInterface) -> Handlers:
         link.JOURNAL_RESTORE: partial(_journal_part, cluster.journals.on_transferred_part),
         link.JOURNAL_PART_ACK: cluster.journals.on_ack,
         link.JOURNAL_REFUSED: cluster.journals.on_refused,
-        link.LINK_JOURNAL: lambda *fields: _claims(node).on_link_request(*fields),
-        link.JOURNAL_LINKED: lambda *fields: _claims(node).on_linked(*fields),
+        link.LINK_JOURNAL: node.revival.on_link_request,
+        link.JOURNAL_LINKED: node.revival.on_linked,
     }
-
-
-def _claims(node: NodeInterface) -> JournalClaims:
-    if node.revival.claims is None:
-        raise errors.RemoteProtocolError("this node retains no journals")
-    return node.revival.claims
 
 
 def _watch_actor(node: NodeInterface, peer: bytes, actor: bytes) -> None:

@@ -15,7 +15,6 @@ Files (P = pure state machine, S = does I/O):
     state_rows.py        S  Builds the rows of the state API's tables.
     task_rows.py         S  Builds the rows for tasks and events.
     gcs_rows.py          S  Reads the rows that only the GCS has.
-    journal_backup.py    S  Reads the journals of durable actors for a backup.
     lineage_rows.py      S  Handlers for queries about lineage.
     usage.py             S  The CPU time and memory of processes and of the host.
     node_status.py       S  The status of a node, and other local INSPECT queries.

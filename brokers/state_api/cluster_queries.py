@@ -28,7 +28,6 @@ from . import gcs_rows, node_status, state_rows
 from .filters import StateQuery, parse_query
 from .incremental import Steps, in_steps
 from .interfaces import NodeComponents
-from .journal_backup import fetch_part
 from .local_handlers import MATCHES_MAX
 from .scatter_gather import GatherResult, merge_rows
 from .wait_graph import WaitGraphWalk, WaitTarget
@@ -478,6 +477,19 @@ def _log(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
     node.queries.query(matching, "log", arguments, on_gathered, rows_max=1)
 
 
+def _journal_part(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
+    """Get the next part of a journal for a backup, from the node that the arguments name."""
+    source = arguments["node"]
+
+    def on_gathered(result: GatherResult) -> None:
+        if rows := result.rows.get(source):
+            done(rows[0], None)
+        else:
+            done(None, errors.ClusterError(f"node {source.hex()}: {result.missing.get(source)}"))
+
+    node.queries.query([source], "journal_part", arguments, on_gathered, rows_max=1)
+
+
 # -- lineage ---------------------------------------------------------------------------------------
 
 _LINEAGE_QUERIES = ("ledgers", "ledger", "runs")
@@ -520,7 +532,7 @@ HANDLERS: dict[str, Handler] = {
     "cluster_status": _cluster_status,
     "why": _why,
     "log": _log,
-    "journal_part": fetch_part,
+    "journal_part": _journal_part,
     "lineage": _lineage,
     "identify": _identify,
 }

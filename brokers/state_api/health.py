@@ -46,7 +46,7 @@ def problems(node: NodeComponents, *, not_repeatable: int) -> Iterator[str]:
         yield f"{malformed} malformed messages or connections were refused: see node.log"
     if node.workers.zygote_died:
         yield "the process that forks workers has died: start the node again"
-    yield from node.revival.problems()
+    yield from node.retained_journals.problems()
     if node.cluster is not None:
         yield from _cluster(node, node.cluster)
         yield from _journals(node.cluster)

@@ -5,7 +5,7 @@ A value that changes, or that only a higher layer knows, is passed as a callable
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from zray._records import define
@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from ..actor_manager.journal_copies import JournalCopies
     from ..actor_manager.journal_replication import JournalReplication
     from ..actor_manager.manager import ActorManager
-    from ..failover.revival import Revival
     from ..gcs_client.acl import AclSync
     from ..gcs_client.connection import GcsConnection
     from ..gcs_client.proxy import GcsProxy
@@ -77,6 +76,17 @@ class ClusterComponents:
 
 
 @define
+class RetainedJournals:
+    """The queries about actors that can be revived (brokers/failover/revival.py)."""
+
+    problems: Callable[[], Iterable[str]]
+    why_missing: Callable[[str, str], str]
+    """Given a name and a namespace, returns why the actor of that journal is not running, or ""."""
+    list_durable: Callable[[], list[list[Any]]]
+    read_part: Callable[[dict[str, Any], Callable[[Any, Exception | None], None]], None]
+
+
+@define
 class NodeComponents:
     """The components of every node."""
 
@@ -104,8 +114,6 @@ class NodeComponents:
     """Returns the job of a process, in hex."""
     malformed: Callable[[], int]
     """Returns the number of rejected messages and connections."""
-    revival: Revival
-    why_missing: Callable[[str, str], str]
-    """Given a name and a namespace, returns why the actor of that journal is not running, or ""."""
+    retained_journals: RetainedJournals
     cluster: ClusterComponents | None = None
     """None if the node is not in a cluster."""

@@ -21,7 +21,6 @@ from . import explain, lineage_rows, node_status, state_rows
 from .filters import StateQuery, parse_query
 from .incremental import Steps
 from .interfaces import NodeComponents
-from .journal_backup import read_local_part
 from .peer_queries import Done
 
 MATCHES_MAX = 20
@@ -207,7 +206,7 @@ LOCAL_HANDLERS: dict[str, Callable[[NodeComponents, dict[str, Any], Done], None]
     "explain": explain.explain,
     "find": _find,
     "log": _log,
-    "journal_part": read_local_part,
+    "journal_part": lambda node, arguments, done: node.retained_journals.read_part(arguments, done),
     "ledgers": lineage_rows.list_logs,
     "ledger": lineage_rows.read_log,
     "runs": lineage_rows.runs,

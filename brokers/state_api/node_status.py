@@ -24,7 +24,6 @@ from ..scheduling.types import Range
 from .health import problems
 from .incremental import Steps, in_steps
 from .interfaces import ClusterComponents, NodeComponents
-from .journal_backup import list_journals
 from .state_rows import amounts, object_row
 
 _STEP_OBJECTS = 1000
@@ -398,7 +397,7 @@ def _jobs(node: NodeComponents, _arguments: dict[str, Any]) -> list[dict[str, An
 def _missing_actor(node: NodeComponents, arguments: dict[str, Any]) -> str:
     """Explain why get_actor() has found no actor, from the actors that this node has managed."""
     manager, requested = node.actor_manager, arguments["namespace"]
-    if reason := node.why_missing(arguments["name"], requested):
+    if reason := node.retained_journals.why_missing(arguments["name"], requested):
         return reason
     holders = manager.recent_names.holders(arguments["name"])
     living = [namespace for namespace, actor in holders.items() if actor in manager.actors]
@@ -424,7 +423,7 @@ _HANDLERS: dict[str, Callable[[NodeComponents, dict[str, Any]], Any]] = {
     "actors": _actors,
     "missing_actor": _missing_actor,
     "sole_journals": _sole_journals,
-    "durable_journals": list_journals,
+    "durable_journals": lambda node, _arguments: node.retained_journals.list_durable(),
     "workers": _workers,
     "tasks": _tasks,
     "objects": _objects,

@@ -16,8 +16,8 @@ RECOVERY = (
         "the journal's end is published before the record is written",
         "zray/store/journal.py",
         "        window[at + _HEADER_BYTES : end] = data\n"
-        "        self._end = self.cells[_END] = self._base + end\n",
-        "        self._end = self.cells[_END] = self._base + end\n"
+        "        self._end = self.cells[END] = self._base + end\n",
+        "        self._end = self.cells[END] = self._base + end\n"
         "        window[at + _HEADER_BYTES : end] = data\n",
         _JOURNAL + "test_a_record_is_complete_before_its_end_is_published",
     ),
@@ -30,9 +30,9 @@ RECOVERY = (
     ),
     Fault(
         "a partial replica replaces the complete one",
-        "zray/store/journal.py",
-        "partial if is_new_replica else path, flags",
-        "path, flags",
+        "zray/store/journal_files.py",
+        "os.open(written, flags",
+        "os.open(path, flags",
         _JOURNAL + "test_a_replica_is_updated_part_by_part",
     ),
     Fault(
@@ -212,7 +212,7 @@ RECOVERY = (
     Fault(
         "a journal outlives its actor",
         "brokers/handlers/commands.py",
-        "remove_journal(node.directory, actor)",
+        "node.revival.remove_journal(actor)",
         "pass",
         "tests/whitebox/cluster/test_recovery.py::test_a_journal_is_deleted_with_its_actor",
     ),

@@ -15,7 +15,7 @@ from zray.launch.admin_client import AdminClient
 from zray.launch.discovery import NO_KEYS
 from zray.protocol.journal_records import BACKUP_PART, JournalRecord
 from zray.protocol.packing import packb
-from zray.store.journal import JournalPart
+from zray.store.journal_files import JournalPart
 
 _ATTEMPTS = 3
 _CONNECT_TIMEOUT_S = 2.0

@@ -68,7 +68,7 @@ def replay(actor: str, directory: str | None, request: ReplayRequest) -> int:
 
 def _journal_of(actor: str, directory: str) -> tuple[str, str]:
     """Return the path of an actor's journal, and the actor's id."""
-    from zray.host.node_directory import journal_directory
+    from zray.host.paths import journal_directory
     from zray.launch.admin_client import AdminClient
 
     with AdminClient(directory) as client:

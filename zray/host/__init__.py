@@ -11,7 +11,7 @@ malloc_tuning.py      Makes malloc retain freed memory for reuse.
 node_directory.py     The ownership, lock and stale files of a node's directory.
 node_port.py          Remembers a node's port across restarts.
 node_release.py       Detects a running node of an incompatible release.
-paths.py              File names that are not UTF-8, and the length limit of socket paths.
+paths.py              Names that are not UTF-8, the limit of socket paths, the place of journals.
 requirements.py       Rewrites pip requirements so that they mean the same on every node.
 resources.py          Detects the CPUs, memory and GPUs that this process may use.
 seed_addresses.py     Caches the addresses of a cluster's voters.

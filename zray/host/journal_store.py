@@ -16,19 +16,13 @@ import time
 import zlib
 
 from zray.host.fsync import sync_directory, write_atomically
-from zray.host.node_directory import journal_directory
-from zray.host.paths import printable
+from zray.host.paths import journal_directory, printable
 from zray.protocol.ids import ActorId
 from zray.protocol.journal_records import Holder, JournalRecord, Manifest
 from zray.protocol.packing import packb, unpackb
 from zray.store.durable_journal import DurableJournal, boot_id
-from zray.store.journal import (
-    MANIFEST_SUFFIX,
-    is_open,
-    journal_exists,
-    journal_path,
-    remove_journal,
-)
+from zray.store.journal import MANIFEST_SUFFIX, journal_exists, journal_path, remove_journal
+from zray.store.journal_files import is_open
 
 _EXIT_WAIT_S = 3.0
 """A worker that was just killed may need a moment to exit."""

@@ -21,8 +21,6 @@ from zray.protocol.ids import NODE_PREFIX_BYTES, external_process_id
 from zray.protocol.limits import IPC_PATH_BYTES_MAX
 
 _LOCK = "node.lock"
-STATE_LINK = "state"
-"""A symbolic link to the directory of the journals, if that is another one (state_directory.py)."""
 
 BREAKPOINT_SUFFIX = ".breakpoint"
 """The suffix, after a worker's pid, of the socket at which breakpoint() waits for a debugger."""
@@ -198,12 +196,6 @@ def crash_traceback(directory: str) -> str:
     return f"; its log ends with\n{text[at:].strip()}" if at >= 0 else ""
 
 
-def journal_directory(directory: str) -> str:
-    """Return the directory of a node's journals."""
-    link = os.path.join(directory, STATE_LINK)
-    return os.path.realpath(link) if os.path.islink(link) else directory
-
-
 def stale_files(directory: str) -> list[str]:
     """Return the sockets, journals and report in ``directory`` that only a live node needs."""
     return [
@@ -217,7 +209,8 @@ def stale_files(directory: str) -> list[str]:
 
 
 def _is_retained(journal: str) -> bool:
-    from zray.store.journal import MANIFEST_SUFFIX, is_durable
+    from zray.store.journal import MANIFEST_SUFFIX
+    from zray.store.journal_files import is_durable
 
     try:
         return os.path.exists(journal + MANIFEST_SUFFIX) or is_durable(journal)

@@ -1,4 +1,4 @@
-"""File names that are not UTF-8, and the length limit of socket paths."""
+"""File names that are not UTF-8, the length limit of socket paths, and the place of journals."""
 
 from __future__ import annotations
 
@@ -52,3 +52,13 @@ def temporary_directories() -> list[str]:
         candidates.insert(0, tempfile.gettempdir())
     runtime = os.environ.get("XDG_RUNTIME_DIR")
     return list(dict.fromkeys([*candidates[:1], *([runtime] if runtime else []), *candidates[1:]]))
+
+
+STATE_LINK = "state"
+"""A symbolic link to the directory of the journals, if that is another one (state_directory.py)."""
+
+
+def journal_directory(directory: str) -> str:
+    """Return the directory of a node's journals."""
+    link = os.path.join(directory, STATE_LINK)
+    return os.path.realpath(link) if os.path.islink(link) else directory

@@ -15,7 +15,7 @@ import re
 from zray import errors
 from zray.host import node_directory, node_port
 from zray.host.fsync import make_directory
-from zray.host.node_directory import STATE_LINK
+from zray.host.paths import STATE_LINK
 
 _GCS_TABLES = "cluster-gcs"
 

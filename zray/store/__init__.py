@@ -10,6 +10,7 @@ This package provides access to the bytes. The node decides which process may us
     durable_journal.py      A journal that survives a power cut.
     fallback_allocation.py  Extents on disk, for objects that do not fit into the segment.
     journal.py              The journal file of a recoverable actor.
+    journal_files.py        The inspection and replication of journal files.
     journal_reader.py       The record types of a journal, and their parser.
     lease_table.py          The expiry times of actor leases, shared with the zygote.
     memfd.py                Anonymous memory files.

@@ -34,11 +34,10 @@ from .journal import (
     START,
     DamagedJournalError,
     Journal,
-    JournalPart,
     is_partial,
     read_records,
-    stage_part,
 )
+from .journal_files import JournalPart, stage_part
 
 _SYNCED, _BOOT = 9, 10
 _SLOTS = (1024, 2048)

@@ -27,11 +27,6 @@ means corruption, and raises DamagedJournalError.
 Log compaction. After a checkpoint, start_at() moves the start cell to it. Once the dead prefix
 exceeds 64 MiB, the live records are copied to a new file, which atomically replaces the old one. If
 the disk is full, the old file stays and the next checkpoint tries again.
-
-Replication. read_part() returns the bytes that a replica lacks, while the worker keeps writing. The
-last part includes the first page, which commits the replica up to that point. Compaction changes
-the file id, and replication then starts over into a temporary file, so the previous complete
-replica remains usable until the new one replaces it.
 """
 
 from __future__ import annotations
@@ -45,7 +40,6 @@ import struct
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 
-from zray._records import frozen
 from zray._syscalls import copy_file_range
 from zray.errors import InternalError
 from zray.protocol.ids import ActorId
@@ -69,7 +63,7 @@ _COMPACT_BYTES = 64 << 20
 """The size of the dead prefix above which the journal is compacted."""
 Record = tuple[int, bytes | memoryview]
 """(kind, data)."""
-START, END, _FILE = 1, 2, 8
+START, END, FILE_ID = 1, 2, 8
 """The cells with the start offset, the end offset and the file id."""
 RUNNING, DONE, SENT, FATAL, FATAL_COUNT = 3, 4, 5, 6, 7
 """The cells that belong to the writer: the running call, the last finished call, the last call
@@ -92,7 +86,7 @@ def remove_journal(directory: str, actor: ActorId) -> None:
     """Delete the journal of an actor that has ended, with its temporary files."""
     path = journal_path(directory, actor)
     keys = (f"{path}.keys", f"{path}.keys-lock")  # The database of a shard of KeyedActors.
-    for each in (path, _compacted_path(path), _partial_path(path), *keys):
+    for each in (path, _compacted_path(path), partial_path(path), *keys):
         with contextlib.suppress(FileNotFoundError):  # Never created, or removed with the node.
             os.unlink(each)
 
@@ -101,19 +95,14 @@ def _compacted_path(path: str) -> str:
     return f"{path}.new"
 
 
-def _partial_path(path: str) -> str:
+def partial_path(path: str) -> str:
+    """Return the path at which a new replica is received (journal_files.py)."""
     return f"{path}.copy"
 
 
 def is_partial(path: str) -> bool:
     """Return whether a new replica of the journal is being received and is incomplete."""
-    return os.path.exists(_partial_path(path))
-
-
-def drop_partial(path: str) -> None:
-    """Delete an incomplete replica."""
-    with contextlib.suppress(FileNotFoundError):
-        os.unlink(_partial_path(path))
+    return os.path.exists(partial_path(path))
 
 
 def journal_exists(path: str) -> bool:
@@ -124,22 +113,6 @@ def journal_exists(path: str) -> bool:
     except FileNotFoundError:
         return False
     return len(header) > PAGE_BYTES or header[: len(_MAGIC)] > bytes(len(_MAGIC))
-
-
-def is_open(path: str) -> bool:
-    """Return whether any process has a journal open for writing."""
-    with open(path, "rb", buffering=0) as file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return True
-    return False
-
-
-def is_durable(path: str) -> bool:
-    """Return whether a journal has the durable format."""
-    with open(path, "rb", buffering=0) as file:
-        return file.read(len(DURABLE_MAGIC)) == DURABLE_MAGIC
 
 
 class Journal:
@@ -235,7 +208,7 @@ class Journal:
         at = begin
         for part in (_header(nbytes, kind, checksum), *parts):
             # pwrite() takes half as long as writing to newly mapped pages.
-            at = _write_at(self._descriptor, part, at)
+            at = write_at(self._descriptor, part, at)
         self._end = self.cells[END] = at
         return begin
 
@@ -318,9 +291,9 @@ class Journal:
         left, at = self._end - begin, begin
         os.posix_fallocate(new._descriptor, PAGE_BYTES, left)
         while at < self._end:
-            write_at = PAGE_BYTES + at - begin
+            target = PAGE_BYTES + at - begin
             at += copy_file_range(
-                self._descriptor, new._descriptor, self._end - at, read_at=at, write_at=write_at
+                self._descriptor, new._descriptor, self._end - at, read_at=at, write_at=target
             )
         _copy_cells(self.cells, new.cells)
         new.cells[END] = PAGE_BYTES + left
@@ -392,82 +365,13 @@ def _read_header(header: bytes) -> tuple[int, int, int]:
     return nbytes | int.from_bytes(header[5:8], "little") << 32, kind, checksum
 
 
-@frozen
-class JournalPart:
-    """A range of bytes that a replica of a journal lacks."""
-
-    file: int
-    """The id of the source file. Compaction changes it, and replication then starts over."""
-    is_first: bool
-    begin: int
-    data: bytes
-    page: bytes
-    """The first page if this part completes the replica, and otherwise empty."""
-    done: int
-    """The number of finished calls according to that page."""
-    started: int
-    """The call that is running, or that ran last."""
-
-
-def read_part(path: str, file: int, end: int, nbytes_max: int) -> JournalPart:
-    """Return the next part for a replica. The worker may be writing to the journal.
-
-    Args:
-        file: the id of the file that the replica was copied from, or 0 if there is no replica.
-        end: the end offset of the replica.
-        nbytes_max: the maximum size of the part's data.
-    """
-    with open(path, "rb", buffering=0) as journal:
-        # Read the progress cells before the end offset, so that the range covers every finished
-        # call.
-        page = os.pread(journal.fileno(), PAGE_BYTES, 0)
-        bounds = os.pread(journal.fileno(), 16, 8 * START)
-        start, journal_end = struct.unpack("=QQ", bounds)
-        # The inode would not identify the file, because a replacement may reuse an earlier inode.
-        (file_id,) = struct.unpack_from("=Q", page, 8 * _FILE)
-        is_first = file_id != file
-        begin = max(start, PAGE_BYTES if is_first else end)
-        data = os.pread(journal.fileno(), min(nbytes_max, journal_end - begin), begin)
-        is_complete = begin + len(data) == journal_end
-        page = page[: 8 * START] + bounds + page[8 * END + 8 :] if is_complete else b""
-        started, done = struct.unpack_from("=QQ", page, 8 * RUNNING) if is_complete else (0, 0)
-        return JournalPart(file_id, is_first, begin, data, page, done, started)
-
-
-def read_progress(path: str) -> tuple[int, int]:
-    """Return the number of finished calls and the number of the running call."""
-    with open(path, "rb", buffering=0) as journal:
-        started, done = struct.unpack("=QQ", os.pread(journal.fileno(), 16, 8 * RUNNING))
-        return done, started
-
-
-def _write_at(descriptor: int, data: bytes | memoryview, at: int) -> int:
+def write_at(descriptor: int, data: bytes | memoryview, at: int) -> int:
     """Write all of the data at an offset, and return the offset after it."""
     left = memoryview(data)
     while left:
         written = os.pwrite(descriptor, left, at)
         left, at = left[written:], at + written
     return at
-
-
-def write_part(path: str, part: JournalPart) -> None:
-    """Add a part to a replica. A new replica replaces the old one only once it is complete."""
-    written = stage_part(path, part)
-    if written != path and part.page:
-        os.replace(written, path)
-
-
-def stage_part(path: str, part: JournalPart) -> str:
-    """Write a part, and return the file that has it: the replica, or a new one beside it."""
-    written = _partial_path(path) if part.is_first or is_partial(path) else path
-    flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | (os.O_TRUNC if part.is_first else 0)
-    descriptor = os.open(written, flags, 0o600)
-    try:
-        _write_at(descriptor, part.data, part.begin)
-        _write_at(descriptor, part.page, 0)
-    finally:
-        os.close(descriptor)
-    return written
 
 
 def read_journal(path: str, *, whole: bool = False, kind: int = 0) -> Iterator[Record]:

@@ -15,15 +15,8 @@ from zray.brokers.actor_manager.journal_replication import JournalReplication
 from zray.protocol import messages, peer_messages
 from zray.protocol.ids import node_id, object_id, worker_id
 from zray.protocol.packing import packb
-from zray.store.journal import (
-    DONE,
-    Journal,
-    JournalPart,
-    is_partial,
-    journal_path,
-    read_journal,
-    write_part,
-)
+from zray.store.journal import DONE, Journal, is_partial, journal_path, read_journal
+from zray.store.journal_files import JournalPart, write_part
 from zray.store.journal_reader import PINNED_OBJECTS
 
 HOME, HOST = node_id(b"home"), node_id(b"host")

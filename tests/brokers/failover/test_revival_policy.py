@@ -9,6 +9,7 @@ import pytest
 
 from zray.brokers.failover import revival_policy as policy
 from zray.brokers.failover.revival_policy import Creation
+from zray.brokers.failover.revival_texts import why_away
 from zray.host.journal_store import JournalStore, pack_manifest, unpack_manifest
 from zray.protocol.ids import JOB_VARIABLE, OWNER_VARIABLE
 from zray.protocol.journal_records import ENDED, LIVE, LOST, Holder, JournalRecord, Manifest
@@ -41,7 +42,7 @@ def test_only_a_durable_copy_is_usable_after_a_reboot() -> None:
     assert not policy.is_usable(record(LOST, A), REBOOTED_A)
     unknown = A._replace(boot_id=b"")
     assert not policy.is_usable(record(LOST, unknown), unknown)
-    assert "rebooted" in policy.why_away(record(LOST, A), {b"n": REBOOTED_A})
+    assert "rebooted" in why_away(record(LOST, A), {b"n": REBOOTED_A})
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,8 @@ import pytest
 
 from zray.store import durable_journal
 from zray.store.durable_journal import DurableJournal, mark_synced, stage_durable_part
-from zray.store.journal import DONE, DamagedJournalError, Journal, is_open, read_part
+from zray.store.journal import DONE, DamagedJournalError, Journal
+from zray.store.journal_files import is_open, read_part
 
 SECTOR = 512
 

@@ -15,15 +15,8 @@ from typing import Any
 import pytest
 
 from zray.store import journal
-from zray.store.journal import (
-    DONE,
-    DamagedJournalError,
-    Journal,
-    journal_exists,
-    read_journal,
-    read_part,
-    write_part,
-)
+from zray.store.journal import DONE, DamagedJournalError, Journal, journal_exists, read_journal
+from zray.store.journal_files import read_part, write_part
 from zray.store.journal_reader import CHECKPOINT, JournalContents, large_checkpoint
 
 WRITER = """

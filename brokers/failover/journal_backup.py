@@ -2,25 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 from zray import errors
 from zray.protocol.journal_records import Holder, JournalRecord
 from zray.store.durable_journal import is_from_this_boot
-from zray.store.journal import DamagedJournalError, read_part
+from zray.store.journal import DamagedJournalError
+from zray.store.journal_files import read_part
 
-from .interfaces import NodeComponents
-from .peer_queries import Done
-from .scatter_gather import GatherResult
+from ..gcs_client.shared_tables import Done
+from .journal_catalog import GcsCatalog
+from .revival import Revival
 
 _PART_BYTES = 256 << 10
 
 
-def list_journals(node: NodeComponents, _arguments: dict[str, Any]) -> list[list[Any]]:
+def list_journals(revival: Revival) -> list[list[Any]]:
     """Return [packed record, the reachable nodes of its in-sync set] for each durable actor."""
-    revival = node.revival
-    if node.cluster is not None and not revival.catalog.is_loaded:
+    if isinstance(revival.catalog, GcsCatalog) and not revival.catalog.is_loaded:
         raise errors.GcsUnavailableError("this node has not read the journal catalog yet")
     present = revival.present()
     return [
@@ -34,24 +33,9 @@ def _holds(holder: Holder, record: JournalRecord) -> bool:
     return any(each.directory_id == holder.directory_id for each in record.holders)
 
 
-def fetch_part(
-    node: NodeComponents, arguments: dict[str, Any], done: Callable[[Any, Exception | None], None]
-) -> None:
-    """Get the next part of a journal from the node that the arguments name."""
-    source = arguments["node"]
-
-    def on_gathered(result: GatherResult) -> None:
-        if rows := result.rows.get(source):
-            done(rows[0], None)
-        else:
-            done(None, errors.ClusterError(f"node {source.hex()}: {result.missing.get(source)}"))
-
-    node.queries.query([source], "journal_part", arguments, on_gathered, rows_max=1)
-
-
-def read_local_part(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
+def read_local_part(revival: Revival, arguments: dict[str, Any], done: Done) -> None:
     """Reply with the fields of a JournalPart, if this node's copy is still in sync."""
-    store, record = node.revival.store, node.revival.catalog.records.get(arguments["key"])
+    store, record = revival.store, revival.catalog.records.get(arguments["key"])
     is_current = record is not None and record.actor == arguments["actor"]
     if store is None or record is None or not is_current or not _holds(store.holder, record):
         done([], errors.ClusterError("a journal has moved during the backup"))

@@ -1,0 +1,119 @@
+"""What a node does with journals that workers write: it inspects and replicates their files.
+
+read_part() returns the bytes that a replica lacks, while the worker keeps writing. The
+last part includes the first page, which commits the replica up to that point. Compaction changes
+the file id, and replication then starts over into a temporary file, so the previous complete
+replica remains usable until the new one replaces it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import struct
+
+from zray._records import frozen
+
+from .journal import (
+    DURABLE_MAGIC,
+    END,
+    FILE_ID,
+    PAGE_BYTES,
+    RUNNING,
+    START,
+    is_partial,
+    partial_path,
+    write_at,
+)
+
+
+def is_open(path: str) -> bool:
+    """Return whether any process has a journal open for writing."""
+    with open(path, "rb", buffering=0) as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
+
+
+def is_durable(path: str) -> bool:
+    """Return whether a journal has the durable format."""
+    with open(path, "rb", buffering=0) as file:
+        return file.read(len(DURABLE_MAGIC)) == DURABLE_MAGIC
+
+
+def drop_partial(path: str) -> None:
+    """Delete an incomplete replica."""
+    with contextlib.suppress(FileNotFoundError):
+        os.unlink(partial_path(path))
+
+
+@frozen
+class JournalPart:
+    """A range of bytes that a replica of a journal lacks."""
+
+    file: int
+    """The id of the source file. Compaction changes it, and replication then starts over."""
+    is_first: bool
+    begin: int
+    data: bytes
+    page: bytes
+    """The first page if this part completes the replica, and otherwise empty."""
+    done: int
+    """The number of finished calls according to that page."""
+    started: int
+    """The call that is running, or that ran last."""
+
+
+def read_part(path: str, file: int, end: int, nbytes_max: int) -> JournalPart:
+    """Return the next part for a replica. The worker may be writing to the journal.
+
+    Args:
+        file: the id of the file that the replica was copied from, or 0 if there is no replica.
+        end: the end offset of the replica.
+        nbytes_max: the maximum size of the part's data.
+    """
+    with open(path, "rb", buffering=0) as journal:
+        # Read the progress cells before the end offset, so that the range covers every finished
+        # call.
+        page = os.pread(journal.fileno(), PAGE_BYTES, 0)
+        bounds = os.pread(journal.fileno(), 16, 8 * START)
+        start, journal_end = struct.unpack("=QQ", bounds)
+        # The inode would not identify the file, because a replacement may reuse an earlier inode.
+        (file_id,) = struct.unpack_from("=Q", page, 8 * FILE_ID)
+        is_first = file_id != file
+        begin = max(start, PAGE_BYTES if is_first else end)
+        data = os.pread(journal.fileno(), min(nbytes_max, journal_end - begin), begin)
+        is_complete = begin + len(data) == journal_end
+        page = page[: 8 * START] + bounds + page[8 * END + 8 :] if is_complete else b""
+        started, done = struct.unpack_from("=QQ", page, 8 * RUNNING) if is_complete else (0, 0)
+        return JournalPart(file_id, is_first, begin, data, page, done, started)
+
+
+def read_progress(path: str) -> tuple[int, int]:
+    """Return the number of finished calls and the number of the running call."""
+    with open(path, "rb", buffering=0) as journal:
+        started, done = struct.unpack("=QQ", os.pread(journal.fileno(), 16, 8 * RUNNING))
+        return done, started
+
+
+def write_part(path: str, part: JournalPart) -> None:
+    """Add a part to a replica. A new replica replaces the old one only once it is complete."""
+    written = stage_part(path, part)
+    if written != path and part.page:
+        os.replace(written, path)
+
+
+def stage_part(path: str, part: JournalPart) -> str:
+    """Write a part, and return the file that has it: the replica, or a new one beside it."""
+    written = partial_path(path) if part.is_first or is_partial(path) else path
+    flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | (os.O_TRUNC if part.is_first else 0)
+    descriptor = os.open(written, flags, 0o600)
+    try:
+        write_at(descriptor, part.data, part.begin)
+        write_at(descriptor, part.page, 0)
+    finally:
+        os.close(descriptor)
+    return written
