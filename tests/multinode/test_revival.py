@@ -9,6 +9,7 @@ import shutil
 import signal
 import stat
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,8 @@ from tests.cluster.nodes import Place
 from tests.multinode.test_voters import SMALL, start
 from tests.waiting import wait_until
 from zray import errors
+from zray.host.journal_store import pack_manifest, unpack_manifest
+from zray.protocol.journal_records import Manifest
 
 pytestmark = pytest.mark.timeout(150)
 
@@ -44,7 +47,7 @@ def counter_class(step: int = 1) -> Any:
             return Path(name).read_text()
 
         def leave(self) -> None:
-            zray.exit_actor()
+            zray.actor.exit_actor()
 
     base: Any = zray.remote(Counter)
     return base.options(name="visits", lifetime="detached", recovery="state", num_cpus=0)
@@ -169,6 +172,49 @@ def test_a_damaged_journal_is_reported_and_kept(place: Place) -> None:
     assert journal.read_bytes() == damaged
 
 
+def test_an_unsynced_journal_is_kept_but_not_resumed_after_a_reboot(place: Place) -> None:
+    node = start(place, "a")
+    create(node)
+    stop(place, node)
+    (path,) = Path(node["directory"]).glob("*.manifest")
+    catalog, record = unpack_manifest(path.read_bytes())
+    holders = tuple(each._replace(boot_id=b"an earlier boot") for each in record.holders)
+    path.write_bytes(pack_manifest(Manifest(catalog, record._replace(holders=holders))))
+    node = start(place, "a")
+    assert "rebooted" in why_missing(node)
+    assert "rebooted" in problems(place, node)
+    wait_until(lambda: "rebooted" in Path(node["directory"], "node.log").read_text())
+    assert journals(node)
+
+
+@pytest.mark.parametrize("role", [(), ("--head",)], ids=["standalone", "head"])
+def test_a_revived_actor_has_its_upgraded_class_and_its_import_path(
+    place: Place, role: tuple[str, ...]
+) -> None:
+    place.start(*role)
+    place.program("def seven():\n    return 7", "helper.py", "program")
+    program = """
+        import zray
+
+        class Old:
+            def add(self):
+                return 0
+
+        class New:
+            def seven(self):
+                import helper
+                return helper.seven()
+
+        zray.init(namespace="shop")
+        options = dict(name="visits", lifetime="detached", recovery="state", durable=True)
+        zray.upgrade(zray.remote(Old).options(**options).remote(), New)
+    """
+    place.drive(program, folder="program")
+    stop(place, {"directory": str(place.node)})
+    with connected(place.start(*role)):
+        assert zray.get(zray.get_actor("visits").seven.remote(), timeout=30) == 7
+
+
 def test_an_actor_follows_its_node_into_a_cluster_and_out_of_it(place: Place) -> None:
     node = start(place, "a")
     create(node, durable=True)
@@ -227,27 +273,23 @@ def test_the_replica_revives_an_actor_whose_node_stays_away(place: Place) -> Non
 
 
 def test_a_stale_copy_never_revives_an_actor(place: Place) -> None:
-    head = start(place, "head", "--head")
+    head = start(place, "head", "--head", *SLOT)
     one = join(place, "one", head)
-    create(head, **REPLICATED, resources={"node:__internal_head__": 0.1})
+    create(head, **REPLICATED, **ON_SLOT)
     kill(place, one)
+    two = join(place, "two", head)
     assert add(head) == 4
-    kill(place, head)
-    # The head's directory keeps the GCS, but has lost the only up-to-date journal.
-    aside = place.folder / "aside"
-    aside.mkdir()
-    for path in Path(head["directory"]).glob("*journal*"):
-        path.rename(aside / path.name)
-    head = start(place, "head", "--head")
+    kill(place, head, two)
+    for path in Path(head["directory"]).glob("*journal*"):  # The head keeps only the GCS.
+        path.unlink()
+    head = start(place, "head", "--head", *SLOT)
     one = join(place, "one", head)
-    assert head["directory"] in why_missing(one)
+    assert journals(one)
+    assert two["directory"] in why_missing(one)
     assert "waits for the node" in problems(place, one)
     with pytest.raises(errors.ActorUnavailableError, match="waits for the node"):
         create(one, **REPLICATED, get_if_exists=True)
-    stop(place, head)
-    for path in aside.iterdir():
-        path.rename(Path(head["directory"], path.name))
-    assert add(start(place, "head", "--head")) == 5
+    assert add(join(place, "two", head)) == 5
 
 
 @pytest.mark.parametrize("removal", ["kill", "stop"])
@@ -275,6 +317,35 @@ def test_a_deletion_reaches_a_node_that_returns_later(place: Place) -> None:
     one = join(place, "one", head, *SLOT)
     wait_until(lambda: not journals(one))
     assert add(one) == 2
+
+
+def test_an_actor_that_is_killed_while_its_node_is_away_stays_ended(place: Place) -> None:
+    head = start(place, "head", "--head")
+    one = join(place, "one", head, *SLOT)
+    create(head, durable=True, **ON_SLOT)
+    with connected(head):
+        counter = zray.get_actor("visits")
+        assert zray.get(counter.add.remote(), timeout=30) == 4
+        kill(place, one)
+        wait_until(lambda: "waits for the node" in problems(place, head), 20)
+        zray.kill(counter)
+    join(place, "one", head, *SLOT)
+    assert "has ended" in why_missing(head)
+
+
+def test_a_remote_driver_creates_finds_and_deletes_a_durable_actor(place: Place) -> None:
+    head = start(place, "head", "--head", "--keys", "none")
+    for _ in range(2):
+        with zray.init(f"zray://{head['address']}", keys="none", namespace="shop"):
+            counter = counter_class().options(durable=True).remote()
+            assert zray.get(counter.add.remote(), timeout=30) == 1
+        stop(place, head)
+        head = start(place, "head", "--head", "--keys", "none")
+        with zray.init(f"zray://{head['address']}", keys="none", namespace="shop"):
+            counter = zray.get_actor("visits")
+            assert zray.get(counter.add.remote(), timeout=30) == 2
+            zray.kill(counter, delete_state=True)
+        wait_until(partial(lambda node: not journals(node), head))
 
 
 def test_another_node_resumes_an_actor_that_has_exited(place: Place) -> None:

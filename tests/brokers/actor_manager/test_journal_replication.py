@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 from collections import deque
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -15,6 +16,7 @@ from zray.brokers.actor_manager.journal_replication import JournalReplication
 from zray.protocol import messages, peer_messages
 from zray.protocol.ids import node_id, object_id, worker_id
 from zray.protocol.packing import packb
+from zray.store.durable_journal import DurableJournal
 from zray.store.journal import DONE, Journal, is_partial, journal_path, read_journal
 from zray.store.journal_files import JournalPart, write_part
 from zray.store.journal_reader import PINNED_OBJECTS
@@ -35,6 +37,9 @@ class World:
         self.owner_node: bytes | None = HOME
         self.completed: list[bytes] = []
         self.objects: list[bytes] = []
+        self.disk_jobs: deque[tuple[Any, Any]] = deque()
+        self.unrecorded: list[Any] | None = None
+        """If it is a list, it collects the releases that wait for the catalog."""
         self.nodes = {node: self.node(node, folder) for node in (HOME, HOST)}
 
     def node(self, node: bytes, folder: Path) -> JournalReplication:
@@ -51,7 +56,20 @@ class World:
             successor=lambda _actor: HOME,
             on_complete=lambda _actor, _source: self.completed.append(node),
             replicate_objects=self.objects.extend,
+            when_recorded=partial(self.when_recorded, node),
+            in_background=lambda job, done: self.disk_jobs.append((job, done)),
         )
+
+    def when_recorded(self, node: bytes, _actor: bytes, _nodes: list[bytes], release: Any) -> None:
+        if self.unrecorded is None or node != self.owner_node:
+            release()
+        else:
+            self.unrecorded.append(release)
+
+    def finish_disk_job(self, error: OSError | None = None) -> None:
+        job, done = self.disk_jobs.popleft()
+        job()
+        done(error)
 
     def process_of(self, process: bytes) -> object:
         return process or None
@@ -311,3 +329,55 @@ def test_an_actor_is_notified_when_its_objects_are_replicated(world: World, tmp_
         (3, 7),
         (3, 7),
     ]
+
+
+def commit(world: World, journal: Journal, call: int) -> None:
+    journal.append(1, b"call")
+    journal.cells[DONE] = call
+    world.nodes[HOST].on_journaled(WORKER, ACTOR)
+    world.deliver()
+
+
+def test_a_durable_replica_is_acknowledged_only_after_it_is_synced(
+    world: World, tmp_path: Path
+) -> None:
+    journal = DurableJournal(journal_path(str(tmp_path / HOST.hex()), ACTOR), lambda: None)
+    # A new replica needs a sync of its file, and then one of its directory.
+    for call, syncs in ((1, 2), (2, 1)):
+        commit(world, journal, call)
+        for _ in range(syncs):
+            assert not world.sent
+            world.finish_disk_job()
+        assert len(world.told) == call - 1
+        world.deliver()
+        assert world.told[-1] == (WORKER, messages.JOURNAL_ACK, ACTOR, call, 0, 0)
+    journal.close()
+
+
+def test_replication_starts_over_after_a_failed_sync(world: World, tmp_path: Path) -> None:
+    journal = DurableJournal(journal_path(str(tmp_path / HOST.hex()), ACTOR), lambda: None)
+    commit(world, journal, 1)
+    world.finish_disk_job()
+    world.finish_disk_job()
+    world.deliver()
+    commit(world, journal, 2)
+    world.finish_disk_job(OSError(errno.EIO, "I/O error"))
+    world.deliver()
+    world.nodes[HOST].tick()
+    world.deliver()
+    assert len(world.told) == 1
+    assert is_partial(journal_path(str(tmp_path / HOME.hex()), ACTOR))
+    journal.close()
+
+
+@pytest.mark.parametrize("owner_node", [HOME, HOST], ids=["replica", "primary"])
+def test_replies_wait_until_the_owner_node_has_recorded_the_copies(
+    world: World, tmp_path: Path, owner_node: bytes
+) -> None:
+    world.owner_node, world.unrecorded = owner_node, []
+    commit(world, written(tmp_path, 0), 1)
+    assert not world.told
+    (release,) = world.unrecorded
+    release()
+    world.deliver()
+    assert world.told == [(WORKER, messages.JOURNAL_ACK, ACTOR, 1, 0, 0)]
