@@ -28,8 +28,8 @@ def why_away(record: JournalRecord, present: Present) -> str:
         return f"{record.label} was lost with its node before it had started"
     return (
         f"{record.label} is not resumed, because its journal was not synced and its machine has"
-        " rebooted, so the journal may lack calls; the file is kept. durable=True survives a reboot,"
-        f" and {delete_advice(record)}"
+        " rebooted, so the journal may lack calls; the file is kept."
+        f" durable=True survives a reboot, and {delete_advice(record)}"
     )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable
 
-from zray.host.fsync import sync_directory
+from zray.host.fsync import make_directory, sync_directory
 from zray.host.journal_store import JournalStore
 from zray.protocol.ids import OBJECT_ID_BYTES, ActorId
 from zray.protocol.journal_records import (
@@ -28,6 +28,7 @@ def restore_journals(node_directory: str, parts: Iterable[bytes], rows: list[Row
     Each journal gets a new actor id. A node of the old cluster may have a later state under the old
     one, which must not be taken for an obsolete copy.
     """
+    make_directory(node_directory, 0o700)
     store = JournalStore(node_directory)
     new_ids: dict[ActorId, ActorId] = {}
     records: dict[bytes, JournalRecord] = {}

@@ -328,6 +328,8 @@ def test_an_actor_that_is_killed_while_its_node_is_away_stays_ended(place: Place
         assert zray.get(counter.add.remote(), timeout=30) == 4
         kill(place, one)
         wait_until(lambda: "waits for the node" in problems(place, head), 20)
+        with pytest.raises(errors.ActorError):
+            zray.get(counter.add.remote(), timeout=30)
         zray.kill(counter)
     join(place, "one", head, *SLOT)
     assert "has ended" in why_missing(head)
@@ -368,6 +370,23 @@ def test_an_actor_resumes_after_its_nodes_have_restarted_without_the_head(place:
         log = Path(node["directory"], "node.log")
         wait_until(lambda log=log: log.read_text().count(" runs in ") > 1, 20)  # type: ignore[misc]
     assert add(start(place, "head", *head_options)) == 4
+
+
+def test_a_running_actor_is_recorded_again_after_the_gcs_has_lost_its_tables(place: Place) -> None:
+    options = ("--keys", "none")
+    head = start(place, "head", "--head", *options)
+    one, two = (join(place, name, head, *options, *SLOT) for name in ("one", "two"))
+    create(one, **REPLICATED, **ON_SLOT)
+    (manifest,) = Path(one["directory"]).glob("*.manifest")
+    before = unpack_manifest(manifest.read_bytes()).catalog_id
+    kill(place, head)
+    shutil.rmtree(Path(head["directory"], "cluster-gcs"))
+    head = start(place, "head", "--head", *options)
+    wait_until(lambda: unpack_manifest(manifest.read_bytes()).catalog_id != before, 20)
+    assert add(one) == 4
+    kill(place, head, one, two)
+    head = start(place, "head", "--head", *options)
+    assert add(join(place, "one", head, *options, *SLOT)) == 5
 
 
 @pytest.mark.parametrize("options", [{"durable": True}, REPLICATED], ids=str)

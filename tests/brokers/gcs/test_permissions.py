@@ -48,6 +48,8 @@ ITS_OWN: list[tuple[Any, ...]] = [
     ("ACTOR_REGISTER", ({"actor_id": DRIVER + bytes(8), "job_id": DRIVER, "node_id": OWN},)),
     ("ACTOR_UPDATE", (DRIVER + bytes(8), {"state": "dead"})),
     ("ACTOR_END", (DRIVER + bytes(8), True)),
+    ("JOURNAL_UPDATE", (b"journal\0k", OTHER + bytes(8), {"state": "ended"})),
+    ("TRANSACT", ([], [["delete", "cluster", b"journal\0k"]], [])),
     ("NAME_RELEASE", ("namespace", "name", DRIVER + bytes(8))),
     ("TRANSACT", ([], [["put", "cluster", job_key(DRIVER), b"x"]], [])),
 ]
@@ -62,6 +64,9 @@ OF_OTHERS: list[tuple[Any, ...]] = [
     ("ACTOR_REGISTER", ({"actor_id": OTHER + bytes(8), "job_id": DRIVER},)),
     ("ACTOR_REGISTER", ({"actor_id": DRIVER + bytes(8), "job_id": DRIVER, "node_id": NODE},)),
     ("ACTOR_UPDATE", (OTHER + bytes(8), {"state": "dead"})),
+    ("JOURNAL_UPDATE", (b"journal\0k", OTHER + bytes(8), {"holders": []})),
+    ("TRANSACT", ([], [["put", "cluster", b"journal\0k", b""]], [])),
+    ("TRANSACT", ([], [["delete", "cluster", b"journal-catalog"]], [])),
     ("ACTOR_END", (OTHER + bytes(8), False)),
     ("NAME_RELEASE", ("namespace", "name", OTHER + bytes(8))),
     ("ACTOR_UPDATE", (DRIVER + bytes(8), {"node_id": NODE})),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from pathlib import Path
 
 import pytest
 
@@ -16,8 +17,11 @@ from zray.brokers.storage.voter_id import load_voter_id
 from zray.brokers.storage.wal_store import open_wal_store
 from zray.errors import GcsCompactedError, GcsError, GcsUnavailableError
 from zray.host.backup_file import BackupFile, read_parts
+from zray.host.journal_store import JournalStore
+from zray.protocol.journal_records import LOST, JournalRecord, record_key
 from zray.protocol.limits import NODE_LEASE_S
 from zray.protocol.packing import packb, unpackb
+from zray.store.journal import read_journal
 
 NODE = b"node" + bytes(4)
 ACTOR = b"nodedriv" + bytes(8)
@@ -119,7 +123,7 @@ def test_a_restored_cluster_keeps_its_values_and_marks_nodes_actors_and_jobs_dea
     [
         (lambda data: data[:-30], "damaged"),
         (lambda data: data[:100] + b"?" + data[101:], "damaged"),
-        (lambda data: data[:10] + b"\2" + data[11:], "format 2"),
+        (lambda data: data[:10] + b"\3" + data[11:], "format 3"),
         (lambda data: b"something else", "not a backup"),
         (lambda data: b"", "not a backup"),
     ],
@@ -237,3 +241,16 @@ def test_a_returning_voter_of_the_old_cluster_receives_the_new_tables(tmp_path):
     world.passes(2.0)
     assert second.store.get("kv", b"n\x004") is None
     assert second.store.get("kv", b"n\0new").value == b"1"
+
+
+def test_a_backup_of_format_2_restores_a_journal_into_the_directory_of_the_head(tmp_path):
+    restore.restore(tmp_path / "tables", str(Path(__file__).with_name("format_2.backup")))
+    tables = restore.open_wal_store(tmp_path / "tables")
+    try:
+        record = JournalRecord.unpack(tables.get("cluster", record_key("shop", "visits")).value)
+    finally:
+        tables.close()
+    store = JournalStore(str(tmp_path))
+    assert (record.state, record.holders) == (LOST, (store.holder,))
+    store.repair(record.actor, is_durable=True)
+    assert list(read_journal(store.path(record.actor))) == [(2, b"call" * 100)]

@@ -50,6 +50,7 @@ class Side:
         job = {"job": self.driver.hex(), "path": ["/x"], "namespace": ""}
         self.node: Any = SimpleNamespace(
             process=node,
+            revival=Mock(),
             loop=SimpleNamespace(now=world.now),
             local_tables=LocalTables(str(folder), node=node, durable=False, resources={}),
             actor_manager=ActorManager(shared_workers_max=1),

@@ -93,6 +93,8 @@ HONEST: dict[int, list[Any]] = {
     peer_messages.JOURNAL_RESTORE: [_object(THEIRS), 1, False, 4096, 7, 8],
     peer_messages.JOURNAL_PART_ACK: [_object(THEIRS), 1, 5000, 7, 8],
     peer_messages.JOURNAL_REFUSED: [_object(THEIRS), "No space left on device"],
+    peer_messages.LINK_JOURNAL: [_object(THEIRS), "catalog", b"record"],
+    peer_messages.JOURNAL_LINKED: [_object(OURS), ""],
     peer_messages.JOB_ENDED: [_job(THEIRS)],
     peer_messages.OUTPUT: [_job(OURS), [["worker 7", False, "text"]]],
     peer_messages.CODE_REQUEST: [bytes(16), _job(OURS)],
