@@ -271,7 +271,9 @@ def kill(actor: ActorHandle, *, no_restart: bool = True, delete_state: bool = Fa
 
     def end() -> None:
         current.hooks.on_unreplayable()  # A replay must not kill again.
-        if route.state != UNBOUND or current.actors.durable.resolve(route):
+        is_running = route.state != UNBOUND or current.actors.durable.resolve(route)
+        # An actor with durable=True may await revival, which the kill prevents.
+        if is_running or (no_restart and route.durable and not route.durable.directory):
             current.actors.kill(route.actor, actor._class_name, no_restart=no_restart)
         if delete_state and route.durable is not None:
             current.actors.durable.delete_state(route.durable)
