@@ -56,7 +56,7 @@ class KeyedActors:
         self._name, self._class_name = name, cls.__name__
         self._parameters = {method: parameters for method, (*_, parameters) in info.methods.items()}
         self._returns = {method: returns for method, (returns, *_) in info.methods.items()}
-        fixed = {"recovery": "state", "durable": durable, "get_if_exists": True}
+        fixed = {"recovery": "state", "durable": durable, "get_if_exists": True, "name": name}
         shard = ActorClass(shard_class(cls), ActorOptions.parse({**options, **fixed}))
         # The first shard knows the number. It must agree before other shards store a wrong one.
         first = shard.options(name=f"{name}/0").remote(shards)

@@ -1,0 +1,256 @@
+"""Tests durable actors across programs, most of which are killed with all their processes."""
+
+import contextlib
+import os
+import signal
+import time
+
+import pytest
+
+from tests.cluster.nodes import line_of
+
+MODES = pytest.mark.parametrize("recovery", ["replay", "state"])
+PRELUDE = """
+import dataclasses, os, sys, time
+import numpy as np
+import zray
+
+def create(cls, name, *args):
+    options = {"name": name, "recovery": sys.argv[1], "durable": "state"}
+    return zray.remote(cls).options(**options).remote(*args)
+
+def show(*values):
+    print(*values, flush=True)
+    if sys.argv[2] == "killed":
+        time.sleep(600)
+"""
+
+
+def kill_all(place, child):
+    """Kill a program with all its processes, and give none of them time to react."""
+    pids = [child.pid, *(each.pid for each in place.processes())]
+    for number in (signal.SIGSTOP, signal.SIGKILL):
+        for pid in pids:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, number)
+    child.wait()
+    place.await_no_process()
+
+
+def run(place, text, recovery, *, ends="killed"):
+    """Run a program until it has shown a line, and return that line."""
+    child = place.launch(PRELUDE + text, recovery, ends, embedded=True)
+    line = line_of(child)
+    if ends == "killed":
+        kill_all(place, child)
+    else:
+        _out, err = child.communicate(timeout=60)
+        assert (child.returncode, err) == (0, "")
+    return line
+
+
+SHOP = """
+@dataclasses.dataclass
+class Order:
+    amount: int
+
+class Shop:
+    def __init__(self):
+        self.orders, self.refs, self.tags = [], [], []
+    def order(self, order, array, nested):
+        assert all(isinstance(each, Order) for each in [order, *self.orders])
+        self.orders.append(order)
+        self.refs += [nested[0], zray.put([zray.put(array[:2].sum())])]
+        self.tags += list({"tea", "milk", "bread", "jam"})
+        return self.tags[-4:]
+    def read(self):
+        values = zray.get(self.refs)
+        sums = [int(each.sum()) for each in values[::2]]
+        inner = [int(zray.get(each[0])) for each in values[1::2]]
+        return self.orders.count(Order(5)), sums, inner
+
+shop = create(Shop, "shop")
+big = zray.put(np.ones(200_000))
+zray.get(shop.order.remote(Order(5), np.full(200_000, 4), [big]))
+show(zray.get(shop.read.remote()))
+"""
+
+
+@MODES
+def test_classes_arguments_and_references_survive_the_death_of_all_processes(place, recovery):
+    for count, ends in enumerate(["killed", "killed", "normally", "killed"], 1):
+        assert run(place, SHOP, recovery, ends=ends) == str((count, [200_000] * count, [8] * count))
+
+
+BANK = """
+class Account:
+    def __init__(self):
+        self.balance = 0
+    def know(self, other):
+        self.other = other
+    def add(self, amount, _padding=None):
+        self.balance += amount
+        return np.full(100_000, self.balance)
+    def block_once(self):
+        if not os.path.exists("blocked"):
+            open("blocked", "w").close()
+            time.sleep(600)
+    def pay(self):
+        self.balance -= 10
+        self.receipt = self.other.add.remote(10, np.zeros(100_000))
+    def pay_and_block(self):
+        self.pay()
+        zray.get(self.receipt)
+        self.block_once()
+    def read(self):
+        return self.balance, int(zray.get(self.receipt)[0])
+
+payer, payee = create(Account, "payer"), create(Account, "payee")
+if not os.path.exists("blocked"):
+    zray.get(payer.know.remote(payee))
+    {first_run}
+    show("first")
+show(*zray.get(payer.read.remote()), zray.get(payee.add.remote(0))[0])
+"""
+WAIT = "while not os.path.exists('blocked'): time.sleep(0.01)"
+
+
+@MODES
+@pytest.mark.parametrize(
+    "first_run",
+    [
+        f"payee.block_once.remote()\n    {WAIT}\n    zray.get(payer.pay.remote())",
+        f"payer.pay_and_block.remote()\n    {WAIT}",
+    ],
+    ids=["the payee had not started", "the payer had not finished"],
+)
+def test_a_payment_happens_once_across_programs(place, recovery, first_run):
+    program = BANK.format(first_run=first_run)
+    assert run(place, program, recovery) == "first"
+    assert run(place, program, recovery) == "-10 10 10"
+    assert run(place, program, recovery) == "-10 10 10"
+
+
+TILL = """
+@dataclasses.dataclass
+class Rule:
+    def tax(self):
+        return {tax}
+
+class Till:
+    def __init__(self, rule):
+        self.total, self.rule = 0, rule
+    def sell(self):
+        self.total += {price} + self.rule.tax()
+        return self.total
+
+def main():
+    till = create(Till, "till", Rule())
+    try:
+        show(zray.get(till.sell.remote()))
+    except zray.exceptions.ReplayError as error:
+        show(error)
+    return till
+
+{keep}main()
+"""
+
+
+@pytest.mark.parametrize("keep", ["", "kept = "], ids=["handle dropped", "handle kept"])
+def test_new_code_resumes_after_an_orderly_exit_and_not_after_a_kill(place, keep):
+    old, new = TILL.format(price=1, tax=0, keep=keep), TILL.format(price=20, tax=300, keep=keep)
+    assert run(place, old, "replay") == "1"
+    refusal = run(place, new, "replay")
+    assert "the code of Till has changed" in refusal
+    assert "Run the old code once" in refusal
+    assert "delete_state=True" in refusal
+    assert run(place, old, "replay", ends="normally") == "2"
+    assert run(place, new, "replay") == "322"
+
+
+def test_new_code_resumes_a_killed_actor_that_does_not_replay(place):
+    assert run(place, TILL.format(price=1, tax=0, keep=""), "state") == "1"
+    assert run(place, TILL.format(price=20, tax=300, keep=""), "state") == "321"
+
+
+def test_a_second_copy_is_refused_with_the_name_of_the_holder(place):
+    program = TILL.format(price=1, tax=0, keep="")
+    first = place.launch(PRELUDE + program, "state", "killed", embedded=True)
+    assert line_of(first) == "1"
+    refusal = run(place, program, "state", ends="normally")
+    assert "is in use by actor 'till' of class Till" in refusal
+    assert any(f"in process {each.pid} " in refusal for each in place.processes())
+    kill_all(place, first)
+    assert run(place, program, "state") == "2"
+
+
+LOST = """
+class Plain:
+    def read(self):
+        return 1
+
+class Holder:
+    def __init__(self):
+        self.plain = zray.remote(Plain).remote()
+        self.pending = zray.remote(time.sleep).remote(600)
+    def read(self):
+        names = []
+        for ref in (self.plain.read.remote(), self.pending):
+            try:
+                names.append(zray.get(ref, timeout=20 if os.path.exists("ran") else 0.1))
+            except zray.exceptions.ZrayError as error:
+                names.append(type(error).__name__)
+        return names
+
+names = zray.get(create(Holder, "holder").read.remote())
+open("ran", "w").close()
+show(*names)
+"""
+
+
+def test_what_cannot_outlive_a_program_raises_a_typed_error(place):
+    program = LOST.replace("zray.remote(time.sleep)", "zray.remote(lambda s: time.sleep(s))")
+    run(place, program, "state")
+    assert run(place, program, "state") in (
+        "ActorDiedError OwnerDiedError",
+        "ActorDiedError ObjectLostError",
+    )
+
+
+def test_a_busy_actor_does_not_hold_up_the_exit_of_its_program(place):
+    program = """
+class Slow:
+    def work(self, seconds):
+        time.sleep(seconds)
+slow = create(Slow, "slow")
+zray.get(slow.work.remote(0))
+slow.work.remote(600)
+"""
+    started_at = time.monotonic()
+    child = place.launch(PRELUDE + program, "replay", "normally", embedded=True)
+    _out, err = child.communicate(timeout=60)
+    assert "'slow' ends without a last checkpoint (it is busy)" in err
+    assert time.monotonic() - started_at < 60
+
+
+CARTS = """
+@dataclasses.dataclass
+class Item:
+    price: int
+
+class Cart:
+    def __init__(self, key):
+        self.items = []
+    def add(self, item):
+        self.items.append(item)
+        return self.items.count(item) {more}
+
+carts = zray.KeyedActors(Cart, name="carts", shards=2, durable="state")
+show(set(zray.get([carts[key].add.remote(Item(3)) for key in range({keys})])), len(carts.keys()))
+"""
+
+
+def test_keyed_instances_survive_killed_programs_and_take_new_code(place):
+    assert run(place, CARTS.format(keys=8000, more=""), "") == "{1} 8000"
+    assert run(place, CARTS.format(keys=0, more=""), "") == "set() 8000"
+    assert run(place, CARTS.format(keys=8000, more="* 100"), "") == "{200} 8000"
