@@ -186,4 +186,34 @@ HOMES = (
         "tests/brokers/objects/test_ownership_transfer.py::"
         "test_objects_are_at_risk_until_the_successor_acknowledges_them",
     ),
+    Fault(
+        "revival: a reply does not wait for the in-sync set",
+        "brokers/failover/in_sync_sets.py",
+        'while entry.waiting and entry.committed.get("holders") == entry.wanted["holders"]:',
+        "while entry.waiting:",
+        "tests/brokers/failover/test_in_sync_sets.py::"
+        "test_replies_wait_until_a_missing_copy_has_left_the_set",
+    ),
+    Fault(
+        "revival: a stale copy is usable",
+        "brokers/failover/revival_policy.py",
+        "        holder.directory_id == own.directory_id\n",
+        "        True\n",
+        "tests/multinode/test_revival.py::test_a_stale_copy_never_revives_an_actor",
+    ),
+    Fault(
+        "revival: a durable replica keeps the primary's seal",
+        "zray/store/durable_journal.py",
+        "    page[at : at + len(slot)] = slot\n    fields",
+        "    fields",
+        "tests/zray/store/test_durable_replica.py::"
+        "test_any_mix_of_old_and_new_sectors_has_the_acknowledged_calls",
+    ),
+    Fault(
+        "revival: an actor that ends with its stopping node counts as failed",
+        "brokers/handlers/commands.py",
+        "not (node.loop.stopping and node.revival.has_retained_journals)",
+        "True",
+        "tests/multinode/test_revival.py::test_an_actor_with_one_copy_waits_for_its_node",
+    ),
 )
