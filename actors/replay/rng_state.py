@@ -48,8 +48,8 @@ def _library_states() -> tuple[Any, list[bytes]]:
     numpy_state, torch_states = None, []
     if NUMPY_RNG_MODULE in modules:
         numpy_state = modules["numpy"].random.get_state(legacy=False)
-    if TORCH_RNG_MODULE in modules:
-        torch = modules["torch"]
+    torch: Any = modules.get("torch")
+    if TORCH_RNG_MODULE in modules and hasattr(torch, "cuda"):  # Its import may be incomplete.
         on_devices = torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else ()
         torch_states = [each.numpy().tobytes() for each in (torch.get_rng_state(), *on_devices)]
     return numpy_state, torch_states

@@ -2,12 +2,16 @@
 
 import os
 import stat
+import sys
+import tarfile
+import threading
 from pathlib import Path
 
 import numpy as np
 import pytest
 
 import zray
+from tests.cluster import durable_writer
 from tests.waiting import wait_until
 from zray.errors import ActorDiedError, DurabilityError, OptionError
 
@@ -32,7 +36,7 @@ class Counter:
         other.add.remote(amount)
 
     def hold(self):
-        self.lock = open(os.devnull)  # noqa: SIM115 - a file cannot be pickled
+        self.lock = threading.Lock()
         os.getpid()  # This forces a checkpoint.
 
 
@@ -192,3 +196,23 @@ def test_a_large_state_is_compacted_and_resumed(node, tmp_path):
     buffer = Buffer.remote()
     assert get(buffer.fill.remote()) == 9
     zray.kill(buffer)
+
+
+def test_a_directory_of_format_2_opens(node, tmp_path):
+    with tarfile.open(Path(__file__).with_name("durable_format_2.tar.xz")) as archive:
+        for member in archive:
+            if member.isfile():
+                (tmp_path / Path(member.name).name).write_bytes(archive.extractfile(member).read())
+    payer = durable_writer.create(tmp_path, "payer", "replay")
+    payee = durable_writer.create(tmp_path, "payee", "state")
+    assert get(payer.read.remote()) == ([6, 6, 0, 0], [20_000, 10])
+    wait_until(lambda: get(payee.read.remote()) == ([6, 6, 0, 0], [2, 10]))
+    carts = durable_writer.open_carts(tmp_path)
+    assert set(carts.keys()) == {"large", ("k" * 500, 1), 17}
+    assert get(carts[17].add.remote("milk")) == [17, "tea", "milk"]
+    assert get(carts["large"].add.remote(1)) == ["large", "x" * 300_000, 1]
+    carts.close(), zray.kill(payer), zray.kill(payee)
+    if sys.version_info[:2] == (3, 11):  # A fingerprint covers bytecode.
+        unreplayed = durable_writer.create(tmp_path, "unreplayed", "replay")
+        assert get(unreplayed.read.remote()) == ([3, 3, 0, 0], [20_000, 40_000])
+        zray.kill(unreplayed)

@@ -72,14 +72,14 @@ class Shop:
 shop = create(Shop, "shop")
 big = zray.put(np.ones(200_000))
 zray.get(shop.order.remote(Order(5), np.full(200_000, 4), [big]))
-show(zray.get(shop.read.remote()))
+show([*zray.get(shop.read.remote())])
 """
 
 
 @MODES
 def test_classes_arguments_and_references_survive_the_death_of_all_processes(place, recovery):
     for count, ends in enumerate(["killed", "killed", "normally", "killed"], 1):
-        assert run(place, SHOP, recovery, ends=ends) == str((count, [200_000] * count, [8] * count))
+        assert run(place, SHOP, recovery, ends=ends) == str([count, [200_000] * count, [8] * count])
 
 
 BANK = """

@@ -77,6 +77,7 @@ def test_handles_work_in_tasks_and_by_name(carts):
     assert get(carts["a"].read.remote()) == ("a", [])
 
 
+@pytest.mark.slow
 def test_instances_that_leave_memory_agree_with_a_dict_through_crashes(carts):
     chance, expected = random.Random(0), {}
     for round_number in range(4):

@@ -25,7 +25,7 @@ from tests.sim.values import pack, unpack, user_error
 from zray.actors import current_task
 from zray.actors.execution_context import ExecutionContext
 from zray.actors.methods.actor_executor import ActorExecutor
-from zray.actors.replay import call_log, checkpointer, journaled_executor, recovery
+from zray.actors.replay import call_log, checkpointer, components, journaled_executor, recovery
 from zray.actors.replay.idempotent_calls import IdempotentCalls
 from zray.actors.work_queue import ActorStart
 from zray.client.core_worker import CoreWorker, JobState
@@ -74,7 +74,8 @@ def system(world: World) -> Iterator[None]:
             (checkpointer, "_now", lambda: world.now),
             (journaled_executor, "_now", lambda: world.now),
             (recovery, "recorded_clocks", SimpleNamespace(install=lambda *_all: None)),
-            (recovery, "Journal", SimJournal),
+            (components, "Journal", SimJournal),
+            (checkpointer, "_STALE_BYTES", CUT_BYTES // 8),
             (journal, "_COMPACT_BYTES", CUT_BYTES),
             (journal, "_STEP_BYTES", STEP_BYTES),
             (os, "urandom", chance.randbytes),
@@ -182,7 +183,7 @@ class _Runtime(AllParts):
         self.process = worker.identity
         self.transport, self.notify = worker.peers, worker.call
         self.garbage = worker.session.references.garbage
-        self.directory = worker.own_node.directory
+        self.directory, self.welcome = worker.own_node.directory, {}
         self.objects = SimpleNamespace(before_result=None)
         self.actors, self.job = SimpleNamespace(call=self._call_actor), JobState()
         self.control_handlers: dict[int, Any] = {}

@@ -109,13 +109,10 @@ def test_the_oldest_results_are_evicted_at_the_byte_limit(monkeypatch: Any) -> N
     assert not book.read_again(ended=0).known.parents
 
 
-def test_the_table_is_rewritten_at_a_checkpoint_only_if_that_frees_much_of_the_journal() -> None:
+def test_a_snapshot_replaces_all_earlier_records() -> None:
     book = Book()
-    assert book.known.start_offset(5000, 10) == 5000
     book.ran(TASK, 1)
-    assert book.known.start_offset(5000, 10) == 10
-    far = 100 << 20
-    assert book.known.start_offset(far, 10) == far
+    book.known.write_snapshot()
     assert book.records[-1][0] == journal_reader.DEDUP_SNAPSHOT
     later = Book()
     later.known.read(book.records[-1:], finished=1)
@@ -153,7 +150,7 @@ def test_replaying_the_journal_rebuilds_the_same_table(taken: list[tuple[str, by
         elif step == "other way":
             book.known.find(IdempotencyKey(maker, number, []), "remove")
         else:
-            book.known.start_offset(number, 0)
+            book.known.write_snapshot()
         # Otherwise the record is written with a later step.
         assert number != 1 or is_same_again(book)
     assert is_same_again(book)

@@ -11,6 +11,7 @@ import signal
 import pytest
 
 import zray
+from zray.actors.replay import checkpointer
 
 REPLAY = "zray.actors.replay.replayer:Replayer.run"
 STEPS = [
@@ -69,6 +70,7 @@ class Log:
             die_at(REPLAY, "before", self.folder + "/died", 0)
 
     def arm(self, step, when, passes):
+        checkpointer._STALE_BYTES = checkpointer._STALE_RATIO = 0  # Each checkpoint cuts the log.
         die_at(step, when, self.folder + "/died", passes)
 
     def add(self, number):
@@ -76,6 +78,8 @@ class Log:
         return len(self.rows) - 1
 
     def add_and_tell(self, other, number):
+        if number % 3 == 0:
+            os.getpid()  # This forces a checkpoint.
         return zray.get(other.add.remote(self.add(number)))
 
     def fall(self):

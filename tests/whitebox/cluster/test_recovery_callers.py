@@ -73,11 +73,18 @@ def test_a_crash_at_any_journal_record_repeats_no_call(node, tmp_path, recovery,
 
 
 @pytest.mark.parametrize("is_written", [False, True])
-@pytest.mark.parametrize("kind", [journal_reader.CALLS, journal_reader.CHECKPOINT])
+@pytest.mark.parametrize(
+    ("recovery", "kind"),
+    [
+        *(("replay", kind) for kind in ("CALLS", "SENDING", "INTERACTION", "ANSWERED")),
+        *(("state", kind) for kind in ("SENDING", "CHECKPOINT")),
+    ],
+)
 def test_a_crash_at_any_record_of_the_callers_journal_repeats_no_call(
-    node, tmp_path, kind, is_written
+    node, tmp_path, recovery, kind, is_written
 ):
-    log, relay, died = Log.remote(), Relay.remote(), tmp_path / "relay died"
+    kind, relay = getattr(journal_reader, kind), Relay.options(recovery=recovery).remote()
+    log, died = Log.remote(), tmp_path / "relay died"
     dies = relay.__ray_call__.remote(die_writing, kind, is_written=is_written, path=str(died))
     zray.get(dies, timeout=20)
     found = relay.add.remote(log, str(tmp_path / "died in the call"))

@@ -14,12 +14,10 @@ import pytest
 import zray
 from zray import _global_state
 from zray.actor import ActorHandle
-from zray.actors.replay.pending_refs import PendingSubmissions
 from zray.actors.values import ValueIO
 from zray.cli import replay
 from zray.protocol import arguments, outcome
 from zray.protocol.arguments import UNKNOWN_ITEM, unpack_record
-from zray.refs import restore
 from zray.serialization import blob
 
 pytestmark = pytest.mark.skipif(
@@ -134,12 +132,6 @@ def test_a_negative_position_is_the_value_of_a_nested_reference():
     record = unpack_record(FIXTURE["batches"]["negative position"])
     assert not record.entries
     assert blob.decode(record.nested[FIXTURE["ids"]["late"]]) == 9
-
-
-def test_the_unfinished_tasks_of_a_checkpoint_run_again(runtime):
-    kept = PendingSubmissions(runtime).resubmit(FIXTURE["unfinished"])
-    assert len(kept) == 2
-    assert zray.get(restore(FIXTURE["ids"]["unfinished"]), timeout=20) == 11
 
 
 def test_an_exported_journal_replays(runtime, capsys):

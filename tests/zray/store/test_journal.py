@@ -24,7 +24,7 @@ from zray.store.journal import (
     read_part,
     write_part,
 )
-from zray.store.journal_reader import CHECKPOINT, JournalContents, large_checkpoint
+from zray.store.journal_reader import CHECKPOINT, Checkpoint, JournalContents
 
 WRITER = """
 import sys
@@ -83,15 +83,13 @@ def test_a_record_may_exceed_4_gib(path: str, monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(os, "pwrite", write_small)
     monkeypatch.setattr(journal, "_crc32", lambda _data, _before=0: 7)
     written = Journal(path, create=True)
-    state = large_checkpoint((3, {}, [], b""), [memoryview(large)], is_final=True)
+    state = [Checkpoint(3, {}, [], b"", True).header(), memoryview(large)]
     written.append_parts(CHECKPOINT, state)
     written.append(3, b"behind it")
     (_kind, data), behind = written.records()
     assert len(data) > 5 << 30
     assert behind == (3, b"behind it")
-    found = JournalContents([(CHECKPOINT, data)]).checkpoint
-    assert found is not None
-    assert len(found[4]) == 5 << 30
+    assert len(JournalContents([(CHECKPOINT, data)]).state) == 5 << 30
 
 
 def test_a_large_checkpoint_goes_to_a_new_file_that_replaces_the_old_one(path: str) -> None:
@@ -129,11 +127,13 @@ def test_no_new_file_is_started_on_a_full_disk(
     assert os.listdir(os.path.dirname(path)) == [os.path.basename(path)]
 
 
-def test_a_large_checkpoint_reads_like_a_small_one(path: str) -> None:
-    written = Journal(path, create=True)
-    fields = (3, {b"caller": 2}, [], b"streams")
-    written.append_parts(CHECKPOINT, large_checkpoint(fields, [b"st", b"ate"], is_final=True))
-    assert JournalContents(written.records()).checkpoint == [*fields, b"state", True]
+def test_a_checkpoint_inherits_the_rng_state_and_origin_that_it_omits(path: str) -> None:
+    written, origin = Journal(path, create=True), [b"first", b"actor", b"class", {}, {}]
+    for fields in ((2, {}, [], b"streams", False, origin), (3, {b"caller": 2}, [], b"", True)):
+        written.append_parts(CHECKPOINT, [Checkpoint(*fields).header(), b"st", b"ate"])
+    found = JournalContents(written.records())
+    assert found.checkpoint == (3, {b"caller": 2}, [], b"", True, None, [])
+    assert (found.state, found.rng_state, found.origin) == (b"state", b"streams", (*origin,))
 
 
 def test_a_killed_writer_has_written_every_record_that_it_marked_done(path: str) -> None:
