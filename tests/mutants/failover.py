@@ -214,6 +214,7 @@ HOMES = (
         "brokers/handlers/commands.py",
         "not (node.loop.stopping and node.revival.has_retained_journals)",
         "True",
-        "tests/multinode/test_revival.py::test_an_actor_with_one_copy_waits_for_its_node",
+        "tests/brokers/failover/test_stopping_node.py::"
+        "test_a_stopping_node_with_retained_journals_reports_no_dead_worker",
     ),
 )

@@ -253,7 +253,7 @@ RECOVERY = (
     ),
     Fault(
         "replication continues at its old offset in a compacted journal",
-        "zray/store/journal.py",
+        "zray/store/journal_files.py",
         "is_first = file_id != file\n",
         "is_first = not file\n",
         _JOURNAL + "test_replication_restarts_after_two_compactions",

@@ -318,6 +318,17 @@ def test_a_lookup_ends_if_the_owner_node_dies_or_stays_unreachable(
         assert isinstance(two.answer(), ClusterError)
 
 
+def test_a_lookup_takes_no_reference_to_an_actor_of_a_dead_node(sides: tuple[Side, Side]) -> None:
+    one, two = sides
+    one.register("n")
+    assert one.answer() is True
+    two.cluster.members.clear()
+    two.cluster.membership.table_changed(NodeRow(A, 1, "tcp://a", False), 0.0)
+    referenced: list[bytes] = []
+    two.tables.find_actor("n", "space", referenced.append, two.done)
+    assert (two.answer(), referenced) == (None, [])
+
+
 def test_a_timed_out_registration_reserves_no_name(world: World, sides: tuple[Side, Side]) -> None:
     one, two = sides
     world.takes = lambda _peer: False
