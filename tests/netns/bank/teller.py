@@ -1,0 +1,132 @@
+"""A driver that orders random transfers through one node, and reconnects when it loses the node.
+
+``python -m tests.netns.bank.teller DIRECTORY NAME RATE`` reads the commands "run" and "pause" from
+stdin, and exits when stdin closes. Each line of its output is a JSON list:
+
+    ["order", Order]            written before the call is sent
+    ["ack", transfer, Entry]    the payer's reply
+    ["unknown", transfer, why]  an error after which the call may or may not have run
+    ["error", transfer, why]    any other error
+    ["paused"]                  no call is pending any more
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import sys
+import threading
+import zlib
+from itertools import count, pairwise
+from typing import Any, NamedTuple
+
+import zray
+from tests.netns.bank.accounts import ACCOUNTS, NAMESPACE, Hop
+from zray import errors
+
+PENDING_MAX = 24
+BURST = 8
+LARGE_BYTES = 1 << 20
+RETRY_S = 0.3
+ACTOR_ERRORS = (errors.ActorDiedError, errors.ActorUnavailableError)
+NODE_ERRORS = (errors.NodeDiedError, errors.NodeStartError)
+
+
+class Order(NamedTuple):
+    """A transfer as the teller has ordered it."""
+
+    transfer: str
+    payer: str
+    hops: list[Hop]
+    amount: int
+    checksum: int
+
+
+def log(*row: Any) -> None:
+    print(json.dumps(row), flush=True)
+
+
+class Teller:
+    """Orders `rate` transfers a second on average."""
+
+    def __init__(self, directory: str, name: str, rate: float) -> None:
+        self._directory, self._name, self._rate = directory, name, rate
+        self._rng, self._numbers = random.Random(name), count()
+        self._pending: dict[Any, str] = {}
+        self._handles: dict[str, Any] = {}
+        self._running, self._pausing = threading.Event(), threading.Event()
+
+    def read_commands(self) -> None:
+        for line in sys.stdin:
+            (self._running if line.strip() == "run" else self._pausing).set()
+        os._exit(0)
+
+    def run(self) -> None:
+        while self._running.wait():
+            try:
+                with zray.init(self._directory, namespace=NAMESPACE, log_to_driver=False):
+                    while self._running.wait():
+                        self._step()
+            except NODE_ERRORS as error:
+                for transfer in self._pending.values():
+                    log("unknown", transfer, type(error).__name__)
+            self._pending.clear()
+            self._handles.clear()
+            if self._pausing.wait(RETRY_S):
+                self._pause()
+
+    def _pause(self) -> None:
+        self._pausing.clear()
+        self._running.clear()
+        log("paused")
+
+    def _step(self) -> None:
+        if self._pausing.wait(self._rng.expovariate(self._rate / (0.9 + 0.1 * BURST))):
+            self._collect(timeout_s=None)
+            self._pause()
+            return
+        self._collect(timeout_s=0)
+        for _ in range(BURST if self._rng.random() < 0.1 else 1):
+            if len(self._pending) < PENDING_MAX:
+                self._order()
+
+    def _order(self) -> None:
+        rng = self._rng
+        route = rng.sample(sorted(ACCOUNTS), rng.choice((2, 2, 3)))
+        payer = route[0]
+        if payer not in self._handles:
+            try:
+                self._handles[payer] = zray.get_actor(payer)
+            except (errors.ActorNotFoundError, errors.GcsError, *ACTOR_ERRORS):
+                return
+        hops = [(to, by < to and rng.random() < 0.6) for by, to in pairwise(route)]
+        attachment = rng.randbytes(LARGE_BYTES if rng.random() < 0.01 else 8)
+        transfer, amount = (
+            f"{self._name}.{next(self._numbers)}",
+            rng.choice((0, rng.randint(1, 999))),
+        )
+        log("order", Order(transfer, payer, hops, amount, zlib.crc32(attachment)))
+        reply = self._handles[payer].pay.remote(transfer, hops, amount, attachment)
+        self._pending[reply] = transfer
+
+    def _collect(self, timeout_s: float | None) -> None:
+        if not self._pending:
+            return
+        ready, _ = zray.wait([*self._pending], num_returns=len(self._pending), timeout=timeout_s)
+        for reply in ready:
+            transfer = self._pending.pop(reply)
+            try:
+                log("ack", transfer, zray.get(reply))
+            except errors.ZrayError as error:
+                is_expected = isinstance(error, ACTOR_ERRORS + NODE_ERRORS)
+                if is_expected and not isinstance(error, errors.TaskError | errors.ReplayError):
+                    log("unknown", transfer, type(error).__name__)
+                else:
+                    log("error", transfer, f"{type(error).__name__}: {error}")
+
+
+if __name__ == "__main__":
+    teller = Teller(sys.argv[1], sys.argv[2], float(sys.argv[3]))
+    threading.Thread(target=teller.read_commands, daemon=True).start()
+    teller.run()
