@@ -21,6 +21,8 @@ ACCOUNTS: dict[str, dict[str, str]] = {
     "f": {"recovery": "state"},
 }
 """The options of each account. An account awaits only later ones, which prevents deadlocks."""
+BALLAST_BYTES = {"d": 3 << 20}
+"""Extra state, so that a journal takes several messages to copy."""
 
 Hop = tuple[str, bool]
 """A payee, and whether its payer awaits the credit."""
@@ -63,6 +65,7 @@ def account_class(version: int, *, is_broken: bool = False) -> Any:
         def __init__(self, name: str, folder: str) -> None:
             self.name, self.folder = name, folder
             self.version, self.stored = version, OPENING_BALANCE + version
+            self.ballast = bytes(BALLAST_BYTES.get(name, 0))
             self.count = 0
             self.entries: list[Entry] = []
             self.receipts: list[tuple[int, Entry]] = []

@@ -21,7 +21,7 @@ import zray
 from tests.netns.bank.accounts import ACCOUNTS, NAMESPACE, account_class, open_account
 from tests.netns.bank.cluster import LEASE_S, NODES, Cluster
 from tests.netns.bank.oracle import Oracle
-from tests.netns.bank.teller import ACTOR_ERRORS, NODE_ERRORS
+from tests.netns.bank.teller import ACTOR_ERRORS, NODE_ERRORS, RUSH_S
 from tests.waiting import wait_until
 from zray import errors
 
@@ -65,7 +65,7 @@ class TellerProcess:
 
     def command(self, word: str) -> None:
         assert self._process.stdin is not None
-        if self.is_running != (word == "run"):
+        if self.is_running or word == "run":
             self._process.stdin.write(f"{word}\n".encode())
             self.is_running = True
 
@@ -162,6 +162,7 @@ class Checker:
             time.sleep(idle_s)
         for fault in faults:
             self._note(fault)
+            self._rush()
             getattr(self, fault)()
             self.faults[fault] += 1
             self.cluster.await_whole()
@@ -184,6 +185,12 @@ class Checker:
         goal = self._read_logs() + number
         wait_until(lambda: self._read_logs() >= goal, self._bound_s, what="acknowledged transfers")
 
+    def _rush(self) -> None:
+        """Return at a random moment of a burst of transfers, unless the tellers are paused."""
+        for teller in self._tellers.values():
+            teller.command("rush")
+        time.sleep(self._rng.uniform(0, 0.6 * RUSH_S))
+
     def _run_tellers(self) -> None:
         for teller in self._tellers.values():
             teller.command("run")
@@ -200,10 +207,8 @@ class Checker:
     def _audit(self) -> None:
         """Read statements until no transfer is in flight, and have the oracle check them."""
         node, deadline = self._rng.choice(NODES), time.monotonic() + self._bound_s
-        problem = ""
 
         def is_quiescent() -> bool:
-            nonlocal problem
             try:
                 with self._connected(node):
                     self._read_until_complete(deadline)
@@ -268,6 +273,7 @@ class Checker:
         for node in self._rng.sample(NODES, len(NODES)):
             is_drained = self._rng.random() < 0.5 and node != 0
             self._note(f"  {'drains' if is_drained else 'stops'} {node}")
+            self._rush()
             if is_drained:  # A drain waits for the node's drivers.
                 was_running = self._tellers[node].is_running
                 self._tellers.pop(node).kill(self.oracle)
@@ -327,14 +333,9 @@ class Checker:
         self._upgrade(self._rng.choice([*ACCOUNTS]), is_broken=True)
 
     def interrupted_upgrade(self) -> None:
-        name, delay_s = self._rng.choice([*ACCOUNTS]), self._rng.uniform(0, 0.04)
+        name = self._rng.choice([*ACCOUNTS])
         fault = self._rng.choice((partial(self._kill_worker, name), self.kill_node, self.kill_all))
-
-        def interrupt() -> None:
-            time.sleep(delay_s)
-            fault()
-
-        self._upgrade(name, meanwhile=interrupt)
+        self._upgrade(name, meanwhile=fault)
 
     def _upgrade(
         self, name: str, *, is_broken: bool = False, meanwhile: Callable[[], None] = lambda: None
@@ -356,7 +357,9 @@ class Checker:
         with contextlib.ExitStack() as session:
             reach = partial(self._reach, session, node, name)
             (handle,) = wait_until(reach, self._bound_s, what=f"account {name}", interval_s=0.1)
-            threading.Thread(target=run, args=(handle,), daemon=True).start()
+            timer = threading.Timer(self._rng.uniform(0, 0.03), run, [handle])
+            timer.daemon = True
+            timer.start()
             meanwhile()
             wait_until(outcome.done, self._bound_s, what=f"the upgrade of {name}")
         result = outcome.result()

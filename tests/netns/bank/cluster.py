@@ -73,7 +73,7 @@ class Cluster:
     def kill(self, nodes: list[int]) -> None:
         """Kill all processes of the nodes. They are stopped first, so none sees another die."""
         for number in (signal.SIGSTOP, signal.SIGKILL):
-            for process in self._processes(nodes):
+            for process in self._processes(nodes):  # The second scan finds the latest forks.
                 with contextlib.suppress(psutil.NoSuchProcess):
                     process.send_signal(number)
         self._await_exit(nodes)

@@ -1,7 +1,7 @@
 """A driver that orders random transfers through one node, and reconnects when it loses the node.
 
-``python -m tests.netns.bank.teller DIRECTORY NAME RATE`` reads the commands "run" and "pause" from
-stdin, and exits when stdin closes. Each line of its output is a JSON list:
+``python -m tests.netns.bank.teller DIRECTORY NAME RATE`` reads the commands "run", "rush" and "pause"
+from stdin, and exits when stdin closes. Each line of its output is a JSON list:
 
     ["order", Order]            written before the call is sent
     ["ack", transfer, Entry]    the payer's reply
@@ -14,9 +14,11 @@ from __future__ import annotations
 
 import json
 import os
+import queue
 import random
 import sys
 import threading
+import time
 import zlib
 from itertools import count, pairwise
 from typing import Any, NamedTuple
@@ -26,7 +28,8 @@ from tests.netns.bank.accounts import ACCOUNTS, NAMESPACE, Hop
 from zray import errors
 
 PENDING_MAX = 24
-BURST = 8
+RUSH_S = 0.3
+"""How long a teller orders transfers as fast as it can, so that a fault hits calls in flight."""
 LARGE_BYTES = 1 << 20
 RETRY_S = 0.3
 ACTOR_ERRORS = (errors.ActorDiedError, errors.ActorUnavailableError)
@@ -55,41 +58,52 @@ class Teller:
         self._rng, self._numbers = random.Random(name), count()
         self._pending: dict[Any, str] = {}
         self._handles: dict[str, Any] = {}
-        self._running, self._pausing = threading.Event(), threading.Event()
+        self._commands: queue.SimpleQueue[str] = queue.SimpleQueue()
+        self._is_running, self._rush_until = False, 0.0
 
     def read_commands(self) -> None:
         for line in sys.stdin:
-            (self._running if line.strip() == "run" else self._pausing).set()
+            self._commands.put(line.strip())
         os._exit(0)
 
     def run(self) -> None:
-        while self._running.wait():
+        while True:
             try:
                 with zray.init(self._directory, namespace=NAMESPACE, log_to_driver=False):
-                    while self._running.wait():
+                    while True:
                         self._step()
             except NODE_ERRORS as error:
-                for transfer in self._pending.values():
-                    log("unknown", transfer, type(error).__name__)
-            self._pending.clear()
-            self._handles.clear()
-            if self._pausing.wait(RETRY_S):
-                self._pause()
+                self._abandon(error)
+            self._obey(RETRY_S)
 
-    def _pause(self) -> None:
-        self._pausing.clear()
-        self._running.clear()
-        log("paused")
+    def _abandon(self, error: Exception) -> None:
+        for transfer in self._pending.values():
+            log("unknown", transfer, type(error).__name__)
+        self._pending.clear()
+        self._handles.clear()
+
+    def _obey(self, timeout_s: float) -> None:
+        """Wait for a command, and carry it out."""
+        try:
+            command = self._commands.get(timeout=timeout_s if self._is_running else None)
+        except queue.Empty:
+            return
+        self._is_running = command != "pause"
+        if command == "rush":
+            self._rush_until = time.monotonic() + RUSH_S
+        elif command == "pause":
+            try:
+                self._collect(len(self._pending), timeout_s=None)
+            finally:
+                log("paused")
 
     def _step(self) -> None:
-        if self._pausing.wait(self._rng.expovariate(self._rate / (0.9 + 0.1 * BURST))):
-            self._collect(timeout_s=None)
-            self._pause()
-            return
-        self._collect(timeout_s=0)
-        for _ in range(BURST if self._rng.random() < 0.1 else 1):
-            if len(self._pending) < PENDING_MAX:
-                self._order()
+        is_rushing = time.monotonic() < self._rush_until
+        self._obey(0 if is_rushing else self._rng.expovariate(self._rate))
+        self._collect(1, timeout_s=0.01 if len(self._pending) == PENDING_MAX else 0)
+        self._collect(len(self._pending), timeout_s=0)
+        if self._is_running and len(self._pending) < PENDING_MAX:
+            self._order()
 
     def _order(self) -> None:
         rng = self._rng
@@ -110,10 +124,10 @@ class Teller:
         reply = self._handles[payer].pay.remote(transfer, hops, amount, attachment)
         self._pending[reply] = transfer
 
-    def _collect(self, timeout_s: float | None) -> None:
+    def _collect(self, number: int, timeout_s: float | None) -> None:
         if not self._pending:
             return
-        ready, _ = zray.wait([*self._pending], num_returns=len(self._pending), timeout=timeout_s)
+        ready, _ = zray.wait([*self._pending], num_returns=number, timeout=timeout_s)
         for reply in ready:
             transfer = self._pending.pop(reply)
             try:
