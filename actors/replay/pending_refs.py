@@ -28,6 +28,7 @@ from zray.session.batches import MODE_CALLS, TaskClass
 from zray.session.reference_counter import Key
 
 from ..values import ValueIO
+from .idempotency_keys import split_key
 from .sent_calls import SentCalls
 
 
@@ -136,9 +137,12 @@ class PendingSubmissions:
         """Return the rows whose results were lost, and references to the results of the others."""
         runtime, refs = self._runtime, list[Any]()
         rows = [row for row in rows if row.result not in finished]
-        if not rows:
-            return [], refs
-        replies = dict(runtime.rpc.request(messages.ADD_REF, [row.result for row in rows], True))
+        # The node cannot tell whether another node's object will ever get a value. A call with an
+        # idempotency key is therefore always resent, and its receiver drops a duplicate.
+        results = [row.result for row in rows if not _has_key(row)]
+        if not results:
+            return rows, refs
+        replies = dict(runtime.rpc.request(messages.ADD_REF, results, True))
         for result_id, location in replies.items():
             if location is not None:
                 with runtime.lock:
@@ -207,6 +211,13 @@ def is_journaled_call(row: Row) -> bool:
         return False
     _actor, (_data_only, is_journaled, *_others), *_rest = row.call
     return bool(is_journaled)
+
+
+def _has_key(row: Row) -> bool:
+    if row.call is None:
+        return False
+    _actor, _flags, method, _retries = row.call
+    return split_key(method)[1] is not None
 
 
 def _is_lost(location: bytes | None) -> bool:
