@@ -417,7 +417,7 @@ class JournalReplication:
             if part.page:
                 return
 
-    def on_transferred_part(self, _owner_node: NodeId, actor: ActorId, part: JournalPart) -> None:
+    def on_transferred_part(self, owner_node: NodeId, actor: ActorId, part: JournalPart) -> None:
         """Handle JOURNAL_RESTORE: store a part of the journal of an actor that is to restart
         here."""
         if part.is_first:
@@ -430,6 +430,9 @@ class JournalReplication:
             _restore_part(journal_path(self._directory, actor), part)
         except OSError as error:
             self._unwritten[actor] = part.begin + len(part.data), str(error)
+        else:
+            if part.page:
+                self._members.send(owner_node, peer_messages.JOURNAL_RESTORED, actor)
 
 
 def _restore_part(path: str, part: JournalPart) -> None:

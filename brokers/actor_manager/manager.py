@@ -163,6 +163,7 @@ class Actor:
         "has_replica",
         "incarnation",
         "journal_node",
+        "moves_from",
         "owner",
         "restarts_left",
         "started_calls",
@@ -192,6 +193,8 @@ class Actor:
         self.incarnation = 0
         self.journal_node: NodeId = b""
         """The node that has the actor's journal, or b"". The actor restarts there."""
+        self.moves_from: NodeId = b""
+        """The previous journal_node, until the new one has confirmed the journal's transfer."""
         self.has_replica = False
         """With survives="node": the owner node's copy of the journal covers every reply. The file
         alone does not prove that, because it may be left from an earlier placement."""
@@ -480,6 +483,13 @@ class ActorManager:
                 self._require_journal(actor)
                 self.commands.append(RecordActorState(actor_id))
 
+    def journal_transferred(self, node: NodeId, actor_id: ActorId) -> None:
+        """Handle JOURNAL_RESTORED: a node has the whole journal of an actor that restarts there."""
+        actor = self.actors.get(actor_id)
+        if actor is not None and actor.moves_from and actor.journal_node == node:
+            actor.moves_from = b""
+            self.commands.append(RecordActorState(actor_id))
+
     def _require_journal(self, actor: Actor) -> None:
         # Other actors share the interned spec, so this one gets a copy.
         details: ActorSpec = {**actor.details, "has_journal": True}
@@ -491,10 +501,10 @@ class ActorManager:
         actor.state = STARTING
         if actor.is_journaled:
             executing_node = node_of(worker)
-            if actor.journal_node not in (b"", executing_node):
-                self.commands.append(
-                    TransferJournal(actor.actor, executing_node, actor.journal_node)
-                )
+            source = actor.moves_from or actor.journal_node
+            if actor.moves_from or source not in (b"", executing_node):
+                self.commands.append(TransferJournal(actor.actor, executing_node, source))
+                actor.moves_from = source if actor.has_replica else b""
             actor.journal_node = executing_node
         self.by_worker.setdefault(worker, set()).add(actor.actor)
         self.commands.append(Start(actor.actor))
@@ -510,7 +520,7 @@ class ActorManager:
         if error is not None:
             self._end(actor, error)
             return
-        actor.state = ALIVE
+        actor.state, actor.moves_from = ALIVE, b""
         if actor.is_journaled and not actor.survives_node:
             self._require_journal(actor)
         self.commands.append(RecordActorState(actor_id))

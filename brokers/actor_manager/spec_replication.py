@@ -78,7 +78,7 @@ class SpecReplication:
                 actor.incarnation,
                 actor.restarts_left,
                 None if worker is None else [worker, self._pid_of(worker)],
-                actor.journal_node,
+                actor.moves_from or actor.journal_node,
                 self._job_of(actor.details["env"][JOB_VARIABLE]),
             )
 

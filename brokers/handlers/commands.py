@@ -415,6 +415,8 @@ def _transfer_journal(node: NodeInterface, command: manager.TransferJournal) -> 
     is_missing = actor.has_journal and not journal_exists(path)
     if actor.can_change_node and not is_missing:
         node.cluster.journals.transfer(command.actor, command.executing_node)
+        if command.executing_node == node.node_id:
+            node.actor_manager.journal_transferred(node.node_id, command.actor)
         return
     # The actor's placement group has moved, or its replica is gone. Restarting the actor without
     # its state would be worse than failing.

@@ -366,6 +366,7 @@ def actor_handlers(cluster: ClusterInterface) -> Handlers:
         link.REPLICATE_JOURNAL: lambda _owner_node, actor: cluster.journals.start(actor),
         link.JOURNAL_PART: partial(_journal_part, cluster.journals.on_part),
         link.JOURNAL_RESTORE: partial(_journal_part, cluster.journals.on_transferred_part),
+        link.JOURNAL_RESTORED: node.actor_manager.journal_transferred,
         link.JOURNAL_PART_ACK: cluster.journals.on_ack,
         link.JOURNAL_REFUSED: cluster.journals.on_refused,
         link.LINK_JOURNAL: node.revival.on_link_request,

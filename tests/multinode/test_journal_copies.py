@@ -39,6 +39,7 @@ class _Counter:
 
 Counter: Any = _Counter
 SLOT = {"slot": 1.0}
+Blocker: Any = zray.remote(num_cpus=0, resources=SLOT)(type("Blocker", (), {}))
 
 
 def create(owner_node: TestNode, node: TestNode, *, calls: int = 3, nbytes: int = 0) -> None:
@@ -153,3 +154,25 @@ def test_stop_waits_until_the_replica_is_written(cluster: Cluster) -> None:
         assert stop.returncode == 0
         assert holders(cluster) == [head]
         zray.kill(counter)
+
+
+def test_an_actor_survives_the_death_of_its_owner_node_during_a_move(cluster: Cluster) -> None:
+    """The new executing node lacks the journal, so the successor must use its own copy."""
+    head, owner_node = cluster.add_node(), cluster.add_node()
+    first = cluster.add_node(resources=SLOT)
+    create(owner_node, first)
+    (journal,) = Path(owner_node.directory).glob("*.journal")
+    target = cluster.add_node(resources=SLOT)
+    # A directory in place of the temporary file keeps the transfer from completing.
+    obstacle = Path(target.directory, f"{journal.name}.copy")
+    with zray.init(head.directory):
+        blocker = Blocker.remote()
+        zray.get(blocker.__ray_ready__.remote(), timeout=30)
+        cluster.kill_node(first)
+        wait_until(lambda: head in holders(cluster), 30, what="a copy on the successor")
+        obstacle.mkdir()
+    wait_until(lambda: target.node_id[:8] in str(asked(owner_node, "actors")), 30)
+    cluster.kill_node(owner_node)
+    wait_until(lambda: asked(target, "cluster")["nodes"] == 2)
+    obstacle.rmdir()
+    assert call(head) == 4

@@ -360,6 +360,14 @@ JOURNAL_RESTORE = _row(
     payloads=(2, 2),
     authorize=sender_owns,
 )
+JOURNAL_RESTORED = _row(
+    193,
+    "JOURNAL_RESTORED",
+    _NODES_AND_CLIENTS,
+    {"actor": is_object},
+    "Confirms the last part of JOURNAL_RESTORE. Only now may a restart rely on the sender's copy.",
+    authorize=receiver_owns,
+)
 JOURNAL_PART_ACK = _row(
     183,
     "JOURNAL_PART_ACK",

@@ -95,7 +95,7 @@ class World:
             its.start(*fields)
         elif kind == peer_messages.JOURNAL_REFUSED:
             its.on_refused(other, *fields)
-        else:
+        elif kind != peer_messages.JOURNAL_RESTORED:
             assert kind == peer_messages.JOURNAL_PART_ACK
             its.on_ack(other, *fields)
 

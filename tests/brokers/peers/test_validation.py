@@ -91,6 +91,7 @@ HONEST: dict[int, list[Any]] = {
     peer_messages.FAILOVER_WORKERS: [THEIRS, [_process(OURS)]],
     peer_messages.JOURNAL_PART: [_object(OURS), 1, True, 4096, 7, 8],
     peer_messages.JOURNAL_RESTORE: [_object(THEIRS), 1, False, 4096, 7, 8],
+    peer_messages.JOURNAL_RESTORED: [_object(OURS)],
     peer_messages.JOURNAL_PART_ACK: [_object(THEIRS), 1, 5000, 7, 8],
     peer_messages.JOURNAL_REFUSED: [_object(THEIRS), "No space left on device"],
     peer_messages.LINK_JOURNAL: [_object(THEIRS), "catalog", b"record"],
