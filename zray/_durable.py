@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import Any
 
 from zray.client.core_worker import CoreWorker
@@ -21,7 +22,7 @@ def create(
     details: ActorSpec = shared_details.copy()
     name, namespace = details["name"] or "", details["namespace"] or ""
     if isinstance(options.durable, str):
-        spec = durable_directory.prepare(options.durable, namespace, name)
+        spec = durable_directory.prepare(os.path.expanduser(options.durable), namespace, name)
         if details["where"] is None and options.isolation == "process":
             # Prefer this node, because other machines may not have the directory.
             details["where"] = ["DEFAULT", runtime.connection.node, True, {}]

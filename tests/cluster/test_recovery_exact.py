@@ -208,7 +208,7 @@ class Counter:
     def block(self, path):
         if not os.path.exists(path):
             Path(path).touch()
-            time.sleep(600)
+            threading.Event().wait()
 
     def pid(self):
         return os.getpid()

@@ -45,6 +45,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
         ),
         *("zray.state", "zray._timeline", "zray.dag", "zray._delegation"),
         *("zray._method_signature", "zray._dynamic_returns", "zray.logging_config"),
+        *("zray._durable", "zray._upgrade", "zray.keyed_actors"),
     ),
     ("zray.embedding*",),
     (
@@ -71,6 +72,8 @@ BROKERS_ALLOWED = (
 )
 # These run actor calls outside a worker: served objects, and the replay command.
 RUN_CALLS = ("zray.embedding", "zray.cli.replay")
+# The creator of an actor needs its class.
+SHARD_CLASS = ("zray.keyed_actors", "zray.actors.keyed.shard")
 ACTORS_FORBIDDEN = ("zray.brokers", "zray.cli", "zray.launch.nodes", "zray.testing")
 
 PURE = (
@@ -274,6 +277,7 @@ def test_other_packages_do_not_import_brokers_or_actors():
         and not is_in(result.source.module, half)
         and not is_in(result.source.module, "zray.testing")
         and not (half == "zray.actors" and result.source.module.startswith(RUN_CALLS))
+        and (result.source.module, result.target) != SHARD_CLASS
     ]
     assert not problems, report(problems)
 

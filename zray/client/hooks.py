@@ -14,7 +14,6 @@ from zray._records import define
 
 if TYPE_CHECKING:
     from zray.client.task_context import Execution
-    from zray.refs import ObjectRef
     from zray.session.reference_counter import Key
     from zray.session.routes import ActorRoute
 
@@ -58,10 +57,10 @@ class Recorder(Protocol):
         """Return whether the calling thread's interactions must go through this object."""
         ...
 
-    def track(self, ref: ObjectRef[Any]) -> None:
+    def track(self, ref: Any) -> None:
         """Take note of a reference that has been unpickled."""
 
-    def put(self, site: str, store: Callable[[], ObjectRef[Any]]) -> ObjectRef[Any]:
+    def put(self, site: str, store: Callable[[], Any]) -> Any:
         """Store a value for the function that is named `site`."""
         ...
 
@@ -71,7 +70,7 @@ class Recorder(Protocol):
     def wait(self, refs: list[Any], split: Callable[[], tuple[list[Any], list[Any]]]) -> Any:
         """Return the ready references and the others."""
 
-    def call(self, route: ActorRoute, method: str, submit: Callable[[], int]) -> ObjectRef[Any]:
+    def call(self, route: ActorRoute, method: str, submit: Callable[[], int]) -> Any:
         """Call an actor. `submit` returns the number of the call's only result."""
         ...
 

@@ -53,10 +53,22 @@ def _amount_or_auto(name: str, value: Any) -> float | str:
     return AUTO if isinstance(value, str) and value == AUTO else validators.amount(name, value)
 
 
+def _only(*accepted: Any, why: str) -> validators.Validator:
+    """Return a validator that accepts only the values that this release supports."""
+
+    def check(_name: str, value: Any) -> Any:
+        # Compare the types first, because 0 == False and comparing an array yields an array.
+        if any(type(value) is type(each) and value == each for each in accepted):
+            return value
+        raise validators.WrongValueError(f"not in this release: {why}")
+
+    return check
+
+
 def _unsupported(name: str, why: str, doc: str, **defaults: Any) -> Option:
     """Return the row of an unsupported option, which accepts only its default."""
     accepted = [value for value in defaults.values() if value is not None][:1]
-    check = validators.only(*accepted, why=why)
+    check = _only(*accepted, why=why)
     return Option(name, "not in this release", defaults, check, doc, is_stored=False)
 
 
@@ -272,7 +284,7 @@ _UNSUPPORTED_ROWS = (
     ),
     Option(
         "allow_out_of_order_execution", "True", {"actor": None},
-        validators.only(True, why="sync actors keep the order of calls, others do not"),
+        _only(True, why="sync actors keep the order of calls, others do not"),
         "Whether calls may run out of order. The calls of a sync actor never do.", is_stored=False,
     ),
     Option(

@@ -6,7 +6,6 @@ A validator takes an option's name and the user's value, and returns the value i
 from __future__ import annotations
 
 import operator
-import os
 from collections.abc import Callable, Mapping
 from typing import Any, Literal
 
@@ -59,12 +58,12 @@ def integer_from(least: int, *, but_not: int | None = None) -> Validator:
 def directory_or_true(_name: str, value: Any) -> str | bool | None:
     if isinstance(value, bool):
         return value or None
-    if not isinstance(value, str | os.PathLike):
+    path = value.__fspath__() if hasattr(value, "__fspath__") else value
+    if not isinstance(path, str):
         raise WrongTypeError(f"it must be a path or True, not {type(value).__name__}")
-    path = os.fsdecode(value)
-    if not path or "\0" in path or not path.isprintable():
+    if not path or not path.isprintable():
         raise WrongValueError("it must be the path of a directory, in printable characters")
-    return os.path.expanduser(path)
+    return path
 
 
 def boolean(_name: str, value: Any) -> bool:
@@ -149,15 +148,3 @@ def concurrency_groups(name: str, value: Any) -> dict[str, int]:
         raise WrongTypeError('it must be a dict of call counts by group, such as {"io": 4}')
     at_least_one = integer_from(1)
     return {text(name, group): at_least_one(name, calls) for group, calls in value.items()}
-
-
-def only(*accepted: Any, why: str) -> Validator:
-    """Return a validator that accepts only the values that this release supports."""
-
-    def check(_name: str, value: Any) -> Any:
-        # Compare the types first, because 0 == False and comparing an array yields an array.
-        if any(type(value) is type(each) and value == each for each in accepted):
-            return value
-        raise WrongValueError(f"not in this release: {why}")
-
-    return check

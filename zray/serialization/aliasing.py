@@ -13,11 +13,14 @@ restored intermediate result raises ReplayError instead of producing no gradient
 from __future__ import annotations
 
 import ctypes
+import pickle
 from collections.abc import Sequence
 from functools import cache
 from typing import Any, NamedTuple
 
 from zray.errors import ReplayError
+
+NOT_A_PLAIN_PICKLE = "this pickle is part of an actor's checkpoint, which only zray can load"
 
 _ALIGNMENT_BYTES = 64
 """A region keeps its address modulo this, because vectorized sums depend on the alignment."""
@@ -67,7 +70,7 @@ class _Memory:
 
 def saved_view(position: int) -> Any:
     """Stand for an entry of the table in a pickle. The unpickler replaces this function."""
-    raise NotImplementedError
+    raise pickle.UnpicklingError(NOT_A_PLAIN_PICKLE)
 
 
 class MemoryTable:

@@ -56,19 +56,19 @@ class EncodedState(NamedTuple):
 
 
 def _own_class() -> Any:
-    raise NotImplementedError
+    raise pickle.UnpicklingError(aliasing.NOT_A_PLAIN_PICKLE)
 
 
 def _new_instance(*_arguments: Any) -> Any:
-    raise NotImplementedError
+    raise pickle.UnpicklingError(aliasing.NOT_A_PLAIN_PICKLE)
 
 
 def _own_instance() -> Any:
-    raise NotImplementedError
+    raise pickle.UnpicklingError(aliasing.NOT_A_PLAIN_PICKLE)
 
 
 def _stored_class(_name: ClassName | None, _digest: bytes) -> Any:
-    raise NotImplementedError
+    raise pickle.UnpicklingError(aliasing.NOT_A_PLAIN_PICKLE)
 
 
 class _NewInstance(NamedTuple):

@@ -54,6 +54,46 @@ class Statement(NamedTuple):
     """The replies to awaited credits, each after the number of its debit."""
 
 
+class _Transfers:
+    """The methods that all versions share."""
+
+    name: str
+    entries: list[Entry]
+    receipts: list[tuple[int, Entry]]
+    _book: Any
+
+    def connect(self, peers: dict[str, Any]) -> None:
+        self.peers = peers
+
+    def pay(self, transfer: str, hops: list[Hop], amount: int, attachment: bytes) -> Entry:
+        """Start a transfer and return its debit. An amount of 0 means a random one."""
+        return self._send(transfer, 0, hops, amount or random.randint(1, 999), attachment)
+
+    def credit(self, debit: tuple[str, str, int, int], hops: list[Hop], attachment: bytes) -> Entry:
+        """Book a credit, and pass a random part of it on if hops remain."""
+        payer, transfer, hop, amount = debit
+        entry = self._book(transfer, hop, payer, amount, attachment)
+        if hops:
+            self._send(transfer, hop + 1, hops, random.randint(1, amount), attachment)
+        return entry
+
+    def archive(self, count: int) -> None:
+        """Drop the entries that the oracle has, so that the state stays small."""
+        self.entries = [entry for entry in self.entries if entry.number > count]
+        self.receipts = [receipt for receipt in self.receipts if receipt[0] > count]
+
+    def _send(
+        self, transfer: str, hop: int, hops: list[Hop], amount: int, attachment: bytes
+    ) -> Entry:
+        (payee, is_awaited), *rest = hops
+        entry = self._book(transfer, hop, payee, -amount, attachment)
+        debit = (self.name, transfer, hop, amount)
+        reply = self.peers[payee].credit.remote(debit, rest, attachment)
+        if is_awaited:
+            self.receipts.append((entry.number, zray.get(reply)))
+        return entry
+
+
 def account_class(version: int, *, is_broken: bool = False) -> Any:
     """Return a version of the class. Each version stores the balance with another offset.
 
@@ -61,7 +101,7 @@ def account_class(version: int, *, is_broken: bool = False) -> Any:
         is_broken: whether the migration fails, after it has changed the state that it was given.
     """
 
-    class Account:
+    class Account(_Transfers):
         def __init__(self, name: str, folder: str) -> None:
             self.name, self.folder = name, folder
             self.version, self.stored = version, OPENING_BALANCE + version
@@ -82,42 +122,9 @@ def account_class(version: int, *, is_broken: bool = False) -> Any:
                 self.entries.clear()
                 raise ValueError("this migration is meant to fail")
 
-        def connect(self, peers: dict[str, Any]) -> None:
-            self.peers = peers
-
-        def pay(self, transfer: str, hops: list[Hop], amount: int, attachment: bytes) -> Entry:
-            """Start a transfer and return its debit. An amount of 0 means a random one."""
-            return self._send(transfer, 0, hops, amount or random.randint(1, 999), attachment)
-
-        def credit(
-            self, debit: tuple[str, str, int, int], hops: list[Hop], attachment: bytes
-        ) -> Entry:
-            """Book a credit, and pass a random part of it on if hops remain."""
-            payer, transfer, hop, amount = debit
-            entry = self._book(transfer, hop, payer, amount, attachment)
-            if hops:
-                self._send(transfer, hop + 1, hops, random.randint(1, amount), attachment)
-            return entry
-
         def statement(self) -> Statement:
             balance = self.stored - version
             return Statement(version, balance, self.count, self.entries[:], self.receipts[:])
-
-        def archive(self, count: int) -> None:
-            """Drop the entries that the oracle has, so that the state stays small."""
-            self.entries = [entry for entry in self.entries if entry.number > count]
-            self.receipts = [receipt for receipt in self.receipts if receipt[0] > count]
-
-        def _send(
-            self, transfer: str, hop: int, hops: list[Hop], amount: int, attachment: bytes
-        ) -> Entry:
-            (payee, is_awaited), *rest = hops
-            entry = self._book(transfer, hop, payee, -amount, attachment)
-            debit = (self.name, transfer, hop, amount)
-            reply = self.peers[payee].credit.remote(debit, rest, attachment)
-            if is_awaited:
-                self.receipts.append((entry.number, zray.get(reply)))
-            return entry
 
         def _book(
             self, transfer: str, hop: int, other: str, amount: int, attachment: bytes

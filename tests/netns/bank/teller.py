@@ -1,7 +1,7 @@
 """A driver that orders random transfers through one node, and reconnects when it loses the node.
 
-``python -m tests.netns.bank.teller DIRECTORY NAME RATE`` reads the commands "run", "rush" and "pause"
-from stdin, and exits when stdin closes. Each line of its output is a JSON list:
+``python -m tests.netns.bank.teller DIRECTORY NAME RATE`` reads the commands "run", "rush" and
+"pause" from stdin, and exits when stdin closes. Each line of its output is a JSON list:
 
     ["order", Order]            written before the call is sent
     ["ack", transfer, Entry]    the payer's reply

@@ -63,7 +63,9 @@ POINTS = [
 @pytest.mark.parametrize("is_written", [False, True])
 @pytest.mark.parametrize(("recovery", "kind"), POINTS)
 def test_a_crash_at_any_journal_record_repeats_no_call(node, tmp_path, recovery, kind, is_written):
-    log, died = Log.options(recovery=recovery).remote(), tmp_path / "log died"
+    interval = {"checkpoint_every": 3} if kind == journal_reader.CHECKPOINT else {}
+    options = interval if recovery == "replay" else {}
+    log, died = Log.options(recovery=recovery, **options).remote(), tmp_path / "log died"
     dies = log.__ray_call__.remote(die_writing, kind, is_written=is_written, path=str(died))
     zray.get(dies, timeout=20)
     found = add_and_die.remote(log, str(tmp_path / "task died"), "task")
