@@ -37,7 +37,14 @@ PARTS = (
         "zray",
         _plain("init", "shutdown", "is_initialized", "embed"),
     ),
-    Part("Tasks and actors", "zray", _plain("remote", "method", "Actor", "get_actor", "kill")),
+    Part(
+        "Tasks and actors",
+        "zray",
+        {
+            **_plain("remote", "method", "Actor", "get_actor", "kill", "upgrade"),
+            "KeyedActors": ("keys", "delete", "close"),
+        },
+    ),
     Part(
         "Remote functions",
         "zray.remote_function",

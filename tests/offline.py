@@ -50,3 +50,4 @@ class AllParts:
 
     connection = sender = receiver = timers = periodic = property(lambda self: self)
     waiter = getter = rpc = property(lambda self: self)
+    hooks = Hooks()

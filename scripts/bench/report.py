@@ -29,7 +29,10 @@ SUBJECTS = (
     Subject(
         "recovery",
         "Failures and recovery",
-        ("recovery", "journals", "many_journals", "lineage_log", "detection", "coming_and_going"),
+        (
+            *("recovery", "journals", "durable", "many_journals", "lineage_log", "detection"),
+            "coming_and_going",
+        ),
     ),
     Subject(
         "cluster",

@@ -16,8 +16,9 @@ from tests.offline import AllParts
 from zray.actors.process.worker_process import WorkerProcess
 from zray.actors.runtime_env.activation import ActiveRuntimeEnv
 from zray.actors.work_queue import LoadedTaskClass, TaskRange
-from zray.client.core_worker import CoreWorker, JobState
+from zray.client.core_worker import CoreWorker
 from zray.client.hooks import Hooks
+from zray.client.job_state import JobState
 from zray.client.lineage_reporter import LineageReporter
 from zray.interrupts.locks import OwnedRLock
 from zray.protocol import frames

@@ -92,9 +92,9 @@ def test_every_link_leads_to_a_file():
 @pytest.mark.parametrize("name", pages_with_programs())
 @pytest.mark.slow
 def test_the_programs_of_a_page_run_and_print_the_documented_output(name: str, tmp_path: Path):
-    if not (ROOT / "brokers" / "node.py").exists():
-        pytest.skip("brokers/node.py does not exist")
     blocks = programs(ROOT / name)
+    if any("from torch " in code for code, _output in blocks):
+        pytest.importorskip("torch")
     script = tmp_path / "page.py"
     separator = f"print({SEPARATOR!r}, end='', flush=True)\n"
     script.write_text("".join(code + separator for code, _ in blocks), encoding="utf-8")

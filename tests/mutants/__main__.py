@@ -17,6 +17,8 @@ ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = ("zray", "brokers", "actors", "tests")
 TEST_S = 120
 COPIES = 2
+ATTEMPTS = 3
+"""Some bugs are races, which a test on a busy machine can miss."""
 
 
 class InvalidMutantError(Exception):
@@ -46,9 +48,9 @@ def is_killed(fault: Fault, tree: Path) -> bool:
     return done.returncode == 1
 
 
-def count_not_killed(faults: list[Fault]) -> int:
-    """Run these mutants in one copy of the project, and return how many were not killed."""
-    missed = 0
+def failures(faults: list[Fault]) -> list[str]:
+    """Run these mutants in one copy of the project, and describe those that were not killed."""
+    found = []
     with tempfile.TemporaryDirectory(prefix="zray-mutants-") as directory:
         tree = Path(directory)
         for name in FOLDERS:
@@ -56,14 +58,13 @@ def count_not_killed(faults: list[Fault]) -> int:
         shutil.copy(ROOT / "pyproject.toml", tree)
         for fault in faults:
             try:
-                killed = is_killed(fault, tree)
+                if any(is_killed(fault, tree) for _ in range(ATTEMPTS)):
+                    print(f"killed    {fault.name}", flush=True)
+                else:
+                    found.append(f"SURVIVED  {fault.name}")
             except InvalidMutantError as error:
-                missed += 1
-                print(f"INVALID   {fault.name}: {error}", flush=True)
-                continue
-            missed += not killed
-            print(f"{'killed  ' if killed else 'SURVIVED'}  {fault.name}", flush=True)
-    return missed
+                found.append(f"INVALID   {fault.name}: {error}")
+    return found
 
 
 def main() -> int:
@@ -71,8 +72,8 @@ def main() -> int:
     wanted = [fault for fault in FAULTS if all(word in fault.name for word in sys.argv[1:])]
     shards = [wanted[first::COPIES] for first in range(COPIES)]
     with ThreadPoolExecutor(COPIES) as pool:
-        missed = sum(pool.map(count_not_killed, shards))
-    print(f"{len(wanted) - missed} of {len(wanted)} mutants killed")
+        missed = [line for lines in pool.map(failures, shards) for line in lines]
+    print(*missed, f"{len(wanted) - len(missed)} of {len(wanted)} mutants killed", sep="\n")
     return 1 if missed else 0
 
 

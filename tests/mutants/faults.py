@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tests.mutants.durable import DURABLE
 from tests.mutants.failover import HOMES
 from tests.mutants.fast_paths import SHORT_WAYS
 from tests.mutants.fault import Fault
@@ -257,6 +258,7 @@ FAULTS = (
         _LOG + "test_overwritten_entries_and_the_last_vote_are_recovered",
     ),
     *RECOVERY,
+    *DURABLE,
     *HOMES,
     *VOTERS,
     *SHORT_WAYS,

@@ -19,7 +19,7 @@ VALUES = (
         "zray/client/store_client.py",
         "view = self.segment.readable(offset + start, nbytes)",
         "view = self.segment.writable(offset + start, nbytes)",
-        _TEST + "kept_arguments",
+        "tests/zray/client/test_store_client.py",
     ),
     Fault(
         "values: a class that changes back keeps its later state",

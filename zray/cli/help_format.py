@@ -7,7 +7,7 @@ from typing import Any
 from typer.core import TyperCommand, TyperGroup
 
 PANELS = {
-    "Nodes and clusters": ("start", "stop", "drain", "launch", "gcs"),
+    "Nodes and clusters": ("start", "stop", "drain", "launch", "gcs", "delete-state"),
     "Programs": ("run", "gateway"),
     "Monitoring": ("status", "list", "logs", "dashboard"),
     "Diagnostics": ("why", "lineage", "debug", "replay", "doctor", "bench"),

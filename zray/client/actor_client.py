@@ -25,8 +25,8 @@ from zray.session.dependency_resolver import RefArgs
 from zray.session.routes import ActorCall, ActorRoute
 
 if TYPE_CHECKING:
-    from zray.client.core_worker import JobState
     from zray.client.durable_routes import DurableRoutes
+    from zray.client.job_state import JobState
 
 STREAMING = -1
 
@@ -68,7 +68,9 @@ class ActorClient:
 
         with self._lock:  # Two threads must not create one each.
             if "durable" not in vars(self):
-                vars(self)["durable"] = DurableRoutes(self._client, self, self._job)
+                vars(self)["durable"] = DurableRoutes(
+                    self._client, self._job, self.call, self.reply_holder
+                )
         return cast("DurableRoutes", vars(self)["durable"])
 
     def is_durable(self, ref: ObjectRef[Any]) -> bool:

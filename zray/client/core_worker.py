@@ -19,6 +19,7 @@ from zray.client.function_table import FunctionTable
 from zray.client.get import Getter
 from zray.client.hooks import Hooks
 from zray.client.io_thread import IoThread
+from zray.client.job_state import JobState
 from zray.client.lineage_reporter import LineageReporter
 from zray.client.metrics import Metrics
 from zray.client.object_waiter import ObjectWaiter
@@ -39,26 +40,11 @@ from zray.protocol.limits import LEASED_IN_CLUSTER_US
 from zray.store.client_locks import lock_as_client
 
 if TYPE_CHECKING:
-    from zray.refs import ObjectRef
+    pass
 
 _HEAP_SHARE = 32
 """A driver gets thousands of small values at a time. Its heap keeps freed memory up to this
 fraction of the store's size, which is about 1 % of the machine's memory."""
-
-
-class JobState:
-    """The settings of the job that a process submits for."""
-
-    def __init__(self) -> None:
-        self.namespace = ""
-        self.env_vars: dict[str, str] = {}
-        """The runtime_env that submitted tasks and actors inherit, as environment variables."""
-        self.uploads: dict[Any, tuple[str, list[ObjectRef[Any]]]] = {}
-        """The uploaded directories and modules of runtime_envs, by their contents."""
-        self.captured_group: list[Any] | None = None
-        """The placement group, in its wire form, that the running task or actor submits to."""
-        self.failed: bool | None = False
-        """Whether the program ends with an error; None if only its exit status will tell."""
 
 
 class CoreWorker:

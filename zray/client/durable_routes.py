@@ -12,6 +12,7 @@ import logging
 import queue
 import threading
 import time
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
@@ -25,8 +26,7 @@ from zray.serialization.exceptions import encode_exception
 from zray.session.routes import UNBOUND, ActorRoute
 
 if TYPE_CHECKING:
-    from zray.client.actor_client import ActorClient
-    from zray.client.core_worker import JobState
+    from zray.client.job_state import JobState
     from zray.client.parts import Client
 
 _log = logging.getLogger("zray")
@@ -37,10 +37,16 @@ _IDLE_EXIT_S, _BUSY_EXIT_S = 120.0, 2.0
 
 
 class DurableRoutes:
-    """The routes of one process to durable actors."""
+    """The routes of one process to durable actors. `call` and `reply_holder` are ActorClient's."""
 
-    def __init__(self, client: Client, actors: ActorClient, job: JobState) -> None:
-        self._client, self._actors, self._job = client, actors, job
+    def __init__(
+        self,
+        client: Client,
+        job: JobState,
+        call: Callable[..., int],
+        reply_holder: Callable[[], contextlib.AbstractContextManager[bytes]],
+    ) -> None:
+        self._client, self._job, self._call, self._reply_holder = client, job, call, reply_holder
         self._submitter = client.session.actors
         self.created: dict[bytes, ActorRoute] = {}
         """The actors of this process that end with its job."""
@@ -74,7 +80,7 @@ class DurableRoutes:
         assert spec is not None
         namespaces = {spec.namespace: None, spec.stable_namespace or self._job.namespace: None}
         for namespace in namespaces:
-            with self._actors.reply_holder() as holder:
+            with self._reply_holder() as holder:
                 reply = self._client.rpc.request(messages.NAMED_ACTOR, spec.name, namespace, holder)
                 if reply is None:
                     continue
@@ -115,8 +121,9 @@ class DurableRoutes:
             with contextlib.suppress(queue.Empty):
                 if not self._wakeups.get(timeout=delay_s if waiting else None):
                     return
-                while not self._wakeups.empty() and self._wakeups.get():
-                    pass
+                while not self._wakeups.empty():
+                    if not self._wakeups.get():
+                        return
             delay_s = min(2 * delay_s, _POLL_MAX_S) if waiting else _POLL_MIN_S
 
     def _serve(self, route: ActorRoute) -> None:
@@ -167,7 +174,7 @@ class DurableRoutes:
             if route.state != UNBOUND:
                 deadline = started_at + (_BUSY_EXIT_S if route.pending else _IDLE_EXIT_S)
                 route.pending_calls_max = -1
-                number = self._actors.call(route, "__zray_checkpoint__", 1, (), {}, 0, None)
+                number = self._call(route, "__zray_checkpoint__", 1, (), {}, 0, None)
                 requests.append((route, ObjectRef(self._client, number), deadline))
         for route, ref, deadline in requests:
             try:

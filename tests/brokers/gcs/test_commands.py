@@ -13,6 +13,7 @@ from zray.brokers.raft.configuration import Configuration
 from zray.brokers.storage.lmdb_store import LmdbStore
 from zray.brokers.storage.write_batch import WriteBatch
 from zray.errors import GcsError, RemoteProtocolError
+from zray.protocol.journal_records import ENDED, RECORD_PREFIX
 from zray.protocol.packing import packb, unpackb
 
 NODE = b"node" + bytes(4)
@@ -37,6 +38,7 @@ GOOD = {
     "ACTOR_REGISTER": [{"actor_id": ACTOR, "class_id": b"c", "name": "a"}],
     "ACTOR_UPDATE": [ACTOR, {"state": "alive"}],
     "ACTOR_END": [ACTOR, True],
+    "JOURNAL_UPDATE": [RECORD_PREFIX + b"name", ACTOR, {"state": ENDED}],
     "ACTOR_LOOKUP": [ACTOR],
     "ACTOR_LIST": [None, None, 10, b""],
     "JOB_START": [{"job_id": DRIVER, "entrypoint": "train.py"}],

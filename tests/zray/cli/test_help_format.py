@@ -19,7 +19,7 @@ def help_text(*command):
 
 def test_help_lists_every_command_under_its_heading():
     panels = re.findall(r"[╭┌]─ ([\w ]+) ─(.*?)[╰└]", help_text(), flags=re.DOTALL)
-    listed = [(title, tuple(re.findall(r"(?m)^│ (\w+)", body))) for title, body in panels]
+    listed = [(title, tuple(re.findall(r"(?m)^│ (\w[\w-]*)", body))) for title, body in panels]
     assert listed == [("Options", ()), *PANELS.items()]
 
 

@@ -1,0 +1,44 @@
+"""Kills the training program of docs/how-to/durable.md, and compares it with a run without zray."""
+
+import random
+import time
+
+import pytest
+
+from tests.cluster.nodes import line_of
+from tests.cluster.test_durable_programs import kill_all
+from tests.house.sources import ROOT
+from tests.house.test_readme import programs
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+KILLS = 10
+
+
+def test_ten_kills_of_all_processes_change_no_bit_of_the_weights(place):
+    torch = pytest.importorskip("torch")
+    (program, _output), *_others = programs(ROOT / "docs" / "how-to" / "durable.md")
+    rng, answered, startup_s = random.Random(), 0, 0.0
+    for kill in range(KILLS):
+        started_at, child = time.monotonic(), place.launch(program, embedded=True)
+        if kill % 3 == 2:  # This one dies while it resumes, or in its first call.
+            time.sleep(rng.uniform(0.5, 1) * startup_s)
+        else:
+            step = int(line_of(child))
+            assert step > answered, "an answered call was lost"
+            answered, startup_s = step, time.monotonic() - started_at
+            time.sleep(rng.uniform(0, 0.25))
+        assert child.poll() is None
+        kill_all(place, child)
+    child = place.launch(program, embedded=True)
+    out, err = child.communicate(timeout=150)
+    assert (child.returncode, err) == (0, "")
+    assert int(out.split()[0]) > answered
+
+    namespace = {}
+    exec(program.partition("\nlearner = ")[0], namespace)
+    with torch.random.fork_rng():
+        _steps, expected = namespace["Learner"]().train(int(out.split()[-1]))
+    weights = torch.load(place.folder / "weights.pt")
+    assert weights.keys() == expected.keys()
+    for name, tensor in expected.items():
+        assert weights[name].numpy().tobytes() == tensor.numpy().tobytes(), name

@@ -1,0 +1,82 @@
+"""Mutants of durable actors, upgrades and keyed actors."""
+
+from __future__ import annotations
+
+from tests.mutants.fault import Fault
+
+_JOURNAL = "tests/zray/store/test_durable_journal.py::"
+_EXACT = "tests/cluster/test_recovery_exact.py::"
+
+DURABLE = (
+    Fault(
+        "durable: a reply leaves before the sync",
+        "actors/replay/durability.py",
+        "            each.sync()\n",
+        "",
+        "tests/faults/test_durable.py::test_a_single_reply_waits_for_the_sync",
+    ),
+    Fault(
+        "durable: each commit overwrites the previous seal",
+        "zray/store/durable_journal.py",
+        "_SLOTS[self._sequence % 2]",
+        "_SLOTS[0]",
+        _JOURNAL + "test_no_power_cut_loses_a_synced_call",
+    ),
+    Fault(
+        "durable: damage is mistaken for a torn tail",
+        "zray/store/durable_journal.py",
+        "if cells[END] < synced:",
+        "if False:",
+        _JOURNAL + "test_damage_to_synced_records_raises_and_changes_nothing",
+    ),
+    Fault(
+        "durable: the page cache is trusted after a failed sync",
+        "zray/store/durable_journal.py",
+        "page[_BOOT_BYTES], self._failure = bytes(16), error",
+        "self._failure = error",
+        _JOURNAL + "test_a_failed_sync_is_final_and_the_next_open_distrusts_the_cache",
+    ),
+    Fault(
+        "durable: other users may write to the directory",
+        "zray/host/durable_directory.py",
+        " or status.st_mode & 0o022:",
+        ":",
+        "tests/cluster/test_durable.py::test_the_directory_is_private_and_no_name_leaves_it",
+    ),
+    Fault(
+        "durable: changed code replays calls",
+        "actors/replay/restore.py",
+        "if changed and (count or contents.checkpoint is None):",
+        "if False:",
+        "tests/cluster/test_changed_modules.py::test_calls_are_not_replayed_by_changed_code",
+    ),
+    Fault(
+        "durable: an unanswered call to another actor is not sent again",
+        "actors/replay/interaction_log.py",
+        "elif route.is_journaled and earlier_id not in self.answered:",
+        "elif False:",
+        _EXACT + "test_a_call_that_is_not_awaited_runs_once_if_both_actors_die",
+    ),
+    Fault(
+        "durable: a checkpoint keeps the attributes of __zray_start__",
+        "actors/replay/checkpointer.py",
+        "codec.encode(instance.value, instance.transient)",
+        "codec.encode(instance.value, {})",
+        _EXACT + "test_the_start_hook_runs_in_each_incarnation_and_is_not_saved",
+    ),
+    Fault(
+        "durable: an upgrade is not checkpointed",
+        "actors/methods/upgrade.py",
+        "        recovery.mark_unreplayable()\n",
+        "        recovery.log.interactions.reset()\n",
+        "tests/cluster/test_upgrade.py::test_state_queued_calls_and_handles_carry_over",
+    ),
+    Fault(
+        "durable: a shard drops changed states without storing them",
+        "actors/keyed/shard.py",
+        "self._database.write(self._changed, code := self._new_code())",
+        "self._database.write({}, code := self._new_code())",
+        "tests/cluster/test_keyed_actors.py::"
+        "test_instances_that_leave_memory_agree_with_a_dict_through_crashes",
+    ),
+)

@@ -1,0 +1,29 @@
+"""A short run of the bank checker, with one fault of each main kind."""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from tests.netns.bank.checker import Checker
+from tests.netns.bank.cluster import Cluster
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.usefixtures("namespaces", "no_leaks")
+def test_no_money_is_lost_or_doubled(run_folder: Path) -> None:
+    folder = Path(tempfile.mkdtemp(prefix="b", dir=run_folder))
+    cluster = Cluster(folder, grace_s=4.0, has_voters=True)
+    with closing(Checker(cluster, seed=1, rate=30.0, bound_s=60.0)) as checker:
+        checker.open()
+        checker.round("kill_workers", "upgrade")
+        checker.round("kill_node")
+        checker.round("grace_partition")
+        checker.round("kill_all", idle_s=1.0)
+        checker.round("full_stop")
+        assert checker.oracle.counts["booked"] > 100
+    shutil.rmtree(folder)

@@ -1,0 +1,20 @@
+"""The settings of the job that a process submits for."""
+
+from __future__ import annotations
+
+from typing import Any
+
+
+class JobState:
+    """The job's settings, as the running task or actor has changed them."""
+
+    def __init__(self) -> None:
+        self.namespace = ""
+        self.env_vars: dict[str, str] = {}
+        """The runtime_env that submitted tasks and actors inherit, as environment variables."""
+        self.uploads: dict[Any, tuple[str, list[Any]]] = {}
+        """The uploaded directories and modules of runtime_envs, by their contents, with their refs."""
+        self.captured_group: list[Any] | None = None
+        """The placement group, in its wire form, that the running task or actor submits to."""
+        self.failed: bool | None = False
+        """Whether the program ends with an error; None if only its exit status will tell."""
