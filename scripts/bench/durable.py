@@ -18,8 +18,8 @@ from scripts.bench.bench_node import Bench, started_node
 from scripts.bench.curve import Curve
 
 TITLE = "Durable actors"
-ABOUT = """With `durable=`, a reply waits until the journal is synced. The baseline is a call without
-a journal, plus a bare append and `fdatasync` on the same disk."""
+ABOUT = """With `durable=`, a reply waits until the journal is synced. The baseline is a call
+without a journal, plus a bare append and `fdatasync` on the same disk."""
 TIME_LIMIT_S = 600.0
 CALLS, WINDOW = 8000, 20_000
 DBOS_VARIABLE = "ZRAY_BENCH_DBOS_PYTHON"

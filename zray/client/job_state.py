@@ -13,7 +13,7 @@ class JobState:
         self.env_vars: dict[str, str] = {}
         """The runtime_env that submitted tasks and actors inherit, as environment variables."""
         self.uploads: dict[Any, tuple[str, list[Any]]] = {}
-        """The uploaded directories and modules of runtime_envs, by their contents, with their refs."""
+        """The uploaded directories and modules of runtime_envs, by their contents."""
         self.captured_group: list[Any] | None = None
         """The placement group, in its wire form, that the running task or actor submits to."""
         self.failed: bool | None = False

@@ -78,7 +78,7 @@ def test_a_crash_at_any_journal_record_repeats_no_call(node, tmp_path, recovery,
 @pytest.mark.parametrize(
     ("recovery", "kind"),
     [
-        *(("replay", kind) for kind in ("CALLS", "SENDING", "INTERACTION", "ANSWERED")),
+        *(("replay", kind) for kind in ("CALLS", "SENDING", "INTERACTION")),
         *(("state", kind) for kind in ("SENDING", "CHECKPOINT")),
     ],
 )
@@ -93,3 +93,16 @@ def test_a_crash_at_any_record_of_the_callers_journal_repeats_no_call(
     assert zray.get(found, timeout=30) == [0, 1, 2, 4, 5, 6]
     wait_until(died.exists)
     assert zray.get(log.all.remote(), timeout=20) == ROWS
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+def test_a_crash_while_an_answer_is_journaled_repeats_no_call(node, tmp_path, is_written):
+    """Relay.add() ends with a checkpoint instead of this record, because one of its calls fails."""
+    log, relay, died = Log.remote(), Relay.remote(), tmp_path / "relay died"
+    kind = journal_reader.ANSWERED
+    zray.get(relay.__ray_call__.remote(die_writing, kind, is_written=is_written, path=str(died)))
+    for number, row in enumerate("abc"):
+        added = relay.__ray_call__.remote(lambda _relay, row=row: zray.get(log.add.remote(row)))
+        assert zray.get(added, timeout=30) == number
+    assert died.exists()
+    assert zray.get(log.all.remote(), timeout=20) == ["a", "b", "c"]
