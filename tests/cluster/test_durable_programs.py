@@ -254,3 +254,14 @@ def test_keyed_instances_survive_killed_programs_and_take_new_code(place):
     assert run(place, CARTS.format(keys=8000, more=""), "") == "{1} 8000"
     assert run(place, CARTS.format(keys=0, more=""), "") == "set() 8000"
     assert run(place, CARTS.format(keys=8000, more="* 100"), "") == "{200} 8000"
+
+
+def test_the_replay_command_reads_a_durable_journal_whose_class_is_in_a_module(place):
+    module = "class Sum:\n    n = 0\n    def add(self, n):\n        self.n += n\n"
+    (place.folder / "sums.py").write_text(module)
+    program = "import sums\nshow(zray.get(create(sums.Sum, 'sum').add.remote(7)))\n"
+    assert run(place, program, "replay") == "None"
+    (journal,) = (place.folder / "state").glob("*.journal")
+    assert place.run("replay", str(journal), "--export", "calls").returncode == 0
+    for path in (str(journal), "calls"):
+        assert place.run("replay", path).stdout.endswith("-> None\nthe state after that: n=7\n")

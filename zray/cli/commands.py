@@ -296,7 +296,7 @@ def replay(
         str,
         typer.Argument(
             metavar="ACTOR",
-            help="The name or id of an actor on this node, or a file written by --export.",
+            help="The name or id of an actor on this node, a durable journal, or an --export file.",
         ),
     ],
     to: Annotated[int | None, typer.Option(help="Stop after the call with this number.")] = None,

@@ -44,8 +44,10 @@ class ReplayRequest:
 
 def replay(actor: str, directory: str | None, request: ReplayRequest) -> int:
     """Replay an actor's calls. Return 1 if a result differs from the recorded one, else 0."""
+    sys.path.append(os.getcwd())  # The actor's class may come from a module of its program.
     if os.path.isfile(actor):
-        return _replay_file(actor, request)
+        is_durable = _is_durable_journal(actor)
+        return (_replay_durable if is_durable else _replay_file)(actor, request)
     import zray
     from zray import _global_state
     from zray.serialization import functions
@@ -130,6 +132,31 @@ def _export(
         file.write(packb({_KEY: _FORMAT, "actor": actor_id, "code": code, "records": records}))
     print(f"{path} has {len(records)} records and their classes: zray-node replay {path}")
     return 0
+
+
+def _is_durable_journal(path: str) -> bool:
+    from zray.store.journal import DURABLE_MAGIC
+
+    with open(path, "rb") as file:
+        return file.read(len(DURABLE_MAGIC)) == DURABLE_MAGIC
+
+
+def _replay_durable(path: str, request: ReplayRequest) -> int:
+    """Replay the journal of a durable actor, which contains its classes."""
+    from zray.actors.values import ValueIO
+    from zray.serialization import functions
+    from zray.store.journal import DamagedJournalError, read_journal
+    from zray.store.journal_reader import JournalContents
+
+    try:
+        records = list(read_journal(path))
+    except DamagedJournalError as error:
+        raise errors.DurabilityError(f"{error}; resuming the actor cuts off a torn tail") from None
+    code = JournalContents(records).code
+    if request.export is not None:
+        return _export("", records, code.__getitem__, request.export)
+    load = partial(_load, request.diff, lambda each: functions.load(code[each]))
+    return _step(records, ValueIO(cast("Any", None)), load, request)
 
 
 def _replay_file(path: str, request: ReplayRequest) -> int:
