@@ -84,7 +84,7 @@ class Callbacks:
             self.running = None
 
     def clear(self) -> None:
-        """Drop the queued callbacks, and call those of call_when() so that their waiters wake."""
+        """Drop the queued callbacks, but run those of call_when(), on which threads may wait."""
         self._waiting.clear()
         watched, self._conditions = self._conditions, []
         for _ready, callback in watched:

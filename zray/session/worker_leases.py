@@ -310,7 +310,7 @@ class WorkerLeases:
             self.submit(batch)
 
     def on_revoked(self, worker: ProcessId, *, busy: bool) -> None:
-        """Handle REVOKE_LEASE: return the lease now, or after a turn if this process is `busy`."""
+        """Handle REVOKE_LEASE: return an idle lease now, and one in use after LEASE_TURN_S."""
         lease = self.held.get(worker)
         if lease is None:
             # REVOKE_LEASE is sent only once, on another channel than LEASED, and may overtake it.
