@@ -155,9 +155,9 @@ def _keys(bench: Bench) -> list[Curve]:
             return os.getpid()
 
     directory = bench.folder / "carts"
-    create = partial(zray.KeyedActors, Cart, name="carts", shards=2, durable=directory)
+    create = partial(zray.KeyedActors, Cart, name="carts", shards=8, durable=directory)
     note = (
-        "Two shards, and one call for each new key. The memory is the shards' private memory. To"
+        "Eight shards, and one call for each new key. The memory is the shards' private memory. To"
         " reopen, the shards are killed and created again, until an old key has answered."
     )
     curve = Curve("keys", "Keyed actors", note=note)
@@ -167,7 +167,7 @@ def _keys(bench: Bench) -> list[Curve]:
         for first in range(count, size, WINDOW):
             zray.get([carts[f"user-{n}"].add.remote("tea") for n in range(first, first + WINDOW)])
         rate, count = (size - count) / (time.perf_counter() - started_at), size
-        pids = set(zray.get([carts[f"user-{n}"].pid.remote() for n in range(20)]))
+        pids = set(zray.get([carts[f"user-{n}"].pid.remote() for n in range(200)]))
         memory = sum(map(measuring.anonymous_bytes, pids))
         carts.close()
         started_at = time.perf_counter()

@@ -59,7 +59,7 @@ _LARGE_BYTES = 1 << 20
 _FIRST_STEP_BYTES = 4 * PAGE_BYTES
 """A new journal reserves less, because thousands of actors may share a worker."""
 _DISK_FULL = (errno.ENOSPC, errno.EDQUOT)
-_COMPACT_BYTES = 64 << 20
+_COMPACT_BYTES = 16 << 20
 """The size of the dead prefix above which the journal is compacted."""
 Record = tuple[int, bytes | memoryview]
 """(kind, data)."""
