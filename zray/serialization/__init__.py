@@ -15,6 +15,7 @@ Code that is pickled by value:
     class_cache.py        sends a class once, and then only its digest
     snapshots.py          proves that a cached class has not changed
     class_state.py        sets the attributes of a received class
+    set_literals.py       keeps the order of set literals the same in each load
     sentinels.py          preserves the identity of a class's sentinel objects
     closures.py           sends a function's code once, and its variables with each value
     closure_tasks.py      runs all closures of one code object as one remote function

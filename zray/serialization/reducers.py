@@ -22,6 +22,7 @@ from zray.errors import SerializationError
 from . import class_state, main_module, sentinels, sources, tensors
 from .annotations import annotations_of
 from .definitions import REDUCERS
+from .set_literals import with_stable_sets
 
 Reducer = Callable[[Any], Any]
 BufferCallback = Callable[[pickle.PickleBuffer], Any]
@@ -104,6 +105,8 @@ def by_value_pickler(*, persistent: bool = False) -> Any:
 
     def keep_name(code: CodeType) -> Any:
         make, parts = reduce_code(code)
+        if frozenset in map(type, code.co_consts):
+            parts = with_stable_sets(parts)
         return _rebuild_code, (make, parts, code.co_filename, *sources.publish(code), _PYTHON)
 
     class ByValuePickler(base):  # type: ignore[misc]

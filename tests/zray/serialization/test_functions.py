@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import pickle
 import subprocess
 import sys
@@ -162,3 +163,18 @@ def test_bytecode_of_another_python_is_refused(monkeypatch: pytest.MonkeyPatch) 
         _identity, data, _refs = functions.export(lambda: 7)
     with pytest.raises(SerializationError, match=r"pickled by Python 3\.99, and this process runs"):
         functions.load(data)
+
+
+def test_each_load_iterates_over_a_set_literal_in_the_same_order(tmp_path):
+    """Regression: an actor that had loaded its class twice diverged in a replay."""
+
+    def orders():
+        words = [list({"tea", "milk", "bread", "jam"}), list({"ox", "hen", "goat", "ewe", "sow"})]
+        return [*words, list({("ash", 1), ("elm", 2), ("oak", 3), ("yew", 4)})]
+
+    (path := tmp_path / "code").write_bytes(functions.export(orders)[1])
+    program = f"import pickle; d = open({str(path)!r}, 'rb').read()\n"
+    program += "a, b = pickle.loads(d), pickle.loads(d); assert a() == b()"
+    for seed in range(1, 13):
+        environment = {**os.environ, "PYTHONHASHSEED": str(seed)}
+        subprocess.run([sys.executable, "-c", program], env=environment, check=True)
