@@ -23,6 +23,13 @@ LEASE_S = 2.0
 COMMAND_S = 90.0
 
 
+def _has_exited(process: psutil.Process) -> bool:
+    """A zombie's other threads may still wait for the disk, and keep its locks meanwhile."""
+    with contextlib.suppress(psutil.NoSuchProcess):
+        return process.status() == psutil.STATUS_ZOMBIE and process.num_threads() == 1
+    return True
+
+
 class Cluster:
     """The nodes, by number. Node 0 is the head.
 
@@ -72,10 +79,13 @@ class Cluster:
 
     def kill(self, nodes: list[int]) -> None:
         """Kill all processes of the nodes. They are stopped first, so none sees another die."""
+        killed = []
         for number in (signal.SIGSTOP, signal.SIGKILL):
             for process in self._processes(nodes):  # The second scan finds the latest forks.
+                killed.append(process)
                 with contextlib.suppress(psutil.NoSuchProcess):
                     process.send_signal(number)
+        wait_until(lambda: all(map(_has_exited, killed)), 30, what="the exit of all threads")
         self._await_exit(nodes)
 
     def kill_worker(self, pid: int) -> bool:
