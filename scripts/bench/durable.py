@@ -22,7 +22,7 @@ ABOUT = """With `durable=`, a reply waits until the journal is synced. The basel
 without a journal, plus a bare append and `fdatasync` on the same disk."""
 TIME_LIMIT_S = 600.0
 CALLS, WINDOW = 8000, 20_000
-DBOS_VARIABLE = "ZRAY_BENCH_DBOS_PYTHON"
+DBOS_VARIABLE = "DBOS_PYTHON"
 """Names a Python that has the package dbos. Without it, that row is left out."""
 _DBOS_PROGRAM = """
 import statistics, sys, time
