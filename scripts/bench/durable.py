@@ -20,7 +20,7 @@ from scripts.bench.curve import Curve
 TITLE = "Durable actors"
 ABOUT = """With `durable=`, a reply waits until the journal is synced. The baseline is a call
 without a journal, plus a bare append and `fdatasync` on the same disk."""
-TIME_LIMIT_S = 600.0
+TIME_LIMIT_S = 900.0
 CALLS, WINDOW = 8000, 20_000
 DBOS_VARIABLE = "DBOS_PYTHON"
 """Names a Python that has the package dbos. Without it, that row is left out."""
