@@ -8,7 +8,6 @@ import pytest
 from tests.cluster.nodes import line_of
 from tests.cluster.test_durable_programs import kill_all
 from tests.house.sources import ROOT
-from tests.house.test_readme import programs
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 KILLS = 10
@@ -16,7 +15,8 @@ KILLS = 10
 
 def test_ten_kills_of_all_processes_change_no_bit_of_the_weights(place):
     torch = pytest.importorskip("torch")
-    (program, _output), *_others = programs(ROOT / "docs" / "how-to" / "durable.md")
+    page = (ROOT / "docs" / "how-to" / "durable.md").read_text()
+    program = page.partition("```python\n")[2].partition("```")[0]
     rng, answered, startup_s = random.Random(), 0, 0.0
     for kill in range(KILLS):
         started_at, child = time.monotonic(), place.launch(program, embedded=True)
