@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import time
@@ -87,7 +88,8 @@ def test_tasks_spill_to_other_nodes_while_the_gcs_is_paused(three: Cluster, tmp_
         (last / "go").touch()
         assert {*zray.get(refs, timeout=30)} == {node.node_id for node in three.nodes}
     finally:
-        os.kill(gcs_pid(three.nodes[0]), signal.SIGCONT)
+        with contextlib.suppress(ProcessLookupError):  # The node replaces a stopped GCS.
+            os.kill(gcs_pid(three.nodes[0]), signal.SIGCONT)
 
 
 def test_a_rejected_worker_request_updates_the_load_table_without_the_gcs(
