@@ -107,7 +107,8 @@ def test_a_rejected_worker_request_updates_the_load_table_without_the_gcs(
         (tmp_path / "go").touch()
         assert len(zray.get(refs, timeout=30)) == 7
     finally:
-        os.kill(gcs_pid(head), signal.SIGCONT)
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(gcs_pid(head), signal.SIGCONT)
 
 
 @zray.remote(num_cpus=1)
