@@ -395,7 +395,7 @@ class ActorMethod(CalledWithOptions):
     def __init__(
         self,
         runtime: CoreWorker,
-        ref: ObjectRef[Any],
+        ref: ObjectRef[Any] | None,
         route: ActorRoute,
         name: str,
         returns: int,
@@ -530,6 +530,13 @@ class ActorMethod(CalledWithOptions):
 
         return ClassMethodNode(self.remote, args, kwargs)
 
+    def _weak(self) -> ActorMethod:
+        """Return a copy that does not keep the actor alive, even after pickling."""
+        spec = (self._name, self._returns, self._retries, self._group, self._parameters)
+        method = ActorMethod(self._runtime, None, self._route, *spec)
+        method._call_name = self._call_name
+        return method
+
     def __copy__(self) -> ActorMethod:
         return self
 
@@ -537,7 +544,8 @@ class ActorMethod(CalledWithOptions):
         return self
 
     def __reduce__(self) -> tuple[Any, ...]:
-        self._ref.escape()
+        if self._ref is not None:
+            self._ref.escape()
         return self._reduce()
 
     def _reduce(self) -> tuple[Any, ...]:
@@ -545,7 +553,8 @@ class ActorMethod(CalledWithOptions):
         route = self._route
         route_fields = [route.actor, route.pending_calls_max, *route.flags()]
         spec = [self._name, self._returns, self._retries, self._group, self._parameters]
-        return _restore_method, (route_fields, spec, self._call_name)
+        rebuild = _restore_weak_method if self._ref is None else _restore_method
+        return rebuild, (route_fields, spec, self._call_name)
 
 
 class ActorHandle:
@@ -680,9 +689,20 @@ def _restore_method(
     return method
 
 
+def _restore_weak_method(
+    route_fields: list[Any], spec: list[Any], call_name: str | bytes
+) -> ActorMethod:
+    """Unpickle the result of ActorMethod._weak()."""
+    runtime = _global_state.runtime()
+    method = ActorMethod(runtime, None, runtime.actors.route_to(*route_fields), *spec)
+    method._call_name = call_name
+    return method
+
+
 def _reduce_in_value(value: ActorHandle | ActorMethod, refs: list[Any]) -> tuple[Any, ...]:
     """Pickle a handle or method inside a value, which keeps the actor alive in transit."""
-    value._ref.travel_in(refs)
+    if value._ref is not None:
+        value._ref.travel_in(refs)
     return value._reduce()
 
 
