@@ -17,6 +17,7 @@ Public API:
     remote_function.py    remote functions
     actor.py              actor classes, actor handles and the Actor base class
     keyed_actors.py       KeyedActors: many small actors, addressed by key
+    supervision.py        watch() and ActorEnd
     refs.py               ObjectRef and ObjectRefGenerator
     context.py            get_runtime_context() and fencing_token()
     state.py              nodes(), cluster_resources() and other queries about the cluster
@@ -100,6 +101,7 @@ _MODULE_OF = {
         ),
         "zray._ray_ids",
     ),
+    **dict.fromkeys(("ActorEnd", "watch"), "zray.supervision"),
     "Actor": "zray.actor",
     "DynamicObjectRefGenerator": "zray._dynamic_returns",
     "KeyedActors": "zray.keyed_actors",
@@ -140,11 +142,24 @@ if TYPE_CHECKING:
     from zray.keyed_actors import KeyedActors
     from zray.logging_config import LoggingConfig
     from zray.refs import ObjectRef, ObjectRefGenerator
-    from zray.signatures import Actor, get, get_actor, kill, method, put, remote, upgrade, wait
+    from zray.signatures import (
+        Actor,
+        get,
+        get_actor,
+        kill,
+        method,
+        put,
+        remote,
+        upgrade,
+        wait,
+        watch,
+    )
     from zray.state import available_resources, cluster_resources, get_gpu_ids, nodes
+    from zray.supervision import ActorEnd
 
 __all__ = [
     "Actor",
+    "ActorEnd",
     "KeyedActors",
     "LoggingConfig",
     "ObjectRef",
@@ -170,6 +185,7 @@ __all__ = [
     "timeline",
     "upgrade",
     "wait",
+    "watch",
 ]
 
 

@@ -45,6 +45,7 @@ from typing import (
 )
 
 from zray.refs import ObjectRef, ObjectRefGenerator
+from zray.supervision import ActorEnd
 from zray.util.scheduling_strategies import (
     HasGroupId,
     NodeAffinitySchedulingStrategy,
@@ -461,5 +462,6 @@ def wait(
 
 # A handle is typed as an instance of its class, which is unknown for a named actor.
 def kill(actor: object, *, no_restart: bool = True, delete_state: bool = False) -> None: ...
+def watch(actor: object) -> ObjectRef[ActorEnd]: ...
 def upgrade(actor: object, cls: object) -> None: ...
 def get_actor(name: str, namespace: str | None = None) -> Any: ...

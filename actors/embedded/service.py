@@ -24,6 +24,7 @@ from zray.client.core_worker import CoreWorker
 from zray.client.debug_state import install
 from zray.client.task_context import Execution
 from zray.protocol import messages, outcome
+from zray.protocol.end_reasons import KILLED
 from zray.protocol.packing import unpackb
 from zray.store.started_calls import StartedCallsWriter
 
@@ -219,7 +220,7 @@ class Service(ExecutionContext):
         """End a local actor that this program kills, or the node would wait for the program."""
         if actor in self._handles:
             self._end_killed(ActorEnd(actor, _ONLY_INCARNATION, killed=True))
-            self.runtime.sender.notify(messages.ACTOR_EXIT, actor, cause)
+            self.runtime.sender.notify(messages.ACTOR_EXIT, actor, cause, KILLED)
 
     def _end_killed(self, end: ActorEnd) -> None:
         self.actors.kill(end)

@@ -27,6 +27,7 @@ from zray.client.task_context import Execution
 from zray.interrupts.reentrancy import calls_user_code
 from zray.options.table import JOURNALED
 from zray.protocol import messages, outcome
+from zray.protocol.end_reasons import CRASHED, EXITED, KILLED, EndReason
 from zray.protocol.ids import number_of, owner_of
 from zray.serialization.exceptions import encode_exception
 from zray.serialization.instance_state import START_HOOK
@@ -635,7 +636,7 @@ class ActorExecutor:
             if incarnation_id not in self._killed:
                 return
             self._killed.discard(incarnation_id)
-        self.context.runtime.sender.notify(messages.ACTOR_EXIT, incarnation_id[0], b"")
+        self.context.runtime.sender.notify(messages.ACTOR_EXIT, incarnation_id[0], b"", KILLED)
 
     def _close_journal(self, instance: Instance) -> None:
         if self.switcher is not None and instance.recovery is not None:
@@ -678,18 +679,24 @@ class ActorExecutor:
 
     def _exit(self, instance: Instance, label: str, error: SystemExit) -> None:
         """End an actor after exit_actor() or sys.exit(). A nonzero status counts as a crash."""
-        if not (isinstance(error, ActorExit) or error.code in (None, 0) or self.context.shared):
+        is_crash = not (isinstance(error, ActorExit) or error.code in (None, 0))
+        if is_crash and not self.context.shared:
             self.context.crash(error.code if isinstance(error.code, int) else 1)
         cause = str(error) if isinstance(error, ActorExit) else f"sys.exit({error.code!r})"
-        self.terminate(instance, f"it ended itself: {cause} in {label}", where=label)
+        self.terminate(
+            instance, f"it ended itself: {cause} in {label}", where=label, is_crash=is_crash
+        )
 
-    def terminate(self, instance: Instance, reason: str, *, where: str) -> None:
+    def terminate(
+        self, instance: Instance, reason: str, *, where: str, is_crash: bool = False
+    ) -> None:
         """End an actor, and fail its pending calls with this reason."""
         text = f"{instance.description} is dead: {reason}; {instance.advice}"
         died = errors.ActorDiedError(text, actor_id=instance.actor.hex(), reason=reason)
-        self._end_now(instance, outcome.error(encode_exception(died, where=where)))
+        cause = outcome.error(encode_exception(died, where=where))
+        self._end_now(instance, cause, CRASHED if is_crash else EXITED)
 
-    def _end_now(self, instance: Instance, cause: bytes) -> None:
+    def _end_now(self, instance: Instance, cause: bytes, reason: EndReason = EXITED) -> None:
         if instance.ended:
             return
         self._drop(instance, cause)
@@ -697,7 +704,7 @@ class ActorExecutor:
 
         def report() -> None:
             context.runtime.sender.flush()
-            context.runtime.sender.notify(messages.ACTOR_EXIT, instance.actor, cause)
+            context.runtime.sender.notify(messages.ACTOR_EXIT, instance.actor, cause, reason)
 
         if context.shared:
             with self._switched_to(instance):
@@ -771,7 +778,10 @@ class ActorExecutor:
         for instance in instances:
             if instance.ended:
                 self.context.runtime.sender.notify(
-                    messages.ACTOR_EXIT, instance.actor, self.incarnations.cause(instance.actor)
+                    messages.ACTOR_EXIT,
+                    instance.actor,
+                    self.incarnations.cause(instance.actor),
+                    EXITED,
                 )
 
 

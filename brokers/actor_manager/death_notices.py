@@ -11,11 +11,12 @@ from typing import Any
 
 from zray import errors
 from zray.protocol import messages
+from zray.protocol.end_reasons import NODE_LOST
 from zray.protocol.ids import ActorId, NodeId, ProcessId
 
 from ..processes.outcomes import error_outcome
 from ..processes.sender import ProcessSender
-from .manager import RESTARTING, STARTING, Actor, Death
+from .manager import DEAD, RESTARTING, STARTING, Actor, Death
 
 _RESTART_STATES = (RESTARTING, STARTING)
 """The states in which an actor's previous incarnation, if there was one, has just ended."""
@@ -40,6 +41,12 @@ def send_states(sender: ProcessSender, process: ProcessId, rows: list[list[Any]]
     if ended:
         sender.notify(process, messages.INCARNATIONS_ENDED, ended)
     sender.send(process, messages.ACTOR_STATE, rows)
+
+
+def death_row(actor: ActorId, death: Death | None) -> list[Any]:
+    """Return the row of ACTOR_STATE for a dead actor. `death` is None if it is unknown here."""
+    reason = NODE_LOST if death is None else death.reason
+    return [actor, DEAD, None, None, 1 << 30, death_outcome(actor, death), reason]
 
 
 def death_outcome(actor: ActorId, death: Death | None) -> bytes:

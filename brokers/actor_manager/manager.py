@@ -44,7 +44,8 @@ from dataclasses import replace
 from typing import Any
 
 from zray._records import define, frozen
-from zray.protocol import messages
+from zray.protocol import end_reasons, messages
+from zray.protocol.end_reasons import CRASHED, EXITED, KILLED, NODE_LOST, EndReason
 from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
 from zray.protocol.specs import ActorSpec
 
@@ -147,6 +148,7 @@ class Death:
     """The node that still has the actor's journal, or b""."""
     is_lost: bool = False
     """The actor was lost with a node, so it may be revived (brokers/failover/revival.py)."""
+    reason: EndReason = CRASHED
 
 
 class Actor:
@@ -165,6 +167,7 @@ class Actor:
         "journal_node",
         "moves_from",
         "owner",
+        "reason",
         "restarts_left",
         "started_calls",
         "state",
@@ -201,6 +204,8 @@ class Actor:
         self.restarts_left: int = details["restarts"]
         self.cause: Cause = b""
         """The reason why the previous incarnation ended."""
+        self.reason: EndReason = CRASHED
+        """The category of `cause`."""
         self.started_calls: dict[ProcessId, int] | None = None
         """For each caller, the last call that had started in the previous incarnation. None means
         unknown."""
@@ -371,7 +376,7 @@ class ActorManager:
         if actor is None or actor.owner != owner or actor.arguments is not None:
             return  # The actor was killed while it waited.
         if arguments is None:
-            self._end(actor, error)
+            self._end(actor, error, CRASHED)
         else:
             actor.arguments = arguments
             self._find_worker(actor)
@@ -464,7 +469,9 @@ class ActorManager:
     def request_refused(self, actor_id: ActorId, cause: bytes, *, lost: bool = False) -> None:
         """Fail an actor that no node can run. Actors that relied on its request make their own."""
         others = self.shared_workers.request_failed(actor_id)
-        self.kill(actor_id, cause, no_restart=True, lost=lost)
+        if (actor := self.actors.get(actor_id)) is not None:
+            reason = KILLED if actor.group and actor.reason != NODE_LOST else actor.reason
+            self._end(actor, cause, NODE_LOST if lost else reason, killed=True, lost=lost)
         for each in others or ():
             if each != actor_id:
                 self._find_shared_worker(self.actors[each])
@@ -518,7 +525,7 @@ class ActorManager:
         if actor is None or actor.worker != worker or actor.incarnation != incarnation:
             return
         if error is not None:
-            self._end(actor, error)
+            self._end(actor, error, CRASHED)
             return
         actor.state, actor.moves_from = ALIVE, b""
         if actor.is_journaled and not actor.survives_node:
@@ -550,7 +557,7 @@ class ActorManager:
         if actor.worker is not None:
             self.by_worker.setdefault(actor.worker, set()).add(actor.actor)
             self.commands.append(RecordActorState(actor.actor))
-        elif self._restart_or_end(actor, cause):
+        elif self._restart_or_end(actor, cause, NODE_LOST):
             self.fenced.setdefault(dead_node, []).append(actor.actor)
 
     # -- watching --------------------------------------------------------------------------------
@@ -586,7 +593,7 @@ class ActorManager:
         actor.unreferenced = True
         if actor.worker is None:
             if not self._is_still_referenced(actor):
-                self._end(actor, UNREFERENCED)
+                self._end(actor, UNREFERENCED, end_reasons.UNREFERENCED)
         elif actor.state == ALIVE:
             self._end_if_unreferenced(actor)
 
@@ -645,7 +652,9 @@ class ActorManager:
         """Record that a dead actor's name has been released."""
         self.unreleased_names.discard(actor_id)
 
-    def exited(self, worker: ProcessId, actor_id: ActorId, cause: bytes) -> None:
+    def exited(
+        self, worker: ProcessId, actor_id: ActorId, cause: bytes, reason: EndReason = EXITED
+    ) -> None:
         """Handle ACTOR_EXIT: the actor has exited, or a killed incarnation has finished its
         journal.
         """
@@ -654,7 +663,7 @@ class ActorManager:
             del self.finishing_journals[actor_id]
             self._find_worker(actor)
         elif actor is not None and actor.worker == worker:
-            self._end(actor, cause or UNREFERENCED)
+            self._end(actor, cause or UNREFERENCED, reason if cause else end_reasons.UNREFERENCED)
 
     def kill(
         self, actor_id: ActorId, cause: Cause, *, no_restart: bool, lost: bool = False
@@ -666,7 +675,8 @@ class ActorManager:
             return
         if no_restart or actor.restarts_left == 0:
             actor.restarts_left = 0
-            self._end(actor, cause, killed=True, crashed=not no_restart, lost=lost)
+            reason: EndReason = NODE_LOST if lost else KILLED
+            self._end(actor, cause, reason, killed=True, crashed=not no_restart, lost=lost)
         elif actor.worker is None:
             # As if it had been killed just after its start.
             actor.restarts_left -= actor.restarts_left > 0
@@ -675,7 +685,7 @@ class ActorManager:
             worker = actor.worker
             self._detach_from_worker(actor)
             self._send_end(actor, worker, killed=True)
-            if self._restart_or_end(actor, cause):
+            if self._restart_or_end(actor, cause, KILLED):
                 if actor.is_journaled:
                     self.finishing_journals[actor_id] = worker
                 else:
@@ -702,6 +712,7 @@ class ActorManager:
         self,
         actor: Actor,
         cause: Cause,
+        reason: EndReason,
         *,
         killed: bool = False,
         crashed: bool = False,
@@ -734,7 +745,7 @@ class ActorManager:
         is_served = actor.is_served
         fields = (cause, details["class"], details["name"] or "", details["restarts"])
         self.dead[actor.actor] = Death(
-            *fields, crashed and not is_served, is_served, actor.journal_node, lost
+            *fields, crashed and not is_served, is_served, actor.journal_node, lost, reason
         )
         if len(self.dead) > 10_000:
             self.dead.popitem(last=False)
@@ -749,6 +760,7 @@ class ActorManager:
         cause: Cause,
         *,
         may_run: bool = False,
+        has_exited: bool = False,
         started_calls: dict[ActorId, dict[ProcessId, int]] | None = None,
     ) -> None:
         """Restart the actors of a dead worker, or end those that have no restarts left.
@@ -756,10 +768,13 @@ class ActorManager:
         Args:
             may_run: the worker is only unreachable and may still be running. Its actors then
                 restart after worker_stopped().
+            has_exited: the process is a program that served actors and has ended normally.
             started_calls: by actor and caller, the last call that had started; None if unknown.
         """
         self.shared_workers.kinds.pop(worker, None)
-        cause = self.restart_reasons.pop(worker, cause)
+        reason: EndReason = NODE_LOST if may_run else EXITED if has_exited else CRASHED
+        if worker in self.restart_reasons:
+            cause, reason = self.restart_reasons.pop(worker), KILLED
         for actor_id, incarnations in list(self.unconfirmed_kills.items()):
             for incarnation in [
                 each for each, each_worker in incarnations.items() if each_worker == worker
@@ -774,7 +789,7 @@ class ActorManager:
             actor = self.actors[actor_id]
             self._detach_from_worker(actor)
             actor_calls = None if started_calls is None else started_calls.get(actor_id, {})
-            if self._restart_or_end(actor, cause, actor_calls, lost=may_run):
+            if self._restart_or_end(actor, cause, reason, actor_calls, lost=may_run):
                 self._restart_after(worker, actor, may_run=may_run)
 
     def _restart_after(self, worker: ProcessId, actor: Actor, *, may_run: bool) -> None:
@@ -794,19 +809,22 @@ class ActorManager:
         self,
         actor: Actor,
         cause: Cause,
+        reason: EndReason,
         started_calls: dict[ProcessId, int] | None = None,
         *,
         lost: bool = False,
     ) -> bool:
         """Begin the next incarnation, or end the actor. Return whether it needs a new worker."""
         if actor.restarts_left == 0 or not self._is_still_referenced(actor):
-            self._end(actor, cause, crashed=not actor.ending and not actor.unreferenced, lost=lost)
+            crashed = not actor.ending and not actor.unreferenced
+            reason = end_reasons.UNREFERENCED if actor.ending else reason
+            self._end(actor, cause, reason, crashed=crashed, lost=lost)
             return False
         if actor.restarts_left > 0:
             actor.restarts_left -= 1
         actor.incarnation += 1
         actor.state = RESTARTING
-        actor.cause, actor.started_calls = cause, started_calls
+        actor.cause, actor.reason, actor.started_calls = cause, reason, started_calls
         self._publish(actor)
         return True
 
@@ -843,7 +861,7 @@ class ActorManager:
         for actor in list(self.actors.values()):
             actor.watchers.discard(process)
             if actor.arguments is None and actor.owner == process:
-                self._end(actor, cause)
+                self._end(actor, cause, CRASHED)
 
     # -- statistics and invariants ---------------------------------------------------------------
 

@@ -14,12 +14,13 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from zray.protocol import messages
+from zray.protocol.end_reasons import NODE_LOST
 from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
 
 from ..peers.members import Members
 from ..processes.registry import Processes
 from ..processes.sender import ProcessSender
-from .death_notices import death_outcome, send_states
+from .death_notices import death_row, send_states
 from .manager import Death
 
 
@@ -161,7 +162,6 @@ class ActorSubscriptions:
             watching.discard(process)
 
     def _report_dead(self, actor: ActorId, processes: Iterable[ProcessId], cause: str) -> None:
-        died = Death(cause, "", "", 0, crashed=False)
-        row = [actor, "DEAD", None, None, 1 << 30, death_outcome(actor, died), None]
+        row = death_row(actor, Death(cause, "", "", 0, crashed=False, reason=NODE_LOST))
         for process in processes:
             self._sender.send(process, messages.ACTOR_STATE, [row])

@@ -283,10 +283,7 @@ def _worker_assigned(node: NodeInterface, command: scheduling.WorkerAssigned) ->
 def _state_row(node: NodeInterface, command: manager.PublishActorState) -> list[Any]:
     actor = node.actor_manager.actors.get(command.actor)
     if actor is None:
-        cause = death_notices.death_outcome(
-            command.actor, node.actor_manager.dead.get(command.actor)
-        )
-        return [command.actor, "DEAD", None, None, 1 << 30, cause, None]
+        return death_notices.death_row(command.actor, node.actor_manager.dead.get(command.actor))
     endpoint = None
     if actor.worker is not None:
         process = node.sender.process_of(actor.worker)

@@ -214,7 +214,10 @@ def announce_death(
             _announce_end(node, process_id.hex())
     actors = node.actor_manager.actors
     hosted = [each for each in node.actor_manager.by_worker.get(process_id, ()) if each in actors]
-    node.actor_manager.worker_died(process_id, cause, may_run=may_run, started_calls=started_calls)
+    has_exited = process is not None and _has_exited(process)
+    node.actor_manager.worker_died(
+        process_id, cause, may_run=may_run, has_exited=has_exited, started_calls=started_calls
+    )
     for each in hosted:
         death = node.actor_manager.dead.get(each)
         if each not in actors and death is not None and death.crashed:
@@ -243,6 +246,11 @@ def announce_death(
         _driver_ended(node, process)
 
 
+def _has_exited(process: Process) -> bool:
+    """Return whether a process is a driver that has ended normally."""
+    return process.role == "driver" and process.sent_goodbye and not process.has_failed
+
+
 def _journaled_remote_actors(
     node: NodeInterface, started_calls: StartedCalls | None
 ) -> list[ActorId]:
@@ -265,7 +273,7 @@ def _drop_lineage_if_last(node: NodeInterface, job: str) -> None:
 
 
 def _driver_ended(node: NodeInterface, process: Process) -> None:
-    if process.sent_goodbye and not process.has_failed:
+    if _has_exited(process):
         node.driver_exits.when_exited(
             process.process_id, partial(_job_ended, node, process.process_id)
         )

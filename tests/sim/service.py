@@ -82,6 +82,6 @@ class SimService(SimWorker):
         """Mirror Service.close(), and end the session."""
         for actor in list(self.incarnations.current):
             self.world.placement_oracle.actor_ended(self, actor)
-            self.call(messages.ACTOR_EXIT, actor, error_outcome("actor", "closed"))
+            self.call(messages.ACTOR_EXIT, actor, error_outcome("actor", "closed"), "exited")
         self.served.clear()
         self.leave()

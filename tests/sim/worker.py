@@ -644,7 +644,7 @@ class SimWorker(SimRuntime):
         self.incarnations.record_death(instance, b"")
         self.world.placement_oracle.actor_ended(self, end.actor)
         if not end.killed:
-            self.call(messages.ACTOR_EXIT, end.actor, b"")
+            self.call(messages.ACTOR_EXIT, end.actor, b"", "exited")
 
     def add_rows(self, handle: SimHandle, script: dict[str, Any]) -> Program:
         yield from self.execution_context().rows_of_task(handle, script)

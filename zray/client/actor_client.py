@@ -15,6 +15,7 @@ from zray.client.slab import Slab
 from zray.interrupts.locks import interrupt_safe
 from zray.protocol import messages, outcome
 from zray.protocol.arguments import ArgumentRecord
+from zray.protocol.end_reasons import KILLED
 from zray.protocol.ids import object_id
 from zray.protocol.limits import INLINE_BYTES_MAX
 from zray.protocol.specs import ActorSpec, DurableSpec
@@ -212,7 +213,7 @@ class ActorClient:
         # The notification may still be unread, and no new call may go to that incarnation.
         with self._lock:
             if no_restart:
-                self._session.actors.state_changed(actor, "DEAD", None, None, 1 << 30, cause)
+                self._session.actors.actor_ended(actor, KILLED, cause)
             else:
                 # Incarnations count from 0.
                 self._session.actors.incarnation_ended(actor, incarnations - 2)

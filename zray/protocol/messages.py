@@ -17,6 +17,7 @@ lifeline  The control channel, a Unix stream from the node to a process. The thr
 zygote    A Unix stream between a node and the process that forks its workers.
 """
 
+from .end_reasons import is_end_reason
 from .metrics import is_metrics
 from .purposes import is_purpose
 from .schema import control_row as _control
@@ -147,7 +148,8 @@ ACTOR_STATE = _transport(
     _unchecked("states"),
     "Publishes actor states. Each is [actor, state, process, endpoint, incarnation, cause,"
     " started]. started is the client's last call that had started in the previous"
-    " incarnation (by client, if the receiver is a node), or null if that is unknown.",
+    " incarnation (by client, if the receiver is a node), or null if that is unknown."
+    " For a DEAD actor it is the reason that zray.watch() reports.",
 )
 PROCESS_DIED = _transport(
     9,
@@ -534,8 +536,9 @@ ACTOR_EXIT = _rpc(
     60,
     "ACTOR_EXIT",
     "worker",
-    {"actor": is_object, "cause": is_bytes},
-    "The actor has exited, either by itself or after END_ACTOR.",
+    {"actor": is_object, "cause": is_bytes, "reason": is_end_reason},
+    "The actor has ended, either by itself or after END_ACTOR. The cause is the error for its"
+    " callers, and is empty after END_ACTOR.",
 )
 ACTOR_UPGRADED = _rpc(
     74,

@@ -9,6 +9,7 @@ import re
 from typing import Any
 
 from . import outcome
+from .end_reasons import is_end_reason
 from .ids import GROUP_ID_BYTES, node_of
 from .units import is_amounts
 from .validators import (
@@ -78,7 +79,12 @@ _is_count_by_caller = or_none(dict_of(is_process, is_count))
 
 
 def is_started_calls(value: Any) -> bool:
-    """Check the last started call of each caller; None if unknown, -1 if no call was lost."""
+    """Check the last started call of each caller; None if unknown, -1 if no call was lost.
+
+    For a dead actor, the field has the reason for its end.
+    """
+    if is_end_reason(value):
+        return True
     return (type(value) is int and value == -1) or _is_count_by_caller(value)
 
 

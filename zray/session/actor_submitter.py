@@ -21,6 +21,7 @@ from typing import Any
 from zray.interrupts.atomic import atomically, called, run_all
 from zray.protocol import messages, outcome
 from zray.protocol.arguments import stored_inputs
+from zray.protocol.end_reasons import EndReason
 from zray.protocol.ids import (
     NODE_PREFIX_BYTES,
     TASK_NUMBER_MAX,
@@ -407,6 +408,13 @@ class ActorSubmitter:
             if route.outgoing:
                 self.dirty[actor] = route
 
+    def actor_ended(self, actor: ActorId, reason: EndReason, cause: bytes) -> None:
+        """Fail the calls to a dead actor, and keep the reason for later watches."""
+        route = self.routes.get(actor)
+        if route is not None and route.state != DEAD:
+            route.cause, route.end_reason = cause, reason
+            self.state_changed(actor, DEAD, None, None, 1 << 30, cause)
+
     # -- Durable actors --------------------------------------------------------------------------
 
     def durable_route(self, spec: DurableSpec, actor: ActorId, cause: bytes) -> ActorRoute:
@@ -428,6 +436,7 @@ class ActorSubmitter:
         if self.unlocated.get(route.actor) is route:
             del self.unlocated[route.actor]
         route.outgoing = [[actor, *row[1:]] for row in route.outgoing]
+        route.end_reason = None
         route.actor, route.state, self.routes[actor] = actor, PENDING, route
         self._update_unlocated(route)
         self.outbox.call(messages.WATCH_ACTOR, actor)

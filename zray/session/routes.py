@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from zray.errors import PendingCallsLimitError
+from zray.protocol.end_reasons import EndReason
 from zray.protocol.ids import ActorId, ProcessId, is_external_process
 from zray.protocol.limits import ACTOR_BACKLOG_BYTES_MAX
 from zray.protocol.specs import DurableSpec
@@ -68,6 +69,7 @@ class ActorRoute:
         "class_name",
         "data_only",
         "durable",
+        "end_reason",
         "has_order",
         "highest_overtaking",
         "identity",
@@ -102,6 +104,8 @@ class ActorRoute:
         self.last_dead_incarnation = -1
         """The last incarnation known to be dead. An ACTOR_STATE about it may still arrive."""
         self.cause = b""
+        self.end_reason: EndReason | None = None
+        """Why the actor has ended, once this process knows."""
         self.pending_calls_max = pending_calls_max
         self.data_only = False
         """The actor accepts only plain data as arguments, not pickles."""

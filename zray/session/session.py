@@ -13,6 +13,7 @@ import msgpack
 from zray.interrupts.atomic import atomically
 from zray.protocol import messages, outcome
 from zray.protocol.arguments import ArgumentRecord
+from zray.protocol.end_reasons import CRASHED, NODE_LOST
 from zray.protocol.ids import (
     ProcessId,
     node_of,
@@ -32,6 +33,7 @@ from .reference_counter import Key, ReferenceCounter
 from .routes import DEAD, ActorRoute
 from .task_submitter import TaskSubmitter
 from .wait_set import WaitSet
+from .watches import Watches
 
 ErrorOutcome = Callable[[str, str], bytes]
 
@@ -48,6 +50,7 @@ class Session:
         self.references = ReferenceCounter(process, node, self.results, self.outbox)
         self.tasks = TaskSubmitter(node, self.results, self.references, self.outbox)
         self.actors = ActorSubmitter(self.references, self.outbox)
+        self.watches = Watches(self.references)
         self.streams = Streams(self.references, self.outbox)
         self.resolver = resolver = DependencyResolver(self.references, self.tasks, self.actors)
         self.callbacks: dict[Key, list[Callable[[], None]]] = {}
@@ -101,12 +104,15 @@ class Session:
     @property
     def expects_results(self) -> bool:
         """Whether outcomes are in flight or still to come."""
-        return bool(self.tasks.batches or self.actors.by_number or self.references.actors)
+        tasks, actors = self.tasks.batches, self.references.actors
+        return bool(tasks or self.actors.by_number or actors or self.watches.pending)
 
     def flush(self) -> None:
         """Collect dropped references and turn all queued work into messages."""
         if self.references.garbage or self.references.unwanted:
             self.references.collect()
+        if self.watches.pending and self.references.dropped_pending:
+            self.watches.forget_dropped()
         self.flush_submissions()
 
     def flush_submissions(self) -> None:
@@ -209,7 +215,7 @@ class Session:
 
         def fail(result: bytes) -> None:
             self.outbox.call(messages.ACTOR_ARGUMENTS, route.actor, None, result)
-            self.actors.state_changed(route.actor, DEAD, None, None, 0, result)
+            self.actors.actor_ended(route.actor, CRASHED, result)
 
         origin = Origin(number_of(route.actor), 1, "__init__", route.actor)
         self.resolver.add(WaitingCall(record, ref_args, origin, complete, fail))
@@ -219,6 +225,8 @@ class Session:
         route = self.actors.by_number.get(number)
         if route is not None:
             return name_of(route.pending[number].method)
+        if number in self.watches.pending:
+            return "zray.watch"
         waiting = self.resolver.tasks.get(number)
         return self.tasks.name_of(number) if waiting is None else name_of(waiting.origin.name)
 
@@ -227,6 +235,8 @@ class Session:
         waiting = self.resolver.tasks.get(number)
         if waiting is not None:
             waiting.fail(result)
+        elif number in self.watches.pending:
+            self.watches.resolve(number, result)
         elif not (self.actors.cancel_unsent(number, result) or self.tasks.cancel(number, result)):
             return False
         self.after_arrival()
@@ -259,6 +269,7 @@ class Session:
         self.tasks.check()
         self.actors.check()
         self.resolver.check()
+        self.watches.check()
         for number, stream in self.streams.open.items():
             assert stream.number == number
             assert 0 <= stream.consumed <= stream.arrived, "an item was consumed before it arrived"
@@ -333,8 +344,14 @@ class Session:
             self.actors.on_replies(numbers, outcomes, special)
 
     def _on_actor_state(self, states: list[list[Any]]) -> None:
-        for state in states:
-            self.actors.state_changed(*state)
+        for row in states:
+            actor, state, *rest = row
+            if state == DEAD:
+                *_location, cause, reason = rest
+                self.watches.actor_ended(actor, reason or NODE_LOST, cause)
+                self.actors.actor_ended(actor, reason or NODE_LOST, cause)
+            else:
+                self.actors.state_changed(*row)
 
     def _on_flow_control(
         self, sender: bytes, _: list[bytes], process: bytes, keeps_up: bool

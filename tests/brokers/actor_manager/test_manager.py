@@ -178,7 +178,9 @@ def test_killing_ends_an_actor_and_its_worker(actors: Actors) -> None:
         PublishActorState(OWNER, A),
         Kill(W1, "its actor has ended"),
     ]
-    assert actors.dispatcher.dead[A] == Death(b"killed", "C", "", -1, crashed=False)
+    assert actors.dispatcher.dead[A] == Death(
+        b"killed", "C", "", -1, crashed=False, reason="killed"
+    )
 
 
 def test_kill_with_restart_waits_for_the_death_of_the_worker(actors: Actors) -> None:
@@ -452,7 +454,9 @@ def test_a_served_actor_starts_in_its_program_and_a_kill_spares_the_process(acto
     assert actors.dispatcher.is_ending(A)
     actors.dispatcher.exited(OWNER, B, b"closed")
     assert actors.commands(Notify, Kill) == []
-    assert actors.dispatcher.dead[B] == Death(b"closed", "C", f"{B!r}", 0, False, is_served=True)
+    assert actors.dispatcher.dead[B] == Death(
+        b"closed", "C", f"{B!r}", 0, False, is_served=True, reason="exited"
+    )
 
 
 def test_the_exit_of_a_serving_program_does_not_count_as_a_crash(actors: Actors) -> None:

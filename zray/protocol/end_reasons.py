@@ -1,0 +1,15 @@
+"""The reasons for which an actor or one of its incarnations ends, as zray.watch() reports them."""
+
+from typing import Any, Final, Literal, get_args
+
+EndReason = Literal["exited", "killed", "crashed", "unreferenced", "node lost"]
+
+EXITED: Final = "exited"
+KILLED: Final = "killed"
+CRASHED: Final = "crashed"
+UNREFERENCED: Final = "unreferenced"
+NODE_LOST: Final = "node lost"
+
+
+def is_end_reason(value: Any) -> bool:
+    return type(value) is str and value in get_args(EndReason)

@@ -1,0 +1,93 @@
+"""watch(), which reports the end of an actor, and its result ActorEnd."""
+
+from __future__ import annotations
+
+import pickle
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from zray import errors
+from zray.actor import ActorHandle
+from zray.protocol import messages
+from zray.protocol.end_reasons import EndReason
+from zray.refs import ObjectRef
+from zray.serialization.exceptions import report_of
+from zray.session.routes import UNBOUND
+
+if TYPE_CHECKING:
+    from zray.client.core_worker import CoreWorker
+    from zray.session.routes import ActorRoute
+
+
+@dataclass(frozen=True)
+class ActorEnd:
+    """The value of zray.watch(): which actor has ended, and why.
+
+    Attributes:
+        actor_id: the actor's id, in hex.
+        reason: "exited" if the actor ended itself or its program stopped serving it; "killed" if
+            zray.kill() ended it, or it ended with its job, owner or placement group; "crashed" if
+            its process died or it failed to start; "unreferenced" if its last handle was dropped;
+            "node lost" if it ended with a node.
+        message: one line with the details, for logs.
+    """
+
+    actor_id: str
+    reason: EndReason
+    message: str
+
+
+def watch(actor: ActorHandle) -> ObjectRef[ActorEnd]:
+    """Return a ref that resolves to an ActorEnd when an actor has ended permanently.
+
+    A restart or a failover does not resolve the ref. If the actor is already dead, the ref resolves
+    at once. The watch does not keep the actor alive. zray.cancel(ref) stops it, and so does
+    dropping the ref.
+
+    Raises:
+        TypeError: `actor` is not an actor handle.
+    """
+    unchecked: object = actor
+    if not isinstance(unchecked, ActorHandle):
+        raise errors.OptionTypeError(
+            f"zray.watch() takes an actor handle, not {actor!r}: use zray.wait() for tasks",
+            option="actor",
+        )
+    return watch_route(actor._runtime, actor._route)
+
+
+def watch_route(runtime: CoreWorker, route: ActorRoute) -> ObjectRef[ActorEnd]:
+    """Watch the actor of a route, which may be that of a weak method. See watch()."""
+    connection, session = runtime.connection, runtime.session
+    connection.check_usable()
+    connection.refuse_reentry()
+    runtime.hooks.on_unreplayable()
+    if route.state == UNBOUND:
+        runtime.actors.durable.resolve(route)  # It may have resumed under another id.
+    try:
+        with runtime.lock:
+            session.watches.encode_end = _encode_end
+            number = session.tasks.take_numbers()
+            ref: ObjectRef[ActorEnd] = ObjectRef(runtime, number)
+            session.watches.add(number, route.actor)
+            if route.end_reason is not None:
+                session.watches.actor_ended(route.actor, route.end_reason, route.cause)
+                session.after_arrival()
+            elif route.state == UNBOUND:  # This process has never subscribed to that id.
+                session.outbox.call(messages.WATCH_ACTOR, route.actor)
+        runtime.sender.flush()
+    except BaseException:
+        connection.after_interrupt()
+        raise
+    if route.end_reason is not None:
+        connection.followers.wake_all()  # Other threads may wait for earlier watches.
+    return ref
+
+
+def _encode_end(actor: bytes, reason: EndReason, cause: bytes) -> bytes:
+    try:
+        error = report_of(cause[1:])
+    except errors.SerializationError as garbled:
+        error = garbled
+    message = str(getattr(error, "reason", "") or getattr(error, "summary", "") or error)
+    return pickle.dumps(ActorEnd(actor.hex(), reason, message), 5)
