@@ -6,6 +6,7 @@ get_runtime_context() and recursive cancellation depend on this.
 from __future__ import annotations
 
 from contextvars import ContextVar
+from threading import get_ident
 
 from zray.client.core_worker import CoreWorker
 from zray.client.task_context import Execution
@@ -24,6 +25,15 @@ local: ContextVar[Execution | None] = ContextVar("zray_execution", default=None)
 def current() -> Execution | None:
     """Return the caller's execution, or None outside of a task or call."""
     return local.get() or main
+
+
+def deadline(main_thread: int) -> float | None:
+    """Return the deadline that the caller's submissions inherit.
+
+    A thread that user code has started inherits none: it may have nothing to do with this call.
+    """
+    execution = local.get() or (main if get_ident() == main_thread else None)
+    return None if execution is None else execution.deadline
 
 
 def record_child(runtime: CoreWorker, number: int) -> None:

@@ -8,14 +8,17 @@ are flushed, and what happens after an actor exits.
 from __future__ import annotations
 
 import threading
+import time
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
 from zray.client.core_worker import CoreWorker
+from zray.protocol.deadlines import local_time
 from zray.protocol.limits import DIRECT_BACKLOG_BYTES_MAX, RESULT_DELAY_US
 from zray.store.started_calls import StartedCallsWriter
 
+from . import current_task
 from .generators import GeneratorRunner
 from .result_batcher import ResultBatcher
 from .telemetry.events import CoalescedSpan, EventReporter
@@ -94,6 +97,13 @@ class ExecutionContext(ABC):
         """Return the deadline for flushing the unsent results, and arm the fallback timer."""
         self.runtime.timers.arm_late()  # The next call may take long.
         return self.outbound.since + RESULT_DELAY_S if self.outbound.unsent else 0.0
+
+    def local_deadline(self, deadline: Sequence[Any], arrived_at: float | None) -> float:
+        """Return a received deadline on this node's clock, and let nested work inherit it."""
+        hooks = self.runtime.hooks
+        if hooks.deadline is None:
+            hooks.deadline = lambda: current_task.deadline(self.main_thread)
+        return local_time(deadline, self.runtime.connection.node, arrived_at or time.monotonic())
 
     def wake_main(self) -> None:
         """Wake the main thread with a message to this process's own transport."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 import pickle
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from threading import get_ident
 from typing import Any
 
@@ -65,6 +65,8 @@ class ValueIO:
         self.runtime = runtime
         self.on_error: Callable[[BaseException, str], None] = lambda _error, _where: None
         """Called with each exception from user code and the name of its function."""
+        self.on_deadline: Callable[[Sequence[Any]], None] = lambda _deadline: None
+        """Called with the deadline of a task whose arguments have been loaded. It may raise."""
         self.before_fetch: Callable[[], None] = lambda: None
         """Called before the worker waits for arguments from another node."""
         self.next_calls: Callable[[], Iterable[bytes]] = tuple
@@ -99,10 +101,17 @@ class ValueIO:
         record = unpack_record(data)
         call = self._load_values(record, writable)
         args, kwargs = (call, {}) if type(call) is tuple else _args_and_kwargs(call, writable)
-        entries = record.entries
-        if not entries:
-            return args, kwargs
-        positional = list(args)
+        if record.entries:
+            args = self._load_entries(record, args, kwargs, writable)
+        if record.deadline is not None:
+            self.on_deadline(record.deadline)
+        return args, kwargs
+
+    def _load_entries(
+        self, record: ArgumentRecord, args: tuple[Any, ...], kwargs: dict[str, Any], writable: bool
+    ) -> tuple[Any, ...]:
+        """Return `args` with the record's entries, and add the named ones to `kwargs`."""
+        entries, positional = record.entries, list(args)
         acquired = self._acquire_missing(record) if len(entries) > 1 else None
         try:
             for position, (stored_id, result) in entries.items():
@@ -116,7 +125,7 @@ class ValueIO:
         finally:
             if acquired:
                 self.runtime.garbage.extend(acquired)
-        return tuple(positional), kwargs
+        return tuple(positional)
 
     def load_items(self, data: bytes) -> tuple[Any, ...]:
         """Return the immutable items of a map batch."""

@@ -166,7 +166,7 @@ class ActorCall:
 
     __slots__ = (
         *("actor", "arguments", "client", "incarnation", "method", "number", "oldest", "returns"),
-        "since",
+        *("deadline", "since"),
     )
 
     def __init__(
@@ -179,11 +179,11 @@ class ActorCall:
         """The incarnation that the caller addressed, which may not have started here yet."""
         self.oldest: int | None = None
         """For a call that later ones have overtaken: the lowest number that may still arrive."""
-        try:
-            self.actor, self.number, self.method, self.returns, self.arguments = row
-        except ValueError:
-            *others, self.oldest = row
-            self.actor, self.number, self.method, self.returns, self.arguments = others
+        self.deadline: Sequence[Any] | None = None
+        """A Deadline (zray/protocol/deadlines.py)."""
+        if len(row) > 5:
+            *row, self.oldest, self.deadline = row
+        self.actor, self.number, self.method, self.returns, self.arguments = row
 
 
 class ActorStart:

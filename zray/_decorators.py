@@ -22,6 +22,7 @@ def method(*args: Any, **options: Any) -> Any:
     if args:
         raise errors.OptionError("@zray.method takes keyword options only", option="method")
     parsed = MethodOptions.parse(options)
+    parsed.refuse(("after", "every"), "is an option of one call: use handle.method.options(...)")
 
     def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
         setattr(function, METHOD_OPTIONS, parsed)

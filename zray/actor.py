@@ -19,6 +19,7 @@ from zray.client.runtime_env import env_vars_for, portable_options
 from zray.errors import ActorExit
 from zray.options.table import JOURNALED, ActorOptions, MethodOptions
 from zray.protocol import messages
+from zray.protocol.deadlines import Deadline
 from zray.protocol.limits import OPTION_BYTES_MAX
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.sizes import check_size
@@ -61,9 +62,9 @@ class ClassInfo:
         self.args_min, self.args_max = positional(cls)
         self.exported: tuple[CoreWorker, bytes, list[Any]] | None = None
         self.asynchronous = False
-        self.methods: dict[str, tuple[int, int | None, str, str]] = {}
+        self.methods: dict[str, tuple[int, int | None, str, str, float | None]] = {}
         """Each method's number of returns, retries (None for the actor's default), concurrency
-        group and signature."""
+        group, signature and timeout."""
         for name, member in inspect.getmembers(cls, callable):
             if inspect.iscoroutinefunction(member) or inspect.isasyncgenfunction(member):
                 self.asynchronous = True
@@ -77,14 +78,16 @@ class ClassInfo:
                 parsed.max_task_retries if parsed else None,
                 (parsed.concurrency_group if parsed else None) or "",
                 parameters_of(cls, name),
+                parsed.timeout if parsed else None,
             )
 
     def method_specs(self, options: ActorOptions) -> dict[str, MethodSpec]:
+        default = options.max_task_retries
         return {
             name: MethodSpec(
-                returns, options.max_task_retries if retries is None else retries, *rest
+                returns, default if retries is None else retries, group, names, timeout
             )
-            for name, (returns, retries, *rest) in self.methods.items()
+            for name, (returns, retries, group, names, timeout) in self.methods.items()
         }
 
 
@@ -390,6 +393,7 @@ class ActorMethod(CalledWithOptions):
         "_returns",
         "_route",
         "_runtime",
+        "_timeout_s",
     )
 
     def __init__(
@@ -402,6 +406,7 @@ class ActorMethod(CalledWithOptions):
         retries: int,
         group: str,
         parameters: str = ANY,
+        timeout_s: float | None = None,
         overrides: dict[str, Any] | None = None,
     ) -> None:
         # Hold the actor's ref instead of its handle. The handle caches its methods, and the cycle
@@ -419,6 +424,7 @@ class ActorMethod(CalledWithOptions):
         self._retries = retries
         self._group = group
         self._parameters = parameters
+        self._timeout_s = timeout_s
         self._latest: tuple[Any, ActorMethod] | None = None
         """The key and result of the last options() call, which programs make in loops."""
         self._args_min, self._args_max = positional_range(parameters)
@@ -445,8 +451,12 @@ class ActorMethod(CalledWithOptions):
             ):
                 if runtime.hooks.recorder is not None and self._is_recorded():
                     return self._submit_recorded(args, kwargs)
-                name = self._call_name
-                number = self._call(route, name, returns, args, kwargs, self._retries, self._ref)
+                name, deadline = self._call_name, None
+                if self._timeout_s is not None or runtime.hooks.deadline is not None:
+                    deadline = self._deadline()
+                number = self._call(
+                    route, name, returns, args, kwargs, self._retries, self._ref, deadline
+                )
                 if runtime.hooks.on_submitted is not None:
                     runtime.hooks.on_submitted(number)
                 if returns == 1:
@@ -457,9 +467,14 @@ class ActorMethod(CalledWithOptions):
         encoded = runtime.actors.snapshot(route, self._call_name, args, kwargs)
         return runtime.deferred.add(partial(self._submit_deferred, encoded), returns)
 
+    def _deadline(self) -> Deadline | None:
+        # A call between journaled actors takes effect exactly once, even if its parent is late.
+        is_guaranteed = self._route.is_journaled and self._runtime.hooks.recorder is not None
+        return self._runtime.deadlines.new(self._timeout_s, inherits=not is_guaranteed)
+
     def _submit(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> int:
         call = (self._route, self._call_name, self._returns, args, kwargs)
-        number = self._call(*call, self._retries, self._ref)
+        number = self._call(*call, self._retries, self._ref, self._deadline())
         if number and self._runtime.hooks.on_submitted is not None:
             self._runtime.hooks.on_submitted(number)
         return number
@@ -489,6 +504,7 @@ class ActorMethod(CalledWithOptions):
 
     def _with_options(self, options: dict[str, Any]) -> ActorMethod:
         parsed = MethodOptions.parse(options)
+        parsed.refuse(("batch_size",), "changes how the method is called: set it in @zray.method")
         returns = (
             self._returns if parsed.num_returns is None else returns_of(parsed.num_returns, None)
         )
@@ -515,6 +531,7 @@ class ActorMethod(CalledWithOptions):
             retries,
             parsed.concurrency_group or self._group,
             self._parameters,
+            self._timeout_s if parsed.timeout is None else parsed.timeout,
             overrides,
         )
 
@@ -530,10 +547,13 @@ class ActorMethod(CalledWithOptions):
 
         return ClassMethodNode(self.remote, args, kwargs)
 
+    def _spec(self) -> list[Any]:
+        fields = (self._returns, self._retries, self._group, self._parameters, self._timeout_s)
+        return [self._name, *fields]
+
     def _weak(self) -> ActorMethod:
         """Return a copy that does not keep the actor alive, even after pickling."""
-        spec = (self._name, self._returns, self._retries, self._group, self._parameters)
-        method = ActorMethod(self._runtime, None, self._route, *spec)
+        method = ActorMethod(self._runtime, None, self._route, *self._spec())
         method._call_name = self._call_name
         return method
 
@@ -552,9 +572,8 @@ class ActorMethod(CalledWithOptions):
         """Return the __reduce__ value, which preserves the method's options."""
         route = self._route
         route_fields = [route.actor, route.pending_calls_max, *route.flags()]
-        spec = [self._name, self._returns, self._retries, self._group, self._parameters]
         rebuild = _restore_weak_method if self._ref is None else _restore_method
-        return rebuild, (route_fields, spec, self._call_name)
+        return rebuild, (route_fields, self._spec(), self._call_name)
 
 
 class ActorHandle:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import time
 import warnings
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any
@@ -236,9 +237,12 @@ class RuntimeContext:
         return restore_handle(place.actor_id, *fields, durable=place.durable, is_current=True)
 
     def is_canceled(self) -> bool:
-        """Return whether the current task or call has been cancelled. Poll this to stop early."""
+        """Return whether the current task or call was cancelled or has passed its deadline."""
         execution = _global_state.execution()
-        if execution is None or not execution.is_cancelled:
+        if execution is None:
+            return False
+        is_expired = execution.deadline is not None and time.monotonic() >= execution.deadline
+        if not (execution.is_cancelled or is_expired):
             return False
         _runtime_unreplayable()
         return True

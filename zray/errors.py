@@ -497,6 +497,18 @@ class GetTimeoutError(ClusterError, TimeoutError):
         self.timeout_s = timeout_s
 
 
+class DeadlineExceededError(ClusterError, TimeoutError):
+    """A task or call did not finish within its `timeout`, or within that of its caller.
+
+    Work that had not started never runs. Work that had started is cancelled, and may have had some
+    or all of its effects.
+
+    Who acts: the caller. What to do: give up the request, or retry it if that does no harm.
+    """
+
+    retryable: ClassVar[bool] = True
+
+
 class PendingCallsLimitError(ClusterError):
     """The call was not sent, because this caller already has max_pending_calls calls pending.
 

@@ -195,6 +195,7 @@ class RemoteFunction(CalledWithOptions):
         """The worker runs a wrapper from _dynamic_returns.py instead of the generator."""
         self._code = code if code is not None and not self._is_wrapped_generator else _Code()
         self._name = options.name or str(getattr(function, "__name__", function))
+        self._timeout_s = options.timeout
         self._has_names = False
         """This variant submits only on behalf of _NamedFunction, with a name for each task."""
         self._returns = returns_of(options.num_returns, function)
@@ -310,8 +311,11 @@ class RemoteFunction(CalledWithOptions):
             task_class, values, _family = self._task
             call_args = values + args if values else args
             streaming = returns == STREAMING
+            deadline = None
+            if self._timeout_s is not None or runtime.hooks.deadline is not None:
+                deadline = runtime.deadlines.new(self._timeout_s)
             number = runtime.tasks.submit(
-                task_class, call_args, kwargs, streaming=streaming, name=name
+                task_class, call_args, kwargs, streaming=streaming, name=name, deadline=deadline
             )
         except errors.ReentrantWaitError:  # A signal handler has interrupted zray in this thread.
             runtime = _global_state.runtime()
@@ -325,7 +329,8 @@ class RemoteFunction(CalledWithOptions):
 
     def _submit_deferred(self, encoded: Arguments, name: str) -> Any:
         runtime, task_class = self._without_values()
-        number = runtime.tasks.submit(task_class, (encoded,), {}, name=name)
+        deadline = runtime.deadlines.new(self._timeout_s)
+        number = runtime.tasks.submit(task_class, (encoded,), {}, name=name, deadline=deadline)
         if runtime.hooks.on_submitted is not None:
             runtime.hooks.on_submitted(number)
         return refs_of(runtime, number, self._returns)
@@ -361,7 +366,8 @@ class RemoteFunction(CalledWithOptions):
         if not others:
             runtime, task_class = self._without_values()
             self._check_map(1)
-            return runtime.tasks.submit_map(task_class, items)
+            deadline = runtime.deadlines.new(self._timeout_s)
+            return runtime.tasks.submit_map(task_class, items, deadline=deadline)
         self._check_map(1 + len(others))
         if self._unpacking_variant is None:
             self._unpacking_variant = RemoteFunction(_unpacking(self._function), self._options)
@@ -369,7 +375,8 @@ class RemoteFunction(CalledWithOptions):
         if all(type(iterable) in (list, tuple, range, repeat) for iterable in (items, *others)):
             calls = list(calls)  # No user code can change one item while the next is read.
         runtime, task_class = self._unpacking_variant._without_values()
-        return runtime.tasks.submit_map(task_class, calls, spread=True)
+        deadline = runtime.deadlines.new(self._timeout_s)
+        return runtime.tasks.submit_map(task_class, calls, spread=True, deadline=deadline)
 
     def _check_map(self, count: int) -> None:
         """Raise unless map() can call the function with `count` arguments."""

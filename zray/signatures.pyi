@@ -101,6 +101,7 @@ class TaskKeywords(PlacedKeywords, total=False):
     retry_exceptions: Retried | None
     max_calls: int | None
     speculate: bool | None
+    timeout: float | None
     _generator_backpressure_num_objects: int | None
 
 class ActorKeywords(PlacedKeywords, total=False):
@@ -130,6 +131,11 @@ class MethodKeywords(TypedDict, total=False):
     retry_exceptions: Retried | None
     max_task_retries: int | None
     concurrency_group: str | None
+    timeout: float | None
+    after: float | None
+    every: float | None
+    batch_size: int | None
+    batch_wait: float | None
     _generator_backpressure_num_objects: int | None
 
 # -------------------------------------------------------------------------------- remote callables

@@ -380,7 +380,7 @@ class ActorExecutor:
             number = last[client] = call.number
             if remote_calls is not None:
                 remote_calls[number] = None
-            if not calls.cancelled or not calls.was_cancelled(call):
+            if not ((calls.cancelled or call.deadline) and calls.must_skip(call)):
                 started[slot] = number
                 current_task.main = instance.running
                 try:
@@ -402,7 +402,7 @@ class ActorExecutor:
             call = logged[0]
             if call.client != client or call.number <= last[client] or items[0] is not call:
                 return
-            if cancelled and (client, call.number) in cancelled:
+            if call.deadline or (cancelled and (client, call.number) in cancelled):
                 return
             items.popleft()
             last[client] = call.number
@@ -431,7 +431,7 @@ class ActorExecutor:
             self._connect(client)
         if instance.error is not None:
             return False  # The node notifies all callers after it has freed the name.
-        if not self.calls.cancelled or not self.calls.was_cancelled(call):
+        if not ((self.calls.cancelled or call.deadline) and self.calls.must_skip(call)):
             return True
         if instance.recovery is not None:
             instance.recovery.executor.skip(call, cancelled=True)
@@ -512,14 +512,15 @@ class ActorExecutor:
 
     def run_claimed(self, instance: Instance, call: ActorCall, span: CoalescedSpan | None) -> None:
         """Run a call, and then those that have queued up for the same actor."""
+        calls = self.calls
         running: ActorCall | None = call
         while running is not None:
-            if instance.recovery is None:
-                self.calls.record_start(instance, running)
-                with self.calls.entered(instance.running):
-                    self.calls.execute(instance, running, instance.running, span)
-            else:
+            if instance.recovery is not None:
                 self._run_switched(instance, running, span)
+            elif not ((calls.cancelled or running.deadline) and calls.must_skip(running)):
+                calls.record_start(instance, running)
+                with calls.entered(instance.running):
+                    calls.execute(instance, running, instance.running, span)
             self.context.flush_if_due(span, more=bool(instance.waiting))
             with self._lock:
                 if instance.ended:

@@ -14,6 +14,7 @@ from typing import Any, NoReturn, Protocol
 
 from zray import errors
 from zray.client.actor_client import STREAMING
+from zray.client.deadlines import deadline_exceeded
 from zray.client.task_context import Execution
 from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol import outcome
@@ -104,6 +105,8 @@ class CallExecutor:
         running.number = call.number
         if running.children:
             running.children = None
+        if call.deadline is not None:
+            running.deadline = self.context.local_deadline(call.deadline, call.since)
         label, began = "", 0.0
         try:
             method = instance.methods.get(call.method) or instance.method(call.method)
@@ -142,6 +145,7 @@ class CallExecutor:
         else:
             if span is None:
                 self.record_event(CALL, label, call.client, call.number, began, _now())
+        running.deadline = None
 
     def refuse_value(self, running: Execution, label: str) -> NoReturn:
         """Raise for a call that returned although it was cancelled or had exited its actor."""
@@ -267,14 +271,25 @@ class CallExecutor:
         result = self.cancelled_outcome(call.client, call.number, name_of(call.method))
         self.reply_all(call, result)
 
-    def was_cancelled(self, call: ActorCall) -> bool:
-        """Return whether a call that is about to start was cancelled, and notify its caller."""
+    def must_skip(self, call: ActorCall) -> bool:
+        """Return whether a call that is about to start was cancelled or has expired, and reply.
+
+        Callers first test ``cancelled or call.deadline``, which is false for nearly all calls.
+        """
         was_notified = self.cancelled.pop((call.client, call.number), None)
-        if was_notified is None:
+        if was_notified:
+            return True
+        if self.is_expired(call):
+            self.reply_all(call, deadline_exceeded(name_of(call.method)))
+        elif was_notified is None:
             return False
-        if not was_notified:
+        else:
             self.reply_cancelled(call)
         return True
+
+    def is_expired(self, call: ActorCall) -> bool:
+        deadline = call.deadline
+        return deadline is not None and _now() >= self.context.local_deadline(deadline, call.since)
 
 
 class _Entered:

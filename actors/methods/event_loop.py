@@ -337,6 +337,10 @@ class EventLoop:
         executor = self._executor
         started = time.monotonic()
         try:
+            if call.deadline is not None:
+                if executor.must_skip(call):  # Other coroutines have run since its admission.
+                    return
+                execution.deadline = self._context.local_deadline(call.deadline, call.since)
             await self._call_and_reply(method, call, execution)
         except BaseException as error:
             # This includes a CancelledError: the caller gets it and the loop continues.
@@ -347,6 +351,7 @@ class EventLoop:
             ended = time.monotonic()
             executor.record_event(CALL, method.label, call.client, call.number, started, ended)
         finally:
+            execution.deadline = None  # The asyncio tasks that it has created share this object.
             self._running.pop((call.client, call.number), None)
             self._finish(instance, group)
 
@@ -409,7 +414,9 @@ class EventLoop:
             call = group.waiting.popleft()
             self._waiting.pop((call.client, call.number), None)
             executor = self._executor
-            if instance.ended or (executor.cancelled and executor.was_cancelled(call)):
+            if instance.ended or (
+                (executor.cancelled or call.deadline) and executor.must_skip(call)
+            ):
                 self._call_ended(instance)
                 continue
             self._start(instance, group, instance.method(call.method), call)

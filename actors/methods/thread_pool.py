@@ -116,7 +116,8 @@ class ThreadPools:
         self._running[key] = execution
         current_task.local.set(execution)
         try:
-            if not instance.ended and not (executor.cancelled and executor.was_cancelled(call)):
+            is_skipped = (executor.cancelled or call.deadline) and executor.must_skip(call)
+            if not (instance.ended or is_skipped):
                 executor.execute(instance, call, execution)
         finally:
             del self._running[key]

@@ -16,6 +16,7 @@ from typing import Any
 from zray import errors
 from zray.client.actor_client import STREAMING
 from zray.client.task_context import Execution
+from zray.protocol.deadlines import Deadline
 from zray.session.routes import RETRY_UNTIL_DELETED, ActorRoute
 
 from .. import current_task
@@ -69,9 +70,10 @@ class IdempotentCalls:
         kwargs: dict[str, Any],
         retries: int,
         keepalive: object,
+        deadline: Deadline | None = None,
     ) -> int:
         """Submit an actor call, with a key if the caller may be rerun; return its number."""
-        call = self._runtime.actors.call
+        call, rest = self._runtime.actors.call, (keepalive, deadline)
         execution, number = self._task
         current = current_task.local.get() or current_task.main
         if (
@@ -87,7 +89,7 @@ class IdempotentCalls:
                     position = keys.next_position(actor)
                 keyed_name = prefix + position.to_bytes(POSITION_BYTES, "big")
                 try:
-                    number = call(route, keyed_name, returns, args, kwargs, retries, keepalive)
+                    number = call(route, keyed_name, returns, args, kwargs, retries, *rest)
                 except BaseException:
                     with self._lock:
                         keys.roll_back(actor, keys.key_at(position))
@@ -97,7 +99,7 @@ class IdempotentCalls:
         # A generator always runs again, because it is unknown which of its items were read.
         parent = b"" if returns == STREAMING else self._parent_id()
         if not parent:
-            return call(route, method, returns, args, kwargs, retries, keepalive)
+            return call(route, method, returns, args, kwargs, retries, *rest)
         journaled = self._context.journaled
         if journaled is not None:
             if journaled.is_skipping:
@@ -109,7 +111,7 @@ class IdempotentCalls:
             retries = RETRY_UNTIL_DELETED if route.durable else retries
         key = self._next_key(parent, route.identity)
         try:
-            number = call(route, with_key(method, key), returns, args, kwargs, retries, keepalive)
+            number = call(route, with_key(method, key), returns, args, kwargs, retries, *rest)
         except BaseException:
             with self._lock:
                 self.keys.roll_back(route.identity, key)

@@ -12,13 +12,14 @@ calls to journaled actors.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from zray import errors
 from zray.client.core_worker import CoreWorker
 from zray.protocol import messages, outcome
 from zray.protocol.arguments import unpack_record
+from zray.protocol.deadlines import Deadline
 from zray.protocol.ids import ObjectId, number_of, object_id, return_number, task_number_of
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.specs import TaskSpec
@@ -40,7 +41,7 @@ class Row(NamedTuple):
     spec: Any
     """The TaskSpec of a task, or None."""
     call: Any
-    """[actor, the route's flags, method, retries] of a call, or None."""
+    """[actor, the route's flags, method, retries, and its Deadline if any] of a call, or None."""
     arguments: bytes
     unresolved: Any
     """[id, positions] of each reference that the arguments still lack."""
@@ -121,6 +122,8 @@ class PendingSubmissions:
         if call.returns < 0 or (call.retries_left == 0 and not route.is_journaled):
             return None
         details = [route.actor, route.flags(), call.method, call.retries_left]
+        if call.deadline is not None:
+            details.append(call.deadline)
         is_durable = self._runtime.actors.is_durable
         keepalive = [ref for ref in _refs_in(call.keepalive) if not is_durable(ref)]
         if call.arguments is not None:
@@ -185,11 +188,21 @@ class PendingSubmissions:
             key_of = session.references.key_of
             hard = {key_of(each): positions for each, positions in row.unresolved if positions}
             record = unpack_record(row.arguments)
-            return session.resolver.submit_task(task_class, record, hard, inputs)
+            deadline = self._restarted(record.deadline) if record.deadline else None
+            record = record._replace(deadline=deadline)
+            number = session.resolver.submit_task(task_class, record, hard, inputs)
+            if deadline is not None:
+                self._runtime.deadlines.add(number, deadline)
+            return number
+
+    def _restarted(self, deadline: Sequence[Any]) -> Deadline | None:
+        """Start a timeout again, because its clock may be that of another machine or boot."""
+        _node, _at, timeout_s = deadline
+        return self._runtime.deadlines.new(timeout_s)
 
     def _resubmit_call(self, row: Row, inputs: list[Any], values: ValueIO, sent: SentCalls) -> int:
         actors = self._runtime.actors
-        actor, flags, method, retries = row.call
+        actor, flags, method, retries, *deadline = row.call
         route = actors.route_to(actor, -1, *flags)
         # Encoding the arguments again gives the objects in them their current ids.
         loaded, kwargs = values.load_arguments(row.arguments)
@@ -199,7 +212,16 @@ class PendingSubmissions:
                 target: Any = kwargs if type(position) is str else args
                 target[position] = restore(each)
         submit = actors.call_with_data if route.data_only else actors.call
-        number = submit(route, method, row.returns, (*args,), kwargs, retries, inputs)
+        number = submit(
+            route,
+            method,
+            row.returns,
+            (*args,),
+            kwargs,
+            retries,
+            inputs,
+            *map(self._restarted, deadline),
+        )
         if route.is_journaled:
             sent.add(route.identity, number)
         return number
@@ -216,7 +238,7 @@ def is_journaled_call(row: Row) -> bool:
 def _has_key(row: Row) -> bool:
     if row.call is None:
         return False
-    _actor, _flags, method, _retries = row.call
+    _actor, _flags, method, *_rest = row.call
     return split_key(method)[1] is not None
 
 

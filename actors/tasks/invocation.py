@@ -6,13 +6,17 @@ An exception from user code becomes an outcome or a retry. Only sys.exit() ends 
 from __future__ import annotations
 
 import sys
+import time
+from collections.abc import Sequence
 from typing import Any
 
 from zray.client.actor_client import STREAMING
+from zray.client.deadlines import deadline_exceeded
 from zray.client.task_context import Execution
 from zray.protocol.cancelled import task_cancelled
 from zray.protocol.ids import return_number
 
+from .. import current_task
 from ..multiple_returns import split_returns
 from ..process.worker_process import WorkerProcess
 from ..work_queue import LoadedTaskClass
@@ -29,6 +33,10 @@ class WorkerExitError(BaseException):
         sys.stderr.write(f"SystemExit: {0 if code is None else code}\n")
 
 
+class _ExpiredError(BaseException):
+    """The deadline of a task has passed before its start."""
+
+
 class TaskInvoker:
     """Invokes the tasks of one worker, in its main thread."""
 
@@ -37,9 +45,20 @@ class TaskInvoker:
         self.values = context.values
         self._yielded: list[Any] = []
         """The values yielded so far by a running task with several returns."""
+        self.values.on_deadline = self._on_deadline
+
+    def _on_deadline(self, deadline: Sequence[Any]) -> None:
+        work, running = self.values.work, current_task.main
+        if work is None or running is None or work.reconstruct:
+            return  # A reconstruction repeats a task that has met its deadline.
+        if running.deadline is None:  # A retry keeps it.
+            running.deadline = self.context.local_deadline(deadline, None)
+        if time.monotonic() >= running.deadline:
+            raise _ExpiredError
 
     def run_one(self, running: Execution, task_class: LoadedTaskClass, data: bytes) -> bytes:
         """Run a task with one return value."""
+        running.deadline = None
         try:
             args, kwargs = self.values.load_arguments(data, task_class.writable)
             if task_class.retry_types is None:
@@ -97,7 +116,7 @@ class TaskInvoker:
         """Run a task with zero, several or streaming returns."""
         returns = task_class.returns
         client, number = running.submitter, running.number
-        self._yielded = []
+        self._yielded, running.deadline = [], None
         value: Any = self._yielded
         failed: list[bytes] = []
         try:
@@ -130,6 +149,8 @@ class TaskInvoker:
         """Return the outcome for the running task's exception, or raise WorkerExitError."""
         if isinstance(error, SystemExit):
             raise WorkerExitError(error.code)
+        if isinstance(error, _ExpiredError):
+            return deadline_exceeded(running.name)
         if running.is_cancelled and is_cancellation(error):
             return self.cancelled_outcome(
                 running.name, running.submitter, running.current_number(), had_begun=True

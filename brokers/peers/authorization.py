@@ -13,6 +13,7 @@ from typing import Any
 
 from zray.errors import RemoteProtocolError
 from zray.protocol import frames, messages, outcome
+from zray.protocol.deadlines import is_deadline
 from zray.protocol.ids import (
     NODE_PREFIX_BYTES,
     OBJECT_ID_BYTES,
@@ -99,6 +100,8 @@ def _check_consumed(inner: Sequence[Any]) -> None:
 
 def _inspect_call(row: Any) -> tuple[int, int, str]:
     """Return one call's number, its number of returns, and the reason to refuse it or ""."""
+    if type(row) is list and len(row) == 7 and row[-2] is None and is_deadline(row[-1]):
+        row = row[:-2]
     if type(row) is not list or len(row) != 5:
         raise RoleError("a call of a gateway with malformed fields")
     actor, number, method, returns, arguments = row

@@ -17,6 +17,7 @@ CoreWorker (core_worker.py) assembles these parts. Each one is given only those 
     metrics.py             buffers the user's metrics
     deferred_calls.py      queues the calls that finalizers and signal handlers make
     slab.py                one shared object for the mid-sized arguments of many calls
+    deadlines.py           fails and cancels submissions at their deadlines
     task_client.py         submits and cancels tasks
     actor_client.py        creates, calls and kills actors
     durable_routes.py      finds durable actors again after they have resumed

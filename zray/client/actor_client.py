@@ -16,6 +16,7 @@ from zray.interrupts.locks import interrupt_safe
 from zray.protocol import messages, outcome
 from zray.protocol.arguments import ArgumentRecord
 from zray.protocol.end_reasons import KILLED
+from zray.protocol.deadlines import Deadline
 from zray.protocol.ids import object_id
 from zray.protocol.limits import INLINE_BYTES_MAX
 from zray.protocol.specs import ActorSpec, DurableSpec
@@ -234,11 +235,12 @@ class ActorClient:
         kwargs: dict[str, Any],
         retries: int,
         keepalive: object,
+        deadline: Deadline | None = None,
     ) -> int:
         """Submit an actor call and return the number of its first return."""
         data = plain_arguments(args, kwargs, INLINE_BYTES_MAX)
         if data is not None:
-            return self._send_call(route, method, returns, data, keepalive, retries)
+            return self._send_call(route, method, returns, data, keepalive, retries, deadline)
         call = encode_arguments(self._client, args, kwargs)
         # A journal keeps the arguments of its calls, and would pin a whole slab for each.
         record = call.place(self._client, None if route.is_journaled else self._slab)
@@ -249,7 +251,9 @@ class ActorClient:
         dependencies = [*call.ref_args]
         if call.encoded.refs:
             dependencies += [ref.key for ref in call.encoded.refs]
-        number = self._send_call(route, method, returns, record, keepalive, retries, call.ref_args)
+        number = self._send_call(
+            route, method, returns, record, keepalive, retries, deadline, call.ref_args
+        )
         if dependencies and not self._lineage.drop_if_full():
             self._lineage.record_call(number, (route.actor, method), dependencies)
         return number
@@ -263,6 +267,7 @@ class ActorClient:
         kwargs: dict[str, Any],
         retries: int,
         keepalive: object,
+        deadline: Deadline | None = None,
     ) -> int:
         """Submit a call like call(), with arguments that the receiver need not unpickle.
 
@@ -276,7 +281,7 @@ class ActorClient:
             data = args[0].encoded.inband
         else:
             data = data_arguments(method, args, kwargs)
-        return self._send_call(route, method, returns, data, keepalive, retries)
+        return self._send_call(route, method, returns, data, keepalive, retries, deadline)
 
     def call_packed(
         self, route: ActorRoute, method: str | bytes, returns: int, data: bytes, **rest: Any
@@ -285,7 +290,7 @@ class ActorClient:
 
         Args:
             method: the method's name, or its packed spec.
-            rest: `keepalive` and `retries`, as for call().
+            rest: `keepalive`, `retries` and optionally `deadline`, as for call().
         """
         if len(data) > INLINE_BYTES_MAX:
             call = Arguments.of(blob.Encoded.of_data(data))
@@ -303,6 +308,7 @@ class ActorClient:
         arguments: bytes | ArgumentRecord,
         keepalive: object,
         retries: int,
+        deadline: Deadline | None = None,
         ref_args: RefArgs | None = None,
         may_flush: bool = True,
     ) -> int:
@@ -324,10 +330,13 @@ class ActorClient:
                     elif not ref_args or resolver.resolve_now(arguments, ref_args, route.actor):
                         data = arguments.pack()
                     session.actors.call(
-                        route, ActorCall(reserved, method, returns, data, keepalive, retries)
+                        route,
+                        ActorCall(reserved, method, returns, data, keepalive, retries, deadline),
                     )
                     if data is None and ref_args and not isinstance(arguments, bytes):
                         resolver.add_actor_call(route, reserved, method, arguments, ref_args)
+                    if deadline is not None:
+                        self._client.deadlines.add(reserved, deadline)
                 except BaseException:
                     session.actors.abort_submission(route, reserved)
                     lock.repair()

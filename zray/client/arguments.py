@@ -81,7 +81,7 @@ class Arguments:
         for position, array in self.arrays.items():
             entries[position] = None, self._write(array, client, slab, slab_bytes_min)
         values = self._write(encoded, client, slab, slab_bytes_min)
-        return _new(ArgumentRecord, (values, entries, nested, name))
+        return _new(ArgumentRecord, (values, entries, nested, name, None))
 
     def _write(
         self, encoded: blob.Encoded, client: Client, slab: Slab | None, slab_bytes_min: int

@@ -236,6 +236,11 @@ class Connection:
         self.transport.connect(self.process, self.transport.endpoint)
         self.transport.send(self.process, frames.pack(messages.PING))
 
+    def wake_waiters(self) -> None:
+        """Wake all waiting threads, after this process has itself produced an outcome."""
+        self.followers.wake_all()
+        self.wake_reader()
+
     def close(self) -> None:
         """Close the sockets."""
         self.control.close()

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray.client.actor_client import ActorClient
 from zray.client.connection import Connection
+from zray.client.deadlines import Deadlines
 from zray.client.deferred_calls import DeferredCalls
 from zray.client.function_table import FunctionTable
 from zray.client.get import Getter
@@ -100,6 +101,7 @@ class CoreWorker:
         self.metrics = Metrics(sender, timers)
         self.deferred = DeferredCalls(self)
         self.slab = None if connection.welcome["in_cluster"] else Slab(self)
+        self.deadlines = Deadlines(self)
         self.tasks = TaskClient(self, self.slab, self.deferred)
         self.actors = self.actors_type(self, self.slab, self.lineage, self.job)
 

@@ -142,8 +142,7 @@ class DurableRoutes:
                 self._submitter.fail_calls(route, numbers, even_persistent=is_deleted)
                 client.session.after_arrival()
         client.sender.flush()
-        client.connection.followers.wake_all()
-        client.connection.wake_reader()
+        client.connection.wake_waiters()
         self._warn_if_late(route, spec)
 
     def _warn_if_late(self, route: ActorRoute, spec: DurableSpec) -> None:

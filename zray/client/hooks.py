@@ -135,6 +135,8 @@ class Hooks:
 
     # These follow the task or actor that is running.
     reader_loop: ReaderLoop | None = None
+    deadline: Callable[[], float | None] | None = None
+    """Returns the deadline of the calling task or call. It is set when the first one has one."""
     before_wait: Callable[[], None] | None = None
     check_interrupt: Callable[[], None] | None = None
     """Raises in the thread of a task that has been cancelled."""

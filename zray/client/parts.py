@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
     from zray.client.connection import Connection
+    from zray.client.deadlines import Deadlines
     from zray.client.get import Getter
     from zray.client.hooks import Hooks
     from zray.client.object_waiter import ObjectWaiter
@@ -39,6 +40,7 @@ class Client(Protocol):
     waiter: ObjectWaiter
     objects: StoreClient
     getter: Getter
+    deadlines: Deadlines
 
 
 class Ref(Protocol):

@@ -63,6 +63,8 @@ class Periodic:
         self._on_run(now)
         if self._connection.transport.needs_retry:
             self._connection.transport.retry()
+        if timers.alarms:
+            self._run_alarms(now)
         if timers.lease_turn_ends_at is not None and now >= timers.lease_turn_ends_at:
             timers.lease_turn_ends_at = None
             with lock:
@@ -92,6 +94,18 @@ class Periodic:
             with lock:
                 session.tasks.leases.release_idle()
             sender.flush()
+
+    def _run_alarms(self, now: float) -> None:
+        alarms = self._timers.alarms
+        for callback, at in alarms.copy().items():
+            if at <= now:
+                with self._connection.lock:
+                    del alarms[callback]
+                try:
+                    callback()
+                except BaseException:  # A Ctrl-C in an embedding program must not lose the alarm.
+                    alarms[callback] = at
+                    raise
 
     def _flush_timer_fired(self, now: float) -> None:
         timers, on_results_delayed = self._timers, self._hooks.on_results_delayed

@@ -16,11 +16,21 @@ from zray.options.feasibility import infeasibility_error
 from zray.protocol import messages, outcome
 from zray.protocol.arguments import ArgumentRecord
 from zray.protocol.cancelled import task_cancelled
+from zray.protocol.deadlines import Deadline
 from zray.protocol.ids import number_of, owner_of, task_number_of
 from zray.protocol.limits import SLAB_PART_BYTES_MIN
 from zray.refs import ObjectRef, ObjectRefGenerator, RefSequence, drop_returns
 from zray.serialization.exceptions import encode_exception
 from zray.session.batches import TaskBatch, TaskClass
+
+_Call = bytes | tuple[Arguments, ArgumentRecord]
+
+
+def _with_deadline(call: _Call, deadline: Deadline) -> _Call:
+    if isinstance(call, bytes):
+        return ArgumentRecord(call, {}, {}, "", deadline).pack()
+    arguments, record = call
+    return arguments, record._replace(deadline=deadline)
 
 
 class TaskClient:
@@ -60,15 +70,18 @@ class TaskClient:
         *,
         streaming: bool = False,
         name: str = "",
+        deadline: Deadline | None = None,
     ) -> int:
         """Submit one task; return the number of its first return. `name` replaces its spec's."""
         number, lock, session = 0, self._lock, self._session
         try:
-            call: bytes | tuple[Arguments, ArgumentRecord] | None
+            call: _Call | None
             call = None if name else plain_arguments(args, kwargs, SLAB_PART_BYTES_MIN)
             if call is None:
                 arguments = encode_arguments(self._client, args, kwargs)
                 call = arguments, arguments.place(self._client, self._slab, is_task=True, name=name)
+            if deadline is not None:
+                call = _with_deadline(call, deadline)
             lock.acquire()  # Cheaper than "with".
             try:
                 if isinstance(call, bytes):
@@ -80,6 +93,8 @@ class TaskClient:
                     )
                 if streaming:
                     session.streams.start(number)
+                if deadline is not None:
+                    self._client.deadlines.add(number, deadline)
             except BaseException:
                 lock.repair()
                 raise
@@ -94,7 +109,12 @@ class TaskClient:
 
     @interrupt_safe
     def submit_map(
-        self, task_class: TaskClass, items: Iterable[Any], *, spread: bool = False
+        self,
+        task_class: TaskClass,
+        items: Iterable[Any],
+        *,
+        spread: bool = False,
+        deadline: Deadline | None = None,
     ) -> RefSequence[Any]:
         """Submit one task for each item; with `spread`, an item is a tuple of arguments.
 
@@ -112,6 +132,9 @@ class TaskClient:
             with self._lock:
                 batch = session.tasks.map_batch(task_class, mode, count or len(calls), keepalive)
                 session.resolver.submit_map(batch, calls)
+                if deadline is not None:
+                    for number in range(batch.first, batch.first + batch.count):
+                        self._client.deadlines.add(number, deadline)
             batches.append(batch)
             if self._hooks.on_submitted is not None:
                 self._hooks.on_submitted(-batch.first)
@@ -164,19 +187,5 @@ class TaskClient:
                 return
             if route is not None:
                 session.actors.cancel_sent(number, cancelled)
-                session.outbox.call(
-                    messages.CANCEL, route.process, number, 0, False, recursive, name
-                )
-            else:
-                batch = session.tasks.batch_of(number)
-                if batch is not None:
-                    session.outbox.call(
-                        messages.CANCEL,
-                        batch.target,
-                        batch.first,
-                        number - batch.first,
-                        force,
-                        recursive,
-                        name,
-                    )
+            session.send_cancel(number, force=force, recursive=recursive)
         self._sender.flush()

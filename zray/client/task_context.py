@@ -59,7 +59,7 @@ class Execution:
 
     __slots__ = (
         *("cancelled", "children", "submitter", "exit_request", "name", "number", "info"),
-        *("children_to_cancel", "values"),
+        *("children_to_cancel", "deadline", "values"),
     )
     children_to_cancel: list[int]
     """The children that had been submitted when the execution was cancelled."""
@@ -74,6 +74,8 @@ class Execution:
         self.exit_request: SystemExit | None = None
         """The exception that exits the actor, even if user code has caught it."""
         self.children: list[int] | None = None
+        self.deadline: float | None = None
+        """The time.monotonic() at which the running task or call expires."""
         self.values: list[Any] | None = None
         """In a map, the results of the earlier items. ``number`` is then that of the first item."""
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from zray.protocol.limits import (
@@ -31,6 +32,8 @@ ARMED_PERIODS = 2
 _FLUSH_DELAY_MIN_S = FLUSH_DELAY_US / 1e6
 FLUSH_DELAY_MAX_S = FLUSH_DELAY_MAX_US / 1e6
 _QUIET_S = QUIET_US / 1e6
+_SLEEP_MAX_MS = 86_400_000.0
+"""poll() rejects timeouts of more than 24 days."""
 _RECONNECT_MS = 10.0
 """The pause before another attempt at a connection that the kernel had no resources for."""
 
@@ -60,6 +63,7 @@ class Timers:
         self.tick_at: float | None = None
         self.lease_turn_ends_at: float | None = None
         self.resolver_tick_at: float | None = None
+        self.alarms: dict[Callable[[], None], float] = {}
 
     def arm(self) -> None:
         """Start the flush timer, unless it is running."""
@@ -92,6 +96,15 @@ class Timers:
         """Have Hooks.on_tick called again within this time. Only that hook calls this."""
         self.tick_at = time.monotonic() + seconds
 
+    def set_alarm(self, callback: Callable[[], None], at: float) -> None:
+        """Have a function called once, by this time at the latest. This needs the session's lock.
+
+        The function must neither block nor run user code.
+        """
+        if at < self.alarms.get(callback, math.inf):
+            self.alarms[callback] = at
+        self._wakeup.set()
+
     def session_changed(self) -> None:
         """Schedule the timeouts that the session's state calls for."""
         session = self._session
@@ -114,9 +127,9 @@ class Timers:
         if read_in_s is not None:
             timeout = min(read_in_s * 1000, timeout if timeout is not None else math.inf)
         self.sleeps_forever = timeout is None
-        for due in (self.report_at, self.tick_at):
+        for due in (self.report_at, self.tick_at, *self.alarms.copy().values()):
             if due is not None:
-                left_ms = max(0.0, (due - time.monotonic()) * 1000)
+                left_ms = min(max(0.0, (due - time.monotonic()) * 1000), _SLEEP_MAX_MS)
                 timeout = left_ms if timeout is None else min(timeout, left_ms)
         return timeout
 

@@ -181,6 +181,32 @@ _ROWS = (
         " waits (backpressure).",
         alias="generator_backlog",
     ),
+    # Time.
+    Option(
+        "timeout", "seconds", {"task": None, "method": None}, validators.timeout,
+        "The time from submission after which the work never starts, or is cancelled, and its"
+        " result is DeadlineExceededError. Nested work inherits the deadline, unless its own"
+        " timeout is math.inf.",
+    ),
+    Option(
+        "after", "seconds", {"method": None}, validators.duration,
+        "The delay before an actor call is sent. Later calls do not wait for it.",
+    ),
+    Option(
+        "every", "seconds > 0", {"method": None}, validators.period,
+        "Repeats an actor call with this period until zray.cancel(ref). A tick is skipped while"
+        " the previous one is unfinished.",
+    ),
+    Option(
+        "batch_size", "integer >= 1", {"method": None}, validators.integer_from(1),
+        "In @zray.method: the method takes up to this many calls at once, with a list for each"
+        " parameter, and returns a list of their results.",
+    ),
+    Option(
+        "batch_wait", "seconds", {"method": None}, validators.duration,
+        "In @zray.method: how long a call waits for its batch to fill. None means 0, which batches"
+        " only the calls that are already queued.",
+    ),
     # Failures.
     Option(
         "max_retries", "integer >= -1", {"task": 3}, validators.integer_from(-1),
@@ -484,6 +510,7 @@ class TaskOptions(_PlacedOptions):
     max_calls: int | None
     writable: bool
     speculate: bool
+    timeout: float | None
 
     def _check_consistency(self) -> None:
         _PlacedOptions._check_consistency(self)
@@ -671,6 +698,21 @@ class MethodOptions(_Options):
     retry_exceptions: bool | tuple[type[BaseException], ...]
     max_task_retries: int | None
     concurrency_group: str | None
+    timeout: float | None
+    after: float | None
+    every: float | None
+    batch_size: int | None
+    batch_wait: float | None
+
+    def _check_consistency(self) -> None:
+        if self.batch_wait is not None and self.batch_size is None:
+            raise OptionError("batch_wait needs batch_size", option="batch_wait")
+
+    def refuse(self, names: tuple[str, ...], advice: str) -> None:
+        """Raise OptionError if one of these options is set."""
+        for name in names:
+            if getattr(self, name) is not None:
+                raise OptionError(f"{name} {advice}", option=name)
 
 
 def _find(name: str, target: str) -> Option:

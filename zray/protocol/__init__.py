@@ -7,6 +7,7 @@ No module of this package opens a socket, reads a clock or draws a random number
     authorization.py      Checks of the ids that a peer message may name.
     cancelled.py          The error of a cancelled task or call.
     end_reasons.py        The reasons for which an actor ends.
+    deadlines.py          The deadline of a task or call, between processes.
     events.py             The field names of events, and the decoding of event batches.
     frames.py             The encoding and decoding of message headers.
     ids.py                The ids of nodes, processes, tasks, objects and actors.

@@ -51,13 +51,15 @@ class ArgumentRecord(NamedTuple):
     """The references inside ``values``, each with its value if the submitter waited for it."""
     name: str = ""
     """If not empty, a name that replaces the one in the task's spec."""
+    deadline: Sequence[Any] | None = None
+    """A task's Deadline (deadlines.py). The wire format omits None."""
 
     def pack(self) -> bytes:
         """Return the record in its wire format."""
-        values, entries, nested, name = self
-        if isinstance(values, bytes) and not (entries or nested or name):
+        values, entries, nested, name, deadline = self
+        if isinstance(values, bytes) and not (entries or nested or name or deadline):
             return values
-        return _RECORD + packb(self)
+        return _RECORD + packb(self if deadline else self[:-1])
 
     def stored(self) -> dict[ObjectId, bytes]:
         """Return the outcomes of the objects that the worker must read from an object store."""
@@ -79,7 +81,7 @@ def unpack_record(data: bytes) -> ArgumentRecord:
         fields = legacy_arguments.record_fields(data)
     if not isinstance(fields[0], bytes):
         fields = (StoredValues(*fields[0]), *fields[1:])
-    return _new(ArgumentRecord, fields)
+    return _new(ArgumentRecord, fields if len(fields) > 4 else (*fields, None))
 
 
 def stored_inputs(data: bytes) -> dict[ObjectId, bytes]:

@@ -127,8 +127,8 @@ CALL = _transport(
     _unchecked("calls", "incarnation"),
     "Actor calls for this incarnation, in order. Each is [actor, number, method, returns,"
     " arguments]. The method may be packed with the call's options and its idempotency"
-    " key. A call that later calls have overtaken ends with the lowest number that may"
-    " still arrive.",
+    " key. Two more fields may follow: if later calls have overtaken it, the lowest number"
+    " that may still arrive; and its deadline as [node, time on that node, seconds left].",
     payload="for a single call within a node: [object, outcome] for each object of TRANSFER_REFS",
 )
 REPLIES = _transport(

@@ -43,6 +43,7 @@ class MethodSpec(NamedTuple):
     concurrency_group: str
     parameters: str = "*_ **__"
     """The signature, in the form of zray/_method_signature.py. The default accepts any call."""
+    timeout_s: float | None = None
 
 
 class DurableSpec(NamedTuple):

@@ -59,8 +59,6 @@ _WITH_OBJECTS = bytes([outcome.RECORD])
 NOTHING_LOST = -1
 """Replaces the last started call for a journaled actor, which recovers every call's outcome."""
 _CALL_NUMBER = 1
-_ROW_FIELDS = 5
-"""The length of a row. A late call adds a field: the lowest number that may still arrive."""
 
 
 class ActorSubmitter:
@@ -102,7 +100,7 @@ class ActorSubmitter:
             route.pending_bytes += len(arguments)
         if arguments is None or route.wait_queues:
             self._enqueue(route, call)
-        elif route.process is None:
+        elif route.process is None or call.deadline is not None:
             self._ready(route, call)
         else:  # _ready() inlined, which saves 5 % of a pipelined call.
             route.outgoing.append((route.actor, number, call.method, call.returns, arguments))
@@ -135,7 +133,7 @@ class ActorSubmitter:
         """Fail a waiting call with the error of one of its arguments."""
         call = route.pending.get(number)
         if call is not None:
-            self._fail(route, number, error)
+            self.fail(route, number, error)
             self._drain_queue(route, _queue_key(route, call))
         else:
             self._drain_queues(route)
@@ -206,17 +204,14 @@ class ActorSubmitter:
             return False
         route.outgoing = remaining
         self._update_unlocated(route)
-        self._fail(route, number, error)
+        self.fail(route, number, error)
         return True
 
     def _ready(self, route: ActorRoute, call: ActorCall) -> None:
         if route.state == DEAD:
-            self._fail(route, call.number, route.cause)
+            self.fail(route, call.number, route.cause)
             return
-        row = [route.actor, call.number, call.method, call.returns, call.arguments]
-        if call.is_late:
-            row.append(_oldest(route))
-        route.outgoing.append(row)
+        route.outgoing.append(_row(route, call))
         if route.process is not None:
             self.dirty[route.actor] = route
         else:
@@ -460,9 +455,9 @@ class ActorSubmitter:
         for number in numbers:
             call = route.pending.get(number)
             if call is not None and (even_persistent or call.retries_left != RETRY_UNTIL_DELETED):
-                self._fail(route, number, route.cause)
+                self.fail(route, number, route.cause)
             elif call is not None and number in self.cancelled:
-                self._fail(route, number, self.cancelled[number])
+                self.fail(route, number, self.cancelled[number])
         route.outgoing = [row for row in route.outgoing if row[_CALL_NUMBER] in route.pending]
         self._drain_queues(route)
         self._update_unlocated(route)
@@ -507,11 +502,11 @@ class ActorSubmitter:
         resend = []
         for call in self._in_flight(route):
             if call.number in self.cancelled:
-                self._fail(route, call.number, self.cancelled[call.number])
+                self.fail(route, call.number, self.cancelled[call.number])
                 continue
             if last_started is None or call.number <= last_started:
                 if call.retries_left == 0:
-                    self._fail(route, call.number, cause)
+                    self.fail(route, call.number, cause)
                     self.references.actor_died(route.actor, cause, reported=True)
                     continue
                 call.retries_left -= 1 if call.retries_left > 0 else 0
@@ -533,11 +528,7 @@ class ActorSubmitter:
     @staticmethod
     def _resend(route: ActorRoute, calls: list[ActorCall]) -> None:
         """Resend calls ahead of all others. The worker drops duplicates by their numbers."""
-        rows: list[Sequence[Any]] = [
-            [route.actor, call.number, call.method, call.returns, call.arguments]
-            + ([_oldest(route)] if call.is_late else [])
-            for call in calls
-        ]
+        rows = [_row(route, call) for call in calls]
         route.outgoing = rows + route.outgoing
         route.resent = route.resent or bool(rows)
 
@@ -546,12 +537,13 @@ class ActorSubmitter:
         self._update_unlocated(route)
         route.wait_queues.clear()
         for number in list(route.pending):
-            self._fail(route, number, cause)
+            self.fail(route, number, cause)
         # Existing handles keep the route. A handle that is created later asks the node again.
         if self.routes.get(route.actor) is route:
             del self.routes[route.actor]
 
-    def _fail(self, route: ActorRoute, number: int, outcome_bytes: bytes) -> None:
+    def fail(self, route: ActorRoute, number: int, outcome_bytes: bytes) -> None:
+        """End a pending call that is neither outgoing nor first in a wait queue."""
         call = route.pending[number]
         for index in range(call.arrived, max(1, call.returns)):
             self.references.arrived(return_number(number, index), outcome_bytes)
@@ -598,7 +590,7 @@ class ActorSubmitter:
         for route in routes.values():
             actor = route.actor
             numbers = [row[_CALL_NUMBER] for row in route.outgoing]
-            in_order = [row[_CALL_NUMBER] for row in route.outgoing if len(row) == _ROW_FIELDS]
+            in_order = [n for n in numbers if n in route.pending and not route.pending[n].is_late]
             assert in_order == sorted(in_order), "outgoing calls are out of order"
             assert set(numbers) <= route.pending.keys(), "a finished call is still outgoing"
             assert list(route.pending) == sorted(route.pending)
@@ -640,5 +632,9 @@ def _queue_key(route: ActorRoute, call: ActorCall) -> str | int:
     return "" if type(method) is str and "@" not in method else group_of(method)
 
 
-def _oldest(route: ActorRoute) -> int:
-    return next(iter(route.pending))
+def _row(route: ActorRoute, call: ActorCall) -> Sequence[Any]:
+    """Return a call's row of CALL."""
+    row = (route.actor, call.number, call.method, call.returns, call.arguments)
+    if call.is_late or call.deadline is not None:
+        return (*row, next(iter(route.pending)) if call.is_late else None, call.deadline)
+    return row

@@ -162,6 +162,8 @@ class DependencyResolver:
         self.waiting: dict[Key, list[Waiting]] = {}
         self.tasks: dict[int, WaitingTask] = {}
         """The waiting tasks by number."""
+        self.maps: dict[int, TaskBatch] = {}
+        """The waiting batches of maps, by their first numbers."""
         self.clock: Callable[[], float] = float
         """Set by the I/O layer. It only tells the state API how long a call has waited."""
         self._copies: dict[Key, tuple[set[bytes], int]] = {}
@@ -243,13 +245,23 @@ class DependencyResolver:
             if all(packed) and not batch.sent:
                 batch.payload = packed[0] if batch.mode == MODE_MAP else pack_bytes(packed)
                 self.submitter.submit_batch(batch)
+                self.maps.pop(batch.first, None)
 
         # An item that is an error is sent on, because it must not fail the rest of its batch.
         origin = Origin(batch.first, batch.count, batch.task_class.spec.name)
+        self.maps[batch.first] = batch
         complete(0, packed[0])
         for index, (record, ref_args) in enumerate(calls):
             if ref_args:
                 self.add(WaitingCall(record, ref_args, origin, partial(complete, index), None))
+
+    def fail_map(self, first: int, error: bytes) -> None:
+        """End all items of a waiting map batch with an error outcome."""
+        batch = self.submitter.batches[first] = self.maps[first]
+        batch.sent = True
+        for item in range(batch.count):
+            self.submitter.fail_item(batch, item, error)
+        del self.maps[first]
 
     # -- resolving -------------------------------------------------------------------------------
 

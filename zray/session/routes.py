@@ -6,6 +6,7 @@ from typing import Any
 
 from zray.errors import PendingCallsLimitError
 from zray.protocol.end_reasons import EndReason
+from zray.protocol.deadlines import Deadline
 from zray.protocol.ids import ActorId, ProcessId, is_external_process
 from zray.protocol.limits import ACTOR_BACKLOG_BYTES_MAX
 from zray.protocol.specs import DurableSpec
@@ -28,6 +29,7 @@ class ActorCall:
         *(
             "arguments",
             "arrived",
+            "deadline",
             "is_late",
             "keepalive",
             "method",
@@ -45,6 +47,7 @@ class ActorCall:
         arguments: bytes | None,
         keepalive: object,
         retries_left: int,
+        deadline: Deadline | None = None,
     ) -> None:
         self.number = number
         self.method = method
@@ -52,6 +55,7 @@ class ActorCall:
         self.arguments = arguments
         self.keepalive = keepalive
         self.retries_left = retries_left
+        self.deadline = deadline
         self.arrived = 0
         """The number of return values that have arrived. They arrive in order."""
         self.is_late = False

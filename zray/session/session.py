@@ -227,6 +227,8 @@ class Session:
             return name_of(route.pending[number].method)
         if number in self.watches.pending:
             return "zray.watch"
+        if number in self.resolver.maps:
+            return self.resolver.maps[number].name_of(number)
         waiting = self.resolver.tasks.get(number)
         return self.tasks.name_of(number) if waiting is None else name_of(waiting.origin.name)
 
@@ -241,6 +243,52 @@ class Session:
             return False
         self.after_arrival()
         return True
+
+    def send_cancel(self, number: int, *, force: bool, recursive: bool) -> None:
+        """Have the node cancel a task or call that has been sent."""
+        options = (force, recursive, self.name_of(number))
+        if (route := self.actors.by_number.get(number)) is not None:
+            self.outbox.call(messages.CANCEL, route.process, number, 0, *options)
+        elif (batch := self.tasks.batch_of(number)) is not None:
+            item = number - batch.first
+            self.outbox.call(messages.CANCEL, batch.target, batch.first, item, *options)
+
+    def expire(self, number: int, error: bytes) -> None:
+        """Fail a task or call at its deadline, and cancel it. A later outcome is discarded."""
+        route = self.actors.by_number.get(number)
+        if number in self.resolver.maps:
+            self.resolver.fail_map(number, error)
+            self.after_arrival()
+        if route is None and number not in self.resolver.tasks:
+            batch = self.tasks.batch_of(number)
+            if batch is None or batch.done[number - batch.first]:
+                return
+        if self.cancel_unsent(number, error):
+            return
+        # An actor on this node skips the call by itself, and can't interrupt an ordinary method.
+        if route is None or (route.process is not None and not self._expires_alone(route, number)):
+            # Not recursive: the children have inherited the deadline, unless they must not.
+            self.send_cancel(number, force=False, recursive=False)
+        if route is not None:
+            self.actors.fail(route, number, error)
+        elif (batch := self.tasks.batch_of(number)) is not None:
+            self.tasks.fail_item(batch, number - batch.first, error)
+        self.after_arrival()
+
+    def _expires_alone(self, route: ActorRoute, number: int) -> bool:
+        is_local = route.process is not None and node_of(route.process) == self.node
+        return is_local and route.has_order and route.pending[number].returns >= 0
+
+    def pending_numbers(self) -> set[int]:
+        """Return the numbers of all tasks and calls that have no outcome."""
+        tasks = self.tasks
+        numbers = {*self.actors.by_number, *self.resolver.tasks, *tasks.ready}
+        batches = (*tasks.batches.values(), *self.resolver.maps.values())
+        for each in tasks.open.values():
+            numbers.update(range(each.open_first, each.open_first + len(each.open_calls)))
+        for batch in batches:
+            numbers.update(range(batch.first, batch.first + batch.count))
+        return numbers
 
     def repair_after_interrupt(self) -> None:
         """Complete what an asynchronous exception has left half done.

@@ -70,7 +70,7 @@ class Runner:
     def record_start(self, _instance: Instance, call: ActorCall) -> None:
         self.noted.append(call.number)
 
-    def was_cancelled(self, call: ActorCall) -> bool:
+    def must_skip(self, call: ActorCall) -> bool:
         return self.cancelled.pop(call.number, False)
 
     def execute(self, _instance: Instance, call: ActorCall, execution: Execution) -> None:

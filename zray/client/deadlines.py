@@ -1,0 +1,102 @@
+"""Fails the tasks and calls of this process that have no outcome at their deadline.
+
+The submitter decides: it fails the reference at the deadline and cancels the work, whatever the
+worker is doing. The worker also knows the deadline (zray/protocol/deadlines.py), so it starts no
+expired work even if the cancellation is still in transit.
+"""
+
+from __future__ import annotations
+
+import time
+from functools import lru_cache
+from heapq import heapify, heappop, heappush
+from math import inf
+from typing import TYPE_CHECKING
+
+from zray import errors
+from zray.protocol import outcome
+from zray.serialization.exceptions import encode_exception
+
+if TYPE_CHECKING:
+    from zray.client.parts import Client
+    from zray.protocol.deadlines import Deadline
+
+_PRUNE_MIN = 1024
+_EXPIRED_PER_RUN = 256
+"""Bounds the time that an embedding program's loop spends here in one iteration."""
+
+
+@lru_cache(maxsize=256)
+def deadline_exceeded(name: str) -> bytes:
+    """Return the outcome of an expired task or call. Overload makes many, so it is cached."""
+    error = errors.DeadlineExceededError(
+        f"{name} did not finish before its deadline: raise its timeout or that of its caller,"
+        " or reduce the load"
+    )
+    return outcome.error(encode_exception(error, where="zray"))
+
+
+class Deadlines:
+    """The deadlines of one process's submissions."""
+
+    def __init__(self, client: Client) -> None:
+        self._client, self._hooks, self._node = client, client.hooks, client.connection.node
+        self._heap: list[tuple[float, int]] = []
+        """Each deadline with its task number. Finished work is removed lazily."""
+        self._prune_at = _PRUNE_MIN
+        self._alarm_at = inf
+
+    def new(self, timeout_s: float | None, *, inherits: bool = True) -> Deadline | None:
+        """Return the earlier of a timeout and the caller's deadline. Infinity ignores both."""
+        inherited = self._hooks.deadline() if inherits and self._hooks.deadline else None
+        if timeout_s is None:
+            if inherited is None:
+                return None
+        elif timeout_s == inf:
+            return None
+        elif inherited is None:
+            return self._node, time.monotonic() + timeout_s, timeout_s
+        now = time.monotonic()
+        at = inherited if timeout_s is None else min(inherited, now + timeout_s)
+        return self._node, at, at - now
+
+    def add(self, number: int, deadline: Deadline) -> None:
+        """Enforce the deadline of a submitted task or call. The caller holds the session's lock."""
+        _node, at, _timeout_s = deadline
+        heappush(self._heap, (at, number))
+        if at < self._alarm_at:
+            self._client.timers.set_alarm(self._expire, at)
+            self._alarm_at = at
+        if len(self._heap) > self._prune_at:
+            self._prune()
+
+    def _prune(self) -> None:
+        pending = self._client.session.pending_numbers()
+        heap = [(at, number) for at, number in self._heap if number in pending]
+        heapify(heap)
+        self._heap, self._prune_at = heap, max(_PRUNE_MIN, 2 * len(pending))
+
+    def _expire(self) -> None:
+        client, session, now = self._client, self._client.session, time.monotonic()
+        client.receiver.read_pending(_EXPIRED_PER_RUN)  # An unread result was in time.
+        client.sender.flush()  # The node must have a task before its cancellation.
+        expired = 0
+        with client.lock:
+            session.flush_submissions()
+            heap = self._heap
+            while heap and expired < _EXPIRED_PER_RUN:
+                at, number = heap[0]
+                name = session.name_of(number)
+                if name and at > now:
+                    break
+                if name:
+                    session.expire(number, deadline_exceeded(name))
+                    expired += 1
+                heappop(heap)
+            self._alarm_at = inf
+            if heap:
+                self._alarm_at, _number = heap[0]
+                client.timers.set_alarm(self._expire, self._alarm_at)
+        client.sender.flush()
+        if expired:
+            client.connection.wake_waiters()
