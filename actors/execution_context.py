@@ -10,7 +10,7 @@ from __future__ import annotations
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
 from zray.client.core_worker import CoreWorker
@@ -104,6 +104,11 @@ class ExecutionContext(ABC):
         if hooks.deadline is None:
             hooks.deadline = lambda: current_task.deadline(self.main_thread)
         return local_time(deadline, self.runtime.connection.node, arrived_at or time.monotonic())
+
+    def call_soon(self, callback: Callable[[], object]) -> None:
+        """Have the thread that dequeues work call a function, between two calls (any thread)."""
+        self.queue.items.append(callback)
+        self.wake_main()
 
     def wake_main(self) -> None:
         """Wake the main thread with a message to this process's own transport."""

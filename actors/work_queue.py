@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, cast
 
 from zray.client.task_context import ExecutionInfo
@@ -166,7 +166,7 @@ class ActorCall:
 
     __slots__ = (
         *("actor", "arguments", "client", "incarnation", "method", "number", "oldest", "returns"),
-        *("deadline", "since"),
+        *("batch", "deadline", "since"),
     )
 
     def __init__(
@@ -181,6 +181,8 @@ class ActorCall:
         """For a call that later ones have overtaken: the lowest number that may still arrive."""
         self.deadline: Sequence[Any] | None = None
         """A Deadline (zray/protocol/deadlines.py)."""
+        self.batch: list[ActorCall] | None = None
+        """The calls that have waited for one batch with this one, or those of the batch itself."""
         if len(row) > 5:
             *row, self.oldest, self.deadline = row
         self.actor, self.number, self.method, self.returns, self.arguments = row
@@ -209,7 +211,7 @@ class ActorEnd:
         """Calls that have not started must not run."""
 
 
-Item = TaskRange | ActorCall | ActorStart | ActorEnd
+Item = TaskRange | ActorCall | ActorStart | ActorEnd | Callable[[], object]
 
 
 class WorkQueue:

@@ -121,6 +121,7 @@ class WorkerLoop:
             execution=current_task.current,
             on_submitted=lambda number: current_task.record_child(self.runtime, number),
             call_idempotent=lambda *call: self.idempotent_calls.call(*call),
+            cancel_own_call=lambda number: self.actors.cancel_own(number),
             on_job=lambda job: self.context.join_job(job),
         )
 
@@ -237,6 +238,8 @@ class WorkerLoop:
             self._start_actor(item)
         elif type(item) is ActorEnd:
             self.actors.end(item)
+        elif item is not None:
+            item()
 
     def _start_actor(self, start: ActorStart) -> None:
         exit_requests.install()
@@ -471,14 +474,14 @@ class WorkerLoop:
     # -- The control channel (I/O thread) --------------------------------------------------------
 
     def _on_steal_request(self, count: int | None) -> None:
-        self.runtime.receiver.read_pending()
+        self.runtime.receiver.read_in_background()
         self.tasks.on_long_task()  # The node may be asking only because results are unsent.
         rows = self.queue.steal(count)
         self.runtime.sender.notify(messages.STEAL_REPLY, rows)
 
     def _on_interrupt(self, client: bytes, first: int, item: int, recursive: bool) -> None:
         runtime = self.runtime
-        runtime.receiver.read_pending()
+        runtime.receiver.read_in_background()
         work = self.queue.cancel(client, first, item, self._running_item(first))
         if work is not None:
             self.tasks.cancel_waiting(work, item)
@@ -506,7 +509,7 @@ class WorkerLoop:
         A task that is not here has either finished or is in flight, and then runs in vain.
         Remembering the message for it could stop a later, legitimate attempt.
         """
-        self.runtime.receiver.read_pending()
+        self.runtime.receiver.read_in_background()
         self.queue.supersede(client, first, item)
         if self.queue.cancel(client, first, item, self._running_item(first)) is None:
             execution = self.interrupts.request(client, first + item)
@@ -514,7 +517,7 @@ class WorkerLoop:
                 current_task.cancel_children(self.runtime, execution.children_to_cancel)
 
     def _on_end_actor(self, actor: bytes, incarnation: int, killed: bool) -> None:
-        self.runtime.receiver.read_pending()
+        self.runtime.receiver.read_in_background()
         end = ActorEnd(actor, incarnation, killed=bool(killed))
         if end.killed:
             self.actors.kill(end)  # Now, ahead of the queued calls that it must prevent.

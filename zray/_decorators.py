@@ -25,10 +25,27 @@ def method(*args: Any, **options: Any) -> Any:
     parsed.refuse(("after", "every"), "is an option of one call: use handle.method.options(...)")
 
     def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
+        if parsed.batch_size is not None:
+            _check_batched(function)
         setattr(function, METHOD_OPTIONS, parsed)
         return function
 
     return decorate
+
+
+def _check_batched(function: Callable[..., Any]) -> None:
+    parameters = [*inspect.signature(function).parameters.values()]
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        problem = "must return a list, and not yield"
+    elif any(each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in parameters):
+        problem = "gets a list for each parameter, so it can't have *args or **kwargs"
+    elif all(each.name in ("self", "cls") for each in parameters):
+        problem = "gets a list for each parameter, so it needs one"
+    else:
+        return
+    raise errors.OptionError(
+        f"{function.__qualname__} has batch_size: it {problem}", option="batch_size"
+    )
 
 
 def remote(*args: Any, **options: Any) -> Any:

@@ -48,6 +48,8 @@ _NAME_ATTEMPTS_MAX = 200
 _NAME_TIMEOUT_S = 30.0
 """get_if_exists gives up at either limit if it can neither find nor register the name."""
 _VARIANTS_MAX = 256
+_DEFAULT = -3
+"""In ClassInfo, the retries of a method that follows its actor's max_task_retries."""
 
 ActorClassInheritanceException = TypeError
 """The name under which Ray programs catch an attempt to subclass an actor class."""
@@ -62,9 +64,7 @@ class ClassInfo:
         self.args_min, self.args_max = positional(cls)
         self.exported: tuple[CoreWorker, bytes, list[Any]] | None = None
         self.asynchronous = False
-        self.methods: dict[str, tuple[int, int | None, str, str, float | None]] = {}
-        """Each method's number of returns, retries (None for the actor's default), concurrency
-        group, signature and timeout."""
+        self.methods: dict[str, MethodSpec] = {}
         for name, member in inspect.getmembers(cls, callable):
             if inspect.iscoroutinefunction(member) or inspect.isasyncgenfunction(member):
                 self.asynchronous = True
@@ -72,22 +72,20 @@ class ClassInfo:
                 continue
             if inspect.getattr_static(cls, name) is Actor.__dict__.get(name, cls):
                 continue  # Skip remote() and options() of the Actor base class.
-            parsed: MethodOptions | None = getattr(member, METHOD_OPTIONS, None)
-            self.methods[name] = (
-                returns_of(parsed.num_returns if parsed else None, member),
-                parsed.max_task_retries if parsed else None,
-                (parsed.concurrency_group if parsed else None) or "",
+            parsed: MethodOptions = getattr(member, METHOD_OPTIONS, None) or MethodOptions.parse({})
+            self.methods[name] = MethodSpec(
+                returns_of(parsed.num_returns, member),
+                _DEFAULT if parsed.max_task_retries is None else parsed.max_task_retries,
+                parsed.concurrency_group or "",
                 parameters_of(cls, name),
-                parsed.timeout if parsed else None,
+                parsed.timeout,
             )
 
     def method_specs(self, options: ActorOptions) -> dict[str, MethodSpec]:
         default = options.max_task_retries
         return {
-            name: MethodSpec(
-                returns, default if retries is None else retries, group, names, timeout
-            )
-            for name, (returns, retries, group, names, timeout) in self.methods.items()
+            name: spec._replace(max_retries=default) if spec.max_retries == _DEFAULT else spec
+            for name, spec in self.methods.items()
         }
 
 
@@ -393,6 +391,7 @@ class ActorMethod(CalledWithOptions):
         "_returns",
         "_route",
         "_runtime",
+        "_schedule",
         "_timeout_s",
     )
 
@@ -407,6 +406,7 @@ class ActorMethod(CalledWithOptions):
         group: str,
         parameters: str = ANY,
         timeout_s: float | None = None,
+        schedule: Sequence[float | None] | None = None,
         overrides: dict[str, Any] | None = None,
     ) -> None:
         # Hold the actor's ref instead of its handle. The handle caches its methods, and the cycle
@@ -425,6 +425,8 @@ class ActorMethod(CalledWithOptions):
         self._group = group
         self._parameters = parameters
         self._timeout_s = timeout_s
+        self._schedule = schedule
+        """The options `after` and `every`, if either is set."""
         self._latest: tuple[Any, ActorMethod] | None = None
         """The key and result of the last options() call, which programs make in loops."""
         self._args_min, self._args_max = positional_range(parameters)
@@ -443,6 +445,11 @@ class ActorMethod(CalledWithOptions):
         """
         if kwargs or not self._args_min <= len(args) <= self._args_max:
             check_arguments(self._name, self._parameters, len(args), *kwargs)
+        if self._schedule is not None:
+            from zray._timers import set_timer  # It imports this module.
+
+            after_s, every_s = self._schedule
+            return set_timer(self, args, kwargs, after_s=after_s, every_s=every_s)
         runtime, route, returns = self._runtime, self._route, self._returns
         try:
             if not (
@@ -450,7 +457,8 @@ class ActorMethod(CalledWithOptions):
                 and runtime.deferred.must_defer()
             ):
                 if runtime.hooks.recorder is not None and self._is_recorded():
-                    return self._submit_recorded(args, kwargs)
+                    ref = self._call_now(args, kwargs)
+                    return ref if returns else None
                 name, deadline = self._call_name, None
                 if self._timeout_s is not None or runtime.hooks.deadline is not None:
                     deadline = self._deadline()
@@ -469,8 +477,9 @@ class ActorMethod(CalledWithOptions):
 
     def _deadline(self) -> Deadline | None:
         # A call between journaled actors takes effect exactly once, even if its parent is late.
-        is_guaranteed = self._route.is_journaled and self._runtime.hooks.recorder is not None
-        return self._runtime.deadlines.new(self._timeout_s, inherits=not is_guaranteed)
+        recorder = self._runtime.hooks.recorder if self._route.is_journaled else None
+        inherits = recorder is None or not recorder.timers.accepts_timer()
+        return self._runtime.deadlines.new(self._timeout_s, inherits=inherits)
 
     def _submit(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> int:
         call = (self._route, self._call_name, self._returns, args, kwargs)
@@ -489,11 +498,13 @@ class ActorMethod(CalledWithOptions):
         is_simple = self._returns in (0, 1) and (self._route.is_journaled or not self._retries)
         return is_simple and recorder is not None and recorder.is_recording()
 
-    def _submit_recorded(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        recorder = self._runtime.hooks.recorder
-        assert recorder is not None
-        ref = recorder.call(self._route, self._name, partial(self._submit, args, kwargs))
-        return ref if self._returns else None
+    def _call_now(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ObjectRef[Any]:
+        """Submit a call with at most one result from a journaled actor, whatever its schedule."""
+        recorder, submit = self._runtime.hooks.recorder, partial(self._submit, args, kwargs)
+        if recorder is None or not self._is_recorded():
+            return ObjectRef(self._runtime, submit())
+        ref: ObjectRef[Any] = recorder.call(self._route, self._name, submit)
+        return ref
 
     def options(self, **options: Any) -> ActorMethod:
         """Return a copy of this method whose calls use other options."""
@@ -509,6 +520,7 @@ class ActorMethod(CalledWithOptions):
             self._returns if parsed.num_returns is None else returns_of(parsed.num_returns, None)
         )
         retries = self._retries if parsed.max_task_retries is None else parsed.max_task_retries
+        schedule = parsed.after, parsed.every
         overrides: dict[str, Any] = {}
         if parsed.name is not None:
             overrides["name"] = parsed.name
@@ -532,6 +544,7 @@ class ActorMethod(CalledWithOptions):
             parsed.concurrency_group or self._group,
             self._parameters,
             self._timeout_s if parsed.timeout is None else parsed.timeout,
+            self._schedule if schedule == (None, None) else schedule,
             overrides,
         )
 
@@ -549,7 +562,7 @@ class ActorMethod(CalledWithOptions):
 
     def _spec(self) -> list[Any]:
         fields = (self._returns, self._retries, self._group, self._parameters, self._timeout_s)
-        return [self._name, *fields]
+        return [self._name, *fields, self._schedule]
 
     def _weak(self) -> ActorMethod:
         """Return a copy that does not keep the actor alive, even after pickling."""

@@ -234,7 +234,13 @@ class RuntimeContext:
         """A handle to the current actor. Raises UserError outside an actor."""
         place = self._require_actor("current_actor").info
         fields = (place.class_name, place.methods, place.pending_calls_max)
-        return restore_handle(place.actor_id, *fields, durable=place.durable, is_current=True)
+        return restore_handle(
+            place.actor_id,
+            *fields,
+            is_journaled=bool(place.journal_path),
+            durable=place.durable,
+            is_current=True,
+        )
 
     def is_canceled(self) -> bool:
         """Return whether the current task or call was cancelled or has passed its deadline."""

@@ -9,7 +9,7 @@ from typing import Any
 
 from zray import api, errors
 from zray._method_signature import check_arguments
-from zray.actor import ActorClass, ActorHandle, ClassInfo
+from zray.actor import METHOD_OPTIONS, ActorClass, ActorHandle, ClassInfo
 from zray.options.table import ActorOptions
 from zray.protocol.packing import packb, unpackb
 
@@ -54,8 +54,7 @@ class KeyedActors:
         cls = cls.__wrapped__ if isinstance(cls, ActorClass) else cls
         info = _check(cls, name, shards, durable, options)
         self._name, self._class_name = name, cls.__name__
-        self._parameters = {method: parameters for method, (*_, parameters) in info.methods.items()}
-        self._returns = {method: returns for method, (returns, *_) in info.methods.items()}
+        self._methods = info.methods
         fixed = {"recovery": "state", "durable": durable, "get_if_exists": True, "name": name}
         shard = ActorClass(shard_class(cls), ActorOptions.parse({**options, **fixed}))
         # The first shard knows the number. It must agree before other shards store a wrong one.
@@ -111,12 +110,13 @@ class KeyedHandle:
         if name.startswith("__"):
             raise AttributeError(name)
         actors = self._actors
-        if name not in actors._parameters:
+        if name not in actors._methods:
             raise AttributeError(f"class {actors._class_name} has no method {name!r}")
-        call = actors._shard_of(self._key).call
-        if (returns := actors._returns[name]) != 1:
-            call = call.options(num_returns="streaming" if returns < 0 else returns)
-        return KeyedMethod(call, self._key, name, actors._parameters[name])
+        call, spec = actors._shard_of(self._key).call, actors._methods[name]
+        if spec.returns != 1 or spec.timeout_s is not None:
+            returns = "streaming" if spec.returns < 0 else spec.returns
+            call = call.options(num_returns=returns, timeout=spec.timeout_s)
+        return KeyedMethod(call, self._key, name, spec.parameters)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return KeyedHandle, (self._actors, self._key)
@@ -191,4 +191,10 @@ def _check(cls: Any, name: Any, shards: Any, durable: Any, options: dict[str, An
             f"the calls of a shard run one after the other, and {cls.__name__} has async methods",
             option="cls",
         )
+    for method in info.methods:
+        if getattr(getattr(getattr(cls, method), METHOD_OPTIONS, None), "batch_size", None):
+            raise errors.OptionError(
+                f"KeyedActors does not batch calls: drop batch_size from {method}",
+                option="batch_size",
+            )
     return info

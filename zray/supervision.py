@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import pickle
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from zray import errors
-from zray.actor import ActorHandle
+from zray._method_signature import check_arguments
+from zray.actor import ActorHandle, ActorMethod
 from zray.protocol import messages
 from zray.protocol.end_reasons import EndReason
 from zray.refs import ObjectRef
@@ -37,15 +39,22 @@ class ActorEnd:
     message: str
 
 
-def watch(actor: ActorHandle) -> ObjectRef[ActorEnd]:
+def watch(
+    actor: ActorHandle, *, notify: ActorMethod | None = None, args: Sequence[Any] = ()
+) -> ObjectRef[Any]:
     """Return a ref that resolves to an ActorEnd when an actor has ended permanently.
 
     A restart or a failover does not resolve the ref. If the actor is already dead, the ref resolves
     at once. The watch does not keep the actor alive. zray.cancel(ref) stops it, and so does
     dropping the ref.
 
+    Args:
+        notify: a method, such as ``supervisor.on_end``, that is called once with the ActorEnd. The
+            ref then resolves to that call's result, and dropping it does not stop the watch.
+        args: further arguments of that call.
+
     Raises:
-        TypeError: `actor` is not an actor handle.
+        TypeError: `actor` is not an actor handle, or `notify` can't take these arguments.
     """
     unchecked: object = actor
     if not isinstance(unchecked, ActorHandle):
@@ -53,7 +62,29 @@ def watch(actor: ActorHandle) -> ObjectRef[ActorEnd]:
             f"zray.watch() takes an actor handle, not {actor!r}: use zray.wait() for tasks",
             option="actor",
         )
-    return watch_route(actor._runtime, actor._route)
+    if notify is None:
+        if args:
+            raise errors.OptionError("args are those of the notify method: name one", option="args")
+        return watch_route(actor._runtime, actor._route)
+    from zray._timers import set_timer  # It imports this module.
+
+    _check_notify(notify, args)
+    ref: ObjectRef[Any] = set_timer(notify, (*args,), {}, watched=actor.__ray_ready__._weak())
+    return ref
+
+
+def _check_notify(notify: object, args: object) -> None:
+    if not isinstance(notify, ActorMethod) or not isinstance(args, tuple | list):
+        raise errors.OptionTypeError(
+            "notify must be a method of an actor handle, as in notify=handle.on_end, and args must"
+            " be a tuple. For a function, use zray.watch(actor).add_done_callback(function)",
+            option="notify",
+        )
+    if notify._schedule is not None:
+        raise errors.OptionError(
+            "notify is called once, at once: drop after and every", option="notify"
+        )
+    check_arguments(notify._name, notify._parameters, 1 + len(args))
 
 
 def watch_route(runtime: CoreWorker, route: ActorRoute) -> ObjectRef[ActorEnd]:

@@ -158,6 +158,12 @@ class Service(ExecutionContext):
             self.runtime.sender.flush()  # The next call may take a minute.
         elif type(item) is ActorEnd:
             actors.end(item)
+        elif item is not None:
+            item()
+
+    def call_soon(self, callback: Callable[[], object]) -> None:
+        self.queue.items.append(callback)
+        self._wake()
 
     def _execution(self) -> Execution | None:
         """Return the caller's execution. The program's other threads have none."""

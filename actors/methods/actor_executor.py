@@ -39,6 +39,8 @@ from ..replay.context_switch import ContextSwitcher
 from ..replay.recovery import Recovery
 from ..telemetry.events import CALL, CoalescedSpan
 from ..work_queue import ActorCall, ActorEnd, ActorStart, captured_group_of
+from .batch_window import BatchWindow, plain_name
+from .batches import BATCHED, batch_of, members_of
 from .call_executor import CallExecutor
 from .concurrency_groups import GroupLoops
 from .event_loop import EventLoop
@@ -60,6 +62,7 @@ class ActorExecutor:
     def __init__(self, context: ExecutionContext) -> None:
         self.context = context
         self.calls = CallExecutor(context, self._exit)
+        self._window = BatchWindow(context)
         self.threads = ThreadPools(self.calls, self.call_ended)
         self.loop: EventLoop | None = None
         """The event loop of the async actors, created for the first of them."""
@@ -85,6 +88,8 @@ class ActorExecutor:
         self._system_methods: dict[str, Callable[..., Any]] = {
             "__zray_checkpoint__": lambda instance: instance.recovery.request_checkpoint(),
             "__zray_upgrade__": partial(upgrade, context),
+            "__zray_timer__": lambda instance, *args: instance.recovery.timers.fire(*args),
+            "__zray_end_timer__": lambda instance, *args: instance.recovery.timers.end(*args),
         }
 
     def make_loop(self, external: asyncio.AbstractEventLoop | None = None) -> EventLoop:
@@ -150,11 +155,12 @@ class ActorExecutor:
             exits = raised  # An orderly exit, as from a method.
         elif raised is not None:
             error = self._encode_init_error(raised, instance)
-            instance.error = outcome.error(error)
+            instance.error, instance.place.has_ended = outcome.error(error), True
             self._close_journal(instance)
             instance.recovery = None
         else:
             instance.set_printed_name()
+            instance.find_batches(type(instance.value))
         self.calls.record_event(
             CALL,
             f"{instance.class_name}.__init__",
@@ -324,13 +330,19 @@ class ActorExecutor:
     def call(self, call: ActorCall) -> None:
         """Run one call, or hand it to its actor's executor."""
         instance = self.incarnations.lookup(call)
-        if instance is None or not self._admit(instance, call):
+        if instance is None:
+            return
+        if instance.has_batches:
+            if self._window.hold(instance, call) or not self._admit(instance, call):
+                return
+            call = self._gather(instance, call, self.context.queue.items)
+        elif not self._admit(instance, call):
             return
         if instance.recovery is not None:
             current_task.main = instance.running
             try:
                 instance.recovery.executor.run(call, self.span)
-                if instance.recovery.log.pending:
+                if instance.recovery.log.pending and not instance.has_batches:
                     self._run_following_journaled(instance, call.client)
             finally:
                 current_task.main = None
@@ -339,8 +351,10 @@ class ActorExecutor:
             if self.loop is None or not self.loop.try_run_inline(instance, call):
                 self._submit_to_executor(instance, call)
             return
-        # Inlines record_start().
-        self._started_calls.numbers[instance.slots[call.client]] = call.number
+        if call.returns == BATCHED:
+            self.calls.record_start(instance, call)
+        else:  # Inlines record_start().
+            self._started_calls.numbers[instance.slots[call.client]] = call.number
         current_task.main = instance.running
         try:
             self.calls.execute(instance, call, instance.running, self.span)
@@ -410,9 +424,35 @@ class ActorExecutor:
                 remote_calls[call.number] = None
             run(call, span)
 
-    def _admit(self, instance: Instance, call: ActorCall) -> bool:
+    def _gather(self, instance: Instance, first: ActorCall, queue: deque[Any]) -> ActorCall:
+        """Return the batch of an admitted call and those that have waited with it, or that call.
+
+        The batch ends before a call that must not run, which is then dequeued as usual.
+        """
+        recovery, keys = instance.recovery, set[Any]()
+        if first.batch is None or first.returns == BATCHED:
+            return first
+        if recovery is not None and recovery.parts.deduplicator.is_repeat(first, keys):
+            return first
+        members = [first]
+        while queue and type(call := queue[0]) is ActorCall and call.batch is first.batch:
+            if call.oldest is not None or call.number <= instance.last_numbers.get(call.client, 0):
+                break
+            if recovery is not None and (
+                (call.client, call.number) in self.calls.cancelled
+                or self.calls.is_expired(call)
+                or recovery.parts.deduplicator.is_repeat(call, keys)
+            ):
+                break
+            members.append(queue.popleft())
+            self._admit(instance, call, may_skip=False)
+        return batch_of(members, plain_name(first), is_logged=recovery is not None)
+
+    def _admit(self, instance: Instance, call: ActorCall, *, may_skip: bool = True) -> bool:
         """Return whether a call may run: it is new, not cancelled, and __init__ has succeeded."""
         client, number = call.client, call.number
+        if call.returns == BATCHED:  # An earlier incarnation has started it.
+            return all([self._admit(instance, each, may_skip=False) for each in members_of(call)])
         if client not in instance.slots:  # `last_numbers` may come from a checkpoint.
             instance.slots[client] = self._started_calls.open(instance.actor, client)
             self._reply_cache.add_caller(client)
@@ -431,7 +471,9 @@ class ActorExecutor:
             self._connect(client)
         if instance.error is not None:
             return False  # The node notifies all callers after it has freed the name.
-        if not ((self.calls.cancelled or call.deadline) and self.calls.must_skip(call)):
+        if not (
+            (self.calls.cancelled or call.deadline) and may_skip and self.calls.must_skip(call)
+        ):
             return True
         if instance.recovery is not None:
             instance.recovery.executor.skip(call, cancelled=True)
@@ -475,12 +517,12 @@ class ActorExecutor:
         The caller holds the dequeue lock, and then passes a claimed actor to run_claimed().
         """
         instance = self.incarnations.lookup(call)
-        if instance is None:
-            return None
-        # A journaled actor admits a call only at its turn, because it must log the decision.
-        if instance.recovery is None and not self._admit(instance, call):
+        if instance is None or (instance.has_batches and self._window.hold(instance, call)):
             return None
         if instance.executor is not None:
+            if not self._admit(instance, call):
+                return None
+            call = self._gather(instance, call, self.context.queue.items)
             self._submit_to_executor(instance, call)
             return None
         with self._lock:
@@ -488,17 +530,19 @@ class ActorExecutor:
                 instance.waiting.append(call)
                 return None
             instance.busy = not instance.ended
-        if instance.recovery is not None:
+        if instance.recovery is not None or call.batch is not None:
             self._claim_following(instance, call)
         return instance if instance.busy else None
 
     def _claim_following(self, instance: Instance, call: ActorCall) -> None:
-        """Also dequeue the actor's next calls, so that its journal logs them in one record."""
+        """Also dequeue the actor's next calls, for one batch or for one record of its journal."""
         items, waiting = self.context.queue.items, instance.waiting
-        while items and len(waiting) < _BATCH_MAX:
+        while items and (len(waiting) < _BATCH_MAX or instance.has_batches):
             following = items[0]
             if type(following) is not ActorCall or following.actor != call.actor:
                 return
+            if instance.has_batches and (call.batch is None or following.batch is not call.batch):
+                return  # It has yet to pass the batch window.
             if following.incarnation != call.incarnation:
                 return
             waiting.append(following)
@@ -517,7 +561,9 @@ class ActorExecutor:
         while running is not None:
             if instance.recovery is not None:
                 self._run_switched(instance, running, span)
-            elif not ((calls.cancelled or running.deadline) and calls.must_skip(running)):
+            elif self._admit(instance, running):
+                if running.batch is not None:
+                    running = self._gather(instance, running, instance.waiting)
                 calls.record_start(instance, running)
                 with calls.entered(instance.running):
                     calls.execute(instance, running, instance.running, span)
@@ -542,7 +588,8 @@ class ActorExecutor:
         try:
             with self.calls.entered(instance.running):
                 if not instance.ended and self._admit(instance, call):
-                    instance.recovery.executor.run(call, span)
+                    batch = self._gather(instance, call, instance.waiting)
+                    instance.recovery.executor.run(batch, span)
         finally:
             switcher.deactivate()
 
@@ -564,6 +611,10 @@ class ActorExecutor:
             self.calls.reply_cancelled(call)
             context.runtime.sender.flush()
 
+    def cancel_own(self, number: int) -> None:
+        """Keep a call that this process has sent to one of its own actors from starting."""
+        self.calls.cancelled.setdefault((self.context.runtime.connection.process, number), False)
+
     def _cancel_running(self, client: bytes, number: int) -> Execution | None:
         for execution in [
             current_task.main,
@@ -580,7 +631,7 @@ class ActorExecutor:
 
     def _find_waiting(self, client: bytes, number: int) -> ActorCall | None:
         for instance in list(self.instances.values()):
-            for call in list(instance.waiting):
+            for call in (*instance.waiting.copy(), *instance.held):
                 if call.number == number and call.client == client:
                     return call
         calls = (each.find_waiting(client, number) for each in self._executors())
@@ -588,8 +639,10 @@ class ActorExecutor:
 
     def waiting_calls(self) -> list[ActorCall]:
         """Return the calls that were dequeued but have not started (any thread)."""
-        queued = [call for each in list(self.instances.values()) for call in list(each.waiting)]
-        submitted = [call for each in self._executors() for call in each.waiting()]
+        instances = list(self.instances.values())
+        queued = [call for each in instances for call in (*each.waiting.copy(), *each.held)]
+        waiting = (call for each in self._executors() for call in each.waiting())
+        submitted = [member for call in waiting for member in members_of(call)]
         return [*queued, *self.incarnations.waiting(), *submitted]
 
     def _executors(self) -> list[Executor]:
@@ -651,7 +704,10 @@ class ActorExecutor:
             if incarnation_id in self._initializing:
                 self._initializing[incarnation_id] = end
             return
-        if instance.outstanding or instance.busy:
+        if instance.held:
+            with self.context.dequeue_lock:
+                self._window.release(instance, then=end)
+        elif instance.outstanding or instance.busy:
             instance.ending = True  # The last call will end it.
         else:
             self._end_now(instance, b"")
@@ -718,7 +774,7 @@ class ActorExecutor:
             context.request_exit(f"actor {instance.class_name} has ended")
 
     def _drop(self, instance: Instance, cause: bytes) -> None:
-        instance.ended = True
+        instance.ended = instance.place.has_ended = True
         self.incarnations.record_death(instance, cause, stays=not self.context.shared)
         if self.context.shared:
             for slot in instance.slots.values():

@@ -27,6 +27,7 @@ from ..execution_context import ExecutionContext
 from ..multiple_returns import split_returns
 from ..telemetry.events import CALL, CoalescedSpan
 from ..work_queue import ActorCall
+from .batches import BATCHED, Arguments, columns_of, members_of, split_results
 from .instance import Instance, Method
 
 _PICKLE, _BLOB = outcome.PICKLE, outcome.BLOB
@@ -76,6 +77,7 @@ class CallExecutor:
         """Calls that must not start, each with whether its caller has been notified."""
         self.reply: Reply = context.outbound.reply if reply is None else reply
         self._exits = exits
+        self._skips_members = reply is None
         self._started_calls = context.started_calls
 
     def record_start(self, instance: Instance, call: ActorCall) -> None:
@@ -84,6 +86,10 @@ class CallExecutor:
         Concurrent calls of one actor may start out of order, so the caller holds the lock under
         which they start.
         """
+        if call.returns == BATCHED:
+            for member in members_of(call):
+                self.record_start(instance, member)
+            return
         numbers, slot = self._started_calls.numbers, instance.slots[call.client]
         if numbers[slot] < call.number:
             numbers[slot] = call.number
@@ -117,7 +123,10 @@ class CallExecutor:
                 if span.name != label:
                     span.begin(label, call.client, call.number, _now())
                 span.count += 1
-            args, kwargs = self.values.load_arguments(call.arguments, method.writable)
+            if call.returns == BATCHED:
+                args, kwargs = self.load(call, method)
+            else:  # Inlines load().
+                args, kwargs = self.values.load_arguments(call.arguments, method.writable)
             if method.retry_types:
                 value = self._call_with_retries(running, method, call, args, kwargs)
             else:
@@ -180,7 +189,27 @@ class CallExecutor:
                 if attempts == 0 or running.is_cancelled:
                     raise
             attempts -= 1 if attempts > 0 else 0
-            args, kwargs = self.values.load_arguments(call.arguments, method.writable)
+            args, kwargs = self.load(call, method)
+
+    def load(self, call: ActorCall, method: Method) -> Arguments:
+        """Return the arguments of a call or a batch. A member that can't run leaves its batch."""
+        if call.returns != BATCHED:
+            return self.values.load_arguments(call.arguments, method.writable)
+        members, loaded = members_of(call), list[Arguments]()
+        for member in members[:]:
+            # A journal has logged the batch as it is.
+            if not (self._skips_members and self.must_skip(member)):
+                try:
+                    if member.returns == STREAMING:
+                        raise TypeError(f"{method.label} has batch_size, so it can't stream")
+                    loaded.append(self.values.load_arguments(member.arguments, method.writable))
+                    continue
+                except Exception as error:
+                    self.reply_all(member, self.values.make_error(error, method.label))
+            members.remove(member)
+        if not members:
+            raise errors.TaskCancelledError(f"no call of this batch of {method.label} can run")
+        return columns_of(method.function, loaded)
 
     # -- replies -----------------------------------------------------------------------------------
 
@@ -190,8 +219,11 @@ class CallExecutor:
         self.reply(call.client, call.number, result, False)
 
     def reply_parts(self, call: ActorCall, value: Any, label: str) -> None:
-        """Reply to a call with zero or several returns."""
+        """Reply to a batch, or to a call with zero or several returns."""
         client, number, reply = call.client, call.number, self.reply
+        if call.returns == BATCHED:
+            self._reply_batch(members_of(call), value, label)
+            return
         if call.returns == 0:
             reply(client, number, self.values.make_outcome(None, client, number), False)
             return
@@ -204,6 +236,19 @@ class CallExecutor:
             self.reply_yielded(call, yielded, error, label)
         else:
             self._reply_values(call, values, label)
+
+    def _reply_batch(self, members: list[ActorCall], value: Any, label: str) -> None:
+        for member, part in zip(members, split_results(value, len(members), label), strict=True):
+            try:
+                if member.returns == 1:
+                    result = self.values.make_outcome(part, member.client, member.number)
+                    self.reply(
+                        member.client, member.number, result, result[0] not in outcome.VALUES
+                    )
+                else:
+                    self.reply_parts(member, part, label)
+            except Exception as error:
+                self.reply_all(member, self.values.make_error(error, label))
 
     def reply_yielded(
         self, call: ActorCall, yielded: list[Any], error: Exception, label: str
@@ -225,9 +270,10 @@ class CallExecutor:
             self.reply(client, number, result, True)
 
     def reply_all(self, call: ActorCall, result: bytes) -> None:
-        """Reply with the same outcome for all returns of a call."""
-        for index in range(max(1, call.returns)):
-            self.reply(call.client, return_number(call.number, index), result, True)
+        """Reply with the same outcome for all returns of a call, or of a batch."""
+        for each in members_of(call):
+            for index in range(max(1, each.returns)):
+                self.reply(each.client, return_number(each.number, index), result, True)
 
     def handle_error(
         self,

@@ -360,7 +360,7 @@ class EventLoop:
         executor, context = self._executor, self._context
         attempts = method.retries
         while True:
-            args, kwargs = executor.values.load_arguments(call.arguments, method.writable)
+            args, kwargs = executor.load(call, method)
             try:
                 value = method.function(*args, **kwargs)
                 if call.returns == STREAMING:

@@ -17,6 +17,7 @@ import msgpack
 from zray import errors
 from zray.actor import ActorExit
 from zray.client.task_context import Execution, ExecutionInfo
+from zray.options.table import MethodOptions
 from zray.protocol.limits import GENERATOR_BACKLOG_MAX
 from zray.protocol.specs import ActorSpec, DurableSpec, MethodSpec
 from zray.remote_function import with_dynamic_returns, with_one_value
@@ -31,7 +32,8 @@ _PRINTED_NAME_LEN_MAX = 100
 
 _METHOD_OPTIONS = "__zray_method_options__"
 TERMINATE = "__ray_terminate__"
-SYSTEM_METHODS = frozenset(("__ray_ready__", "__zray_checkpoint__", "__zray_upgrade__"))
+TIMER_METHODS = frozenset(("__zray_timer__", "__zray_end_timer__"))
+SYSTEM_METHODS = TIMER_METHODS | {"__ray_ready__", "__zray_checkpoint__", "__zray_upgrade__"}
 """The methods whose replay runs no user code."""
 METHOD_CACHE_MAX = 1024
 """The size of the method cache. It is bounded because each call may have its own name."""
@@ -63,7 +65,7 @@ class Method:
 
     __slots__ = (
         *("asynchronous", "backlog", "function", "group", "label", "retries", "retry_types"),
-        "writable",
+        *("batch_size", "batch_wait_s", "writable"),
     )
 
     def __init__(
@@ -87,6 +89,7 @@ class Method:
         )
         self.writable = False
         """Whether array arguments are copied eagerly."""
+        self.batch_size, self.batch_wait_s = 0, 0.0
 
 
 class ConcurrencyGroup:
@@ -132,6 +135,8 @@ class Instance:
         "error",
         "executor",
         "groups",
+        "has_batches",
+        "held",
         "incarnation",
         "init_coroutine",
         "last_numbers",
@@ -190,6 +195,10 @@ class Instance:
         self.busy = False
         """In a shared worker: a thread is running one of its methods, or is blocked in one."""
         self.waiting: deque[ActorCall] = deque()
+        self.has_batches = False
+        """Whether any method of its class has batch_size."""
+        self.held: list[ActorCall] = []
+        """The calls that wait for their batch to fill."""
         group = group_of(details.get("where"))
         self.place = ExecutionInfo(details["resources"], details["gpus"], group)
         self.place.actor_id = start.actor
@@ -206,7 +215,15 @@ class Instance:
         """Replace the instance and its class."""
         self.version, self.value, self.transient = version, value, {}
         self.methods.clear()
+        self.find_batches(version.cls)
         stored_code.main_classes.update(version.main_classes)
+
+    def find_batches(self, cls: type) -> None:
+        """Set `has_batches` for the actor's class."""
+        members = (member for base in cls.__mro__[:-1] for member in vars(base).values())
+        functions = (getattr(each, "__func__", each) for each in members)
+        options = (getattr(each, _METHOD_OPTIONS, None) for each in functions)
+        self.has_batches = any(type(each) is MethodOptions and each.batch_size for each in options)
 
     def run_start_hook(self) -> bool:
         """Run a synchronous __zray_start__, and return whether the class has one."""
@@ -222,7 +239,7 @@ class Instance:
     def allows_fast_path(self, client: bytes) -> bool:
         """Return whether a known caller's calls need no executor, journal or error handling."""
         is_plain = self.executor is None and self.recovery is None and self.error is None
-        return is_plain and client in self.slots
+        return is_plain and not self.has_batches and client in self.slots
 
     def accept_late(self, call: ActorCall) -> bool:
         """Return whether an overtaken call arrives for the first time."""
@@ -300,7 +317,7 @@ class Instance:
             function = with_one_value(function)
         spec = self.details["methods"].get(name)
         retries = overrides.get("retries", MethodSpec(*spec).max_retries if spec else 0)
-        return Method(
+        method = Method(
             function,
             label,
             group,
@@ -308,6 +325,9 @@ class Instance:
             retries if retry_types else 0,
             retry_types,
         )
+        if options and options.batch_size:
+            method.batch_size, method.batch_wait_s = options.batch_size, options.batch_wait or 0.0
+        return method
 
     def _function(self, name: str) -> Callable[..., Any]:
         if name == "__ray_ready__":

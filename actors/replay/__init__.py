@@ -23,6 +23,7 @@ Files (P = pure state machine, S = does I/O):
     reference_pins.py      S  pins the objects that the journal refers to
     object_archive.py      S  copies code and objects into the journal
     pending_refs.py        S  resubmits the tasks and calls that were pending at a checkpoint
+    timer_table.py         S  the timers of the actor, as a part of its state
     sent_calls.py          P  the outgoing calls that must take effect exactly once
     outgoing_calls.py      S  journals those calls and their answers
     idempotency_keys.py    P  assigns keys that stay the same when a caller is retried

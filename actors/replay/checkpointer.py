@@ -10,6 +10,7 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable
+from typing import Any
 
 from zray import errors
 from zray.client.core_worker import CoreWorker
@@ -33,6 +34,7 @@ from .object_archive import Ref
 from .outgoing_calls import OutgoingCalls
 from .pending_refs import PendingSubmissions, Row
 from .rng_state import RngChanges
+from .timer_table import TimerTable
 
 REPLAY_S_MAX, LOG_BYTES_MAX = 0.2, 64 << 20
 """A checkpoint is due when the logged calls exceed this run time, or both this size and the
@@ -98,10 +100,12 @@ class Checkpointer:
         log: CallLog,
         deduplicator: Deduplicator,
         outgoing: OutgoingCalls,
+        timers: TimerTable,
         durability: Durability | None,
     ) -> None:
         self._runtime, self._instance, self._log = runtime, instance, log
         self._deduplicator, self._outgoing, self._durability = deduplicator, outgoing, durability
+        self._timers = timers
         self.pending = PendingSubmissions(runtime)
         self.policy = CheckpointPolicy(instance, log)
         self.failure = ""
@@ -157,13 +161,15 @@ class Checkpointer:
 
     def _write(self, encoded: EncodedState, started_at: float) -> None:
         log = self._log
+        timers, timer_refs = self._timers.records()
+        state_refs = [*encoded.refs, *timer_refs]
         try:
-            self._append(encoded)
+            self._append(encoded, state_refs, timers)
         except OSError as error:
             if self._durability is None:
                 raise
             self._durability.abort(f"{log.journal.path} could not be written ({error})")
-        log.pins.commit_checkpoint(encoded.refs)
+        log.pins.commit_checkpoint(state_refs)
         log.truncate()
         self.policy.last_call = log.completed
         self.policy.record_cost(started_at)
@@ -194,10 +200,10 @@ class Checkpointer:
         withheld, replies.withheld = replies.withheld, []
         replies.release(withheld, log.completed)
 
-    def _append(self, encoded: EncodedState) -> None:
+    def _append(self, encoded: EncodedState, state_refs: list[Ref], timers: list[Any]) -> None:
         log, journal, archive = self._log, self._log.journal, self._log.archive
         table, is_large = self._deduplicator.table, encoded.nbytes > _SMALL_STATE_BYTES
-        pending, refs = self._references(encoded)
+        pending, refs = self._references(state_refs)
         live_bytes = journal.end - journal.start + encoded.nbytes
         preamble_bytes = self._preamble_bytes
         moves_start = preamble_bytes is None or live_bytes > max(
@@ -228,6 +234,7 @@ class Checkpointer:
             log.interactions.has_interacted(),
             self._origin(always=moves_start),
             pending,
+            timers,
         ).header()
         if is_large:
             offset = journal.append_parts(journal_reader.CHECKPOINT, [header, *encoded.parts])
@@ -237,20 +244,20 @@ class Checkpointer:
             self._preamble_bytes = offset - begin
             journal.start_at(begin)
 
-    def _references(self, encoded: EncodedState) -> tuple[list[Row], list[Ref]]:
+    def _references(self, state_refs: list[Ref]) -> tuple[list[Row], list[Ref]]:
         """Return the submissions without an outcome, and all objects that a restart needs."""
         sent = self._outgoing.calls
-        refs = [*encoded.refs, *self._deduplicator.refs()]
+        refs = [*state_refs, *self._deduplicator.refs()]
         sent.has_resubmitted = False
         if sent.pending:
             self._outgoing.take_answered()  # The checkpoint records that by leaving them out.
-        if not (encoded.refs or sent.pending):
+        if not (state_refs or sent.pending):
             return [], refs
-        self._log.pins.share(encoded.refs)
+        self._log.pins.share(state_refs)
         if self._runtime.session.tasks.open or self._runtime.session.tasks.ready:
             self._runtime.sender.flush()  # This turns the tasks into batches, which rows() reads.
         with self._runtime.lock:
-            keys = [*sent.pending_numbers(), *(ref.key for ref in encoded.refs)]
+            keys = [*sent.pending_numbers(), *(ref.key for ref in state_refs)]
             rows = self.pending.rows(keys)
             refs += (restore(each) for row in rows for each in row.inputs)
         return rows, refs

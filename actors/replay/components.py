@@ -14,6 +14,7 @@ from zray.protocol.ids import JOB_VARIABLE, OWNER_VARIABLE, NodeId, node_of
 from zray.protocol.specs import DurableSpec
 from zray.store.journal import Journal, is_partial, journal_exists, journal_path
 
+from .. import current_task
 from ..execution_context import ExecutionContext
 from ..methods.instance import Instance
 from .call_log import CallLog
@@ -31,6 +32,7 @@ from .output_commit import OutputCommit
 from .reference_pins import ReferencePins
 from .reply_log import ReplyLog
 from .rng_state import RngState
+from .timer_table import TimerTable
 
 _DISK_FULL_STATUS = "nothing: its disk has no room for its journal"
 _DISK_FULL_RETRY_S = 0.5
@@ -76,8 +78,14 @@ class Components:
         self.outgoing = outgoing = OutgoingCalls(
             context, log, deduplicator, commit, is_actor_thread=is_actor_thread
         )
+        self.timers = TimerTable(
+            context,
+            instance,
+            outgoing,
+            lambda: is_actor_thread() and current_task.current() is instance.running,
+        )
         self.checkpointer = checkpointer = Checkpointer(
-            runtime, instance, log, deduplicator, outgoing, self.durability
+            runtime, instance, log, deduplicator, outgoing, self.timers, self.durability
         )
         self.determinants = DeterminantLog(log, checkpointer)
         self.recorder = recorder = InteractionLog(
@@ -85,6 +93,7 @@ class Components:
             log,
             self.determinants,
             outgoing,
+            self.timers,
             is_actor_thread=is_actor_thread,
             after_wait=self.rng_state.drop_cached_gaussian if self.rng_state else lambda: None,
         )

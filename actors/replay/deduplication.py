@@ -14,12 +14,13 @@ from typing import Any
 
 from zray import errors
 from zray.protocol import messages, outcome
-from zray.protocol.ids import object_id, return_number
+from zray.protocol.ids import object_id, return_number, task_number_of
 from zray.protocol.packing import packb
 from zray.refs import ObjectRef, restore
 from zray.store.journal import Journal
 
 from ..execution_context import ExecutionContext
+from ..methods.batches import members_of
 from ..methods.instance import Instance
 from ..work_queue import ActorCall
 from .dedup_table import IN_MEMORY, DedupTable, FinishedCall
@@ -160,6 +161,32 @@ class Deduplicator:
         if not idempotency_key.parent:
             return False
         return self.table.find(idempotency_key, call.method) or True
+
+    def is_repeat(self, call: ActorCall, seen: set[Any]) -> bool:
+        """Return whether the table or `seen` has a call's key, and add the key to `seen`."""
+        method, key = split_key(call.method)
+        if key is None:
+            return False
+        if (key.parent, key.position) in seen or self.table.find(key, method) is not None:
+            return True
+        seen.add((key.parent, key.position))
+        return False
+
+    def enter_batch(self, batch: ActorCall) -> None:
+        """Have the results of an entered batch held, if any of its calls has a key."""
+        if any(split_key(each.method)[1] for each in members_of(batch)):
+            self._last = (batch.client, batch.number, IdempotencyKey(b"", 0, []))
+
+    def record_batch(self, batch: ActorCall, replies: list[Reply], number: int) -> None:
+        """Do as record() does for each call of a batch."""
+        early, self.early_refs = self.early_refs, []
+        for member in members_of(batch):
+            if type(member.method) is bytes and self.enter(member) is True:
+                own = (member.client, member.number)
+                parts = [each for each in replies if (each[0], task_number_of(each[1])) == own]
+                self.record(member, parts, number)
+        self.stop_holding()
+        early.clear()
 
     def enter_replayed(self, call: ActorCall) -> FinishedCall | bool:
         """Do as enter() does during a replay, but without changing the table."""

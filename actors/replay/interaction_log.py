@@ -7,6 +7,7 @@ A replay does not repeat them. It returns what they returned before:
     wait    the positions of the ready references
     call    the id of the result. An unanswered call to a journaled actor is sent again, with its
             old idempotency key (sent_calls.py).
+    timer   its id and its due time (timer_table.py)
 
 Results are looked up by a key and not by their order, because code that runs once per process, such
 as the filling of a cache, may interact in a replay and not in the original run. An interaction
@@ -38,8 +39,9 @@ from .call_log import CallLog
 from .determinants import DeterminantLog
 from .object_archive import Ref
 from .outgoing_calls import OutgoingCalls
+from .timer_table import TimerTable
 
-_GET, _WAIT = "get", "wait"
+_GET, _WAIT, _TIMER = "get", "wait", "timer"
 _IN_STORE = outcome.REMOTE_OUTCOME
 
 
@@ -57,6 +59,7 @@ class InteractionLog:
         log: CallLog,
         determinants: DeterminantLog,
         outgoing: OutgoingCalls,
+        timers: TimerTable,
         *,
         is_actor_thread: Callable[[], bool],
         after_wait: Callable[[], None],
@@ -65,6 +68,8 @@ class InteractionLog:
         self._log, self._pins, self._tracker = log, log.pins, log.interactions
         self._determinants, self._outgoing, self._archive = determinants, outgoing, log.archive
         self._is_actor_thread, self._after_wait = is_actor_thread, after_wait
+        self.timers = timers
+        timers.recorder = self
         self.is_paused = False
         """Nothing is journaled, for example while an interaction is in progress."""
         self.answered: set[ObjectId] = set()
@@ -180,6 +185,16 @@ class InteractionLog:
             self._earlier_ids[number] = earlier_id
         self._pins.created.append(weakref.ref(ref))
         self._record(key, ref.id)
+        return ref
+
+    def set_timer(self, create: Callable[[Any], tuple[Ref, Any]]) -> Ref:
+        """Set a timer. `create` takes what it has returned with the reference before, or None."""
+        is_repeated = self._pins.is_replaying and self._earlier[_TIMER]
+        earlier = self._earlier[_TIMER].popleft() if is_repeated else None
+        ref: Ref
+        ref, result = self._inside(lambda: create(earlier))
+        self._pins.created.append(weakref.ref(ref))
+        self._record(_TIMER, result)
         return ref
 
     # -- Helpers ---------------------------------------------------------------------------------

@@ -15,6 +15,7 @@ from zray.serialization.stored_code import used as used_code
 from zray.store.journal import DIGESTS, DIGESTS_MAX, DONE, RUNNING
 
 from ..execution_context import ExecutionContext
+from ..methods.batches import BATCHED
 from ..methods.call_executor import CallExecutor
 from ..methods.instance import Instance
 from ..telemetry.events import CoalescedSpan
@@ -167,12 +168,16 @@ class JournaledExecutor:
             replies.release(results, log.completed)
             return
         log.journal.cells[RUNNING] = log.running = log.completed + 1
-        if call.returns < 0:
+        record = deduplicator.record
+        if call.returns == BATCHED:
+            record = deduplicator.record_batch
+            deduplicator.enter_batch(call)
+        elif call.returns < 0:
             tracker.mark_unreplayable()  # A generator sends its items before it commits.
         deduplicator.hold_results()
         self._buffering.execute(self._instance, call, self._instance.running, span)
         results, self._buffered = self._buffered, []
-        self._record_outcome(partial(deduplicator.record, call, results, log.running))
+        self._record_outcome(partial(record, call, results, log.running))
         digest, self._values.digest = self._values.digest, 0
         if not results:
             return  # The method has exited the actor.

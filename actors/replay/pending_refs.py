@@ -1,13 +1,13 @@
 """Resubmits, after a restart, the tasks and calls that had no outcome at an actor's checkpoint.
 
-These are all its calls to journaled actors (sent_calls.py), and the tasks and other calls that its
-state refers to. If a result arrived before the crash, the node has it. Otherwise the new
+These are all its calls to journaled actors (sent_calls.py), and the tasks, watches and other calls
+that its state refers to. If a result arrived before the crash, the node has it. Otherwise the new
 incarnation submits the same work again, so a task may run twice. Only the actor's own references
 are mapped to the new result: copies in other processes raise OwnerDiedError.
 
 Maps, generators, tasks without retries and calls that must not run twice are not resubmitted, and
 their references raise OwnerDiedError too. An actor that resumes in another run resubmits only its
-calls to journaled actors.
+watches and its calls to journaled actors.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from zray.refs import ObjectRef, restore
 from zray.serialization.exceptions import decode_exception
 from zray.session.batches import MODE_CALLS, TaskClass
 from zray.session.reference_counter import Key
+from zray.supervision import watch_route
 
 from ..values import ValueIO
 from .idempotency_keys import split_key
@@ -41,7 +42,8 @@ class Row(NamedTuple):
     spec: Any
     """The TaskSpec of a task, or None."""
     call: Any
-    """[actor, the route's flags, method, retries, and its Deadline if any] of a call, or None."""
+    """[actor, the route's flags, method, retries, and its Deadline if any] of a call, or None. A
+    watch is a call without a method."""
     arguments: bytes
     unresolved: Any
     """[id, positions] of each reference that the arguments still lack."""
@@ -85,8 +87,12 @@ class PendingSubmissions:
         number = task_number_of(key)
         if number in rows:
             return
-        is_call = number in session.actors.by_number
-        found = self._describe_call(number) if is_call else self._describe_task(number)
+        if number in session.watches.pending:
+            found = self._describe_watch(number)
+        elif number in session.actors.by_number:
+            found = self._describe_call(number)
+        else:
+            found = self._describe_task(number)
         if found is None:
             return
         returns, spec, call, arguments, ref_args, keepalive = found
@@ -115,6 +121,11 @@ class PendingSubmissions:
             return None
         keepalive = [keepalive, task_class.keepalive]
         return task_class.returns, task_class.spec, None, arguments, ref_args, keepalive
+
+    def _describe_watch(self, number: int) -> tuple[Any, ...] | None:
+        actor = self._session.watches.pending[number]
+        route = self._session.actors.routes.get(actor)
+        return 1, None, [actor, () if route is None else route.flags(), "", 0], b"", {}, None
 
     def _describe_call(self, number: int) -> tuple[Any, ...] | None:
         route = self._session.actors.by_number[number]
@@ -204,6 +215,12 @@ class PendingSubmissions:
         actors = self._runtime.actors
         actor, flags, method, retries, *deadline = row.call
         route = actors.route_to(actor, -1, *flags)
+        if not method:
+            watch = watch_route(self._runtime, route)
+            assert isinstance(watch.key, int)
+            with self._runtime.lock:
+                self._session.references.add(watch.key)  # The caller creates a reference.
+            return watch.key
         # Encoding the arguments again gives the objects in them their current ids.
         loaded, kwargs = values.load_arguments(row.arguments)
         args = list(loaded)
@@ -227,11 +244,14 @@ class PendingSubmissions:
         return number
 
 
-def is_journaled_call(row: Row) -> bool:
-    """Return whether a row is a call to a journaled actor."""
+def outlives_run(row: Row) -> bool:
+    """Return whether a row is a watch, or a call to a journaled actor."""
     if row.call is None:
         return False
-    _actor, (_data_only, is_journaled, *_others), *_rest = row.call
+    _actor, flags, method, *_rest = row.call
+    if not method:
+        return True
+    _data_only, is_journaled, *_others = flags
     return bool(is_journaled)
 
 

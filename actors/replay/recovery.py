@@ -71,7 +71,7 @@ class Recovery:
     ) -> None:
         self._context, self._instance = context, instance
         self.parts = parts = Components(context, instance, exits, switcher)
-        self.log, self.executor = parts.log, parts.executor
+        self.log, self.executor, self.timers = parts.log, parts.executor, parts.timers
         self.rng_state, self.keys = parts.rng_state, KeyGenerator()
         """The RNG state and the idempotency keys that a context switch installs."""
         self._is_restored = False
@@ -89,6 +89,7 @@ class Recovery:
         """Create the actor's instance, or restore it from the journal."""
         Restorer(self._context, self._instance, self.parts, start).run(construct)
         self._is_restored = True
+        self.timers.start()
 
     def preserve_failed_journal(self) -> None:
         """Rename the journal after a failed recovery, so that the node does not delete it."""

@@ -17,6 +17,7 @@ from zray.serialization import blob
 from zray.store.journal import DIGESTS, DIGESTS_MAX, DONE, FATAL, FATAL_COUNT, RUNNING, SENT
 from zray.store.journal_reader import JournalContents, JournaledCall
 
+from ..methods.batches import members_of
 from ..methods.call_executor import CallExecutor
 from ..work_queue import ActorCall
 from .checksums import ChecksummedValues
@@ -114,8 +115,9 @@ class Replayer:
         client, number, *rest = logged.row
         if logged.is_cancelled and number <= instance.last_numbers.get(client, 0):
             return False  # It was a duplicate.
-        instance.last_numbers[client] = number
         call = ActorCall(client, [instance.actor, number, *rest], instance.incarnation)
+        for each in members_of(call):
+            instance.last_numbers[each.client] = each.number
         duplicate = deduplicator.enter_replayed(call)
         if logged.is_cancelled:
             if duplicate is True:

@@ -23,6 +23,7 @@ from itertools import chain
 from typing import Any
 
 from zray import errors
+from zray.protocol.ids import task_number_of
 from zray.protocol.method_names import name_of
 from zray.protocol.packing import packb
 from zray.serialization import functions, sources, stored_code
@@ -39,7 +40,7 @@ from .call_log import InterruptedCall
 from .checkpointer import REPLAY_S_MAX
 from .components import Components
 from .durability import DAMAGE_ADVICE
-from .pending_refs import Row, is_journaled_call
+from .pending_refs import Row, outlives_run
 from .replayer import Replayer
 
 Construct = Callable[[type, bytes], Any]
@@ -266,13 +267,15 @@ class Restorer:
         rows = [Row(*each) for each in checkpoint.pending]
         if is_resumed:
             finished = contents.answered | contents.objects.keys()
-            rows = [row for row in rows if is_journaled_call(row) and row.result not in finished]
+            rows = [row for row in rows if outlives_run(row) and row.result not in finished]
             held = list[Any]()
         else:
             rows, held = pending.lost(rows, contents.answered)
+        held += parts.timers.reserve(checkpoint.timers)
         held += pending.resubmit(rows, self._context.values, parts.outgoing.calls)
         with parts.replaying(), log_prefix.silent():
             instance.value = version.decode(contents.state)
+            parts.timers.load(checkpoint.timers)
             log.pins.retain_created()
         held.clear()  # The state has its own references now.
         self._run_start_hook()
@@ -288,7 +291,7 @@ class Restorer:
             attempts.append(JournaledCall(running.row))
         for attempt in attempts:
             client, number, *rest = attempt.row
-            if number > instance.last_numbers.get(client, 0):
+            if task_number_of(number) > instance.last_numbers.get(client, 0):
                 call = ActorCall(client, [instance.actor, number, *rest], instance.incarnation)
                 log.interrupted.append(InterruptedCall(call, attempt))
                 self._parts.recorder.pin_earlier(attempt)

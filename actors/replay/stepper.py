@@ -18,9 +18,11 @@ from zray.serialization import blob, stored_code
 from zray.serialization.instance_state import run_start_hook
 from zray.store.journal_reader import JournalContents, JournaledCall
 
-from ..methods.instance import SYSTEM_METHODS
+from ..methods.batches import BATCHED, columns_of, members_of
+from ..methods.instance import SYSTEM_METHODS, TIMER_METHODS
 from ..methods.versions import ClassVersion
 from ..values import ValueIO
+from ..work_queue import ActorCall
 from . import legacy_checkpoint, recorded_clocks, rng_state
 from .checksums import checksum_of, checksum_of_error, checksum_of_release_0_1
 
@@ -137,6 +139,8 @@ class Stepper:
             step = ReplayStep(number, call.identity[0], name_of(call.method))
             if call.is_cancelled:
                 step.skipped = "it did not run: it was cancelled, or was a duplicate"
+            elif step.method in TIMER_METHODS:
+                step.skipped = "it is a timer's, and its own call follows"
             elif number == interacting or call.interactions:
                 step.skipped = "it interacted with other tasks or actors, and does not run again"
                 has_gap = True
@@ -149,9 +153,12 @@ class Stepper:
             yield step
 
     def _step(self, step: ReplayStep, call: JournaledCall, *, is_legacy: bool) -> None:
-        *_fields, returns, arguments = call.row
-        step.args, step.kwargs = self._values.load_arguments(arguments)
-        self._call(step, getattr(self.value, step.method), call.values)
+        client, *row = call.row
+        logged, method = ActorCall(client, [b"", *row], 0), getattr(self.value, step.method)
+        loaded = [self._values.load_arguments(each.arguments) for each in members_of(logged)]
+        returns = logged.returns
+        step.args, step.kwargs = columns_of(method, loaded) if returns == BATCHED else loaded[0]
+        self._call(step, method, call.values)
         if call.digest is not None and (returns == 1 or step.error is not None):
             step.differs = _digest(step, is_legacy=is_legacy) != call.digest
 

@@ -18,6 +18,7 @@ CoreWorker (core_worker.py) assembles these parts. Each one is given only those 
     deferred_calls.py      queues the calls that finalizers and signal handlers make
     slab.py                one shared object for the mid-sized arguments of many calls
     deadlines.py           fails and cancels submissions at their deadlines
+    call_timers.py         sends actor calls later, or periodically
     task_client.py         submits and cancels tasks
     actor_client.py        creates, calls and kills actors
     durable_routes.py      finds durable actors again after they have resumed
@@ -28,6 +29,7 @@ CoreWorker (core_worker.py) assembles these parts. Each one is given only those 
 Used by those parts, or built on them:
 
     parts.py               the protocol by which an ObjectRef names the parts
+    placeholders.py        resolves references that were returned before their calls were made
     leader_follower.py     the threads that wait while another one reads
     buffer_pool.py         extents of shared memory that this process may write to
     arguments.py           encodes the arguments of a call

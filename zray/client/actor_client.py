@@ -15,8 +15,8 @@ from zray.client.slab import Slab
 from zray.interrupts.locks import interrupt_safe
 from zray.protocol import messages, outcome
 from zray.protocol.arguments import ArgumentRecord
-from zray.protocol.end_reasons import KILLED
 from zray.protocol.deadlines import Deadline
+from zray.protocol.end_reasons import KILLED
 from zray.protocol.ids import object_id
 from zray.protocol.limits import INLINE_BYTES_MAX
 from zray.protocol.specs import ActorSpec, DurableSpec
@@ -240,7 +240,7 @@ class ActorClient:
         """Submit an actor call and return the number of its first return."""
         data = plain_arguments(args, kwargs, INLINE_BYTES_MAX)
         if data is not None:
-            return self._send_call(route, method, returns, data, keepalive, retries, deadline)
+            return self.call_encoded(route, method, returns, data, keepalive, retries, deadline)
         call = encode_arguments(self._client, args, kwargs)
         # A journal keeps the arguments of its calls, and would pin a whole slab for each.
         record = call.place(self._client, None if route.is_journaled else self._slab)
@@ -251,7 +251,7 @@ class ActorClient:
         dependencies = [*call.ref_args]
         if call.encoded.refs:
             dependencies += [ref.key for ref in call.encoded.refs]
-        number = self._send_call(
+        number = self.call_encoded(
             route, method, returns, record, keepalive, retries, deadline, call.ref_args
         )
         if dependencies and not self._lineage.drop_if_full():
@@ -281,7 +281,7 @@ class ActorClient:
             data = args[0].encoded.inband
         else:
             data = data_arguments(method, args, kwargs)
-        return self._send_call(route, method, returns, data, keepalive, retries, deadline)
+        return self.call_encoded(route, method, returns, data, keepalive, retries, deadline)
 
     def call_packed(
         self, route: ActorRoute, method: str | bytes, returns: int, data: bytes, **rest: Any
@@ -298,9 +298,9 @@ class ActorClient:
                 call.place(self._client).pack(),
                 (rest["keepalive"], call.keepalive),
             )
-        return self._send_call(route, method, returns, data, may_flush=False, **rest)
+        return self.call_encoded(route, method, returns, data, may_flush=False, **rest)
 
-    def _send_call(
+    def call_encoded(
         self,
         route: ActorRoute,
         method: str | bytes,
@@ -312,6 +312,7 @@ class ActorClient:
         ref_args: RefArgs | None = None,
         may_flush: bool = True,
     ) -> int:
+        """Submit a call whose arguments are encoded and placed, and return its number."""
         if self._connection.closed:
             self._connection.check_usable()
         session, lock, number, reserved = self._session, self._lock, 0, 0

@@ -41,7 +41,7 @@ from zray.protocol.limits import LEASED_IN_CLUSTER_US
 from zray.store.client_locks import lock_as_client
 
 if TYPE_CHECKING:
-    pass
+    from zray.client.call_timers import CallTimers
 
 _HEAP_SHARE = 32
 """A driver gets thousands of small values at a time. Its heap keeps freed memory up to this
@@ -152,6 +152,10 @@ class CoreWorker:
         if is_driver or not in_cluster:
             session.references.store_private = self.objects.move_to_store
             session.references.trusts_node = True
+
+    @property
+    def call_timers(self) -> CallTimers:
+        return self.tasks.call_timers
 
     @property
     def directory(self) -> str:

@@ -78,7 +78,7 @@ class Deadlines:
 
     def _expire(self) -> None:
         client, session, now = self._client, self._client.session, time.monotonic()
-        client.receiver.read_pending(_EXPIRED_PER_RUN)  # An unread result was in time.
+        client.receiver.read_in_background(_EXPIRED_PER_RUN)  # An unread result was in time.
         client.sender.flush()  # The node must have a task before its cancellation.
         expired = 0
         with client.lock:

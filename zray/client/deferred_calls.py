@@ -18,10 +18,10 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
+from zray.client import placeholders
 from zray.interrupts.reentrancy import is_within_another_call
 from zray.protocol import outcome
 from zray.refs import ObjectRef
-from zray.serialization import blob
 from zray.serialization.exceptions import encode_exception
 
 if TYPE_CHECKING:
@@ -77,10 +77,8 @@ class DeferredCalls:
             )
         self.calls.append((numbers, call))
         self._runtime.connection.wakeup.set()
-        placeholders: list[ObjectRef[Any]] = [
-            ObjectRef(self._runtime, number) for number in numbers
-        ]
-        return placeholders if returns > 1 else placeholders[0] if placeholders else None
+        refs: list[ObjectRef[Any]] = [ObjectRef(self._runtime, number) for number in numbers]
+        return refs if returns > 1 else refs[0] if refs else None
 
     def begin(self) -> None:
         """Start submitting the queue. The background thread must not run user code itself."""
@@ -124,11 +122,11 @@ class DeferredCalls:
                 except Exception as error:
                     failure = outcome.error(encode_exception(error, where="a finalizer or handler"))
                     for number in numbers:
-                        self._resolve_placeholder(number, failure, [])
+                        self._resolve(placeholders.resolve, number, failure)
                 finally:
                     self.calls.popleft()
             while self._resolved:
-                self._forward_outcome(*self._resolved.popleft())
+                self._resolve(placeholders.forward, *self._resolved.popleft())
         finally:
             self._lock.release()
         if self.calls or self._resolved:  # begin() may have found the lock taken.
@@ -142,36 +140,7 @@ class DeferredCalls:
         if self._runtime.waiter.when_ready(ref.key, on_ready):
             self._resolved.append((number, ref))
 
-    def _forward_outcome(self, number: int, ref: ObjectRef[Any]) -> None:
-        result = self._runtime.results[ref.key]
-        if result[0] == outcome.ERROR:
-            self._resolve_placeholder(number, result, [])
-            return
-        encoded = blob.encode(_Value(ref))
-        self._resolve_placeholder(number, blob.to_bytes(encoded), [*encoded.refs])
-
-    def _resolve_placeholder(self, number: int, result: bytes, contained: list[Any]) -> None:
-        runtime = self._runtime
-        references = runtime.session.references
-        with runtime.lock:
-            for ref in contained:
-                references.share(ref.key)
-            if contained:
-                references.contained[number] = contained
-            references.arrived(number, result)
-            runtime.session.after_arrival()
-        runtime.connection.followers.wake_all()
-
-
-class _Value:
-    """A wrapper that unpickles as the value of a reference, which avoids copying the value."""
-
-    def __init__(self, ref: ObjectRef[Any]) -> None:
-        self.ref = ref
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return _value_of, (self.ref,)
-
-
-def _value_of(ref: ObjectRef[Any]) -> Any:
-    return ref.result()
+    def _resolve(self, resolve: Callable[..., None], number: int, source: Any) -> None:
+        with self._runtime.lock:
+            resolve(self._runtime, number, source)
+        self._runtime.connection.followers.wake_all()

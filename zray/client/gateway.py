@@ -61,7 +61,7 @@ class _DataOnlyActors(ActorClient):
     ) -> int:
         """Send the data inline, because the cluster accepts no objects from a gateway."""
         check_size(data)
-        return self._send_call(route, method, returns, data, may_flush=False, **rest)
+        return self.call_encoded(route, method, returns, data, may_flush=False, **rest)
 
 
 class GatewayCoreWorker(CoreWorker):

@@ -47,11 +47,27 @@ class EmbeddingLoop(CallbackLoop, Protocol):
         """Call back once ready() is true; the loop checks after each iteration (any thread)."""
 
 
+class JournaledTimers(Protocol):
+    """The timers of a recoverable actor (actors/replay/timer_table.py)."""
+
+    def accepts_timer(self) -> bool:
+        """Return whether the calling code is part of that actor's calls or of its __init__."""
+        ...
+
+    def set(self, payload: Any, delay_s: float, period_s: float | None) -> Any:
+        """Add a timer, and return the reference to its result."""
+
+
 class Recorder(Protocol):
     """Journals what the calls of a recoverable actor learn from other processes.
 
     Each interaction takes the function that performs it, which a replay does not call.
     """
+
+    @property
+    def timers(self) -> JournaledTimers:
+        """The actor's timers."""
+        ...
 
     def is_recording(self) -> bool:
         """Return whether the calling thread's interactions must go through this object."""
@@ -129,6 +145,8 @@ class Hooks:
     """Replaces ActorClient.call() for journaled actors, and adds an idempotency key."""
     before_kill: Callable[[bytes, bytes], None] | None = None
     """Takes an actor that this process is about to kill, and the error for its callers."""
+    cancel_own_call: Callable[[int], None] | None = None
+    """Keeps a call to an actor of this process from starting, before the node can say so."""
     on_job: Callable[[dict[str, Any]], None] | None = None
     """Takes the working directory and import path that arrive with the first code of a job."""
     embedding_loop: EmbeddingLoop | None = None

@@ -312,6 +312,12 @@ class Receiver:
             if not connection.followers.promote_next():
                 self._wake_io_thread_if_needed()
 
+    def read_in_background(self, messages_max: int = 1 << 30) -> None:
+        """Do as read_pending() does, and wake the event loop that would have read the messages."""
+        self.read_pending(messages_max)
+        if self._hooks.reader_loop is not None:
+            self._hooks.reader_loop.released()
+
     def read_locked(self, messages_max: int) -> bool:
         """Do as read_pending() does. The caller holds the read lock."""
         for _ in range(messages_max):

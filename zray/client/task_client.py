@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 from typing import Any
 
 from zray.client.arguments import Arguments, encode_arguments, plain_arguments
+from zray.client.call_timers import CallTimers
 from zray.client.deferred_calls import DeferredCalls
 from zray.client.maps import MapEncoder, MapResults
 from zray.client.parts import Client
@@ -46,6 +48,7 @@ class TaskClient:
         self._slab = slab
         self.after_interrupt = client.connection.after_interrupt
         self._deferred = deferred
+        self.call_timers = CallTimers(client, partial(self.cancel_number, recursive=True))
         client.session.on_cancel_request = self._on_cancel_request
         client.session.tasks.split_values = MapResults().item
 
@@ -170,6 +173,9 @@ class TaskClient:
     @interrupt_safe
     def cancel_number(self, number: int, *, force: bool = False, recursive: bool) -> None:
         """Cancel a task or call by its number, unless it has finished."""
+        if (timer := self._session.timers.get(number)) is not None:
+            self.call_timers.cancel(timer)
+            return
         self._sender.flush()
         with self._lock:
             session = self._session
@@ -187,5 +193,7 @@ class TaskClient:
                 return
             if route is not None:
                 session.actors.cancel_sent(number, cancelled)
+                if route.process == session.process and self._hooks.cancel_own_call is not None:
+                    self._hooks.cancel_own_call(number)
             session.send_cancel(number, force=force, recursive=recursive)
         self._sender.flush()

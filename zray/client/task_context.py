@@ -19,6 +19,7 @@ class ExecutionInfo:
         "durable",
         "gpus",
         "group",
+        "has_ended",
         "incarnation",
         "is_serial",
         "journal_path",
@@ -41,6 +42,8 @@ class ExecutionInfo:
         self.printed_name = ""
         """The prefix of the actor's output in the driver: its class name or its repr()."""
         self.incarnation = 0
+        self.has_ended = False
+        """Whether this incarnation of the actor has ended, which its timers then do too."""
         self.is_serial = False
         """Whether this is an actor that runs one call at a time."""
         self.methods: Mapping[str, Sequence[Any]] = {}

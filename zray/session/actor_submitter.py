@@ -80,6 +80,8 @@ class ActorSubmitter:
         """The routes of durable actors by identity. Only the bound ones are in `routes`."""
         self.on_unbound_call: Callable[[], None] = lambda: None
         """Called if a call waits on an unbound route."""
+        self.on_death: Callable[[], None] = lambda: None
+        """Called after a route has become DEAD."""
 
     def route(self, actor: ActorId, pending_calls_max: int = -1) -> ActorRoute:
         """Return the route of an actor, creating it on first use."""
@@ -538,6 +540,7 @@ class ActorSubmitter:
         route.wait_queues.clear()
         for number in list(route.pending):
             self.fail(route, number, cause)
+        self.on_death()
         # Existing handles keep the route. A handle that is created later asks the node again.
         if self.routes.get(route.actor) is route:
             del self.routes[route.actor]

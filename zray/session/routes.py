@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from zray.errors import PendingCallsLimitError
-from zray.protocol.end_reasons import EndReason
 from zray.protocol.deadlines import Deadline
+from zray.protocol.end_reasons import EndReason
 from zray.protocol.ids import ActorId, ProcessId, is_external_process
 from zray.protocol.limits import ACTOR_BACKLOG_BYTES_MAX
 from zray.protocol.specs import DurableSpec

@@ -55,6 +55,8 @@ class Session:
         self.resolver = resolver = DependencyResolver(self.references, self.tasks, self.actors)
         self.callbacks: dict[Key, list[Callable[[], None]]] = {}
         self.wait_sets: list[WaitSet] = []
+        self.timers: dict[int, Any] = {}
+        """The timers of zray/client/call_timers.py, by the numbers of their results."""
         self.references.waiting = (resolver.waiting, self.callbacks, self.wait_sets)
         self.dead_workers: set[ProcessId] = set()
         """Workers whose deaths the node has reported since the last RECONCILE."""
@@ -91,7 +93,7 @@ class Session:
     def is_needed(self) -> bool:
         """Whether this process has tasks, calls or results that would be lost if it exited."""
         tasks = self.tasks
-        waiting = tasks.open or tasks.ready or tasks.batches or self.resolver.tasks
+        waiting = tasks.open or tasks.ready or tasks.batches or self.resolver.tasks or self.timers
         return bool(
             waiting or self.resolver.waiting or self.actors.by_number or self.references.unpublished
         )

@@ -21,7 +21,8 @@ CREATION = 1
 """[random seed, class id, arguments of __init__, RNG state, Origin]."""
 CALLS = 2
 """Calls that are about to run: [number of the first, [[client, client's call number, method,
-returns, arguments], ...], checksums of the outcomes of the preceding calls]."""
+returns, arguments], ...], checksums of the outcomes of the preceding calls]. A batch is one call
+(actors/methods/batches.py)."""
 VALUE = 3
 """[call number, a nondeterministic value that the call read, such as the time]. Call 0 is
 __init__."""
@@ -41,7 +42,7 @@ PINNED_OBJECTS = 11
 """[objects] that the next checkpoint or the next calls refer to. It is written only if the actor
 may restart on another node, which keeps the objects alive until then."""
 INTERACTION = 12
-"""[call number, key, result] of a put, get, wait or outgoing call
+"""[call number, key, result] of a put, get, wait, outgoing call or new timer
 (actors/replay/interaction_log.py)."""
 SENDING = 13
 """[call number, rows]: this call is about to call a journaled actor, so it must finish after a
@@ -87,6 +88,8 @@ class Checkpoint(NamedTuple):
     """A row of Origin, or None if it is the same as in the previous checkpoint."""
     pending: Any = ()
     """The tasks and calls that had no outcome yet (actors/replay/pending_refs.py)."""
+    timers: Any = ()
+    """The actor's timers (actors/replay/timer_table.py)."""
 
     def header(self) -> bytes:
         """Return the start of the record."""
@@ -99,7 +102,7 @@ def _unpack_checkpoint(data: bytes | memoryview) -> tuple[Checkpoint, bytes | me
         end = 9 + int.from_bytes(data[1:9], "big")
         return Checkpoint(*unpackb(data[9:end], strict_map_key=False)), data[end:]
     *fields, state, is_final = unpackb(data, strict_map_key=False)
-    return Checkpoint._make((*fields, is_final, None, ())), state
+    return Checkpoint._make((*fields, is_final, None, (), ())), state
 
 
 class JournaledCall:
