@@ -168,7 +168,7 @@ class JournaledExecutor:
             replies.release(results, log.completed)
             return
         log.journal.cells[RUNNING] = log.running = log.completed + 1
-        record = deduplicator.record
+        record: Callable[..., None] = deduplicator.record
         if call.returns == BATCHED:
             record = deduplicator.record_batch
             deduplicator.enter_batch(call)

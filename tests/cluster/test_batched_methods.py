@@ -91,7 +91,7 @@ def test_cancelled_and_expired_calls_leave_their_batch(model, tmp_path):
     assert zray.get([first, last]) == [2, 8]
     with pytest.raises(TaskCancelledError):
         zray.get(cancelled)
-    assert sum(zray.get(model.read.remote()), []) == [1, 4]
+    assert [x for batch in zray.get(model.read.remote()) for x in batch] == [1, 4]
 
 
 def test_an_error_or_a_wrong_result_fails_every_call_of_the_batch(model):

@@ -9,6 +9,7 @@ A journaled actor keeps its timers in its journal too (actors/replay/timer_table
 
 from __future__ import annotations
 
+import threading
 import time
 from abc import ABC, abstractmethod
 from collections import deque
@@ -94,6 +95,8 @@ class CallTimers:
         """The due time and number of each timer. An entry is stale if its timer has another."""
         self._actions: deque[Callable[[], None]] = deque()
         """Work that the thread which reads messages leaves to the next run."""
+        self._firing = threading.RLock()
+        """Held while a timer fires or is cancelled, so that no call follows its cancellation."""
         self._has_death = False
         self._has_outcomes = False
         """Whether the next run must wake the threads that wait for placeholders."""
@@ -155,7 +158,7 @@ class CallTimers:
 
     def cancel(self, timer: Timer) -> None:
         """Stop a timer, and cancel its last call if that is unfinished."""
-        with self._lock:
+        with self._firing:
             if timer.result is None:
                 self._end(timer, self.cancelled_outcome(timer))
         if timer.tick in self._session.actors.by_number:
@@ -225,10 +228,11 @@ class CallTimers:
             actions[0]()
             actions.popleft()
         for _ in range(_FIRED_PER_RUN):
-            with self._lock:  # Held while firing, so that no call follows a cancellation.
-                if not heap or heap[0] > (now, TASK_NUMBER_MAX):
-                    break
-                timer = self._timer_of(*heappop(heap))
+            with self._firing:
+                with self._lock:
+                    if not heap or heap[0] > (now, TASK_NUMBER_MAX):
+                        break
+                    timer = self._timer_of(*heappop(heap))
                 if timer is not None and not self._end_if_orphaned(timer):
                     self._fire(timer, now)
         with self._lock:
