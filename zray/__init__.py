@@ -18,6 +18,8 @@ Public API:
     actor.py              actor classes, actor handles and the Actor base class
     keyed_actors.py       KeyedActors: many small actors, addressed by key
     supervision.py        watch() and ActorEnd
+    groups/               ActorGroup: several actors of one class behind one handle
+    topics/               topic(): publish and subscribe between actors
     refs.py               ObjectRef and ObjectRefGenerator
     context.py            get_runtime_context() and fencing_token()
     state.py              nodes(), cluster_resources() and other queries about the cluster
@@ -47,6 +49,7 @@ Private modules:
     _durable.py           creates durable actors
     _dynamic_returns.py   generators with num_returns="dynamic" or 1
     _exception_fields.py  copies and formats users' exceptions
+    _fan_out.py           the parts that groups and topics share
     _import_hooks.py      redirects moved modules and explains missing Ray modules
     _method_signature.py  checks the arguments of actor calls in the caller
     _ray_ids.py           Ray's id classes
@@ -103,6 +106,7 @@ _MODULE_OF = {
     ),
     **dict.fromkeys(("ActorEnd", "watch"), "zray.supervision"),
     "Actor": "zray.actor",
+    "ActorGroup": "zray.groups.group",
     "DynamicObjectRefGenerator": "zray._dynamic_returns",
     "KeyedActors": "zray.keyed_actors",
     "LoggingConfig": "zray.logging_config",
@@ -110,6 +114,7 @@ _MODULE_OF = {
     "fencing_token": "zray.context",
     "get_runtime_context": "zray.context",
     "timeline": "zray._timeline",
+    **dict.fromkeys(("Topic", "topic"), "zray.topics.topic"),
 }
 _RAY_ALIASES = {"ObjectID": "ObjectRef"}
 _PYTHON_ONLY = "zray runs only Python; other languages can call actors through `zray-node gateway`"
@@ -139,6 +144,7 @@ if TYPE_CHECKING:
     from zray.api import cancel
     from zray.context import fencing_token, get_runtime_context
     from zray.embedding.embed import embed
+    from zray.groups.group import ActorGroup
     from zray.keyed_actors import KeyedActors
     from zray.logging_config import LoggingConfig
     from zray.refs import ObjectRef, ObjectRefGenerator
@@ -156,14 +162,17 @@ if TYPE_CHECKING:
     )
     from zray.state import available_resources, cluster_resources, get_gpu_ids, nodes
     from zray.supervision import ActorEnd
+    from zray.topics.topic import Topic, topic
 
 __all__ = [
     "Actor",
     "ActorEnd",
+    "ActorGroup",
     "KeyedActors",
     "LoggingConfig",
     "ObjectRef",
     "ObjectRefGenerator",
+    "Topic",
     "__version__",
     "available_resources",
     "cancel",
@@ -183,6 +192,7 @@ __all__ = [
     "remote",
     "shutdown",
     "timeline",
+    "topic",
     "upgrade",
     "wait",
     "watch",

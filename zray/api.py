@@ -12,6 +12,7 @@ from zray._global_state import init, is_initialized, runtime, runtime_if_ready, 
 from zray.options.timeout import seconds
 from zray.protocol import messages
 from zray.protocol.outcome import REMOTE
+from zray.protocol.specs import GROUP_CLASS_PREFIX
 from zray.refs import ObjectRef, ObjectRefGenerator, RefSequence
 from zray.serialization.blob import EncodedSnapshot
 from zray.session.routes import UNBOUND
@@ -247,7 +248,7 @@ def kill(actor: ActorHandle, *, no_restart: bool = True, delete_state: bool = Fa
     When this function returns, the actor is dead for all callers and its name is free.
 
     Args:
-        actor: a handle to the actor.
+        actor: a handle to the actor, or an ActorGroup.
         no_restart: if false, only the current process is killed, and the actor restarts if
             max_restarts allows it.
         delete_state: if true, also delete the files of a durable actor, which may be dead already.
@@ -255,13 +256,16 @@ def kill(actor: ActorHandle, *, no_restart: bool = True, delete_state: bool = Fa
     """
     from zray.actor import ActorHandle as Handle
 
+    _check_bool("no_restart", no_restart)
+    _check_bool("delete_state", delete_state)
+    if (kill_group := getattr(type(actor), "_kill_group", None)) is not None:
+        kill_group(actor, kill, no_restart, delete_state)
+        return
     if not isinstance(actor, Handle):
         raise errors.OptionTypeError(
             f"zray.kill() takes an actor handle, not {actor!r}: use zray.cancel() for tasks",
             option="actor",
         )
-    _check_bool("no_restart", no_restart)
-    _check_bool("delete_state", delete_state)
     if delete_state and not (no_restart and actor._route.durable):
         raise errors.OptionError(
             "delete_state=True is for a durable actor that does not restart", option="delete_state"
@@ -284,8 +288,8 @@ def kill(actor: ActorHandle, *, no_restart: bool = True, delete_state: bool = Fa
         end()
 
 
-def get_actor(name: str, namespace: str | None = None) -> ActorHandle:
-    """Return a handle to a named actor.
+def get_actor(name: str, namespace: str | None = None) -> Any:
+    """Return a handle to a named actor, or the ActorGroup with this name.
 
     Args:
         name: the name that the actor was created with.
@@ -314,6 +318,10 @@ def get_actor(name: str, namespace: str | None = None) -> ActorHandle:
             name=name,
             namespace=searched,
         )
+    if handle._class_name.startswith(GROUP_CLASS_PREFIX):
+        from zray.groups.group import group_of
+
+        return group_of(handle, name)
     return handle
 
 

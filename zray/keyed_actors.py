@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import inspect
 import os
 from typing import Any
@@ -11,9 +10,9 @@ from zray import api, errors
 from zray._method_signature import check_arguments
 from zray.actor import METHOD_OPTIONS, ActorClass, ActorHandle, ClassInfo
 from zray.options.table import ActorOptions
-from zray.protocol.packing import packb, unpackb
+from zray.protocol.packing import unpackb
+from zray.protocol.routing_keys import Key, hash_key, pack_key
 
-Key = str | bytes | int | tuple[Any, ...]
 _FIXED_OPTIONS = ("recovery", "checkpoint_every", "survives", "get_if_exists")
 
 
@@ -70,12 +69,11 @@ class KeyedActors:
 
     def __getitem__(self, key: Key) -> KeyedHandle:
         """Return the handle of an instance. A key is a str, bytes, an int or a tuple of them."""
-        return KeyedHandle(self, _pack_key(key))
+        return KeyedHandle(self, pack_key(key))
 
     def _shard_of(self, packed: bytes) -> ActorHandle:
         # This function is part of the stored format.
-        digest = hashlib.blake2b(packed, digest_size=8).digest()
-        return self._shards[int.from_bytes(digest, "little") % len(self._shards)]
+        return self._shards[hash_key(packed) % len(self._shards)]
 
     def keys(self) -> list[Key]:
         """Return the keys that have an instance, in no particular order."""
@@ -84,7 +82,7 @@ class KeyedActors:
 
     def delete(self, key: Key) -> bool:
         """Delete a key's instance after this process's earlier calls. Return whether it existed."""
-        packed = _pack_key(key)
+        packed = pack_key(key)
         return bool(api.get(self._shard_of(packed).delete.remote(packed)))
 
     def close(self, *, delete_state: bool = False) -> None:
@@ -148,24 +146,6 @@ class KeyedMethod:
     def options(self, **options: Any) -> KeyedMethod:
         """Return a copy of this method whose calls use other options."""
         return KeyedMethod(self._call.options(**options), self._key, self._name, self._parameters)
-
-
-def _pack_key(key: Any) -> bytes:
-    packed: bytes = packb(_plain_key(key))
-    return packed
-
-
-def _plain_key(key: Any) -> Any:
-    """Return a key in plain types, so that equal keys pack to equal bytes."""
-    if isinstance(key, tuple):
-        return [*map(_plain_key, key)]
-    if isinstance(key, str):
-        return str.__str__(key)
-    if isinstance(key, bytes):
-        return bytes(key)
-    if hasattr(key, "__index__") and -(1 << 63) <= (number := int(key.__index__())) < 1 << 64:
-        return number
-    raise TypeError(f"{key!r} is not a key: use a str, bytes, a 64-bit int, or a tuple of those")
 
 
 def _check(cls: Any, name: Any, shards: Any, durable: Any, options: dict[str, Any]) -> ClassInfo:

@@ -5,6 +5,7 @@ A replay does not repeat them. It returns what they returned before:
     put     the id of the object, which is alive if the actor still refers to it
     get     the outcome of each object, or a mark if it is in the store and pinned there
     wait    the positions of the ready references
+    observe the members that a group or topic has chosen for a call
     call    the id of the result. An unanswered call to a journaled actor is sent again, with its
             old idempotency key (sent_calls.py).
     timer   its id and its due time (timer_table.py)
@@ -168,6 +169,12 @@ class InteractionLog:
         chosen = set(positions)
         others = [ref for position, ref in enumerate(refs) if position not in chosen]
         return [refs[position] for position in positions], others
+
+    def observe(self, key: str, read: Callable[[], Any]) -> Any:
+        result = self._earlier[key].popleft() if self._earlier[key] else self._inside(read)
+        self._record(key, result)
+        self._after_wait()
+        return result
 
     def call(self, route: ActorRoute, method: str, submit: Callable[[], int]) -> Ref:
         key = f"call of {method}"

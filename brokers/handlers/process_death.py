@@ -24,6 +24,7 @@ from zray.protocol.roles import Role
 from zray.store.journal import journal_path
 from zray.store.started_calls import StartedCalls
 
+from ..actor_manager.manager import Actor
 from ..processes.jobs import SHARED_WORKER, ends_with, is_actor_id, job_of
 from ..processes.worker_pool import describe_exit
 from ..scheduling.types import WorkerState
@@ -227,7 +228,7 @@ def announce_death(
         process_id, f"its creator died before its arguments came: {text}"
     )
     node.scheduler.client_died(process_id, is_done=process is not None and process.is_done)
-    restarting = [each for each in hosted if each in actors and actors[each].is_journaled]
+    restarting = [each for each in hosted if each in actors and _keeps_references(actors[each])]
     restarting = restarting or _journaled_remote_actors(node, started_calls)
     if restarting:
         if node.cluster is not None and node_of(process_id) != node.node_id:
@@ -249,6 +250,10 @@ def announce_death(
 def _has_exited(process: Process) -> bool:
     """Return whether a process is a driver that has ended normally."""
     return process.role == "driver" and process.sent_goodbye and not process.has_failed
+
+
+def _keeps_references(actor: Actor) -> bool:
+    return actor.is_journaled or bool(actor.details.get("keeps_references"))
 
 
 def _journaled_remote_actors(

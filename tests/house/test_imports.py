@@ -45,7 +45,15 @@ LAYERS: tuple[tuple[str, ...], ...] = (
         ),
         *("zray.state", "zray._timeline", "zray.dag", "zray._delegation"),
         *("zray._method_signature", "zray._dynamic_returns", "zray.logging_config"),
-        *("zray._durable", "zray._upgrade", "zray.supervision", "zray.keyed_actors"),
+        *(
+            "zray._durable",
+            "zray._upgrade",
+            "zray.supervision",
+            "zray.keyed_actors",
+            "zray._fan_out",
+            "zray.groups*",
+            "zray.topics*",
+        ),
     ),
     ("zray.embedding*",),
     (

@@ -18,7 +18,7 @@ from zray.client.deadlines import Deadlines
 from zray.client.deferred_calls import DeferredCalls
 from zray.client.function_table import FunctionTable
 from zray.client.get import Getter
-from zray.client.hooks import Hooks
+from zray.client.hooks import Hooks, Library
 from zray.client.io_thread import IoThread
 from zray.client.job_state import JobState
 from zray.client.lineage_reporter import LineageReporter
@@ -74,6 +74,7 @@ class CoreWorker:
     ) -> None:
         self.hooks = hooks = hooks or Hooks()
         self.job = JobState()
+        self.libraries: dict[str, Library] = {}
         self.error_log = UnhandledErrorLog()
         self.connection = connection = Connection(directory, process, role, details or {})
         # Shortcuts for the state that every call and every dropped reference touches.
@@ -182,6 +183,8 @@ class CoreWorker:
 
     def _on_run(self, now: float) -> None:
         self.deferred.begin()
+        for library in (*self.libraries.values(),):
+            library.tick(now)
         if self.slab is not None:
             self.slab.close_if_unused(now)
 
@@ -192,6 +195,8 @@ class CoreWorker:
             node_ends: the node ends with this process, so references need not be released.
         """
         connection = self.connection
+        for library in (*self.libraries.values(),):
+            library.close(node_ends=node_ends)
         if self.hooks.reader_loop is not None:
             self.hooks.reader_loop.before_close()
         self.actors.close()

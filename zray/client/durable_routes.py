@@ -88,7 +88,9 @@ class DurableRoutes:
                 found = DurableSpec(*details["durable"]) if details.get("durable") else None
                 if found is not None and found.identity == spec.identity:
                     # The handles keep only the id alive that they were created with.
-                    keepalive = route.keepalive if actor == route.actor else restore(actor)
+                    # A route without handles, such as a subscriber's, keeps nothing alive.
+                    is_new = actor != route.actor and bool(self.handle_refs)
+                    keepalive = restore(actor) if is_new else route.keepalive
                     self.route(found, actor, is_current=True).keepalive = keepalive
                     return True
         return False

@@ -58,6 +58,16 @@ class JournaledTimers(Protocol):
         """Add a timer, and return the reference to its result."""
 
 
+class Library(Protocol):
+    """The state that a library, such as groups or topics, keeps for one session."""
+
+    def tick(self, now: float) -> None:
+        """Do background work without blocking. The I/O thread or the embedding loop calls this."""
+
+    def close(self, *, node_ends: bool) -> None:
+        """Finish pending work, because the session is about to end."""
+
+
 class Recorder(Protocol):
     """Journals what the calls of a recoverable actor learn from other processes.
 
@@ -85,6 +95,9 @@ class Recorder(Protocol):
 
     def wait(self, refs: list[Any], split: Callable[[], tuple[list[Any], list[Any]]]) -> Any:
         """Return the ready references and the others."""
+
+    def observe(self, key: str, read: Callable[[], Any]) -> Any:
+        """Return the plain data that `read` learns from other processes."""
 
     def call(self, route: ActorRoute, method: str, submit: Callable[[], int]) -> Any:
         """Call an actor. `submit` returns the number of the call's only result."""

@@ -26,6 +26,7 @@ No module of this package opens a socket, reads a clock or draws a random number
     purposes.py           The purpose, and so the priority, of a request for an object.
     relay.py              Envelopes for messages between processes on different nodes.
     roles.py              The roles of cluster members.
+    routing_keys.py       The keys of keyed actors and groups, and consistent hashing.
     runtime_env.py        The encoding of a runtime_env as environment variables.
     schema.py             The row types of the two message tables.
     sizes.py              The size check for values that users supply.

@@ -220,6 +220,11 @@ LOG_BYTES_MAX = 16 * 1024 * 1024
 GENERATOR_BACKLOG_MAX = 64
 """The default number of items that a generator task may run ahead of its consumer."""
 
+TOPIC_BACKLOG_MAX = 50_000
+"""The default number of unanswered messages from one publisher to one subscriber of a topic.
+Further ones are dropped and counted."""
+TOPIC_BACKLOG_BYTES_MAX = 64 * 1024 * 1024
+"""The size of those messages at which further ones are dropped too."""
 ACTOR_BACKLOG_BYTES_MAX = 1 << 30
 """The maximum size of the arguments of one process's pending calls to one actor. Further calls are
 rejected."""

@@ -10,6 +10,9 @@ import zlib
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, NotRequired, TypedDict
 
+GROUP_CLASS_PREFIX = "ActorGroup["
+"""The start of the class name of a group's coordinator. No class statement can produce it."""
+
 
 class TaskSpec(NamedTuple):
     """A remote function with its options. All tasks of a batch share one spec."""
@@ -111,6 +114,7 @@ ActorSpec = TypedDict(
         "main_classes": NotRequired[dict[str, str]],  # See serialization/stored_code.py.
         "learns": NotRequired[Sequence[str]],  # As TaskSpec.auto_resources.
         "data_only": NotRequired[bool],
+        "keeps_references": NotRequired[bool],  # Across a restart, as if it had a journal.
         "pins": NotRequired[list[bytes]],  # The objects that the node holds for the constructor.
         "creator": NotRequired[bytes],  # The actor that creates this one; the node removes it.
         "gpus": NotRequired[list[str]],  # Added by the node that starts the actor.

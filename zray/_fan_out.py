@@ -1,0 +1,145 @@
+"""The parts that groups and topics share, since both send one call to several actors."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from zray.client.arguments import Arguments, encode_arguments
+from zray.protocol import messages
+from zray.serialization.blob import PLAIN
+
+if TYPE_CHECKING:
+    from zray.client.core_worker import CoreWorker
+    from zray.client.parts import Client
+    from zray.client.slab import Slab
+    from zray.protocol.arguments import ArgumentRecord
+
+T = TypeVar("T")
+_SMALL_BYTES_MAX = 1024
+_ATOM_BYTES = 16
+_READ_INTERVAL_S = 0.001
+
+
+def small_size(*values: Any) -> int | None:
+    """Return the approximate size of small plain values, which are cheaper to pickle than to share.
+
+    For any other values the result is None.
+    """
+    nbytes = 0
+    for value in values:
+        kind = type(value)
+        if kind not in PLAIN:
+            return None
+        nbytes += len(value) if kind is str or kind is bytes else _ATOM_BYTES
+    return nbytes if nbytes <= _SMALL_BYTES_MAX else None
+
+
+class SharedArguments:
+    """The arguments of several calls, serialized once and written to the store once."""
+
+    def __init__(self, client: Client, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        self.arguments = encode_arguments(client, args, kwargs)
+        arrays = self.arguments.arrays.values()
+        self.nbytes = self.arguments.encoded.nbytes + sum(each.nbytes for each in arrays)
+        self.record: ArgumentRecord | None = None
+
+    def for_call(self) -> Arguments:
+        """Return the encoded arguments of one call, which passes them in place of an argument."""
+        return _CallArguments(self)
+
+
+class _CallArguments(Arguments):
+    """One call's copy of shared arguments, because the dependency resolver modifies them."""
+
+    __slots__ = ("_shared",)
+
+    def __init__(self, shared: SharedArguments) -> None:
+        source = shared.arguments
+        self._shared = shared
+        self.encoded, self.arrays, self.keepalive = source.encoded, source.arrays, source.keepalive
+        self.ref_args = {key: [*positions] for key, positions in source.ref_args.items()}
+
+    def place(
+        self, client: Client, slab: Slab | None = None, *, is_task: bool = False, name: str = ""
+    ) -> ArgumentRecord:
+        shared = self._shared
+        if shared.record is None:
+            shared.record = shared.arguments.place(client)
+        return shared.record._replace(entries={**shared.record.entries})
+
+
+class Poller:
+    """Reads a session's messages for a caller that needs fresh routes but may never wait."""
+
+    def __init__(self, runtime: CoreWorker) -> None:
+        self._runtime = runtime
+        self._due = 0.0
+
+    def poll(self) -> None:
+        """Handle the messages that have arrived, at most once per millisecond."""
+        now, runtime = time.monotonic(), self._runtime
+        if now < self._due or runtime.deferred.must_defer():
+            return
+        runtime.connection.check_usable()
+        try:
+            runtime.receiver.read_pending()
+        except BaseException:
+            runtime.connection.after_interrupt()
+            raise
+        if runtime.hooks.reader_loop is not None:
+            runtime.hooks.reader_loop.released()
+        self._due = time.monotonic() + _READ_INTERVAL_S
+
+
+def _same(value: Any) -> Any:
+    return value
+
+
+def observe(
+    runtime: CoreWorker,
+    key: str,
+    read: Callable[[], T],
+    to_data: Callable[[T], Any] = _same,
+    from_data: Callable[[Any], T] = _same,
+) -> T:
+    """Return read(), and journal its result as plain data if the caller is a replayed actor.
+
+    A replay does not call read(). It rebuilds the result from that data.
+    """
+    recorder = runtime.hooks.recorder
+    if recorder is None or not recorder.is_recording():
+        return read()
+    results: list[T] = []
+
+    def read_data() -> Any:
+        results.append(read())
+        return to_data(results[0])
+
+    data = recorder.observe(key, read_data)
+    return results[0] if results else from_data(data)
+
+
+class Table:
+    """A namespace of the GCS's key-value table."""
+
+    def __init__(self, runtime: CoreWorker, namespace: str) -> None:
+        self._rpc, self._namespace = runtime.rpc, namespace
+
+    def _request(self, op: str, *fields: Any) -> Any:
+        return self._rpc.request(messages.KV, op, [self._namespace, *fields])
+
+    def get(self, key: bytes) -> bytes | None:
+        value: bytes | None = self._request("get", key)
+        return value
+
+    def put(self, key: bytes, value: bytes) -> None:
+        self._request("put", key, value, True)
+
+    def delete(self, key: bytes) -> bool:
+        return bool(self._request("delete", key))
+
+    def keys(self, prefix: bytes) -> list[bytes]:
+        keys: list[bytes] = self._request("keys", prefix)
+        return keys

@@ -1,0 +1,163 @@
+"""A process's cache of the views of groups, and the choice of members from a view.
+
+A view holds the members' handles but not the coordinator's. It is dropped as soon as it is
+outdated, even in an idle process, because it would keep removed members alive.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, cast
+
+from zray import errors
+from zray._fan_out import Poller, observe
+from zray.actor import ActorHandle, restore_packed
+from zray.protocol.limits import RELEASE_DELAY_S
+from zray.protocol.purposes import Purpose
+from zray.refs import ObjectRef
+from zray.session.routes import RESTARTING
+
+if TYPE_CHECKING:
+    from zray.client.core_worker import CoreWorker
+
+    from .coordinator import View
+
+Choice = Callable[["View"], Sequence[ActorHandle]]
+_WAIT_S = 60.0
+"""An embedding loop refuses a wait without a timeout, so a request waits in steps of this time."""
+_turns = itertools.count(os.getpid())
+"""Breaks ties in turn. Processes start at different members."""
+
+
+class ViewCache:
+    """The views that one session has fetched, by the id of the coordinator."""
+
+    def __init__(self, runtime: CoreWorker) -> None:
+        self.views: dict[bytes, View] = {}
+        self.poller = Poller(runtime)
+        self._runtime = runtime
+        self._read_at = 0.0
+
+    @staticmethod
+    def of(runtime: CoreWorker) -> ViewCache:
+        cache = runtime.libraries.get("groups")
+        return cast(
+            "ViewCache", cache or runtime.libraries.setdefault("groups", ViewCache(runtime))
+        )
+
+    def tick(self, now: float) -> None:
+        runtime = self._runtime
+        if self.views and now - self._read_at >= RELEASE_DELAY_S / 2:
+            self._read_at = now
+            if runtime.hooks.reader_loop is None:
+                runtime.receiver.read_pending()  # No other thread of an idle process reads.
+            for coordinator, view in self.views.copy().items():
+                if view.outdated.key in runtime.results:
+                    self.views.pop(coordinator, None)
+
+    def close(self, *, node_ends: bool) -> None:
+        self.views.clear()
+
+
+class Membership:
+    """The members of one group, as this process sees them. This object keeps the group alive.
+
+    Args:
+        methods: the names of the members' methods.
+    """
+
+    def __init__(self, coordinator: ActorHandle, name: str | None, methods: Sequence[str]) -> None:
+        self.coordinator, self.name, self.methods = coordinator, name, methods
+        self.runtime = coordinator._runtime
+        self._id = coordinator._actor_id
+        self._cache = ViewCache.of(self.runtime)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Membership, (self.coordinator, self.name, self.methods)
+
+    def view(self) -> View:
+        """Return the cached view, or fetch one if that is outdated."""
+        self._cache.poller.poll()
+        view = self._cache.views.get(self._id)
+        if view is None or view.outdated.key in self.runtime.results:
+            return self.fetch([])
+        return view
+
+    def fetch(self, dead: list[bytes]) -> View:
+        """Fetch and cache a view. See Coordinator.view()."""
+        runtime = self.runtime
+        view: View = self.request("view", dead)
+        for member in view.members:
+            route = member._route
+            if route.durable is not None:  # A pickled handle does not know that its id is current.
+                runtime.actors.durable.route(route.durable, member._ref.id, is_current=True)
+        runtime.waiter.locate([view.outdated.key], Purpose.GET)
+        runtime.sender.flush()
+        self._cache.views[self._id] = view
+        return view
+
+    def forget(self) -> None:
+        self._cache.views.pop(self._id, None)
+
+    def request(self, method: str, *args: Any) -> Any:
+        """Call the coordinator and wait. The call is retried if the coordinator restarts."""
+        runtime, coordinator = self.runtime, self.coordinator
+        runtime.connection.refuse_reentry()
+        number = runtime.actors.call(coordinator._route, method, 1, args, {}, -1, coordinator._ref)
+        ref: ObjectRef[Any] = ObjectRef(runtime, number)
+        while True:
+            try:
+                return runtime.getter.get_one(ref, _WAIT_S)
+            except errors.GetTimeoutError:
+                continue
+            except errors.TaskError as error:
+                if isinstance(error.cause, errors.ZrayError):
+                    raise error.cause from None
+                raise
+
+    def choose(self, choice: Choice) -> Sequence[ActorHandle]:
+        """Return members of the current view. A replay of the calling actor gets the same ones."""
+        if self.runtime.hooks.recorder is None:
+            return self._choose(choice)
+        return observe(self.runtime, "members", lambda: self._choose(choice), _to_data, _from_data)
+
+    def _choose(self, choice: Choice) -> Sequence[ActorHandle]:
+        chosen = choice(self.view())
+        for member in chosen:
+            if member._route.end_reason is not None:
+                dead = [each._ref.id for each in chosen if each._route.end_reason is not None]
+                return choice(self.fetch(dead))
+        return chosen
+
+
+def _to_data(members: Sequence[ActorHandle]) -> list[Any]:
+    return [member._reduce()[1] for member in members]
+
+
+def _from_data(described: list[Any]) -> Sequence[ActorHandle]:
+    return [restore_packed(*fields) for fields in described]
+
+
+def all_members(view: View) -> Sequence[ActorHandle]:
+    return view.members
+
+
+def least_busy(view: View) -> Sequence[ActorHandle]:
+    """Choose the member with the fewest unanswered calls from this process.
+
+    A member that is starting is chosen only if none is ready, and a dead one only if all are dead.
+    """
+    members, starting = view.members, view.starting
+    first = next(_turns) % len(members)
+    best, best_rank = members[first], (True, True, float("inf"))
+    for index in range(first - len(members), first):
+        route = members[index]._route
+        is_starting = route.state == RESTARTING or index % len(members) in starting
+        rank = (route.end_reason is not None, is_starting, len(route.pending))
+        if rank < best_rank:
+            best, best_rank = members[index], rank
+            if not any(rank):
+                break
+    return (best,)

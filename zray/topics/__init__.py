@@ -1,0 +1,13 @@
+"""Topics: brokerless publish and subscribe between actors.
+
+The subscriptions are rows in the GCS, so no process holds them. A publisher calls the subscribers
+directly, and each message therefore has the order and the recovery of an ordinary actor call.
+
+A publisher caches the rows under a lease of a few milliseconds. subscribe() and unsubscribe() wait
+for that time after their write, so every later message is published with the new rows.
+
+Files:
+    topic.py          topic() and Topic: the public API
+    subscriptions.py  the rows in the GCS, and a process's cache of them
+    publisher.py      sends a process's messages, bounds the backlogs and counts drops
+"""

@@ -1,0 +1,206 @@
+"""The subscriptions of topics: their rows in the GCS, and a process's cache of them.
+
+A row's key consists of digests of the topic, the method, the prefix and the row's value. A cached
+row therefore never changes, and renewing a lease only lists the keys. The first process that sees
+that a subscriber has ended deletes its rows.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections import deque
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from zray._fan_out import Table
+from zray.actor import ActorMethod, _restore_weak_method
+from zray.protocol.end_reasons import NODE_LOST
+from zray.protocol.packing import packb, unpackb
+from zray.refs import ObjectRef
+from zray.session.routes import UNBOUND
+
+if TYPE_CHECKING:
+    from zray.client.core_worker import CoreWorker
+
+_TABLE = "zray.topics"
+_DIGEST_BYTES = 12
+_LEASE_S, _CLUSTER_LEASE_S = 0.005, 0.02
+"""A longer lease means fewer reads of the GCS, and a longer wait in subscribe()."""
+_CLOCK_DRIFT = 1.05
+_DURABLE_CHECK_S = 1.0
+_STRAY_ROWS_MAX = 8
+
+
+class Row(NamedTuple):
+    """The stored form of a subscription."""
+
+    prefix: bytes
+    backlog: int
+    method: Any
+    """The arguments from which zray.actor rebuilds a weak method."""
+    is_journaled: bool
+    """An actor's handle to itself lacks this flag."""
+
+    def restore_method(self) -> ActorMethod:
+        method = _restore_weak_method(*self.method)
+        if self.is_journaled and not method._route.is_journaled:
+            method._route.is_journaled = True
+            return _restore_weak_method(*self.method)  # A method reads the flag when it is built.
+        return method
+
+
+class Delivery(NamedTuple):
+    """A message that a subscriber has not answered yet."""
+
+    number: int
+    nbytes: int
+    unbound_result: ObjectRef[Any] | None
+    """The call's result, if the subscriber is a durable actor that may not be running."""
+
+
+class Subscription:
+    """One row, and this process's backlog for it."""
+
+    def __init__(self, key: bytes, row: Row) -> None:
+        self.key, self.row = key, row
+        self.method = row.restore_method()
+        self.route = self.method._route
+        self.backlog: deque[Delivery] = deque()
+        self.backlog_bytes = 0
+        self.checked_at = 0.0
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the actor has ended. A durable actor keeps its subscriptions when it resumes."""
+        return self.route.end_reason is not None and self.route.durable is None
+
+    def __str__(self) -> str:
+        return f"{self.method._name} of actor {self.route.actor.hex()}"
+
+
+def _digest(*fields: Any) -> bytes:
+    return hashlib.blake2b(packb(fields), digest_size=_DIGEST_BYTES).digest()
+
+
+def _lease_s(runtime: CoreWorker) -> float:
+    return _CLUSTER_LEASE_S if runtime.connection.welcome["in_cluster"] else _LEASE_S
+
+
+class Subscriptions:
+    """The subscriptions of one topic, as one session has cached them."""
+
+    def __init__(self, runtime: CoreWorker, name: str, namespace: str) -> None:
+        self.name, self.namespace = name, namespace
+        self.valid_until = 0.0
+        """The end of the lease. A message of an earlier time may use the cached rows."""
+        self.by_key: dict[bytes, Subscription] = {}
+        self._by_prefix: dict[int, dict[bytes, list[Subscription]]] = {}
+        """The subscriptions by the length of their prefix, and by that prefix."""
+        self._runtime, self._table = runtime, Table(runtime, _TABLE)
+        self._topic = _digest(namespace, name)
+
+    def matching(self, key: bytes) -> list[Subscription]:
+        """Return the subscriptions for a message's key: one for each method, as in ZeroMQ."""
+        matches: dict[bytes, Subscription] = {}
+        for length, by_prefix in self._by_prefix.items():
+            for each in by_prefix.get(key[:length], ()):
+                if not each.has_ended:
+                    matches[each.key[: 2 * _DIGEST_BYTES]] = each
+        return [*matches.values()]
+
+    def renew(self) -> None:
+        """Read the rows, and start a new lease."""
+        started_at, cached = time.monotonic(), self.by_key
+        current: dict[bytes, Subscription] = {}
+        for key in self._table.keys(self._topic):
+            subscription = cached.get(key) or _load(self._table, key)
+            if subscription is None:
+                self.renew()  # The row may have been replaced by one that the list lacks.
+                return
+            if not _delete_if_ended(self._runtime, subscription):
+                current[key] = subscription
+        if current.keys() != cached.keys():
+            by_prefix: dict[int, dict[bytes, list[Subscription]]] = {}
+            for each in current.values():
+                prefix = each.row.prefix
+                by_prefix.setdefault(len(prefix), {}).setdefault(prefix, []).append(each)
+            self.by_key, self._by_prefix = current, by_prefix
+        self.valid_until = started_at + _lease_s(self._runtime)
+
+    def add(self, method: ActorMethod, row: Row) -> Subscription:
+        """Store a row, in place of any other for its method and prefix."""
+        value, stem = packb(row), self._stem(method, row.prefix)
+        key = stem + _digest(value)
+        self._table.put(key, value)
+        for other in self._table.keys(stem):
+            if other != key:
+                self._table.delete(other)
+        self._await_leases()
+        return Subscription(key, row)
+
+    def remove(self, method: ActorMethod, prefix: bytes | None) -> bool:
+        """Delete a method's row for one prefix or for all. Return whether there was any."""
+        deleted = [self._table.delete(key) for key in self._table.keys(self._stem(method, prefix))]
+        self._await_leases()
+        return any(deleted)
+
+    def _stem(self, method: ActorMethod, prefix: bytes | None) -> bytes:
+        stem = self._topic + _digest(method._route.identity, method._name)
+        return stem if prefix is None else stem + _digest(prefix)
+
+    def _await_leases(self) -> None:
+        time.sleep(_lease_s(self._runtime) * _CLOCK_DRIFT)
+
+
+class Sweeper:
+    """Deletes the rows of ended subscribers from topics that may have no publisher any more.
+
+    It knows the rows that this process has added, and a sample of the others.
+    """
+
+    def __init__(self, runtime: CoreWorker) -> None:
+        self._runtime, self._table = runtime, Table(runtime, _TABLE)
+        self._known: dict[bytes, Subscription] = {}
+        self._has_sampled = False
+
+    def add(self, subscription: Subscription) -> None:
+        if not self._has_sampled:
+            self._has_sampled = True
+            keys = self._table.keys(b"")
+            # Ordering by a salted digest samples without disturbing the program's random numbers.
+            for key in sorted(keys, key=lambda key: _digest(subscription.key, key))[
+                :_STRAY_ROWS_MAX
+            ]:
+                if (stray := _load(self._table, key)) is not None:
+                    self._known[key] = stray
+        self._known[subscription.key] = subscription
+        self.sweep()
+
+    def sweep(self) -> None:
+        for key, subscription in self._known.copy().items():
+            if _delete_if_ended(self._runtime, subscription):
+                self._known.pop(key, None)
+
+
+def _load(table: Table, key: bytes) -> Subscription | None:
+    value = table.get(key)
+    return None if value is None else Subscription(key, Row(*unpackb(value)))
+
+
+def _delete_if_ended(runtime: CoreWorker, subscription: Subscription) -> bool:
+    route = subscription.route
+    if runtime.actors.sends_data_only:
+        return False  # A gateway's key may not write.
+    if route.durable is not None:
+        now = time.monotonic()
+        if route.state != UNBOUND or route.end_reason is None:
+            return False
+        if now - subscription.checked_at < _DURABLE_CHECK_S:
+            return False
+        subscription.checked_at = now
+        if runtime.actors.durable.has_state(route.durable):
+            return False
+    elif route.end_reason is None or (route.end_reason == NODE_LOST and runtime.is_remote_driver):
+        return False  # To a remote driver, the served objects of another one look lost too.
+    Table(runtime, _TABLE).delete(subscription.key)
+    return True

@@ -1,0 +1,174 @@
+"""topic() and Topic: publish and subscribe between actors."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from zray import _global_state, errors
+from zray._fan_out import observe
+from zray._method_signature import check_arguments
+from zray.actor import ActorMethod
+from zray.options.timeout import seconds
+from zray.protocol.limits import OPTION_BYTES_MAX, TOPIC_BACKLOG_MAX
+from zray.protocol.sizes import check_size
+
+from .publisher import Publisher, encoded_key
+from .subscriptions import Row
+
+
+def topic(name: str, *, namespace: str | None = None) -> Topic:
+    """Return the topic with this name. A topic needs no creation and has no process.
+
+    Args:
+        name: the topic's name.
+        namespace: the namespace of the name, as for actors. The default is that of the current job.
+    """
+    unchecked: Any = name
+    if not isinstance(unchecked, str) or not unchecked:
+        raise errors.OptionError(
+            f"name={name!r}: a topic's name is a nonempty string", option="name"
+        )
+    unchecked = namespace
+    if not isinstance(unchecked, str | None):
+        raise errors.OptionTypeError(f"namespace={namespace!r}: give a string", option="namespace")
+    check_size("a topic's name", [name, namespace], OPTION_BYTES_MAX, instead="shorten it")
+    return Topic(name, namespace or _global_state.runtime().job.namespace)
+
+
+class Topic:
+    """A named stream of messages, from zray.topic(). It can be passed to tasks and actors.
+
+    Attributes:
+        name: the topic's name.
+        namespace: the namespace of the name.
+    """
+
+    def __init__(self, name: str, namespace: str) -> None:
+        self.name, self.namespace = name, namespace
+
+    def subscribe(
+        self, method: Any, prefix: str | bytes = "", *, backlog: int = TOPIC_BACKLOG_MAX
+    ) -> None:
+        """Have ``method(key, value)`` called for every later message whose key has this prefix.
+
+        The subscription survives restarts of the actor, ends with it, and does not keep it alive.
+        Subscribing again changes only the backlog. A method gets a message once, even if several
+        of its prefixes match.
+
+        Args:
+            method: a method of an actor handle, such as ``risk.on_tick``.
+            prefix: the start of the wanted keys.
+            backlog: the number of unanswered messages from one publisher at which that publisher
+                drops further ones for this subscriber. It also drops them at 64 MiB.
+
+        Raises:
+            TypeError: `method` is not an actor's method that takes a key and a value.
+        """
+        _check_method(method)
+        check_arguments(method._name, method._parameters, 2)
+        if method._returns < 0:
+            raise errors.OptionTypeError(
+                f"{method._name} is a generator, whose items no process would read", option="method"
+            )
+        if type(backlog) is not int or backlog < 1:
+            raise errors.OptionError(f"backlog={backlog!r}: it must be 1 or more", option="backlog")
+        execution, route = _global_state.execution(), method._route
+        is_own = execution is not None and execution.info.actor_id == route.actor
+        is_journaled = route.is_journaled or bool(
+            is_own and execution and execution.info.journal_path
+        )
+        row = Row(
+            _checked_key("prefix", prefix), backlog, method._weak()._reduce()[1], is_journaled
+        )
+        runtime = _global_state.runtime()
+        publisher = Publisher.of(runtime)
+        subscriptions = publisher.subscriptions((self.name, self.namespace))
+        # A replay does not subscribe again, which could undo a later unsubscribe().
+        observe(runtime, "subscribe", lambda: publisher.sweeper.add(subscriptions.add(method, row)))
+
+    def unsubscribe(self, method: Any, prefix: str | bytes | None = None) -> bool:
+        """End a method's subscription to one prefix, or to all. Return whether there was any.
+
+        Messages that were published earlier may still arrive.
+        """
+        _check_method(method)
+        encoded = None if prefix is None else _checked_key("prefix", prefix)
+        runtime = _global_state.runtime()
+        subscriptions = Publisher.of(runtime).subscriptions((self.name, self.namespace))
+        return observe(runtime, "unsubscribe", lambda: subscriptions.remove(method, encoded))
+
+    def publish(self, key: str | bytes, value: Any) -> None:
+        """Send a message to the matching subscribers, without waiting for them.
+
+        Each subscriber gets this process's messages in order. If its backlog is full, the message
+        is dropped for that subscriber, counted in `dropped`, and reported in the log.
+
+        Raises:
+            TypeError: the key is neither a str nor bytes.
+            SerializationError: the value cannot be pickled.
+        """
+        if type(key) is not str:
+            _checked_key("key", key)
+        publisher = Publisher.of(_global_state.runtime())
+        publisher.publish(publisher.subscriptions((self.name, self.namespace)), key, value)
+
+    def flush(self, timeout: float | None = None) -> bool:
+        """Wait until the subscribers have handled this process's messages.
+
+        Returns:
+            False if the timeout, in seconds, has expired first.
+        """
+        runtime, timeout_s = _global_state.runtime(), seconds(timeout)
+        publisher = Publisher.of(runtime)
+        subscriptions = publisher.subscriptions((self.name, self.namespace))
+        return observe(runtime, "flush", lambda: publisher.flush(subscriptions, timeout_s))
+
+    @property
+    def dropped(self) -> int:
+        """The number of messages that this process has dropped, counted for each subscriber."""
+        runtime, topic_id = _global_state.runtime(), (self.name, self.namespace)
+        publisher = Publisher.of(runtime)
+
+        def count() -> int:
+            publisher.backlog(publisher.subscriptions(topic_id))  # Counts the failed deliveries.
+            return publisher.dropped[topic_id]
+
+        return observe(runtime, "dropped", count)
+
+    def subscriber_count(self) -> int:
+        """Return the number of subscribed methods. One of an ended actor may count for a moment."""
+        runtime = _global_state.runtime()
+        subscriptions = Publisher.of(runtime).subscriptions((self.name, self.namespace))
+
+        def count() -> int:
+            runtime.receiver.wait_until(bool, 0.0)
+            subscriptions.renew()
+            living = [each for each in subscriptions.by_key.values() if not each.has_ended]
+            return len({(each.route.identity, each.method._name) for each in living})
+
+        return observe(runtime, "subscriber count", count)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Topic) and vars(other) == vars(self)
+
+    def __hash__(self) -> int:
+        return hash((self.name, self.namespace))
+
+    def __repr__(self) -> str:
+        return f"Topic({self.name!r}, namespace={self.namespace!r})"
+
+
+def _check_method(method: Any) -> None:
+    if not isinstance(method, ActorMethod):
+        raise errors.OptionTypeError(
+            f"a subscriber is the method of an actor handle, such as handle.on_message, and not"
+            f" {method!r}. Inside an actor, the handle is zray.get_runtime_context().current_actor",
+            option="method",
+        )
+    method._runtime.connection.check_usable()
+
+
+def _checked_key(name: str, key: Any) -> bytes:
+    if not isinstance(key, str | bytes):
+        raise errors.OptionTypeError(f"{name}={key!r}: it must be a str or bytes", option=name)
+    return encoded_key(key)
