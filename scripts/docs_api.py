@@ -46,6 +46,15 @@ PARTS = (
         },
     ),
     Part(
+        "Groups and topics",
+        "zray",
+        {
+            "ActorGroup": ("by", "resize"),
+            "topic": (),
+            "Topic": ("subscribe", "unsubscribe", "publish", "flush", "subscriber_count"),
+        },
+    ),
+    Part(
         "Remote functions",
         "zray.remote_function",
         {

@@ -56,6 +56,8 @@ def watch(
     Raises:
         TypeError: `actor` is not an actor handle, or `notify` can't take these arguments.
     """
+    if (handle_of_group := getattr(type(actor), "_lifetime_handle", None)) is not None:
+        actor = handle_of_group(actor)
     unchecked: object = actor
     if not isinstance(unchecked, ActorHandle):
         raise errors.OptionTypeError(

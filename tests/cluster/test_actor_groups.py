@@ -171,7 +171,10 @@ def test_a_group_leaves_nothing_behind(node, how):
     assert zray.get_actor(how) == group == zray.ActorGroup(Member, 5, name=how, get_if_exists=True)
     with pytest.raises(NameTakenError):
         zray.ActorGroup(Member, size=1, name=how)
-    pids, ends = [*get(group.all.pid.remote()), coordinator_pid(how)], [*map(zray.watch, group)]
+    pids, ends = (
+        [*get(group.all.pid.remote()), coordinator_pid(how)],
+        [*map(zray.watch, [group, *group])],
+    )
     if how == "kill":
         zray.kill(group)
         with pytest.raises(ActorDiedError):
@@ -184,7 +187,7 @@ def test_a_group_leaves_nothing_behind(node, how):
     wait_until(lambda: not any(os.path.exists(f"/proc/{pid}") for pid in pids), 30)
     with pytest.raises(ActorNotFoundError):
         zray.get_actor(how)
-    wait_until(lambda: not kv.keys(namespace="zray.groups"))
+    wait_until(lambda: not kv.keys(namespace="zray-groups"))
 
 
 def test_a_replayed_actor_calls_the_same_members_exactly_once(node):

@@ -90,7 +90,7 @@ def test_a_publisher_that_is_already_running_sees_a_subscription_at_once(ticks):
 
 
 def test_a_subscription_ends_with_its_actor_and_does_not_keep_it_alive(node):
-    ticks, before = zray.topic("ends"), set(kv.keys(namespace="zray.topics"))
+    ticks, before = zray.topic("ends"), set(kv.keys(namespace="zray-topics"))
     subscriber = Subscriber.remote(ticks)
     get(subscriber.pid.remote())
     ticks.publish("", 1)
@@ -99,7 +99,7 @@ def test_a_subscription_ends_with_its_actor_and_does_not_keep_it_alive(node):
     assert get(ended).reason == "unreferenced"
     ticks.publish("", 2)
     assert (ticks.subscriber_count(), ticks.dropped) == (0, 0)
-    assert set(kv.keys(namespace="zray.topics")) <= before
+    assert set(kv.keys(namespace="zray-topics")) <= before
 
 
 def test_a_slow_subscriber_loses_the_newest_messages_and_stalls_no_other(ticks, tmp_path, caplog):

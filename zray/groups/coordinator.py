@@ -25,7 +25,7 @@ from zray.protocol.packing import packb, unpackb
 from zray.refs import ObjectRef
 from zray.supervision import watch
 
-_SIZES_TABLE = "zray.groups"
+_SIZES_TABLE = "zray-groups"
 _log = logging.getLogger("zray")
 _BACKOFF_MIN_S, _BACKOFF_MAX_S = 0.1, 30.0
 _STABLE_S = 10.0

@@ -23,7 +23,7 @@ from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from .coordinator import Coordinator, CoordinatorClass, GroupSpec
 from .views import Choice, Membership, all_members, least_busy
 
-_UNNAMED_NAMESPACE = "zray.groups"
+_UNNAMED_NAMESPACE = "zray-groups"
 
 
 class ActorGroup:
@@ -156,6 +156,10 @@ class ActorGroup:
         coordinator, name = self._membership.coordinator, self._membership.name
         return f"{coordinator._class_name}({name or coordinator._actor_id.hex()!r})"
 
+    def _lifetime_handle(self) -> ActorHandle:
+        """Return the actor whose end is the end of the group, for zray.watch()."""
+        return self._membership.coordinator
+
     def _kill_group(self, kill: Callable[..., None], no_restart: bool, delete_state: bool) -> None:
         """Do the work of zray.kill(), which is `kill`."""
         membership, members = self._membership, list[ActorHandle]()
@@ -218,7 +222,8 @@ class GroupMethod(CalledWithOptions):
             for method in methods:  # Call all members or none.
                 method._route.check_limits()
         is_small = small_size(*args, *kwargs.values()) is not None
-        if is_small or runtime.actors.sends_data_only or runtime.deferred.must_defer():
+        is_later = methods[0]._schedule is not None or runtime.deferred.must_defer()
+        if is_small or is_later or runtime.actors.sends_data_only:
             return [method.remote(*args, **kwargs) for method in methods]
         shared = SharedArguments(runtime, args, kwargs)
         refs = []
@@ -279,7 +284,7 @@ def _checked_size(size: Any) -> int:
 def _start(
     runtime: CoreWorker, cls: ActorClass, size: int, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> ActorHandle:
-    """Start the coordinator, or find the existing one, and wait until it has created the members."""
+    """Start or find the coordinator, and wait until it has created the members."""
     cls._prepare()  # Raises the errors of the class and its options in the caller.
     options = cls._options
     # Every coordinator has a name, by which others find out whether its stored size is garbage.

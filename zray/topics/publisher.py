@@ -326,9 +326,10 @@ def encoded_key(key: str | bytes) -> bytes:
 
 
 def _submit(method: ActorMethod, args: tuple[Any, ...]) -> int:
-    """Submit a call that is neither cancelled with the publishing task nor bound by its deadline."""
-    call = (method._route, method._call_name, method._returns, args, {})
-    return method._call(*call, method._retries, None)
+    """Submit a call that inherits neither the deadline nor the cancellation of its publisher."""
+    route, name, timeout_s = method._route, method._call_name, method._timeout_s
+    deadline = method._runtime.deadlines.new(timeout_s, inherits=False)
+    return method._call(route, name, method._returns, args, {}, method._retries, None, deadline)
 
 
 def _is_answered(deliveries: list[tuple[Subscription, int]]) -> bool:

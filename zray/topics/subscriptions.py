@@ -22,7 +22,7 @@ from zray.session.routes import UNBOUND
 if TYPE_CHECKING:
     from zray.client.core_worker import CoreWorker
 
-_TABLE = "zray.topics"
+_TABLE = "zray-topics"
 _DIGEST_BYTES = 12
 _LEASE_S, _CLUSTER_LEASE_S = 0.005, 0.02
 """A longer lease means fewer reads of the GCS, and a longer wait in subscribe()."""

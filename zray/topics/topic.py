@@ -70,6 +70,10 @@ class Topic:
             raise errors.OptionTypeError(
                 f"{method._name} is a generator, whose items no process would read", option="method"
             )
+        if method._schedule is not None:
+            raise errors.OptionError(
+                "a message is not delayed: drop after and every", option="method"
+            )
         if type(backlog) is not int or backlog < 1:
             raise errors.OptionError(f"backlog={backlog!r}: it must be 1 or more", option="backlog")
         execution, route = _global_state.execution(), method._route
