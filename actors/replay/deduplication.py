@@ -310,6 +310,11 @@ class Deduplicator:
     def _copy_for(self, ref: ObjectRef[Any], client: bytes, number: int) -> bytes:
         values = self._context.values
         try:
+            if ref.key == number and client == self._context.runtime.connection.process:
+                # The result's old id now names this very repeat, so a wait would never end.
+                raise errors.ObjectLostError(
+                    "this call has run once, but its result was lost when its caller restarted"
+                )
             return values.make_outcome(ref.result(), client, number)
         except errors.ZrayError as error:  # The object was lost with a node.
             return values.make_error(error, "the call that this one repeats")
