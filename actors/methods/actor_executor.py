@@ -105,6 +105,7 @@ class ActorExecutor:
         if self.switcher is None:
             if self.incarnations.may_start(start):
                 self._start(start)
+            self._killed.discard(incarnation_id)
             return
         with self._lock:
             self._starting.add(incarnation_id)
@@ -674,9 +675,11 @@ class ActorExecutor:
         incarnation_id = (end.actor, end.incarnation)
         if instance is not None:
             self._abandon(instance)
-        if self.switcher is None:
-            return
         with self._lock:
+            if self.switcher is None:
+                if instance is None:  # Its start is still queued, and may be that of a journal.
+                    self._killed.add(incarnation_id)
+                return
             self._killed.add(incarnation_id)
             if incarnation_id in self._starting or (instance is not None and instance.busy):
                 return  # The running call may still write to the journal.
