@@ -7,14 +7,11 @@ worker installs its own. Imports are deferred, so that zmq and numpy load only w
 from __future__ import annotations
 
 import atexit
-import importlib
 import os
-import shutil
-import subprocess
 import sys
 import threading
 from collections.abc import KeysView
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray import errors
 from zray.protocol.version import VERSION
@@ -22,13 +19,16 @@ from zray.protocol.version import VERSION
 if TYPE_CHECKING:
     from zray.client.core_worker import CoreWorker
     from zray.client.task_context import Execution
+    from zray.launch.config import Resolved
+    from zray.launch.nodes import OwnNode
 
 _lock = threading.RLock()
 _runtime: CoreWorker | None = None
 _forked: CoreWorker | None = None
 """In a forked child, the parent's core worker, which the child cannot use."""
-_node: subprocess.Popen[bytes] | None = None
-_directory: str | None = None
+_node: OwnNode | None = None
+session_options: SessionOptions | None = None
+"""The options of the last init(), with which an embedding program reconnects."""
 _HELLO_OVERHEAD_BYTES = 64 * 1024
 """The space that the handshake needs in addition to the arguments of init()."""
 in_worker = False
@@ -74,11 +74,11 @@ def set_runtime(current: CoreWorker | None) -> None:
 
 def _after_fork_in_child() -> None:
     """Drop the parent's session in a forked child, above all its control channel."""
-    global _runtime, _forked, _node, _directory, _lock
+    global _runtime, _forked, _node, _lock
     _lock = threading.RLock()
     if _runtime is not None:
         _forked, _runtime = _runtime, None
-        _node, _directory = None, None
+        _node = None
         _forked.after_fork()
 
 
@@ -162,6 +162,28 @@ def connect(
     if has_thread:
         core_worker.start()
     return core_worker
+
+
+class SessionOptions(NamedTuple):
+    """The resolved options of init(). `explicit` has the node settings given in the code."""
+
+    settings: Resolved
+    explicit: dict[str, Any]
+    job_env: dict[str, Any]
+    has_thread: bool
+
+    def connect(self, directory: str, namespace: str | None) -> CoreWorker:
+        from zray.launch import preflight
+
+        with preflight.explain_os_errors():
+            return connect(
+                directory,
+                namespace=namespace,
+                log_to_driver=self.settings.values.get("log_to_driver", True),
+                errors_to_driver=self.settings.values.get("errors_to_driver", True),
+                env_vars=self.job_env.get("env_vars"),
+                has_thread=self.has_thread,
+            )
 
 
 def _import_paths() -> dict[str, Any]:
@@ -317,7 +339,7 @@ def _has_live_session() -> bool:
 
 def _is_node_alive(current: CoreWorker) -> bool:
     """Return whether the node is running, even if the connection has not yet noticed its exit."""
-    if not is_initialized() or (_node is not None and _node.poll() is not None):
+    if not is_initialized() or (_node is not None and _node.process.poll() is not None):
         return False
     from zray.launch import nodes
 
@@ -340,10 +362,10 @@ def _init(
     temp_dir: str | None,
     others: dict[str, Any],
 ) -> Context:
-    global _forked
+    global _forked, _node, session_options
     import logging
 
-    from zray.launch import config, discovery, preflight
+    from zray.launch import config, discovery, nodes, preflight
     from zray.protocol.runtime_env import LOGGING
 
     others = config.translate_ray_names(others)
@@ -366,24 +388,20 @@ def _init(
     if logging_config is not None:
         job_env = {**job_env, LOGGING: logging_config.apply()}
     _forked = None
-    choice = discovery.choose_node(settings, {**node_settings, "_temp_dir": temp_dir})
+    options = SessionOptions(settings, node_settings | {"_temp_dir": temp_dir}, job_env, has_thread)
+    choice = discovery.choose_node(settings, options.explicit)
     log.info("this driver uses %s", choice.reason)
-    directory = choice.directory or _start_node(choice.settings, temp_dir)
+    directory = choice.directory
     try:
-        with preflight.explain_os_errors():
-            core_worker = connect(
-                directory,
-                namespace=settings.values.get("namespace"),
-                log_to_driver=settings.values.get("log_to_driver", True),
-                errors_to_driver=settings.values.get("errors_to_driver", True),
-                env_vars=job_env.get("env_vars"),
-                has_thread=has_thread,
-            )
+        if directory is None:
+            _node = nodes.OwnNode(choice.settings, temp_dir)
+            directory = _node.directory
+        core_worker = options.connect(directory, settings.values.get("namespace"))
     except BaseException:
-        if _node is not None:
-            _node.terminate()  # The node would keep waiting for its driver.
-        _stop_embedded_node()
+        if (node := release_own_node()) is not None:
+            node.stop(terminate=True)  # The node would keep waiting for its driver.
         raise
+    session_options = options
     set_runtime(core_worker)
     if job_env.keys() - {"env_vars"}:
         _upload_runtime_env(core_worker, job_env)
@@ -403,24 +421,18 @@ def _upload_runtime_env(core_worker: CoreWorker, job_env: dict[str, Any]) -> Non
         raise
 
 
-def _start_node(settings: dict[str, Any], temp_dir: str | None) -> str:
-    """Start an embedded node and return its directory."""
-    global _node, _directory
-    from zray.launch import nodes
+def release_own_node() -> OwnNode | None:
+    """Return the session's embedded node, if any. The caller must stop it."""
+    global _node
+    node, _node = _node, None
+    return node
 
-    directory = _directory = nodes.new_directory(temp_dir)
-    try:
-        # Import the client meanwhile, which takes a third as long as the node's startup.
-        _node = nodes.launch_node(
-            directory,
-            {**settings, "embedded": True, "parent": os.getpid()},
-            meanwhile=lambda: importlib.import_module("zray.client.core_worker"),
-        )
-    except BaseException:
-        shutil.rmtree(directory, ignore_errors=True)
-        _directory = None
-        raise
-    return directory
+
+def replace_session(current: CoreWorker, node: OwnNode | None) -> None:
+    """Install a new session in place of a lost one. No call in between can start a node."""
+    global _node
+    _node = node
+    set_runtime(current)
 
 
 def _context() -> Context:
@@ -454,6 +466,9 @@ def shutdown() -> None:
 
     It is safe to call this function more than once.
     """
+    loop = None if _runtime is None else _runtime.hooks.reader_loop
+    if loop is not None:
+        loop.before_shutdown()  # Its callbacks need the session, and must not run under the lock.
     with _lock:
         current = _runtime
         if current is not None and is_initialized():
@@ -464,20 +479,6 @@ def shutdown() -> None:
             from zray.client import thread_futures
 
             thread_futures.close()
-        _stop_embedded_node()
+        if (node := release_own_node()) is not None:
+            node.stop()
         atexit.unregister(_at_exit)
-
-
-def _stop_embedded_node() -> None:
-    global _node, _directory
-    process, directory = _node, _directory
-    _node, _directory = None, None
-    if process is not None:
-        # The node exits by itself when its driver's control channel closes.
-        try:
-            process.wait(5.0)
-        except subprocess.TimeoutExpired:
-            process.kill()
-            process.wait()
-    if directory is not None:
-        shutil.rmtree(directory, ignore_errors=True)

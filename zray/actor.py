@@ -14,11 +14,11 @@ from zray import _global_state, errors
 from zray._method_signature import ANY, check_arguments, parameters_of, positional_range
 from zray._ray_ids import ActorID
 from zray.client.core_worker import CoreWorker
+from zray.client.name_lookup import find_actor
 from zray.client.placement_groups import check_request, placement_of
 from zray.client.runtime_env import env_vars_for, portable_options
 from zray.errors import ActorExit
 from zray.options.table import JOURNALED, ActorOptions, MethodOptions
-from zray.protocol import messages
 from zray.protocol.deadlines import Deadline
 from zray.protocol.limits import OPTION_BYTES_MAX
 from zray.protocol.packing import packb, unpackb
@@ -26,12 +26,14 @@ from zray.protocol.sizes import check_size
 from zray.protocol.specs import ActorSpec, MethodSpec
 from zray.refs import ObjectRef, restore
 from zray.remote_function import (
+    REFUSALS,
     CalledWithOptions,
     key_of,
     packed_retry_types,
     packed_spec,
     positional,
     refs_of,
+    refused,
     returns_of,
 )
 from zray.serialization.annotations import signature_of
@@ -472,6 +474,8 @@ class ActorMethod(CalledWithOptions):
                 return refs_of(runtime, number, returns)
         except errors.ReentrantWaitError:
             pass  # The call interrupted a request of this thread, so defer it.
+        except REFUSALS as error:
+            return refused(error, returns)
         encoded = runtime.actors.snapshot(route, self._call_name, args, kwargs)
         return runtime.deferred.add(partial(self._submit_deferred, encoded), returns)
 
@@ -764,7 +768,7 @@ def named_handle(name: str, namespace: str | None) -> ActorHandle | None:
     check_size("an actor's name and namespace", strings, OPTION_BYTES_MAX, instead="shorten them")
     effective_namespace = runtime.job.namespace if namespace is None else namespace
     with runtime.actors.reply_holder() as reply_ref:
-        reply = runtime.rpc.request(messages.NAMED_ACTOR, name, effective_namespace, reply_ref)
+        reply = find_actor(runtime.rpc, effective_namespace, name, reply_ref)
         if reply is None:
             return None
         actor, details = reply

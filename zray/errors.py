@@ -423,6 +423,10 @@ class ActorDiedError(ActorError):
     max_restarts if it should restart automatically.
     """
 
+    _last_accepted: dict[bytes, int] | None = None
+    """If a program has stopped serving the actor in an orderly way: the number of each caller's
+    last call that the actor had accepted. Later calls have not run."""
+
 
 class ReplayError(ActorDiedError):
     """The state of a journaled actor cannot be recovered.

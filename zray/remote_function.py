@@ -42,6 +42,8 @@ _NAME_LENGTH_MAX = 255
 _MARSHAL_VERSION = 2
 _OPTION_MODULES = ("zray.util.scheduling_strategies", "zray.util.placement_group")
 """The modules of option values that programs often create per call. They are compared by field."""
+REFUSALS = (errors.NodeDiedError, errors.PendingCallsLimitError, errors.TaskCancelledError)
+"""The errors of a submission that depend on the state of the session, and not on the call."""
 _ATOMS = frozenset((int, float, bool, str, bytes, type(None), type))
 
 
@@ -116,6 +118,14 @@ def refs_of(runtime: CoreWorker, number: int, returns: int) -> Any:
         ObjectRef(runtime, number)  # Dropping the ref releases the outcome when it arrives.
         return None
     return [ObjectRef(runtime, index << 40 | number) for index in range(returns)]
+
+
+def refused(error: errors.ZrayError, returns: int) -> Any:
+    """Return refs that hold the error of a call that was not sent. Without embed(), raise it."""
+    runtime = _global_state.runtime_if_ready()
+    if runtime is None or runtime.hooks.on_refused is None:
+        raise error
+    return refs_of(runtime, runtime.hooks.on_refused(error, returns), returns)
 
 
 class _Export(NamedTuple):
@@ -321,6 +331,8 @@ class RemoteFunction(CalledWithOptions):
             runtime = _global_state.runtime()
             encoded = encode_arguments(runtime, args, kwargs).snapshot()
             return runtime.deferred.add(partial(self._submit_deferred, encoded, name), returns)
+        except REFUSALS as error:
+            return refused(error, returns)
         if runtime.hooks.on_submitted is not None:
             runtime.hooks.on_submitted(number)
         if returns == 1:

@@ -131,6 +131,9 @@ class NonBlockingGeneratorRunner(GeneratorRunner):
         self._close((client, number))
         return stream.running
 
+    def count(self, actor: bytes) -> int:
+        return sum(stream.running.info.actor_id == actor for stream in self._open.values())
+
     def close_all_except(self, actors: Container[bytes]) -> None:
         """Close the generators of all other actors. The node notifies their consumers."""
         for key, stream in list(self._open.items()):

@@ -14,7 +14,7 @@ import os
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 from zray import errors
@@ -31,6 +31,7 @@ from zray.store.started_calls import StartedCallsWriter
 from .. import current_task
 from ..execution_context import ExecutionContext
 from ..methods.actor_executor import ActorExecutor
+from ..methods.instance import Instance
 from ..telemetry.events import CoalescedSpan
 from ..telemetry.stack_dump import WorkerInspector
 from ..work_queue import ActorCall, ActorEnd, ActorStart
@@ -39,6 +40,8 @@ from .generators import NonBlockingGeneratorRunner
 
 _log = logging.getLogger("zray")
 _EXHAUSTED = object()
+_ACTOR = 0
+"""The position of the actor's id in a row of CALL."""
 _ONLY_INCARNATION = 0
 """The incarnation of a served object, which never restarts."""
 
@@ -67,6 +70,8 @@ class Service(ExecutionContext):
         self._handles: dict[bytes, ActorHandle] = {}
         """A handle to each served actor, which keeps it alive without other handles."""
         self._data_only: set[bytes] = set()
+        self._retiring: set[bytes] = set()
+        """The actors that accept no more calls, and end after the accepted ones."""
         self._raised: BaseException | None = None
         runtime.hooks.on_work = self._on_message
         runtime.hooks.before_flush = self.outbound.move_to_outbox
@@ -86,6 +91,11 @@ class Service(ExecutionContext):
         if current is None or current.loop.is_closed():
             self.actors.make_loop(loop)
 
+    def inherit_loop(self, previous: Service) -> None:
+        """Run async methods where the service of a lost session has run them (any thread)."""
+        if (loop := previous.actors.loop) is not None:
+            self.actors.make_loop(loop.loop)._thread = loop._thread
+
     # -- Served objects --------------------------------------------------------------------------
 
     def offer(self, value: Any) -> bytes:
@@ -102,6 +112,10 @@ class Service(ExecutionContext):
         routes = self.runtime.session.actors.routes
         self._handles = {each: other for each, other in self._handles.items() if each in routes}
         self._handles[actor] = handle
+
+    def is_serving(self, actor: bytes, class_id: bytes) -> bool:
+        """Return whether an actor is running or about to start."""
+        return actor in self.actors.instances or class_id in self._offered
 
     # -- Running work ----------------------------------------------------------------------------
 
@@ -186,6 +200,8 @@ class Service(ExecutionContext):
         items = self.queue.items
         if kind == messages.CALL:
             (rows, incarnation), now = fields, time.monotonic()
+            if self._retiring:  # The callers learn from the death notice that these have not run.
+                rows = [row for row in rows if row[_ACTOR] not in self._retiring]
             items.extend([ActorCall(sender, row, incarnation, now) for row in rows])
         elif kind == messages.START_ACTOR:
             items.extend(map(ActorStart, *fields))
@@ -251,16 +267,50 @@ class Service(ExecutionContext):
             call = ActorCall(running.submitter, row, instance.incarnation)
             self.actors.calls.handle_error(instance, call, running, running.name, error)
 
-    def close(self) -> None:
-        """End all served actors and notify their callers. The objects are left unchanged."""
-        for instance in list(self.actors.instances.values()):
-            reason = "the program that served it has closed its session"
-            executor = instance.executor
-            self.actors.terminate(instance, reason, where="close()")
-            if executor is not None:
-                executor.abandon(instance)
+    def retire(self, actors: Iterable[bytes]) -> None:
+        """Stop accepting calls for these actors, and end those that have answered all calls."""
+        self._retiring.update(actors)
+        if self.queue.items or self.runtime.connection.transport.backlog_bytes:
+            return  # A death notice must not overtake a reply.
+        for actor in self._retiring & self.actors.instances.keys():
+            instance = self.actors.instances[actor]
+            if not self._running_calls(instance) and actor not in self._argument_waiter.queues:
+                self._stop_serving(instance)
+
+    def _running_calls(self, instance: Instance) -> int:
+        return instance.outstanding + self.generators.count(instance.actor)
+
+    def has_calls_on(self, loop: asyncio.AbstractEventLoop | None) -> bool:
+        """Return whether async methods are running on this loop."""
+        is_used = self.actors.loop is not None and self.actors.loop.loop is loop
+        return is_used and any(each.outstanding for each in self.actors.instances.values())
+
+    def _stop_serving(self, instance: Instance) -> None:
+        last_accepted = dict(instance.last_numbers)
+        for caller, late in instance.late.items():
+            last_accepted[caller] = max(late.highest, last_accepted.get(caller, 0))
+        reason = "the program that served it has closed its session"
+        executor = instance.executor
+        self.actors.terminate(instance, reason, where="close()", _last_accepted=last_accepted)
+        if executor is not None:
+            executor.abandon(instance)
+
+    def close(self) -> int:
+        """End all served actors and notify their callers. Return how many calls were running."""
+        instances = list(self.actors.instances.values())
+        running = sum(map(self._running_calls, instances))
+        for instance in instances:
+            self._stop_serving(instance)
         self.generators.close_all_except(())
         self._handles.clear()
+        return running
+
+    def on_node_lost(self) -> None:
+        """Start no more calls. Running async methods continue, as they may be changing state."""
+        self.queue.items.clear()
+        for instance in self.actors.instances.values():
+            instance.ended = True
+        self.generators.close_all_except(())
 
     # -- The ExecutionContext interface ----------------------------------------------------------
 

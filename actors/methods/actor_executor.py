@@ -748,11 +748,12 @@ class ActorExecutor:
         )
 
     def terminate(
-        self, instance: Instance, reason: str, *, where: str, is_crash: bool = False
+        self, instance: Instance, reason: str, *, where: str, is_crash: bool = False, **fields: Any
     ) -> None:
-        """End an actor, and fail its pending calls with this reason."""
+        """End an actor, and fail its pending calls with an error of this reason and fields."""
         text = f"{instance.description} is dead: {reason}; {instance.advice}"
         died = errors.ActorDiedError(text, actor_id=instance.actor.hex(), reason=reason)
+        vars(died).update(fields)
         cause = outcome.error(encode_exception(died, where=where))
         self._end_now(instance, cause, CRASHED if is_crash else EXITED)
 

@@ -112,6 +112,10 @@ class LateCalls:
         self._accepted: set[int] = set()
         self._prune_at = _LATE_MIN
 
+    @property
+    def highest(self) -> int:
+        return max(self._accepted, default=0)
+
     def accept(self, number: int, oldest: int) -> bool:
         """Return whether a call is new. No call below `oldest` can arrive any more."""
         if number in self._accepted:

@@ -15,6 +15,7 @@ from typing import Any
 from zray.errors import GcsError
 from zray.protocol.journal_records import JournalRecord
 from zray.protocol.packing import packb, unpackb
+from zray.protocol.replicas import public_name, replica_namespace
 
 from ..raft.configuration import Configuration, RaftMember, cluster_mismatch_text, descends_from
 from ..storage.store import Change, Delete, Entry, Put, ScanResult, State, Write
@@ -193,11 +194,20 @@ def _actor_register(state: State, fields: Any, _now: float) -> Applied:
     writes: list[Write] = [Put("actors", record.actor_id, record.pack())]
     if record.name:
         key = name_key(record.namespace, record.name)
-        claim = state.get("names", key)
+        claim = state.get("names", key) or _rival_claim(state, record.namespace, record.name)
         if claim is not None and claim.value != record.actor_id:
             return b"" if is_dead(state, claim.value) else claim.value, []
         writes.append(Put("names", key, record.actor_id))
     return None, writes
+
+
+def _rival_claim(state: State, namespace: str, name: str) -> Entry | None:
+    """Return a claim of the other kind: a name has either one holder or replicas."""
+    public = public_name(namespace, name)
+    if public != (namespace, name):
+        return state.get("names", name_key(*public))
+    replicas = state.scan("names", name_key(replica_namespace(namespace, name), ""), 1).entries
+    return replicas[0][1] if replicas else None
 
 
 def _actor_update(state: State, fields: Any, _now: float) -> Applied:

@@ -14,7 +14,7 @@ import psutil
 import pytest
 import zmq
 
-from tests.cluster.nodes import COMMAND, Place
+from tests.cluster.nodes import COMMAND, Place, line_of
 from tests.multinode.commands import printed
 from tests.waiting import wait_until
 
@@ -58,8 +58,11 @@ shop = zray.remote(Shop).options(name="shop", max_concurrency=8).remote()
 zray.get(shop.quote.remote("tea"))
 print("open", flush=True)
 for line in sys.stdin:
-    if line == "close\\n":
+    if line != "open\\n":
         zray.kill(shop)
+    if line == "kill\\n":
+        print("dead", flush=True)
+    else:
         shop = zray.remote(Shop).options(name="shop").remote()
         print("new", flush=True)
 """
@@ -151,7 +154,10 @@ def test_clients_can_use_every_documented_feature(
     gateway, address = start_gateway(place, "--bind", "tcp://127.0.0.1:0", "--export", "shop")
     client = connect(address)
     assert client.call("shop.quote", "tea") == 3.5
-    assert client.call("shop.two") == [1, 2]
+    assert client.call("shop.two?timeout=60") == [1, 2]
+    with pytest.raises(RuntimeError, match="DeadlineExceededError"):
+        client.call("shop.wait?timeout=0.05")
+    wait_until(lambda: client.call("shop.waits") == 0, what="the cancellation")
     with pytest.raises(RuntimeError, match="KeyError: 'salt'"):
         client.call("shop.quote", "salt")
     with pytest.raises(RuntimeError, match="ActorNotFoundError"):
@@ -172,6 +178,7 @@ def test_clients_can_use_every_documented_feature(
     assert answer[1:3] == ("ok", None)
     asking = connect(address, zmq.REQ)
     assert asking.call("shop.quote", "tea") == 3.5
+    assert connect(address, zmq.REQ, REQ_CORRELATE=1).call("shop.quote", "tea") == 3.5
     asking.socket.send_multipart([b"MDPC01", b"shop.much", b"tea"])  # The Majordomo protocol.
     assert asking.socket.recv_multipart() == [b"MDPC01", b"shop.much", b"tea"]
     gateway.send_signal(signal.SIGTERM)
@@ -292,24 +299,43 @@ def test_the_gateway_finds_a_new_actor_with_the_same_name(
     shop.stdin.write("close\n")
     shop.stdin.flush()
     assert shop.stdout.readline() == "new\n"
+    assert client.call("shop.quote", "tea") == 3.5
+    shop.stdin.write("kill\n")
+    shop.stdin.flush()
+    assert shop.stdout.readline() == "dead\n"
+    early = client.send("shop.quote", "tea")
+    with pytest.raises(RuntimeError, match="ActorNotFoundError"):
+        client.call("cellar.quote")  # The gateway has handled the earlier call by now.
+    shop.stdin.write("open\n")
+    shop.stdin.flush()
+    assert client.receive()[:3] == (early, "ok", 3.5)
 
-    def answers() -> bool:
-        try:
-            return bool(client.call("shop.quote", "tea") == 3.5)
-        except RuntimeError as error:
-            if "ActorDiedError" not in str(error):
-                raise
-            return False
 
-    wait_until(answers, what="the new one")
+def test_a_gateway_answers_every_call_when_its_node_dies_and_reconnects(
+    place: Place, shop: subprocess.Popen[str], connect: Connect
+):
+    gateway, address = start_gateway(place, "--bind", "tcp://127.0.0.1:0", "--export", "shop")
+    client = connect(address)
+    waiting = {client.send("shop.wait") for _ in range(3)}
+    wait_until(lambda: client.call("shop.waits") == 3, what="the calls")
+    place.node_process(str(place.node)).kill()
+    answers = [client.receive() for _ in waiting]
+    assert {(each[0], each[2]["type"]) for each in answers} == {
+        (identity, "NodeDiedError") for identity in waiting
+    }
+    with pytest.raises(RuntimeError, match="NodeDiedError"):
+        client.call("shop.quote", "tea")
+    place.start()
+    assert line_of(place.launch(SHOP)) == "open"
 
+    def answers_again() -> bool:
+        client.send("shop.quote", "tea")
+        return client.receive()[1:3] == ("ok", 3.5)
 
-def test_a_gateway_ends_with_its_node(place: Place, shop: subprocess.Popen[str]):
-    gateway, _address = start_gateway(place, "--bind", "tcp://127.0.0.1:0", "--export", "shop")
-    assert place.run("stop", "--dir", str(place.node), "--force").returncode == 0
+    wait_until(answers_again, what="the reconnect")
+    gateway.send_signal(signal.SIGTERM)
     _out, err = gateway.communicate(timeout=20)
-    assert gateway.returncode == 1
-    assert "node" in err
+    assert (gateway.returncode, "Traceback" in err) == (0, False), err
 
 
 @pytest.mark.parametrize(

@@ -36,6 +36,7 @@ Used by those parts, or built on them:
     maps.py                encodes the items of a map
     data_calls.py          encodes arguments as plain data, without pickles
     gateway.py             the restricted CoreWorker of a gateway's key
+    name_lookup.py         finds a named actor or one of its replicas
     wait.py                wait()
     asyncio_futures.py     `await ref`
     thread_futures.py      ref.future()

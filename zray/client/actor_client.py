@@ -241,6 +241,8 @@ class ActorClient:
         data = plain_arguments(args, kwargs, INLINE_BYTES_MAX)
         if data is not None:
             return self.call_encoded(route, method, returns, data, keepalive, retries, deadline)
+        if self._connection.closed:
+            self._connection.check_usable()  # Large arguments would need the store.
         call = encode_arguments(self._client, args, kwargs)
         # A journal keeps the arguments of its calls, and would pin a whole slab for each.
         record = call.place(self._client, None if route.is_journaled else self._slab)

@@ -25,15 +25,24 @@ def asyncio_future_of(
         loop = asyncio.get_running_loop()
     future: asyncio.Future[Any] = loop.create_future()
     client = ref.client
-    if client.waiter.is_ready(ref.key):
+    # A refused call fails at once. A coroutine that retries it must let its loop reconnect.
+    must_yield = client.hooks.embedding_loop is not None and client.waiter.has_error(ref.key)
+    if client.waiter.is_ready(ref.key) and not must_yield:
         client.waiter.notify_resumed()
         _settle(future, ref)
         return future
     loop_state = _state_of(loop)
     waiter = _Waiter(ref, future, loop_state)
     if client.waiter.when_ready(ref.key, waiter, send_soon=loop_state.send_soon):
-        waiter.settle()
+        waiter()
     return future
+
+
+def settle_arrived() -> None:
+    """Resolve the running loop's futures whose outcomes have arrived, before the store closes."""
+    loop_state = _last_state()
+    if loop_state is not None and loop_state.loop is asyncio._get_running_loop():
+        loop_state.settle()
 
 
 class _LoopState:
@@ -67,15 +76,15 @@ class _LoopState:
     def _schedule(self) -> None:
         try:
             if asyncio._get_running_loop() is self.loop:
-                self.loop.call_soon(self._settle)  # The thread-safe variant costs a system call.
+                self.loop.call_soon(self.settle)  # The thread-safe variant costs a system call.
             else:
-                self.loop.call_soon_threadsafe(self._settle)
+                self.loop.call_soon_threadsafe(self.settle)
         except RuntimeError:  # The loop is closed.
             while self._ready:
                 ref = self._ready.popleft().ref
                 ref.client.getter.mark_retrieved(ref.key)
 
-    def _settle(self) -> None:
+    def settle(self) -> None:
         """Resolve the queued waiters on the loop. Later arrivals wait for its next iteration."""
         self._is_scheduled = False  # Clear this first, so that a later arrival schedules a call.
         ready = self._ready

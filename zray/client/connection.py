@@ -65,6 +65,8 @@ class Connection:
         self.closed = False
         self.node_died: str | None = None
         """Why the node is unreachable, once it is."""
+        self.keeps_results = False
+        """Results stay readable after the session, for the callbacks of an embedding program."""
         self._io_thread_failed = False
         self.was_interrupted = False
         """An exception has ended an operation half way; the I/O thread completes it."""
@@ -227,7 +229,8 @@ class Connection:
         with self.lock:
             callbacks = [waiter for group in self.session.callbacks.values() for waiter in group]
             self.session.callbacks.clear()
-            self.session.results.clear()  # The refs of an ended session must not return values.
+            if not self.keeps_results:
+                self.session.results.clear()  # The refs of an ended session must not return values.
         for callback in callbacks:
             callback()
 

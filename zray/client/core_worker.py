@@ -197,8 +197,6 @@ class CoreWorker:
         connection = self.connection
         for library in (*self.libraries.values(),):
             library.close(node_ends=node_ends)
-        if self.hooks.reader_loop is not None:
-            self.hooks.reader_loop.before_close()
         self.actors.close()
         if not connection.closed and connection.node_died is None:
             self.deferred.finish()

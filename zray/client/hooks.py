@@ -14,6 +14,7 @@ from zray._records import define
 
 if TYPE_CHECKING:
     from zray.client.task_context import Execution
+    from zray.errors import ZrayError
     from zray.session.reference_counter import Key
     from zray.session.routes import ActorRoute
 
@@ -114,13 +115,13 @@ class ReaderLoop:
         released: another thread has stopped reading, and may have left messages (any thread).
         before_untimed_wait: a thread is about to wait without a timeout; raises if that would
             block the loop.
-        before_close: the session is about to end.
+        before_shutdown: zray.shutdown() is about to end the session.
     """
 
     sends_soon: Callable[[], bool]
     released: Callable[[], None]
     before_untimed_wait: Callable[[], None] = _noop
-    before_close: Callable[[], None] = _noop
+    before_shutdown: Callable[[], None] = _noop
 
 
 @define
@@ -163,6 +164,9 @@ class Hooks:
     on_job: Callable[[dict[str, Any]], None] | None = None
     """Takes the working directory and import path that arrive with the first code of a job."""
     embedding_loop: EmbeddingLoop | None = None
+    on_refused: Callable[[ZrayError, int], int] | None = None
+    """Takes the error of a call that was not submitted, and the call's number of returns. Returns
+    the number of a call that has failed with that error."""
 
     # These follow the task or actor that is running.
     reader_loop: ReaderLoop | None = None

@@ -127,10 +127,12 @@ class ObjectWaiter:
         Args:
             send_soon: schedules a flush, so that more submissions can join it.
         """
-        self._connection.check_usable()
+        if self._hooks.embedding_loop is None:
+            self._connection.check_usable()
         self._hooks.on_unreplayable()
         with self._lock:
-            if self.is_ready(key):
+            # After the end of an embedded session, the callback gets the error from get().
+            if self.is_ready(key) or self._connection.closed:
                 return True
             is_first = not self._session.callbacks
             waiting = self._session.callbacks.setdefault(key, [])

@@ -26,6 +26,7 @@ class Callbacks:
         self._wake = wake
         self._waiting: deque[tuple[Context, Callable[..., object], tuple[Any, ...]]] = deque()
         self._conditions: list[tuple[Callable[[], bool], Callable[[], object]]] = []
+        self._is_closed = False
         self.loop: asyncio.AbstractEventLoop | None = None
         """The asyncio loop that calls process(), if any."""
         self.running: str | None = None
@@ -42,16 +43,22 @@ class Callbacks:
     ) -> None:
         """Queue callback(*args) for process() (any thread)."""
         self._waiting.append((context or copy_context(), callback, args))
-        self._wake()
+        if self._is_closed:
+            self.run_queued()
+        else:
+            self._wake()
 
     call_soon_threadsafe = call_soon
 
     def serves_loop(self, running: object) -> bool:
         """Return whether callbacks for this asyncio loop, or for no loop, belong in process()."""
-        return running is None or running is self.loop
+        return running is None or (running is self.loop and not self._is_closed)
 
     def call_when(self, ready: Callable[[], bool], callback: Callable[[], object]) -> None:
         """Call back once ready() is true. Each process() evaluates it (any thread)."""
+        if self._is_closed:
+            callback()
+            return
         self._conditions.append((ready, callback))
         self._wake()
 
@@ -65,6 +72,12 @@ class Callbacks:
             self._call_next()
             if time.monotonic() >= deadline:
                 return
+
+    def run_queued(self) -> None:
+        """Run the callbacks that are queued now, but none that these queue."""
+        for _ in range(len(self._waiting)):
+            if self._waiting:
+                self._call_next()
 
     def _check_conditions(self) -> None:
         for watched in list(self._conditions):
@@ -83,9 +96,10 @@ class Callbacks:
         finally:
             self.running = None
 
-    def clear(self) -> None:
-        """Drop the queued callbacks, but run those of call_when(), on which threads may wait."""
-        self._waiting.clear()
+    def close(self) -> None:
+        """Run the remaining callbacks. From now on, call_soon() calls its callback at once."""
+        self._is_closed = True
         watched, self._conditions = self._conditions, []
         for _ready, callback in watched:
             callback()
+        self.run_queued()

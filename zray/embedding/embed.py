@@ -9,15 +9,27 @@ from __future__ import annotations
 from typing import Any
 
 from zray import _global_state, errors
+from zray.launch import config
 
 from .embedded import Embedded
 
 
-def embed(address: str | None = None, **options: Any) -> Embedded:
+def embed(
+    address: str | None = None,
+    *,
+    reconnect: bool = False,
+    max_in_flight: int | None = None,
+    **options: Any,
+) -> Embedded:
     """Connect to a node, or start one, for a program that runs its own event loop.
 
     Args:
         address: the same as for zray.init().
+        reconnect: if true, the session outlives its node. It connects again with backoff and serves
+            its objects again. It never starts a private node, so the default address is "auto", and
+            a node must be running now.
+        max_in_flight: the limit on this program's unfinished tasks and actor calls. A call beyond
+            it is not sent, and its reference holds a PendingCallsLimitError. See has_capacity.
         options: the options of zray.init(). By default the namespace is "default", and
             log_to_driver and errors_to_driver are False.
 
@@ -35,11 +47,34 @@ def embed(address: str | None = None, **options: Any) -> Embedded:
             " without it",
             option="address",
         )
+    if type(reconnect) is not bool:
+        raise errors.OptionTypeError(
+            f"reconnect={reconnect!r}: it must be True or False", option="reconnect"
+        )
+    if max_in_flight is not None and (type(max_in_flight) is not int or max_in_flight < 1):
+        raise errors.OptionError(
+            f"max_in_flight={max_in_flight!r}: it must be a positive integer, or None for no limit",
+            option="max_in_flight",
+        )
+    if reconnect:
+        address = _lasting_address(address)
     settings: dict[str, Any] = {"log_to_driver": False, "errors_to_driver": False, **options}
     settings["ignore_reinit_error"] = False  # An existing session has its own thread or loop.
     _global_state.init(address, **settings, _has_thread=False)
     try:
-        return Embedded(_global_state.runtime())
+        return Embedded(_global_state.runtime(), reconnect=reconnect, max_in_flight=max_in_flight)
     except BaseException:
         _global_state.shutdown()  # For example, no descriptor was free.
         raise
+
+
+def _lasting_address(address: str | None) -> str:
+    """Return the given or configured address, provided that it cannot mean a private node."""
+    resolved: str = config.resolve({"address": address}).values.get("address") or "auto"
+    if resolved == "local":
+        raise errors.OptionError(
+            'reconnect=True needs a node that outlives this program, and address="local" starts a'
+            ' private one: run `zray-node start`, and pass "auto" or its directory',
+            option="reconnect",
+        )
+    return resolved

@@ -8,7 +8,7 @@ has disconnected. docs/reference/gateway.md specifies the protocol.
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import count, islice
 from typing import Any
 
@@ -16,12 +16,15 @@ from zray import errors
 from zray.protocol.limits import GATEWAY_CLIENT_CALLS_MAX, GATEWAY_UNREAD_BYTES_MAX
 
 from . import majordomo
-from .clients import Actor, Call, Client, Frames, Method, Send
-from .exports import Exports, split_target
+from .clients import Actor, Call, Client, Frames, Method, Send, key_of
+from .exports import Exports, split_target, split_timeout
 from .values import ResultEncoder, call_blob, error_map
 
 VERSION, FAMILY = b"ZR1", b"ZR"
 OK, ERROR, ITEM = b"ok", b"error", b"item"
+
+_PROTOCOLS = (VERSION, majordomo.MDP_01, majordomo.MDP_02)
+_ENVELOPE_FRAMES_MAX = 32
 
 _LOG_LINES_MAX = 16
 """The limit on the log lines about one client. All rejected messages are still counted."""
@@ -31,6 +34,18 @@ _ITEM_BYTES_MAX = 1024 * 1024
 
 _FLUSH_CLIENTS_MAX = 64
 """The number of clients that one call of flush_backlogs() tries."""
+
+
+def _message_offset(frames: Sequence[bytes]) -> int:
+    """Return the index of the first frame after the envelope, which ends with an empty frame.
+
+    ZMQ_REQ_CORRELATE and each proxy add a frame to the envelope (RFC 28). A DEALER needs none.
+    """
+    if frames[1] not in _PROTOCOLS:
+        for index, frame in enumerate(frames[:_ENVELOPE_FRAMES_MAX]):
+            if not frame:
+                return index + 1
+    return 1
 
 
 class Commands:
@@ -56,9 +71,10 @@ class Gateway:
 
     Args:
         timeout_s: the grace period after which a disconnected client's calls are cancelled.
+        redeploy_s: how long calls wait for a new actor after the holder of a name has died.
     """
 
-    def __init__(self, exports: Exports, *, timeout_s: float) -> None:
+    def __init__(self, exports: Exports, *, timeout_s: float, redeploy_s: float = 0.0) -> None:
         self.commands = Commands()
         self.clients: dict[bytes, Client] = {}
         """The connected clients, by routing id."""
@@ -67,6 +83,13 @@ class Gateway:
         self._exports = exports
         self._timeout_s = timeout_s
         self._actors: dict[str, Actor] = {}
+        self._redeploy_s = redeploy_s
+        self._now = 0.0
+        """The time of the last tick() or batch of messages."""
+        self._expected_until: dict[str, float] = {}
+        """The names whose actors have died, each with the end of the wait for a new one."""
+        self._missing: list[str] = []
+        """The expected names that a lookup has not found. The next tick() repeats it."""
         self._methods: dict[str, dict[bytes, Method]] = {}
         """A cache of authorized methods, by member and target."""
         self._results = ResultEncoder()
@@ -95,7 +118,18 @@ class Gateway:
                 self._disconnected.append((now + self._timeout_s, client))
 
     def tick(self, now: float) -> None:
-        """Cancel the calls of disconnected clients whose grace period has expired."""
+        """Cancel the calls of disconnected clients whose grace period has expired.
+
+        Also repeat the lookups of actors that are being redeployed, and expire the waiting calls.
+        """
+        self._now = now
+        self.commands.lookups += self._missing
+        self._missing.clear()
+        for actor in list(self._actors.values()):
+            for call in list(actor.waiting):
+                if call.expires_at is not None and call.expires_at <= now:
+                    del actor.waiting[call]
+                    self.on_expired(call)
         while self._disconnected and self._disconnected[0][0] <= now:
             _deadline, client = self._disconnected.popleft()
             for call in list(client.calls.values()):
@@ -107,11 +141,12 @@ class Gateway:
 
     # -- requests --------------------------------------------------------------------------------
 
-    def on_messages(self, messages: Iterable[Sequence[bytes]]) -> None:
+    def on_messages(self, messages: Iterable[Sequence[bytes]], now: float = 0.0) -> None:
         """Handle messages from connected clients. The first frame of each is the routing id."""
+        self._now = now or self._now
         for frames in messages:
             client = self.clients[frames[0]]
-            offset = 1 if frames[1] else 2  # A REQ socket puts an empty frame before the message.
+            offset = 1 if frames[1] == VERSION else _message_offset(frames)
             if not client.is_connected:
                 continue
             if len(frames) > offset + 3 and frames[offset] == VERSION:
@@ -122,15 +157,18 @@ class Gateway:
     def _handle_call(self, client: Client, frames: Sequence[bytes], offset: int) -> None:
         head = tuple(frames[: offset + 2])
         call_id, target, arguments = frames[offset + 1 : offset + 4]
-        calls = client.calls
+        calls, method, timeout_s = client.calls, client.methods.get(target), None
         try:
+            if method is None:
+                target, timeout_s = split_timeout(target)
+                method = client.methods.get(target)
             if len(calls) >= GATEWAY_CLIENT_CALLS_MAX:
                 raise errors.PendingCallsLimitError(
                     f"{len(calls)} calls of this client have no answer yet, which is the"
                     " limit: wait for some first",
                     limit=GATEWAY_CLIENT_CALLS_MAX,
                 )
-            if call_id in calls:
+            if key_of(head) in calls:
                 raise errors.RemoteProtocolError(
                     f"a call with the id {call_id[:100]!r} has no answer yet: give each"
                     " call its own id"
@@ -139,8 +177,10 @@ class Gateway:
         except errors.ZrayError as error:
             self._refuse(client, head, error)
             return
-        method = client.methods.get(target)
-        call = calls[call_id] = Call(client, head, method)
+        call = Call(client, head, method)
+        calls[call.key] = call
+        if timeout_s is not None:
+            call.expires_at = self._now + timeout_s
         if method is None:
             self._resolve_target(call, target, data)
         else:
@@ -150,7 +190,7 @@ class Gateway:
         """Handle a cancellation, a Majordomo request or an invalid message."""
         version, *rest = frames[offset:] or (b"",)
         if version == VERSION and len(rest) == 2 and not rest[1]:
-            call = client.calls.get(rest[0])
+            call = client.calls.get(key_of(tuple(frames[: offset + 2])))
             if call is not None:  # Otherwise its reply has been queued already.
                 self._cancel(call)
         elif version != VERSION and version.startswith(FAMILY) and rest:
@@ -173,7 +213,8 @@ class Gateway:
         if majordomo.service_of(head) != majordomo.MMI_SERVICE:
             self._replies.append((client, majordomo.reply_frames(head, majordomo.NOT_IMPLEMENTED)))
         elif len(client.calls) < GATEWAY_CLIENT_CALLS_MAX:
-            call = client.calls[head[-1]] = Call(client, head, None)
+            call = Call(client, head, None)
+            client.calls[call.key] = call
             self._resolve_target(call, target, None)
         else:
             error = errors.PendingCallsLimitError(
@@ -218,7 +259,7 @@ class Gateway:
         if data is None:
             self.on_returned(call, majordomo.FOUND)
             return
-        call.method = call.client.methods[target] = Method(actor, handle)
+        call.method = call.client.methods[target] = Method(actor, target, handle)
         self.commands.calls.append((call, data))
 
     def _refuse_target(self, call: Call, target: bytes, reason: str) -> None:
@@ -240,6 +281,9 @@ class Gateway:
             methods: the actor's method handles by name, or None if there is no such actor.
         """
         actor = self._actors[name]
+        if methods is None and actor.waiting and self._now < self._expected_until.get(name, 0.0):
+            self._missing.append(name)
+            return
         actor.methods = methods
         waiting, actor.waiting = actor.waiting, {}
         if methods is None:
@@ -254,10 +298,27 @@ class Gateway:
         for call in self._actors.pop(name).waiting:
             self.on_failed(call, error)
 
+    def evict_dead(self, is_dead: Callable[[Any], bool]) -> None:
+        """Evict the actors for whose method handles is_dead() is true."""
+        for actor in list(self._actors.values()):
+            if actor.methods and is_dead(next(iter(actor.methods.values()))):
+                self.on_actor_died(actor)
+
+    def on_not_started(self, call: Call, data: bytes) -> None:
+        """Send a call that its dead actor has certainly not run to the name's next holder."""
+        method, call.method = call.method, None
+        assert method is not None
+        self.on_actor_died(method.actor)
+        if call.is_cancelled:
+            self._cancel(call)
+        elif self._is_pending(call):
+            self._resolve_target(call, method.target, data)
+
     def on_actor_died(self, actor: Actor) -> None:
         """Evict a dead actor from the caches, so that the next call looks its name up again."""
         if self._actors.get(actor.name) is actor:
             del self._actors[actor.name]
+            self._expected_until[actor.name] = self._now + self._redeploy_s
             for methods in self._methods.values():
                 for target in [each for each, method in methods.items() if method.actor is actor]:
                     del methods[target]
@@ -268,7 +329,7 @@ class Gateway:
         """Reply with a call's result. A finished generator has the result None."""
         if self._is_pending(call):
             client, head = call.client, call.head
-            del client.calls[head[-1]]
+            del client.calls[call.key]
             if client.is_connected:
                 try:
                     if head[-2] == VERSION:
@@ -300,12 +361,16 @@ class Gateway:
         if isinstance(error, errors.ActorDiedError) and call.method is not None:
             self.on_actor_died(call.method.actor)
         if self._is_pending(call):
-            del call.client.calls[call.head[-1]]
+            del call.client.calls[call.key]
             self._reply_error(call.client, call.head, error)
+
+    def on_expired(self, call: Call) -> None:
+        text = "the call's timeout expired before it was sent: raise it, or start the actor"
+        self.on_failed(call, errors.DeadlineExceededError(text))
 
     def _is_pending(self, call: Call) -> bool:
         """Return whether a call still awaits its reply. Another call may have reused its id."""
-        return call.client.calls.get(call.head[-1]) is call
+        return call.client.calls.get(call.key) is call
 
     def _cancel(self, call: Call) -> None:
         if call.method is None:
@@ -384,7 +449,7 @@ class Gateway:
         for client in (*self.clients.values(), *(client for _when, client in self._disconnected)):
             unread = sum(len(frame) for frames in client.backlog for frame in frames)
             assert client.backlog_bytes == unread <= GATEWAY_UNREAD_BYTES_MAX
-            assert all(call.head[-1] == each for each, call in client.calls.items())
+            assert all(call.key == each for each, call in client.calls.items())
         assert all(client.is_connected for client in self._backlogged.values())
         assert sorted(when for when, _client in self._disconnected) == [
             when for when, _ in self._disconnected

@@ -20,6 +20,15 @@ Frames = Sequence[Buffer]
 Send = Callable[[Frames], bool]
 """Sends a message, and returns whether the client's connection accepted it."""
 
+CallKey = bytes | tuple[bytes, ...]
+_HEAD_LEN_DIRECT = 4
+"""The longest head without a return address: routing id, empty frame, version and call id."""
+
+
+def key_of(head: tuple[bytes, ...]) -> CallKey:
+    """Return what identifies a call on its connection. Clients behind a proxy may share ids."""
+    return head[-1] if len(head) <= _HEAD_LEN_DIRECT else head
+
 
 class Client:
     """The client on one connection.
@@ -38,8 +47,8 @@ class Client:
         self.routing_id = routing_id
         self.member = member
         self.methods = methods
-        self.calls: dict[bytes, Call] = {}
-        """The calls that await a reply, by the client's call id."""
+        self.calls: dict[CallKey, Call] = {}
+        """The calls that await a reply, by key_of() their heads."""
         self.is_connected = True
         """False once the client's messages are ignored and no reply is sent to it."""
         self.backlog: deque[Frames] = deque()
@@ -85,10 +94,11 @@ class Actor:
 class Method:
     """A method that clients have called, with the I/O layer's opaque handle for it."""
 
-    __slots__ = ("actor", "handle")
+    __slots__ = ("actor", "handle", "target")
 
-    def __init__(self, actor: Actor, handle: Any) -> None:
+    def __init__(self, actor: Actor, target: bytes, handle: Any) -> None:
         self.actor = actor
+        self.target = target
         self.handle = handle
 
 
@@ -100,10 +110,13 @@ class Call:
         method: None until the target is resolved.
     """
 
-    __slots__ = ("client", "head", "is_cancelled", "method")
+    __slots__ = ("client", "expires_at", "head", "is_cancelled", "key", "method")
 
     def __init__(self, client: Client, head: tuple[bytes, ...], method: Method | None) -> None:
         self.client = client
         self.head = head
+        self.key = key_of(head)
         self.method = method
         self.is_cancelled = False
+        self.expires_at: float | None = None
+        """The deadline that the client has set, on the gateway's clock."""

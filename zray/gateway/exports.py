@@ -1,15 +1,18 @@
 """The actors and methods that the gateway exports, and which members may call them.
 
-A target is "actor.method", split at the last dot, or "actor" for the actor's __call__.
+A target is "actor.method", split at the last dot, or "actor" for the actor's __call__. It may
+end with "?timeout=SECONDS".
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 
 from zray.errors import OptionError
 
 CALL = "__call__"
+_TIMEOUT = b"?timeout="
 
 
 class Exports:
@@ -60,6 +63,23 @@ class Exports:
 def split_target(target: str) -> tuple[str, str]:
     actor, dot, method = target.rpartition(".")
     return (actor, method) if dot else (target, CALL)
+
+
+def split_timeout(target: bytes) -> tuple[bytes, float | None]:
+    """Return a target without its timeout, and the timeout. Raise OptionError if it is invalid."""
+    name, marker, text = target.rpartition(_TIMEOUT)
+    if not marker:
+        return target, None
+    try:
+        timeout_s = float(text[:100])
+    except ValueError:
+        timeout_s = math.nan
+    if not 0 <= timeout_s < math.inf:
+        raise OptionError(
+            f"timeout={text[:100].decode(errors='replace')}: give seconds, as in ?timeout=0.2",
+            option="timeout",
+        )
+    return name, timeout_s
 
 
 def _is_public(method: str) -> bool:

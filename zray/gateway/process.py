@@ -7,12 +7,12 @@ import signal
 import time
 from typing import Any
 
-from zray import _global_state
 from zray.embedding.embed import embed
 from zray.net.curve import ClusterKeys
 from zray.net.gateway_router import GatewayRouter
 from zray.net.poller import READABLE, new_poller
 from zray.net.wakeup_fd import WakeupFd
+from zray.protocol.limits import GATEWAY_REDEPLOY_S
 
 from .actor_calls import ActorCalls
 from .calls import Gateway
@@ -24,7 +24,7 @@ _MESSAGES_MAX = 128
 _RETRY_S = 0.01
 """The interval between attempts to flush the backlogs."""
 
-_TICK_S = 0.25
+_TICK_S = 0.1
 
 _log = logging.getLogger("zray.gateway")
 
@@ -56,14 +56,12 @@ class GatewayProcess:
         self.address = self._port.address
         self.server_key = self._port.server_key
         try:
-            self._embedded = embed(namespace=namespace, **cluster)
+            self._embedded = embed(namespace=namespace, reconnect=True, **cluster)
         except BaseException:
             self._port.close()
             raise
-        self._gateway = Gateway(exports, timeout_s=timeout_s)
-        self._calls = ActorCalls(
-            self._gateway, _global_state.runtime(), self._embedded.callbacks, namespace=namespace
-        )
+        self._gateway = Gateway(exports, timeout_s=timeout_s, redeploy_s=GATEWAY_REDEPLOY_S)
+        self._calls = ActorCalls(self._gateway, self._embedded.callbacks, namespace=namespace)
         self._embedded.callbacks.after_read = self._reply_early
         self._wakeup = WakeupFd()
         self._is_stopped = False
@@ -76,7 +74,7 @@ class GatewayProcess:
         self._wakeup.set()
 
     def serve(self) -> None:
-        """Serve clients until stop(). Raise NodeDiedError if the node dies."""
+        """Serve clients until stop(). While the node is lost, their calls fail at once."""
         port, embedded = self._port, self._embedded
         messages, connections = port.descriptors
         cluster = embedded.fileno()
@@ -90,13 +88,14 @@ class GatewayProcess:
                 is_due = has_more or self._calls.resume_generators()
                 wait_s = 0 if is_due else _RETRY_S if self._gateway.has_backlog else _TICK_S
                 ready = [descriptor for descriptor, _events in poller.poll(wait_s)]
+                if cluster in ready:  # First, so that no call goes to an actor reported dead.
+                    embedded.process()
+                    self._calls.evict_dead_actors(only_if_changed=True)
                 if has_more or messages in ready:
                     # For latency, submit a single call before checking for more.
                     self._receive(_MESSAGES_MAX if has_more else 1)
                 if connections in ready:
                     port.serve()
-                if cluster in ready:
-                    embedded.process()
                 self._calls.settle()
                 self._calls.delivered_refs.clear()
                 self._calls.execute_commands()  # A lookup may have completed.
@@ -113,7 +112,7 @@ class GatewayProcess:
             for routing_id, member in port.joined:
                 gateway.on_connected(routing_id, now, member=member)
             port.joined.clear()
-        gateway.on_messages(messages)
+        gateway.on_messages(messages, time.monotonic())
         self._calls.execute_commands()
 
     def _reply_early(self) -> None:
@@ -137,6 +136,7 @@ class GatewayProcess:
             self._ticked_at = now
             port.tick()
             gateway.tick(now)
+            self._calls.evict_dead_actors()
             self._calls.execute_commands()
         commands = gateway.commands
         if commands.disconnects or commands.log_lines:
@@ -148,6 +148,7 @@ class GatewayProcess:
 
     def close(self) -> None:
         self._calls.close()
+        self._embedded.callbacks.after_read = None
         self._port.close()
         self._embedded.close()
         self._wakeup.close()

@@ -6,8 +6,10 @@ the brokers or actors packages. It reports readiness, or an error, in one line o
 
 from __future__ import annotations
 
+import importlib
 import json
 import os
+import shutil
 import signal
 import site
 import subprocess
@@ -137,6 +139,34 @@ def launch_node(
     finally:
         os.close(ready_read)
     return process
+
+
+class OwnNode:
+    """Starts an embedded node, which ends with the session of this process."""
+
+    def __init__(self, settings: dict[str, Any], temp_dir: str | None) -> None:
+        self.directory = new_directory(temp_dir)
+        try:
+            # Import the client meanwhile, which takes a third as long as the node's startup.
+            self.process = launch_node(
+                self.directory,
+                {**settings, "embedded": True, "parent": os.getpid()},
+                meanwhile=lambda: importlib.import_module("zray.client.core_worker"),
+            )
+        except BaseException:
+            shutil.rmtree(self.directory, ignore_errors=True)
+            raise
+
+    def stop(self, *, terminate: bool = False) -> None:
+        """Wait for the node, which exits when its driver's control channel closes."""
+        if terminate:
+            self.process.terminate()
+        try:
+            self.process.wait(5.0)
+        except subprocess.TimeoutExpired:
+            self.process.kill()
+            self.process.wait()
+        shutil.rmtree(self.directory, ignore_errors=True)
 
 
 def _spawn(

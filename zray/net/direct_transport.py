@@ -364,7 +364,7 @@ class DirectTransport:
         A remote process needs no channel, because the node relays its messages. If the kernel lacks
         resources, messages for the peer are queued until retry() succeeds.
         """
-        if not self.knows(peer):
+        if not (self.knows(peer) or self.closed):
             self._open_channel(peer, endpoint)
 
     def _open_channel(self, peer: bytes, endpoint: str) -> None:

@@ -25,6 +25,7 @@ No module of this package opens a socket, reads a clock or draws a random number
     peer_validators.py    Validators for the fields of peer messages.
     purposes.py           The purpose, and so the priority, of a request for an object.
     relay.py              Envelopes for messages between processes on different nodes.
+    replicas.py           The names under which the replicas of a served name are registered.
     roles.py              The roles of cluster members.
     routing_keys.py       The keys of keyed actors and groups, and consistent hashing.
     runtime_env.py        The encoding of a runtime_env as environment variables.

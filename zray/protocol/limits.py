@@ -256,6 +256,9 @@ GATEWAY_CLIENT_CALLS_MAX = 1000
 GATEWAY_UNREAD_BYTES_MAX = 64 * 1024 * 1024
 """A gateway disconnects a client that has more unread replies than this."""
 
+GATEWAY_REDEPLOY_S = 5.0
+"""After an exported actor has died, calls wait this long for a new actor with its name."""
+
 GATEWAY_BUFFERS_MAX = 4096
 """The maximum number of numeric arrays in the arguments of one gateway call."""
 

@@ -41,7 +41,13 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from zray.errors import NotInitializedError, OutOfMemoryError, SerializationError, ZrayError
+from zray.errors import (
+    NodeDiedError,
+    NotInitializedError,
+    OutOfMemoryError,
+    SerializationError,
+    ZrayError,
+)
 from zray.interrupts.atomic import succeeds_on_retry
 from zray.protocol.legacy_arguments import register_extension_codes
 
@@ -311,7 +317,7 @@ def _encode_by_value(value: Any) -> Encoded:
     try:
         inband = dump_with_cloudpickle(value, output.take_buffer)
         return _assemble(inband, output.buffers, tuple(refs))
-    except NotInitializedError:
+    except (NotInitializedError, NodeDiedError):
         raise  # The value holds a reference from a session that has ended.
     except Exception as error:
         if succeeds_on_retry(partial(dump_by_value, value, Output().take_buffer)):

@@ -18,6 +18,7 @@ from .reducers import (
     BufferCallback,
     custom_reducers,
     dump_by_value,
+    install_frame_reducer,
     install_reducers_for,
     install_tensor_reducer,
     reducers_of_refs,
@@ -36,6 +37,8 @@ _LOADERS = frozenset(
         *(closures.make_function, closures.set_function_state),
     )
 )
+_LATE_REDUCERS = {"torch": install_tensor_reducer, "zmq.sugar.frame": install_frame_reducer}
+"""The installers of reducers, by the module of their type."""
 
 
 class Output:
@@ -99,7 +102,7 @@ class _FastPickler(pickle.Pickler):
             if isinstance(reduced, str):
                 raise NotCacheableError  # The receiver has another __main__.
             return reduced
-        if module == "torch" and install_tensor_reducer():
+        if module in _LATE_REDUCERS and _LATE_REDUCERS[module]():
             return self.reducer_override(value)
         self.may_name_main = True
         return NotImplemented

@@ -1,7 +1,8 @@
 """Reducers for types that plain pickle handles badly or not at all, and zray's cloudpickle.
 
-The table of register_serializer() also holds the reducers of torch tensors, Arrow tables and the
-state of web applications. It is private, so the user's own pickle and copy modules are unaffected.
+The table of register_serializer() also holds the reducers of torch tensors, Arrow tables, ZeroMQ
+frames and the state of web applications. It is private, so the user's own pickle and copy modules
+are unaffected.
 This module imports cloudpickle only when a value needs it, and no other library before the program
 has imported it.
 """
@@ -84,6 +85,7 @@ def dump_by_value(
         pickler: a pickler factory to use in place of by_value_pickler().
     """
     install_tensor_reducer()
+    install_frame_reducer()
     _install_state_reducer()  # Required for correctness. The Arrow reducer only saves space.
     file = io.BytesIO()
     (pickler or by_value_pickler())(file, protocol=5, buffer_callback=buffer_callback).dump(value)
@@ -234,6 +236,20 @@ def install_tensor_reducer() -> bool:
         return False
     custom_reducers[kind] = tensors.reduce_tensor
     return True
+
+
+def install_frame_reducer() -> bool:
+    """Install the reducer of zmq.Frame if pyzmq is imported; return whether it was missing."""
+    kind = getattr(sys.modules.get("zmq"), "Frame", None)
+    if kind is None or kind in custom_reducers:
+        return False
+    custom_reducers[kind] = _reduce_frame
+    return True
+
+
+def _reduce_frame(frame: Any) -> Any:
+    """Reduce a frame to bytes. The sender does not copy a large one before it is stored."""
+    return bytes, (pickle.PickleBuffer(frame.buffer),)
 
 
 def _install_state_reducer() -> bool:

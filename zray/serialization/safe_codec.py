@@ -3,7 +3,8 @@
 A blob of codec 4 is MessagePack, followed by the raw buffers of its numpy arrays. Whatever the
 bytes are, decoding builds only None, bool, int, float, complex, str, bytes, list, tuple, dict, set,
 frozenset, datetime, and arrays and scalars of numpy's plain dtypes. It never unpickles, and never
-looks up a class or function by name. A bytearray arrives as bytes. Subclasses are rejected.
+looks up a class or function by name. A bytearray or zmq.Frame arrives as bytes. Subclasses are
+rejected.
 """
 
 from __future__ import annotations
@@ -97,6 +98,8 @@ def _extension(part: Any, buffers: list[bytes], depth: int) -> Any:
     if kind is set or kind is frozenset:
         packed = _pack(list(part), buffers, depth)
         return msgpack.ExtType(_SET if kind is set else _FROZENSET, packed)
+    if kind is getattr(sys.modules.get("zmq"), "Frame", None):
+        return part.bytes
     numpy = sys.modules.get("numpy")
     if numpy is not None and (kind is numpy.ndarray or isinstance(part, numpy.generic)):
         return _array(part, kind is numpy.ndarray, buffers)

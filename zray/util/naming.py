@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from zray import _global_state
 from zray.protocol import messages
+from zray.protocol.replicas import public_name
 
 
 def list_named_actors(all_namespaces: bool = False) -> list[str] | list[dict[str, str]]:
@@ -14,9 +15,8 @@ def list_named_actors(all_namespaces: bool = False) -> list[str] | list[dict[str
             for each actor.
     """
     runtime = _global_state.runtime()
-    pairs: list[list[str]] = runtime.rpc.request(
-        messages.LIST_NAMED, None if all_namespaces else runtime.job.namespace
-    )
+    # Replicas are registered in namespaces of their own, so all namespaces are listed.
+    pairs = {public_name(*row) for row in runtime.rpc.request(messages.LIST_NAMED, None)}
     if all_namespaces:
         return [{"name": name, "namespace": namespace} for namespace, name in sorted(pairs)]
-    return sorted(name for _namespace, name in pairs)
+    return sorted(name for namespace, name in pairs if namespace == runtime.job.namespace)

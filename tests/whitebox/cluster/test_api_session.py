@@ -90,7 +90,7 @@ def test_shutdown_runs_deferred_calls_in_the_session_that_they_were_made_in(monk
     assert zray.get(double.remote(1)) == 2
     runtime, started = _global_state.runtime(), []
     monkeypatch.setattr(runtime.deferred, "begin", lambda: None)
-    monkeypatch.setattr(_global_state, "_start_node", lambda *given: started.append(given))
+    monkeypatch.setattr("zray.launch.nodes.OwnNode", lambda *given: started.append(given))
     begun = []
     for call in (partial(double.remote, 2), partial(zray.put, 3)):
         runtime.deferred.add(lambda call=call: begun.append(call()) or begun[-1])

@@ -66,7 +66,7 @@ def test_a_callback_has_the_context_of_its_submitter_and_a_name(callbacks):
     assert callbacks.running is None
 
 
-def test_a_watcher_is_called_once_when_its_condition_holds_or_on_clear(callbacks):
+def test_a_watcher_is_called_once_when_its_condition_holds_or_on_close(callbacks):
     here: list[int] = []
     told: list[str] = []
     callbacks.call_when(lambda: bool(here), lambda: told.append("it is here"))
@@ -77,7 +77,7 @@ def test_a_watcher_is_called_once_when_its_condition_holds_or_on_clear(callbacks
     callbacks.run_until(math.inf)
     callbacks.run_until(math.inf)
     assert told == ["it is here"]
-    callbacks.clear()
+    callbacks.close()
     assert told == ["it is here", "the end"]
 
 

@@ -34,7 +34,7 @@ class Client(AllParts):
         self.transport = SimpleNamespace(
             descriptor=self.messages.fileno(), has_message=lambda: False
         )
-        self.node_died, self.closed = None, False
+        self.node_died, self.closed, self.session = None, False, None
         self.armed, self.unsent = 0, ()
         self.turns_ended = 0
         self.messages.set()

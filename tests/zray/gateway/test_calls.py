@@ -378,3 +378,37 @@ def test_malformed_arguments_are_an_error_and_run_nothing(world: World, argument
     (answer,) = world.hear(TEA)
     assert kind(answer) in ("SerializationError", "TypeError")
     assert world.actors["shop"].sold == 0
+
+
+def test_clients_behind_a_proxy_may_use_the_same_id(world: World):
+    world.say(TEA, [b"one", b"", *call("shop.wait")], [b"two", b"7", b"", *call("shop.sell")])
+    assert world.hear(TEA) == [[b"two", b"7", b"", b"ZR1", b"1", b"ok", msgpack.packb(1)]]
+    world.say(TEA, [b"one", b"", b"ZR1", b"1", b""])
+    ((*head, _error),) = world.hear(TEA)
+    assert head == [b"one", b"", b"ZR1", b"1", b"error"]
+
+
+def test_calls_wait_for_a_redeployed_actor_until_their_deadline_or_the_grace_period(world: World):
+    world.gateway = gateway = Gateway(Exports(["shop"]), timeout_s=60, redeploy_s=5)
+
+    def answers_at(now: float) -> list[Any]:
+        gateway.tick(now)
+        values = [msgpack.unpackb(frames[3]) for frames in world.hear(TEA)]
+        return [value["type"] if isinstance(value, dict) else value for value in values]
+
+    def kill() -> None:
+        del world.actors["shop"]
+        gateway.evict_dead(lambda _method: True)
+
+    world.say(TEA, call("shop.sell"))
+    assert answers_at(0) == [1]
+    kill()
+    world.say(TEA, call("shop.sell"), call("shop.sell?timeout=2", identity=b"2"))
+    assert answers_at(1) == []
+    assert answers_at(2) == ["DeadlineExceededError"]
+    world.actors["shop"] = Shop()
+    assert answers_at(4) == [1]
+    kill()
+    world.say(TEA, call("shop.sell"))
+    assert answers_at(8) == []
+    assert answers_at(9) == ["ActorNotFoundError"]
