@@ -21,7 +21,7 @@ class Subject(NamedTuple):
 
 
 SUBJECTS = (
-    Subject("calls", "Tasks and calls", ("calls", "variations", "programs", "map", "queued")),
+    Subject("calls", "Tasks and calls", ("calls", "variations", "toolkit", "programs", "map", "queued")),
     Subject(
         "processes", "Processes", ("startup", "recursion", "stragglers", "memory", "endurance")
     ),

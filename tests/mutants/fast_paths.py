@@ -41,7 +41,7 @@ SHORT_WAYS = (
     Fault(
         "fast path: a cancelled call runs",
         "actors/methods/actor_executor.py",
-        "if not calls.cancelled or not calls.was_cancelled(call):",
+        "if not ((calls.cancelled or call.deadline) and calls.must_skip(call)):",
         "if True:",
         _FOLLOWING,
     ),

@@ -9,6 +9,7 @@ from tests.mutants.fault import Fault
 from tests.mutants.raft import VOTERS
 from tests.mutants.recovery import RECOVERY
 from tests.mutants.submission import SUBMISSION
+from tests.mutants.toolkit import TOOLKIT
 from tests.mutants.values import VALUES
 
 _LOG = "tests/brokers/storage/test_wal.py::"
@@ -263,5 +264,6 @@ FAULTS = (
     *VOTERS,
     *SHORT_WAYS,
     *SUBMISSION,
+    *TOOLKIT,
     *VALUES,
 )

@@ -1,0 +1,47 @@
+"""Mutants of deadlines, timers and batches."""
+
+from __future__ import annotations
+
+from tests.mutants.fault import Fault
+
+_DEADLINES = "tests/cluster/test_deadlines.py -k "
+_TIMERS = "tests/cluster/test_timers.py -k "
+_BATCHES = "tests/cluster/test_batched_methods.py -k "
+
+TOOLKIT = (
+    Fault(
+        "deadlines: a worker starts an expired call",
+        "actors/methods/call_executor.py",
+        "        if self.is_expired(call):\n",
+        "        if False:\n",
+        _DEADLINES + "caller_is_stopped",
+    ),
+    Fault(
+        "deadlines: a call between journaled actors expires with its parent",
+        "zray/actor.py",
+        "inherits=inherits)",
+        "inherits=True)",
+        _DEADLINES + "inherit_nothing",
+    ),
+    Fault(
+        "timers: ticks pile up in a busy actor's mailbox",
+        "zray/client/call_timers.py",
+        "            if timer.tick in self._session.actors.by_number:\n                return\n",
+        "",
+        _TIMERS + "queues_one_tick",
+    ),
+    Fault(
+        "timers: a checkpoint leaves out the timers",
+        "actors/replay/checkpointer.py",
+        "            timers,\n",
+        "",
+        _TIMERS + "late_rather_than_never",
+    ),
+    Fault(
+        "batches: the calls of a batch are not deduplicated",
+        "actors/replay/journaled_executor.py",
+        "            record = deduplicator.record_batch\n",
+        "            record = lambda *_: None\n",
+        _BATCHES + "retried_task",
+    ),
+)
