@@ -21,7 +21,9 @@ class Subject(NamedTuple):
 
 
 SUBJECTS = (
-    Subject("calls", "Tasks and calls", ("calls", "variations", "toolkit", "programs", "map", "queued")),
+    Subject(
+        "calls", "Tasks and calls", ("calls", "variations", "toolkit", "programs", "map", "queued")
+    ),
     Subject(
         "processes", "Processes", ("startup", "recursion", "stragglers", "memory", "endurance")
     ),

@@ -14,8 +14,8 @@ SUBMISSION = (
     Fault(
         "record: a name alone is dropped",
         "zray/protocol/arguments.py",
-        "not (entries or nested or name)",
-        "not (entries or nested)",
+        "not (entries or nested or name or deadline)",
+        "not (entries or nested or deadline)",
         _RECORD,
     ),
     Fault(

@@ -26,7 +26,7 @@ def busy_host(told: list[tuple[int, int]]) -> Any:
     host.runtime = SimpleNamespace(
         node=NODE,
         process=ME,
-        read_pending=lambda: True,
+        read_in_background=lambda: True,
         transport=SimpleNamespace(knows=lambda _peer: True, arrived=[None]),
     )
     host.runtime.connection = host.runtime.sender = host.runtime.receiver = host.runtime

@@ -25,6 +25,7 @@ records = st.builds(
     st.dictionaries(st.integers(0, 300) | st.text(), st.tuples(st.none() | object_ids, outcomes)),
     st.dictionaries(object_ids, st.none() | outcomes),
     st.text(max_size=300),
+    st.sampled_from([None, [b"node", 5.0, 1.0]]),
 )
 
 

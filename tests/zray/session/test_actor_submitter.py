@@ -425,7 +425,7 @@ def test_a_call_waiting_for_its_argument_blocks_only_its_own_group(client: Clien
     others = [client.call("m@quick"), client.call()]
     assert [number for _worker, number in client.sent()] == others
     client.calls.arguments_ready(client.route, waits, b"arguments")
-    assert [row[1:2] + row[5:] for _worker, row in client.sent_rows()] == [
+    assert [[row[1], row[5]] for _worker, row in client.sent_rows()] == [
         # The worker has seen higher numbers, so this marks the call as no duplicate.
         [waits, waits],
         [behind, waits],
