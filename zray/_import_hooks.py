@@ -13,7 +13,7 @@ from typing import Any
 
 MOVED = {
     "zray.actors.states": "zray.actors.replay.legacy_checkpoint",
-    "zray.client.put_off": "zray.client.deferred_calls",
+    "zray.client.put_off": "zray.client.placeholders",
     "zray.current": "zray._global_state",
     "zray.dynamic_returns": "zray._dynamic_returns",
     "zray.exception_fields": "zray._exception_fields",

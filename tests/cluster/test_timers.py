@@ -2,6 +2,8 @@
 
 import os
 import signal
+import sys
+import tarfile
 import time
 from pathlib import Path
 
@@ -9,6 +11,7 @@ import numpy as np
 import pytest
 
 import zray
+from tests.cluster import timers_writer
 from tests.waiting import wait_until
 from zray.exceptions import (
     ActorDiedError,
@@ -224,6 +227,20 @@ def test_a_durable_actor_fires_its_timers_late_rather_than_never(recovery, tmp_p
     (array,) = (each for each in seen(clock) if type(each) is not str)
     assert (array == np.arange(50_000)).all()
     zray.kill(clock, delete_state=True)
+
+
+def test_the_timers_and_batches_in_a_stored_directory_open(tmp_path):
+    with tarfile.open(Path(__file__).with_name("durable_timers.tar.xz")) as archive:
+        for member in archive:
+            if member.isfile():
+                (tmp_path / Path(member.name).name).write_bytes(archive.extractfile(member).read())
+    expected = {"checkpointed": ["hourly"]}
+    if sys.version_info[:2] == (3, 11):  # A fingerprint covers bytecode.
+        expected["logged"] = ["a", "b", "hourly", "later"]
+    for name, texts in expected.items():
+        actor = timers_writer.create(tmp_path, name)
+        wait_until(lambda actor=actor, texts=texts: sorted(seen(actor)) == texts)
+        zray.kill(actor)
 
 
 @pytest.mark.parametrize("options", [{}, {"recovery": "replay"}])
