@@ -204,7 +204,9 @@ class Node:
         self.scheduler.feasibility.admission.awaits_object = self.objects.is_waiting
         self.restart_pins = RestartPins(self.objects)
         self.actor_manager = ActorManager(
-            shared_workers_max=cpus, is_referenced=lambda actor: actor in self.objects.entries
+            shared_workers_max=cpus,
+            is_referenced=lambda actor: actor in self.objects.entries,
+            clock=lambda: self.loop.now,
         )
         self.actor_terminations = ActorTerminations(self.actor_manager)
         self.objects.owner_died_outcome = error_outcome(
@@ -419,7 +421,7 @@ class Node:
             return 0.0  # They were deferred during the second read of the streams.
         if self.queries.slicer:
             return 0.0
-        due = min(self._next_sweep, self.memory_monitor.due) - now
+        due = min(self._next_sweep, self.memory_monitor.due, self.actor_manager.due) - now
         if self.scheduler.needs_tick() or self.store.waiting or self._has_pending_queries:
             due = min(due, _TICK_S)
         if self.cluster is not None:
@@ -493,6 +495,8 @@ class Node:
         if self._has_pending_queries:
             self.process_queries.tick(now)
             self.queries.tick(now)
+        if now >= self.actor_manager.due:
+            self.actor_manager.tick()
         if now >= self.memory_monitor.due:
             self.memory_monitor.sample(now)
         if now >= self._next_sweep:

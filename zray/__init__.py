@@ -110,6 +110,7 @@ _MODULE_OF = {
     "DynamicObjectRefGenerator": "zray._dynamic_returns",
     "KeyedActors": "zray.keyed_actors",
     "LoggingConfig": "zray.logging_config",
+    "RestartPolicy": "zray.options.restart_policy",
     "embed": "zray.embedding.embed",
     "fencing_token": "zray.context",
     "get_runtime_context": "zray.context",
@@ -147,6 +148,7 @@ if TYPE_CHECKING:
     from zray.groups.group import ActorGroup
     from zray.keyed_actors import KeyedActors
     from zray.logging_config import LoggingConfig
+    from zray.options.restart_policy import RestartPolicy
     from zray.refs import ObjectRef, ObjectRefGenerator
     from zray.signatures import (
         Actor,
@@ -172,6 +174,7 @@ __all__ = [
     "LoggingConfig",
     "ObjectRef",
     "ObjectRefGenerator",
+    "RestartPolicy",
     "Topic",
     "__version__",
     "available_resources",

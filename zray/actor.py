@@ -23,7 +23,7 @@ from zray.protocol.deadlines import Deadline
 from zray.protocol.limits import OPTION_BYTES_MAX
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.sizes import check_size
-from zray.protocol.specs import ActorSpec, MethodSpec
+from zray.protocol.specs import ActorSpec, MethodSpec, RestartSpec
 from zray.refs import ObjectRef, restore
 from zray.remote_function import (
     REFUSALS,
@@ -308,6 +308,10 @@ class ActorClass(CalledWithOptions):
             "writable": options.writable,
             "learns": options.auto_resources,
         }
+        if (policy := options.restart_policy) is not None:
+            classes = packed_retry_types(policy.on or False) or b""
+            spec = RestartSpec(policy.max_restarts, policy.window, *policy.backoff, classes)
+            self._details["restart_policy"] = spec
         self._runtime, self._group = runtime, runtime.job.captured_group
         return runtime
 

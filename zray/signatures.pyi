@@ -44,6 +44,7 @@ from typing import (
     overload,
 )
 
+from zray.options.restart_policy import RestartPolicy
 from zray.refs import ObjectRef, ObjectRefGenerator
 from zray.supervision import ActorEnd
 from zray.util.scheduling_strategies import (
@@ -115,6 +116,7 @@ class ActorKeywords(PlacedKeywords, total=False):
     survives: Literal["process", "node"] | None
     durable: str | os.PathLike[str] | bool | None
     max_restarts: int | None
+    restart_policy: RestartPolicy | None
     max_task_retries: int | None
     max_concurrency: int | None
     concurrency_groups: Mapping[str, int] | None

@@ -5,6 +5,7 @@ Files (P = pure state machine, S = does I/O):
     call_executor.py       S  runs one call and sends its reply
     batch_window.py        S  holds the calls of a method with batch_size until they may run
     batches.py             P  turns those calls into one, and splits its result
+    crashes.py             S  turns the exceptions that a RestartPolicy lists into crashes
     exit_requests.py       S  makes sys.exit() in a method end the actor even if it is caught
     incarnations.py        P  matches each call to an incarnation of its actor
     instance.py            P  one actor, with its methods and concurrency groups

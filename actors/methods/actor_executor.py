@@ -29,6 +29,7 @@ from zray.options.table import JOURNALED
 from zray.protocol import messages, outcome
 from zray.protocol.end_reasons import CRASHED, EXITED, KILLED, EndReason
 from zray.protocol.ids import number_of, owner_of
+from zray.protocol.specs import RestartSpec
 from zray.serialization.exceptions import encode_exception
 from zray.serialization.instance_state import START_HOOK
 from zray.store.journal import DIGESTS_MAX
@@ -43,6 +44,7 @@ from .batch_window import BatchWindow, plain_name
 from .batches import BATCHED, batch_of, members_of
 from .call_executor import CallExecutor
 from .concurrency_groups import GroupLoops
+from .crashes import CrashHandler
 from .event_loop import EventLoop
 from .incarnations import Incarnations
 from .instance import Executor, Instance
@@ -121,6 +123,9 @@ class ActorExecutor:
         if endpoint:
             context.runtime.connection.transport.connect(owner, endpoint)
         instance = Instance(start, self._system_methods)
+        policy = start.details.get("restart_policy")
+        if policy is not None and (classes := RestartSpec(*policy).crash_classes):
+            instance.crashes = CrashHandler(context, classes)
         context.runtime.hooks.check_wait = self._refuse_self_wait
         self.holds_cpu = bool(start.details["resources"].get("CPU"))
         context.runtime.job.captured_group = captured_group_of(instance.place.group)
@@ -151,12 +156,15 @@ class ActorExecutor:
         self, instance: Instance, start: ActorStart, started: float, raised: BaseException | None
     ) -> None:
         """Release an actor's early calls and notify the node, after __init__ has ended."""
-        context, error, exits = self.context, None, None
+        context, error, exits, is_crash = self.context, None, None, False
         if isinstance(raised, SystemExit) and instance.recovery is None and not context.shared:
             exits = raised  # An orderly exit, as from a method.
         elif raised is not None:
             error = self._encode_init_error(raised, instance)
             instance.error, instance.place.has_ended = outcome.error(error), True
+            is_crash = instance.crashes is not None and instance.crashes.is_crash(raised)
+            if is_crash and instance.recovery is not None:
+                instance.recovery.absolve_running_call()
             self._close_journal(instance)
             instance.recovery = None
         else:
@@ -187,6 +195,10 @@ class ActorExecutor:
         if early is None:
             instance.ended = True
             self._close_journal(instance)
+            return
+        if is_crash:
+            label = f"{instance.class_name}.__init__"
+            instance.crashes.crash(instance, label, raised, instance.error)
             return
         with context.runtime.lock:
             context.runtime.session.outbox.message(
@@ -457,6 +469,9 @@ class ActorExecutor:
         if client not in instance.slots:  # `last_numbers` may come from a checkpoint.
             instance.slots[client] = self._started_calls.open(instance.actor, client)
             self._reply_cache.add_caller(client)
+            if instance.recovery is not None and instance.error is None:
+                # Only the node's backoff reads this, and the first call shows it a crash loop.
+                self._started_calls.numbers[instance.slots[client]] = number
         if call.oldest is not None:
             if not instance.accept_late(call):
                 self._on_duplicate(instance, call)

@@ -284,6 +284,7 @@ class CallExecutor:
         error: BaseException,
     ) -> None:
         """Send an exception from user code to the caller, or end the actor."""
+        may_crash = instance.crashes is not None and bool(label) and not running.is_cancelled
         label = label or f"{instance.class_name}.{name_of(call.method)}"
         if running.exit_request is not None:
             # The method may have replaced it. Clear it, because its traceback holds the instance.
@@ -300,7 +301,7 @@ class CallExecutor:
         elif running.is_cancelled and _is_cancellation(error):
             result = self.cancelled_outcome(call.client, call.number, label, had_begun=True)
             self.reply_all(call, result)
-        else:
+        elif not (may_crash and instance.crashes.on_call_failed(instance, call, label, error)):
             self.reply_all(call, self.values.make_error(error, label))
 
     # -- Cancellation ----------------------------------------------------------------------------

@@ -133,6 +133,7 @@ class Instance:
     __slots__ = (
         "actor",
         "busy",
+        "crashes",
         "details",
         "ended",
         "ending",
@@ -180,6 +181,8 @@ class Instance:
         """The outcome of every call, if __init__ has failed."""
         self.recovery: Any = None
         """The actor's Recovery (replay/recovery.py), if it has a journal."""
+        self.crashes: Any = None
+        """The actor's CrashHandler (crashes.py), if its restart_policy lists exceptions."""
         self.executor: Executor | None = None
         """The executor of its methods, or None if they run in the dequeuing thread."""
         self.methods: dict[str | bytes, Method] = {}

@@ -81,7 +81,7 @@ class JournaledExecutor:
         else:
             log.journal.cells[RUNNING] = log.running = log.completed + 1
             self._execute(self._instance, call, self._instance.running, span)
-        if self._pins.dropped and not self._replies.withheld:
+        if self._pins.dropped and not (self._replies.withheld or self._instance.ended):
             self._pins.release_dropped()
         if not pending and log.is_replayed:
             log.busy_s += _now() - log.started_at

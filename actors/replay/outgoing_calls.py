@@ -81,6 +81,16 @@ class OutgoingCalls:
             log.pins.protect_results(answered)
             log.journal.append(journal_reader.ANSWERED, packb([*map(id_of, answered)]))
 
+    def abandon(self, numbers: set[int]) -> None:
+        """Journal that these calls to the actor itself have crashed it, and must not be resent."""
+        references = self._runtime.session.references
+        with self._runtime.lock:
+            own = numbers.intersection(self.calls.pending_numbers())
+            earlier = [old for old, number in references.recreated.items() if number in own]
+        if own:
+            ids = [*map(references.id_of, own), *earlier]
+            self._log.journal.append(journal_reader.ANSWERED, packb(ids))
+
     def on_idle(self) -> None:
         log = self._log
         if log.running <= log.completed and not log.replies.withheld and not log.interrupted:

@@ -35,16 +35,18 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from zray import errors
+from zray.protocol.packing import packb
 from zray.store.journal import RUNNING
+from zray.store.journal_reader import ABORTED
 
 from .. import current_task
 from ..execution_context import ExecutionContext
 from ..methods.instance import Instance
-from ..work_queue import ActorStart
+from ..work_queue import ActorCall, ActorStart
 from . import recorded_clocks
 from .components import Components
 from .context_switch import ContextSwitcher
@@ -74,7 +76,7 @@ class Recovery:
         self.log, self.executor, self.timers = parts.log, parts.executor, parts.timers
         self.rng_state, self.keys = parts.rng_state, KeyGenerator()
         """The RNG state and the idempotency keys that a context switch installs."""
-        self._is_restored = False
+        self.is_restored = False
         if switcher is None:
             self.install_hooks()
             if self.log.is_replayed:
@@ -88,7 +90,7 @@ class Recovery:
     def restore(self, construct: Construct, start: ActorStart) -> None:
         """Create the actor's instance, or restore it from the journal."""
         Restorer(self._context, self._instance, self.parts, start).run(construct)
-        self._is_restored = True
+        self.is_restored = True
         self.timers.start()
 
     def preserve_failed_journal(self) -> None:
@@ -96,6 +98,21 @@ class Recovery:
         if self.parts.durability is None:
             with contextlib.suppress(OSError):
                 os.replace(self.log.journal.path, f"{self.log.journal.path}.failed")
+
+    def abort_calls(self, calls: Sequence[ActorCall]) -> None:
+        """Forget the running calls, which have crashed the actor. No restart reruns them."""
+        journal = self.log.journal
+        journal.append(ABORTED, packb([[call.client, call.number] for call in calls]))
+        process = self._context.runtime.connection.process
+        self.parts.outgoing.abandon({call.number for call in calls if call.client == process})
+        journal.cells[RUNNING] = 0
+        if self.parts.durability is not None:
+            self.parts.durability.sync()
+
+    def absolve_running_call(self) -> None:
+        """Keep a failed start from counting against the call that an earlier crash interrupted."""
+        self.log.journal.resume()
+        self.log.journal.cells[RUNNING] |= BLOCKED
 
     def request_checkpoint(self) -> None:
         """Have a checkpoint follow the running call, if any other call has run since the last."""
@@ -108,7 +125,7 @@ class Recovery:
     def before_exit(self) -> None:
         """Write a durable actor's last checkpoint, from which changed code can resume."""
         durability, log, checkpointer = self.parts.durability, self.log, self.parts.checkpointer
-        if durability is not None and self._is_restored:
+        if durability is not None and self.is_restored:
             if log.running > checkpointer.policy.last_call or log.completed > log.running:
                 checkpointer.write_optional(may_postpone=False)
             durability.sync()

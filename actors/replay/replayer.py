@@ -99,9 +99,13 @@ class Replayer:
                     logged.digest = cells[DIGESTS + sequence % DIGESTS_MAX]
                     log.digests.append(logged.digest)
                 values.digest = 0
+                if instance.crashes is not None:
+                    instance.crashes.replay_error = None
                 has_run = self._replay_call(executor, instance, logged, sequence)
                 if has_run and logged.digest != values.digest:
-                    raise self._divergence(instance, logged, sequence)
+                    # An exception that the restart_policy lists may be gone at the next attempt.
+                    listed = instance.crashes and instance.crashes.replay_error
+                    raise listed or self._divergence(instance, logged, sequence)
                 log.completed = sequence
         cells[RUNNING] = 0
         parts.recorder.answered = set()

@@ -2,7 +2,7 @@
 
 REPLAYING = 1 << 62
 BLOCKED = 1 << 61
-"""The call is blocked in a shared worker, so a crash is another actor's fault."""
+"""A crash is not the call's fault: it is blocked in a shared worker, or a later start failed."""
 SENDING = 1 << 60
 """The journal has recorded that the call is about to call a journaled actor."""
 NUMBER_MASK = SENDING - 1

@@ -7,6 +7,7 @@ to the actor's worker (zray/session/actor_submitter.py).
 
 Files (P = pure state machine, S = does I/O):
     manager.py              P  the actor life cycle: placement, restarts and death
+    restarts.py             P  the restart rate limit and exponential backoff
     recent_names.py         P  the latest named actors, to explain a failed lookup
     shared_workers.py       P  assigns actors with isolation="shared" to workers
     termination.py          P  defers replies until an actor's termination is complete

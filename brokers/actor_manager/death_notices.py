@@ -16,7 +16,7 @@ from zray.protocol.ids import ActorId, NodeId, ProcessId
 
 from ..processes.outcomes import error_outcome
 from ..processes.sender import ProcessSender
-from .manager import DEAD, RESTARTING, STARTING, Actor, Death
+from .manager import DEAD, RESTARTING, STARTING, Actor, Crash, Death
 
 _RESTART_STATES = (RESTARTING, STARTING)
 """The states in which an actor's previous incarnation, if there was one, has just ended."""
@@ -35,7 +35,7 @@ def send_states(sender: ProcessSender, process: ProcessId, rows: list[list[Any]]
     """
     ended = [
         [actor, incarnation - 1]
-        for actor, state, _process, _endpoint, incarnation, _cause, begun in rows
+        for actor, state, _process, _endpoint, incarnation, _cause, begun, *_crash in rows
         if incarnation and state in _RESTART_STATES and begun is None
     ]
     if ended:
@@ -46,7 +46,13 @@ def send_states(sender: ProcessSender, process: ProcessId, rows: list[list[Any]]
 def death_row(actor: ActorId, death: Death | None) -> list[Any]:
     """Return the row of ACTOR_STATE for a dead actor. `death` is None if it is unknown here."""
     reason = NODE_LOST if death is None else death.reason
-    return [actor, DEAD, None, None, 1 << 30, death_outcome(actor, death), reason]
+    row = [actor, DEAD, None, None, 1 << 30, death_outcome(actor, death), reason]
+    return row if death is None else row + crash_fields(death.crash)
+
+
+def crash_fields(crash: Crash | None) -> list[Any]:
+    """Return the optional last field of an ACTOR_STATE row, as a list of no or one item."""
+    return [] if crash is None or not crash.calls else [[crash.error, crash.calls]]
 
 
 def death_outcome(actor: ActorId, death: Death | None) -> bytes:
@@ -64,6 +70,9 @@ def death_outcome(actor: ActorId, death: Death | None) -> bytes:
     advice = _RECREATE_ADVICE
     if death.is_served:
         advice = "zray.get_actor() finds it when a program serves it again"
+    elif (policy := death.exceeded_policy) is not None:
+        limit = f"{policy.max_restarts} restarts in {policy.window_s:g} s"
+        advice = f"{_RECREATE_ADVICE} (its restart_policy allows only {limit})"
     elif death.crashed:
         used_up = f"its max_restarts={death.restarts} are used up"
         hint = used_up if death.restarts else "with max_restarts it would come back by itself"

@@ -14,9 +14,9 @@ An actor moves through these states:
     DEAD        final; only a Death record remains, for the latest 10,000 actors
 
 Each restart begins a new incarnation and uses up one of max_restarts, unless its cause is a
-draining node. Reports from a worker are ignored unless they are about the current worker and
-incarnation. With each restart, callers learn which of their calls had started, so they can resend
-the others.
+draining node. A restart may have to wait, or may exceed a rate limit (restarts.py). Reports from a
+worker are ignored unless they are about the current worker and incarnation. With each restart,
+callers learn which of their calls had started, so they can resend the others.
 
 An actor dies if its constructor fails, if it exits, if it is killed, if its worker dies and it has
 no restarts left, if its owner ends, or if reference counting finds no handle to it. In the last
@@ -38,6 +38,8 @@ The manager is a pure state machine. brokers/handlers/commands.py carries out it
 
 from __future__ import annotations
 
+import heapq
+import math
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import replace
@@ -47,7 +49,7 @@ from zray._records import define, frozen
 from zray.protocol import end_reasons, messages
 from zray.protocol.end_reasons import CRASHED, EXITED, KILLED, NODE_LOST, EndReason
 from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
-from zray.protocol.specs import ActorSpec
+from zray.protocol.specs import ActorSpec, RestartSpec
 
 from ..processes.jobs import JOB_VARIABLE, OWNER_VARIABLE, SHARED_WORKER, Environment
 from ..processes.outbox import Outbox
@@ -55,6 +57,7 @@ from ..resources.node_resources import Grant, read_request
 from ..resources.node_selection import NodeConstraints, read_where
 from ..scheduling.types import Kill, WorkerRequest
 from .recent_names import RecentNames
+from .restarts import IncarnationEnd, Restart, RestartTracker
 from .shared_workers import SharedWorkerKind, SharedWorkers
 
 PENDING, STARTING, ALIVE, RESTARTING, DEAD = "PENDING", "STARTING", "ALIVE", "RESTARTING", "DEAD"
@@ -117,6 +120,7 @@ class IncarnationStopped:
 
 
 UNREFERENCED = "its last handle was dropped"
+_MIGRATING = "its node is leaving"
 
 Command = (
     PublishActorState
@@ -129,6 +133,17 @@ Command = (
     | WorkerRequest
     | CancelWorkerRequest
 )
+
+
+@frozen
+class Crash:
+    """An exception that has ended an incarnation, as ACTOR_CRASHED reports it."""
+
+    summary: str
+    error: bytes
+    calls: list[list[Any]]
+    """The [caller, number] of each call that raised the exception. It is empty for __init__."""
+    started_calls: dict[ProcessId, int]
 
 
 @frozen
@@ -149,6 +164,17 @@ class Death:
     is_lost: bool = False
     """The actor was lost with a node, so it may be revived (brokers/failover/revival.py)."""
     reason: EndReason = CRASHED
+    crash: Crash | None = None
+    history: tuple[Restart, ...] = ()
+    exceeded_policy: RestartSpec | None = None
+    """The restart_policy whose limit has ended the actor."""
+
+    @property
+    def summary(self) -> str:
+        """The cause as one line, or "" if only a worker's serialized error has it."""
+        if self.crash is not None:
+            return self.crash.summary
+        return self.cause if isinstance(self.cause, str) else ""
 
 
 class Actor:
@@ -156,18 +182,24 @@ class Actor:
 
     __slots__ = (
         "actor",
+        "alive_since",
         "arguments",
         "cause",
         "class_id",
+        "crash",
         "details",
         "ending",
         "grant",
         "has_replica",
         "incarnation",
         "journal_node",
+        "last_worker",
         "moves_from",
         "owner",
         "reason",
+        "reported_crash",
+        "restart_at",
+        "restarts",
         "restarts_left",
         "started_calls",
         "state",
@@ -193,6 +225,8 @@ class Actor:
         can need them."""
         self.state = PENDING
         self.worker: ProcessId | None = None
+        self.last_worker: ProcessId = b""
+        """The worker that the actor has last been detached from."""
         self.incarnation = 0
         self.journal_node: NodeId = b""
         """The node that has the actor's journal, or b"". The actor restarts there."""
@@ -206,6 +240,16 @@ class Actor:
         """The reason why the previous incarnation ended."""
         self.reason: EndReason = CRASHED
         """The category of `cause`."""
+        self.crash: Crash | None = None
+        """The exception that ended the previous incarnation, if one did."""
+        self.reported_crash: Crash | None = None
+        """The exception that is ending the current incarnation."""
+        self.alive_since: float | None = None
+        """The time at which __init__ of the current incarnation returned."""
+        self.restarts: RestartTracker | None = None
+        """Created at the first restart."""
+        self.restart_at: float | None = None
+        """The end of the backoff before the next incarnation, until that time has come."""
         self.started_calls: dict[ProcessId, int] | None = None
         """For each caller, the last call that had started in the previous incarnation. None means
         unknown."""
@@ -248,6 +292,15 @@ class Actor:
             case [_strategy, _node, _soft, _selector, [bytes(group_id), *_], *_]:
                 return group_id
         return b""
+
+    def backoff_left_s(self, now: float) -> float | None:
+        """Return the time until the next incarnation may start, or None if it need not wait."""
+        return None if self.restart_at is None or self.restart_at <= now else self.restart_at - now
+
+    @property
+    def restart_policy(self) -> RestartSpec | None:
+        row = self.details.get("restart_policy")
+        return None if row is None else RestartSpec(*row)
 
     @property
     def is_journaled(self) -> bool:
@@ -292,6 +345,7 @@ class ActorManager:
     Args:
         shared_workers_max: the number of shared workers for each kind of actor.
         is_referenced: returns whether any handle to an actor exists now.
+        clock: returns the time of the event that is being handled.
     """
 
     def __init__(
@@ -299,7 +353,11 @@ class ActorManager:
         *,
         shared_workers_max: int,
         is_referenced: Callable[[ActorId], bool] = lambda _actor: False,
+        clock: Callable[[], float] = lambda: 0.0,
     ) -> None:
+        self.clock = clock
+        self._backoffs: list[tuple[float, ActorId]] = []
+        """A heap of the actors that wait for their `restart_at`. Some may have died."""
         self._is_referenced = is_referenced
         self.is_node_available: Callable[[NodeId], bool] = lambda _node: True
         """Returns whether an actor can restart on a node that has its journal."""
@@ -527,7 +585,7 @@ class ActorManager:
         if error is not None:
             self._end(actor, error, CRASHED)
             return
-        actor.state, actor.moves_from = ALIVE, b""
+        actor.state, actor.moves_from, actor.alive_since = ALIVE, b"", self.clock()
         if actor.is_journaled and not actor.survives_node:
             self._require_journal(actor)
         self.commands.append(RecordActorState(actor_id))
@@ -555,6 +613,7 @@ class ActorManager:
         if actor.has_replica:
             self._require_journal(actor)  # The dead node may not have replicated the flag yet.
         if actor.worker is not None:
+            actor.alive_since = self.clock()
             self.by_worker.setdefault(actor.worker, set()).add(actor.actor)
             self.commands.append(RecordActorState(actor.actor))
         elif self._restart_or_end(actor, cause, NODE_LOST):
@@ -661,7 +720,7 @@ class ActorManager:
         actor = self.actors.get(actor_id)
         if actor is not None and self.finishing_journals.get(actor_id) == worker:
             del self.finishing_journals[actor_id]
-            self._find_worker(actor)
+            self._place_after_backoff(actor)
         elif actor is not None and actor.worker == worker:
             self._end(actor, cause or UNREFERENCED, reason if cause else end_reasons.UNREFERENCED)
 
@@ -682,18 +741,32 @@ class ActorManager:
             actor.restarts_left -= actor.restarts_left > 0
             self.commands.append(RecordActorState(actor_id))
         elif actor.worker in self.shared_workers.kinds:
-            worker = actor.worker
-            self._detach_from_worker(actor)
-            self._send_end(actor, worker, killed=True)
-            if self._restart_or_end(actor, cause, KILLED):
-                if actor.is_journaled:
-                    self.finishing_journals[actor_id] = worker
-                else:
-                    self._find_worker(actor)
+            self._restart_shared(actor, actor.worker, cause, KILLED)
         else:
             self._kill_for_restart(
                 actor.worker, "zray.kill(no_restart=False) ended that incarnation"
             )
+
+    def crashed(self, worker: ProcessId, actor_id: ActorId, incarnation: int, crash: Crash) -> None:
+        """Handle ACTOR_CRASHED. A worker that is not shared exits by itself afterward."""
+        actor = self.actors.get(actor_id)
+        if actor is None or actor.worker != worker or actor.incarnation != incarnation:
+            return
+        actor.reported_crash = crash
+        if worker in self.shared_workers.kinds:
+            self._restart_shared(actor, worker, crash.summary, CRASHED)
+
+    def _restart_shared(
+        self, actor: Actor, worker: ProcessId, cause: Cause, reason: EndReason
+    ) -> None:
+        """End an incarnation in a shared worker, which goes on running."""
+        self._detach_from_worker(actor)
+        self._send_end(actor, worker, killed=True)
+        if self._restart_or_end(actor, cause, reason):
+            if actor.is_journaled:
+                self.finishing_journals[actor.actor] = worker
+            else:
+                self._place_after_backoff(actor)
 
     def _kill_for_restart(self, worker: ProcessId, reason: str) -> None:
         """Kill a worker so that its actors restart."""
@@ -703,7 +776,7 @@ class ActorManager:
     def _detach_from_worker(self, actor: Actor) -> None:
         if actor.worker is not None:
             self.by_worker.get(actor.worker, set()).discard(actor.actor)
-            actor.worker = None
+            actor.last_worker, actor.worker = actor.worker, None
         if actor.grant is not None:
             self.commands.append(ReleaseGrant(actor.grant))
             actor.grant = None
@@ -717,6 +790,7 @@ class ActorManager:
         killed: bool = False,
         crashed: bool = False,
         lost: bool = False,
+        exceeded_policy: RestartSpec | None = None,
     ) -> None:
         worker = actor.worker
         self._detach_from_worker(actor)
@@ -745,7 +819,10 @@ class ActorManager:
         is_served = actor.is_served
         fields = (cause, details["class"], details["name"] or "", details["restarts"])
         self.dead[actor.actor] = Death(
-            *fields, crashed and not is_served, is_served, actor.journal_node, lost, reason
+            *(*fields, crashed and not is_served, is_served, actor.journal_node, lost, reason),
+            crash=actor.reported_crash,
+            history=() if actor.restarts is None else tuple(actor.restarts.history),
+            exceeded_policy=exceeded_policy,
         )
         if len(self.dead) > 10_000:
             self.dead.popitem(last=False)
@@ -797,13 +874,36 @@ class ActorManager:
         if may_run:
             self.fenced.setdefault(worker, []).append(actor.actor)
         else:
+            self._place_after_backoff(actor)
+
+    def _place_after_backoff(self, actor: Actor) -> None:
+        if actor.restart_at is not None and actor.backoff_left_s(self.clock()):
+            heapq.heappush(self._backoffs, (actor.restart_at, actor.actor))
+        else:
+            actor.restart_at = None
             self._find_worker(actor)
+
+    @property
+    def due(self) -> float:
+        """The time at which tick() must be called."""
+        return self._backoffs[0][0] if self._backoffs else math.inf
+
+    def backing_off(self) -> list[Actor]:
+        """Return the actors that wait for the end of a backoff, the earliest first."""
+        return [self.actors[each] for _at, each in sorted(self._backoffs) if each in self.actors]
+
+    def tick(self) -> None:
+        """Place the actors whose backoff has ended."""
+        while self.due <= self.clock():
+            _restart_at, actor_id = heapq.heappop(self._backoffs)
+            if actor_id in self.actors:
+                self._place_after_backoff(self.actors[actor_id])
 
     def worker_stopped(self, worker: ProcessId) -> None:
         """Restart the actors of an unreachable worker that has now certainly stopped."""
         for actor_id in self.fenced.pop(worker, ()):
             if actor_id in self.actors:
-                self._find_worker(self.actors[actor_id])
+                self._place_after_backoff(self.actors[actor_id])
 
     def _restart_or_end(
         self,
@@ -815,11 +915,22 @@ class ActorManager:
         lost: bool = False,
     ) -> bool:
         """Begin the next incarnation, or end the actor. Return whether it needs a new worker."""
-        if actor.restarts_left == 0 or not self._is_still_referenced(actor):
-            crashed = not actor.ending and not actor.unreferenced
-            reason = end_reasons.UNREFERENCED if actor.ending else reason
-            self._end(actor, cause, reason, crashed=crashed, lost=lost)
+        if (crash := actor.reported_crash) is not None:
+            cause, reason, started_calls = crash.summary, CRASHED, crash.started_calls
+        may_restart = actor.restarts_left != 0 and self._is_still_referenced(actor)
+        restart = self._next_restart(actor, cause, reason, started_calls) if may_restart else None
+        if restart is None:
+            self._end(
+                actor,
+                crash.error if crash is not None and not crash.calls else cause,
+                end_reasons.UNREFERENCED if actor.ending else reason,
+                crashed=not actor.ending and not actor.unreferenced,
+                lost=lost,
+                exceeded_policy=actor.restart_policy if may_restart else None,
+            )
             return False
+        actor.restart_at = restart.at + restart.delay_s if restart.delay_s else None
+        actor.crash, actor.reported_crash, actor.alive_since = crash, None, None
         if actor.restarts_left > 0:
             actor.restarts_left -= 1
         actor.incarnation += 1
@@ -827,6 +938,27 @@ class ActorManager:
         actor.cause, actor.reason, actor.started_calls = cause, reason, started_calls
         self._publish(actor)
         return True
+
+    def _next_restart(
+        self,
+        actor: Actor,
+        cause: Cause,
+        reason: EndReason,
+        started_calls: dict[ProcessId, int] | None,
+    ) -> Restart | None:
+        if actor.restarts is None:
+            actor.restarts = RestartTracker(actor.actor, actor.restart_policy)
+        now = self.clock()
+        end = IncarnationEnd(
+            reason,
+            cause if isinstance(cause, str) else "",
+            None if actor.alive_since is None else now - actor.alive_since,
+            started_calls,
+            actor.last_worker,
+            is_shared=actor.shared,
+            is_planned=cause == _MIGRATING,
+        )
+        return actor.restarts.restart(end, now)
 
     def migrate(self, worker: ProcessId) -> bool:
         """Restart the actors of a worker on a draining node, without using up a restart.
@@ -846,7 +978,7 @@ class ActorManager:
                 actor.restarts_left += 1
         if actors or worker in self.shared_workers.kinds:
             self.shared_workers.kinds.pop(worker, None)
-            self._kill_for_restart(worker, "its node is leaving")
+            self._kill_for_restart(worker, _MIGRATING)
         return True
 
     def retire_shared_workers(self, jobs: set[str]) -> None:
@@ -881,6 +1013,7 @@ class ActorManager:
                 assert actor.arguments is not None, "started without arguments"
                 assert actor_id in self.by_worker[actor.worker]
                 assert actor.state in (STARTING, ALIVE)
+                assert actor.restart_at is None, "an actor has started during its backoff"
             else:
                 assert actor.state in (PENDING, RESTARTING)
         for worker in self.fenced:

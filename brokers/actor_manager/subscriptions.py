@@ -95,7 +95,7 @@ class ActorSubscriptions:
     def on_actor_state(self, rows: list[list[Any]]) -> None:
         """Handle ACTOR_STATE from an owner node: forward each row to the actor's watchers."""
         for row in rows:
-            actor, state, worker, _endpoint, incarnation, cause, started_calls = row
+            actor, state, worker, _endpoint, incarnation, cause, started_calls, *crash = row
             endpoint = None
             if worker is not None:
                 local_worker = self._processes.by_id.get(worker)
@@ -113,7 +113,7 @@ class ActorSubscriptions:
                     started_calls.get(process, 0) if type(started_calls) is dict else started_calls
                 )
                 place = (state, worker, endpoint, incarnation)
-                send_states(self._sender, process, [[actor, *place, cause, last]])
+                send_states(self._sender, process, [[actor, *place, cause, last, *crash]])
             if state == "DEAD":
                 self._forget(actor)
 

@@ -292,7 +292,8 @@ def _state_row(node: NodeInterface, command: manager.PublishActorState) -> list[
             endpoint = process.details["endpoint"]
     place = (actor.state, actor.worker, endpoint, actor.incarnation)
     cause = death_notices.restart_outcome(actor)
-    return [actor.actor, *place, cause, _started_calls_of(command.process, actor)]
+    started = _started_calls_of(command.process, actor)
+    return [actor.actor, *place, cause, started, *death_notices.crash_fields(actor.crash)]
 
 
 def _started_calls_of(receiver: bytes, actor: manager.Actor) -> Any:

@@ -14,6 +14,7 @@ from zray.protocol import messages, peer_messages
 from zray.protocol.ids import ActorId, NodeId, ObjectId, ProcessId, node_of
 from zray.protocol.specs import ActorSpec, TaskSpec
 
+from ..actor_manager.manager import Crash
 from ..failover import object_recovery
 from ..objects.allocator import Extent
 from ..objects.types import LocateTicket
@@ -45,6 +46,7 @@ def notification_handlers(node: NodeInterface) -> Handlers:
         messages.RETURN_LEASE: scheduler.unlease,
         messages.ACTOR_ARGUMENTS: actor_manager.arguments_arrived,
         messages.ACTOR_EXIT: actor_manager.exited,
+        messages.ACTOR_CRASHED: partial(_actor_crashed, node),
         messages.ACTOR_UPGRADED: partial(_actor_upgraded, node),
         messages.ACTOR_KILLED: actor_manager.kill_confirmed,
         messages.JOURNALED: partial(_journaled, node),
@@ -341,6 +343,12 @@ def _name_taken(details: ActorSpec) -> errors.NameTakenError:
         f"an actor named {details['name']!r} lives in namespace {details['namespace']!r}:"
         " choose another name, pass get_if_exists=True, or zray.kill() it first"
     )
+
+
+def _actor_crashed(
+    node: NodeInterface, worker: ProcessId, actor: ActorId, incarnation: int, *fields: Any
+) -> None:
+    node.actor_manager.crashed(worker, actor, incarnation, Crash(*fields))
 
 
 def _watch_actor(node: NodeInterface, process: Process, actor: ActorId) -> None:

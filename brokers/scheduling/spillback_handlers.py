@@ -39,7 +39,7 @@ WORK_MESSAGES = frozenset((messages.FINISHED, messages.RECONSTRUCTED, messages.A
 WORK_RPCS = frozenset(
     (
         *(messages.STEAL_REPLY, messages.ACTOR_EXIT, messages.ACTOR_KILLED),
-        *(messages.ACTOR_UPGRADED, messages.BLOCKED, messages.UNBLOCKED),
+        *(messages.ACTOR_CRASHED, messages.ACTOR_UPGRADED, messages.BLOCKED, messages.UNBLOCKED),
     )
 )
 """The RPCs that a granted worker's node forwards to the requester. WORK_MESSAGES is the same for

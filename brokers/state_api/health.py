@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from zray.protocol.roles import Role
 from zray.protocol.units import RESOURCE_UNITS
 
+from ..actor_manager.death_notices import describe_actor
 from ..resources.node_selection import why_infeasible
 from .interfaces import ClusterComponents, NodeComponents
 
@@ -73,12 +74,26 @@ def _work(node: NodeComponents) -> Iterator[str]:
         )
     if counts["pending_actors"]:
         yield f"{counts['pending_actors']} actors wait for resources"
+    yield from _crash_loops(node)
     if scheduler.failed_starts > 1:
         yield f"the last {scheduler.failed_starts} workers died while they started: see node.log"
     for worker_id, worker in scheduler.workers.items():
         late = worker.outstanding and node.loop.now - worker.reported_at > _STUCK_S
         if late and node.workers.is_stopped(worker_id):
             yield f"worker {worker_id.hex()} is stopped (SIGSTOP, or a debugger) and has tasks"
+
+
+def _crash_loops(node: NodeComponents) -> Iterator[str]:
+    actors = node.actor_manager.backing_off()
+    for actor in actors[:_ACTORS_SHOWN]:
+        description = describe_actor(actor.details["class"], actor.details["name"] or "")
+        yield (
+            f"{description} ({actor.actor.hex()}) crashes repeatedly, and restart"
+            f" {actor.incarnation} is due in {actor.backoff_left_s(node.loop.now) or 0:.1f} s"
+            + (f": {actor.cause}" if isinstance(actor.cause, str) else "")
+        )
+    if len(actors) > _ACTORS_SHOWN:
+        yield f"{len(actors) - _ACTORS_SHOWN} more actors crash repeatedly and wait to restart"
 
 
 def _infeasible(node: NodeComponents) -> Iterator[str]:

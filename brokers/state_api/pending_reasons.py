@@ -129,6 +129,10 @@ def actor(node: NodeComponents, waiting: Actor, state: str) -> Row:
     if waiting.actor in node.actor_manager.shared_workers.waiting:
         reason = "a shared worker is about to be started"
     name = waiting.details["class"]
+    if left_s := waiting.backoff_left_s(node.loop.now):
+        cause = waiting.cause if isinstance(waiting.cause, str) else "it has crashed"
+        text = f"it backs off for {left_s:.1f} s more before restart {waiting.incarnation}: {cause}"
+        return row("actor", state, text, name=name)
     return row("actor", state, f"it has no worker yet: {reason}", name=name, next=next_steps)
 
 

@@ -7,7 +7,7 @@ million queued tasks are a few thousand blocks, and only the requested ones beco
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from heapq import nlargest
 from typing import TYPE_CHECKING, Any
 
@@ -21,6 +21,7 @@ from zray.protocol.ids import (
     object_id,
     owner_of,
 )
+from zray.protocol.specs import DurableSpec
 from zray.protocol.units import RESOURCE_UNITS
 
 from ..gcs.records import ActorRecord
@@ -34,7 +35,8 @@ from .interfaces import ClusterComponents, NodeComponents
 from .task_rows import Block, ProcessStates
 
 if TYPE_CHECKING:
-    from ..actor_manager.manager import Actor
+    from ..actor_manager.manager import Actor, Death
+    from ..actor_manager.restarts import Restart
     from ..objects.types import ObjectEntry
 
 _ACTOR_STATES = {
@@ -149,18 +151,18 @@ def _id_of(block: Block) -> str:
 
 
 def _actors(node: NodeComponents, query: StateQuery, _states: ProcessStates) -> Iterator[Block]:
+    copies = {} if node.cluster is None else node.cluster.journal_copies.other_copies()
     for actor in list(node.actor_manager.actors.values()):
-        yield Block(_actor_row(node, actor))
+        yield Block(_actor_row(node, actor, copies.get(actor.actor, b"")))
     if not query.may_match("state", "DEAD"):
         return
     for record in node.tables.actors():
         if record.state == "dead":
             death = node.actor_manager.dead.get(record.actor_id)
-            served = None if death is None else death.is_served
-            yield Block(record_row(record, is_served=served))
+            yield Block(record_row(record) | ({} if death is None else _death_columns(node, death)))
 
 
-def _actor_row(node: NodeComponents, actor: Actor) -> dict[str, Any]:
+def _actor_row(node: NodeComponents, actor: Actor, other_copy: NodeId) -> dict[str, Any]:
     worker = actor.worker
     process = None if worker is None else node.sender.process_of(worker)
     spec = actor.details
@@ -179,12 +181,51 @@ def _actor_row(node: NodeComponents, actor: Actor) -> dict[str, Any]:
         "is_detached": spec["detached"],
         "is_served": actor.is_served,
         "num_restarts": actor.incarnation,
+        "restarts": _restart_rows(node, () if actor.restarts is None else actor.restarts.history),
+        "restart_in_s": actor.backoff_left_s(node.loop.now),
+        "end_reason": "",
         "death_cause": "",
+        "journal": _journal(node, actor, other_copy) if actor.is_journaled else None,
         "required_resources": amounts(spec["placement"]),
     }
 
 
-def record_row(record: ActorRecord, *, is_served: bool | None = None) -> dict[str, Any]:
+def _restart_rows(node: NodeComponents, history: Iterable[Restart]) -> list[dict[str, Any]]:
+    return [
+        {
+            "time_ms": task_rows.ago(node.loop.now - each.at),
+            "reason": each.reason,
+            "message": each.message,
+            "worker_id": each.worker.hex(),
+            "delay_s": round(each.delay_s, 3),
+        }
+        for each in history
+    ]
+
+
+def _journal(node: NodeComponents, actor: Actor, other_copy: NodeId) -> dict[str, Any]:
+    """Describe a journal. `other_copy` is the node that has it besides this one, or b""."""
+    copies = [node.process, other_copy] if other_copy else [actor.journal_node]
+    durable = DurableSpec(*spec) if (spec := actor.details.get("durable")) else None
+    return {
+        "recovery": actor.details.get("recovery"),
+        "survives": actor.details.get("survives") or "process",
+        "durable": durable is not None and (durable.directory or True),
+        "node_id": actor.journal_node.hex(),
+        "copies": [each.hex() for each in copies if each],
+    }
+
+
+def _death_columns(node: NodeComponents, death: Death) -> dict[str, Any]:
+    columns = {
+        "is_served": death.is_served,
+        "restarts": _restart_rows(node, death.history),
+        "end_reason": death.reason,
+    }
+    return {**columns, "death_cause": death.summary} if death.summary else columns
+
+
+def record_row(record: ActorRecord) -> dict[str, Any]:
     """Return an actor's row from its stored record, which does not say whether it was served."""
     return {
         "actor_id": record.actor_id.hex(),
@@ -198,9 +239,13 @@ def record_row(record: ActorRecord, *, is_served: bool | None = None) -> dict[st
         "home_id": record.node_id.hex(),
         "worker_id": record.worker_id.hex(),
         "is_detached": record.detached,
-        "is_served": is_served,
+        "is_served": None,
         "num_restarts": record.incarnation,
+        "restarts": [],
+        "restart_in_s": None,
+        "end_reason": "",
         "death_cause": record.death_cause,
+        "journal": None,
         "required_resources": {},
     }
 

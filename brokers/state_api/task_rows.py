@@ -123,7 +123,7 @@ def _scheduled(node: NodeComponents, states: ProcessStates) -> Iterator[Block | 
 
 
 def _waits_since(node: NodeComponents, work: Range) -> int | None:
-    return _ago(node.loop.now - work.submitted_at) if work.submitted_at else None
+    return ago(node.loop.now - work.submitted_at) if work.submitted_at else None
 
 
 def _start_time(state: Mapping[str, Any], work: Range) -> dict[str, Any]:
@@ -137,17 +137,17 @@ def _start_time(state: Mapping[str, Any], work: Range) -> dict[str, Any]:
 
 def _waiting_since(run: Mapping[str, Any]) -> dict[str, Any]:
     since_s = run.get("since_s")
-    return {} if since_s is None else {"since_ms": _ago(since_s)}
+    return {} if since_s is None else {"since_ms": ago(since_s)}
 
 
 def _since(run: Mapping[str, Any]) -> dict[str, Any]:
     if run.get("since_s") is None:
         return {}
-    started_ms = _ago(run["since_s"])
+    started_ms = ago(run["since_s"])
     return {"since_ms": started_ms, "start_time_ms": started_ms}
 
 
-def _ago(seconds: float) -> int:
+def ago(seconds: float) -> int:
     """Return the time that many seconds ago, in ms since 1970."""
     return int((time.time() - seconds) * 1000)
 

@@ -226,8 +226,8 @@ RECOVERY = (
     Fault(
         "a killed actor restarts while its last call still writes the journal",
         "brokers/actor_manager/manager.py",
-        "                if actor.is_journaled:\n",
-        "                if False:\n",
+        "            if actor.is_journaled:\n                self.finishing",
+        "            if False:\n                self.finishing",
         "tests/brokers/actor_manager/test_manager.py",
     ),
     Fault(

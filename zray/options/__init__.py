@@ -2,6 +2,7 @@
 
 feasibility.py  Decides whether any node could ever satisfy a resource request.
 placement.py    Validates and encodes the placement options.
+restart_policy.py  RestartPolicy, the value of the option restart_policy.
 runtime_env.py  Validates and normalizes a runtime_env.
 table.py        The table of all options, and the records built from it.
 timeout.py      Validates the timeouts that users pass.

@@ -22,6 +22,7 @@ from zray.protocol.units import CPU, GPU, MEMORY, RESOURCE_UNITS, to_units
 
 from . import placement, validators
 from . import runtime_env as env_options
+from .restart_policy import RestartPolicy, restart_policy
 from .validators import NumReturns, Validator, WrongTypeError, WrongValueError
 
 # ------------------------------------------------------------------------------------------ table
@@ -258,7 +259,13 @@ _ROWS = (
     Option(
         "max_restarts", "integer >= -1", {"actor": None}, validators.integer_from(-1),
         "The number of times that an actor is restarted; -1 means no limit. None means 0,"
-        ' or -1 if recovery is set to a mode other than "none".',
+        ' or -1 if restart_policy is set or recovery is a mode other than "none". An actor in a'
+        " crash loop restarts with exponential backoff.",
+    ),
+    Option(
+        "restart_policy", "zray.RestartPolicy", {"actor": None}, restart_policy,
+        "Limits the rate of restarts, sets the backoff between them, and lists the exceptions"
+        " that count as a crash. max_restarts still limits their total number.",
     ),
     Option(
         "max_task_retries", "integer >= -1", {"actor": 0, "method": None},
@@ -580,6 +587,7 @@ class ActorOptions(_PlacedOptions):
     checkpoint_every: int | None
     survives: str | None
     durable: str | bool | None
+    restart_policy: RestartPolicy | None
 
     def resource_request(self) -> dict[str, int]:
         """Return the nonzero amounts that the actor reserves for its lifetime, in units of 1/10000.
@@ -605,9 +613,13 @@ class ActorOptions(_PlacedOptions):
     @property
     def restarts(self) -> int:
         """The number of times that the actor may be restarted; -1 for no limit."""
+        policy = self.restart_policy
+        if policy is not None and (policy.window is None or policy.max_restarts == 0):
+            limits = (policy.max_restarts, self.max_restarts)
+            return min((each for each in limits if each is not None and each >= 0), default=-1)
         if self.max_restarts is not None:
             return self.max_restarts
-        return 0 if self.recovery in (None, "none") else -1
+        return 0 if self.recovery in (None, "none") and policy is None else -1
 
     @property
     def env_vars(self) -> dict[str, str]:
@@ -627,6 +639,7 @@ class ActorOptions(_PlacedOptions):
                 f'recovery="{self.recovery}" contradicts max_restarts=0: drop one of them',
                 option="recovery",
             )
+        self._check_restart_policy()
         self._check_journaled()
         if self.isolation == "shared" and self.constraints is not None:
             raise OptionError(
@@ -646,6 +659,22 @@ class ActorOptions(_PlacedOptions):
                 f'{option} sets the environment of a process, and isolation="shared" shares the '
                 'process with other actors: use isolation="process"',
                 option=option,
+            )
+
+    def _check_restart_policy(self) -> None:
+        if self.restart_policy is None:
+            return
+        if not self.restart_policy.max_restarts:
+            conflict = "" if self.recovery in (None, "none") else f'recovery="{self.recovery}"'
+        elif self.recovery == "none":
+            conflict = 'recovery="none"'
+        else:
+            conflict = "max_restarts=0" if self.max_restarts == 0 else ""
+        if conflict:
+            raise OptionError(
+                f"{conflict} contradicts RestartPolicy(max_restarts="
+                f"{self.restart_policy.max_restarts}): drop one of them",
+                option="restart_policy",
             )
 
     def _check_journaled(self) -> None:

@@ -149,7 +149,8 @@ ACTOR_STATE = _transport(
     "Publishes actor states. Each is [actor, state, process, endpoint, incarnation, cause,"
     " started]. started is the client's last call that had started in the previous"
     " incarnation (by client, if the receiver is a node), or null if that is unknown."
-    " For a DEAD actor it is the reason that zray.watch() reports.",
+    " For a DEAD actor it is the reason that zray.watch() reports. After ACTOR_CRASHED, a row"
+    " ends with that message's [error, calls].",
 )
 PROCESS_DIED = _transport(
     9,
@@ -539,6 +540,22 @@ ACTOR_EXIT = _rpc(
     {"actor": is_object, "cause": is_bytes, "reason": is_end_reason},
     "The actor has ended, either by itself or after END_ACTOR. The cause is the error for its"
     " callers, and is empty after END_ACTOR.",
+)
+ACTOR_CRASHED = _rpc(
+    105,
+    "ACTOR_CRASHED",
+    "worker",
+    {
+        "actor": is_object,
+        "incarnation": is_count,
+        "summary": is_text,
+        "error": is_bytes,
+        "calls": list_of(row_of(is_process, is_count)),
+        "started": dict_of(is_process, is_count),
+    },
+    "An incarnation has raised an exception that its RestartPolicy lists, and starts no more calls."
+    " calls has the [caller, number] of each call that raised it, and is empty for __init__."
+    " started has each caller's last call that had started.",
 )
 ACTOR_UPGRADED = _rpc(
     74,

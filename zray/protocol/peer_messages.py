@@ -34,6 +34,7 @@ from .authorization import (
 )
 from .ids import node_of
 from .peer_validators import (
+    is_actor_state,
     is_address,
     is_function,
     is_group,
@@ -46,7 +47,6 @@ from .peer_validators import (
     is_node,
     is_objects,
     is_peer_outcome,
-    is_started_calls,
     is_texts,
 )
 from .purposes import is_purpose
@@ -831,19 +831,7 @@ AS_OWNER_NODE = (
     _shared_row(
         messages.ACTOR_STATE,
         _NODES_AND_CLIENTS,
-        {
-            "states": list_of(
-                row_of(
-                    is_object,
-                    is_text,
-                    or_none(is_process),
-                    or_none(is_text),
-                    is_count,
-                    or_none(is_peer_outcome),
-                    is_started_calls,
-                )
-            )
-        },
+        {"states": list_of(is_actor_state)},
         authorize=sender_owns_rows,
     ),
     _shared_row(

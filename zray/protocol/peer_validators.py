@@ -78,14 +78,25 @@ def is_peer_outcome(value: Any) -> bool:
 _is_count_by_caller = or_none(dict_of(is_process, is_count))
 
 
-def is_started_calls(value: Any) -> bool:
-    """Check the last started call of each caller; None if unknown, -1 if no call was lost.
-
-    For a dead actor, the field has the reason for its end.
-    """
-    if is_end_reason(value):
-        return True
+def _is_started_calls(value: Any) -> bool:
+    """Check the last started call of each caller; None if unknown, -1 if no call was lost."""
     return (type(value) is int and value == -1) or _is_count_by_caller(value)
+
+
+_STATE_FIELDS = (
+    *(is_object, is_text, or_none(is_process), or_none(is_text), is_count),
+    or_none(is_peer_outcome),
+    lambda value: _is_started_calls(value) or is_end_reason(value),
+)
+_is_state = row_of(*_STATE_FIELDS)
+_is_state_after_crash = row_of(
+    *_STATE_FIELDS, row_of(is_peer_outcome, list_of(row_of(is_process, is_count)))
+)
+
+
+def is_actor_state(row: Any) -> bool:
+    """Check a row of ACTOR_STATE."""
+    return _is_state(row) or _is_state_after_crash(row)
 
 
 def is_address(value: Any) -> bool:

@@ -88,6 +88,17 @@ class UpgradeSpec(NamedTuple):
     """The user's importable modules that the class needs."""
 
 
+class RestartSpec(NamedTuple):
+    """An actor's RestartPolicy."""
+
+    max_restarts: int
+    window_s: float | None
+    backoff_min_s: float
+    backoff_max_s: float
+    crash_classes: bytes
+    """The pickled exception classes that count as a crash, or b"". Only workers load it."""
+
+
 ActorSpec = TypedDict(
     "ActorSpec",
     {
@@ -101,6 +112,7 @@ ActorSpec = TypedDict(
         "env": dict[str, str],
         "isolation": str,
         "restarts": int,
+        "restart_policy": NotRequired[Sequence[Any]],  # A row of RestartSpec.
         "recovery": NotRequired[str | None],
         "async": bool,
         "concurrency": int,

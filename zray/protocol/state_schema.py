@@ -103,7 +103,17 @@ _ACTORS = StateTable(
             " a stored record of it remains"
         ),
         "num_restarts": "the number of restarts",
+        "restarts": (
+            "its latest 20 restarts, each with time_ms, reason, message, the worker_id of the"
+            " incarnation that ended, and the delay_s of the backoff"
+        ),
+        "restart_in_s": "the rest of the backoff before its next restart; null if it has none",
+        "end_reason": "the reason of a dead actor's end, as zray.watch() reports it",
         "death_cause": "the cause of death, if it was recorded",
+        "journal": (
+            "null, or its recovery mode, durable, the node_id of its journal, and the copies:"
+            " the nodes that have an up-to-date journal"
+        ),
         "required_resources": "the amount of each resource",
     },
     ("class_name", "state"),

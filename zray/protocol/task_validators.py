@@ -197,6 +197,9 @@ def _is_auto_resources(value: Any) -> bool:
 
 _is_objects = list_of(is_object)
 _is_durable = or_none(row_of(is_text, is_text, is_text, is_text))
+_is_restart_spec = or_none(
+    row_of(is_integer, or_none(is_seconds), is_seconds, is_seconds, is_bytes)
+)
 _ACTOR_SPEC_FIELDS: dict[str, Check] = {
     "name": or_none(is_text),
     "namespace": or_none(is_text),
@@ -222,6 +225,7 @@ def is_actor_spec(details: Any) -> bool:
         and _is_auto_resources(details.get("learns", []))
         and _is_objects(details.get("pins", []))
         and _is_durable(details.get("durable"))
+        and _is_restart_spec(details.get("restart_policy"))
         and ("creator" not in details or is_object(details["creator"]))
         and (details["isolation"] != "service" or _is_served(details))
     )

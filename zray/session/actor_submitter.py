@@ -405,6 +405,20 @@ class ActorSubmitter:
             if route.outgoing:
                 self.dirty[actor] = route
 
+    def calls_crashed(
+        self, route: ActorRoute, numbers: list[int], error: bytes, *, may_retry: bool
+    ) -> None:
+        """Fail the calls whose exception has crashed an incarnation, unless they have retries."""
+        for number in numbers:
+            call = route.pending.get(number)
+            if call is None:
+                continue
+            if not may_retry or call.retries_left in (0, RETRY_UNTIL_DELETED):
+                self.fail(route, number, error)
+                self._cancel_resend(route, number)
+            elif route.is_journaled and call.retries_left > 0:
+                call.retries_left -= 1  # _on_restart() does not count for a journaled actor.
+
     def actor_ended(self, actor: ActorId, reason: EndReason, cause: bytes) -> None:
         """Fail the calls to a dead actor, and keep the reason for later watches."""
         route = self.routes.get(actor)

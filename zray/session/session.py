@@ -36,6 +36,8 @@ from .wait_set import WaitSet
 from .watches import Watches
 
 ErrorOutcome = Callable[[str, str], bytes]
+_STATE_FIELDS = 7
+"""The length of a row of ACTOR_STATE without its optional field about a crash."""
 
 
 class Session:
@@ -394,7 +396,11 @@ class Session:
             self.actors.on_replies(numbers, outcomes, special)
 
     def _on_actor_state(self, states: list[list[Any]]) -> None:
-        for row in states:
+        for fields in states:
+            row = fields[:_STATE_FIELDS]
+            for error, calls in fields[_STATE_FIELDS:]:
+                own = [number for caller, number in calls if caller == self.process]
+                self._on_calls_crashed(row, own, error)
             actor, state, *rest = row
             if state == DEAD:
                 *_location, cause, reason = rest
@@ -402,6 +408,12 @@ class Session:
                 self.actors.actor_ended(actor, reason or NODE_LOST, cause)
             else:
                 self.actors.state_changed(*row)
+
+    def _on_calls_crashed(self, row: list[Any], numbers: list[int], error: bytes) -> None:
+        actor, state, _process, _endpoint, incarnation, *_rest = row
+        route = self.actors.routes.get(actor)
+        if route is not None and route.incarnation < incarnation:  # Later rows repeat the crash.
+            self.actors.calls_crashed(route, numbers, error, may_retry=state != DEAD)
 
     def _on_flow_control(
         self, sender: bytes, _: list[bytes], process: bytes, keeps_up: bool

@@ -53,6 +53,9 @@ CODE = 15
 """[digest, pickle] of a by-value class or function that other records name."""
 OBJECT = 16
 """An object's id, followed by its outcome. Only a durable journal has these."""
+ABORTED = 20
+"""[[client, client's call number], ...]: these calls raised an exception that crashed the actor.
+They do not run again unless their callers retry them, even if they have a SENDING record."""
 
 _PENDING_TASKS_0_1 = 10
 _OUT_OF_BAND_0_1, _FORMAT = 0, 1
@@ -236,6 +239,13 @@ class JournalContents:
         if rows:
             self._keep_attempts(calls)
 
+    def _read_aborted(self, rows: list[list[Any]]) -> None:
+        aborted = {(client, number) for client, number in rows}
+        for call in self.calls:
+            call.has_sent = call.has_sent and call.identity not in aborted
+        for identity in aborted:
+            self._attempts.pop(identity, None)
+
     def _read_answered(self, ids: list[ObjectId]) -> None:
         self.answered.update(ids)
 
@@ -259,4 +269,5 @@ class JournalContents:
         SENDING: _read_sending,
         ANSWERED: _read_answered,
         CODE: _read_code,
+        ABORTED: _read_aborted,
     }

@@ -119,7 +119,9 @@ def test_an_actor_restarts_up_to_max_restarts(actors: Actors) -> None:
     actors.place(A, W2)
     assert actors.dispatcher.actors[A].incarnation == 1
     actors.dispatcher.worker_died(W2, b"crash again")
-    assert actors.dispatcher.dead[A] == Death(b"crash again", "C", "", 1, crashed=True)
+    death = actors.dispatcher.dead[A]
+    assert death == Death(b"crash again", "C", "", 1, crashed=True, history=death.history)
+    assert len(death.history) == 1
 
 
 def test_a_message_from_an_old_incarnation_is_ignored(actors: Actors) -> None:

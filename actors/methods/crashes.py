@@ -1,0 +1,120 @@
+"""Turns the exceptions that an actor's RestartPolicy lists into crashes ("let it crash").
+
+The incarnation starts no more calls, and the call that raised gets no reply. The worker reports the
+exception to the node instead (ACTOR_CRASHED), which passes it to the caller together with the
+restart. The caller then retries the call or fails it. A dedicated worker exits; in a shared worker
+the node kills only this incarnation. A journal forgets the call, so the next incarnation has the
+state from before it.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+import threading
+from collections.abc import Sequence
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+from zray import errors
+from zray._exception_fields import one_line, user_traceback
+from zray.protocol import messages, outcome
+from zray.protocol.limits import INLINE_BYTES_MAX
+from zray.protocol.method_names import name_of
+from zray.serialization.exceptions import encode_exception
+
+from .batches import members_of
+
+if TYPE_CHECKING:
+    from ..execution_context import ExecutionContext
+    from ..work_queue import ActorCall
+    from .instance import Instance
+
+_NEVER_CRASHES = (
+    *(errors.ReplayError, errors.RuntimeEnvSetupError),
+    *(errors.SerializationError, errors.UpgradeError),
+)
+"""zray's own errors, for which a restart is no remedy even if the policy lists Exception."""
+_SUMMARY_LEN_MAX = 500
+_TRACEBACK_LEN_MAX = 8000
+
+
+class CrashHandler:
+    """The crashes of one incarnation. `packed_classes` is the pickle of RestartPolicy.on."""
+
+    def __init__(self, context: ExecutionContext, packed_classes: bytes) -> None:
+        self._context = context
+        self._packed_classes = packed_classes
+        self._lock = threading.Lock()
+        self.replay_error: BaseException | None = None
+        """The listed exception of the call that is being replayed, if it has raised one."""
+
+    @cached_property
+    def _classes(self) -> tuple[type[Exception], ...]:
+        """Loaded late, because their modules may need the sys.path that the actor's class sets."""
+        try:
+            return tuple(pickle.loads(self._packed_classes))
+        except Exception as error:
+            self._context.report_failure("restart_policy", error)
+            return ()
+
+    def is_crash(self, error: BaseException) -> bool:
+        return isinstance(error, self._classes) and not isinstance(error, _NEVER_CRASHES)
+
+    def on_call_failed(
+        self, instance: Instance, call: ActorCall, label: str, error: BaseException
+    ) -> bool:
+        """Crash the incarnation if the error is listed. Return False if the call needs a reply."""
+        if not self.is_crash(error) or name_of(call.method).startswith("__zray_"):
+            return False
+        recovery = instance.recovery
+        if recovery is not None and recovery.log.pins.is_replaying:
+            self.replay_error = error
+            return False
+        calls = members_of(call)
+        if recovery is not None:
+            recovery.abort_calls([call, *calls])
+            if not recovery.is_restored:
+                raise error  # A resuming actor finishes earlier calls as a part of its start.
+        result = self._context.values.make_error(error, label)
+        self.crash(instance, label, error, result, calls)
+        return True
+
+    def crash(
+        self,
+        instance: Instance,
+        label: str,
+        error: BaseException,
+        result: bytes,
+        calls: Sequence[ActorCall] = (),
+    ) -> None:
+        """End the incarnation. `result` is the error for these calls, or that of __init__."""
+        context = self._context
+        with self._lock:
+            has_ended = instance.ended
+            instance.ended = instance.place.has_ended = True
+        if has_ended:
+            return
+        summary = f"its {label} raised {one_line(error)}"[:_SUMMARY_LEN_MAX]
+        if len(result) > INLINE_BYTES_MAX:  # The node sends it to every process with a handle.
+            result = _without_exception(error, label)
+        numbers = context.started_calls.numbers
+        started = {caller: numbers[slot] for caller, slot in list(instance.slots.items())}
+        failed = [[call.client, call.number] for call in calls]
+        context.runtime.sender.flush()  # The replies of earlier calls go first.
+        fields = (instance.actor, instance.incarnation, summary, result, failed, started)
+        context.runtime.sender.notify(messages.ACTOR_CRASHED, *fields)
+        if not context.shared:
+            context.crash(1)
+        elif instance.executor is not None:
+            instance.executor.abandon(instance)
+
+
+def _without_exception(error: BaseException, label: str) -> bytes:
+    """Return an outcome with only the text of a large exception."""
+    report = errors.TaskError(
+        one_line(error)[:_SUMMARY_LEN_MAX],
+        function_name=label,
+        traceback_text=user_traceback(error)[:_TRACEBACK_LEN_MAX],
+    )
+    return outcome.error(encode_exception(report, where=label, pid=os.getpid()))
