@@ -16,6 +16,7 @@ from zray._ray_ids import ActorID
 from zray.client.core_worker import CoreWorker
 from zray.client.name_lookup import find_actor
 from zray.client.placement_groups import check_request, placement_of
+from zray.client.prepared_calls import PreparedCall, Target
 from zray.client.runtime_env import env_vars_for, portable_options
 from zray.errors import ActorExit
 from zray.options.table import JOURNALED, ActorOptions, MethodOptions
@@ -452,10 +453,9 @@ class ActorMethod(CalledWithOptions):
         if kwargs or not self._args_min <= len(args) <= self._args_max:
             check_arguments(self._name, self._parameters, len(args), *kwargs)
         if self._schedule is not None:
-            from zray._timers import set_timer  # It imports this module.
-
-            after_s, every_s = self._schedule
-            return set_timer(self, args, kwargs, after_s=after_s, every_s=every_s)
+            ref = self._set_timer(args, kwargs, *self._schedule)
+            _after_s, every_s = self._schedule
+            return ref if self._returns or every_s else None  # Only a ref can stop the ticks.
         runtime, route, returns = self._runtime, self._route, self._returns
         try:
             if not (
@@ -483,10 +483,47 @@ class ActorMethod(CalledWithOptions):
         encoded = runtime.actors.snapshot(route, self._call_name, args, kwargs)
         return runtime.deferred.add(partial(self._submit_deferred, encoded), returns)
 
+    def _set_timer(
+        self,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        after_s: float | None = None,
+        every_s: float | None = None,
+        *,
+        watched: ActorMethod | None = None,
+        watch: Callable[[], ObjectRef[Any]] | None = None,
+    ) -> Any:
+        """Arrange a later call, and return its reference.
+
+        Args:
+            watched: any weak method of an actor. The call is made when that actor has ended, with
+                the ActorEnd before `args`.
+            watch: watches that actor.
+        """
+        if self._returns not in (0, 1):
+            raise errors.OptionError(
+                f"{self._name} has several results or yields them, and a timer or a notification"
+                " has one: call it with num_returns=1",
+                option="num_returns",
+            )
+        runtime, delay_s = self._runtime, (every_s or 0.0) if after_s is None else after_s
+        recorder, timers = runtime.hooks.recorder, runtime.call_timers
+        if recorder is not None and recorder.is_in_actor():
+            return recorder.set_timer((self._weak(), args, kwargs, watched), delay_s, every_s)
+        options = (self._returns, self._retries, self._timeout_s)
+        target = Target(self._route, self._name, self._call_name, *options)
+        ends = () if watch is None else (watch(),)
+        ref = timers.add(timer := PreparedCall(runtime, target, (*ends, *args), kwargs, every_s))
+        if ends:
+            timers.schedule_on(timer, *ends)
+        else:
+            timers.schedule(timer, time.monotonic() + delay_s)
+        return ref
+
     def _deadline(self) -> Deadline | None:
         # A call between journaled actors takes effect exactly once, even if its parent is late.
         recorder = self._runtime.hooks.recorder if self._route.is_journaled else None
-        inherits = recorder is None or not recorder.timers.accepts_timer()
+        inherits = recorder is None or not recorder.is_in_actor()
         return self._runtime.deadlines.new(self._timeout_s, inherits=inherits)
 
     def _submit(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> int:

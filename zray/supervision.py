@@ -5,6 +5,7 @@ from __future__ import annotations
 import pickle
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
@@ -68,10 +69,13 @@ def watch(
         if args:
             raise errors.OptionError("args are those of the notify method: name one", option="args")
         return watch_route(actor._runtime, actor._route)
-    from zray._timers import set_timer  # It imports this module.
-
     _check_notify(notify, args)
-    ref: ObjectRef[Any] = set_timer(notify, (*args,), {}, watched=actor.__ray_ready__._weak())
+    ref: ObjectRef[Any] = notify._set_timer(
+        (*args,),
+        {},
+        watched=actor.__ray_ready__._weak(),
+        watch=partial(watch_route, actor._runtime, actor._route),
+    )
     return ref
 
 
@@ -85,6 +89,12 @@ def _check_notify(notify: object, args: object) -> None:
     if notify._schedule is not None:
         raise errors.OptionError(
             "notify is called once, at once: drop after and every", option="notify"
+        )
+    if notify._route.data_only:
+        raise errors.OptionError(
+            "notify: this actor accepts only plain data, and an ActorEnd is none. Use"
+            " zray.watch(actor).add_done_callback(function)",
+            option="notify",
         )
     check_arguments(notify._name, notify._parameters, 1 + len(args))
 

@@ -69,8 +69,7 @@ class InteractionLog:
         self._log, self._pins, self._tracker = log, log.pins, log.interactions
         self._determinants, self._outgoing, self._archive = determinants, outgoing, log.archive
         self._is_actor_thread, self._after_wait = is_actor_thread, after_wait
-        self.timers = timers
-        timers.recorder = self
+        self._timers = timers
         self.is_paused = False
         """Nothing is journaled, for example while an interaction is in progress."""
         self.answered: set[ObjectId] = set()
@@ -194,12 +193,17 @@ class InteractionLog:
         self._record(key, ref.id)
         return ref
 
-    def set_timer(self, create: Callable[[Any], tuple[Ref, Any]]) -> Ref:
-        """Set a timer. `create` takes what it has returned with the reference before, or None."""
+    def is_in_actor(self) -> bool:
+        return self._timers.is_in_actor()
+
+    def set_timer(self, payload: Any, delay_s: float, period_s: float | None) -> Ref:
+        ref: Ref
+        if not self.is_recording():
+            ref, _result = self._timers.add(payload, delay_s, period_s)
+            return ref
         is_repeated = self._pins.is_replaying and self._earlier[_TIMER]
         earlier = self._earlier[_TIMER].popleft() if is_repeated else None
-        ref: Ref
-        ref, result = self._inside(lambda: create(earlier))
+        ref, result = self._inside(lambda: self._timers.add(payload, delay_s, period_s, earlier))
         self._pins.created.append(weakref.ref(ref))
         self._record(_TIMER, result)
         return ref

@@ -31,7 +31,6 @@ from .object_archive import Ref
 if TYPE_CHECKING:
     from zray.actor import ActorMethod
 
-    from .interaction_log import InteractionLog
     from .outgoing_calls import OutgoingCalls
 
     Payload = tuple[ActorMethod, tuple[Any, ...], dict[str, Any], ActorMethod | None]
@@ -90,7 +89,6 @@ class TimerTable:
     ) -> None:
         self._context, self._runtime, self._instance = context, context.runtime, instance
         self._outgoing, self._is_in_call = outgoing, is_in_call
-        self.recorder: InteractionLog
         self._timers: dict[ObjectId, _JournaledTimer] = {}
         self._is_started = False
 
@@ -102,25 +100,25 @@ class TimerTable:
 
     # -- Inside the actor's calls ----------------------------------------------------------------
 
-    def accepts_timer(self) -> bool:
-        """Return whether a new timer belongs here. One from __zray_start__ does not."""
+    def is_in_actor(self) -> bool:
+        """Return whether the journal covers the calling code, unlike that of __zray_start__."""
         return self._outgoing.has_keys and self._is_in_call()
 
-    def set(self, payload: Payload, delay_s: float, period_s: float | None) -> Ref:
-        """Add a timer, and return its placeholder."""
+    def add(
+        self, payload: Payload, delay_s: float, period_s: float | None, earlier: Any = None
+    ) -> tuple[Ref, Any]:
+        """Add a timer. Return its placeholder, and the `earlier` with which a replay repeats it."""
+        timer_id, due = earlier or (b"", time.time() + delay_s)
+        timer = _JournaledTimer(self, period_s, due)
+        timer.set_payload(payload)
+        ref = self._register(timer, timer_id, timer_id)
+        if self._is_started:
+            self._schedule(timer)
+        return ref, (timer.id, due)
 
-        def create(earlier: Any) -> tuple[Ref, Any]:
-            timer_id, due = earlier or (b"", time.time() + delay_s)
-            timer = _JournaledTimer(self, period_s, due)
-            timer.set_payload(payload)
-            ref = self._add(timer, timer_id, timer_id)
-            if self._is_started:
-                self._schedule(timer)
-            return ref, (timer.id, due)
-
-        return self.recorder.set_timer(create) if self.recorder.is_recording() else create(None)[0]
-
-    def _add(self, timer: _JournaledTimer, timer_id: ObjectId, old_placeholder: ObjectId) -> Ref:
+    def _register(
+        self, timer: _JournaledTimer, timer_id: ObjectId, old_placeholder: ObjectId
+    ) -> Ref:
         runtime = self._runtime
         ref = runtime.call_timers.add(timer)
         timer.id, timer.owner = timer_id or ref.id, self._instance.place
@@ -185,7 +183,7 @@ class TimerTable:
 
     def request_end(self, timer: _JournaledTimer, error: bytes) -> bool:
         """Remove a timer and return True, or have a call of the actor remove it later."""
-        if self.accepts_timer():
+        if self.is_in_actor():
             self._timers.pop(timer.id, None)
             return True
         self._context.call_soon(partial(self._send, _END, timer.id, error))
@@ -223,7 +221,9 @@ class TimerTable:
     def reserve(self, rows: Iterable[Any]) -> list[Ref]:
         """Create the placeholders of a checkpoint's timers, before anything is unpickled."""
         return [
-            self._add(_JournaledTimer(self, each.period_s, each.due), each.id, each.placeholder)
+            self._register(
+                _JournaledTimer(self, each.period_s, each.due), each.id, each.placeholder
+            )
             for each in map(TimerRecord._make, rows)
         ]
 

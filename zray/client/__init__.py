@@ -30,6 +30,7 @@ Used by those parts, or built on them:
 
     parts.py               the protocol by which an ObjectRef names the parts
     placeholders.py        resolves references that were returned before their calls were made
+    prepared_calls.py      encodes the call of a timer
     leader_follower.py     the threads that wait while another one reads
     buffer_pool.py         extents of shared memory that this process may write to
     arguments.py           encodes the arguments of a call

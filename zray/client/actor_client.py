@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from zray import errors
 from zray.client.arguments import Arguments, encode_arguments, plain_arguments
+from zray.client.deadlines import Deadlines
 from zray.client.lineage_reporter import LineageReporter
 from zray.client.parts import Client
 from zray.client.slab import Slab
@@ -48,8 +49,14 @@ class ActorClient:
     sends_data_only = False
 
     def __init__(
-        self, client: Client, slab: Slab | None, lineage: LineageReporter, job: JobState
+        self,
+        client: Client,
+        slab: Slab | None,
+        lineage: LineageReporter,
+        job: JobState,
+        deadlines: Deadlines,
     ) -> None:
+        self._deadlines = deadlines
         self._job = job
         self._client = client
         self._connection = client.connection
@@ -339,7 +346,7 @@ class ActorClient:
                     if data is None and ref_args and not isinstance(arguments, bytes):
                         resolver.add_actor_call(route, reserved, method, arguments, ref_args)
                     if deadline is not None:
-                        self._client.deadlines.add(reserved, deadline)
+                        self._deadlines.add(reserved, deadline)
                 except BaseException:
                     session.actors.abort_submission(route, reserved)
                     lock.repair()

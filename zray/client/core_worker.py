@@ -103,8 +103,8 @@ class CoreWorker:
         self.deferred = DeferredCalls(self)
         self.slab = None if connection.welcome["in_cluster"] else Slab(self)
         self.deadlines = Deadlines(self)
-        self.tasks = TaskClient(self, self.slab, self.deferred)
-        self.actors = self.actors_type(self, self.slab, self.lineage, self.job)
+        self.tasks = TaskClient(self, self.slab, self.deferred, self.deadlines)
+        self.actors = self.actors_type(self, self.slab, self.lineage, self.job, self.deadlines)
 
         connection.control_handlers.update(Reclaimer(self).handlers())
         self.periodic = Periodic(

@@ -48,17 +48,6 @@ class EmbeddingLoop(CallbackLoop, Protocol):
         """Call back once ready() is true; the loop checks after each iteration (any thread)."""
 
 
-class JournaledTimers(Protocol):
-    """The timers of a recoverable actor (actors/replay/timer_table.py)."""
-
-    def accepts_timer(self) -> bool:
-        """Return whether the calling code is part of that actor's calls or of its __init__."""
-        ...
-
-    def set(self, payload: Any, delay_s: float, period_s: float | None) -> Any:
-        """Add a timer, and return the reference to its result."""
-
-
 class Library(Protocol):
     """The state that a library, such as groups or topics, keeps for one session."""
 
@@ -75,10 +64,12 @@ class Recorder(Protocol):
     Each interaction takes the function that performs it, which a replay does not call.
     """
 
-    @property
-    def timers(self) -> JournaledTimers:
-        """The actor's timers."""
+    def is_in_actor(self) -> bool:
+        """Return whether the calling code is part of the actor's calls or of its __init__."""
         ...
+
+    def set_timer(self, payload: Any, delay_s: float, period_s: float | None) -> Any:
+        """Add a timer to the actor's state, and return the reference to its result."""
 
     def is_recording(self) -> bool:
         """Return whether the calling thread's interactions must go through this object."""

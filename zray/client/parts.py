@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
     from zray.client.connection import Connection
-    from zray.client.deadlines import Deadlines
     from zray.client.get import Getter
     from zray.client.hooks import Hooks
     from zray.client.object_waiter import ObjectWaiter
@@ -40,7 +39,6 @@ class Client(Protocol):
     waiter: ObjectWaiter
     objects: StoreClient
     getter: Getter
-    deadlines: Deadlines
 
 
 class Ref(Protocol):

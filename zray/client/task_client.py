@@ -8,6 +8,7 @@ from typing import Any
 
 from zray.client.arguments import Arguments, encode_arguments, plain_arguments
 from zray.client.call_timers import CallTimers
+from zray.client.deadlines import Deadlines
 from zray.client.deferred_calls import DeferredCalls
 from zray.client.maps import MapEncoder, MapResults
 from zray.client.parts import Client
@@ -38,7 +39,10 @@ def _with_deadline(call: _Call, deadline: Deadline) -> _Call:
 class TaskClient:
     """Encodes the arguments of tasks and hands them to the session."""
 
-    def __init__(self, client: Client, slab: Slab | None, deferred: DeferredCalls) -> None:
+    def __init__(
+        self, client: Client, slab: Slab | None, deferred: DeferredCalls, deadlines: Deadlines
+    ) -> None:
+        self._deadlines = deadlines
         self._client = client
         self._connection = client.connection
         self._session = client.session
@@ -97,7 +101,7 @@ class TaskClient:
                 if streaming:
                     session.streams.start(number)
                 if deadline is not None:
-                    self._client.deadlines.add(number, deadline)
+                    self._deadlines.add(number, deadline)
             except BaseException:
                 lock.repair()
                 raise
@@ -137,7 +141,7 @@ class TaskClient:
                 session.resolver.submit_map(batch, calls)
                 if deadline is not None:
                     for number in range(batch.first, batch.first + batch.count):
-                        self._client.deadlines.add(number, deadline)
+                        self._deadlines.add(number, deadline)
             batches.append(batch)
             if self._hooks.on_submitted is not None:
                 self._hooks.on_submitted(-batch.first)

@@ -20,7 +20,7 @@ from zray.protocol.limits import GENERATOR_BACKLOG_MAX, OPTION_BYTES_MAX
 from zray.protocol.sizes import check_size, size_of
 from zray.protocol.units import CPU, GPU, MEMORY, RESOURCE_UNITS, to_units
 
-from . import placement, validators
+from . import placement, timeout, validators
 from . import runtime_env as env_options
 from .restart_policy import RestartPolicy, restart_policy
 from .validators import NumReturns, Validator, WrongTypeError, WrongValueError
@@ -184,17 +184,17 @@ _ROWS = (
     ),
     # Time.
     Option(
-        "timeout", "seconds", {"task": None, "method": None}, validators.timeout,
+        "timeout", "seconds", {"task": None, "method": None}, timeout.time_limit,
         "The time from submission after which the work never starts, or is cancelled, and its"
         " result is DeadlineExceededError. Nested work inherits the deadline, unless its own"
         " timeout is math.inf.",
     ),
     Option(
-        "after", "seconds", {"method": None}, validators.duration,
+        "after", "seconds", {"method": None}, timeout.duration,
         "The delay before an actor call is sent. Later calls do not wait for it.",
     ),
     Option(
-        "every", "seconds > 0", {"method": None}, validators.period,
+        "every", "seconds > 0", {"method": None}, timeout.period,
         "Repeats an actor call with this period until zray.cancel(ref). A tick is skipped while"
         " the previous one is unfinished.",
     ),
@@ -204,7 +204,7 @@ _ROWS = (
         " parameter, and returns a list of their results.",
     ),
     Option(
-        "batch_wait", "seconds", {"method": None}, validators.duration,
+        "batch_wait", "seconds", {"method": None}, timeout.duration,
         "In @zray.method: how long a call waits for its batch to fill. None means 0, which batches"
         " only the calls that are already queued.",
     ),

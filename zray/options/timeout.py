@@ -1,8 +1,11 @@
-"""Validates the timeouts that users pass."""
+"""Validates the timeouts and other times that users pass."""
 
 from __future__ import annotations
 
+from math import inf
 from typing import Any
+
+from .validators import WrongTypeError, WrongValueError
 
 FOREVER_S = 1e9
 """About thirty years. The system's clocks and locks reject much longer times, such as infinity."""
@@ -30,6 +33,29 @@ def seconds(timeout: Any, name: str = "timeout", *, allow_negative: bool = False
     if allow_negative and timeout < 0:
         return 0.0
     raise ValueError(f"{name}={timeout!r}: it must be 0 or more seconds, or None to wait forever")
+
+
+def time_limit(name: str, value: Any) -> float:
+    """Accept a number of seconds, or infinity."""
+    try:
+        checked = seconds(value, name)
+    except (TypeError, ValueError) as error:
+        kind = WrongTypeError if isinstance(error, TypeError) else WrongValueError
+        raise kind("it must be a number of seconds, 0 or more") from None
+    return inf if checked is None else checked
+
+
+def duration(name: str, value: Any) -> float:
+    """Accept a finite number of seconds."""
+    if (checked := time_limit(name, value)) == inf:
+        raise WrongValueError("it must be less than 30 years")
+    return checked
+
+
+def period(name: str, value: Any) -> float:
+    if not (checked := duration(name, value)):
+        raise WrongValueError("it must be more than 0 seconds")
+    return checked
 
 
 def _to_float(timeout: Any, name: str) -> float:

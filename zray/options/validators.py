@@ -7,12 +7,9 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Callable, Mapping
-from math import inf
 from typing import Any, Literal
 
 from zray.protocol.units import CPU, GPU, MEMORY, RESOURCE_UNITS, to_units
-
-from .timeout import seconds
 
 NumReturns = int | Literal["streaming", "dynamic"]
 Validator = Callable[[str, Any], Any]
@@ -56,29 +53,6 @@ def integer_from(least: int, *, but_not: int | None = None) -> Validator:
         return number
 
     return check
-
-
-def timeout(name: str, value: Any) -> float:
-    """Accept a number of seconds, or infinity."""
-    try:
-        checked = seconds(value, name)
-    except (TypeError, ValueError) as error:
-        kind = WrongTypeError if isinstance(error, TypeError) else WrongValueError
-        raise kind("it must be a number of seconds, 0 or more") from None
-    return inf if checked is None else checked
-
-
-def duration(name: str, value: Any) -> float:
-    """Accept a finite number of seconds."""
-    if (checked := timeout(name, value)) == inf:
-        raise WrongValueError("it must be less than 30 years")
-    return checked
-
-
-def period(name: str, value: Any) -> float:
-    if not (checked := duration(name, value)):
-        raise WrongValueError("it must be more than 0 seconds")
-    return checked
 
 
 def directory_or_true(_name: str, value: Any) -> str | bool | None:
