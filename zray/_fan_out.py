@@ -6,7 +6,9 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from zray import _global_state
 from zray.client.arguments import Arguments, encode_arguments
+from zray.client.hooks import is_unmetered
 from zray.protocol import messages
 from zray.serialization.blob import PLAIN
 
@@ -80,7 +82,7 @@ class Poller:
     def poll(self) -> None:
         """Handle the messages that have arrived, at most once per millisecond."""
         now, runtime = time.monotonic(), self._runtime
-        if now < self._due or runtime.deferred.must_defer():
+        if now < self._due or runtime.deferred.must_defer() or is_disconnected(runtime):
             return
         runtime.connection.check_usable()
         try:
@@ -91,6 +93,26 @@ class Poller:
         if runtime.hooks.reader_loop is not None:
             runtime.hooks.reader_loop.released()
         self._due = time.monotonic() + _READ_INTERVAL_S
+
+
+def session() -> CoreWorker:
+    """Return the core worker, even if its node is lost and embed() reconnects."""
+    runtime = _global_state.runtime_if_ready()
+    return runtime if runtime is not None and is_disconnected(runtime) else _global_state.runtime()
+
+
+def is_disconnected(runtime: CoreWorker) -> bool:
+    """Return whether an embedding program has lost its node. Its calls then must not raise."""
+    return runtime.connection.node_died is not None and runtime.hooks.on_refused is not None
+
+
+def unmetered(submit: Callable[..., int], *args: Any) -> int:
+    """Submit a call that the max_in_flight of embed() does not refuse."""
+    token = is_unmetered.set(True)
+    try:
+        return submit(*args)
+    finally:
+        is_unmetered.reset(token)
 
 
 def _same(value: Any) -> Any:

@@ -693,30 +693,48 @@ def doctor(
 
     zray-node gateway --bind tcp://127.0.0.1:7070 --export prices --export model.predict
     zray-node gateway --bind ipc:///run/shop/prices --export prices --namespace shop
+    zray-node gateway --publish ticks=tcp://127.0.0.1:7072 --subscribe orders=ipc:///run/orders
 """
 )
 def gateway(
     bind: Annotated[
-        str,
+        str | None,
         typer.Option(
             metavar="tcp://HOST:PORT",
             help="Endpoint that clients connect to; ipc://PATH also works.",
         ),
-    ],
+    ] = None,
     export: Annotated[
-        list[str],
+        list[str] | None,
         typer.Option(
             metavar="ACTOR[.METHOD]",
-            help="An actor, or one of its methods, that clients may call. Can be repeated.",
+            help="An actor or group, or one of its methods, for clients to call. Can be repeated.",
         ),
-    ],
+    ] = None,
+    publish: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="TOPIC=ENDPOINT",
+            help="Bind a PUB socket that sends this topic's messages. Can be repeated.",
+        ),
+    ] = None,
+    subscribe: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="TOPIC=ENDPOINT",
+            help=(
+                "Feed this topic from a PUB socket on this machine. With @ENDPOINT, bind and let"
+                " publishers connect. Can be repeated."
+            ),
+        ),
+    ] = None,
     allow: Annotated[
         list[str] | None,
         typer.Option(
             metavar="MEMBER=ACTOR[.METHOD]",
             help=(
-                "Restrict a member to these exports. Other members may call all of them. Can be"
-                " repeated."
+                "Restrict a member to these exports, and to bridges named as publish:TOPIC or"
+                " subscribe:TOPIC. Other members may use all of them. Can be repeated."
             ),
         ),
     ] = None,
@@ -742,8 +760,10 @@ def gateway(
     raise typer.Exit(
         gateway.gateway(
             bind,
-            export,
+            export or [],
             allow or [],
+            published=publish or [],
+            subscribed=subscribe or [],
             timeout_s=timeout,
             namespace=namespace,
             directory=directory,

@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import sys
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.cli import nodes
 from zray.gateway.exports import Exports
 
+if TYPE_CHECKING:
+    from zray.net.curve import ClusterKeys
+
 
 def gateway(
-    bind: str,
+    bind: str | None,
     names: list[str],
     allowed: list[str],
     *,
+    published: Sequence[str] = (),
+    subscribed: Sequence[str] = (),
     timeout_s: float,
     namespace: str,
     directory: str | None,
@@ -25,37 +31,64 @@ def gateway(
     keys: str | None,
 ) -> int:
     """Serve clients until SIGTERM or Ctrl-C, and return the exit code."""
+    from zray.gateway.bridges import PUBLISH, SUBSCRIBE, Bridges, BridgeSpec
+    from zray.gateway.process import BridgeProcess, GatewayProcess, serve_until_signal
+    from zray.net.gateway_router import is_local_only
+
     if directory is not None and address is not None:
         raise errors.OptionError("--dir and --address exclude each other", option="dir")
-    exports = Exports(names, _by_member(allowed))
+    specs = [BridgeSpec.parse(PUBLISH, each) for each in published]
+    specs += [BridgeSpec.parse(SUBSCRIBE, each) for each in subscribed]
+    if (bind is None) != (not names) or not (names or specs):
+        raise errors.OptionError(
+            "give --bind with at least one --export, or --publish, or --subscribe", option="bind"
+        )
+    by_member, of_bridges = _by_member(allowed), {each.permission for each in specs if each.binds}
+    exports = Exports(names, {member: {*each} - of_bridges for member, each in by_member.items()})
     cluster: dict[str, Any] = {"address": address or nodes.running_directory(directory)}
     if address is not None:
         cluster["keys"] = keys
-    from zray.gateway.process import GatewayProcess, serve_until_signal
+    has_keys = bool(allowed) or not (bind is None or is_local_only(bind))
+    members = _members(keys, has_keys or any(each.needs_keys for each in specs), allowed)
+
+    logging.basicConfig(stream=sys.stderr, format="%(asctime)s %(message)s")
+    with contextlib.closing(Bridges(specs, members, by_member)) as bridges:
+        lines = bridges.describe()
+        process: GatewayProcess | BridgeProcess
+        if bind is None:
+            process = BridgeProcess(bridges, namespace=namespace, cluster=cluster)
+        else:
+            try:
+                process = GatewayProcess(
+                    bind,
+                    exports,
+                    timeout_s=timeout_s,
+                    namespace=namespace,
+                    keys=members if has_keys else None,
+                    cluster=cluster,
+                    bridges=bridges,
+                )
+            except OSError as error:
+                raise errors.OptionError(f"--bind {bind}: {error}", option="bind") from None
+            key = f" with the server key {process.server_key}" if process.server_key else ""
+            lines.insert(0, f"clients connect to {process.address}{key}")
+        print(*lines, sep="\n", flush=True)
+        serve_until_signal(process)
+    return 0
+
+
+def _members(keys: str | None, is_needed: bool, allowed: list[str]) -> ClusterKeys | None:
+    """Return the keys that authenticate clients, if any port needs them."""
     from zray.launch.discovery import NO_KEYS
     from zray.net.curve import ClusterKeys
-    from zray.net.gateway_router import is_local_only
 
-    members = None
-    # --allow needs authenticated clients.
-    if keys != NO_KEYS and (allowed or not is_local_only(bind)):
-        members = ClusterKeys.load(None if keys is None else os.path.expanduser(keys))
-    elif allowed:
+    if keys != NO_KEYS and is_needed:
+        return ClusterKeys.load(None if keys is None else os.path.expanduser(keys))
+    if allowed:
         raise errors.OptionError(
             "--allow needs keys, because members are identified by their keys", option="allow"
         )
-
-    logging.basicConfig(stream=sys.stderr, format="%(asctime)s %(message)s")
-    try:
-        process = GatewayProcess(
-            bind, exports, timeout_s=timeout_s, namespace=namespace, keys=members, cluster=cluster
-        )
-    except OSError as error:
-        raise errors.OptionError(f"--bind {bind}: {error}", option="bind") from None
-    key = f" with the server key {process.server_key}" if process.server_key else ""
-    print(f"clients connect to {process.address}{key}", flush=True)
-    serve_until_signal(process)
-    return 0
+    return None
 
 
 def _by_member(allowed: Iterable[str]) -> dict[str, list[str]]:

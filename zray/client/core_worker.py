@@ -196,7 +196,7 @@ class CoreWorker:
         """
         connection = self.connection
         for library in (*self.libraries.values(),):
-            library.close(node_ends=node_ends)
+            library.finish(node_ends=node_ends)
         self.actors.close()
         if not connection.closed and connection.node_died is None:
             self.deferred.finish()

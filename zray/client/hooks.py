@@ -7,7 +7,7 @@ a plain driver passes none. A program that embeds zray fills some in when it fir
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextvars import Context
+from contextvars import Context, ContextVar
 from typing import TYPE_CHECKING, Any, Protocol
 
 from zray._records import define
@@ -48,14 +48,26 @@ class EmbeddingLoop(CallbackLoop, Protocol):
         """Call back once ready() is true; the loop checks after each iteration (any thread)."""
 
 
-class Library(Protocol):
+class Library:
     """The state that a library, such as groups or topics, keeps for one session."""
 
     def tick(self, now: float) -> None:
         """Do background work without blocking. The I/O thread or the embedding loop calls this."""
 
-    def close(self, *, node_ends: bool) -> None:
-        """Finish pending work, because the session is about to end."""
+    def queued_calls(self) -> int:
+        """Return the number of calls that the library has accepted and not yet submitted."""
+        return 0
+
+    def unmetered_calls(self) -> int:
+        """Return the number of its pending calls that do not count against max_in_flight."""
+        return 0
+
+    def finish(self, *, node_ends: bool) -> None:
+        """Finish pending work, because the session is about to end. This may be called twice."""
+
+
+is_unmetered: ContextVar[bool] = ContextVar("zray_is_unmetered", default=False)
+"""Set while a library submits a call that has a bound of its own, in place of max_in_flight."""
 
 
 class Recorder(Protocol):
@@ -155,6 +167,9 @@ class Hooks:
     on_job: Callable[[dict[str, Any]], None] | None = None
     """Takes the working directory and import path that arrive with the first code of a job."""
     embedding_loop: EmbeddingLoop | None = None
+    renewals_of: Callable[[bytes], dict[Any, Callable[[Any], None]] | None] | None = None
+    """Takes an actor. If this program serves it, returns the callbacks that get its new handle
+    after each reconnect."""
     on_refused: Callable[[ZrayError, int], int] | None = None
     """Takes the error of a call that was not submitted, and the call's number of returns. Returns
     the number of a call that has failed with that error."""

@@ -16,6 +16,7 @@ from typing import Any
 from zray import errors
 from zray.client.actor_client import STREAMING
 from zray.client.core_worker import CoreWorker
+from zray.client.hooks import is_unmetered
 from zray.protocol import outcome
 from zray.protocol.ids import return_number, task_number_of
 from zray.serialization.exceptions import encode_exception
@@ -63,7 +64,9 @@ class Admission:
     def has_capacity(self) -> bool:
         limit = self._in_flight_max
         if limit is not None and self._in_flight_bound >= limit:
-            self._in_flight_bound = self.in_flight()
+            libraries = (*self._runtime.libraries.values(),)
+            unmetered = sum(library.unmetered_calls() for library in libraries)
+            self._in_flight_bound = self.in_flight() - unmetered
         return limit is None or self._in_flight_bound < limit
 
     def unfinished(self) -> set[int]:
@@ -101,6 +104,8 @@ class Admission:
     def _admit(self, submit: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if self.rejection is not None:
             raise self.rejection()
+        if is_unmetered.get():
+            return submit(*args, **kwargs)
         if not self.has_capacity():
             raise errors.PendingCallsLimitError(
                 f"max_in_flight={self._in_flight_max} calls have no result yet, so this one was not"

@@ -500,6 +500,8 @@ class Embedded:
                 self._reconnector.stop()
         if not self.is_connected:
             return not self.callbacks
+        if any(library.queued_calls() for library in (*self._runtime.libraries.values(),)):
+            return False
         if service is not None and (live := self._served.live()):
             # The program's earlier calls may call back, and only a replica has a substitute.
             self._draining &= admission.unfinished()
@@ -561,6 +563,8 @@ class Embedded:
             admission.fail_unfinished(runtime.connection.died_error())
             return
         self.callbacks.run_queued()  # These have values, and their new calls are still sent.
+        for library in (*runtime.libraries.values(),):
+            library.finish(node_ends=False)
         admission.reject_all(_cancellation)
         self._cancelled += admission.in_flight()
         if service is not None:

@@ -45,6 +45,8 @@ class ServedObject:
         facts, self.methods = _callable_methods(value, options)
         self.name, self.namespace, self.value = name, namespace, value
         self.data_only, self.is_replica, self.is_async = data_only, replica, facts.asynchronous
+        self.renewals: dict[Any, Callable[[ActorHandle], None]] = {}
+        """The callbacks that restore what belonged to its actor, such as subscriptions."""
 
     def spec(self, env_vars: dict[str, str]) -> ActorSpec:
         name, namespace = self.name, self.namespace
@@ -88,6 +90,10 @@ class ServedObjects:
         """The actor id and the stand-in class id of each object."""
         self._missing: dict[ServedObject, str] = {}
         """The objects of a lost session that are not served yet, each with the last error."""
+        runtime.hooks.renewals_of = self._renewals_of
+
+    def _renewals_of(self, actor: bytes) -> dict[Any, Callable[[ActorHandle], None]] | None:
+        return next((each.renewals for each, live in self.live().items() if live == actor), None)
 
     def _ensure_service(self) -> Service:
         if self.service is None:
@@ -156,7 +162,7 @@ class ServedObjects:
         """Try once to serve each missing object. This waits for the node."""
         for served, reported in list(self._missing.items()):
             try:
-                self._create(served)
+                handle = self._create(served)
             except (errors.NodeDiedError, errors.NotInitializedError):
                 raise
             except errors.ZrayError as error:
@@ -165,6 +171,8 @@ class ServedObjects:
                     _log.warning("zray: cannot serve %r yet, will retry: %s", served.name, error)
             else:
                 del self._missing[served]
+                for renew in [*served.renewals.values()]:
+                    renew(handle)
 
 
 def _callable_methods(value: Any, options: ActorOptions) -> tuple[ClassInfo, dict[str, MethodSpec]]:

@@ -23,7 +23,8 @@ from zray.remote_function import refs_of
 from zray.session.routes import DEAD
 
 from .calls import Gateway
-from .clients import Call
+from .clients import Call, Method
+from .group_targets import GroupTarget, methods_of
 
 
 class ActorCalls:
@@ -78,10 +79,13 @@ class ActorCalls:
 
     def _submit(self, call: Call, data: bytes) -> None:
         assert call.method is not None
-        method: ActorMethod = call.method.handle
-        if _is_dead(method):
+        target = call.method.handle
+        if _is_dead(target):
             self._gateway.on_not_started(call, data)
             return
+        if type(target) is GroupTarget:
+            call.method = Method(call.method.actor, call.method.target, target.choose())
+        method: ActorMethod = call.method.handle
         runtime, returns, timeout_s = method._runtime, method._returns, method._timeout_s
         if call.expires_at is not None:
             left_s = call.expires_at - time.monotonic()
@@ -248,9 +252,7 @@ class ActorCalls:
         while (name := self._names.get()) is not None and not self._is_closed:
             try:
                 handle = named_handle(name, self._namespace)
-                methods = None
-                if handle is not None:
-                    methods = {each: getattr(handle, each) for each in handle._specs}
+                methods = None if handle is None else methods_of(handle)
             except Exception as error:
                 self._loop.call_soon(self._gateway.on_lookup_failed, name, error)
             else:
@@ -262,7 +264,9 @@ class ActorCalls:
         self._names.put(None)
 
 
-def _is_dead(method: ActorMethod) -> bool:
+def _is_dead(method: ActorMethod | GroupTarget) -> bool:
+    if isinstance(method, GroupTarget):
+        return method.is_outdated
     return method._route.state == DEAD or method._runtime.connection.node_died is not None
 
 

@@ -8,6 +8,7 @@ import time
 from typing import Any
 
 from zray.embedding.embed import embed
+from zray.embedding.embedded import Embedded
 from zray.net.curve import ClusterKeys
 from zray.net.gateway_router import GatewayRouter
 from zray.net.poller import READABLE, new_poller
@@ -15,6 +16,7 @@ from zray.net.wakeup_fd import WakeupFd
 from zray.protocol.limits import GATEWAY_REDEPLOY_S
 
 from .actor_calls import ActorCalls
+from .bridges import Bridges
 from .calls import Gateway
 from .exports import Exports
 
@@ -38,6 +40,7 @@ class GatewayProcess:
         namespace: the namespace of the actors' names.
         keys: the keys that authenticate clients, or None to admit every local program.
         cluster: the options of zray.init() that select the cluster.
+        bridges: the bridges of topics, which the caller closes afterwards.
 
     Raises the errors of zray.init() and of GatewayRouter.
     """
@@ -51,12 +54,14 @@ class GatewayProcess:
         namespace: str,
         keys: ClusterKeys | None,
         cluster: dict[str, Any],
+        bridges: Bridges | None = None,
     ) -> None:
+        self._bridges = bridges
         self._port = GatewayRouter(keys, bind)
         self.address = self._port.address
         self.server_key = self._port.server_key
         try:
-            self._embedded = embed(namespace=namespace, reconnect=True, **cluster)
+            self._embedded = _connect(namespace, cluster, bridges)
         except BaseException:
             self._port.close()
             raise
@@ -81,11 +86,14 @@ class GatewayProcess:
         poller = new_poller()
         for descriptor in (messages, connections, cluster, self._wakeup.fileno()):
             poller.register(descriptor, READABLE)
+        bridges, is_bridging = self._bridges or None, bool(self._bridges)
+        if bridges is not None:
+            poller.register(bridges.fileno(), READABLE)
         try:
             while not self._is_stopped:
                 # A send can consume the descriptor's event, so check before each wait.
                 has_more = port.has_more()
-                is_due = has_more or self._calls.resume_generators()
+                is_due = has_more or self._calls.resume_generators() or is_bridging
                 wait_s = 0 if is_due else _RETRY_S if self._gateway.has_backlog else _TICK_S
                 ready = [descriptor for descriptor, _events in poller.poll(wait_s)]
                 if cluster in ready:  # First, so that no call goes to an actor reported dead.
@@ -100,6 +108,8 @@ class GatewayProcess:
                 self._calls.delivered_refs.clear()
                 self._calls.execute_commands()  # A lookup may have completed.
                 self._reply()
+                if bridges is not None:
+                    is_bridging = bridges.process()
         finally:
             poller.close()
 
@@ -154,7 +164,40 @@ class GatewayProcess:
         self._wakeup.close()
 
 
-def serve_until_signal(process: GatewayProcess) -> None:
+class BridgeProcess:
+    """A gateway that only bridges topics, and has no port for calls. See GatewayProcess."""
+
+    def __init__(self, bridges: Bridges, *, namespace: str, cluster: dict[str, Any]) -> None:
+        self._bridges, self._embedded = bridges, _connect(namespace, cluster, bridges)
+        self._is_stopped = False
+
+    def stop(self) -> None:
+        self._is_stopped = True
+
+    def serve(self) -> None:
+        with new_poller() as poller:
+            for descriptor in (self._embedded.fileno(), self._bridges.fileno()):
+                poller.register(descriptor, READABLE)
+            while not self._is_stopped:
+                self._embedded.process()
+                poller.poll(0 if self._bridges.process() else _TICK_S)
+
+    def close(self) -> None:
+        self._embedded.close()
+
+
+def _connect(namespace: str, cluster: dict[str, Any], bridges: Bridges | None) -> Embedded:
+    embedded = embed(namespace=namespace, reconnect=True, **cluster)
+    try:
+        if bridges is not None:
+            bridges.start(embedded, namespace)
+    except BaseException:
+        embedded.close()
+        raise
+    return embedded
+
+
+def serve_until_signal(process: GatewayProcess | BridgeProcess) -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda _number, _frame: process.stop())
     try:

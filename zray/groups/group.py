@@ -10,13 +10,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, overload
 
 from zray import _global_state, errors
-from zray._fan_out import SharedArguments, observe, small_size
+from zray._fan_out import SharedArguments, is_disconnected, observe, small_size
 from zray.actor import Actor, ActorClass, ActorHandle, ActorMethod, actor_class, named_handle
 from zray.client.core_worker import CoreWorker
 from zray.options.table import ActorOptions
 from zray.protocol.routing_keys import Key, hash_key, jump_hash, pack_key
 from zray.protocol.specs import GROUP_CLASS_PREFIX
-from zray.remote_function import CalledWithOptions
+from zray.remote_function import CalledWithOptions, refused
 from zray.serialization.annotations import signature_of
 from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -211,9 +211,11 @@ class GroupMethod(CalledWithOptions):
     def remote(self, /, *args: Any, **kwargs: Any) -> Any:
         """Submit the call. For ``all``, return a list with the result of each member, in order."""
         name, runtime = self._name, self._membership.runtime
-        methods: list[ActorMethod] = [
-            getattr(member, name) for member in self._membership.choose(self._choice)
-        ]
+        try:
+            members = self._membership.choose(self._choice)
+        except errors.NodeDiedError as error:
+            return [refused(error, 1)] if self._choice is all_members else refused(error, 1)
+        methods: list[ActorMethod] = [getattr(member, name) for member in members]
         if self._options:
             methods = [method.options(**self._options) for method in methods]
         if self._choice is not all_members:
@@ -223,6 +225,7 @@ class GroupMethod(CalledWithOptions):
                 method._route.check_limits()
         is_small = small_size(*args, *kwargs.values()) is not None
         is_later = methods[0]._schedule is not None or runtime.deferred.must_defer()
+        is_later = is_later or is_disconnected(runtime)
         if is_small or is_later or runtime.actors.sends_data_only:
             return [method.remote(*args, **kwargs) for method in methods]
         shared = SharedArguments(runtime, args, kwargs)

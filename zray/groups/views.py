@@ -12,8 +12,9 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, cast
 
 from zray import errors
-from zray._fan_out import Poller, observe
+from zray._fan_out import Poller, observe, unmetered
 from zray.actor import ActorHandle, restore_packed
+from zray.client.hooks import Library
 from zray.protocol.limits import RELEASE_DELAY_S
 from zray.protocol.purposes import Purpose
 from zray.refs import ObjectRef
@@ -31,7 +32,7 @@ _turns = itertools.count(os.getpid())
 """Breaks ties in turn. Processes start at different members."""
 
 
-class ViewCache:
+class ViewCache(Library):
     """The views that one session has fetched, by the id of the coordinator."""
 
     def __init__(self, runtime: CoreWorker) -> None:
@@ -56,9 +57,6 @@ class ViewCache:
             for coordinator, view in self.views.copy().items():
                 if view.outdated.key in runtime.results:
                     self.views.pop(coordinator, None)
-
-    def close(self, *, node_ends: bool) -> None:
-        self.views.clear()
 
 
 class Membership:
@@ -105,7 +103,8 @@ class Membership:
         """Call the coordinator and wait. The call is retried if the coordinator restarts."""
         runtime, coordinator = self.runtime, self.coordinator
         runtime.connection.refuse_reentry()
-        number = runtime.actors.call(coordinator._route, method, 1, args, {}, -1, coordinator._ref)
+        route, keepalive = coordinator._route, coordinator._ref
+        number = unmetered(runtime.actors.call, route, method, 1, args, {}, -1, keepalive)
         ref: ObjectRef[Any] = ObjectRef(runtime, number)
         while True:
             try:

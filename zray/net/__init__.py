@@ -23,6 +23,7 @@ Between hosts:
     connectivity_check.py  Tests ports and keys without joining a cluster.
     curve.py               A member's CURVE keys, and the ZAP handler.
     curve_router.py        An authenticated TCP port, the base of all the ports below.
+    topic_sockets.py       The PUB and SUB sockets of a gateway's bridges.
     gateway_router.py      The port of a gateway, for clients in any language.
     key_files.py           Private, atomic access to the key file.
     listeners.py           Listening sockets that allow key rotation without a disconnect.

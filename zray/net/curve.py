@@ -15,7 +15,7 @@ import contextlib
 import os
 import time
 from collections import Counter
-from collections.abc import Collection, Generator, Iterable
+from collections.abc import Callable, Collection, Generator, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -486,6 +486,7 @@ class ZapHandler:
 
     Args:
         admits: the roles that may connect.
+        is_allowed: returns whether the member with this name may connect. None allows all.
     """
 
     def __init__(
@@ -493,9 +494,10 @@ class ZapHandler:
         context: zmq.Context[zmq.Socket[bytes]],
         keys: ClusterKeys,
         admits: Collection[Role] = PEER_ROLES,
+        is_allowed: Callable[[str], bool] | None = None,
     ) -> None:
         self._keys = keys
-        self._admits = admits
+        self._admits, self._is_allowed = admits, is_allowed
         self._socket = context.socket(zmq.REP)
         self._socket.setsockopt(zmq.LINGER, 0)
         self._socket.bind(_ZAP_ENDPOINT)
@@ -535,6 +537,8 @@ class ZapHandler:
             return self._refuse(request_id, "key that counts no more" if known else "unknown key")
         if role not in self._admits:
             return self._refuse(request_id, f"key of a {role}")
+        if self._is_allowed is not None and not self._is_allowed(self._keys.member_of(public)):
+            return self._refuse(request_id, "member that is not allowed")
         return [b"1.0", request_id, b"200", b"OK", public, b""]
 
     def _refuse(self, request_id: bytes, reason: str) -> list[bytes]:

@@ -9,7 +9,7 @@ connections. A peer's claims about itself are trusted only as far as its key sup
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 import zmq
 
@@ -73,6 +73,8 @@ class CurveRouter:
         probes: whether peers send an empty message right after the handshake, as announce()
             arranges. Third-party clients may instead stay silent for hours or start with a large
             message.
+        socket_type: another type than ROUTER, for the bridges of topics.
+        is_allowed: returns whether the member with this name may connect.
 
     Raises SecurityError if other hosts could reach a port without keys, and OSError if the address
     cannot be bound.
@@ -92,6 +94,8 @@ class CurveRouter:
         role: Role = Role.NODE,
         admits: Collection[Role] = PEER_ROLES,
         probes: bool = True,
+        socket_type: int = zmq.ROUTER,
+        is_allowed: Callable[[str], bool] | None = None,
     ) -> None:
         is_path = host.startswith("/")
         if not is_path:
@@ -108,8 +112,8 @@ class CurveRouter:
         # RFC 27 requires the handler before the bind, so that no peer connects unchecked.
         self._zap: ZapHandler | None = None
         try:
-            self._zap = None if keys is None else ZapHandler(context, keys, admits)
-            self.socket = context.socket(zmq.ROUTER)
+            self._zap = None if keys is None else ZapHandler(context, keys, admits, is_allowed)
+            self.socket = context.socket(socket_type)
         except BaseException:
             self._listeners.close()
             raise
@@ -278,13 +282,13 @@ class CurveRouter:
     def __len__(self) -> int:
         return len(self._connections)
 
-    def close(self) -> None:
-        self._close_sockets()
+    def close(self, linger_ms: int = 0) -> None:
+        self._close_sockets(linger_ms)
         self._control.close()
         self._arrivals.close()
 
-    def _close_sockets(self) -> None:
-        self._connections.close()
+    def _close_sockets(self, linger_ms: int = 0) -> None:
+        self._connections.close(linger_ms)
         self._listeners.close()
         if self._zap is not None:
             self._zap.close()

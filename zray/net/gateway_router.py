@@ -60,7 +60,7 @@ class GatewayRouter:
     """
 
     def __init__(self, keys: ClusterKeys | None, address: str) -> None:
-        host, port = _parse_address(address)
+        host, port = parse_address(address)
         self._context: zmq.Context[Socket] = zmq.Context()
         try:
             self._port = CurveRouter(
@@ -71,7 +71,7 @@ class GatewayRouter:
                 frame_bytes_max=FRAME_BYTES_MAX,
                 queue_messages_max=RECEIVE_QUEUE_MESSAGES_MAX,
                 handshake_s=HELLO_TIMEOUT_S,
-                role=_server_role(keys),
+                role=server_role(keys),
                 admits=tuple(Role),
                 probes=False,
             )
@@ -228,17 +228,17 @@ class GatewayRouter:
 
 def is_local_only(address: str) -> bool:
     """Return whether only local programs can reach an address, so that they need no key."""
-    host, _port = _parse_address(address)
+    host, _port = parse_address(address)
     return host.startswith("/") or is_loopback(host)
 
 
-def _server_role(keys: ClusterKeys | None) -> Role:
+def server_role(keys: ClusterKeys | None) -> Role:
     """Return the role whose key the port presents: GATEWAY, or NODE if there is no such key."""
     lacks_gateway_key = keys is not None and Role.GATEWAY not in keys.roles
     return Role.NODE if lacks_gateway_key else Role.GATEWAY
 
 
-def _parse_address(address: str) -> tuple[str, int]:
+def parse_address(address: str) -> tuple[str, int]:
     """Return (host, port) for "tcp://HOST:PORT", or (path, 0) for "ipc://PATH"."""
     if address.startswith("ipc://") and len(address) > len("ipc://"):
         return os.path.abspath(address.removeprefix("ipc://")), 0

@@ -300,8 +300,8 @@ class ConnectionTracker:
             elif received - connection.bytes_at_last_message > UNFINISHED_BYTES_MAX:
                 self.disconnect(connection.descriptor, "message without end")
 
-    def close(self) -> None:
-        close_monitored(self._socket, self._monitor)
+    def close(self, linger_ms: int = 0) -> None:
+        close_monitored(self._socket, self._monitor, linger_ms)
 
 
 def _count(counter: Counter[str], address: str, delta: int) -> None:

@@ -15,8 +15,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from zray import errors
-from zray._fan_out import Poller, SharedArguments, observe, small_size
+from zray._fan_out import Poller, SharedArguments, is_disconnected, observe, small_size, unmetered
 from zray.actor import ActorMethod
+from zray.client.hooks import Library
 from zray.protocol.limits import INLINE_BYTES_MAX, TOPIC_BACKLOG_BYTES_MAX, TOPIC_BACKLOG_MAX
 from zray.refs import ObjectRef
 from zray.remote_function import refs_of
@@ -39,6 +40,11 @@ _RETRY_S = 0.1
 _STEP_S = 0.01
 _METRIC = "topic_dropped", "Messages of topics that a publisher has dropped."
 
+dropped: Counter[TopicId] = Counter()
+"""The drops of this process. They outlast a session, because embed() may reconnect."""
+_warned: dict[TopicId, tuple[float, int]] = {}
+"""The time of each topic's last warning, and the count of drops in it."""
+
 
 class _Queued(NamedTuple):
     """A message that waits for a lease."""
@@ -50,13 +56,12 @@ class _Queued(NamedTuple):
     nbytes: int
 
 
-class Publisher:
+class Publisher(Library):
     """The topics of one session. Any thread may publish."""
 
     def __init__(self, runtime: CoreWorker) -> None:
-        self.dropped: Counter[TopicId] = Counter()
         self.sweeper = Sweeper(runtime)
-        self._runtime, self._poller = runtime, Poller(runtime)
+        self._runtime, self.poller = runtime, Poller(runtime)
         self._topics: dict[TopicId, Subscriptions] = {}
         self._lock = threading.RLock()
         """Guards the backlogs and the queue. Nothing waits for the GCS while holding it."""
@@ -64,8 +69,6 @@ class Publisher:
         self._queued_bytes = 0
         self._renewing = threading.Lock()
         """Held by the thread that renews leases for the queue."""
-        self._warned: dict[TopicId, tuple[float, int]] = {}
-        """The time of each topic's last warning, and the count of drops in it."""
         self._evicted_at = 0.0
 
     @staticmethod
@@ -83,7 +86,9 @@ class Publisher:
 
     def publish(self, topic: Subscriptions, key: str | bytes, value: Any) -> None:
         runtime = self._runtime
-        if runtime.deferred.must_defer():
+        if is_disconnected(runtime):
+            self._drop(topic, "the node is lost")
+        elif runtime.deferred.must_defer():
             self._enqueue(topic, key, value)
             runtime.connection.wakeup.set()  # tick() starts the thread.
         elif runtime.hooks.embedding_loop is not None:
@@ -118,6 +123,10 @@ class Publisher:
                 self._drop(topic, f"{subscription} refuses them ({error})")
             except errors.OptionError as error:  # The value is too large for a data-only call.
                 self._drop(topic, f"{subscription} cannot be sent them ({error})")
+            except (errors.NodeDiedError, errors.TaskCancelledError) as error:
+                if runtime.hooks.on_refused is None:
+                    raise
+                self._drop(topic, str(error))  # An embedding loop must go on.
 
     def _admit(
         self, topic: Subscriptions, key: str | bytes, nbytes: int, may_renew: bool
@@ -125,12 +134,12 @@ class Publisher:
         """Return the subscriptions that match a message and have room for it."""
         if may_renew and time.monotonic() >= topic.valid_until:
             topic.renew()
-        self._poller.poll()
+        self.poller.poll()
         admitted = []
         with self._lock:
             for each in topic.matching(encoded_key(key)):
                 self._settle(topic, each)
-                backlog = len(each.backlog)
+                backlog = min(len(each.backlog), len(each.route.pending))
                 is_heavy = backlog and each.backlog_bytes + nbytes > TOPIC_BACKLOG_BYTES_MAX
                 if is_heavy or backlog >= each.row.backlog:
                     self._drop(topic, f"{each} is {backlog} messages behind")
@@ -159,6 +168,11 @@ class Publisher:
     def _settle(self, topic: Subscriptions, subscription: Subscription) -> None:
         """Remove the answered messages from the head of a backlog."""
         backlog, route = subscription.backlog, subscription.route
+        if len(backlog) > 2 * len(route.pending):
+            # An async subscriber answers out of order. Sorting rarely keeps this cheap.
+            in_order = sorted(backlog, key=lambda each: each.number in route.pending)
+            backlog.clear()
+            backlog.extend(in_order)
         while backlog and backlog[0].number not in route.pending:
             _number, nbytes, result = backlog.popleft()
             subscription.backlog_bytes -= nbytes
@@ -233,16 +247,16 @@ class Publisher:
     def _drop(self, topic: Subscriptions, reason: str) -> None:
         topic_id = topic.name, topic.namespace
         with self._lock:
-            self.dropped[topic_id] += 1
+            dropped[topic_id] += 1
             self._runtime.metrics.count(*_METRIC, {"Topic": topic.name}, 1)
-            warned_at, _count = self._warned.get(topic_id, (None, 0))
+            warned_at, _count = _warned.get(topic_id, (None, 0))
             if warned_at is None or time.monotonic() - warned_at >= _WARNING_INTERVAL_S:
                 self._warn(topic_id, f": {reason}")
 
     def _warn(self, topic: TopicId, suffix: str) -> None:
-        self._warned[topic] = time.monotonic(), self.dropped[topic]
+        _warned[topic] = time.monotonic(), dropped[topic]
         text = "zray: this process drops messages of topic %r (%d so far)%s"
-        _log.warning(text, topic[0], self.dropped[topic], suffix)
+        _log.warning(text, topic[0], dropped[topic], suffix)
 
     def backlog(self, topic: Subscriptions) -> int:
         """Return the number of queued messages and unanswered deliveries."""
@@ -286,7 +300,19 @@ class Publisher:
             finally:
                 self._lock.release()
 
-    def close(self, *, node_ends: bool) -> None:
+    def queued_calls(self) -> int:
+        return len(self._queue)
+
+    def unmetered_calls(self) -> int:
+        with self._lock:
+            count = 0
+            for topic in self._topics.copy().values():
+                for each in topic.by_key.values():
+                    self._settle(topic, each)
+                    count += min(len(each.backlog), len(each.route.pending))
+        return count
+
+    def finish(self, *, node_ends: bool) -> None:
         """Wait for the messages that would be lost with this process, and report the drops."""
         runtime, deadline = self._runtime, time.monotonic() + _CLOSE_WAIT_S
         with contextlib.suppress(errors.ZrayError, OSError):  # The node has died.
@@ -294,14 +320,12 @@ class Publisher:
             self._start_renewing()
             while not node_ends and any(self._unsafe()) and time.monotonic() < deadline:
                 runtime.receiver.wait_until(bool, _STEP_S)
-            if not node_ends:
-                self.sweeper.sweep()
         if not node_ends:
             self._drop_queued("the session has ended")
             for topic in self._unsafe():
                 self._drop(topic, "the session has ended before a subscriber has got them")
-        for topic_id, (_time, count) in self._warned.copy().items():
-            if count != self.dropped[topic_id]:
+        for topic_id, (_time, count) in _warned.copy().items():
+            if count != dropped[topic_id]:
                 self._warn(topic_id, "")
         self._topics.clear()
 
@@ -312,6 +336,8 @@ class Publisher:
             for topic in self._topics.copy().values():
                 for each in topic.by_key.values():
                     self._settle(topic, each)
+                    if each.route.process == self._runtime.connection.process:
+                        continue  # This program serves the subscriber, which ends too.
                     unsent = {number for _actor, number, *_rest in each.route.outgoing[:]}
                     unsafe += [
                         topic
@@ -329,7 +355,8 @@ def _submit(method: ActorMethod, args: tuple[Any, ...]) -> int:
     """Submit a call that inherits neither the deadline nor the cancellation of its publisher."""
     route, name, timeout_s = method._route, method._call_name, method._timeout_s
     deadline = method._runtime.deadlines.new(timeout_s, inherits=False)
-    return method._call(route, name, method._returns, args, {}, method._retries, None, deadline)
+    call = route, name, method._returns, args, dict[str, Any]()
+    return unmetered(method._call, *call, method._retries, None, deadline)
 
 
 def _is_answered(deliveries: list[tuple[Subscription, int]]) -> bool:

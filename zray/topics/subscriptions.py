@@ -8,6 +8,7 @@ that a subscriber has ended deletes its rows.
 from __future__ import annotations
 
 import hashlib
+import random
 import time
 from collections import deque
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -28,7 +29,7 @@ _LEASE_S, _CLUSTER_LEASE_S = 0.005, 0.02
 """A longer lease means fewer reads of the GCS, and a longer wait in subscribe()."""
 _CLOCK_DRIFT = 1.05
 _DURABLE_CHECK_S = 1.0
-_STRAY_ROWS_MAX = 8
+_SAMPLE_LEN = 4
 
 
 class Row(NamedTuple):
@@ -127,7 +128,7 @@ class Subscriptions:
             self.by_key, self._by_prefix = current, by_prefix
         self.valid_until = started_at + _lease_s(self._runtime)
 
-    def add(self, method: ActorMethod, row: Row) -> Subscription:
+    def add(self, method: ActorMethod, row: Row) -> None:
         """Store a row, in place of any other for its method and prefix."""
         value, stem = packb(row), self._stem(method, row.prefix)
         key = stem + _digest(value)
@@ -136,7 +137,6 @@ class Subscriptions:
             if other != key:
                 self._table.delete(other)
         self._await_leases()
-        return Subscription(key, row)
 
     def remove(self, method: ActorMethod, prefix: bytes | None) -> bool:
         """Delete a method's row for one prefix or for all. Return whether there was any."""
@@ -155,31 +155,28 @@ class Subscriptions:
 class Sweeper:
     """Deletes the rows of ended subscribers from topics that may have no publisher any more.
 
-    It knows the rows that this process has added, and a sample of the others.
+    For each row that a process adds, it checks a random sample of the others, so garbage stays
+    proportional to the live rows.
     """
 
     def __init__(self, runtime: CoreWorker) -> None:
         self._runtime, self._table = runtime, Table(runtime, _TABLE)
-        self._known: dict[bytes, Subscription] = {}
-        self._has_sampled = False
+        self._unchecked: list[bytes] | None = None
+        self._sample: list[Subscription] = []
 
-    def add(self, subscription: Subscription) -> None:
-        if not self._has_sampled:
-            self._has_sampled = True
-            keys = self._table.keys(b"")
-            # Ordering by a salted digest samples without disturbing the program's random numbers.
-            for key in sorted(keys, key=lambda key: _digest(subscription.key, key))[
-                :_STRAY_ROWS_MAX
-            ]:
-                if (stray := _load(self._table, key)) is not None:
-                    self._known[key] = stray
-        self._known[subscription.key] = subscription
-        self.sweep()
+    def sample(self) -> None:
+        """Load some rows, which makes the node report the state of their actors."""
+        if self._unchecked is None:
+            self._unchecked = self._table.keys(b"")
+            random.Random().shuffle(self._unchecked)
+        keys, self._unchecked = self._unchecked[:_SAMPLE_LEN], self._unchecked[_SAMPLE_LEN:]
+        self._sample = [*self._sample[-_SAMPLE_LEN:], *filter(None, map(self._load, keys))]
+
+    def _load(self, key: bytes) -> Subscription | None:
+        return _load(self._table, key)
 
     def sweep(self) -> None:
-        for key, subscription in self._known.copy().items():
-            if _delete_if_ended(self._runtime, subscription):
-                self._known.pop(key, None)
+        self._sample = [each for each in self._sample if not _delete_if_ended(self._runtime, each)]
 
 
 def _load(table: Table, key: bytes) -> Subscription | None:

@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+import logging
+import time
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from zray import _global_state, errors
-from zray._fan_out import observe
+from zray._fan_out import observe, session
 from zray._method_signature import check_arguments
-from zray.actor import ActorMethod
+from zray.actor import ActorHandle, ActorMethod
 from zray.options.timeout import seconds
 from zray.protocol.limits import OPTION_BYTES_MAX, TOPIC_BACKLOG_MAX
 from zray.protocol.sizes import check_size
 
-from .publisher import Publisher, encoded_key
+from .publisher import Publisher, dropped, encoded_key
 from .subscriptions import Row
+
+_log = logging.getLogger("zray")
+_RETRY_S = 1.0
 
 
 def topic(name: str, *, namespace: str | None = None) -> Topic:
@@ -32,7 +39,7 @@ def topic(name: str, *, namespace: str | None = None) -> Topic:
     if not isinstance(unchecked, str | None):
         raise errors.OptionTypeError(f"namespace={namespace!r}: give a string", option="namespace")
     check_size("a topic's name", [name, namespace], OPTION_BYTES_MAX, instead="shorten it")
-    return Topic(name, namespace or _global_state.runtime().job.namespace)
+    return Topic(name, namespace or session().job.namespace)
 
 
 class Topic:
@@ -86,9 +93,30 @@ class Topic:
         )
         runtime = _global_state.runtime()
         publisher = Publisher.of(runtime)
-        subscriptions = publisher.subscriptions((self.name, self.namespace))
-        # A replay does not subscribe again, which could undo a later unsubscribe().
-        observe(runtime, "subscribe", lambda: publisher.sweeper.add(subscriptions.add(method, row)))
+
+        def add() -> None:
+            publisher.sweeper.sample()
+            publisher.subscriptions((self.name, self.namespace)).add(method, row)
+            publisher.poller.poll()
+            publisher.sweeper.sweep()
+
+        observe(runtime, "subscribe", add)  # In a replay, add() could undo a later unsubscribe().
+        renewals = _renewals_of(method)
+        renewals[self, method._name, row.prefix] = partial(self._renew, method._name, row)
+
+    def _renew(self, name: str, row: Row, handle: ActorHandle) -> None:
+        """Subscribe a served object again, after a reconnect has made it a new actor."""
+        method: ActorMethod = getattr(handle, name)
+        route_fields, *_defaults = method._weak()._reduce()[1]
+        _old_route_fields, *options = row.method
+        subscriptions = Publisher.of(handle._runtime).subscriptions((self.name, self.namespace))
+        while True:
+            try:
+                subscriptions.add(method, row._replace(method=[route_fields, *options]))
+                return
+            except errors.GcsError as error:
+                _log.warning("zray: cannot subscribe to %r yet, will retry: %s", self.name, error)
+                time.sleep(_RETRY_S)
 
     def unsubscribe(self, method: Any, prefix: str | bytes | None = None) -> bool:
         """End a method's subscription to one prefix, or to all. Return whether there was any.
@@ -99,6 +127,10 @@ class Topic:
         encoded = None if prefix is None else _checked_key("prefix", prefix)
         runtime = _global_state.runtime()
         subscriptions = Publisher.of(runtime).subscriptions((self.name, self.namespace))
+        renewals = _renewals_of(method)
+        for each_topic, name, each_prefix in [*renewals]:
+            if (each_topic, name) == (self, method._name) and encoded in (None, each_prefix):
+                del renewals[self, name, each_prefix]
         return observe(runtime, "unsubscribe", lambda: subscriptions.remove(method, encoded))
 
     def publish(self, key: str | bytes, value: Any) -> None:
@@ -113,7 +145,7 @@ class Topic:
         """
         if type(key) is not str:
             _checked_key("key", key)
-        publisher = Publisher.of(_global_state.runtime())
+        publisher = Publisher.of(session())
         publisher.publish(publisher.subscriptions((self.name, self.namespace)), key, value)
 
     def flush(self, timeout: float | None = None) -> bool:
@@ -130,12 +162,12 @@ class Topic:
     @property
     def dropped(self) -> int:
         """The number of messages that this process has dropped, counted for each subscriber."""
-        runtime, topic_id = _global_state.runtime(), (self.name, self.namespace)
+        runtime, topic_id = session(), (self.name, self.namespace)
         publisher = Publisher.of(runtime)
 
         def count() -> int:
             publisher.backlog(publisher.subscriptions(topic_id))  # Counts the failed deliveries.
-            return publisher.dropped[topic_id]
+            return dropped[topic_id]
 
         return observe(runtime, "dropped", count)
 
@@ -160,6 +192,12 @@ class Topic:
 
     def __repr__(self) -> str:
         return f"Topic({self.name!r}, namespace={self.namespace!r})"
+
+
+def _renewals_of(method: ActorMethod) -> dict[Any, Callable[[Any], None]]:
+    lookup = method._runtime.hooks.renewals_of
+    renewals = None if lookup is None else lookup(method._route.actor)
+    return {} if renewals is None else renewals
 
 
 def _check_method(method: Any) -> None:
