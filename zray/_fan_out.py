@@ -87,6 +87,8 @@ class Poller:
         runtime.connection.check_usable()
         try:
             runtime.receiver.read_pending()
+            with runtime.lock:
+                pass  # Another thread may be in the middle of a message.
         except BaseException:
             runtime.connection.after_interrupt()
             raise

@@ -688,6 +688,25 @@ def doctor(
     raise typer.Exit(doctor.doctor(settings, node_directory, clean=clean, as_json=as_json))
 
 
+_Publish = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="TOPIC=ENDPOINT",
+        help="Bind a PUB socket that sends this topic's messages. Can be repeated.",
+    ),
+]
+_Subscribe = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="TOPIC=ENDPOINT",
+        help=(
+            "Feed this topic from a PUB socket on this machine. With @ENDPOINT, bind and let"
+            " publishers connect. Can be repeated."
+        ),
+    ),
+]
+
+
 @app.command(
     epilog="""Examples:
 
@@ -711,23 +730,8 @@ def gateway(
             help="An actor or group, or one of its methods, for clients to call. Can be repeated.",
         ),
     ] = None,
-    publish: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="TOPIC=ENDPOINT",
-            help="Bind a PUB socket that sends this topic's messages. Can be repeated.",
-        ),
-    ] = None,
-    subscribe: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="TOPIC=ENDPOINT",
-            help=(
-                "Feed this topic from a PUB socket on this machine. With @ENDPOINT, bind and let"
-                " publishers connect. Can be repeated."
-            ),
-        ),
-    ] = None,
+    publish: _Publish = None,
+    subscribe: _Subscribe = None,
     allow: Annotated[
         list[str] | None,
         typer.Option(

@@ -59,6 +59,8 @@ class View(NamedTuple):
     members: list[ActorHandle]
     starting: list[int]
     """The positions whose members are not ready for calls yet."""
+    dead: list[int]
+    """The positions whose members have ended, and are not replaced yet."""
     outdated: ObjectRef[None]
     """Resolves when the members change, or fails when the coordinator dies."""
 
@@ -136,7 +138,8 @@ class Coordinator:
                 self._outdated = ObjectRef(self._runtime, number)
         members = [each.member for each in self._positions]
         starting = [index for index, each in enumerate(self._positions) if each.is_starting]
-        return View(members, starting, self._outdated)
+        ended = [index for index, each in enumerate(members) if each._route.end_reason is not None]
+        return View(members, starting, ended, self._outdated)
 
     async def resize(self, size: int) -> None:
         """Add or remove members at the end. If a creation fails, the size stays the same."""

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 Choice = Callable[["View"], Sequence[ActorHandle]]
 _WAIT_S = 60.0
 """An embedding loop refuses a wait without a timeout, so a request waits in steps of this time."""
+_NOTICE_S = 1.0
 _turns = itertools.count(os.getpid())
 """Breaks ties in turn. Processes start at different members."""
 
@@ -93,6 +94,9 @@ class Membership:
                 runtime.actors.durable.route(route.durable, member._ref.id, is_current=True)
         runtime.waiter.locate([view.outdated.key], Purpose.GET)
         runtime.sender.flush()
+        # A new route to a dead actor looks alive until the node has replied.
+        routes = [view.members[index]._route for index in view.dead]
+        runtime.receiver.wait_until(lambda: all(each.end_reason for each in routes), _NOTICE_S)
         self._cache.views[self._id] = view
         return view
 
