@@ -328,10 +328,10 @@ class LoopWaitError(UserError):
 
 
 class DeadlockError(UserError):
-    """A method waits for a call to its own actor, which runs one call at a time.
+    """An actor waits for a call to itself, which cannot finish during that wait.
 
     Who acts: the program's author. What to do: call the method on `self`, return the ObjectRef
-    without waiting, or make the actor async.
+    without waiting, or await it in an async actor.
     """
 
 

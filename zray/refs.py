@@ -137,6 +137,8 @@ class ObjectRef(Generic[T_co]):
     # -- asyncio -----------------------------------------------------------------------------
 
     def __await__(self) -> Generator[Any, None, T_co]:
+        if self.client.hooks.check_await is not None:
+            self.client.hooks.check_await(self.key)
         return asyncio_future_of(self).__await__()
 
     def as_future(self) -> asyncio.Future[T_co]:
@@ -337,6 +339,8 @@ class ObjectRefGenerator(Generic[T]):
         return return_number(stream.number, stream.consumed + 1), self._completion.key
 
     def _next(self, timeout_s: float | None) -> ObjectRef[T]:
+        if (check := self._client.hooks.check_wait) is not None and not self.next_ready():
+            check((self._completion.key,), timeout_s)
         if not self._client.receiver.wait_until(self.next_ready, timeout_s):
             raise errors.GetTimeoutError(f"no item within {timeout_s} s")
         return self._take()

@@ -9,6 +9,7 @@ Files (P = pure state machine, S = does I/O):
     exit_requests.py       S  makes sys.exit() in a method end the actor even if it is caught
     incarnations.py        P  matches each call to an incarnation of its actor
     instance.py            P  one actor, with its methods and concurrency groups
+    self_waits.py          S  refuses an actor's wait for a call to itself
     thread_pool.py         S  runs the methods of threaded actors
     event_loop.py          S  runs the methods of async actors
     concurrency_groups.py  S  one event loop for each concurrency group of an async actor

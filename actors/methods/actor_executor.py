@@ -15,7 +15,7 @@ import threading
 import time
 import traceback
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -48,6 +48,7 @@ from .crashes import CrashHandler
 from .event_loop import EventLoop
 from .incarnations import Incarnations
 from .instance import Executor, Instance
+from .self_waits import SelfWaits, initialize
 from .thread_pool import ThreadPools
 from .upgrade import upgrade
 
@@ -64,6 +65,7 @@ class ActorExecutor:
     def __init__(self, context: ExecutionContext) -> None:
         self.context = context
         self.calls = CallExecutor(context, self._exit)
+        self._self_waits = SelfWaits(context, self.calls, self._construct)
         self._window = BatchWindow(context)
         self.threads = ThreadPools(self.calls, self.call_ended)
         self.loop: EventLoop | None = None
@@ -126,7 +128,8 @@ class ActorExecutor:
         policy = start.details.get("restart_policy")
         if policy is not None and (classes := RestartSpec(*policy).crash_classes):
             instance.crashes = CrashHandler(context, classes)
-        context.runtime.hooks.check_wait = self._refuse_self_wait
+        context.runtime.hooks.check_wait = self._self_waits.check_wait
+        context.runtime.hooks.check_await = self._self_waits.check_await
         self.holds_cpu = bool(start.details["resources"].get("CPU"))
         context.runtime.job.captured_group = captured_group_of(instance.place.group)
         started = _now()
@@ -150,7 +153,7 @@ class ActorExecutor:
             return
         self._initializing[start.actor, start.incarnation] = None
         finish = partial(self._finish_start, instance, start, started)
-        loop.start_hook(instance.init_coroutine, instance.running, finish)
+        loop.start_hook(initialize(instance, instance.init_coroutine), instance.running, finish)
 
     def _finish_start(
         self, instance: Instance, start: ActorStart, started: float, raised: BaseException | None
@@ -209,29 +212,6 @@ class ActorExecutor:
         context.outbound.actor_started()
         if exits is not None:
             self._exit(instance, f"{instance.class_name}.__init__", exits)
-
-    def _refuse_self_wait(self, keys: Sequence[int | bytes], timeout_s: float | None) -> None:
-        """Raise if a method waits for a call to its own actor, which is queued after it."""
-        running = current_task.main
-        if running is None or not running.info.is_serial:
-            return
-        routes = self.context.runtime.session.actors.by_number
-        for key in keys:
-            route = routes.get(key) if type(key) is int else None
-            if route is None or route.identity != running.info.identity:
-                continue
-            if threading.get_ident() != self.context.main_thread:
-                return  # The actor continues while one of its threads waits.
-            if key not in (running.children or ()):
-                continue  # An earlier method made this call, and its reply may be in flight.
-            text = (
-                f"deadlock: {running.name} waits for a call to its own actor, which cannot start"
-                " before this method returns. Call the method on self, return the ObjectRef, or"
-                " make the actor async"
-            )
-            if timeout_s is None:
-                raise errors.DeadlockError(text)
-            raise errors.GetTimeoutError(text, timeout_s=timeout_s)
 
     def _choose_executor(self, instance: Instance) -> None:
         details = instance.details

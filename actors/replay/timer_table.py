@@ -92,6 +92,9 @@ class TimerTable:
         self._timers: dict[ObjectId, _JournaledTimer] = {}
         self._is_started = False
 
+    def owns(self, timer: Timer) -> bool:
+        return isinstance(timer, _JournaledTimer) and timer.table is self
+
     def own_route(self) -> ActorRoute:
         place = self._instance.place
         return self._runtime.actors.route_to(

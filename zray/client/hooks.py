@@ -6,7 +6,7 @@ a plain driver passes none. A program that embeds zray fills some in when it fir
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextvars import Context, ContextVar
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -68,6 +68,15 @@ class Library:
 
 is_unmetered: ContextVar[bool] = ContextVar("zray_is_unmetered", default=False)
 """Set while a library submits a call that has a bound of its own, in place of max_in_flight."""
+
+
+class WaitCheck(Protocol):
+    """Detects an actor that waits for a call to itself."""
+
+    def __call__(
+        self, keys: Collection[Key], timeout_s: float | None, needed: int | None = None
+    ) -> None:
+        """Raise if an actor's wait for `needed` of these keys, by default all, is a deadlock."""
 
 
 class Recorder(Protocol):
@@ -181,8 +190,9 @@ class Hooks:
     before_wait: Callable[[], None] | None = None
     check_interrupt: Callable[[], None] | None = None
     """Raises in the thread of a task that has been cancelled."""
-    check_wait: Callable[[Sequence[Key], float | None], None] | None = None
-    """Raises if an actor's wait for these keys, with this timeout, is a deadlock."""
+    check_wait: WaitCheck | None = None
+    check_await: Callable[[Key], None] | None = None
+    """Raises if an actor's await of this key is a deadlock."""
     recorder: Recorder | None = None
     on_unreplayable: Callable[[], None] = _noop
     """User code has learned something that a replay of the actor would not reproduce."""

@@ -41,14 +41,14 @@ class RefFuture(concurrent.futures.Future[T]):
     _has_callbacks = False
 
     def result(self, timeout: float | None = None) -> T:
-        self._flush()
+        self._before_wait(timeout)
         try:
             return super().result(seconds(timeout, allow_negative=True))
         finally:
             self._mark_retrieved()
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
-        self._flush()
+        self._before_wait(timeout)
         error = super().exception(seconds(timeout, allow_negative=True))
         self._mark_retrieved()
         return error
@@ -74,7 +74,10 @@ class RefFuture(concurrent.futures.Future[T]):
         else:
             self.set_result(value)
 
-    def _flush(self) -> None:
+    def _before_wait(self, timeout: float | None) -> None:
+        ref = self._awaited
+        if timeout is None and ref is not None and ref.client.hooks.check_wait is not None:
+            ref.client.hooks.check_wait((ref.key,), None)
         client, self._unsent = self._unsent, None
         if client is not None and not self.done():
             client.sender.flush_submissions()

@@ -46,6 +46,8 @@ class CompletionQueue:
         """Wait for a ref to complete, and return up to ``count_max``; return [] on timeout."""
         arrived = self._wait_set.arrived
         if not arrived:
+            if timeout_s is None and (check := self._client.hooks.check_wait) is not None:
+                check(self._refs.keys(), None, 1)
             self._client.receiver.wait_until(partial(self._wait_set.has_at_least, 1), timeout_s)
         ready = min(count_max, len(arrived))
         return [self._refs.pop(arrived.popleft()) for _ in range(ready)]
@@ -88,6 +90,9 @@ def split(
     if len(positions) < num_returns and client.session.tasks.has_short_open_tasks():
         _read_first(client)
         positions = wait.ready_positions()
+    if len(positions) < num_returns and timeout_s is None and client.hooks.check_wait is not None:
+        awaited = [wait.key_of(key) for key in keys] if generators else keys
+        client.hooks.check_wait(awaited, None, num_returns)
     while in_time and len(positions) < num_returns:
         in_time = wait.wait_for_enough(left_s)
         positions = wait.ready_positions()
@@ -146,6 +151,13 @@ class _Wait:
                 if len(positions) == self.num_returns:
                     break
         return positions
+
+    @staticmethod
+    def key_of(key: Any) -> Any:
+        """Replace a generator with the key of its completion, or with none if it is ready."""
+        if type(key) is not ObjectRefGenerator:
+            return key
+        return b"" if key.next_ready() else key.completed().key
 
     def _is_ready(self, key: Any) -> bool:
         if type(key) is ObjectRefGenerator:

@@ -1,0 +1,175 @@
+"""Detects an actor that waits for a call to itself, which cannot finish during that wait.
+
+The wait is a deadlock if the waiting code holds something that the call needs:
+
+- the actor's start, if it is __init__;
+- the only slot of the call's concurrency group;
+- the thread of the call's event loop, if it blocks instead of awaiting.
+
+The thread's own frames show which call is waiting, so calls pay nothing for this check. A thread or
+an asyncio task that a method has started has no such frame, and may wait.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Collection, Coroutine
+from types import FrameType
+from typing import Any, NamedTuple
+
+from zray import errors
+from zray.client.task_context import Execution
+from zray.protocol.ids import task_number_of
+from zray.protocol.method_names import group_of
+from zray.session.reference_counter import Key
+
+from .. import current_task
+from ..execution_context import ExecutionContext
+from .batches import members_of
+from .call_executor import CallExecutor
+from .event_loop import EventLoop
+from .instance import Instance
+
+_CALL_CODES = (CallExecutor.execute.__code__, EventLoop._run.__code__)
+"""The functions that run a call. This module reads their local variables by name."""
+
+
+async def initialize(instance: Instance, init: Coroutine[Any, Any, None]) -> None:
+    """Run the async __init__ of `instance` under a frame that marks it."""
+    await init
+
+
+class _Waiter(NamedTuple):
+    instance: Instance
+    running: Execution
+    group: str | None
+    """The concurrency group of the waiting call, or None in __init__."""
+
+
+class SelfWaits:
+    """Checks the waits of one worker's actors.
+
+    Args:
+        calls: the executor of the worker, which knows the cancelled calls.
+        construct: the function that runs __init__. Its local variable `instance` is the actor.
+    """
+
+    def __init__(self, context: ExecutionContext, calls: CallExecutor, construct: Any) -> None:
+        self._session, self._calls = context.runtime.session, calls
+        self._init_codes = (construct.__code__, initialize.__code__)
+
+    def check_wait(
+        self, keys: Collection[Key], timeout_s: float | None, needed: int | None = None
+    ) -> None:
+        """Raise if a thread would wait in vain for `needed` of these keys, by default for all."""
+        spare = 0 if needed is None else len(keys) - needed
+        self._check(keys, timeout_s, spare, is_blocking=True)
+
+    def check_await(self, key: Key) -> None:
+        """Raise if a coroutine would await this key in vain."""
+        self._check((key,), None, 0, is_blocking=False)
+
+    def _check(
+        self, keys: Collection[Key], timeout_s: float | None, spare: int, *, is_blocking: bool
+    ) -> None:
+        current = current_task.current()
+        if current is None:
+            return
+        routes, timers = self._session.actors.by_number, self._session.timers
+        identity, waiter, free = current.info.identity, None, len(keys) - spare
+        for key in keys:
+            number = task_number_of(key) if type(key) is int else 0
+            route = routes.get(number)
+            if (route is not None and route.identity == identity) or number in timers:
+                waiter = waiter or self._find_waiter(sys._getframe())
+                if waiter is None:
+                    return
+                # A wait with a timeout ends anyway, so only the plainest mistake cuts it short.
+                is_checked = timeout_s is None or number in (waiter.running.children or ())
+                if is_checked and self._is_blocked(waiter, number, is_blocking=is_blocking):
+                    spare -= 1
+                    if spare < 0:
+                        raise _error(waiter, timeout_s, is_blocking=is_blocking)
+                    continue
+            free -= 1
+            if not free:
+                return
+
+    def _find_waiter(self, frame: FrameType | None) -> _Waiter | None:
+        while frame is not None:
+            if frame.f_code in self._init_codes:
+                instance = frame.f_locals["instance"]
+                return _Waiter(instance, instance.running, None)
+            if frame.f_code in _CALL_CODES and "method" in (names := frame.f_locals):
+                running = names.get("running") or names["execution"]
+                return _Waiter(names["instance"], running, names["method"].group)
+            frame = frame.f_back
+        return None
+
+    def _is_blocked(self, waiter: _Waiter, number: int, *, is_blocking: bool) -> bool:
+        instance, session = waiter.instance, self._session
+        timer = session.timers.get(number)
+        if timer is not None and timer.result is None:
+            if instance.recovery is not None and instance.recovery.timers.owns(timer):
+                return True  # It fires in a call of this actor.
+            is_own = timer.route.identity == instance.place.identity
+            return is_own and _holds(waiter, None, is_blocking=is_blocking)
+        if timer is not None:
+            number = timer.tick
+        route = session.actors.by_number.get(number)
+        call = None if route is None else route.pending.get(number)
+        if route is None or call is None or route.identity != instance.place.identity:
+            return False
+        if (session.process, number) in self._calls.cancelled or number in session.actors.cancelled:
+            return False
+        return _holds(waiter, call.method, is_blocking=is_blocking) and _is_unfinished(
+            instance, session.process, number
+        )
+
+
+def _holds(waiter: _Waiter, method: str | bytes | None, *, is_blocking: bool) -> bool:
+    """Return whether the waiter holds something that a call needs. None is any method."""
+    instance = waiter.instance
+    if waiter.group is None or instance.executor is None:
+        return True
+    if is_blocking and isinstance(instance.executor, EventLoop):
+        return True  # All groups share that loop.
+    is_same_group = (
+        len(instance.groups) == 1 if method is None else group_of(method) == waiter.group
+    )
+    if not is_same_group:
+        return False
+    return instance.groups[waiter.group].limit == 1 or (is_blocking and instance.details["async"])
+
+
+def _is_unfinished(instance: Instance, caller: bytes, number: int) -> bool:
+    """Return False if the call may have finished, and only its reply is still in flight."""
+    if number > instance.last_numbers.get(caller, 0):
+        return True
+    if instance.executor is None:
+        return False
+    if isinstance(instance.executor, EventLoop) and any(
+        (each.submitter, each.number) == (caller, number)
+        for _task, each in instance.executor.running_calls()
+    ):
+        return True
+    waiting = (member for call in instance.executor.waiting() for member in members_of(call))
+    return any((call.client, call.number) == (caller, number) for call in waiting)
+
+
+def _error(waiter: _Waiter, timeout_s: float | None, *, is_blocking: bool) -> errors.ZrayError:
+    if waiter.group is None:
+        advice = "Call the method on self, or do not wait for the call"
+    elif waiter.instance.details["async"] and is_blocking:
+        advice = "Await the ObjectRef, because a blocking wait stops the actor's event loop"
+    elif waiter.instance.executor is not None:
+        advice = "Call the method on self, or raise the concurrency limit above 1"
+    else:
+        advice = "Call the method on self, return the ObjectRef, or make the actor async"
+    text = (
+        f"deadlock: {waiter.running.name} waits for a call to its own actor, which cannot finish"
+        f" before this method returns. {advice}"
+    )
+    if timeout_s is None:
+        return errors.DeadlockError(text)
+    return errors.GetTimeoutError(text, timeout_s=timeout_s)
