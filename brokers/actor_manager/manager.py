@@ -164,6 +164,7 @@ class Death:
     is_lost: bool = False
     """The actor was lost with a node, so it may be revived (brokers/failover/revival.py)."""
     reason: EndReason = CRASHED
+    is_shared: bool = False
     crash: Crash | None = None
     history: tuple[Restart, ...] = ()
     exceeded_policy: RestartSpec | None = None
@@ -820,6 +821,7 @@ class ActorManager:
         fields = (cause, details["class"], details["name"] or "", details["restarts"])
         self.dead[actor.actor] = Death(
             *(*fields, crashed and not is_served, is_served, actor.journal_node, lost, reason),
+            is_shared=actor.shared,
             crash=actor.reported_crash,
             history=() if actor.restarts is None else tuple(actor.restarts.history),
             exceeded_policy=exceeded_policy,

@@ -49,7 +49,7 @@ _CONTROL_MESSAGES = frozenset(
     )
 )
 """The control messages that a requester may send to a granted worker."""
-_NOT_FOR_GATEWAYS = frozenset(("log", "find", "journal_part"))
+_NOT_FOR_GATEWAYS = frozenset(("log", "actor_activity", "find", "journal_part"))
 """The queries that a gateway may not make. Logs may contain anything, and a gateway is only meant
 to call actors."""
 

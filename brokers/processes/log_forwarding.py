@@ -7,7 +7,9 @@ bounded: a driver that does not read loses lines, and is told how many.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import time
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable, Mapping
 
 from zray.protocol import messages, peer_messages
 from zray.protocol.ids import NodeId, ProcessId, node_of
@@ -21,6 +23,10 @@ from .worker_pool import WorkerProcess
 
 Line = tuple[str, bool, str]
 """The label of the worker, whether the line went to stderr, and the text."""
+RecentLine = tuple[float, str, bool, str]
+"""The Unix time, the name of the task or actor, whether the line went to stderr, and the text."""
+
+_RECENT_WORKERS_MAX, _RECENT_LINES_MAX, _RECENT_LINE_LEN_MAX = 256, 100, 400
 
 
 class RepeatedLines:
@@ -88,6 +94,8 @@ class LogForwarder:
         self._log = log
         self.unsent: dict[str, list[Line]] = {}
         """The unsent lines, by job."""
+        self._recent: OrderedDict[ProcessId, deque[RecentLine]] = OrderedDict()
+        """The last lines of the workers that have printed most recently, dead ones included."""
         self._repeated: dict[str, RepeatedLines] = {}
         """By job, for the jobs whose driver is on this node."""
 
@@ -99,6 +107,20 @@ class LogForwarder:
             (f"{name or default_name} {worker.pid}", is_stderr, text)
             for name, text in map(split, lines)
         )
+        recent = self._recent.setdefault(worker.process, deque(maxlen=_RECENT_LINES_MAX))
+        now = time.time()
+        recent.extend(
+            (now, name, is_stderr, text[:_RECENT_LINE_LEN_MAX])
+            for name, text in map(split, lines[-_RECENT_LINES_MAX:])
+            if not text.startswith(PROGRESS_PREFIX)
+        )
+        self._recent.move_to_end(worker.process)
+        if len(self._recent) > _RECENT_WORKERS_MAX:
+            self._recent.popitem(last=False)
+
+    def recent(self, worker: ProcessId) -> Iterable[RecentLine]:
+        """Return the last lines that a worker has printed."""
+        return self._recent.get(worker, ())
 
     def flush(self) -> None:
         """Send the collected lines to their drivers."""

@@ -14,6 +14,7 @@ Files (P = pure state machine, S = does I/O):
     filters.py           P  The filters, limit and columns of a query.
     state_rows.py        S  Builds the rows of the state API's tables.
     task_rows.py         S  Builds the rows for tasks and events.
+    actor_activity.py    S  The calls, timers and output of one actor.
     gcs_rows.py          S  Reads the rows that only the GCS has.
     lineage_rows.py      S  Handlers for queries about lineage.
     usage.py             S  The CPU time and memory of processes and of the host.

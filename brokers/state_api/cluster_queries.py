@@ -271,6 +271,16 @@ def _metrics(node: NodeComponents, _arguments: dict[str, Any], done: Done) -> No
     _query_all(node, "metrics", {}, on_gathered)
 
 
+def _actor_activity(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
+    """Return each node's row about one actor. Any process may have calls or timers for it."""
+
+    def on_gathered(result: GatherResult) -> None:
+        rows = [row for node_rows in result.rows.values() for row in node_rows]
+        done({"rows": rows, "missing": _missing(result)}, None)
+
+    _query_all(node, "actor_activity", arguments, on_gathered)
+
+
 # -- cluster status ------------------------------------------------------------------------------
 
 
@@ -531,6 +541,7 @@ HANDLERS: dict[str, Handler] = {
     "metrics": _metrics,
     "cluster_status": _cluster_status,
     "why": _why,
+    "actor_activity": _actor_activity,
     "log": _log,
     "journal_part": _journal_part,
     "lineage": _lineage,

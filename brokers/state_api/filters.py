@@ -25,7 +25,7 @@ class StateQuery:
         largest: for objects, whether to return the largest ones.
     """
 
-    __slots__ = ("at_once", "detail", "filters", "is_count", "largest", "limit", "table")
+    __slots__ = ("at_once", "detail", "filters", "is_count", "largest", "limit", "search", "table")
 
     def __init__(
         self,
@@ -45,9 +45,15 @@ class StateQuery:
         """Do not wait for the events that workers have buffered in the last half second."""
         self.is_count = False
         """Whether only the number of rows is needed."""
+        self.search = ""
+        """A text in lower case that one of a row's default columns must contain."""
 
     def matches(self, row: Mapping[str, Any], *, without: str = "") -> bool:
         """Return whether a row matches the filters, ignoring those on column ``without``."""
+        if self.search and not any(
+            self.search in str(row.get(column, "")).lower() for column in self.table.columns
+        ):
+            return False
         return all(
             _same(row.get(column), value) == (operator == "=")
             for column, operator, value in self.filters
@@ -86,6 +92,7 @@ class StateQuery:
             "detail": self.detail,
             "largest": self.largest,
             "at_once": self.at_once,
+            "search": self.search,
         }
 
 
@@ -113,6 +120,7 @@ def parse_query(arguments: Mapping[str, Any]) -> StateQuery:
         table, filters, limit, detail=arguments.get("detail") is True, largest=largest
     )
     query.at_once = arguments.get("at_once") is True
+    query.search = str(arguments.get("search", "")).lower()
     return query
 
 

@@ -18,6 +18,7 @@ from zray.protocol.limits import QUERY_ROWS_MAX
 
 from ..scheduling.types import Range
 from . import explain, lineage_rows, node_status, state_rows
+from .actor_activity import actor_activity
 from .filters import StateQuery, parse_query
 from .incremental import Steps
 from .interfaces import NodeComponents
@@ -204,6 +205,7 @@ LOCAL_HANDLERS: dict[str, Callable[[NodeComponents, dict[str, Any], Done], None]
     "news": _events_since,
     "metrics": lambda node, _arguments, done: done(node.tables.metrics.rows(), None),
     "explain": explain.explain,
+    "actor_activity": actor_activity,
     "find": _find,
     "log": _log,
     "journal_part": lambda node, arguments, done: node.retained_journals.read_part(arguments, done),

@@ -19,6 +19,7 @@ from zray.protocol.limits import (
     PROCESS_STATE_S,
     QUERIES_MAX,
 )
+from zray.protocol.validators import is_count, is_seconds, is_text, list_of, or_none, row_of
 
 from ..processes.loop import Loop
 from ..processes.registry import Process, Processes
@@ -145,11 +146,15 @@ def check_state(state: dict[str, Any]) -> None:
         and _are_ids(state.get("unread", []))
         and _are_threads(state.get("threads", []))
         and _are_ids(state.get("awaited", []))
+        and _are_timers(state.get("timers", []))
         and _is_about(state.get("about", {}))
         and type(state.get("queued_count", 0)) is int
     )
     if not is_valid:
         raise RemoteProtocolError("STATE with malformed rows")
+
+
+_are_timers = list_of(row_of(is_text, or_none(is_seconds), or_none(is_seconds), is_count))
 
 
 def _are_rows(rows: Any, **fields: type) -> bool:

@@ -180,6 +180,7 @@ def _actor_row(node: NodeComponents, actor: Actor, other_copy: NodeId) -> dict[s
         "worker_id": "" if worker is None else worker.hex(),
         "is_detached": spec["detached"],
         "is_served": actor.is_served,
+        "isolation": spec["isolation"],
         "num_restarts": actor.incarnation,
         "restarts": _restart_rows(node, () if actor.restarts is None else actor.restarts.history),
         "restart_in_s": actor.backoff_left_s(node.loop.now),
@@ -219,6 +220,7 @@ def _journal(node: NodeComponents, actor: Actor, other_copy: NodeId) -> dict[str
 def _death_columns(node: NodeComponents, death: Death) -> dict[str, Any]:
     columns = {
         "is_served": death.is_served,
+        "isolation": "service" if death.is_served else "shared" if death.is_shared else "process",
         "restarts": _restart_rows(node, death.history),
         "end_reason": death.reason,
     }
@@ -240,6 +242,7 @@ def record_row(record: ActorRecord) -> dict[str, Any]:
         "worker_id": record.worker_id.hex(),
         "is_detached": record.detached,
         "is_served": None,
+        "isolation": None,
         "num_restarts": record.incarnation,
         "restarts": [],
         "restart_in_s": None,

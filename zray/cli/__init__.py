@@ -21,6 +21,7 @@ most implementations only when they run.
     join.py            `keygen`, and the cluster settings of `start`.
     journal_copies.py  Makes `drain` and `stop` wait for the replication of journals.
     keys.py            `keys`: issues, rotates and revokes keys.
+    kill.py            `kill`.
     launch.py          `launch`.
     lineage.py         `lineage`.
     lineage_graph.py   Builds an object's lineage graph from lineage logs.

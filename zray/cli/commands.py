@@ -414,6 +414,41 @@ def delete_state(
 @app.command(
     epilog="""Examples:
 
+    zray-node kill visits
+    zray-node kill visits --namespace shop
+    zray-node kill 3f9a02c1d35a68e90000000000001001 --restart
+"""
+)
+def kill(
+    actor: Annotated[str, typer.Argument(help="The actor's name, its id or a prefix of its id.")],
+    namespace: Annotated[
+        str | None,
+        typer.Option(metavar="NAME", help="The actor's namespace. Default: every namespace."),
+    ] = None,
+    restart: Annotated[
+        bool,
+        typer.Option(
+            "--restart",
+            help="End only the current incarnation, as a crash does. It uses a restart.",
+        ),
+    ] = False,
+    directory: Dir = None,
+    as_json: Json = False,
+) -> None:
+    """Kill one actor on any node of the cluster, as zray.kill() does.
+
+    The actor's unfinished calls fail, and its name is free when the command returns. The files of a
+    durable actor stay. If several actors match, the command lists them and kills none.
+    """
+    from zray.cli import kill
+
+    node_directory = nodes.running_directory(directory)
+    kill.kill(node_directory, actor, namespace=namespace, restart=restart, as_json=as_json)
+
+
+@app.command(
+    epilog="""Examples:
+
     zray-node drain 3f9a02c1
     zray-node drain self --timeout 60 --force
 """

@@ -9,6 +9,7 @@ so a process replies even if its user code hangs. A worker adds its running task
 from __future__ import annotations
 
 import linecache
+import math
 import os
 import sys
 import threading
@@ -31,6 +32,7 @@ ROWS_MAX = 1000
 
 _ROWS_MIN = 20
 _FRAMES_MAX = 30
+_TIMERS_LISTED = 10
 _AWAIT_KEYS = ObjectWaiter.await_keys.__code__
 _WAIT_UNTIL = Receiver.wait_until.__code__
 """The functions in which a thread waits. This module reads their local variables by name."""
@@ -72,11 +74,27 @@ def state_of(runtime: CoreWorker, about: bytes | None, details: Details | None) 
         state["unsent"] = debug_state.unsent_call_rows(runtime.session, ROWS_MAX)
         if about:
             state["about"] = debug_state.describe_object(runtime.session, about)
+    if about and runtime.session.timers:
+        state["timers"] = _timers_of(runtime, about)
     if about is not None:
         state["threads"] = _threads(runtime, threads)
         with runtime.lock:
             state["awaited"] = debug_state.ids_of(runtime.session, runtime.session.callbacks)
     return state
+
+
+def _timers_of(runtime: CoreWorker, actor: bytes) -> list[list[Any]]:
+    """Return [method, seconds until due, period, count] for the timers that will call an actor.
+
+    The earliest timers have their own rows. The others share a row for each method.
+    """
+    timers = [each for each in runtime.call_timers.rows() if each.actor == actor]
+    timers.sort(key=lambda each: math.inf if each.due_in_s is None else each.due_in_s)
+    rows = debug_state.counted_rows(
+        timers, _TIMERS_LISTED, lambda each: each._asdict(), lambda each: each.method
+    )
+    columns = ("method", "due_in_s", "period_s", "count")
+    return [[row[name] for name in columns] for row in rows[:ROWS_MAX]]
 
 
 def _threads(runtime: CoreWorker, threads: dict[int, FrameType]) -> list[dict[str, Any]]:

@@ -51,6 +51,11 @@ const shown = { past: [] }; // The latest version of each section.
 let spans = []; // [worker, function, start, duration, number of runs, whether any raised]
 let clockOffset = 0; // This browser's clock minus the node's, in seconds.
 
+// Returns whether any of the values contains the text in the search box.
+const searched = () => $("search").value.trim().toLowerCase();
+const matches = (...values) => values.some((value) => String(value ?? "").toLowerCase().includes(searched()));
+const orNoMatch = (text) => (searched() ? "Nothing matches the search." : text);
+
 // -- colours: one for each function, none of them red --------------------------------------------
 
 const LIGHT = ["#4a79de", "#e0932b", "#35a08a", "#9669d0", "#69a93c", "#c676ad", "#3a9bc6", "#a3855a",
@@ -113,7 +118,7 @@ function lanes() {
 }
 
 function draw() {
-  if (!shown.nodes) return;
+  if (!shown.nodes || $("overview").hidden) return;
   const [rows, laneCount] = lanes();
   const style = getComputedStyle(document.documentElement), paint = (name) => style.getPropertyValue(name);
   const ratio = devicePixelRatio || 1, width = canvas.clientWidth;
@@ -313,9 +318,9 @@ function meter(share, text, paint) {
 }
 
 const opened = new Set();
-function fold(key, summary, text) {
+function fold(key, summary, content) {
   const head = make("summary", { "data-key": key }, ...summary);
-  const details = make("details", {}, head, make("pre", {}, text));
+  const details = make("details", {}, head, content instanceof Node ? content : make("pre", {}, content));
   details.open = opened.has(key);
   details.addEventListener("toggle", () => (details.open ? opened.add(key) : opened.delete(key)));
   return details;
@@ -357,9 +362,9 @@ function showTiles() {
 }
 
 function showFunctions() {
-  const { rows, count } = shown.functions;
-  $("functions-hint").textContent = count > rows.length
-    ? `${rows.length} of ${amount(count)}, the most frequently run` : "since the nodes started";
+  const { rows: all, count } = shown.functions, rows = all.filter((row) => matches(row.name));
+  $("functions-hint").textContent = count > all.length
+    ? `${all.length} of ${amount(count)}, the most frequently run` : "since the nodes started";
   const name = (row) => make("span", { title: row.name },
     make("span", { class: "swatch", style: { background: colour(row.name) } }), row.name);
   const columns = ["name", ">done", ">-running", ">waiting", ">failed", ">mean"];
@@ -370,55 +375,47 @@ function showFunctions() {
     row.waiting ? amount(row.waiting) : "",
     row.failed ? make("span", { class: "bad-text" }, amount(row.failed)) : "",
     row.done ? duration(row.busy_s / row.done) : "",
-  ]))] : [], "Nothing has run yet.");
+  ]))] : [], orNoMatch("Nothing has run yet."));
 }
 
 function showWaiting() {
-  fill("waiting", shown.waiting.map((row) => fold(`waits ${row.name}`, [
+  fill("waiting", shown.waiting.filter((row) => matches(row.name, row.because)).map((row) => fold(`waits ${row.name}`, [
     make("b", {}, row.name), make("span", { title: row.because }, row.because),
     make("em", {}, `${amount(row.count)}, ${duration(current() - row.since)}`),
   ], row.steps.map((step) => {
     const indent = "  ".repeat(step.depth);
     return `${indent}${step.depth ? "→ " : ""}${step.what}\n${indent}    ${step.text}`;
-  }).join("\n"))), "No task has been waiting for long.");
+  }).join("\n"))), orNoMatch("No task has been waiting for long."));
 }
 
 function showErrors() {
   const { rows, is_cut: isCut } = shown.errors;
   $("errors-hint").textContent = isCut ? `the newest ${rows.length} kinds` : "grouped by kind, newest first";
-  fill("errors", rows.map((row) => fold(`error ${row.kind} ${row.function} ${row.type} ${row.place}`, [
+  const found = rows.filter((row) => matches(row.type, row.function, row.message));
+  fill("errors", found.map((row) => fold(`error ${row.kind} ${row.function} ${row.type} ${row.place}`, [
     make("b", {}, row.type),
     make("span", { title: row.message }, `${row.function ? `${row.function}: ` : ""}${row.message}`),
     make("em", {}, `${row.count > 1 ? `${amount(row.count)} ×, ` : ""}${ago(row.last_time_ms / 1000)}`),
-  ], row.traceback || row.message)), "No errors.");
+  ], row.traceback || row.message)), orNoMatch("No errors."));
 }
 
 const ago = (time) => `${duration(Math.max(1, Math.round(current() - time)))} ago`;
-
-function showActors() {
-  const { rows, states } = shown.actors;
-  const alive = Object.entries(states).filter(([name]) => name !== "DEAD");
-  const count = alive.reduce((sum, [, number]) => sum + number, 0);
-  const cut = count > rows.length ? `; the first ${rows.length} are shown` : "";
-  $("actors-hint").textContent = alive.map(([name, number]) => `${amount(number)} ${name}`).join(", ") + cut;
-  fill("actors", rows.length ? [table(["class", "name", "state", ">-restarts", ">pid"], rows.map((row) => [
-    row.class_name, row.name, state(row.state, ["ALIVE"], []), row.num_restarts || "", row.pid || "",
-  ]))] : [], "No actors.");
-}
 
 function showNodes() {
   const nodes = shown.nodes.rows, workers = shown.workers.rows;
   const alive = nodes.filter((node) => node.state !== "DEAD");
   $("nodes-hint").textContent = alive.length > 200 || shown.workers.count > workers.length ? "the first 200 of each" : "";
+  const found = workers.filter((worker) => matches(worker.id, worker.pid, worker.runs, worker.state));
+  const isFound = (node) => matches(node.id, node.name, node.state) || found.some((each) => each.node === node.id);
   const most = Math.max(1, ...workers.map((worker) => worker.memory || 0));
   fill("nodes", [
-    table(["node", "state", "CPU", "memory"], nodes.slice(0, 200).map((node) => [
+    table(["node", "state", "CPU", "memory"], nodes.filter(isFound).slice(0, 200).map((node) => [
       make("span", { title: `${node.name} ${node.id}` }, node.name || node.id),
       make("span", { title: node.message }, state(node.state, ["ALIVE"], ["DEAD", "SILENT"])),
       node.cpu === null ? "" : meter(node.cpu, percent(node.cpu)),
       node.memory_total ? meter(node.memory_used / node.memory_total, bytes(node.memory_used)) : "",
     ])),
-    table([">pid", "runs", "state", ">CPU", "memory"], workers.map((worker) => [
+    table([">pid", "runs", "state", ">CPU", "memory"], found.map((worker) => [
       worker.pid || "…", worker.runs, worker.state,
       worker.cpu === null ? "" : percent(worker.cpu),
       worker.memory === null ? "" : meter(worker.memory / most, bytes(worker.memory), "var(--soft)"),
@@ -427,11 +424,12 @@ function showNodes() {
 }
 
 function showObjects() {
-  const { rows } = shown.objects, most = Math.max(1, ...rows.map((row) => row.size_bytes));
+  const rows = shown.objects.rows.filter((row) => matches(row.object_id, row.state));
+  const most = Math.max(1, ...rows.map((row) => row.size_bytes));
   fill("objects", rows.length ? [table(["object", "size", "state"], rows.map((row) => [
     make("span", { class: "id", title: row.object_id }, `${row.object_id.slice(0, 8)}…${row.object_id.slice(-6)}`),
     meter(row.size_bytes / most, bytes(row.size_bytes)), row.state,
-  ]))] : [], "No objects.");
+  ]))] : [], orNoMatch("No objects."));
 }
 
 function showAll() {
@@ -461,7 +459,7 @@ function showAll() {
 const urlToken = location.hash.slice(1);
 if (urlToken) {
   sessionStorage.setItem("token", urlToken);
-  history.replaceState(null, "", location.pathname);
+  history.replaceState(null, "", location.pathname + location.search);
 }
 // An address with a new token differs only in its fragment, so the browser would not reload.
 addEventListener("hashchange", () => location.reload());
@@ -495,9 +493,11 @@ function onMessage(message) {
   showAll();
 }
 
+const request = (url) =>
+  fetch(url, { headers: { authorization: `Bearer ${sessionStorage.getItem("token") || ""}` } });
+
 async function listen() {
-  const headers = { authorization: `Bearer ${sessionStorage.getItem("token") || ""}` };
-  const response = await fetch("/live", { headers });
+  const response = await request("/live");
   if (response.status === 401) {
     setStatus("not authorized", "off");
     $("notice").hidden = false;
@@ -533,5 +533,8 @@ async function stayConnected() {
 }
 
 applyTheme();
-requestAnimationFrame(tick);
-stayConnected();
+// The panels need actors.js, which runs after this file.
+addEventListener("DOMContentLoaded", () => {
+  requestAnimationFrame(tick);
+  stayConnected();
+});

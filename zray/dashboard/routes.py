@@ -1,14 +1,15 @@
-"""The dashboard's HTTP routes: the static files, the event stream and /metrics."""
+"""The dashboard's HTTP routes: the static files, the event stream, queries and /metrics."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import Any
 
 from starlette.applications import Starlette
 from starlette.requests import Request
-from starlette.responses import PlainTextResponse, Response, StreamingResponse
+from starlette.responses import JSONResponse, PlainTextResponse, Response, StreamingResponse
 from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
@@ -21,7 +22,10 @@ FILES = {
     "/": ("page.html", "text/html"),
     "/page.css": ("page.css", "text/css"),
     "/page.js": ("page.js", "text/javascript"),
+    "/actors.js": ("actors.js", "text/javascript"),
 }
+
+Query = Callable[[Mapping[str, str]], Any]
 
 
 class _AuthMiddleware:
@@ -49,12 +53,16 @@ def _text(text: str, status: int) -> Response:
 
 
 def application(
-    authorizer: Authorizer, subscribers: Subscribers, metrics: Callable[[], tuple[bytes, str]]
+    authorizer: Authorizer,
+    subscribers: Subscribers,
+    metrics: Callable[[], tuple[bytes, str]],
+    queries: Mapping[str, Query],
 ) -> ASGIApp:
     """Return the ASGI application.
 
     Args:
         metrics: returns the Prometheus metrics as text, with its media type.
+        queries: by path, a blocking function that takes the URL's parameters and returns JSON data.
     """
     directory = Path(__file__).parent
     files = {
@@ -81,6 +89,16 @@ def application(
             return _text(str(error), 503)
         return Response(text, media_type=kind, headers=HEADERS)
 
-    routes = [Route(path, file) for path in FILES]
+    async def queried(request: Request) -> Response:
+        try:
+            async with one_query:
+                query = queries[request.scope["path"]]
+                result = await asyncio.to_thread(query, request.query_params)
+        except errors.ZrayError as error:
+            return _text(str(error), 404 if isinstance(error, errors.OptionError) else 503)
+        return JSONResponse(result, headers=HEADERS)
+
+    one_query = asyncio.Lock()  # Bounds the load that many viewers put on the node.
+    routes = [Route(path, file) for path in FILES] + [Route(path, queried) for path in queries]
     routes += [Route("/live", live), Route("/metrics", measured)]
     return _AuthMiddleware(Starlette(routes=routes), authorizer)

@@ -22,6 +22,7 @@ import uvicorn
 
 from zray import errors
 
+from .actor_queries import describe_actor, list_actors
 from .auth import LOOPBACK, Authorizer
 from .metrics import MonotonicCounters, scrape
 from .poller import Poller
@@ -69,7 +70,11 @@ def serve(
         Subscribers(Poller(directory)),
         partial(scrape, directory, MonotonicCounters()),
     )
-    app = application(Authorizer(token, names, tuple(FILES)), subscribers, metrics)
+    queries = {
+        "/actors": partial(list_actors, directory),
+        "/actor": partial(describe_actor, directory),
+    }
+    app = application(Authorizer(token, names, tuple(FILES)), subscribers, metrics, queries)
     config = _config(app, certificate, key)
     listener = _listen(host, port)
     url_host = os.uname().nodename if host in _WILDCARD_HOSTS else host

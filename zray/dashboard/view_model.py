@@ -15,6 +15,8 @@ from zray.util.explanations import Why
 from .spans import Spans
 
 FUNCTIONS_MAX = 200
+CLASSES_MAX = 200
+ACTOR_COLUMNS = ("actor_id", "class_name", "name", "state", "pid", "worker_id", "num_restarts")
 USES_MAX = 5
 WAITING_MAX = 12
 HISTORY_LEN = 60
@@ -267,9 +269,19 @@ def _overuse(status: Results) -> list[Section]:
 
 
 def _actors(results: Results) -> Section:
-    columns = ("actor_id", "class_name", "name", "state", "pid", "worker_id", "num_restarts")
+    """Return the first living actors, and exact counts by state, in total and for each class."""
     states: dict[str, int] = {}
-    for (_class, state), count in results["actor_counts"]:
+    classes: dict[str, dict[str, int]] = {}
+    for (class_name, state), count in results["actor_counts"]:
         states[state] = states.get(state, 0) + count
-    rows = [{name: row.get(name) for name in columns} for row in results["actors"]["rows"]]
-    return {"rows": rows, "states": states}
+        classes.setdefault(class_name, {})[state] = count
+    living = {name: sum(each.values()) - each.get("DEAD", 0) for name, each in classes.items()}
+    names = sorted(classes, key=lambda name: (-living[name], name))
+    return {
+        "rows": [
+            {name: row.get(name) for name in ACTOR_COLUMNS} for row in results["actors"]["rows"]
+        ],
+        "states": states,
+        "classes": [{"name": name, "states": classes[name]} for name in names[:CLASSES_MAX]],
+        "class_count": len(names),
+    }

@@ -72,6 +72,10 @@ class AdminClient:
         """Delete the journal of a named actor that is not running."""
         self._request(messages.DELETE_DURABLE_STATE, namespace, name)
 
+    def kill_actor(self, actor: bytes, *, no_restart: bool) -> bool:
+        """Kill an actor's incarnation, wait for its end, and return whether the actor restarts."""
+        return bool(self._request(messages.KILL_ACTOR, actor, no_restart))
+
     def _request(self, kind: int, *fields: Any) -> Any:
         try:
             self._rpc.send(frames.pack(kind, *fields))

@@ -102,6 +102,7 @@ _ACTORS = StateTable(
             "whether it runs in a program that serves it instead of in a worker; null if only"
             " a stored record of it remains"
         ),
+        "isolation": "process, shared or service; null if only a stored record of it remains",
         "num_restarts": "the number of restarts",
         "restarts": (
             "its latest 20 restarts, each with time_ms, reason, message, the worker_id of the"

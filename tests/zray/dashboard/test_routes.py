@@ -32,7 +32,9 @@ def gone():
 
 def ask(path, *, viewers=0, metrics=gone, shows=TOKEN):
     """Return status, headers and body of a GET."""
-    app = application(Authorizer(TOKEN, ("localhost",), tuple(FILES)), Viewers(viewers), metrics)
+    app = application(
+        Authorizer(TOKEN, ("localhost",), tuple(FILES)), Viewers(viewers), metrics, {}
+    )
     headers = {"host": "localhost:6390", "authorization": f"Bearer {shows}"}
     scope = {
         **{"type": "http", "method": "GET", "path": path, "query_string": b"", "root_path": ""},
