@@ -12,6 +12,7 @@ from __future__ import annotations
 import os
 import pickle
 import threading
+import time
 from collections.abc import Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING
@@ -23,6 +24,7 @@ from zray.protocol.limits import INLINE_BYTES_MAX
 from zray.protocol.method_names import name_of
 from zray.serialization.exceptions import encode_exception
 
+from ..telemetry.events import CALL
 from .batches import members_of
 
 if TYPE_CHECKING:
@@ -105,9 +107,19 @@ class CrashHandler:
         fields = (instance.actor, instance.incarnation, summary, result, failed, started)
         context.runtime.sender.notify(messages.ACTOR_CRASHED, *fields)
         if not context.shared:
+            if calls:
+                self._record_event(calls[0], label)
             context.crash(1)
         elif instance.executor is not None:
             instance.executor.abandon(instance)
+
+    def _record_event(self, call: ActorCall, label: str) -> None:
+        """Record the failed call now, because its executor does not get control back."""
+        events, now = self._context.events, time.monotonic()
+        if events.span.count:
+            events.span.close(now, failed=True)
+        else:
+            events.record(CALL, label, call.client, call.number, now, now, failed=True)
 
 
 def _without_exception(error: BaseException, label: str) -> bytes:

@@ -114,7 +114,11 @@ def _has_crashed(worker: WorkerProcess, worker_state: WorkerState) -> bool:
 def _should_record_crash(node: NodeInterface, worker: bytes) -> bool:
     """Return whether to record the crash as a worker death. Otherwise its actors' deaths cover
     it."""
-    return not node.actor_manager.by_worker.get(worker) or node.actor_manager.may_restart(worker)
+    manager = node.actor_manager
+    hosted = manager.by_worker.get(worker, ())
+    if any(manager.actors[each].reported_crash for each in hosted):
+        return False  # The worker has recorded the exception.
+    return not hosted or manager.may_restart(worker)
 
 
 def _record_death(

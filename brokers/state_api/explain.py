@@ -253,7 +253,13 @@ def _sent(node: NodeComponents, object_id: bytes, about: Mapping[str, Any]) -> R
     )
 
 
+def _watch(_node: NodeComponents, _object_id: bytes, about: Mapping[str, Any]) -> Row:
+    text = f"it is a zray.watch(), and resolves when actor {about['actor'].hex()} has ended"
+    return row("object", "WATCHING", text)
+
+
 _EXPLAINERS = {
+    "WATCH": _watch,
     "READY": _ready,
     "HELD": _waiting_for_arguments,
     "GATHERING": _being_batched,

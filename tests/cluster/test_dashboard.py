@@ -282,6 +282,67 @@ def test_prometheus_reads_builtin_and_user_metrics(address: str) -> None:
     assert zray.get_runtime_context().get_worker_id() not in text, "no label contains a worker id"
 
 
+@zray.remote(num_cpus=0, recovery="replay", restart_policy=zray.RestartPolicy(on=ConnectionError))
+class Ledger:
+    def fail(self) -> None:
+        print(f"last words {MARKUP}")
+        raise ConnectionError("the database is down")
+
+    def block(self, path: str) -> None:
+        while not os.path.exists(path):
+            time.sleep(LOOK_S)
+
+    def tick(self) -> None:
+        return None
+
+
+def test_search_and_class_groups_lead_to_the_view_of_one_actor(
+    address: str, tab: Any, tmp_path: Path
+) -> None:
+    ledger_class: Any = Ledger
+    small: Any = zray.remote(isolation="shared")(type("Session", (), {"ping": lambda _self: 1}))
+    sessions = [small.options(name=f"user-{number}").remote() for number in range(210)]
+    ledger = ledger_class.options(name="ledger").remote()
+    with pytest.raises(ConnectionError):
+        zray.get(ledger.fail.remote(), timeout=20)
+    ledger.block.remote(str(tmp_path / "go"))
+    queued = [ledger.tick.remote() for _ in range(1500)]
+    timer = ledger.tick.options(every=3600).remote()
+    tab.goto(address)
+    sees(tab, "actors", "Session210 ALIVE")
+    tab.locator("#actors summary", has_text="Session").press("Enter")
+    sees(tab, "actors", "More are not shown")
+    tab.locator("#search").fill("USER-209")  # Beyond the first 200 rows.
+    sees(tab, "actors", "Session1 ALIVE")
+    sees(tab, "functions", "Nothing matches")
+    tab.locator("#search").fill("ledger")
+    sees(tab, "actors", "Ledger1 ALIVE")
+    tab.locator("#actors a").press("Enter")
+    sees(tab, "actor-mailbox-hint", "1,500 queued, 1 running")
+    sees(tab, "actor-mailbox", "in block")
+    sees(tab, "actor-restarts", "Ledger.fail raised ConnectionError: the database is down")
+    sees(tab, "actor-timers", "every 60 min")
+    sees(tab, "actor-calls", "raised")
+    sees(tab, "actor-facts", 'recovery="replay"copies')
+    sees(tab, "actor-log", f"last words {MARKUP}")
+    assert tab.locator("main script").count() == 0
+
+    (tmp_path / "go").touch()
+    zray.get(queued, timeout=20)
+    zray.cancel(timer)
+    zray.kill(ledger)
+    tab.set_viewport_size({"width": 400, "height": 800})
+    tab.reload()
+    sees(tab, "actor-facts", "killed: zray.kill() ended it")
+    assert tab.evaluate("document.documentElement.scrollWidth") == 400
+    tab.locator("#back").press("Enter")
+    tab.locator("#overview").wait_for()
+    assert (
+        fetch(address, "/actor?id=nonsense")[0] == fetch(address, f"/actor?id={'0' * 32}")[0] == 404
+    )
+    del sessions
+
+
 def test_the_dashboard_reports_a_stalled_node_and_recovers_when_it_resumes(
     address: str, tab: Any
 ) -> None:

@@ -235,6 +235,7 @@ def test_a_restart_that_waits_is_shown_and_can_be_killed() -> None:
     ]
     assert abs(row.restarts[1]["time_ms"] / 1000 - time.time()) < 100
     assert "it backs off for" in str(state.why(waiting))
+    assert "crashes repeatedly" in " ".join(state.ask("status")["problems"])
     zray.kill(actor)
     with pytest.raises(ActorDiedError):
         get(waiting)

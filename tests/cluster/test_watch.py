@@ -12,6 +12,7 @@ import pytest
 
 import zray
 from zray.errors import ActorDiedError, TaskCancelledError
+from zray.util import state
 
 pytestmark = pytest.mark.usefixtures("node")
 ISOLATIONS = pytest.mark.parametrize("isolation", ["process", "shared"])
@@ -128,6 +129,7 @@ def test_a_watch_is_an_ordinary_ref() -> None:
 def test_cancel_stops_one_watch() -> None:
     actor = Mortal.remote()
     cancelled, kept = zray.watch(actor), zray.watch(actor)
+    assert "it is a zray.watch()" in str(state.why(kept))
     zray.cancel(cancelled)
     zray.kill(actor)
     assert reason_of(kept) == "killed"

@@ -52,6 +52,7 @@ def describe_object(session: Session, object_id: bytes) -> dict[str, Any]:
     - AT_WORKER, SUBMITTED: the task was sent to a leased worker, or to the node.
     - BEHIND: an earlier call to the same actor waits for its arguments.
     - WAITS_FOR_ACTOR, SENT: the actor has no worker yet, or the call was sent to it.
+    - WATCH: the object is the result of zray.watch(), and its actor is alive.
     - AWAITED: only the node or another process knows the state.
     - UNKNOWN: this process has no reference to the object.
     """
@@ -62,6 +63,8 @@ def describe_object(session: Session, object_id: bytes) -> dict[str, Any]:
     if not isinstance(key, int):
         is_here = session.references.is_shared(key)
         return {"state": "AWAITED" if is_here else "UNKNOWN"}
+    if key in session.watches.pending:
+        return {"state": "WATCH", "actor": session.watches.pending[key]}
     number = task_number_of(key)
     waiting = _waiting_call(session, number)
     if waiting is not None:
