@@ -14,7 +14,7 @@ from zray import _global_state, errors
 from zray._method_signature import ANY, check_arguments, parameters_of, positional_range
 from zray._ray_ids import ActorID
 from zray.client.core_worker import CoreWorker
-from zray.client.name_lookup import find_actor
+from zray.client.name_lookup import find_actor, is_ordered, route_flags
 from zray.client.placement_groups import check_request, placement_of
 from zray.client.prepared_calls import PreparedCall, Target
 from zray.client.runtime_env import env_vars_for, portable_options
@@ -39,7 +39,7 @@ from zray.remote_function import (
 )
 from zray.serialization.annotations import signature_of
 from zray.serialization.reducers import copy_function, reducers_of_refs
-from zray.session.routes import ActorRoute
+from zray.session.routes import DEAD, ActorRoute
 
 if TYPE_CHECKING:
     from zray.dag import ClassMethodNode, ClassNode
@@ -263,7 +263,9 @@ class ActorClass(CalledWithOptions):
         else:
             ref, route = runtime.actors.create(class_id, details, args, kwargs, keepalive=refs)
         route.is_journaled = details.get("recovery") in JOURNALED
-        route.has_order = _is_ordered(details)
+        route.has_order = is_ordered(details)
+        if details["name"] is not None:
+            route.name = details["namespace"] or "", details["name"]
         return ActorHandle(runtime, ref, self.__name__, details["methods"], route)
 
     def _create_in_cluster(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ActorHandle:
@@ -453,7 +455,7 @@ class ActorMethod(CalledWithOptions):
         if kwargs or not self._args_min <= len(args) <= self._args_max:
             check_arguments(self._name, self._parameters, len(args), *kwargs)
         if self._schedule is not None:
-            ref = self._set_timer(args, kwargs, *self._schedule)
+            ref = self._renewed()._set_timer(args, kwargs, *self._schedule)
             _after_s, every_s = self._schedule
             return ref if self._returns or every_s else None  # Only a ref can stop the ticks.
         runtime, route, returns = self._runtime, self._route, self._returns
@@ -479,6 +481,8 @@ class ActorMethod(CalledWithOptions):
         except errors.ReentrantWaitError:
             pass  # The call interrupted a request of this thread, so defer it.
         except REFUSALS as error:
+            if (successor := self._in_current_session()) is not None:
+                return successor.remote(*args, **kwargs)
             return refused(error, returns)
         encoded = runtime.actors.snapshot(route, self._call_name, args, kwargs)
         return runtime.deferred.add(partial(self._submit_deferred, encoded), returns)
@@ -519,6 +523,27 @@ class ActorMethod(CalledWithOptions):
         else:
             timers.schedule(timer, time.monotonic() + delay_s)
         return ref
+
+    def _in_current_session(self) -> ActorMethod | None:
+        """Return a method that calls the name's holder, if this one's session has been replaced."""
+        runtime, route = _global_state.runtime_if_ready(), self._route
+        if runtime is None or route.name is None or not _is_replaced(self._runtime):
+            return None
+        if route.reconnected is None or route.reconnected[0] is not runtime:
+            route.reconnected = runtime, runtime.actors.names.route_after(route)
+        return self._moved(runtime, None, route.reconnected[1])
+
+    def _moved(
+        self, runtime: CoreWorker, ref: ObjectRef[Any] | None, route: ActorRoute
+    ) -> ActorMethod:
+        method = ActorMethod(runtime, ref, route, *self._spec())
+        method._call_name = self._call_name
+        return method
+
+    def _renewed(self) -> ActorMethod:
+        """Return this method of the name's current holder, if its own actor is out of reach."""
+        handle = None if self._ref is None else _current_holder(self._runtime, self._route)
+        return self if handle is None else self._moved(handle._runtime, handle._ref, handle._route)
 
     def _deadline(self) -> Deadline | None:
         # A call between journaled actors takes effect exactly once, even if its parent is late.
@@ -611,9 +636,7 @@ class ActorMethod(CalledWithOptions):
 
     def _weak(self) -> ActorMethod:
         """Return a copy that does not keep the actor alive, even after pickling."""
-        method = ActorMethod(self._runtime, None, self._route, *self._spec())
-        method._call_name = self._call_name
-        return method
+        return self._moved(self._runtime, None, self._route)
 
     def __copy__(self) -> ActorMethod:
         return self
@@ -622,9 +645,10 @@ class ActorMethod(CalledWithOptions):
         return self
 
     def __reduce__(self) -> tuple[Any, ...]:
-        if self._ref is not None:
-            self._ref.escape()
-        return self._reduce()
+        method = self._renewed() if self._runtime.connection.closed else self
+        if method._ref is not None:
+            method._ref.escape()
+        return method._reduce()
 
     def _reduce(self) -> tuple[Any, ...]:
         """Return the __reduce__ value, which preserves the method's options."""
@@ -704,15 +728,19 @@ class ActorHandle:
         super().__setattr__(name, value)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        self._ref.escape()
-        return self._reduce()
+        handle = self._renewed() if self._runtime.connection.closed else self
+        handle._ref.escape()
+        return handle._reduce()
+
+    def _renewed(self) -> ActorHandle:
+        return _current_holder(self._runtime, self._route) or self
 
     def _reduce(self) -> tuple[Any, ...]:
         """Return the __reduce__ value. The description of the class is packed only once."""
         route = self._route
         if self._packed is None:
             parts: tuple[Any, ...] = (self._class_name, self._specs, route.pending_calls_max)
-            if route.data_only or route.is_journaled or not route.has_order:
+            if route.data_only or route.is_journaled or route.is_served or not route.has_order:
                 parts = (*parts, *route.flags())
             self._packed = packb(parts)
         return restore_packed, (route.actor, self._packed)
@@ -746,12 +774,13 @@ def restore_handle(
     is_journaled: bool = False,
     has_order: bool = True,
     durable: Sequence[str] | None = None,
+    served_name: Sequence[str] | None = None,
     *,
     is_current: bool = False,
 ) -> ActorHandle:
     """Create the handle of an actor. Pickles of earlier releases name this function."""
     runtime = _global_state.runtime()
-    flags = (data_only, is_journaled, has_order, durable)
+    flags = (data_only, is_journaled, has_order, durable, served_name)
     route = runtime.actors.route_to(actor, pending_calls_max, *flags, is_current=is_current)
     return ActorHandle(runtime, restore(actor), class_name, specs, route)
 
@@ -778,6 +807,8 @@ def _restore_weak_method(
 
 def _reduce_in_value(value: ActorHandle | ActorMethod, refs: list[Any]) -> tuple[Any, ...]:
     """Pickle a handle or method inside a value, which keeps the actor alive in transit."""
+    if value._runtime.connection.closed:
+        value = value._renewed()
     if value._ref is not None:
         value._ref.travel_in(refs)
     return value._reduce()
@@ -814,14 +845,26 @@ def named_handle(name: str, namespace: str | None) -> ActorHandle | None:
             return None
         actor, details = reply
         class_fields = (details["class"], details["methods"], details["pending"])
-        is_journaled = details.get("recovery") in JOURNALED
-        flags = (details.get("data_only", False), is_journaled, _is_ordered(details))
-        return restore_handle(actor, *class_fields, *flags, details.get("durable"), is_current=True)
+        flags = route_flags(details, effective_namespace, name)
+        handle = restore_handle(actor, *class_fields, *flags, is_current=True)
+    handle._route.name = effective_namespace, name
+    return handle
 
 
-def _is_ordered(details: ActorSpec) -> bool:
-    """Return whether the actor runs each caller's calls in order, within each concurrency group."""
-    return not details.get("async") and details.get("concurrency", 1) == 1
+def _is_replaced(runtime: CoreWorker) -> bool:
+    """Return whether an embedding program has opened a new session after losing this one."""
+    current = _global_state.runtime_if_ready()
+    is_embedded = current is not None and current.hooks.embedding_loop is not None
+    return is_embedded and current is not runtime and runtime.connection.node_died is not None
+
+
+def _current_holder(runtime: CoreWorker, route: ActorRoute) -> ActorHandle | None:
+    """Look a route's name up again if its calls follow that name. This waits for the node."""
+    follows = _is_replaced(runtime) or (route.is_served and route.state == DEAD)
+    if route.name is None or not follows:
+        return None
+    namespace, name = route.name
+    return named_handle(name, namespace) if _global_state.is_initialized() else None
 
 
 def exit_actor() -> NoReturn:

@@ -20,6 +20,10 @@ from .manager import DEAD, RESTARTING, STARTING, Actor, Crash, Death
 
 _RESTART_STATES = (RESTARTING, STARTING)
 """The states in which an actor's previous incarnation, if there was one, has just ended."""
+_AFTER_ALL = 1 << 30
+_AFTER_SERVED = _AFTER_ALL + 1
+"""The incarnation numbers of a dead actor. The second marks a served object, whose callers must
+stop sending at once, because their later calls go to the next holder of its name."""
 _RECREATE_ADVICE = "make a new one"
 _CACHE_SIZE = 256
 """The number of serialized errors to cache, because many callers may get the same one."""
@@ -36,7 +40,8 @@ def send_states(sender: ProcessSender, process: ProcessId, rows: list[list[Any]]
     ended = [
         [actor, incarnation - 1]
         for actor, state, _process, _endpoint, incarnation, _cause, begun, *_crash in rows
-        if incarnation and state in _RESTART_STATES and begun is None
+        if (incarnation and state in _RESTART_STATES and begun is None)
+        or incarnation == _AFTER_SERVED
     ]
     if ended:
         sender.notify(process, messages.INCARNATIONS_ENDED, ended)
@@ -46,7 +51,8 @@ def send_states(sender: ProcessSender, process: ProcessId, rows: list[list[Any]]
 def death_row(actor: ActorId, death: Death | None) -> list[Any]:
     """Return the row of ACTOR_STATE for a dead actor. `death` is None if it is unknown here."""
     reason = NODE_LOST if death is None else death.reason
-    row = [actor, DEAD, None, None, 1 << 30, death_outcome(actor, death), reason]
+    incarnation = _AFTER_SERVED if death is not None and death.is_served else _AFTER_ALL
+    row = [actor, DEAD, None, None, incarnation, death_outcome(actor, death), reason]
     return row if death is None else row + crash_fields(death.crash)
 
 

@@ -40,6 +40,7 @@ _RETRY_S = 0.1
 """The delay before retrying a name that a dead actor is about to free."""
 _HANDLE_FIELDS = (
     *("class", "methods", "pending", "data_only", "recovery", "async", "concurrency", "durable"),
+    "isolation",
 )
 """The fields of an actor's details that a handle needs."""
 

@@ -20,6 +20,7 @@ CoreWorker (core_worker.py) assembles these parts. Each one is given only those 
     deadlines.py           fails and cancels submissions at their deadlines
     call_timers.py         sends actor calls later, or periodically
     task_client.py         submits and cancels tasks
+    name_lookup.py         finds a named actor, also for calls that follow a name
     actor_client.py        creates, calls and kills actors
     durable_routes.py      finds durable actors again after they have resumed
     reclaim.py             gives memory and leased workers back to the node
@@ -37,7 +38,6 @@ Used by those parts, or built on them:
     maps.py                encodes the items of a map
     data_calls.py          encodes arguments as plain data, without pickles
     gateway.py             the restricted CoreWorker of a gateway's key
-    name_lookup.py         finds a named actor or one of its replicas
     wait.py                wait()
     asyncio_futures.py     `await ref`
     thread_futures.py      ref.future()

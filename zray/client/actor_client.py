@@ -11,6 +11,7 @@ from zray import errors
 from zray.client.arguments import Arguments, encode_arguments, plain_arguments
 from zray.client.deadlines import Deadlines
 from zray.client.lineage_reporter import LineageReporter
+from zray.client.name_lookup import NameResolver
 from zray.client.parts import Client
 from zray.client.slab import Slab
 from zray.interrupts.locks import interrupt_safe
@@ -67,6 +68,7 @@ class ActorClient:
         self._slab = slab
         self.after_interrupt = client.connection.after_interrupt
         self._lineage = lineage
+        self.names = NameResolver(client, self.reply_holder, self.route_to)
         client.connection.control_handlers[messages.INCARNATIONS_ENDED] = (
             self._on_incarnations_ended
         )
@@ -192,6 +194,7 @@ class ActorClient:
         is_journaled: bool = False,
         has_order: bool = True,
         durable: Sequence[str] | None = None,
+        served_name: Sequence[str] | None = None,
         *,
         is_current: bool = False,
     ) -> ActorRoute:
@@ -209,6 +212,9 @@ class ActorClient:
         route.data_only = route.data_only or data_only
         route.is_journaled = route.is_journaled or is_journaled
         route.has_order = route.has_order and has_order
+        if served_name is not None:
+            namespace, name = served_name
+            route.name, route.is_served = (namespace, name), True
         return route
 
     @interrupt_safe
@@ -329,6 +335,8 @@ class ActorClient:
         try:
             lock.acquire()
             try:
+                if route.successor is not None:
+                    route = route.destination()
                 route.check_limits()
                 try:
                     reserved = session.tasks.take_numbers()

@@ -1,15 +1,28 @@
-"""Finds the actor that has a name, or one of the name's replicas."""
+"""Finds the actor that has a name, or one of the name's replicas.
+
+NameResolver does that for the calls that wait on BY_NAME routes (zray/session/actor_submitter.py).
+It uses a thread, because those calls may have been made on an event loop.
+"""
 
 from __future__ import annotations
 
 import os
+import threading
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
-from zray.protocol import messages
+from zray.options.table import JOURNALED
+from zray.protocol import messages, outcome
 from zray.protocol.replicas import replica_namespace
+from zray.protocol.specs import ActorSpec
+from zray.refs import ObjectRef
+from zray.serialization.exceptions import encode_exception, report_of
+from zray.session.routes import DEAD, ActorRoute
 
 if TYPE_CHECKING:
+    from zray.client.parts import Client
     from zray.client.rpc import RpcClient
 
 
@@ -32,3 +45,107 @@ def find_actor(rpc: RpcClient, namespace: str, name: str, holder: bytes) -> list
     if unreachable is not None:
         raise unreachable
     return None
+
+
+def is_ordered(details: ActorSpec) -> bool:
+    """Return whether the actor runs each caller's calls in order, within each concurrency group."""
+    return not details.get("async") and details.get("concurrency", 1) == 1
+
+
+def route_flags(details: ActorSpec, namespace: str, name: str) -> tuple[Any, ...]:
+    """Return ActorRoute.flags() for an actor that find_actor() has found."""
+    return (
+        details.get("data_only", False),
+        details.get("recovery") in JOURNALED,
+        is_ordered(details),
+        details.get("durable"),
+        (namespace, name) if details.get("isolation") == "service" else None,
+    )
+
+
+class NameResolver:
+    """Looks up the names of BY_NAME routes. `reply_holder` and `route_to` are ActorClient's."""
+
+    def __init__(
+        self,
+        client: Client,
+        reply_holder: Callable[[], AbstractContextManager[bytes]],
+        route_to: Callable[..., ActorRoute],
+    ) -> None:
+        self._client, self._reply_holder, self._route_to = client, reply_holder, route_to
+        self._submitter = client.session.actors
+        self._thread: threading.Thread | None = None
+        """Runs while calls wait. The session's lock guards this field."""
+        self._submitter.on_call_by_name = self._start
+        self._submitter.last_accepted = self._last_accepted
+
+    def route_after(self, lost: ActorRoute) -> ActorRoute:
+        """Return the BY_NAME route that replaces a named route of a lost session."""
+        assert lost.name is not None
+        namespace, name = lost.name
+        reason = "its node was lost, and no actor has its name now"
+        text = f"actor {name!r} in namespace {namespace!r} is dead: {reason}; create it again"
+        error = errors.ActorDiedError(text, actor_id=lost.actor.hex(), reason=reason)
+        cause = outcome.error(encode_exception(error, where="zray"))
+        with self._client.lock:
+            route = self._submitter.route_by_name(lost.name, lost.actor, cause)
+            route.data_only = lost.data_only
+        return route
+
+    def _last_accepted(self, cause: bytes) -> int | None:
+        try:
+            error = report_of(cause[1:])
+        except errors.SerializationError:
+            return None
+        accepted = error._last_accepted if isinstance(error, errors.ActorDiedError) else None
+        return None if accepted is None else accepted.get(self._client.connection.process, 0)
+
+    def _start(self) -> None:
+        if self._thread is None or not self._thread.is_alive():
+            self._thread = threading.Thread(target=self._run, name="zray-names", daemon=True)
+            self._thread.start()
+
+    def _run(self) -> None:
+        client, connection = self._client, self._client.connection
+        while not connection.closed and connection.node_died is None:
+            with client.lock:
+                waiting = [route for route in self._submitter.by_name.values() if route.outgoing]
+                if not waiting:
+                    self._thread = None
+                    return
+            for route in waiting:
+                self._resolve(route)
+            client.sender.flush()
+            connection.wake_waiters()
+
+    def _resolve(self, route: ActorRoute) -> None:
+        client, submitter = self._client, self._submitter
+        with client.lock:  # A later call gets a lookup of its own.
+            numbers = [number for _actor, number, *_rest in route.outgoing]
+        try:
+            successor, cause = self._look_up(route), route.cause
+        except errors.ZrayError as error:
+            successor, cause = None, outcome.error(encode_exception(error, where="zray"))
+        with client.lock:
+            if successor is None:
+                death, route.cause = route.cause, cause
+                submitter.fail_calls(route, numbers, even_persistent=True)
+                route.cause = death
+            elif successor.state != DEAD:
+                route.successor = successor
+                submitter.pass_on_outgoing(route)
+            client.session.after_arrival()
+
+    def _look_up(self, route: ActorRoute) -> ActorRoute | None:
+        assert route.name is not None
+        client, references = self._client, self._client.session.references
+        with self._reply_holder() as holder:
+            reply = find_actor(client.rpc, *route.name, holder)
+            if reply is None:
+                return None
+            actor, details = reply
+            with client.lock:  # The handles keep only their original actor alive.
+                references.restore(key := references.key_of(actor))
+                route.keepalive = ObjectRef(client, key)
+        flags = route_flags(details, *route.name)
+        return self._route_to(actor, details["pending"], *flags, is_current=True)

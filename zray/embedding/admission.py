@@ -59,6 +59,7 @@ class Admission:
                 + len(tasks.ready)
                 + sum(len(each.open_calls) for each in tasks.open.values())
                 + sum(batch.done.count(0) for batch in tasks.batches.values())
+                + sum(batch.count for batch in session.resolver.maps.values())
             )
 
     def has_capacity(self) -> bool:

@@ -124,6 +124,7 @@ class Embedded:
         self._drain_task: asyncio.Task[None] | None = None
         self._cancelled = 0
         """The number of cancelled calls that close() has not returned yet."""
+        self._reconnect_callbacks: list[Callable[[], object]] = []
         self.callbacks = Callbacks(self._wake)
         self._timer, self._wakeup = Timer(), WakeupFd()
         self._epoll = new_poller()
@@ -181,6 +182,19 @@ class Embedded:
             woken.set_running_or_notify_cancel()
             self.callbacks.call_when(is_ready, partial(woken.set_result, None))
             await asyncio.wrap_future(woken)
+
+    def add_reconnect_callback(self, callback: Callable[[], object]) -> None:
+        """Have process() call ``callback()`` after each reconnect, to restore subscriptions.
+
+        Raises:
+            OptionError: the session does not reconnect.
+        """
+        if self._reconnector is None:
+            raise errors.OptionError(
+                "this session does not reconnect: pass reconnect=True to zray.embed()",
+                option="reconnect",
+            )
+        self._reconnect_callbacks.append(callback)
 
     # -- the event loop's interface --------------------------------------------------------------
 
@@ -282,6 +296,8 @@ class Embedded:
             self._attach(session.runtime, session.served)
             _global_state.replace_session(session.runtime, session.node)
             _log.warning("zray: connected again, to the node at %s", session.runtime.directory)
+            for callback in self._reconnect_callbacks:
+                self.callbacks.call_soon(callback)
         must_raise = is_news and reconnector is None and self._draining is None
         if must_raise:
             self.callbacks.run_queued()  # The program may never call process() again.

@@ -133,7 +133,8 @@ class ServedObjects:
                     " replica=True"
                 ) from None
             raise
-        route.data_only = served.data_only
+        route.data_only, route.is_served = served.data_only, True
+        route.name = served.namespace, served.name
         handle = ActorHandle(runtime, ref, spec["class"], served.methods, route)
         service.keep_alive(route.actor, handle)
         self._actors[served] = route.actor, class_id

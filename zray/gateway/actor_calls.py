@@ -17,7 +17,7 @@ from typing import Any
 from zray import _global_state, errors
 from zray.actor import ActorMethod, named_handle
 from zray.client.hooks import CallbackLoop
-from zray.protocol.ids import is_external_process, number_of, owner_of, return_number
+from zray.protocol.ids import number_of, return_number
 from zray.refs import ObjectRef, ObjectRefGenerator
 from zray.remote_function import refs_of
 from zray.session.routes import DEAD
@@ -111,7 +111,7 @@ class ActorCalls:
             self._gateway.on_returned(call)
             return
         self._awaited[call] = result
-        if is_external_process(owner_of(method._route.actor)):
+        if method._route.is_served:
             self._resendable[call] = data
 
     def _await(self, call: Call) -> None:
@@ -252,6 +252,8 @@ class ActorCalls:
         while (name := self._names.get()) is not None and not self._is_closed:
             try:
                 handle = named_handle(name, self._namespace)
+                if handle is not None and handle._route.is_served:
+                    handle._route.name = None  # The gateway follows names itself, with new methods.
                 methods = None if handle is None else methods_of(handle)
             except Exception as error:
                 self._loop.call_soon(self._gateway.on_lookup_failed, name, error)

@@ -12,11 +12,16 @@ connection was lost, all calls without an outcome are sent again.
 
 The route of a durable actor outlives the actor's id. Its calls then wait until the I/O layer has
 looked for the actor under its name (zray/client/durable_routes.py).
+
+If a served object dies, the calls that it has certainly not run move to a BY_NAME route, and from
+there to the route of the name's next holder (zray/client/name_lookup.py).
 """
 
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Any
+from weakref import WeakValueDictionary
 
 from zray.interrupts.atomic import atomically, called, run_all
 from zray.protocol import messages, outcome
@@ -43,6 +48,7 @@ from zray.protocol.specs import DurableSpec
 from .outbox import Outbox
 from .reference_counter import Key, ReferenceCounter
 from .routes import (
+    BY_NAME,
     CALL_BATCH_SIZE,
     DEAD,
     PENDING,
@@ -50,6 +56,7 @@ from .routes import (
     RETRY_UNTIL_DELETED,
     UNBOUND,
     ActorCall,
+    ActorName,
     ActorRoute,
 )
 
@@ -80,6 +87,13 @@ class ActorSubmitter:
         """The routes of durable actors by identity. Only the bound ones are in `routes`."""
         self.on_unbound_call: Callable[[], None] = lambda: None
         """Called if a call waits on an unbound route."""
+        self.by_name: WeakValueDictionary[ActorName, ActorRoute] = WeakValueDictionary()
+        """The BY_NAME routes. Their predecessors and their calls keep them alive."""
+        self.on_call_by_name: Callable[[], None] = lambda: None
+        """Called if a call waits for the lookup of a name."""
+        self.last_accepted: Callable[[bytes], int | None] = lambda _cause: None
+        """Returns this process's last call that a served object had accepted, if its cause of
+        death says so. Set by the I/O layer, because a session never unpickles."""
         self.on_death: Callable[[], None] = lambda: None
         """Called after a route has become DEAD."""
 
@@ -210,6 +224,8 @@ class ActorSubmitter:
         return True
 
     def _ready(self, route: ActorRoute, call: ActorCall) -> None:
+        if route.successor is not None and self._pass_on(route, [call]):
+            return
         if route.state == DEAD:
             self.fail(route, call.number, route.cause)
             return
@@ -220,6 +236,8 @@ class ActorSubmitter:
             self.unlocated[route.actor] = route
             if route.state == UNBOUND:
                 self.on_unbound_call()
+            elif route.state == BY_NAME:
+                self.on_call_by_name()
 
     def _update_unlocated(self, route: ActorRoute) -> None:
         """Update `unlocated` after a route's process or outgoing calls have changed."""
@@ -378,6 +396,9 @@ class ActorSubmitter:
             self.references.actor_died(actor, cause, reported=bool(route.pending))
             self._unbind(route, cause)
             return
+        if state == DEAD and route.is_served and route.name is not None:
+            self._follow_name(route, route.name, cause)
+            return
         if -1 < route.incarnation < incarnation and state != DEAD:
             is_known = last_started == NOTHING_LOST or incarnation == route.incarnation + 1
             self._on_restart(route, cause, last_started if is_known else None)
@@ -425,6 +446,68 @@ class ActorSubmitter:
         if route is not None and route.state != DEAD:
             route.cause, route.end_reason = cause, reason
             self.state_changed(actor, DEAD, None, None, 1 << 30, cause)
+
+    # -- Following a name ------------------------------------------------------------------------
+
+    def route_by_name(self, name: ActorName, actor: ActorId, cause: bytes) -> ActorRoute:
+        """Return the BY_NAME route of a name. Its calls fail with `cause` if it has no holder."""
+        route = self.by_name.get(name)
+        if route is None:
+            route = self.by_name[name] = ActorRoute(actor, -1)
+            route.state, route.name = BY_NAME, name
+        route.cause = cause
+        return route
+
+    def _follow_name(self, route: ActorRoute, name: ActorName, cause: bytes) -> None:
+        """End the route of a served object, and pass on the calls that may be sent again."""
+        route.successor = self.route_by_name(name, route.actor, cause)
+        route.cause, route.state = cause, DEAD
+        self.references.actor_died(route.actor, cause, reported=bool(route.pending))
+        self._on_restart(route, cause, self.last_accepted(cause))
+        self.pass_on_outgoing(route)
+        self.dirty.pop(route.actor, None)
+        self.on_death()
+        self.routes.pop(route.actor, None)
+
+    def pass_on_outgoing(self, route: ActorRoute) -> None:
+        """Move a route's unsent calls to its successor."""
+        if self._pass_on(route, [route.pending[row[_CALL_NUMBER]] for row in route.outgoing]):
+            route.outgoing = []
+            self._update_unlocated(route)
+
+    def _pass_on(self, route: ActorRoute, calls: list[ActorCall]) -> bool:
+        """Move ready calls to the route's successor. Return False if that has died."""
+        target = route.successor
+        if target is not None and target.state == BY_NAME and target.successor is not None:
+            target = target if target.successor.state == DEAD else target.successor
+        if target is None or target.state == DEAD:
+            route.successor = None
+            return False
+        if not calls:
+            return True
+        oldest = min(next(iter(target.pending), TASK_NUMBER_MAX), *(each.number for each in calls))
+        for call in calls:
+            # The target may have received later calls of this process through another handle.
+            call.is_late, number = True, call.number
+            row = (target.actor, number, call.method, call.returns, call.arguments)
+            nbytes = len(call.arguments or b"")
+            atomically(
+                partial(target.pending.__setitem__, number, call),
+                partial(self.by_number.__setitem__, number, target),
+                partial(target.outgoing.append, (*row, oldest, call.deadline)),
+                partial(route.pending.pop, number),
+            )
+            route.pending_bytes -= nbytes
+            target.pending_bytes += nbytes
+        target.pending = dict(sorted(target.pending.items()))
+        self._update_unlocated(target)
+        if target.process is not None:
+            self.dirty[target.actor] = target
+        elif target.state == BY_NAME:
+            self.on_call_by_name()
+        elif target.state == UNBOUND:
+            self.on_unbound_call()
+        return True
 
     # -- Durable actors --------------------------------------------------------------------------
 
@@ -584,6 +667,8 @@ class ActorSubmitter:
                 self.dirty[route.actor] = route
             elif route.state == UNBOUND:
                 self.on_unbound_call()
+            elif route.state == BY_NAME:
+                self.on_call_by_name()
             self._update_unlocated(route)
         finished = [
             number for number, route in self.by_number.items() if number not in route.pending

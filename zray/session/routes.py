@@ -18,6 +18,10 @@ _BATCH_SIZE_MAX, _BATCH_DIVISOR = 512, 4
 PENDING, ALIVE, RESTARTING, DEAD = "PENDING", "ALIVE", "RESTARTING", "DEAD"
 UNBOUND = "UNBOUND"
 """Replaces DEAD for a durable actor, which may resume under another id."""
+BY_NAME = "BY_NAME"
+"""The state of a route that stands for a name, and passes its calls to the name's holder."""
+ActorName = tuple[str, str]
+"""A namespace and a name."""
 RETRY_UNTIL_DELETED = -2
 """The retries of a persistent call, which waits for a durable actor as long as it has state."""
 
@@ -66,6 +70,7 @@ class ActorRoute:
     """The location and state of one actor, and this process's pending calls to it."""
 
     __slots__ = (
+        "__weakref__",
         "actor",
         "batch_size",
         "batch_size_min",
@@ -79,15 +84,19 @@ class ActorRoute:
         "identity",
         "incarnation",
         "is_journaled",
+        "is_served",
         "keepalive",
         "last_dead_incarnation",
+        "name",
         "outgoing",
         "pending",
         "pending_bytes",
         "pending_calls_max",
         "process",
+        "reconnected",
         "resent",
         "state",
+        "successor",
         "transferred",
         "wait_queues",
         "watched",
@@ -100,6 +109,14 @@ class ActorRoute:
         """The actor's id, or DurableSpec.identity."""
         self.keepalive: object = None
         """A reference to a durable actor whose handles have only earlier ids."""
+        self.name: ActorName | None = None
+        """The name under which a handle was created or looked up."""
+        self.is_served = False
+        """A program serves the actor, so the route's calls follow its name after its death."""
+        self.successor: ActorRoute | None = None
+        """The BY_NAME route that takes a dead route's calls, or the route that takes those."""
+        self.reconnected: tuple[object, ActorRoute] | None = None
+        """A later session of this process, and its BY_NAME route for this name."""
         self.class_name = ""
         """Set by its handles, for the state API."""
         self.state = PENDING
@@ -136,7 +153,19 @@ class ActorRoute:
     def flags(self) -> tuple[Any, ...]:
         """Return the properties of the actor that another process needs for a route of its own."""
         flags = self.data_only, self.is_journaled, self.has_order
+        if self.is_served and self.name is not None:
+            return (*flags, None, self.name)
         return flags if self.durable is None else (*flags, self.durable)
+
+    def destination(self) -> "ActorRoute":
+        """Return the route for a new call, which must not overtake the calls that wait here."""
+        successor = self.successor
+        if successor is None or self.wait_queues:
+            return self
+        if successor.state == DEAD:
+            self.successor = None  # The name must be looked up again.
+            return self
+        return successor.destination()
 
     def check_limits(self) -> None:
         """Raise PendingCallsLimitError if another call would exceed a limit."""
