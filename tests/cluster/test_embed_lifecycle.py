@@ -87,7 +87,7 @@ def test_calls_beyond_the_limit_fail_through_their_refs(no_leaks: Snapshot, tmp_
         drive(embedded, lambda: all(ref.done() for ref in admitted))
         assert (embedded.has_capacity, embedded.in_flight) == (True, 0)
         assert outcome_of(embedded, counter.add.remote(0)) == len(NEVER)
-        frames = [zmq.Frame(b"tick"), zmq.Frame(bytes(1 << 20))]
+        frames = [zmq.Frame(b"tick"), zmq.Frame(bytes(1 << 20), copy=True)]
         assert outcome_of(embedded, echo.remote(frames)) == [b"tick", bytes(1 << 20)]
 
 

@@ -226,7 +226,7 @@ def test_a_program_survives_when_its_node_is_stopped(place: Place) -> None:
         assert place.run("stop", "--dir", str(place.node)).returncode == 0
         assert program.line() == "NodeDiedError"
         assert program.do("os.getpid()") == str(program.process.pid)
-        assert program.do("embedded.close()") == "None"
+        assert program.do("embedded.close()") == "0"
         assert program.process.wait(10) == 0
     finally:
         program.close()

@@ -61,7 +61,13 @@ class Service:
 
     def await_success(self) -> None:
         """Send requests until one succeeds. PUB drops messages until its peer has subscribed."""
-        wait_until(lambda: (sent := self.send()) and self.receive(300).get(sent) == "ok", 60)
+        first = self.sent + 1
+
+        def has_succeeded() -> bool:
+            last, answers = self.send(), self.receive(300)
+            return any(answers.get(each) == "ok" for each in range(first, last + 1))
+
+        wait_until(has_succeeded, 40)
 
     def taken(self) -> int:
         return zray.get(zray.get_actor(self.kind).get.remote(), timeout=30)
@@ -83,6 +89,7 @@ def services(place: Place) -> Iterator[list[Service]]:
 
 
 def send_and_await_intake(service: Service, works_s: list[float]) -> list[int]:
+    service.statuses([service.send()])  # The service has taken all earlier requests.
     taken = service.taken()
     request_ids = [service.send(work_s) for work_s in works_s]
     wait_until(lambda: service.taken() >= taken + len(works_s), what="the intake")

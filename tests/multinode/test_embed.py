@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
 import select
+import signal
 import time
 from collections.abc import Callable
 from typing import Any
@@ -10,7 +13,9 @@ from typing import Any
 import numpy as np
 
 import zray
+from tests.cluster.serving import NAMESPACE, Program
 from zray.testing import Cluster
+from zray.util import state
 
 WAIT_S = 20.0
 
@@ -44,3 +49,43 @@ def test_remote_arguments_are_fetched_without_blocking_the_programs_loop(cluster
         ref = call_from_there.remote(4_000_000)
         drive(embedded, ref.done)
         assert ref.result() == [4_000_000, 7, 8_000_000]
+
+
+def test_a_caller_moves_to_another_replica_after_a_close_and_after_a_node_loss(
+    cluster: Cluster,
+) -> None:
+    head, *others = (cluster.add_node(num_cpus=1) for _ in range(3))
+    with contextlib.ExitStack() as stack, zray.init(head.directory, namespace=NAMESPACE):
+
+        def start_replica(directory: str) -> Program:
+            program = stack.enter_context(contextlib.closing(Program(directory)))
+            assert "Actor" in program.do("embedded.serve('prices', Prices(), replica=True)")
+            return program
+
+        first = start_replica(others[0].directory)
+        prices = zray.get_actor("prices")
+        second = start_replica(others[1].directory)
+        refs = [prices.pid.remote() for _ in range(100)]
+        first.begin("embedded.close(drain=20)")
+        while zray.get(refs[-50], timeout=WAIT_S) != second.process.pid:
+            refs += [prices.pid.remote() for _ in range(10)]
+        assert set(zray.get(refs, timeout=WAIT_S)) <= {first.process.pid, second.process.pid}
+        third = start_replica(others[0].directory)
+        cluster.kill_node(others[1])
+        ref = prices.pid.options(max_task_retries=1).remote()
+        assert zray.get(ref, timeout=2 * WAIT_S) == third.process.pid
+
+
+def test_a_remote_driver_rejoins_its_cluster_and_serves_its_name_again(cluster: Cluster) -> None:
+    head = cluster.add_node(num_cpus=1, resources={"far": 1})
+    with zray.embed(f"zray://{head.address}", keys=cluster.keys, reconnect=True) as embedded:
+        embedded.serve("sums", Sums())
+        own = zray.get_runtime_context().get_node_id()
+        (pid,) = (row["pid"] for row in state.list_nodes(detail=True) if row["node_id"] == own)
+        os.kill(pid, signal.SIGKILL)
+        drive(embedded, lambda: not embedded.is_connected)
+        # The name stays taken until the lost node's lease has expired.
+        drive(embedded, lambda: embedded.is_connected and "sums" in zray.util.list_named_actors())
+        ref = call_from_there.remote(3)
+        drive(embedded, ref.done)
+        assert ref.result() == [3, 7, 6]

@@ -184,7 +184,7 @@ class Embedded:
             await asyncio.wrap_future(woken)
 
     def add_reconnect_callback(self, callback: Callable[[], object]) -> None:
-        """Have process() call ``callback()`` after each reconnect, to restore subscriptions.
+        """Have process() call ``callback()`` after each reconnect, for example to set timers.
 
         Raises:
             OptionError: the session does not reconnect.

@@ -210,11 +210,11 @@ class GroupMethod(CalledWithOptions):
 
     def remote(self, /, *args: Any, **kwargs: Any) -> Any:
         """Submit the call. For ``all``, return a list with the result of each member, in order."""
-        name, runtime = self._name, self._membership.runtime
         try:
             members = self._membership.choose(self._choice)
         except errors.NodeDiedError as error:
             return [refused(error, 1)] if self._choice is all_members else refused(error, 1)
+        name, runtime = self._name, self._membership.runtime
         methods: list[ActorMethod] = [getattr(member, name) for member in members]
         if self._options:
             methods = [method.options(**self._options) for method in methods]

@@ -68,8 +68,11 @@ class Membership:
     """
 
     def __init__(self, coordinator: ActorHandle, name: str | None, methods: Sequence[str]) -> None:
-        self.coordinator, self.name, self.methods = coordinator, name, methods
-        self.runtime = coordinator._runtime
+        self.name, self.methods = name, methods
+        self._attach(coordinator)
+
+    def _attach(self, coordinator: ActorHandle) -> None:
+        self.coordinator, self.runtime = coordinator, coordinator._runtime
         self._id = coordinator._actor_id
         self._cache = ViewCache.of(self.runtime)
 
@@ -78,6 +81,9 @@ class Membership:
 
     def view(self) -> View:
         """Return the cached view, or fetch one if that is outdated."""
+        if self.runtime.connection.closed:  # An embedding program may have reconnected.
+            self._attach(self.coordinator._renewed())
+            self.runtime.connection.check_usable()
         self._cache.poller.poll()
         view = self._cache.views.get(self._id)
         if view is None or view.outdated.key in self.runtime.results:

@@ -455,7 +455,8 @@ class ActorSubmitter:
         if route is None:
             route = self.by_name[name] = ActorRoute(actor, -1)
             route.state, route.name = BY_NAME, name
-        route.cause = cause
+        if not route.pending:
+            route.cause = cause
         return route
 
     def _follow_name(self, route: ActorRoute, name: ActorName, cause: bytes) -> None:

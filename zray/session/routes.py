@@ -165,6 +165,8 @@ class ActorRoute:
         if successor.state == DEAD:
             self.successor = None  # The name must be looked up again.
             return self
+        if successor.state == BY_NAME and not successor.pending:
+            successor.cause = self.cause  # Handles of several dead actors may share it.
         return successor.destination()
 
     def check_limits(self) -> None:
