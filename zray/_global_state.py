@@ -10,7 +10,7 @@ import atexit
 import os
 import sys
 import threading
-from collections.abc import KeysView
+from collections.abc import Callable, KeysView
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray import errors
@@ -32,6 +32,8 @@ session_options: SessionOptions | None = None
 _HELLO_OVERHEAD_BYTES = 64 * 1024
 """The space that the handshake needs in addition to the arguments of init()."""
 in_worker = False
+before_implicit_init: Callable[[], None] | None = None
+"""Raises if a call without a session must not start one."""
 
 
 def runtime_if_ready() -> CoreWorker | None:
@@ -45,6 +47,8 @@ def runtime() -> CoreWorker:
     if current is None:
         if _forked is not None:
             _forked.connection.check_usable()
+        if before_implicit_init is not None:
+            before_implicit_init()
         init()
         current = _runtime
         assert current is not None
@@ -331,6 +335,8 @@ def _has_live_session() -> bool:
 
     The death is recorded first, so that threads waiting in the old session get NodeDiedError.
     """
+    if _runtime is not None and _runtime.hooks.reconnects:
+        return True  # A library's init() must not replace it with a private node.
     if _runtime is not None and not in_worker and not _is_node_alive(_runtime):
         _runtime.connection.node_died = _runtime.connection.node_died or "its process ended"
         shutdown()

@@ -42,6 +42,11 @@ async def main():
         print("up", flush=True)
         await stop.wait()
         print(embedded.close(drain=30) + await embedded.aclose(drain=30))
+    try:
+        zray.put("A late coroutine must not start a session.")
+    except zray.exceptions.NotInitializedError:
+        return
+    raise AssertionError
 
 asyncio.run(main())
 """
@@ -185,6 +190,8 @@ def test_what_a_reconnecting_session_keeps(place: Place):
         drive(embedded, lambda: not embedded.is_connected)
         refs = [double.remote(1), add_through.remote(named), named.add.remote(np.ones(1 << 17))]
         assert error_names([*refs, group.any.add.remote()]) == ["NodeDiedError"] * 4
+        with pytest.raises(errors.NodeDiedError):
+            zray.init(ignore_reinit_error=True)
         zray.topic("ticks").publish("key", 1)
         assert zray.topic("ticks").dropped == 1
         drive(embedded, lambda: not select.select([embedded], [], [], 0)[0])

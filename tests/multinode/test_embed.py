@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import select
-import signal
 import time
 from collections.abc import Callable
 from typing import Any
 
 import numpy as np
+import psutil
 
 import zray
 from tests.cluster.serving import NAMESPACE, Program
 from zray.testing import Cluster
-from zray.util import state
 
 WAIT_S = 20.0
 
@@ -80,9 +78,9 @@ def test_a_remote_driver_rejoins_its_cluster_and_serves_its_name_again(cluster: 
     head = cluster.add_node(num_cpus=1, resources={"far": 1})
     with zray.embed(f"zray://{head.address}", keys=cluster.keys, reconnect=True) as embedded:
         embedded.serve("sums", Sums())
-        own = zray.get_runtime_context().get_node_id()
-        (pid,) = (row["pid"] for row in state.list_nodes(detail=True) if row["node_id"] == own)
-        os.kill(pid, signal.SIGKILL)
+        children = psutil.Process().children()
+        (own_node,) = (each for each in children if '"embedded": true' in each.cmdline()[-1])
+        own_node.kill()
         drive(embedded, lambda: not embedded.is_connected)
         # The name stays taken until the lost node's lease has expired.
         drive(embedded, lambda: embedded.is_connected and "sums" in zray.util.list_named_actors())

@@ -179,6 +179,8 @@ class Hooks:
     renewals_of: Callable[[bytes], dict[Any, Callable[[Any], None]] | None] | None = None
     """Takes an actor. If this program serves it, returns the callbacks that get its new handle
     after each reconnect."""
+    reconnects: bool = False
+    """The embedding program replaces this session if it is lost."""
     on_refused: Callable[[ZrayError, int], int] | None = None
     """Takes the error of a call that was not submitted, and the call's number of returns. Returns
     the number of a call that has failed with that error."""

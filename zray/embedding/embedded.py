@@ -21,6 +21,7 @@ import select
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable
 from functools import partial
 from types import FrameType, TracebackType
@@ -88,6 +89,15 @@ def _closed_error() -> errors.NotInitializedError:
     )
 
 
+def _refuse_on(loop: weakref.ref[asyncio.AbstractEventLoop]) -> None:
+    """Keep a coroutine that outlives a reconnecting session from starting a private node."""
+    running = asyncio._get_running_loop()
+    if running is not None and running is loop():
+        raise errors.NotInitializedError(
+            "the session of zray.embed() is closed: call zray.embed() or zray.init() again"
+        )
+
+
 class Embedded:
     """A zray session that the program's own loop drives. zray.embed() creates it.
 
@@ -146,6 +156,7 @@ class Embedded:
             self._epoll.register(descriptor, READABLE)
         connection.control.socket.setblocking(False)
         runtime.hooks.embedding_loop = self.callbacks
+        runtime.hooks.reconnects = self._reconnector is not None
         runtime.hooks.reader_loop = ReaderLoop(
             self._will_flush, connection.wakeup.set, self._refuse_deadlock, self._before_shutdown
         )
@@ -511,6 +522,8 @@ class Embedded:
         """Retire the served objects whose turn has come, and return whether all work is done."""
         admission, service = self._admission, self._served.service
         if self._draining is None:
+            if self.is_connected:
+                self._runtime.receiver.read_pending()  # Calls that were sent by now still run.
             self._draining = admission.unfinished()
             if self._reconnector is not None:
                 self._reconnector.stop()
@@ -593,6 +606,8 @@ class Embedded:
             return
         loop = self.callbacks.loop
         if loop is not None and not loop.is_closed():
+            if self._reconnector is not None:
+                _global_state.before_implicit_init = partial(_refuse_on, weakref.ref(loop))
             if loop.is_running() and loop is not asyncio._get_running_loop():
                 loop.call_soon_threadsafe(loop.remove_reader, self.fileno())
             else:

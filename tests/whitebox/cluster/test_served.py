@@ -41,7 +41,7 @@ def test_a_data_only_object_unpickles_nothing(program: Program, tmp_path: Path) 
     runtime, sent = _global_state.runtime(), pickle.dumps((Opened(opened),))
     retries = prices.quote.options(retry_exceptions=[KeyError])._call_name
     for name, arguments in (("quote", sent), (retries, sent), ("__ray_call__", sent)):
-        number = runtime.actors._send_call(prices._route, name, 1, arguments, None, None, 0)
+        number = runtime.actors.call_encoded(prices._route, name, 1, arguments, None, 0)
         with pytest.raises(errors.SecurityError, match="data only"):
             got(zray.ObjectRef(runtime, number))
     assert not opened.exists()
@@ -52,6 +52,6 @@ def test_a_served_object_rejects_ray_call_and_private_attributes(prices: Any) ->
         got(prices.__ray_call__.remote(lambda value: value.table))
     runtime = _global_state.runtime()
     for name in ("_hidden", "__init__", "table"):
-        number = runtime.actors._send_call(prices._route, name, 1, pickle.dumps(()), None, None, 0)
+        number = runtime.actors.call_encoded(prices._route, name, 1, pickle.dumps(()), None, 0)
         with pytest.raises(errors.SecurityError, match=name):
             got(zray.ObjectRef(runtime, number))
