@@ -80,7 +80,7 @@ class ActorExecutor:
         self._started_calls = context.started_calls
         self._reply_cache = context.outbound.reply_cache
         self._remote_calls = self._reply_cache.running
-        self._lock = threading.Lock()
+        self._lock, self._close_lock = threading.Lock(), threading.Lock()
         self.switcher: ContextSwitcher | None = None
         """Set in a shared worker whose actors have journals."""
         self._starting: set[IncarnationId] = set()
@@ -165,7 +165,7 @@ class ActorExecutor:
         elif raised is not None:
             error = self._encode_init_error(raised, instance)
             instance.error, instance.place.has_ended = outcome.error(error), True
-            is_crash = instance.crashes is not None and instance.crashes.is_crash(raised)
+            is_crash = instance.is_crash(raised)
             if is_crash and instance.recovery is not None:
                 instance.recovery.absolve_running_call()
             self._close_journal(instance)
@@ -692,7 +692,8 @@ class ActorExecutor:
 
     def _close_journal(self, instance: Instance) -> None:
         if self.switcher is not None and instance.recovery is not None:
-            self.switcher.remove(instance.recovery)
+            with self._close_lock:  # A kill may arrive while the actor's last call closes it.
+                self.switcher.remove(instance.recovery)
 
     def end(self, end: ActorEnd) -> None:
         """End an actor whose last handle was dropped, after its pending calls."""

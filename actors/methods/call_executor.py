@@ -144,7 +144,7 @@ class CallExecutor:
                 if count is not None:
                     self.reply_count(call, count)
             else:
-                self.reply_parts(call, value, label)
+                self.reply_parts(instance, call, value, label)
         except BaseException as error:
             self.handle_error(instance, call, running, label, error)
             if span is None:
@@ -218,11 +218,11 @@ class CallExecutor:
         result = self.values.make_outcome(count, call.client, call.number)
         self.reply(call.client, call.number, result, False)
 
-    def reply_parts(self, call: ActorCall, value: Any, label: str) -> None:
+    def reply_parts(self, instance: Instance, call: ActorCall, value: Any, label: str) -> None:
         """Reply to a batch, or to a call with zero or several returns."""
         client, number, reply = call.client, call.number, self.reply
         if call.returns == BATCHED:
-            self._reply_batch(members_of(call), value, label)
+            self._reply_batch(instance, members_of(call), value, label)
             return
         if call.returns == 0:
             reply(client, number, self.values.make_outcome(None, client, number), False)
@@ -231,13 +231,15 @@ class CallExecutor:
         try:
             values = split_returns(value, call.returns, f"method {label}", yielded=yielded)
         except Exception as error:
-            if not yielded:
+            if not yielded or instance.is_crash(error):
                 raise
             self.reply_yielded(call, yielded, error, label)
         else:
             self._reply_values(call, values, label)
 
-    def _reply_batch(self, members: list[ActorCall], value: Any, label: str) -> None:
+    def _reply_batch(
+        self, instance: Instance, members: list[ActorCall], value: Any, label: str
+    ) -> None:
         for member, part in zip(members, split_results(value, len(members), label), strict=True):
             try:
                 if member.returns == 1:
@@ -246,7 +248,7 @@ class CallExecutor:
                         member.client, member.number, result, result[0] not in outcome.VALUES
                     )
                 else:
-                    self.reply_parts(member, part, label)
+                    self.reply_parts(instance, member, part, label)
             except Exception as error:
                 self.reply_all(member, self.values.make_error(error, label))
 

@@ -37,6 +37,7 @@ _NEVER_CRASHES = (
     *(errors.SerializationError, errors.UpgradeError),
 )
 """zray's own errors, for which a restart is no remedy even if the policy lists Exception."""
+_DRAIN_S = 1.0
 _SUMMARY_LEN_MAX = 500
 _TRACEBACK_LEN_MAX = 8000
 
@@ -104,6 +105,7 @@ class CrashHandler:
         started = {caller: numbers[slot] for caller, slot in list(instance.slots.items())}
         failed = [[call.client, call.number] for call in calls]
         context.runtime.sender.flush()  # The replies of earlier calls go first.
+        context.runtime.receiver.drain_outbound(_DRAIN_S)
         fields = (instance.actor, instance.incarnation, summary, result, failed, started)
         context.runtime.sender.notify(messages.ACTOR_CRASHED, *fields)
         if not context.shared:

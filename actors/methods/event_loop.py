@@ -341,7 +341,7 @@ class EventLoop:
                 if executor.must_skip(call):  # Other coroutines have run since its admission.
                     return
                 execution.deadline = self._context.local_deadline(call.deadline, call.since)
-            await self._call_and_reply(method, call, execution)
+            await self._call_and_reply(instance, method, call, execution)
         except BaseException as error:
             # This includes a CancelledError: the caller gets it and the loop continues.
             if not instance.ended:
@@ -356,7 +356,9 @@ class EventLoop:
             self._finish(instance, group)
 
     @calls_user_code
-    async def _call_and_reply(self, method: Method, call: ActorCall, execution: Execution) -> None:
+    async def _call_and_reply(
+        self, instance: Instance, method: Method, call: ActorCall, execution: Execution
+    ) -> None:
         executor, context = self._executor, self._context
         attempts = method.retries
         while True:
@@ -389,11 +391,11 @@ class EventLoop:
             try:
                 value = await split_returns_async(value, call.returns, label, yielded=yielded)
             except Exception as error:
-                if not yielded:
+                if not yielded or instance.is_crash(error):
                     raise
                 executor.reply_yielded(call, yielded, error, method.label)
                 return
-        executor.reply_parts(call, value, method.label)
+        executor.reply_parts(instance, call, value, method.label)
 
     def _finish(self, instance: Instance, group: ConcurrencyGroup | None) -> None:
         if group is not None:

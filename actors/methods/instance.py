@@ -243,6 +243,10 @@ class Instance:
         if hasattr(type(self.value), START_HOOK) and hasattr(type(self.value), "__ray_shutdown__"):
             self.value.__ray_shutdown__()
 
+    def is_crash(self, error: BaseException) -> bool:
+        """Return whether the actor's restart_policy lists this exception."""
+        return self.crashes is not None and self.crashes.is_crash(error)
+
     def allows_fast_path(self, client: bytes) -> bool:
         """Return whether a known caller's calls need no executor, journal or error handling."""
         is_plain = self.executor is None and self.recovery is None and self.error is None

@@ -529,7 +529,10 @@ class ActorManager:
         """Fail an actor that no node can run. Actors that relied on its request make their own."""
         others = self.shared_workers.request_failed(actor_id)
         if (actor := self.actors.get(actor_id)) is not None:
-            reason = KILLED if actor.group and actor.reason != NODE_LOST else actor.reason
+            if actor.group:
+                reason: EndReason = NODE_LOST if actor.reason == NODE_LOST else KILLED
+            else:  # Only the loss of a node makes an actor that has already run unplaceable.
+                reason = NODE_LOST if actor.incarnation else CRASHED
             self._end(actor, cause, NODE_LOST if lost else reason, killed=True, lost=lost)
         for each in others or ():
             if each != actor_id:
@@ -839,7 +842,7 @@ class ActorManager:
         cause: Cause,
         *,
         may_run: bool = False,
-        has_exited: bool = False,
+        reason: EndReason = CRASHED,
         started_calls: dict[ActorId, dict[ProcessId, int]] | None = None,
     ) -> None:
         """Restart the actors of a dead worker, or end those that have no restarts left.
@@ -847,11 +850,11 @@ class ActorManager:
         Args:
             may_run: the worker is only unreachable and may still be running. Its actors then
                 restart after worker_stopped().
-            has_exited: the process is a program that served actors and has ended normally.
+            reason: the category of `cause`. An unreachable worker counts as lost with its node.
             started_calls: by actor and caller, the last call that had started; None if unknown.
         """
         self.shared_workers.kinds.pop(worker, None)
-        reason: EndReason = NODE_LOST if may_run else EXITED if has_exited else CRASHED
+        reason = NODE_LOST if may_run else reason
         if worker in self.restart_reasons:
             cause, reason = self.restart_reasons.pop(worker), KILLED
         for actor_id, incarnations in list(self.unconfirmed_kills.items()):

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from zray import errors
 from zray.protocol import messages, outcome, peer_messages
 from zray.protocol.cancelled import task_cancelled
+from zray.protocol.end_reasons import NODE_STOPPED
 from zray.protocol.ids import node_of
 from zray.protocol.runtime_env import setup_timeout_s
 from zray.serialization.exceptions import encode_exception
@@ -427,6 +428,8 @@ def _granted_worker_died(node: NodeInterface, command: scheduling.GrantedWorkerD
     # If the worker ends with this node, its actors must count as lost rather than as failed. The
     # requester learns of that when the link closes.
     if node.cluster is not None and not (node.loop.stopping and node.revival.has_retained_journals):
+        if node.loop.stopping:
+            command.reason = NODE_STOPPED
         node.cluster.spillback_handlers.send_worker_died(command)
 
 

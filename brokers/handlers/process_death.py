@@ -18,6 +18,7 @@ from zray.host import node_directory
 from zray.net.unix_stream import Channel
 from zray.protocol import messages
 from zray.protocol.at_most_once import AtMostOnceRecord
+from zray.protocol.end_reasons import CRASHED, EXITED, NODE_LOST, NODE_STOPPED, EndReason
 from zray.protocol.ids import ActorId, ProcessId, node_of
 from zray.protocol.limits import WORKER_STARTS_FAILED_MAX
 from zray.protocol.roles import Role
@@ -219,9 +220,9 @@ def announce_death(
             _announce_end(node, process_id.hex())
     actors = node.actor_manager.actors
     hosted = [each for each in node.actor_manager.by_worker.get(process_id, ()) if each in actors]
-    has_exited = process is not None and _has_exited(process)
+    end = _end_reason(node, process, reason)
     node.actor_manager.worker_died(
-        process_id, cause, may_run=may_run, has_exited=has_exited, started_calls=started_calls
+        process_id, cause, may_run=may_run, reason=end, started_calls=started_calls
     )
     for each in hosted:
         death = node.actor_manager.dead.get(each)
@@ -249,6 +250,13 @@ def announce_death(
     node.local_tables.metrics.process_died(process_id)
     if process is not None and process.role == "driver":
         _driver_ended(node, process)
+
+
+def _end_reason(node: NodeInterface, process: Process | None, reason: str) -> EndReason:
+    """Return the reason that zray.watch() reports for the actors of a dead process."""
+    if node.loop.stopping or reason.startswith(NODE_STOPPED):
+        return NODE_LOST
+    return EXITED if process is not None and _has_exited(process) else CRASHED
 
 
 def _has_exited(process: Process) -> bool:

@@ -48,6 +48,11 @@ class Ledger:
         self.rows += 100
         raise kind(text)
 
+    @zray.method(num_returns=2)
+    def fail_halfway(self) -> Any:
+        yield 1
+        self.fail()
+
     def forward_and_fail(self, other: Any) -> None:
         other.book.remote()
         self.fail()
@@ -156,11 +161,12 @@ def test_a_listed_exception_during_a_replay_is_a_crash_and_not_a_divergence(tmp_
     assert get(actor.book.remote()) == 2
 
 
-@pytest.mark.parametrize("recovery", ["replay", "state"])
+@pytest.mark.parametrize(("recovery", "isolation"), [("replay", "process"), ("state", "shared")])
 def test_a_durable_actor_forgets_a_crashing_call_that_has_called_others(
-    recovery: str, tmp_path: Path
+    recovery: str, isolation: str, tmp_path: Path
 ) -> None:
-    options = {"recovery": recovery, "durable": str(tmp_path), "name": f"durable {recovery}"}
+    options = {"recovery": recovery, "isolation": isolation, "durable": str(tmp_path)}
+    options["name"] = recovery
     actor, other = ledger(**options), ledger(recovery="replay")
     assert get(actor.book.remote()) == 1
     with pytest.raises(DatabaseError):
@@ -213,6 +219,13 @@ def test_a_start_that_always_fails_ends_with_its_exception(tmp_path: Path) -> No
     with pytest.raises(ActorDiedError, match="DatabaseError: it is down"):
         get(actor.book.remote())
     assert marker.read_text() == "x"
+
+
+def test_a_generator_crashes_even_after_it_has_yielded() -> None:
+    actor = ledger()
+    with pytest.raises(DatabaseError):
+        get(actor.fail_halfway.remote())
+    assert get(actor.incarnation.remote()) == 2
 
 
 def test_a_huge_exception_arrives_as_text() -> None:

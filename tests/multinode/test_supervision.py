@@ -44,9 +44,9 @@ def on(resource: str, **options: Any) -> Any:
 
 
 def test_watches_and_policies_work_across_nodes_and_their_loss(cluster: Cluster) -> None:
-    head = cluster.add_node(resources={"a": 1, "spare": 1})
-    second = cluster.add_node(resources={"b": 1, "spare": 1})
-    cluster.add_node(resources={"c": 1})
+    head = cluster.add_node(resources={"a": 1})
+    second = cluster.add_node(resources={"b": 1})
+    third = cluster.add_node(resources={"c": 1})
     with zray.init(cluster.address):
         # The owner node, the executing node and the caller's node all differ.
         creator = on("b").remote()
@@ -82,3 +82,8 @@ def test_watches_and_policies_work_across_nodes_and_their_loss(cluster: Cluster)
         command = [*COMMAND, "kill", "x", "--dir", head.directory]
         subprocess.run(command, check=True, timeout=60, capture_output=True)
         assert get(ended).reason == "killed"
+
+        stopped = [on("c").remote() for _ in range(3)]
+        get([each.book.remote() for each in stopped])
+        cluster.stop_node(third)
+        assert {get(zray.watch(each)).reason for each in stopped} == {"node lost"}

@@ -10,6 +10,9 @@ CRASHED: Final = "crashed"
 UNREFERENCED: Final = "unreferenced"
 NODE_LOST: Final = "node lost"
 
+NODE_STOPPED = "its node was stopped"
+"""The reason in WORKER_DIED for a worker that ends with its node, which counts as NODE_LOST."""
+
 
 def is_end_reason(value: Any) -> bool:
     return type(value) is str and value in get_args(EndReason)

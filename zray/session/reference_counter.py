@@ -32,10 +32,11 @@ the duplicates that retries produce, are released through `unwanted`.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable, Sized
+from collections.abc import Callable, Container, Iterable, Sized
 from functools import partial
 from itertools import repeat
 from operator import itemgetter
+from typing import Any
 
 from zray.interrupts.atomic import atomically, called, run_all
 from zray.protocol import frames, messages, outcome
@@ -122,6 +123,9 @@ class ReferenceCounter:
         object to `registered`, in one atomic step."""
         self.store_private: Callable[[int], None] = lambda _number: None
         """Set by the store client. Moves an inline value into an extent, if one is idle."""
+        self.watches: Container[Key] = ()
+        self.watch_dropped: Callable[[Any], None] = lambda _number: None
+        """Set by Watches. Called when the last local reference to one of `watches` is dropped."""
         self.trusts_node = False
         """Set by the I/O layer: whether tasks may depend on values that only this node has."""
         self._last_repeated_task = 0
@@ -276,6 +280,8 @@ class ReferenceCounter:
                 garbage.popleft()
             if result is not None:
                 results.pop(key, None)
+            elif key in self.watches:
+                self.watch_dropped(key)
         if self.released or self.unwanted:
             self._release()
 

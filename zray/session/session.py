@@ -115,8 +115,6 @@ class Session:
         """Collect dropped references and turn all queued work into messages."""
         if self.references.garbage or self.references.unwanted:
             self.references.collect()
-        if self.watches.pending and self.references.dropped_pending:
-            self.watches.forget_dropped()
         self.flush_submissions()
 
     def flush_submissions(self) -> None:

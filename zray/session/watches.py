@@ -26,6 +26,7 @@ class Watches:
         self._by_actor: dict[ActorId, set[int]] = {}
         self.encode_end: EncodeEnd = lambda _actor, _reason, cause: cause
         """Set by the I/O layer, because a session never pickles."""
+        references.watches, references.watch_dropped = self.pending, self._on_dropped
 
     def add(self, number: int, actor: ActorId) -> None:
         self._by_actor.setdefault(actor, set()).add(number)
@@ -50,13 +51,11 @@ class Watches:
         self._remove(number)
         return True
 
-    def forget_dropped(self) -> None:
-        """Remove the watches that no process refers to, since their actors may never end."""
-        references = self._references
-        for number in self.pending.keys() & references.dropped_pending:
-            if number not in references.unpublished:
-                self._remove(number)
-                references.dropped_pending.discard(number)
+    def _on_dropped(self, number: int) -> None:
+        """Remove a watch that no process refers to, since its actor may never end."""
+        if number not in self._references.unpublished:
+            self._remove(number)
+            self._references.dropped_pending.discard(number)
 
     def _remove(self, number: int) -> None:
         actor = self.pending.pop(number)

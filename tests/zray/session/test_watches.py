@@ -1,0 +1,26 @@
+"""Tests the session's table of watches."""
+
+from zray.protocol import messages
+from zray.protocol.ids import object_id
+from zray.session.session import Session
+
+PROCESS, NODE = b"nodeproc", b"node\0\0\0\0"
+ACTOR = object_id(PROCESS, 7)
+
+
+def test_a_dropped_watch_is_forgotten_unless_another_process_may_have_it() -> None:
+    session = Session(PROCESS, NODE, lambda _kind, _reason: b"\x02")
+    private, shared = session.tasks.take_numbers(), session.tasks.take_numbers()
+    for number in (private, shared):
+        session.watches.add(number, ACTOR)
+    session.references.share(shared)
+    session.references.garbage.extend((private, shared))
+    session.references.collect()
+    assert set(session.watches.pending) == session.references.dropped_pending == {shared}
+
+    row = [ACTOR, "DEAD", None, None, 1 << 30, b"\x02cause", "killed"]
+    session.handle(NODE, [0, messages.ACTOR_STATE, 0, [row]], [])
+    session.references.collect()
+    session.check()
+    assert not any(session.needs_reader)
+    assert not session.watches.pending
