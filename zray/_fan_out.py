@@ -22,6 +22,8 @@ T = TypeVar("T")
 _SMALL_BYTES_MAX = 1024
 _ATOM_BYTES = 16
 _READ_INTERVAL_S = 0.001
+_WAITED_S = 0.005
+"""A get() within this time has read the messages too."""
 
 
 def small_size(*values: Any) -> int | None:
@@ -77,12 +79,17 @@ class Poller:
 
     def __init__(self, runtime: CoreWorker) -> None:
         self._runtime = runtime
-        self._due = 0.0
+        self._polled_at = self._called_at = 0.0
+        self._reads = 0
 
     def poll(self) -> None:
-        """Handle the messages that have arrived, at most once per millisecond."""
-        now, runtime = time.monotonic(), self._runtime
-        if now < self._due or runtime.deferred.must_defer() or is_disconnected(runtime):
+        """Handle the messages that have arrived, unless some thread has just done so."""
+        runtime, now = self._runtime, time.monotonic()
+        reads, called_at = runtime.receiver.reads, self._called_at
+        has_waited, self._reads, self._called_at = reads != self._reads, reads, now
+        if now - self._polled_at < _READ_INTERVAL_S or (has_waited and now - called_at < _WAITED_S):
+            return
+        if is_interrupting(runtime) or is_disconnected(runtime):
             return
         runtime.connection.check_usable()
         try:
@@ -94,7 +101,14 @@ class Poller:
             raise
         if runtime.hooks.reader_loop is not None:
             runtime.hooks.reader_loop.released()
-        self._due = time.monotonic() + _READ_INTERVAL_S
+        self._polled_at = time.monotonic()
+
+
+def is_interrupting(runtime: CoreWorker) -> bool:
+    """Return whether the caller is a signal handler or finalizer that has interrupted zray."""
+    connection = runtime.connection
+    is_busy = connection.read_lock._is_owned() or connection.send_lock._is_owned()
+    return is_busy or runtime.deferred.must_defer()
 
 
 def session() -> CoreWorker:

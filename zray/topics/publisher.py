@@ -11,11 +11,20 @@ import logging
 import threading
 import time
 from collections import Counter, deque
+from contextvars import ContextVar, copy_context
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from zray import errors
-from zray._fan_out import Poller, SharedArguments, is_disconnected, observe, small_size, unmetered
+from zray._fan_out import (
+    Poller,
+    SharedArguments,
+    is_disconnected,
+    is_interrupting,
+    observe,
+    small_size,
+    unmetered,
+)
 from zray.actor import ActorMethod
 from zray.client.hooks import Library
 from zray.protocol.limits import INLINE_BYTES_MAX, TOPIC_BACKLOG_BYTES_MAX, TOPIC_BACKLOG_MAX
@@ -45,6 +54,9 @@ dropped: Counter[TopicId] = Counter()
 _warned: dict[TopicId, tuple[float, int]] = {}
 """The time of each topic's last warning, and the count of drops in it."""
 
+_is_publishing = ContextVar("zray_is_publishing", default=False)
+"""Tells a signal handler or a finalizer that it has interrupted publish()."""
+
 
 class _Queued(NamedTuple):
     """A message that waits for a lease."""
@@ -64,9 +76,9 @@ class Publisher(Library):
         self._runtime, self.poller = runtime, Poller(runtime)
         self._topics: dict[TopicId, Subscriptions] = {}
         self._lock = threading.RLock()
-        """Guards the backlogs and the queue. Nothing waits for the GCS while holding it."""
+        """Guards the backlogs and the head of the queue. Nothing waits for the GCS while holding it."""
         self._queue: deque[_Queued] = deque()
-        self._queued_bytes = 0
+        self._bytes_in = self._bytes_out = 0
         self._renewing = threading.Lock()
         """Held by the thread that renews leases for the queue."""
         self._evicted_at = 0.0
@@ -88,10 +100,17 @@ class Publisher(Library):
         runtime = self._runtime
         if is_disconnected(runtime):
             self._drop(topic, "the node is lost")
-        elif runtime.deferred.must_defer():
+        elif _is_publishing.get() or is_interrupting(runtime):
             self._enqueue(topic, key, value)
             runtime.connection.wakeup.set()  # tick() starts the thread.
-        elif runtime.hooks.embedding_loop is not None:
+        else:
+            # A copy of the context needs no reset, which an asynchronous exception could skip.
+            copy_context().run(self._publish, topic, key, value)
+
+    def _publish(self, topic: Subscriptions, key: str | bytes, value: Any) -> None:
+        runtime = self._runtime
+        _is_publishing.set(True)
+        if runtime.hooks.embedding_loop is not None:
             with self._lock:
                 self._send_queued()
                 if not self._queue and time.monotonic() < topic.valid_until:
@@ -168,17 +187,17 @@ class Publisher(Library):
     def _settle(self, topic: Subscriptions, subscription: Subscription) -> None:
         """Remove the answered messages from the head of a backlog."""
         backlog, route = subscription.backlog, subscription.route
-        if len(backlog) > 2 * len(route.pending):
-            # An async subscriber answers out of order. Sorting rarely keeps this cheap.
-            in_order = sorted(backlog, key=lambda each: each.number in route.pending)
-            backlog.clear()
-            backlog.extend(in_order)
         while backlog and backlog[0].number not in route.pending:
             _number, nbytes, result = backlog.popleft()
             subscription.backlog_bytes -= nbytes
             if result is not None and self._runtime.results.get(result.key) == route.cause:
                 self._runtime.getter.mark_retrieved(result.key)
                 self._drop(topic, f"{subscription} is durable and not running")
+        if len(backlog) > 2 * len(route.pending):  # An async subscriber answers out of order.
+            in_order = sorted(backlog, key=lambda each: each.number in route.pending)
+            if in_order[0].number not in route.pending:
+                subscription.backlog = deque(in_order)
+                self._settle(topic, subscription)
 
     # -- The queue -------------------------------------------------------------------------------
 
@@ -186,13 +205,15 @@ class Publisher(Library):
         if (nbytes := small_size(key, value)) is None:
             value = blob.encode(value).with_copied_buffers()  # The caller may modify the value.
             nbytes = value.nbytes
-        with self._lock:
-            is_heavy = self._queue and self._queued_bytes + nbytes > TOPIC_BACKLOG_BYTES_MAX
-            if is_heavy or len(self._queue) >= TOPIC_BACKLOG_MAX:
-                self._drop(topic, "the GCS has not sent the list of subscribers yet")
-                return
-            self._queue.append(_Queued(time.monotonic(), topic, key, value, nbytes))
-            self._queued_bytes += nbytes
+        # This takes no lock: a signal handler may hold the session's, which a sender needs.
+        is_heavy = (
+            self._queue and self._bytes_in - self._bytes_out + nbytes > TOPIC_BACKLOG_BYTES_MAX
+        )
+        if is_heavy or len(self._queue) >= TOPIC_BACKLOG_MAX:
+            self._drop(topic, "the GCS has not sent the list of subscribers yet")
+            return
+        self._bytes_in += nbytes
+        self._queue.append(_Queued(time.monotonic(), topic, key, value, nbytes))
 
     def _send_queued(self) -> None:
         """Send the messages at the head of the queue that have a lease now."""
@@ -200,7 +221,7 @@ class Publisher(Library):
             queue = self._queue
             while queue and queue[0].published_at < queue[0].topic.valid_until:
                 _time, topic, key, value, nbytes = queue.popleft()
-                self._queued_bytes -= nbytes
+                self._bytes_out += nbytes
                 try:
                     is_encoded = isinstance(value, blob.Encoded)
                     copy = blob.decode(blob.to_bytes(value)) if is_encoded else value
@@ -240,18 +261,17 @@ class Publisher(Library):
         with self._lock:
             while self._queue:
                 self._drop(self._queue.popleft().topic, reason)
-            self._queued_bytes = 0
+            self._bytes_out = self._bytes_in
 
     # -- Drops and backlogs ----------------------------------------------------------------------
 
     def _drop(self, topic: Subscriptions, reason: str) -> None:
         topic_id = topic.name, topic.namespace
-        with self._lock:
-            dropped[topic_id] += 1
-            self._runtime.metrics.count(*_METRIC, {"Topic": topic.name}, 1)
-            warned_at, _count = _warned.get(topic_id, (None, 0))
-            if warned_at is None or time.monotonic() - warned_at >= _WARNING_INTERVAL_S:
-                self._warn(topic_id, f": {reason}")
+        dropped[topic_id] += 1
+        self._runtime.metrics.count(*_METRIC, {"Topic": topic.name}, 1)
+        warned_at, _count = _warned.get(topic_id, (None, 0))
+        if warned_at is None or time.monotonic() - warned_at >= _WARNING_INTERVAL_S:
+            self._warn(topic_id, f": {reason}")
 
     def _warn(self, topic: TopicId, suffix: str) -> None:
         _warned[topic] = time.monotonic(), dropped[topic]
@@ -261,7 +281,7 @@ class Publisher(Library):
     def backlog(self, topic: Subscriptions) -> int:
         """Return the number of queued messages and unanswered deliveries."""
         with self._lock:
-            count = sum(each.topic is topic for each in self._queue)
+            count = sum(each.topic is topic for each in self._queue.copy())
             for each in topic.by_key.values():
                 self._settle(topic, each)
                 count += len(each.backlog)
@@ -332,7 +352,7 @@ class Publisher(Library):
     def _unsafe(self) -> list[Subscriptions]:
         """Return the topic of each message that still needs this process."""
         with self._lock:
-            unsafe = [each.topic for each in self._queue]
+            unsafe = [each.topic for each in self._queue.copy()]
             for topic in self._topics.copy().values():
                 for each in topic.by_key.values():
                     self._settle(topic, each)
