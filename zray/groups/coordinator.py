@@ -25,11 +25,14 @@ from zray.protocol.packing import packb, unpackb
 from zray.refs import ObjectRef
 from zray.supervision import watch
 
+REVIVER_SUFFIX = "/reviver"
 _SIZES_TABLE = "zray-groups"
 _log = logging.getLogger("zray")
 _BACKOFF_MIN_S, _BACKOFF_MAX_S = 0.1, 30.0
 _STABLE_S = 10.0
 """A member that has run for this long resets the backoff of its position."""
+_READY_FAILURES_MAX = 4
+"""Limits the backoff after a member whose __init__ has succeeded, so that callers can wait."""
 _SLOW_START_S = 1.0
 """A new member that is not ready after this time gets no calls from `any` until it is."""
 _REPLACEMENT_WAIT_S = 1.0
@@ -155,7 +158,15 @@ class Coordinator:
             self._retire(range(size, size + len(removed)))
             self._invalidate()
             await asyncio.to_thread(self._store_size)
+            if (reviver := await self.reviver()) is not None:
+                await reviver.set_size.remote(size)
             await asyncio.sleep(_INVALIDATION_S)
+
+    async def reviver(self) -> ActorHandle | None:
+        spec = self._spec
+        if spec.member_class._options.durable is not True:
+            return None
+        return await asyncio.to_thread(named_handle, spec.name + REVIVER_SUFFIX, spec.namespace)
 
     async def stop(self) -> list[ActorHandle]:
         """Stop replacing members. Return them, and the removed ones that are still alive."""
@@ -207,6 +218,8 @@ class Coordinator:
             end = await ended
             if ready_at is not None and time.monotonic() - ready_at >= _STABLE_S:
                 failures = 0
+            elif ready_at is not None:
+                failures = min(failures, _READY_FAILURES_MAX)
             problem = f"has ended ({end.message})" if end.reason in ("crashed", "node lost") else ""
             while True:
                 delay_s, failures = backoff_s(failures, random.random()), failures + 1

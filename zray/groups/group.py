@@ -24,7 +24,8 @@ from zray.serialization.annotations import signature_of
 from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from .coordinator import Coordinator, CoordinatorClass, GroupSpec
-from .views import Choice, Membership, all_members, least_busy
+from .reviver import reviver_class
+from .views import Choice, Membership, all_members, call, least_busy
 
 _UNNAMED_NAMESPACE = "zray-groups"
 
@@ -180,6 +181,8 @@ class ActorGroup:
         if no_restart:
             try:
                 with contextlib.suppress(errors.ActorDiedError):
+                    if (reviver := membership.request("reviver")) is not None:
+                        kill(reviver, delete_state=True)
                     members = membership.request("stop")
             finally:
                 kill(membership.coordinator)
@@ -342,16 +345,23 @@ def _start(
         "runtime_env": options.runtime_env,  # It unpickles the class and the arguments.
         "scheduling_strategy": None if runtime.job.captured_group else local,
     }
-    coordinator_class = CoordinatorClass(Coordinator, ActorOptions.parse(own_options))
-    coordinator_class.__name__ = f"{GROUP_CLASS_PREFIX}{cls.__name__}]"
-    coordinator = coordinator_class.remote(spec)
+    coordinator = _coordinator_class(cls, own_options).remote(spec)
     try:
         Membership(coordinator, name, ()).view()
+        if options.durable is True:
+            definition = _coordinator_class(cls, own_options | {"get_if_exists": True}), spec
+            call(reviver_class(spec).remote(*definition), "redefine", *definition)
     except BaseException:
         if not options.get_if_exists:  # Otherwise it may be another program's.
             runtime.actors.kill(coordinator._actor_id, coordinator._class_name, no_restart=True)
         raise
     return coordinator
+
+
+def _coordinator_class(cls: ActorClass, options: dict[str, Any]) -> ActorClass:
+    coordinator_class = CoordinatorClass(Coordinator, ActorOptions.parse(options))
+    coordinator_class.__name__ = f"{GROUP_CLASS_PREFIX}{cls.__name__}]"
+    return coordinator_class
 
 
 def _member_class(cls: ActorClass) -> ActorClass:

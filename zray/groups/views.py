@@ -110,21 +110,7 @@ class Membership:
         self._cache.views.pop(self._id, None)
 
     def request(self, method: str, *args: Any) -> Any:
-        """Call the coordinator and wait. The call is retried if the coordinator restarts."""
-        runtime, coordinator = self.runtime, self.coordinator
-        runtime.connection.refuse_reentry()
-        route, keepalive = coordinator._route, coordinator._ref
-        number = unmetered(runtime.actors.call, route, method, 1, args, {}, -1, keepalive)
-        ref: ObjectRef[Any] = ObjectRef(runtime, number)
-        while True:
-            try:
-                return runtime.getter.get_one(ref, _WAIT_S)
-            except errors.GetTimeoutError:
-                continue
-            except errors.TaskError as error:
-                if isinstance(error.cause, errors.ZrayError):
-                    raise error.cause from None
-                raise
+        return call(self.coordinator, method, *args)
 
     def choose(self, choice: Choice) -> Sequence[ActorHandle]:
         """Return members of the current view. A replay of the calling actor gets the same ones."""
@@ -139,6 +125,23 @@ class Membership:
                 dead = [each._ref.id for each in chosen if each._route.end_reason is not None]
                 return choice(self.fetch(dead))
         return chosen
+
+
+def call(actor: ActorHandle, method: str, *args: Any) -> Any:
+    """Call one of a group's own actors and wait. The call is retried if that actor restarts."""
+    runtime = actor._runtime
+    runtime.connection.refuse_reentry()
+    number = unmetered(runtime.actors.call, actor._route, method, 1, args, {}, -1, actor._ref)
+    ref: ObjectRef[Any] = ObjectRef(runtime, number)
+    while True:
+        try:
+            return runtime.getter.get_one(ref, _WAIT_S)
+        except errors.GetTimeoutError:
+            continue
+        except errors.TaskError as error:
+            if isinstance(error.cause, errors.ZrayError):
+                raise error.cause from None
+            raise
 
 
 def _to_data(members: Sequence[ActorHandle]) -> list[Any]:

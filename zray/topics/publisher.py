@@ -76,7 +76,7 @@ class Publisher(Library):
         self._runtime, self.poller = runtime, Poller(runtime)
         self._topics: dict[TopicId, Subscriptions] = {}
         self._lock = threading.RLock()
-        """Guards the backlogs and the head of the queue. Nothing waits for the GCS while holding it."""
+        """Guards the backlogs and the head of the queue. Its holder never waits for the GCS."""
         self._queue: deque[_Queued] = deque()
         self._bytes_in = self._bytes_out = 0
         self._renewing = threading.Lock()

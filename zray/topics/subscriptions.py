@@ -120,20 +120,21 @@ class Subscriptions:
                 return
             if not _delete_if_ended(self._runtime, subscription):
                 current[key] = subscription
-        if current.keys() != cached.keys():
-            by_prefix: dict[int, dict[bytes, list[Subscription]]] = {}
-            for each in current.values():
-                prefix = each.row.prefix
-                by_prefix.setdefault(len(prefix), {}).setdefault(prefix, []).append(each)
-            self.by_key, self._by_prefix = current, by_prefix
-        self.valid_until = started_at + _lease_s(self._runtime)
+        by_prefix: dict[int, dict[bytes, list[Subscription]]] = {}
+        for each in current.values():
+            prefix = each.row.prefix
+            by_prefix.setdefault(len(prefix), {}).setdefault(prefix, []).append(each)
+        valid_until = started_at + _lease_s(self._runtime)
+        if valid_until > self.valid_until:  # Otherwise another thread has newer rows.
+            self.by_key, self._by_prefix, self.valid_until = current, by_prefix, valid_until
 
     def add(self, method: ActorMethod, row: Row) -> None:
         """Store a row, in place of any other for its method and prefix."""
         value, stem = packb(row), self._stem(method, row.prefix)
         key = stem + _digest(value)
+        earlier = self._table.keys(stem)  # Listed first, or two writers could delete each other.
         self._table.put(key, value)
-        for other in self._table.keys(stem):
+        for other in earlier:
             if other != key:
                 self._table.delete(other)
         self._await_leases()
@@ -190,12 +191,11 @@ def _delete_if_ended(runtime: CoreWorker, subscription: Subscription) -> bool:
         return False  # A gateway's key may not write.
     if route.durable is not None:
         now = time.monotonic()
-        if route.state != UNBOUND or route.end_reason is None:
+        if route.state != UNBOUND or now - subscription.checked_at < _DURABLE_CHECK_S:
             return False
-        if now - subscription.checked_at < _DURABLE_CHECK_S:
-            return False
-        subscription.checked_at = now
-        if runtime.actors.durable.has_state(route.durable):
+        subscription.checked_at, durable = now, runtime.actors.durable
+        # A new actor of that name may be running before it has written any state.
+        if durable.has_state(route.durable) or durable.resolve(route):
             return False
     elif route.end_reason is None or (route.end_reason == NODE_LOST and runtime.is_remote_driver):
         return False  # To a remote driver, the served objects of another one look lost too.

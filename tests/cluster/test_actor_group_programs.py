@@ -1,0 +1,42 @@
+"""Tests durable groups across programs and across a restart of their node."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.cluster.nodes import Place
+
+PROGRAM = """
+import sys, time, zray
+
+zray.init(namespace="shop")
+
+class Counter:
+    total = 0
+    def add(self):
+        self.total += STEP
+        return self.total
+
+STEP = int(sys.argv[2])
+local = zray.ActorGroup(Counter, size=1, name="local", recovery="replay", durable="data")
+if sys.argv[1] == "create":
+    options = {"recovery": "state", "durable": True, "lifetime": "detached"}
+    zray.ActorGroup(Counter, size=1, name="lasting", **options).resize(2)
+while "lasting" not in zray.util.list_named_actors():
+    time.sleep(0.01)
+lasting = zray.get_actor("lasting")
+print(zray.get(local.all.add.remote()), zray.get(lasting.all.add.remote()))
+if sys.argv[1] == "resume":
+    zray.kill(lasting, delete_state=True)
+    print(sorted(zray.util.list_named_actors()))
+"""
+
+
+@pytest.mark.slow
+def test_durable_groups_resume_after_a_restart_of_their_node(place: Place) -> None:
+    place.start()
+    assert place.drive(PROGRAM, "create", "1") == "[1] [1, 1]\n"
+    assert place.run("stop", "--dir", str(place.node)).returncode == 0
+    place.start()
+    # Changed code resumes the first group only if the last program has had it write a checkpoint.
+    assert place.drive(PROGRAM, "resume", "10") == "[11] [2, 2]\n['local', 'local/0']\n"
