@@ -53,9 +53,13 @@ class User:
     def look(self, keys=()):
         return len(self.group), [self.group.by(key) for key in keys]
 
-    def send(self):
+    def send(self, crash_unless=None):
         self.sizes.append(len(self.group.all.add.remote(1)))
-        get(self.group.any.add.remote(100))
+        for _ in range(4):
+            get(self.group.any.add.remote(25))
+        if crash_unless is not None and not crash_unless.exists():
+            crash_unless.touch()
+            os.kill(os.getpid(), signal.SIGKILL)
         return self.sizes
 
     def pid(self):
@@ -157,6 +161,8 @@ def test_the_members_and_the_size_survive_the_death_of_the_coordinator(node):
     group = zray.ActorGroup(Member, size=1, name="survivor")
     group.resize(2)
     assert get(group.all.add.remote(7)) == [7, 7]
+    group.resize(2)  # This process drops its view, so only the coordinator holds the members.
+    get(zray.watch(Member.remote()))  # The node has handled the released references.
     os.kill(pid := coordinator_pid("survivor"), signal.SIGKILL)
     wait_until(lambda: coordinator_pid("survivor") not in (None, pid), 30)
     assert get(group.all.add.remote(1)) == [8, 8]
@@ -190,13 +196,13 @@ def test_a_group_leaves_nothing_behind(node, how):
     wait_until(lambda: not kv.keys(namespace="zray-groups"))
 
 
-def test_a_replayed_actor_calls_the_same_members_exactly_once(node):
+def test_a_replayed_actor_calls_the_same_members_exactly_once(node, tmp_path):
     group = zray.ActorGroup(Member, size=2, recovery="replay")
     user = User.options(recovery="replay").remote(group)
     get([user.send.remote() for _ in range(3)])
     group.resize(3)
     os.kill(pid := get(user.pid.remote()), signal.SIGKILL)
-    assert get(user.send.remote()) == [2, 2, 2, 3]
+    assert get(user.send.remote(tmp_path / "crashed")) == [2, 2, 2, 3]
     assert get(user.pid.remote()) != pid
     assert sum(get(group.all.add.remote(0))) == 9 + 400
 
