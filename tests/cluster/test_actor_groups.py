@@ -207,6 +207,7 @@ def test_a_replayed_actor_calls_the_same_members_exactly_once(node, tmp_path):
     assert sum(get(group.all.add.remote(0))) == 9 + 400
 
 
+@pytest.mark.slow
 def test_a_durable_group_resumes_and_its_state_can_be_deleted(node, tmp_path):
     def total(delete_state):
         options = {"recovery": "replay", "durable": tmp_path / "state"}

@@ -98,6 +98,9 @@ class Membership:
             route = member._route
             if route.durable is not None:  # A pickled handle does not know that its id is current.
                 runtime.actors.durable.route(route.durable, member._ref.id, is_current=True)
+        with runtime.lock:  # The ref's error is a signal, which must not be printed.
+            runtime.session.references.unhandled_errors.dismiss(view.outdated.key)
+            runtime.session.references.unhandled_errors.passed_on(view.outdated.key)
         runtime.waiter.locate([view.outdated.key], Purpose.GET)
         runtime.sender.flush()
         # A new route to a dead actor looks alive until the node has replied.
