@@ -116,8 +116,12 @@ from unittest.mock import Mock
 import numpy as np
 import zray
 from zray._global_state import runtime
-from zray.embedding.serving import serve
-ITS = {"name": "mine", "namespace": None, "data_only": True}
+from zray.embedding.serving import ServedObject, ServedObjects
+def serve():
+    objects = ServedObjects(runtime(), bool)
+    objects.service = Mock()
+    options = {"namespace": "default", "data_only": False, "replica": False}
+    objects.serve(ServedObject("its", Actor.__wrapped__(), **options))
 zray.init(sys.argv[1], keys=sys.argv[2], namespace="shop")
 service = zray.get_actor("service")
 args, kwargs = zray.get(service.echo.remote(np.arange(3), [1, (2, {3})], key="v"), timeout=20)
@@ -144,7 +148,7 @@ for refused, kind in [
     (lambda: task.remote(), zray.errors.SecurityError),
     (lambda: task.map([1]), zray.errors.SecurityError),
     (lambda: Actor.remote(), zray.errors.SecurityError),
-    (lambda: serve(runtime(), Mock(), Actor.__wrapped__(), **ITS), zray.errors.SecurityError),
+    (serve, zray.errors.SecurityError),
     (lambda: zray.kill(service), zray.errors.SecurityError),
     (lambda: service.echo.remote(Thing()), zray.errors.SerializationError),
     (lambda: service.echo.remote(len), zray.errors.SerializationError),
