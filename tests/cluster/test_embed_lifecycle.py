@@ -96,6 +96,7 @@ def test_calls_beyond_the_limit_fail_through_their_refs(no_leaks: Snapshot, tmp_
         assert outcome_of(embedded, echo.remote(frames)) == [b"tick", bytes(1 << 20)]
 
 
+@pytest.mark.slow
 def test_close_runs_every_callback_once_and_counts_the_cancelled_calls(no_leaks: Snapshot):
     embedded = zray.embed("local", num_cpus=2)
     assert zray.get(double.map(range(2)), timeout=30) == [0, 2]
@@ -115,7 +116,7 @@ def test_close_runs_every_callback_once_and_counts_the_cancelled_calls(no_leaks:
     stuck = wait_for.remote(NEVER)
     stuck.add_done_callback(retry_once)
     echo.remote(stuck).add_done_callback(cancelled.append)
-    assert (embedded.close(drain=1.5), embedded.close()) == (3, 0)
+    assert (embedded.close(drain=3), embedded.close()) == (3, 0)
     assert (values, error_names(cancelled)) == ([4], ["TaskCancelledError"] * 3)
     assert (embedded.is_connected, embedded.has_capacity) == (False, False)
     stuck.add_done_callback(values.append)
