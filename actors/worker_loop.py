@@ -101,6 +101,7 @@ class WorkerLoop:
                 messages.SUPERSEDED: self._on_superseded,
                 messages.EXIT: self._on_exit,
                 messages.END_ACTOR: self._on_end_actor,
+                messages.RELEASE_ACTOR: self.actors.release,
                 messages.EVENTS_REQUEST: context.events.send,
             }
         )

@@ -87,6 +87,9 @@ class ActorExecutor:
         """The journaled actors that are being created."""
         self._killed: set[IncarnationId] = set()
         """The journaled actors that were killed, but may write until their running call ends."""
+        self._retained: dict[bytes, list[Instance]] = {}
+        """The killed incarnations with journals. They may have the only references to objects that
+        the next incarnation needs."""
         self._initializing: dict[IncarnationId, ActorEnd | None] = {}
         """The actors whose async __init__ is running, each with any ActorEnd that came early."""
         self._system_methods: dict[str, Callable[..., Any]] = {
@@ -713,9 +716,15 @@ class ActorExecutor:
 
     def _abandon(self, instance: Instance) -> None:
         """Drop an incarnation and all its unstarted calls."""
+        if instance.recovery is not None:
+            self._retained.setdefault(instance.actor, []).append(instance)
         self._drop(instance, b"")
         if instance.executor is not None:
             instance.executor.abandon(instance)
+
+    def release(self, actor: bytes) -> None:
+        """Handle RELEASE_ACTOR: no recovery needs the objects of its killed incarnations."""
+        self._retained.pop(actor, None)
 
     def call_ended(self, instance: Instance) -> None:
         """Account for a call that an Executor has finished."""

@@ -380,6 +380,8 @@ class ActorManager:
         self.unconfirmed_kills: dict[ActorId, dict[int, ProcessId]] = {}
         """For each killed actor, by incarnation: the worker that has yet to confirm that it starts
         no more calls."""
+        self._retaining_workers: dict[ActorId, set[ProcessId]] = {}
+        """By journaled actor: the shared workers that keep the objects of a killed incarnation."""
         self.finishing_journals: dict[ActorId, ProcessId] = {}
         """The killed actors whose shared worker is still finishing a call. Each restarts when its
         journal is complete."""
@@ -590,6 +592,7 @@ class ActorManager:
             self._end(actor, error, CRASHED)
             return
         actor.state, actor.moves_from, actor.alive_since = ALIVE, b"", self.clock()
+        self._release_killed(actor_id)
         if actor.is_journaled and not actor.survives_node:
             self._require_journal(actor)
         self.commands.append(RecordActorState(actor_id))
@@ -680,6 +683,13 @@ class ActorManager:
         self.commands.notify(worker, messages.END_ACTOR, actor.actor, actor.incarnation, killed)
         if killed:
             self.unconfirmed_kills.setdefault(actor.actor, {})[actor.incarnation] = worker
+            if actor.is_journaled:
+                self._retaining_workers.setdefault(actor.actor, set()).add(worker)
+
+    def _release_killed(self, actor_id: ActorId) -> None:
+        """Let shared workers release the objects of killed incarnations, after the recovery."""
+        for worker in sorted(self._retaining_workers.pop(actor_id, ())):
+            self.commands.notify(worker, messages.RELEASE_ACTOR, actor_id)
 
     def kill_confirmed(self, worker: ProcessId, actor_id: ActorId, incarnation: int) -> None:
         """Handle ACTOR_KILLED: the worker starts no more calls of a killed incarnation."""
@@ -811,6 +821,7 @@ class ActorManager:
                     self._send_end(actor, worker, killed=True)
             else:
                 self.commands.append(Kill(worker, "its actor has ended"))
+        self._release_killed(actor.actor)
         del self.actors[actor.actor]
         if group := actor.group:
             del self.by_group[group][actor.actor]

@@ -45,7 +45,7 @@ _RELAYED = frozenset((link.RELAY, link.GCS_RAFT))
 _CONTROL_MESSAGES = frozenset(
     (
         *(messages.STEAL_REQUEST, messages.INTERRUPT, messages.SUPERSEDED),
-        *(messages.END_ACTOR, messages.EXIT),
+        *(messages.END_ACTOR, messages.RELEASE_ACTOR, messages.EXIT),
     )
 )
 """The control messages that a requester may send to a granted worker."""

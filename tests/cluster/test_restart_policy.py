@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import time
 from pathlib import Path
@@ -126,6 +127,39 @@ def test_a_shared_crash_spares_the_other_actors_of_its_process() -> None:
     with pytest.raises(DatabaseError):
         get(actors[0].fail.remote())
     assert get([each.book.remote() for each in actors]) == [1, 2, 2, 2, 2]
+
+
+class Holder(Ledger):
+    def put(self) -> str:
+        self.ref = zray.put(b"x" * 200_000)
+        return str(self.ref.hex())
+
+    def size(self) -> int:
+        return len(zray.get(self.ref))
+
+    def collect(self) -> None:
+        gc.collect()
+        zray.put(b"y" * 200_000)
+
+
+def test_the_objects_of_a_shared_actor_outlast_its_backoff() -> None:
+    options = {"cls": Holder, "isolation": "shared", "recovery": "state"}
+    actor = ledger(restart_policy=policy(backoff=0.5), **options)
+    neighbours = [ledger(**options) for _ in range(8)]  # Some in each shared worker.
+    is_stored = [("object_id", "=", get(actor.put.remote()))]
+    for _ in range(2):
+        with pytest.raises(DatabaseError):
+            get(actor.fail.remote())
+        for _ in range(2):
+            get([each.collect.remote() for each in neighbours])
+        assert get(actor.size.remote()) == 200_000
+    zray.kill(actor)
+    wait_until(
+        lambda: (
+            get([each.collect.remote() for each in neighbours])
+            and not state.list_objects(filters=is_stored)
+        )
+    )
 
 
 @pytest.mark.parametrize("recovery", ["restart", "replay"])

@@ -19,7 +19,7 @@ from zray.brokers.processes.outbox import Notify, Send
 from zray.brokers.resources.node_resources import Grant
 from zray.brokers.scheduling.types import Kill, WorkerRequest
 from zray.protocol.ids import node_of, object_id
-from zray.protocol.messages import END_ACTOR
+from zray.protocol.messages import END_ACTOR, RELEASE_ACTOR
 
 OWNER, FRIEND = b"an-owner", b"a-friend"
 _PROGRAM = b"prog"
@@ -93,6 +93,9 @@ class ActorManagerMachine(RuleBasedStateMachine):
             if actor is not None and actor.worker is not None:
                 assert (command.actor, actor.incarnation) not in self.workers[actor.worker]
                 self.workers[actor.worker].add((command.actor, actor.incarnation))
+        elif isinstance(command, Notify) and command.kind == RELEASE_ACTOR:
+            (released,) = command.fields
+            assert released not in self.manager.finishing_journals
         elif isinstance(command, Notify):
             assert command.kind == END_ACTOR
             actor, incarnation, killed = command.fields

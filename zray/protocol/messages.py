@@ -758,6 +758,14 @@ END_ACTOR = _control(
     _unchecked("actor", "incarnation", "killed"),
     "Ends the actor after the calls that have arrived or, if killed is true, before them.",
 )
+RELEASE_ACTOR = _control(
+    106,
+    "RELEASE_ACTOR",
+    "worker",
+    _unchecked("actor"),
+    "A journaled actor that END_ACTOR has killed in this shared worker has recovered or is dead, so"
+    " the worker may release the objects that the journal names.",
+)
 JOURNAL_ACK = _control(
     95,
     "JOURNAL_ACK",
