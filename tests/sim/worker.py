@@ -482,7 +482,7 @@ class SimWorker(SimRuntime):
 
     def _load_arguments(self, data: bytes) -> Program:
         """Return (script, values of the arguments)."""
-        values, entries, nested, _name = unpack_record(data)
+        values, entries, nested, *_rest = unpack_record(data)
         if isinstance(values, bytes):
             script = self.decode(unpack(values))
         else:
