@@ -255,15 +255,7 @@ class ReferenceCounter:
                 is_shared = isinstance(key, int) and units > 0 and key not in self.adopted
                 unhandled.dropped(key, is_here=result is not None, is_shared=is_shared)
             if isinstance(key, int):
-                if result is None and key not in self.adopted:
-                    self.dropped_pending.add(key)
-                    if units:
-                        unhandled.passed_on(key)
-                elif key in self.registered:
-                    self.discard_result(key)
-                    self.registered.discard(key)
-                elif result is not None and result[0] == outcome.STORED and not units:
-                    self.free_private(key)
+                self._drop_own(key, result, units)
             if self.contained:
                 self.contained.pop(key, None)
             if units:
@@ -284,6 +276,18 @@ class ReferenceCounter:
                 self.watch_dropped(key)
         if self.released or self.unwanted:
             self._release()
+
+    def _drop_own(self, number: int, result: bytes | None, units: int) -> None:
+        """Release the value of an object of this process, or mark it if that is still pending."""
+        if result is None and number not in self.adopted:
+            self.dropped_pending.add(number)
+            if units:
+                self.unhandled_errors.passed_on(number)
+        elif number in self.registered:
+            self.discard_result(number)
+            self.registered.discard(number)
+        elif result is not None and result[0] == outcome.STORED and not units:
+            self.free_private(number)
 
     def _collect_in_bulk(self) -> bool:
         """Collect the next keys in one step; return False if they must be handled one by one.
