@@ -32,6 +32,7 @@ ZrayError
 │   ├── TaskCancelledError
 │   ├── TaskPlacementGroupRemovedError
 │   ├── GetTimeoutError         also a TimeoutError
+│   ├── DeadlineExceededError   also a TimeoutError
 │   ├── PendingCallsLimitError
 │   ├── ObjectLostError
 │   │   ├── OwnerDiedError

@@ -183,7 +183,8 @@ def test_a_name_is_free_again_when_its_actor_has_ended(sides: tuple[Side, Side])
     actor = one.register("n")
     assert one.answer() is True
     two.find("n")
-    assert two.answer() == [actor, {"class": "Class", "methods": {"add": [1]}, "pending": -1}]
+    details = {"class": "Class", "methods": {"add": [1]}, "pending": -1, "isolation": "process"}
+    assert two.answer() == [actor, details]
     one.ends(actor)
     two.find("n")
     assert two.answer() is None

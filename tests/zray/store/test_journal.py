@@ -125,7 +125,7 @@ def test_a_checkpoint_inherits_the_rng_state_and_origin_that_it_omits(path: str)
     for fields in ((2, {}, [], b"streams", False, origin), (3, {b"caller": 2}, [], b"", True)):
         written.append_parts(CHECKPOINT, [Checkpoint(*fields).header(), b"st", b"ate"])
     found = JournalContents(written.records())
-    assert found.checkpoint == (3, {b"caller": 2}, [], b"", True, None, [])
+    assert found.checkpoint == (3, {b"caller": 2}, [], b"", True, None, [], [])
     assert (found.state, found.rng_state, found.origin) == (b"state", b"streams", (*origin,))
 
 
