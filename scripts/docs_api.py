@@ -45,6 +45,7 @@ PARTS = (
             "KeyedActors": ("keys", "delete", "close"),
         },
     ),
+    Part("Supervision", "zray", _plain("watch", "ActorEnd", "RestartPolicy")),
     Part(
         "Groups and topics",
         "zray",

@@ -167,10 +167,17 @@ class _Notes:
 
     def __init__(self, worker: SimWorker) -> None:
         self._worker = worker
+        self._slots: list[tuple[bytes, bytes]] = []
+        self.numbers = self
 
     def open(self, actor: bytes, caller: bytes) -> int:
-        self._worker.begun.setdefault(actor, {})[caller] = 0
-        return 0
+        self._slots.append((actor, caller))
+        self[len(self._slots) - 1] = 0
+        return len(self._slots) - 1
+
+    def __setitem__(self, slot: int, number: int) -> None:
+        actor, caller = self._slots[slot]
+        self._worker.begun.setdefault(actor, {})[caller] = number
 
 
 class _Runtime(AllParts):
