@@ -312,7 +312,7 @@ class SimExecutionContext(ExecutionContext):
 
 def call_rows(process: SimRuntime, route: ActorRoute, method: str | bytes, *rest: Any) -> int:
     """Mirror ActorClient.call(), with numbers and strings as arguments."""
-    returns, args, _kwargs, retries, keep = rest
+    returns, args, _kwargs, retries, keep, *_deadline = rest
     session = process.session
     number = session.tasks.take_numbers()
     data = pack(list(args))
