@@ -206,14 +206,16 @@ def _restart_rows(node: NodeComponents, history: Iterable[Restart]) -> list[dict
 
 def _journal(node: NodeComponents, actor: Actor, other_copy: NodeId) -> dict[str, Any]:
     """Describe a journal. `other_copy` is the node that has it besides this one, or b""."""
-    copies = [node.process, other_copy] if other_copy else [actor.journal_node]
+    linked = () if node.cluster is None else node.cluster.members
+    holders = (actor.journal_node, node.process if actor.has_replica else b"", other_copy)
+    copies = [each for each in dict.fromkeys(holders) if each == node.process or each in linked]
     durable = DurableSpec(*spec) if (spec := actor.details.get("durable")) else None
     return {
         "recovery": actor.details.get("recovery"),
         "survives": actor.details.get("survives") or "process",
         "durable": durable is not None and (durable.directory or True),
         "node_id": actor.journal_node.hex(),
-        "copies": [each.hex() for each in copies if each],
+        "copies": [each.hex() for each in copies],
     }
 
 

@@ -116,7 +116,7 @@ function showFacts({ actor }) {
   const isRunning = actor.state !== "DEAD" && actor.node_id;
   const durable = journal?.durable === true ? ", durable" : journal?.durable ? `, in ${journal.durable}` : "";
   const isShort = journal && journal.copies.length < (journal.survives === "node" ? 2 : 1);
-  const copies = journal && (journal.copies.map(nodeName).join(", ") || "none yet");
+  const copies = journal && (journal.copies.map(nodeName).join(", ") || "none reachable");
   const facts = [
     ["state", actorState(actor.state)],
     ["next restart", actor.restart_in_s && `in ${duration(actor.restart_in_s)}`],
