@@ -634,7 +634,11 @@ class ActorExecutor:
                 if call.number == number and call.client == client:
                     return call
         calls = (each.find_waiting(client, number) for each in self._executors())
-        return next(filter(None, calls), None)
+        found = next(filter(None, calls), None)
+        if found is None and any(each.has_batches for each in list(self.instances.values())):
+            waiting = self.waiting_calls()  # An executor knows only the batch, not its calls.
+            return next((c for c in waiting if (c.client, c.number) == (client, number)), None)
+        return found
 
     def waiting_calls(self) -> list[ActorCall]:
         """Return the calls that were dequeued but have not started (any thread)."""

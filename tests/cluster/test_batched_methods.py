@@ -80,18 +80,20 @@ def test_a_batch_runs_when_it_is_full_another_call_follows_or_its_wait_is_over(m
 
 
 def test_cancelled_and_expired_calls_leave_their_batch(model, tmp_path):
+    zray.get(model.read.remote())
     model.block.remote(tmp_path / "gate")
     first, cancelled = model.scale.remote(1), model.scale.remote(2)
     expired, last = model.scale.options(timeout=0.05).remote(3), model.scale.remote(4)
-    zray.cancel(cancelled)
+    batches = model.read.remote()  # It ends the wait of the batch, which can't fill up now.
     with pytest.raises(DeadlineExceededError):
         zray.get(expired)
-    zray.wait([cancelled], timeout=0.3)  # A batch that is waiting reports it only at its turn.
-    (tmp_path / "gate").touch()
-    assert zray.get([first, last]) == [2, 8]
+    # A call that is just moving between two queues would be reported only at its turn.
+    wait_until(lambda: zray.cancel(cancelled) or zray.wait([cancelled], timeout=0.1)[0])
     with pytest.raises(TaskCancelledError):
         zray.get(cancelled)
-    assert [x for batch in zray.get(model.read.remote()) for x in batch] == [1, 4]
+    (tmp_path / "gate").touch()
+    assert zray.get([first, last]) == [2, 8]
+    assert [x for batch in zray.get(batches) for x in batch] == [1, 4]
 
 
 def test_an_error_or_a_wrong_result_fails_every_call_of_the_batch(model):
