@@ -18,7 +18,7 @@ from zray.protocol.limits import CHANNEL_MESSAGE_BYTES_MAX
 
 from .poller import is_readable
 from .retry import retry_on_resource_error
-from .send_buffer import READ_BYTES, SendBuffer
+from .send_buffer import READ_BYTES, Piece, SendBuffer
 
 _LENGTH = struct.Struct("<I")
 _BATCH_MAX = 64
@@ -49,14 +49,16 @@ class RpcStream:
 
         Raises OSError if the node has died.
         """
+        pieces: list[Piece] = []
         parts: list[bytes] = []
         for message in messages:
             parts += (_LENGTH.pack(len(message)), message)
-        pieces = [
-            (b"".join(parts[start : start + 2 * _BATCH_MAX]), list[int]())
-            for start in range(0, len(parts), 2 * _BATCH_MAX)
-        ]
-        atomically(partial(self._send_buffer.pieces.extend, pieces), on_queued)
+            if len(parts) == 2 * _BATCH_MAX:
+                pieces.append((b"".join(parts), []))
+                parts = []
+        if parts:
+            pieces.append((b"".join(parts), []))
+        atomically(partial(self.unsent.extend, pieces), on_queued)
         retry_on_resource_error(self._send_buffer.flush)
 
     def receive(self) -> bool:

@@ -253,31 +253,29 @@ class ActorSubmitter:
             for actor, route in list(dirty.items()):
                 if route.process in self.congested:
                     del dirty[actor]
-        if len(dirty) == 1:  # Fast path: one actor is called in a loop.
-            ((actor, route),) = dirty.items()
-            calls = route.outgoing
-            if route.process is not None and calls:
-                route.resent = False
-                is_short = route.pending_bytes <= CALLS_BYTES_MAX and len(calls) <= CALLS_MAX
-                if is_short and (len(calls) > 1 or calls[0][_ARGUMENTS][:1] != _WITH_OBJECTS):
-                    fields = (PROTOCOL_VERSION, messages.CALL, 0, calls, route.incarnation)
-                    row = (route.process, packb(fields), ())
-                    # Outbox.message() and atomically() are inlined, because every call passes here.
-                    steps = (self.outbox.messages.append, calls.__delitem__)
-                    run_all(map(called, steps, (row, _ALL)))
-                else:
-                    self._send(route.process, route.incarnation, [route], calls)
-            del dirty[actor]
-            return
         by_worker: dict[tuple[ProcessId, int], list[ActorRoute]] = {}
         for route in dirty.values():
             if route.process is not None and route.outgoing:
                 by_worker.setdefault((route.process, route.incarnation), []).append(route)
                 route.resent = False
         for (worker, incarnation), routes in by_worker.items():
-            calls = [call for route in routes for call in route.outgoing]
+            route, calls = routes[0], routes[0].outgoing
+            if len(routes) > 1:
+                calls = [call for each in routes for call in each.outgoing]
+            elif (
+                route.pending_bytes <= CALLS_BYTES_MAX
+                and len(calls) <= CALLS_MAX
+                and not (calls[0][_ARGUMENTS][:1] == _WITH_OBJECTS and self._may_transfer(calls))
+            ):
+                # Inlines _send(), Outbox.message() and atomically(): every call passes here.
+                row = (worker, packb((PROTOCOL_VERSION, messages.CALL, 0, calls, incarnation)), ())
+                run_all(map(called, (self.outbox.messages.append, calls.__delitem__), (row, _ALL)))
+                continue
             self._send(worker, incarnation, routes, calls)
         dirty.clear()
+
+    def _may_transfer(self, calls: list[Sequence[Any]]) -> bool:
+        return len(calls) == 1 and self.references.has_refs_at_node
 
     def _send(
         self,
