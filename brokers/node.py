@@ -44,6 +44,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.host import node_directory
+from zray.host.resources import has_spare_cpus
 from zray.net import node_sockets, tokens, unix_stream
 from zray.net.endpoints import LISTENER_SUFFIX
 from zray.net.poller import READABLE
@@ -127,6 +128,7 @@ class Node:
         self.journal_directory = io.journal_store.directory if io.journal_store else directory
         labels = {**(settings.get("labels") or {}), NODE_ID_LABEL: io.node_id.hex()}
         self.settings = {**settings, "labels": labels}
+        self._may_spin: bool = self.settings.get("spin", True) and has_spare_cpus()
         self.embedded = bool(settings.get("embedded"))
         self.node_id, self.secret = io.node_id, io.secret
         self.random_bytes, self.clock = io.random_bytes, io.clock
@@ -624,6 +626,7 @@ class Node:
             "directory": self.directory,
             "journal_directory": self.journal_directory,
             "role": self.role,
+            "spin": self._may_spin,
             "in_cluster": bool(self.objects.node_id),
         }
         stream.queue(frames.pack(messages.WELCOME, welcome), descriptors)

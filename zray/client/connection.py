@@ -19,6 +19,7 @@ from typing import Any
 from zray import errors
 from zray.client.leader_follower import Followers
 from zray.host import node_directory
+from zray.host.resources import has_spare_cpus
 from zray.interrupts.locks import OwnedRLock, RepairingLock
 from zray.interrupts.reentrancy import REENTRANT, is_within_another_call
 from zray.net import unix_stream
@@ -92,6 +93,9 @@ class Connection:
         self.welcome = self._handshake({"endpoint": endpoint, **details})
         self.node: bytes = self.welcome["node"]
         self.transport.authorize(self.welcome["secret"], self.node)
+        # A driver may run in another cgroup than its node.
+        is_allowed = self.welcome["spin"] and (self.role != "driver" or has_spare_cpus())
+        self.transport.set_spinning(is_allowed)
         self.rpc_stream = RpcStream(retry_on_resource_error(connect, self.retry_s).socket)
         opened.callback(self.rpc_stream.close)
         self.rpc_stream.send([frames.pack(messages.HELLO, self.process, "calls", self.pid, {})])

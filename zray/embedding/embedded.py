@@ -156,6 +156,7 @@ class Embedded:
             self._epoll.register(descriptor, READABLE)
         connection.control.socket.setblocking(False)
         runtime.hooks.embedding_loop = self.callbacks
+        connection.transport.set_spinning(False)  # The CPU time of a service is its own.
         runtime.hooks.reconnects = self._reconnector is not None
         runtime.hooks.reader_loop = ReaderLoop(
             self._will_flush, connection.wakeup.set, self._refuse_deadlock, self._before_shutdown

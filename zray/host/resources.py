@@ -104,6 +104,12 @@ def detect_cpus(*, root: str | Path = "/", cpu_count: int | None = None) -> int:
     return max(1, int(min(quotas)))
 
 
+def has_spare_cpus(*, root: str | Path = "/") -> bool:
+    """Return whether a waiting process may spin: it has several CPUs, and no quota on them."""
+    count = len(os.sched_getaffinity(0))
+    return count > 1 and detect_cpus(root=root, cpu_count=count) == count
+
+
 def detect_memory_bytes(*, root: str | Path = "/") -> int:
     """Return the host's memory or the lowest cgroup limit, whichever is less."""
     limits = [int(text) for text in _meminfo_total(Path(root)) if _is_count(text)]

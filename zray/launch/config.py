@@ -233,6 +233,9 @@ SETTINGS: dict[str, Setting] = {
     "lineage_copies": Setting(
         _copies, "node", "number of other nodes that keep a replica of the lineage"
     ),
+    "spin": Setting(
+        _boolean, "node", "let drivers and workers poll briefly before they sleep; default: true"
+    ),
     "labels": Setting(_labels, "node", "labels for scheduling, such as zone=a,disk=ssd"),
     "head": Setting(_boolean, "cluster", "start a new cluster as its first node"),
     "join": Setting(_addresses, "cluster", "join the cluster of the node at HOST:PORT"),

@@ -39,6 +39,7 @@ Kernel helpers:
     fds.py                 Descriptor reserves, and cleanup after a fork.
     poller.py              epoll, and a wait for a single descriptor.
     retry.py               Retries after transient resource errors.
+    spin.py                Adaptive polling before a sleep.
     timerfd.py             A timer that can be polled.
     wakeup_fd.py           Wakes a poll from another thread.
 """

@@ -40,6 +40,7 @@ from .endpoints import listener_path
 from .poller import READABLE, WRITABLE, new_poller
 from .retry import is_resource_error, is_transient
 from .send_buffer import READ_BYTES
+from .spin import spinning
 from .unix_stream import Listener, same_user
 from .zmtp import LAST_SHORT, MORE, Message, frame, message_frames, parse_ready, ready
 
@@ -95,6 +96,7 @@ class DirectTransport:
         """Accepting is paused because the kernel lacked resources."""
         self._reassembly = Reassembly()
         self._epoll = new_poller()
+        self._wait: Callable[[float], list[tuple[int, int]]] = self._epoll.poll
         self._from_node: deque[Message] = deque()
         """The node's messages, held back until the peers' earlier messages have been read."""
         self._server = Listener(listener_path(endpoint))
@@ -141,6 +143,10 @@ class DirectTransport:
         self._node_routing_id = tokens.routing_id(secret, node)
         self._hello = ready(self.own_id, tokens.token(secret, self.own_id))
 
+    def set_spinning(self, is_enabled: bool) -> None:
+        """Choose whether a blocking poll() may spin before it sleeps."""
+        self._wait = spinning(self._epoll.poll) if is_enabled else self._epoll.poll
+
     # -- receiving -------------------------------------------------------------------------------
 
     def receive(self, blocking: bool = False) -> Message | None:
@@ -158,7 +164,7 @@ class DirectTransport:
         deadline = 0.0
         while not arrived:
             # Node messages that arrived during the last drain have no pending event.
-            events = self._epoll.poll(0.0 if self._from_node else timeout)
+            events = self._wait(0.0 if self._from_node else timeout)
             if not events and not self._from_node and not self._unauthenticated:
                 break
             self._handling_events = True

@@ -10,7 +10,13 @@ import pytest
 
 from zray.errors import OptionError
 from zray.host import resources
-from zray.host.resources import detect_cpus, detect_gpus, detect_memory_bytes, node_resources
+from zray.host.resources import (
+    detect_cpus,
+    detect_gpus,
+    detect_memory_bytes,
+    has_spare_cpus,
+    node_resources,
+)
 
 MIB = 1 << 20
 
@@ -253,3 +259,15 @@ def test_a_wrong_amount_is_refused_with_its_name(tmp_path: Path, given: dict[str
     with pytest.raises(OptionError) as caught:
         node_resources(root=root, environ={"PATH": ""}, **given)  # type: ignore[arg-type]
     assert caught.value.option in given
+
+
+@pytest.mark.parametrize(
+    ("cpus", "quota", "expected"),
+    [(4, "max", True), (4, "400000", True), (4, "390000", False), (1, "max", False)],
+)
+def test_spinning_needs_several_cpus_and_no_quota_on_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cpus: int, quota: str, expected: bool
+) -> None:
+    monkeypatch.setattr("os.sched_getaffinity", lambda _pid: set(range(cpus)))
+    files = {"proc/self/cgroup": "0::/pod\n", "sys/fs/cgroup/pod/cpu.max": f"{quota} 100000"}
+    assert has_spare_cpus(root=_machine(tmp_path, files)) is expected
