@@ -22,7 +22,9 @@ class Subject(NamedTuple):
 
 SUBJECTS = (
     Subject(
-        "calls", "Tasks and calls", ("calls", "variations", "toolkit", "programs", "map", "queued")
+        "calls",
+        "Tasks and calls",
+        ("calls", "latency", "variations", "toolkit", "programs", "map", "queued"),
     ),
     Subject(
         "processes", "Processes", ("startup", "recursion", "stragglers", "memory", "endurance")

@@ -9,6 +9,7 @@ from scripts.bench.curve import Result, Row, number, shown
 
 BEGIN, END = "<!-- numbers -->", "<!-- /numbers -->"
 MIB = 1 << 20
+RAY_COLUMN = "Ray Compiled Graphs µs"
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +61,20 @@ def _call(what: str, column: str, bound: float, limit: str) -> Target:
         judged="ratio",
         limit=limit,
         at_least=column == "per s",
+    )
+
+
+def _latency(what: str, bound: float, limit: str = "bare processes and pipes") -> Target:
+    return Target(
+        f"latency: {what}",
+        "latency",
+        "latency",
+        value=_cell("µs"),
+        unit="µs",
+        bound=bound,
+        where=("what", what),
+        judged="ratio",
+        limit=limit,
     )
 
 
@@ -133,6 +148,10 @@ def _gateway(
 
 TARGETS = (
     _call("actor call, synchronous", "p50 µs", 1.6, "a raw ZeroMQ round trip"),
+    _latency("call", 0.8),
+    _latency("pipeline of 4", 1.0),
+    _latency("call to 8 and back", 1.5),
+    _latency("call to another node", 2.0, "a ZeroMQ round trip over TCP"),
     _call("task, synchronous", "p50 µs", 3.0, "a raw ZeroMQ round trip"),
     _call("actor calls, asynchronous", "per s", 0.2, "raw pipelined round trips"),
     _call("tasks, asynchronous", "per s", 0.25, "a bare pipeline of batches"),
@@ -532,12 +551,10 @@ class Headline:
 
 
 HEADLINES = (
-    Headline("an actor call and its reply", "actor call, synchronous", "a bare ZeroMQ round trip"),
-    Headline(
-        "the same call to another node",
-        "call of an actor on another node, synchronous",
-        "a bare ZeroMQ round trip over TCP",
-    ),
+    Headline("an actor call and its reply", "latency: call", "bare pipes"),
+    Headline("a pipeline of 4 actors", "latency: pipeline of 4", "bare pipes"),
+    Headline("a call to 8 actors and back", "latency: call to 8 and back", "bare pipes"),
+    Headline("a call to another node", "latency: call to another node", "bare ZeroMQ over TCP"),
     Headline("pipelined calls to one actor", "actor calls, asynchronous"),
     Headline("empty tasks from one driver", "tasks, asynchronous"),
     Headline("`put` of a 128 MiB array", "put of 128 MiB", "the speed of `np.copyto`"),
@@ -563,6 +580,8 @@ def headlines(results: Sequence[Result]) -> str:
         comparison = ""
         if headline.compared_with:
             comparison = f"{number(row['ratio']):.1f} × {headline.compared_with}"
+        if RAY_COLUMN in row:
+            comparison += f"; Ray Compiled Graphs take {shown(number(row[RAY_COLUMN]))} µs"
         rows.append([headline.what, f"{shown(target.value(row))} {target.unit}", comparison])
     return _markdown(["operation", "measured", "for comparison"], [":--", "--:", ":--"], rows)
 
