@@ -79,15 +79,18 @@ def test_an_unmeasured_target_has_no_row():
 
 
 def test_the_readme_shows_figures_and_ratios_but_no_verdicts():
+    steps = ("call", "pipeline of 4", "call to 8 and back", "call to another node")
+    figures = {"µs": 80.0, "ratio": 1.64, summary.RAY_COLUMN: 150.0}
     results = [
         CALLS,
         answer("payload", "gb-s", {"bytes": 128 << 20, "put GB/s": 5.0, "ratio": 0.9}),
-        answer("remote_call", "remote-call", {"keys": "none", "p50 µs": 400.0, "ratio": 6.04}),
+        answer("latency", "latency", *({"what": each, **figures} for each in steps)),
         answer("startup", "once", {"what": "init()", "value": 300.0}),
     ]
     lines = summary.headlines(results).splitlines()
-    assert len(lines) == 2 + 6
-    assert "| an actor call and its reply | 80.0 µs | 1.6 × a bare ZeroMQ round trip |" in lines
+    assert len(lines) == 2 + 8
+    comparison = "1.6 × bare pipes; Ray Compiled Graphs take 150 µs"
+    assert f"| an actor call and its reply | 80.0 µs | {comparison} |" in lines
     assert "| `zray.init()` | 300 ms |  |" in lines
     with pytest.raises(LookupError, match="startup"):
         summary.headlines(results[:-1])

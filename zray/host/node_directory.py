@@ -12,6 +12,7 @@ import os
 import stat
 import sys
 import tempfile
+import time
 from typing import Any
 
 from zray import errors
@@ -21,6 +22,7 @@ from zray.protocol.ids import NODE_PREFIX_BYTES, external_process_id
 from zray.protocol.limits import IPC_PATH_BYTES_MAX
 
 _LOCK = "node.lock"
+_PROBE_TIMEOUT_S, _PROBE_PAUSE_S = 5.0, 0.001
 
 BREAKPOINT_SUFFIX = ".breakpoint"
 """The suffix, after a worker's pid, of the socket at which breakpoint() waits for a debugger."""
@@ -128,6 +130,22 @@ def check_private(path: str) -> None:
 # -- the lock ------------------------------------------------------------------------------------
 
 
+def _lock_after_probes(descriptor: int) -> None:
+    """Take the exclusive lock. Wait for the brief shared locks of running_pid(), not for a node."""
+    deadline = time.monotonic() + _PROBE_TIMEOUT_S
+    while True:
+        try:
+            # Unlike a POSIX lock, a flock survives when another descriptor of the file is closed.
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return
+        except BlockingIOError:
+            if time.monotonic() >= deadline:
+                raise
+        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)  # This raises if a node has it.
+        fcntl.flock(descriptor, fcntl.LOCK_UN)
+        time.sleep(_PROBE_PAUSE_S)
+
+
 def lock(directory: str) -> int:
     """Lock the directory for this process, and return the descriptor that must stay open.
 
@@ -140,8 +158,7 @@ def lock(directory: str) -> int:
     except OSError as error:
         raise _unwritable(directory, error) from None
     try:
-        # Unlike a POSIX lock, a flock survives when another descriptor of the file is closed.
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        _lock_after_probes(descriptor)
     except OSError:
         pid = os.read(descriptor, 32).decode(errors="replace").strip()
         os.close(descriptor)

@@ -32,12 +32,16 @@ class Client(AllParts):
         self.heard = 0
         self.hooks = Hooks()
         self.transport = SimpleNamespace(
-            descriptor=self.messages.fileno(), has_message=lambda: False
+            descriptor=self.messages.fileno(), has_message=lambda: False, set_spinning=self._spin
         )
+        self.is_spinning = True
         self.node_died, self.closed, self.session = None, False, None
         self.armed, self.unsent = 0, ()
         self.turns_ended = 0
         self.messages.set()
+
+    def _spin(self, is_enabled: bool) -> None:
+        self.is_spinning = is_enabled
 
     def read_once(self, _end: float) -> int:
         self.read += 1
@@ -51,6 +55,12 @@ class Client(AllParts):
         self.turns_ended += 1
 
     def sleep_ms(self) -> None: ...
+
+
+def test_an_embedded_session_never_spins() -> None:
+    client: Any = Client()
+    Embedded(client)
+    assert not client.is_spinning
 
 
 def test_a_stream_of_calls_does_not_starve_the_control_channel() -> None:
