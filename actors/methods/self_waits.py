@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 from zray import errors
 from zray.client.task_context import Execution
+from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol.ids import task_number_of
 from zray.protocol.method_names import group_of
 from zray.session.reference_counter import Key
@@ -34,6 +35,7 @@ _CALL_CODES = (CallExecutor.execute.__code__, EventLoop._run.__code__)
 """The functions that run a call. This module reads their local variables by name."""
 
 
+@calls_user_code
 async def initialize(instance: Instance, init: Coroutine[Any, Any, None]) -> None:
     """Run the async __init__ of `instance` under a frame that marks it."""
     await init
