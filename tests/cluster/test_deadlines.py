@@ -129,8 +129,10 @@ def test_an_expired_call_fails_while_its_actor_is_busy_and_never_runs(cls, optio
 
 
 def test_a_worker_skips_an_expired_call_even_if_its_caller_is_stopped(tmp_path):
-    log = blocked(Log, tmp_path / "gate")
-    caller = zray.remote(Log).remote()
+    log, caller = zray.remote(Log).remote(), zray.remote(Log).remote()
+    zray.get(zray.get(caller.forward.remote(log, "early")))  # Its next call leaves at once.
+    log.block.remote(tmp_path / "gate")
+    wait_until((tmp_path / "gate.entered").exists, LONG_S)
     pid = zray.get(caller.pid.remote())
     zray.get(caller.forward.remote(log, "late", timeout=0.5))
     expired_at = time.monotonic() + 0.5
@@ -138,7 +140,8 @@ def test_a_worker_skips_an_expired_call_even_if_its_caller_is_stopped(tmp_path):
     try:
         wait_until(lambda: time.monotonic() > expired_at)
         (tmp_path / "gate").touch()
-        assert zray.get(log.read.remote()) == []
+        zray.get(log.read.remote())  # The worker has read all earlier calls by now.
+        assert zray.get(log.read.remote()) == ["early"]
     finally:
         os.kill(pid, signal.SIGCONT)
 
