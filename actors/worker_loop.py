@@ -122,7 +122,7 @@ class WorkerLoop:
             execution=current_task.current,
             on_submitted=lambda number: current_task.record_child(self.runtime, number),
             call_idempotent=lambda *call: self.idempotent_calls.call(*call),
-            cancel_own_call=lambda number: self.actors.cancel_own(number),
+            cancel_own_call=lambda actor, number: self.actors.cancel_own(actor, number),
             on_job=lambda job: self.context.join_job(job),
         )
 

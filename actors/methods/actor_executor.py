@@ -610,9 +610,12 @@ class ActorExecutor:
             self.calls.reply_cancelled(call)
             context.runtime.sender.flush()
 
-    def cancel_own(self, number: int) -> None:
-        """Keep a call that this process has sent to one of its own actors from starting."""
-        self.calls.cancelled.setdefault((self.context.runtime.connection.process, number), False)
+    def cancel_own(self, actor: bytes, number: int) -> bool:
+        """Cancel a call of this process to its own actor. Return True if it will never start."""
+        process, instance = self.context.runtime.connection.process, self.instances.get(actor)
+        # First, because _admit() records a call's number before it looks for a cancellation.
+        self.calls.cancelled.setdefault((process, number), False)
+        return instance is not None and number > instance.last_numbers.get(process, 0)
 
     def _cancel_running(self, client: bytes, number: int) -> Execution | None:
         for execution in [

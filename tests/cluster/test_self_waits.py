@@ -80,6 +80,7 @@ def get_one(actor: Any) -> Any:
 def get_cancelled(actor: Any) -> None:
     ref = actor.one.remote()
     zray.cancel(ref)
+    assert ref.done()  # Otherwise the reply could have to wait for this very method.
     with pytest.raises(TaskCancelledError):
         zray.get(ref)
 

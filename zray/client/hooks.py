@@ -171,8 +171,8 @@ class Hooks:
     """Replaces ActorClient.call() for journaled actors, and adds an idempotency key."""
     before_kill: Callable[[bytes, bytes], None] | None = None
     """Takes an actor that this process is about to kill, and the error for its callers."""
-    cancel_own_call: Callable[[int], None] | None = None
-    """Keeps a call to an actor of this process from starting, before the node can say so."""
+    cancel_own_call: Callable[[bytes, int], bool] | None = None
+    """Cancels a call to an actor of this process. Returns True if the call will never start."""
     on_job: Callable[[dict[str, Any]], None] | None = None
     """Takes the working directory and import path that arrive with the first code of a job."""
     embedding_loop: EmbeddingLoop | None = None

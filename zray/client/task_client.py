@@ -25,6 +25,7 @@ from zray.protocol.limits import SLAB_PART_BYTES_MIN
 from zray.refs import ObjectRef, ObjectRefGenerator, RefSequence, drop_returns
 from zray.serialization.exceptions import encode_exception
 from zray.session.batches import TaskBatch, TaskClass
+from zray.session.routes import ActorRoute
 
 _Call = bytes | tuple[Arguments, ArgumentRecord]
 
@@ -197,7 +198,19 @@ class TaskClient:
                 return
             if route is not None:
                 session.actors.cancel_sent(number, cancelled)
-                if route.process == session.process and self._hooks.cancel_own_call is not None:
-                    self._hooks.cancel_own_call(number)
-            session.send_cancel(number, force=force, recursive=recursive)
+            if is_done := route is not None and self._cancel_own(route, number):
+                # The actor would reply only at the call's turn, and may itself wait for that.
+                assert route is not None
+                session.actors.fail(route, number, cancelled)
+                session.after_arrival()
+            else:
+                session.send_cancel(number, force=force, recursive=recursive)
         self._sender.flush()
+        if is_done:
+            self._connection.wake_waiters()
+
+    def _cancel_own(self, route: ActorRoute, number: int) -> bool:
+        """Return whether this call is for an actor of this process, and will now never start."""
+        cancel = self._hooks.cancel_own_call
+        is_own = route.process == self._session.process and not route.pending[number].is_late
+        return cancel is not None and is_own and cancel(route.actor, number)
