@@ -209,7 +209,7 @@ class GroupMethods:
 
 
 class GroupMethod(CalledWithOptions):
-    """A method of a group. Each call chooses its members anew."""
+    """A method of a group. The target members are selected for each call."""
 
     def __init__(
         self, membership: Membership, choice: Choice, name: str, options: dict[str, Any]
