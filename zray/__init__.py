@@ -33,6 +33,7 @@ Public API:
     experimental/         object locations and distributed progress bars
 
 Ray's import paths:
+    alias/                install_as_ray(), which makes `import ray` load zray
     exceptions.py         zray's exceptions under Ray's names
     cloudpickle.py        cloudpickle with support for ObjectRefs
     cluster_utils.py      Ray's test Cluster
@@ -114,6 +115,7 @@ _MODULE_OF = {
     "embed": "zray.embedding.embed",
     "fencing_token": "zray.context",
     "get_runtime_context": "zray.context",
+    "install_as_ray": "zray.alias.activation",
     "timeline": "zray._timeline",
     **dict.fromkeys(("Topic", "topic"), "zray.topics.topic"),
 }
@@ -142,6 +144,7 @@ _NOT_HERE = {
 if TYPE_CHECKING:
     from zray._global_state import init, is_initialized, shutdown
     from zray._timeline import timeline
+    from zray.alias.activation import install_as_ray
     from zray.api import cancel
     from zray.context import fencing_token, get_runtime_context
     from zray.embedding.embed import embed
@@ -187,6 +190,7 @@ __all__ = [
     "get_gpu_ids",
     "get_runtime_context",
     "init",
+    "install_as_ray",
     "is_initialized",
     "kill",
     "method",

@@ -108,6 +108,10 @@ class ActiveRuntimeEnv:
                 f"the files of a runtime_env could not be fetched to this node: {error}"
             )
 
+    def fail(self, reason: str) -> None:
+        """Mark the setup as failed, so that this worker's tasks and actors raise the reason."""
+        self._setup_error = reason
+
     def check(self) -> None:
         """Raise RuntimeEnvSetupError if the setup has failed."""
         if self._setup_error:

@@ -25,6 +25,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
         "zray.interrupts*",
     ),
     ("zray.protocol*", "zray.exceptions"),
+    ("zray.alias", "zray.alias.activation", "zray.alias.variables"),
     ("zray._ray_ids",),
     (
         *("zray.session*", "zray.options*", "zray.serialization*", "zray.store*"),
@@ -61,7 +62,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
         "zray.dashboard*",
         *("zray.cloudpickle", "zray.cluster_utils", "zray.runtime_env"),
         *("zray.experimental*", "zray.internal", "zray.runtime_context", "zray.types"),
-        "zray.demo*",
+        *("zray.demo*", "zray.alias.*"),
     ),
 )
 # The packages of zray.brokers, highest first. Each may import only later ones. The top-level

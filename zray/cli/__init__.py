@@ -4,6 +4,7 @@ Processes that run tasks never import this package. commands.py declares the com
 most implementations only when they run.
 
     __main__.py        The entry point for `python -m zray.cli`.
+    alias.py           `alias`: installs and removes the package `ray`.
     backup.py          `gcs backup` and `gcs recover`.
     bench.py           `bench`.
     cleanup.py         Finds node directories, and removes the files of dead nodes.

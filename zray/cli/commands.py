@@ -13,6 +13,7 @@ import typer
 
 from zray import errors
 from zray.cli import nodes
+from zray.cli.alias import app as alias_app
 from zray.cli.exit_codes import run_guarded
 from zray.cli.gcs import app as gcs_app
 from zray.cli.help_format import Command, Group, RootGroup
@@ -72,6 +73,7 @@ app = typer.Typer(
 
 app.add_typer(keys_app)
 app.add_typer(gcs_app)
+app.add_typer(alias_app)
 
 
 def _version(requested: bool) -> None:
@@ -558,6 +560,7 @@ def keygen(
     zray-node run train.py --epochs 3
     zray-node run --embedded train.py
     zray-node run --address zray://10.0.0.7:6380 train.py
+    zray-node run --as-ray written_for_ray.py
     zray-node run -m package.module --verbose
 """,
 )
@@ -575,6 +578,13 @@ def run(
             "--embedded", help="Give the program its own embedded node, even if a node is running."
         ),
     ] = False,
+    as_ray: Annotated[
+        bool,
+        typer.Option(
+            "--as-ray",
+            help="Make `import ray` load zray in the program, its workers and its subprocesses.",
+        ),
+    ] = False,
     directory: Dir = None,
     address: Address = None,
     keys: AddressKeys = None,
@@ -589,6 +599,7 @@ def run(
         arguments or [],
         module=module,
         embedded=embedded,
+        as_ray=as_ray,
         directory=directory,
         address=address,
         keys=keys,
@@ -837,7 +848,7 @@ def bench(
 # "page" is the earlier name of the command; scripts may still use it.
 app.command("page", hidden=True)(dashboard)
 
-for _group in (app, keys_app, gcs_app):
+for _group in (app, keys_app, gcs_app, alias_app):
     _group.info.cls = RootGroup if _group is app else Group
     for _command in _group.registered_commands:
         _command.cls = Command

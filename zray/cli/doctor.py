@@ -22,6 +22,7 @@ from typing import Any
 
 from zray import errors
 from zray._syscalls import MFD_CLOEXEC, memfd_create
+from zray.cli.alias import ray_findings
 from zray.cli.cleanup import is_leftover, node_directories, remove_leftovers
 from zray.cli.doctor_checks import FAILURE, OK, WARNING, Finding
 from zray.cli.doctor_network import network_findings
@@ -351,6 +352,7 @@ def _nodes() -> Iterator[Finding]:
 _CHECKS: tuple[Callable[[], Iterator[Finding]], ...] = (
     _python,
     _packages,
+    ray_findings,
     _bytecode,
     _shared_memory,
     _descriptors,

@@ -8,7 +8,7 @@ from typer.core import TyperCommand, TyperGroup
 
 PANELS = {
     "Nodes and clusters": ("start", "stop", "drain", "launch", "gcs", "delete-state"),
-    "Programs": ("run", "gateway", "kill"),
+    "Programs": ("run", "alias", "gateway", "kill"),
     "Monitoring": ("status", "list", "logs", "dashboard"),
     "Diagnostics": ("why", "lineage", "debug", "replay", "doctor", "bench"),
     "Security": ("keygen", "keys"),

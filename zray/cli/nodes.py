@@ -15,6 +15,7 @@ from types import FrameType
 from typing import Any, NoReturn
 
 from zray import errors
+from zray.alias.activation import add_to_python_path
 from zray.cli import join
 from zray.cli import restore as new_cluster
 from zray.cli.cleanup import node_directories
@@ -330,6 +331,7 @@ def run(
     directory: str | None,
     address: str | None = None,
     keys: str | None = None,
+    as_ray: bool = False,
 ) -> NoReturn:
     """Replace this process with a Python process that runs ``program``.
 
@@ -351,8 +353,11 @@ def run(
         environment["ZRAY_ADDRESS"] = address
     elif directory is not None:
         environment["ZRAY_ADDRESS"] = running_directory(directory)
-    elif "address" not in config.resolve({}).values:
+    elif not as_ray and "address" not in config.resolve({}).values:
+        # Under the alias, init() chooses: libraries pass it num_cpus, or set RAY_ADDRESS.
         environment["ZRAY_ADDRESS"] = next(iter(node_address.running_nodes()), "local")
+    if as_ray:
+        add_to_python_path(environment)
     command = [sys.executable, *(["-m"] if module else []), program, *arguments]
     sys.stdout.flush()
     os.execve(sys.executable, command, environment)

@@ -12,6 +12,7 @@ import threading
 from collections.abc import Iterable
 
 from zray import errors
+from zray.alias import variables as ray_variables
 from zray.client.driver_logs import write_lines
 from zray.serialization.exceptions import report_of
 
@@ -61,7 +62,8 @@ class UnhandledErrorLog:
                 for another object.
             now: the monotonic time in seconds.
         """
-        if not self.is_enabled:
+        # The variable is read each time, because Modin sets it after init().
+        if not self.is_enabled or ray_variables.value_of("RAY_IGNORE_UNHANDLED_ERRORS") == "1":
             return
         lines: list[str] = []
         with self._lock:

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import Any, Literal, NoReturn
 
 from zray import errors
+from zray.alias import variables as ray_variables
 from zray.host.text_files import decode_text
 from zray.job_config import JobConfig
 from zray.options.validators import (
@@ -342,6 +343,7 @@ def resolve(
     sources: list[tuple[str, Mapping[str, Any]]] = [
         (called, {name: value for name, value in explicit.items() if value is not None}),
         ("environment", _variables(environ)),
+        *ray_variables.sources(environ),
         _file_settings(environ, directory),
         _user_settings(environ),
     ]
@@ -350,6 +352,8 @@ def resolve(
             checked = _validated(name, value, origin)  # Validate overridden values too.
             if name not in values:
                 values[name], origins[name] = checked, origin
+    if "address" in values:
+        values["address"] = ray_variables.translate_address(values["address"], environ)
     return Resolved(values, origins, tuple(origin for origin, _settings in sources))
 
 

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from zray import errors
+from zray.alias.variables import warn_if_address_is_ignored
 from zray.host import node_directory, seed_addresses
 from zray.launch import node_address
 from zray.launch.config import Resolved, refuse_node_settings
@@ -60,6 +61,7 @@ def choose_node(settings: Resolved, explicit: Mapping[str, Any]) -> NodeChoice:
         SecurityError: the keys are missing, or other users can read them.
     """
     address = settings.values.get("address")
+    warn_if_address_is_ignored(address)
     if address is None:
         return _recent_or_embedded(settings, explicit)
     if address == "local":

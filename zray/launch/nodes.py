@@ -20,6 +20,7 @@ from collections.abc import Callable
 from typing import Any
 
 from zray import errors
+from zray.alias import variables as ray_variables
 from zray.host.node_directory import running_pid
 from zray.host.paths import fits_sockets, is_utf8, printable, temporary_directories
 from zray.launch.preflight import explain_os_errors, open_standard_streams, require_gil
@@ -40,7 +41,7 @@ def new_directory(base: str | None = None) -> str:
         base: the parent directory. The default is ZRAY_TMPDIR, or else the first temporary
             directory whose path is short enough for sockets.
     """
-    configured = base or os.environ.get("ZRAY_TMPDIR")
+    configured = base or os.environ.get("ZRAY_TMPDIR") or ray_variables.value_of("RAY_TMPDIR")
     reasons = []
     for parent in [configured] if configured else temporary_directories():
         reason = _unusable_reason(parent)

@@ -11,6 +11,8 @@ import os
 import sys
 from typing import Any
 
+from zray.alias.activation import follow_driver
+
 _initial: tuple[str, ...] | None = None
 
 
@@ -55,3 +57,4 @@ def _code_of(_extended: None, code: Any) -> Any:
 def _look_in(first: list[str], last: list[str]) -> None:
     sys.path[:0] = [entry for entry in first if entry not in sys.path]
     sys.path += [entry for entry in last if entry not in sys.path]
+    follow_driver()
