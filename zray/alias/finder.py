@@ -11,11 +11,10 @@ import importlib.util
 import sys
 from functools import partial
 from importlib.machinery import ModuleSpec
-from types import ModuleType
+from types import FrameType, ModuleType
 from typing import Any
 
 import zray
-from zray import _import_hooks
 from zray.alias import activation, shims
 
 _LIBRARIES = ("air", "data", "llm", "rllib", "serve", "train", "tune", "workflow")
@@ -49,11 +48,16 @@ class _Finder:
             return None
         if _is_in_zray(name):
             return ModuleSpec(name, self)  # type: ignore[arg-type]
+        callers = _importlib_callers()
+        is_probe = "_find_and_load" not in callers
         # A few shims live in ray.data and ray.train, but a probe must not find these libraries.
-        if name in _SHIM_MODULES and (not _is_library(name) or _import_hooks.is_importing()):
+        if name in _SHIM_MODULES and not (is_probe and _is_library(name)):
             return ModuleSpec(name, self, is_package=True)  # type: ignore[arg-type]
-        _import_hooks.refuse_import(name, _why_missing(name))
-        return None
+        if is_probe:
+            return None
+        # `from ray import tune` replaces an error that names the module with its own.
+        missing = None if "_handle_fromlist" in callers else name
+        raise ModuleNotFoundError(_why_missing(name), name=missing)
 
     def create_module(self, _spec: ModuleSpec) -> None:
         return None  # Python would overwrite the __spec__ of a module returned here.
@@ -81,7 +85,24 @@ def _is_in_zray(name: str) -> bool:
     if f"z{name}" in sys.modules:
         return True
     parent = sys.modules.get("z" + name.rpartition(".")[0])
-    return hasattr(parent, "__path__") and importlib.util.find_spec(f"z{name}") is not None
+    if not hasattr(parent, "__path__") or _reason_in_zray(name):
+        return False
+    return importlib.util.find_spec(f"z{name}") is not None
+
+
+def _importlib_callers() -> list[str]:
+    """Return the functions of the import system that have directly called the finder."""
+    names: list[str] = []
+    frame: FrameType | None = sys._getframe(2)
+    while frame is not None and frame.f_code.co_filename == "<frozen importlib._bootstrap>":
+        names.append(frame.f_code.co_name)
+        frame = frame.f_back
+    return names
+
+
+def _reason_in_zray(name: str) -> str:
+    parent, _dot, last = name.rpartition(".")
+    return str(getattr(sys.modules.get(f"z{parent}"), "_NOT_HERE", {}).get(last, ""))
 
 
 def _is_library(name: str) -> bool:
@@ -89,8 +110,7 @@ def _is_library(name: str) -> bool:
 
 
 def _why_missing(name: str) -> str:
-    parent, _dot, last = name.rpartition(".")
-    reason = getattr(sys.modules.get(f"z{parent}"), "_NOT_HERE", {}).get(last)
+    reason = _reason_in_zray(name)
     if _is_library(name):
         reason = "Tune, Train, Data, Serve and RLlib are not provided"
     return f"{name} is not available, because `ray` is an alias of zray here" + (
