@@ -55,6 +55,7 @@ Private modules:
     _method_signature.py  checks the arguments of actor calls in the caller
     _ray_ids.py           Ray's id classes
     _records.py           lightweight dataclasses
+    _special_methods.py   remote calls of special methods such as __len__
     _syscalls.py          system calls that a Python build may lack
     _timeline.py          timeline(), an export in Chrome's trace format
     _upgrade.py           the caller's side of upgrade()
@@ -106,6 +107,7 @@ _MODULE_OF = {
         "zray._ray_ids",
     ),
     **dict.fromkeys(("ActorEnd", "watch"), "zray.supervision"),
+    **dict.fromkeys(("SCRIPT_MODE", "WORKER_MODE"), "zray.context"),
     "Actor": "zray.actor",
     "ActorGroup": "zray.groups.group",
     "DynamicObjectRefGenerator": "zray._dynamic_returns",

@@ -12,10 +12,13 @@ from __future__ import annotations
 import functools
 import os
 from types import CodeType, MemberDescriptorType
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 if TYPE_CHECKING:
     import traceback
+    from collections.abc import Callable
+
+C = TypeVar("C", bound=type)
 
 _HEAP_TYPE = 1 << 9
 """The flag of a class created at run time, whose __new__ may be user code."""
@@ -114,17 +117,77 @@ _RAY_FIELD_NAMES = {
     "object_ref_hex": "object_id",
     "owner_address": "node_id",
 }
-_RAY_MESSAGE_FIELDS = ("error_msg", "error_message", "base_error_msg")
+_RAY_MESSAGE_FIELDS = ("error_msg", "error_message", "base_error_msg", "client_exc")
+_RAY_DEFAULTS: dict[str, dict[str, Any]] = {
+    "ActorError": {"preempted": False},
+    "TaskError": {"ip": None, "actor_repr": None},
+    "ObjectLostError": {"call_site": ""},
+}
+"""Ray's fields that zray never sets, by the name of the class that has them."""
 
 
 def get_ray_field(error: BaseException, name: str) -> Any:
     """Return a field of a zray error by the name that Ray uses for it."""
     if name in _RAY_MESSAGE_FIELDS:
         return str(error.args[0]) if error.args else ""
+    if name == "actor_init_failed" and "reason" in vars(error):
+        is_from_task_error = bool(error.args) and isinstance(error.args[0], BaseException)
+        return is_from_task_error or ".__init__ raised " in vars(error)["reason"]
+    for cls in type(error).__mro__:
+        if name in _RAY_DEFAULTS.get(cls.__name__, ()):
+            return _RAY_DEFAULTS[cls.__name__][name]
     field_name = _RAY_FIELD_NAMES.get(name)
     if field_name is None or field_name not in vars(error):
         raise AttributeError(f"{type(error).__name__} has no {name!r}", name=name, obj=error)
     return vars(error)[field_name]
+
+
+def ray_arguments(*names: str) -> Callable[[C], C]:
+    """Return a decorator that lets an error class take the arguments of Ray's constructor too.
+
+    zray's constructors take one positional argument, so a second one or a keyword of Ray's selects
+    Ray's form.
+
+    Args:
+        names: the parameters of Ray's constructor, in order.
+    """
+
+    def decorate(cls: C) -> C:
+        own_init = cls.__init__  # type: ignore[misc]
+        code = getattr(own_init, "__wrapped__", own_init).__code__
+        own_names = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+        ray_only = frozenset(names).difference(own_names)
+
+        @functools.wraps(own_init)
+        def init(self: Any, *args: Any, **kwargs: Any) -> None:
+            if len(args) <= 1 and ray_only.isdisjoint(kwargs):
+                own_init(self, *args, **kwargs)
+                return
+            if len(args) > len(names) or not kwargs.keys() <= set(names[len(args) :]):
+                raise TypeError(f"{cls.__name__}() takes a message, or {', '.join(names)}")
+            given = dict(zip(names, args, strict=False)) | kwargs
+            fields = {name: value for name, value in given.items() if value is not None}
+            own_init(self, _message_of(fields))
+            if "traceback_str" in fields:
+                fields["traceback_text"] = fields.pop("traceback_str")
+            if "object_ref_hex" in fields:
+                fields["object_id"] = fields.pop("object_ref_hex")
+            vars(self).update(fields)
+
+        setattr(cls, "__init__", init)  # noqa: B010 - a checker takes it for a mistake.
+        return cls
+
+    return decorate
+
+
+def _message_of(fields: dict[str, Any]) -> str:
+    """Return the message for the arguments of one of Ray's constructors."""
+    for name in _RAY_MESSAGE_FIELDS:
+        if name in fields:
+            return str(fields[name])
+    if "cause" in fields:
+        return one_line(fields["cause"])
+    return ", ".join(f"{name}={value!r}" for name, value in fields.items())
 
 
 # -- exceptions with two base classes ------------------------------------------------------------

@@ -26,8 +26,10 @@ _lock = threading.RLock()
 _runtime: CoreWorker | None = None
 _forked: CoreWorker | None = None
 """In a forked child, the parent's core worker, which the child cannot use."""
+_provisional: CoreWorker | None = None
+"""The connection of a query that was made without a session. See runtime_for_query()."""
 _node: OwnNode | None = None
-session_options: SessionOptions | None = None
+session_options: _SessionOptions | None = None
 """The options of the last init(), with which an embedding program reconnects."""
 _HELLO_OVERHEAD_BYTES = 64 * 1024
 """The space that the handshake needs in addition to the arguments of init()."""
@@ -36,14 +38,14 @@ before_implicit_init: Callable[[], None] | None = None
 """Raises if a call without a session must not start one."""
 
 
-def runtime_if_ready() -> CoreWorker | None:
-    """Return the core worker, or None before init()."""
-    return _runtime
+def runtime_if_ready(adopts: bool = False) -> CoreWorker | None:
+    """Return the core worker, or None before init(). `adopts` accepts a provisional connection."""
+    return _adopt_provisional() if adopts else _runtime
 
 
 def runtime() -> CoreWorker:
     """Return the core worker, calling init() if there is none."""
-    current = _runtime
+    current = _runtime or _adopt_provisional()
     if current is None:
         if _forked is not None:
             _forked.connection.check_usable()
@@ -55,6 +57,45 @@ def runtime() -> CoreWorker:
     if current.connection.node_died is not None:
         current.connection.check_usable()
     return current
+
+
+def runtime_for_query() -> CoreWorker:
+    """Return a core worker for a read-only query, without beginning a session.
+
+    Without a session, this connects as init() would, but the connection is provisional:
+    is_initialized() stays false, and init() closes it and applies its own arguments. Any other
+    call adopts it as the session, so the node ids that the query has returned stay valid.
+    """
+    global _provisional
+    if _runtime is not None:
+        return runtime()
+    with _lock:
+        had_session = _runtime is not None
+        if _provisional is not None and _provisional.connection.node_died is None:
+            return _provisional
+        _close_provisional()
+        current = runtime()
+        if not had_session:
+            _provisional = current
+            set_runtime(None)
+        return current
+
+
+def _adopt_provisional() -> CoreWorker | None:
+    """Make the provisional connection the session, if there is one, and return the session."""
+    global _provisional
+    if _provisional is None:
+        return _runtime  # Without the lock, which shutdown() holds while it joins threads.
+    with _lock:
+        if (connection := _provisional) is not None:
+            set_runtime(connection)
+            _provisional = None
+        return _runtime
+
+
+def _close_provisional() -> None:
+    if _provisional is not None:
+        shutdown()
 
 
 def execution() -> Execution | None:
@@ -80,6 +121,7 @@ def _after_fork_in_child() -> None:
     """Drop the parent's session in a forked child, above all its control channel."""
     global _runtime, _forked, _node, _lock
     _lock = threading.RLock()
+    _adopt_provisional()
     if _runtime is not None:
         _forked, _runtime = _runtime, None
         _node = None
@@ -168,7 +210,7 @@ def connect(
     return core_worker
 
 
-class SessionOptions(NamedTuple):
+class _SessionOptions(NamedTuple):
     """The resolved options of init(). `explicit` has the node settings given in the code."""
 
     settings: Resolved
@@ -322,6 +364,7 @@ def init(
     }
     driver_args = {"address": address, "namespace": namespace, "log_to_driver": log_to_driver}
     with _lock:
+        _close_provisional()
         if not _has_live_session():
             driver_args |= {"keys": keys, "errors_to_driver": errors_to_driver}
             return _init(node_args, driver_args, runtime_env, logging_level, _temp_dir, others)
@@ -385,18 +428,22 @@ def _init(
     preflight.prepare(threads=has_thread)
     node_settings |= {name: others.pop(name) for name in config.NODE_SETTINGS if name in others}
     driver_settings |= {name: others.pop(name, None) for name in config.REMOTE_DRIVER_SETTINGS}
+    level = config.logging_level(logging_level)
     config.refuse_unsupported(others)
     job_env = config.session_env(runtime_env)
     settings = config.resolve({**driver_settings, **node_settings})
     log = logging.getLogger("zray")
-    if logging_level is not None:
-        log.setLevel(logging_level)
+    if level is not None:
+        log.setLevel(level)
     if logging_config is not None:
         job_env = {**job_env, LOGGING: logging_config.apply()}
     _forked = None
-    options = SessionOptions(settings, node_settings | {"_temp_dir": temp_dir}, job_env, has_thread)
+    options = _SessionOptions(
+        settings, node_settings | {"_temp_dir": temp_dir}, job_env, has_thread
+    )
     choice = discovery.choose_node(settings, options.explicit)
-    log.info("this driver uses %s", choice.reason)
+    # Frameworks set the root logger to INFO, which is no request for zray's messages.
+    log.log(logging.INFO if log.level else logging.DEBUG, "this driver uses %s", choice.reason)
     directory = choice.directory
     try:
         if directory is None:
@@ -476,7 +523,7 @@ def shutdown() -> None:
     if loop is not None:
         loop.before_shutdown()  # Its callbacks need the session, and must not run under the lock.
     with _lock:
-        current = _runtime
+        current = _adopt_provisional()
         if current is not None and is_initialized():
             current.deferred.finish()  # Run after shutdown, these calls would start a new session.
         set_runtime(None)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import importlib
 import sys
 from importlib.machinery import ModuleSpec
-from types import ModuleType
+from types import FrameType, ModuleType
 from typing import Any
 
 MOVED = {
@@ -40,15 +40,18 @@ class _Finder:
         """Redirect a moved module, and explain a missing one that its package lists in _NOT_HERE.
 
         Raises:
-            ImportError: for example for ``from zray import serve``.
+            ModuleNotFoundError: for example for ``from zray import serve``. A probe with
+                importlib.util.find_spec() gets None instead.
         """
         if name in MOVED:
             return ModuleSpec(name, self)  # type: ignore[arg-type]
         package, _dot, last = name.rpartition(".")
         if package.startswith("zray"):
             reasons = getattr(sys.modules.get(package), "_NOT_HERE", {})
-            if last in reasons:
-                raise ImportError(f"{package} has no {last}: {reasons[last]}", name=name)
+            if last in reasons and "_find_and_load" in (callers := _importlib_callers()):
+                # `from package import name` replaces an error that names the module with its own.
+                module = None if "_handle_fromlist" in callers else name
+                raise ModuleNotFoundError(f"{package} has no {last}: {reasons[last]}", name=module)
         return None
 
     def create_module(self, _spec: ModuleSpec) -> None:
@@ -58,6 +61,16 @@ class _Finder:
         # The import system returns whatever sys.modules holds when this method ends.
         name = placeholder.__name__
         sys.modules[name] = importlib.import_module(MOVED[name])
+
+
+def _importlib_callers() -> list[str]:
+    """Return the functions of the import system that have directly called the finder."""
+    names: list[str] = []
+    frame: FrameType | None = sys._getframe(2)
+    while frame is not None and frame.f_code.co_filename == "<frozen importlib._bootstrap>":
+        names.append(frame.f_code.co_name)
+        frame = frame.f_back
+    return names
 
 
 def install() -> None:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from zray import _global_state, errors
 from zray._method_signature import ANY, check_arguments, parameters_of, positional_range
 from zray._ray_ids import ActorID
+from zray._special_methods import SHADOWED, is_remote, with_special_methods
 from zray.client.core_worker import CoreWorker
 from zray.client.name_lookup import find_actor, is_ordered, route_flags
 from zray.client.placement_groups import check_request, placement_of
@@ -71,7 +72,7 @@ class ClassInfo:
         for name, member in inspect.getmembers(cls, callable):
             if inspect.iscoroutinefunction(member) or inspect.isasyncgenfunction(member):
                 self.asynchronous = True
-            if name.startswith("__") and name != "__call__":
+            if name.startswith("__") and not is_remote(name, member):
                 continue
             if inspect.getattr_static(cls, name) is Actor.__dict__.get(name, cls):
                 continue  # Skip remote() and options() of the Actor base class.
@@ -223,6 +224,11 @@ class ActorClass(CalledWithOptions):
     def __ray_metadata__(self) -> SimpleNamespace:
         """The attribute through which Ray programs find the original class (``__wrapped__``)."""
         return SimpleNamespace(modified_class=self._cls, class_name=self.__name__)
+
+    @property
+    def __ray_actor_class__(self) -> type:
+        """Ray's name for ``__wrapped__``."""
+        return self._cls
 
     def _get_or_create(
         self, runtime: CoreWorker, args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -658,6 +664,7 @@ class ActorMethod(CalledWithOptions):
         return rebuild, (route_fields, self._spec(), self._call_name)
 
 
+@with_special_methods
 class ActorHandle:
     """A reference to an actor, through which its methods are called.
 
@@ -706,9 +713,9 @@ class ActorHandle:
             raise AttributeError(
                 text if name[:1] == "_" else f"{text}: {self._missing_method_hint(name)}"
             )
-        # Later lookups find the method in __dict__, which saves 1 us per call.
         method = ActorMethod(self._runtime, self._ref, self._route, name, *spec)
-        self.__dict__[name] = method
+        if name not in SHADOWED:
+            self.__dict__[name] = method  # Later lookups find it there, which saves 1 us per call.
         return method
 
     def _missing_method_hint(self, name: str) -> str:

@@ -109,7 +109,7 @@ def wait(
 
     Args:
         refs: distinct ObjectRefs or ObjectRefGenerators. A generator is ready when it has an item.
-        num_returns: the number of refs to wait for.
+        num_returns: the number of refs to wait for. It is ignored if ``refs`` is empty.
         timeout: the maximum time to wait, in seconds. None waits forever, and 0 returns
             immediately.
         fetch_local: if true, values are fetched to this node, and a ref is ready when its value has
@@ -125,13 +125,13 @@ def wait(
     ref_list = list(refs)
     if isinstance(num_returns, bool) or not isinstance(num_returns, int):
         raise TypeError(f"num_returns={num_returns!r}: it must be an int")
-    if not 1 <= num_returns <= max(1, len(ref_list)):
+    if not ref_list:
+        return [], []
+    if not 1 <= num_returns <= len(ref_list):
         raise ValueError(
             f"num_returns={num_returns} of {len(ref_list)} refs: it must be at least 1 and at"
             " most the number of refs"
         )
-    if not ref_list:
-        return [], []
     current = runtime_if_ready()
     recorder = None if current is None else current.hooks.recorder
     if recorder is not None and recorder.is_recording():

@@ -25,8 +25,12 @@ if TYPE_CHECKING:
     from zray.client.task_context import Execution
 
 
+SCRIPT_MODE, WORKER_MODE = 0, 1
+"""Ray's values of ``get_runtime_context().worker.mode`` in a driver and in a worker."""
+
+
 def _runtime() -> CoreWorker:
-    runtime = _global_state.runtime_if_ready()
+    runtime = _global_state.runtime_if_ready(adopts=True)
     if runtime is None:
         raise errors.NotInitializedError("there is no runtime context before zray.init()")
     return runtime
@@ -43,11 +47,40 @@ def _warn_deprecated(replacement: str) -> None:
     warnings.warn(f"Use {replacement}() instead", DeprecationWarning, stacklevel=3)
 
 
+class _Worker:
+    """The attributes of Ray's worker object that libraries read."""
+
+    @property
+    def connected(self) -> bool:
+        return _global_state.is_initialized()
+
+    @property
+    def mode(self) -> int | None:
+        if _global_state.in_worker:
+            return WORKER_MODE
+        return SCRIPT_MODE if self.connected else None
+
+    @property
+    def current_job_id(self) -> JobID:
+        return JobID(_context.get_job_id())
+
+    @property
+    def current_node_id(self) -> NodeID:
+        return NodeID(_context.get_node_id())
+
+    @property
+    def worker_id(self) -> bytes:
+        return bytes.fromhex(_context.get_worker_id())
+
+
 class RuntimeContext:
     """Information about the job, node, task and actor that the calling code runs in.
 
     Ids are hexadecimal strings. In a driver, the values for tasks and actors are None.
     """
+
+    worker = _Worker()
+    """This process, as libraries written for Ray see it. Its ``mode`` is 0 in a driver."""
 
     # -- ids -------------------------------------------------------------------------------------
 

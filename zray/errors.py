@@ -59,7 +59,7 @@ from __future__ import annotations
 
 from typing import Any, ClassVar
 
-from ._exception_fields import get_ray_field, mix, one_line, user_traceback
+from ._exception_fields import get_ray_field, mix, one_line, ray_arguments, user_traceback
 
 
 class ZrayError(Exception):
@@ -98,6 +98,9 @@ class UserError(ZrayError):
     """
 
 
+@ray_arguments(
+    "function_name", "traceback_str", "cause", "proctitle", "pid", "ip", "actor_repr", "actor_id"
+)
 class TaskError(UserError):
     """A task or actor method raised an exception. The remote traceback is attached.
 
@@ -226,6 +229,7 @@ class SessionExistsError(OptionError, RuntimeError):
     """
 
 
+@ray_arguments("error_message")
 class RuntimeEnvSetupError(OptionError):
     """A runtime_env is not supported, or could not be set up on the node that needs it.
 
@@ -249,6 +253,7 @@ class SerializationError(UserError, TypeError):
     """
 
 
+@ray_arguments("error_message")
 class UnschedulableError(UserError, ValueError):
     """The node cannot provide the requested resources even when idle, and no other can join.
 
@@ -336,6 +341,7 @@ class DeadlockError(UserError):
     """
 
 
+@ray_arguments("error_message")
 class NameTakenError(UserError, ValueError):
     """A live actor or placement group in the namespace already has this name.
 
@@ -349,6 +355,7 @@ class NameTakenError(UserError, ValueError):
         self.namespace = namespace
 
 
+@ray_arguments("error_message")
 class ActorNotFoundError(UserError, ValueError):
     """No live actor in the namespace has this name.
 
@@ -403,6 +410,7 @@ class WorkerCrashedError(ClusterError):
         self.attempts = attempts
 
 
+@ray_arguments("actor_id", "error_msg", "actor_init_failed", "preempted")
 class ActorError(ClusterError):
     """An actor cannot complete a call.
 
@@ -417,6 +425,7 @@ class ActorError(ClusterError):
         self.reason = reason
 
 
+@ray_arguments("cause")
 class ActorDiedError(ActorError):
     """The actor is dead: it was killed, exited, failed in __init__ or ran out of restarts.
 
@@ -460,6 +469,7 @@ class UpgradeError(ActorError):
     """
 
 
+@ray_arguments("error_message", "actor_id")
 class ActorUnavailableError(ActorError):
     """The actor is unreachable or restarting. The call may or may not have run.
 
@@ -470,6 +480,7 @@ class ActorUnavailableError(ActorError):
     retryable: ClassVar[bool] = True
 
 
+@ray_arguments("task_id", "error_message")
 class TaskCancelledError(ClusterError):
     """The task was cancelled before it finished. If it had started, the error is also a TaskError.
 
@@ -527,6 +538,7 @@ class PendingCallsLimitError(ClusterError):
         self.limit = limit
 
 
+@ray_arguments("object_ref_hex", "owner_address", "call_site")
 class ObjectLostError(ClusterError):
     """All copies of the object are lost, and lineage reconstruction is impossible.
 
@@ -709,6 +721,7 @@ class RemoteProtocolError(ProtocolError):
 # --------------------------------------------------------------------------------------- internal
 
 
+@ray_arguments("client_exc", "traceback_str")
 class InternalError(ZrayError):
     """An internal invariant was violated. This is a bug in zray.
 

@@ -8,6 +8,7 @@ from typing import Any
 
 from zray import api, errors
 from zray._method_signature import check_arguments
+from zray._special_methods import with_special_methods
 from zray.actor import METHOD_OPTIONS, ActorClass, ActorHandle, ClassInfo
 from zray.options.table import ActorOptions
 from zray.protocol.packing import unpackb
@@ -96,6 +97,7 @@ class KeyedActors:
         return f"KeyedActors({self._class_name}, name={self._name!r}, shards={len(self._shards)})"
 
 
+@with_special_methods
 class KeyedHandle:
     """The instance of one key, whose methods are called as ``handle.add.remote(1)``."""
 
@@ -105,7 +107,7 @@ class KeyedHandle:
         self._actors, self._key = actors, packed_key
 
     def __getattr__(self, name: str) -> KeyedMethod:
-        if name.startswith("__"):
+        if name in self.__slots__:  # __init__ has not run yet.
             raise AttributeError(name)
         actors = self._actors
         if name not in actors._methods:

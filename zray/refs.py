@@ -219,6 +219,16 @@ class ObjectRef(Generic[T_co]):
         self.client.hooks.on_unreplayable()
         return future_of(self)
 
+    def _on_completed(self, callback: Callable[[Any], object]) -> ObjectRef[T_co]:
+        """Call ``callback`` with the value or the error. Libraries written for Ray use this."""
+
+        def deliver(future: concurrent.futures.Future[T_co]) -> None:
+            error = future.exception()
+            callback(future.result() if error is None else error)
+
+        self.future().add_done_callback(deliver)
+        return self
+
 
 def _reject_operator(_ref: ObjectRef[Any], other: object) -> Any:
     if not isinstance(other, numbers.Number | str | bytes | ObjectRef):

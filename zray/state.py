@@ -20,7 +20,7 @@ def ask(what: str, *, address: str | None = None, **arguments: Any) -> Any:
         arguments: the query's parameters, such as limit=1000 for objects.
     """
     if address is None:
-        return _global_state.runtime().rpc.request(messages.INSPECT, what, arguments)
+        return _global_state.runtime_for_query().rpc.request(messages.INSPECT, what, arguments)
     with AdminClient(address) as observer:
         return observer.query(what, **arguments)
 
@@ -37,11 +37,22 @@ def nodes() -> list[dict[str, Any]]:
 
 def get_node_ip_address() -> str:
     """Return the IP address at which other nodes reach this one, or 127.0.0.1 outside a cluster."""
-    node_id = _global_state.runtime().connection.node.hex()
+    if _global_state.runtime_if_ready() is None and _would_start_standalone_node():
+        return "127.0.0.1"
+    node_id = _global_state.runtime_for_query().connection.node.hex()
     addresses: list[str] = [
         row["NodeManagerAddress"] for row in nodes() if row["NodeID"] == node_id
     ]
     return addresses[0] if addresses and addresses[0] else "127.0.0.1"
+
+
+def _would_start_standalone_node() -> bool:
+    from zray.launch import config, discovery
+
+    settings = config.resolve({})
+    if settings.values.get("address", "local") != "local":
+        return False
+    return discovery.choose_node(settings, {}).directory is None
 
 
 def cluster_resources() -> dict[str, float]:

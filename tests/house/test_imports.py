@@ -45,6 +45,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
             "zray.signatures",
         ),
         *("zray.state", "zray._timeline", "zray.dag", "zray._delegation"),
+        "zray._special_methods",
         *("zray._method_signature", "zray._dynamic_returns", "zray.logging_config"),
         *(
             "zray._durable",

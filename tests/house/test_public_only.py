@@ -26,6 +26,11 @@ SHARED = (
 ADAPTER = "tests.probes"
 INTERNAL_ATTRIBUTES = ("client", "key", "batches", "check_session", "travel_in", "next_keys")
 """Attributes of refs that are internal although they have no leading underscore."""
+RAY_ATTRIBUTES = (
+    *("_on_completed", "_idle_actors", "_pending_submits", "_future_to_actor"),
+    *("_index_to_future", "_next_task_index", "_return_actor"),
+)
+"""Attributes that zray offers to libraries under Ray's names, despite their leading underscore."""
 OTHER_OWNERS = ("self", "cls", "os", "sys", "http")
 """The attributes of these names never belong to a zray object."""
 UNRELATED = {
@@ -58,7 +63,8 @@ def _internal_modules() -> tuple[str, ...]:
 @cache
 def _internal_attributes() -> set[str]:
     text = "\n".join(source.text for source in python_files(*PACKAGES))
-    return {*re.findall(r"(?:\.|def |class |\n)(_[^\W_]\w*)", text), *INTERNAL_ATTRIBUTES}
+    underscored = set(re.findall(r"(?:\.|def |class |\n)(_[^\W_]\w*)", text))
+    return {*underscored.difference(RAY_ATTRIBUTES), *INTERNAL_ATTRIBUTES}
 
 
 def _is_internal(name: str) -> bool:

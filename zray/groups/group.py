@@ -11,6 +11,7 @@ from typing import Any, overload
 
 from zray import _global_state, errors
 from zray._fan_out import SharedArguments, is_disconnected, is_interrupting, observe, small_size
+from zray._special_methods import SHADOWED, with_special_methods
 from zray.actor import Actor, ActorClass, ActorHandle, ActorMethod, actor_class, named_handle
 from zray.client.arguments import plain_arguments
 from zray.client.core_worker import CoreWorker
@@ -138,7 +139,8 @@ class ActorGroup:
         return iter(self._membership.choose(all_members))
 
     def __getattr__(self, name: str) -> GroupMethod:
-        if name.startswith("_"):
+        is_special = name.startswith("__") and "any" in self.__dict__
+        if name.startswith("_") and not (is_special and name in self._membership.methods):
             raise AttributeError(f"an ActorGroup has no attribute {name!r}")
         method: GroupMethod = getattr(self.any, name)
         return method
@@ -191,6 +193,7 @@ class ActorGroup:
             kill(member, no_restart=no_restart, delete_state=delete_state)
 
 
+@with_special_methods
 class GroupMethods:
     """The methods of a group's members: the type of ``group.all`` and ``group.any``."""
 
@@ -201,7 +204,9 @@ class GroupMethods:
         membership: Membership | None = self.__dict__.get("_membership")
         if membership is None or not (name in membership.methods or name.startswith("__ray_")):
             raise AttributeError(f"the members of this group have no method {name!r}")
-        method = self.__dict__[name] = GroupMethod(membership, self._choice, name, {})
+        method = GroupMethod(membership, self._choice, name, {})
+        if name not in SHADOWED:
+            self.__dict__[name] = method
         return method
 
     def __dir__(self) -> list[str]:

@@ -472,14 +472,23 @@ _UNSUPPORTED = {
         " a remote driver, use driver_host, driver_port and related settings",
     ),
     "local_mode": "use the function itself: f.__wrapped__(...)",
+    "storage": "pass a directory to the tasks, or use durable= for an actor's state",
+    "allow_multiple": "a process has one session; use a process for each cluster",
     "job_config": "it must be a zray.job_config.JobConfig; or use runtime_env and namespace",
 }
 _IGNORED_RAY_OPTIONS = (
-    *("include_dashboard", "dashboard_host", "dashboard_port", "dashboard_agent_listen_port"),
-    *("configure_logging", "logging_format", "enable_resource_isolation"),
+    *("include_dashboard", "enable_resource_isolation"),
     *("cgroup_path", "system_reserved_cpu", "system_reserved_memory", "proxy_server_url"),
 )
 """Ray's options that do not affect results. Those that begin with an underscore also do not."""
+_INAPPLICABLE_RAY_OPTIONS = (
+    *("dashboard_host", "dashboard_port", "dashboard_agent_listen_port"),
+    *("configure_logging", "logging_format", "_redis_username", "_redis_password"),
+    *("_enable_object_reconstruction", "_skip_env_hook", "_driver_object_store_memory"),
+    *("_redis_max_memory", "_node_name"),
+)
+"""Ray's options that configure parts that zray does not need, or ask for what it always does.
+Libraries pass them where the user cannot remove them, so they give no warning."""
 
 
 _RAY_ALIASES = {"object_spilling_directory": "spill_directory", "_memory": "memory"}
@@ -504,6 +513,23 @@ def apply_job_config(
     return runtime_env, namespace
 
 
+def logging_level(level: Any) -> int | None:
+    """Return the level that init() sets, or None. A level's name may be in any case."""
+    import logging
+
+    if level is None:
+        return None
+    levels = logging.getLevelNamesMapping()
+    number = levels.get(level, levels.get(level.upper())) if isinstance(level, str) else level
+    if not isinstance(number, int):
+        kind = errors.OptionError if isinstance(level, str) else errors.OptionTypeError
+        raise kind(
+            f"logging_level={level!r}: it must be an int or one of {', '.join(levels)}",
+            option="logging_level",
+        )
+    return number
+
+
 def drop_ignored_options(
     options: Mapping[str, Any], called: str, *, callers: int, others: Sequence[str] = ()
 ) -> dict[str, Any]:
@@ -514,9 +540,9 @@ def drop_ignored_options(
         callers: the number of zray's frames between this function and the user's code.
         others: additional options to remove.
     """
-    known = (*_IGNORED_RAY_OPTIONS, *others)
+    known = (*_IGNORED_RAY_OPTIONS, *_INAPPLICABLE_RAY_OPTIONS, *others)
     ignored = [name for name in options if name in known or name.startswith("_")]
-    enabled = [name for name in ignored if options[name] not in (None, False)]
+    enabled = [name for name in ignored if options[name] and name not in _INAPPLICABLE_RAY_OPTIONS]
     if enabled:
         warnings.warn(
             f"{called} accepts {', '.join(enabled)} for compatibility with Ray, and ignores it",
@@ -528,7 +554,7 @@ def drop_ignored_options(
 def refuse_unsupported(options: Mapping[str, Any]) -> None:
     """Raise OptionError for options that init() does not support, unless they are None."""
     for name, value in drop_ignored_options(options, "zray.init()", callers=3).items():
-        if name in _UNSUPPORTED and (value is None or (value is False and name == "local_mode")):
+        if name in _UNSUPPORTED and (value is None or (value is False and name not in SETTINGS)):
             continue
         why = _UNSUPPORTED.get(name)
         if why is None:

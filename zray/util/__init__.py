@@ -46,6 +46,7 @@ if TYPE_CHECKING:
 
 _MODULE_OF = {
     "ActorPool": "zray.util.actor_pool",
+    "PublicAPI": "zray.util.annotations",
     "as_completed": "zray.util.completion",
     **dict.fromkeys(
         ("disable_log_once_globally", "enable_periodic_logging", "log_once"), "zray.util.debug"
@@ -117,6 +118,7 @@ def __getattr__(name: str) -> Any:
         "metrics",
         "gymnasium",
         "joblib",
+        "kv",
         "multiprocessing",
         "naming",
         "queue",

@@ -14,6 +14,15 @@ Call = Callable[[Any, Any], Any]
 """Takes an actor and a value, and returns a ref, or a list of refs for several returns."""
 
 
+class _Queue(deque[Any]):
+    """A deque with the pop(index) of a list, which subclasses written for Ray's pool call."""
+
+    def pop(self, index: int = -1) -> Any:
+        item = self[index]
+        del self[index]
+        return item
+
+
 class ActorPool:
     """A pool that runs each call on the next idle actor.
 
@@ -25,16 +34,20 @@ class ActorPool:
         actors: handles to existing actors. They may be of different classes.
     """
 
+    _last_death: errors.ActorDiedError | None = None
+    """The error of the actor whose death emptied the pool."""
+
     def __init__(self, actors: Iterable[Any]) -> None:
-        self._idle: deque[Any] = deque(actors)
-        self._waiting: deque[tuple[Call, Any]] = deque()
-        self._busy: dict[ObjectRef[Any], tuple[int, Any, Any]] = {}
-        """The index, actor and returned refs of each running call, by its first ref."""
-        self._by_index: dict[int, ObjectRef[Any]] = {}
-        self._next_submitted = 0
-        self._next_returned = 0
-        self._last_death: errors.ActorDiedError | None = None
-        """The error of the actor whose death emptied the pool."""
+        # Subclasses in libraries use these fields, so they have Ray's names and layout.
+        self._idle_actors: list[Any] = list(actors)
+        self._pending_submits = _Queue()
+        """The function and value of each call that waits for an actor."""
+        self._future_to_actor: dict[ObjectRef[Any], tuple[int, Any]] = {}
+        """The index and actor of each running call, by its first ref."""
+        self._index_to_future: dict[int, Any] = {}
+        """The ref, or list of refs, of each running call."""
+        self._next_task_index = 0
+        self._next_return_index = 0
 
     # -- single calls ----------------------------------------------------------------------------
 
@@ -46,29 +59,28 @@ class ActorPool:
                 actor.double.remote(value)``.
             value: the second argument of ``fn``.
         """
-        if not self._idle:
-            self._waiting.append((fn, value))
+        if not self._idle_actors:
+            self._pending_submits.append((fn, value))
             return
-        actor = self._idle.popleft()
+        actor = self._idle_actors.pop(0)
         try:
             returned = fn(actor, value)
-            # All returns of a call arrive together, so it is enough to wait for the first.
-            ref = returned[0] if isinstance(returned, list) and returned else returned
+            ref = _first_ref(returned)
             if not isinstance(ref, ObjectRef):
                 raise TypeError(
                     f"the function given to an ActorPool returned {returned!r}, not an"
                     " ObjectRef: let it return actor.method.remote(value)"
                 )
         except BaseException:
-            self._idle.append(actor)
+            self._idle_actors.append(actor)
             raise
-        self._busy[ref] = (self._next_submitted, actor, returned)
-        self._by_index[self._next_submitted] = ref
-        self._next_submitted += 1
+        self._future_to_actor[ref] = (self._next_task_index, actor)
+        self._index_to_future[self._next_task_index] = returned
+        self._next_task_index += 1
 
     def has_next(self) -> bool:
         """Return whether any submitted call has a result that has not been retrieved."""
-        return bool(self._busy or self._waiting)
+        return bool(self._future_to_actor or self._pending_submits)
 
     def get_next(self, timeout: float | None = None, ignore_if_timedout: bool = False) -> Any:
         """Return the next result in order of submission.
@@ -87,7 +99,7 @@ class ActorPool:
         timed_out = not api.wait([ref], timeout=timeout)[0]
         if timed_out and not ignore_if_timedout:
             raise errors.GetTimeoutError(f"no result within {timeout} s", timeout_s=timeout or 0)
-        self._next_returned += 1
+        self._next_return_index += 1
         returned = self._finish(ref)
         if timed_out:
             raise errors.GetTimeoutError(
@@ -98,11 +110,12 @@ class ActorPool:
     def _next_in_order(self) -> ObjectRef[Any]:
         if not self.has_next():
             raise StopIteration("no more results to get")
-        while self._next_returned not in self._by_index:
-            if self._next_returned >= self._next_submitted:
+        while self._next_return_index not in self._index_to_future:
+            if self._next_return_index >= self._next_task_index:
                 raise self._empty_pool_error()
-            self._next_returned += 1  # get_next_unordered() has returned this one.
-        return self._by_index[self._next_returned]
+            self._next_return_index += 1  # get_next_unordered() has returned this one.
+        ref: ObjectRef[Any] = _first_ref(self._index_to_future[self._next_return_index])
+        return ref
 
     def _empty_pool_error(self) -> errors.ZrayError:
         """Return the error for the next waiting call of an empty pool."""
@@ -111,7 +124,7 @@ class ActorPool:
             return errors.OptionError(
                 "every actor was taken out of this pool and calls wait: push() one", option="actors"
             )
-        self._waiting.popleft()  # Consume the call, so that a loop over has_next() ends.
+        self._pending_submits.pop(0)  # Consume the call, so that a loop over has_next() ends.
         return errors.ActorDiedError(
             f"this call did not run, because the last actor of its pool has died: push() a new one"
             f" and submit the call again. {death}",
@@ -120,12 +133,14 @@ class ActorPool:
         )
 
     def _next_or_error(self) -> Any:
-        ref = _global_state.runtime().getter.await_next(self._next_in_order(), list(self._busy))
+        ref = _global_state.runtime().getter.await_next(
+            self._next_in_order(), list(self._future_to_actor)
+        )
         return api.get(self._finish(ref))
 
     def _mark_errors_retrieved(self) -> None:
         """Mark the errors of the running calls as retrieved, because another error ends the map."""
-        _global_state.runtime().getter.mark_all_retrieved(self._busy)
+        _global_state.runtime().getter.mark_all_retrieved(self._future_to_actor)
 
     def get_next_unordered(
         self, timeout: float | None = None, ignore_if_timedout: bool = False
@@ -137,9 +152,9 @@ class ActorPool:
         """
         if not self.has_next():
             raise StopIteration("no more results to get")
-        if not self._busy:
+        if not self._future_to_actor:
             raise self._empty_pool_error()
-        ready, waiting = api.wait(list(self._busy), num_returns=1, timeout=timeout)
+        ready, waiting = api.wait(list(self._future_to_actor), num_returns=1, timeout=timeout)
         if not ready:
             if ignore_if_timedout:
                 self._finish(waiting[0])
@@ -148,19 +163,19 @@ class ActorPool:
 
     def _finish(self, ref: ObjectRef[Any]) -> Any:
         """Give a finished call's actor its next call, and return the finished call's refs."""
-        index, actor, returned = self._busy.pop(ref)
-        del self._by_index[index]
+        index, actor = self._future_to_actor.pop(ref)
+        returned = self._index_to_future.pop(index)
         death = _death_of(actor, ref)
         if death is None:
-            self._release_actor(actor)
-        elif not self._idle and not self._busy:
+            self._return_actor(actor)
+        elif not self._idle_actors and not self._future_to_actor:
             self._last_death = death
         return returned
 
-    def _release_actor(self, actor: Any) -> None:
-        self._idle.append(actor)
-        if self._waiting:
-            self.submit(*self._waiting.popleft())
+    def _return_actor(self, actor: Any) -> None:
+        self._idle_actors.append(actor)
+        if self._pending_submits:
+            self.submit(*self._pending_submits.pop(0))
 
     # -- maps ------------------------------------------------------------------------------------
 
@@ -193,29 +208,34 @@ class ActorPool:
 
     def _drain(self) -> None:
         """Discard earlier calls without waiting for them, which could take a long time."""
-        while self._busy:
-            self._finish(next(iter(self._busy)))
+        while self._future_to_actor:
+            self._finish(next(iter(self._future_to_actor)))
         if self._last_death is not None:
-            self._waiting.clear()
+            self._pending_submits.clear()
 
     # -- membership ------------------------------------------------------------------------------
 
     def has_free(self) -> bool:
         """Return whether an actor is idle and no call is queued."""
-        return bool(self._idle) and not self._waiting
+        return bool(self._idle_actors) and not self._pending_submits
 
     def pop_idle(self) -> Any:
         """Remove an idle actor from the pool and return it, or return None if all are busy."""
-        return self._idle.popleft() if self.has_free() else None
+        return self._idle_actors.pop(0) if self.has_free() else None
 
     def push(self, actor: Any) -> None:
         """Add an actor to the pool. Raise ValueError if it is already a member."""
-        if actor in self._idle or any(
-            actor == busy for _index, busy, _returned in self._busy.values()
+        if actor in self._idle_actors or any(
+            actor == busy for _index, busy in self._future_to_actor.values()
         ):
             raise ValueError("this actor is in the pool already")
         self._last_death = None
-        self._release_actor(actor)
+        self._return_actor(actor)
+
+
+def _first_ref(returned: Any) -> Any:
+    """Return the ref to wait for. All returns of a call arrive together, so the first is enough."""
+    return returned[0] if isinstance(returned, list) and returned else returned
 
 
 def _death_of(actor: Any, ref: ObjectRef[Any]) -> errors.ActorDiedError | None:

@@ -27,8 +27,8 @@ def PublicAPI(*args: Any, stability: str = "stable", api_group: str = "Others") 
     return _decorator(args, note)
 
 
-def DeveloperAPI(*args: Any) -> Any:
-    """Mark an API as intended for library authors."""
+def DeveloperAPI(*args: Any, **_details: Any) -> Any:
+    """Mark an API as intended for library authors. Keywords such as ``stability`` add nothing."""
     return _decorator(args, "DeveloperAPI: may change between minor releases.")
 
 

@@ -262,7 +262,7 @@ def placement_group_table(placement_group: PlacementGroup | None = None) -> dict
     "problem". "problem" explains why the group cannot be placed, or is "".
     """
     group_id = None if placement_group is None else placement_group.id
-    rows = _global_state.runtime().rpc.request(messages.GROUP, "rows", [group_id])
+    rows = _global_state.runtime_for_query().rpc.request(messages.GROUP, "rows", [group_id])
     table = {row["group"]: _row(row) for row in rows}
     if placement_group is None:
         return table

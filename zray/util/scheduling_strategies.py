@@ -7,7 +7,7 @@ exists: the task or actor fails later if it does not.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Protocol
+from typing import Any, Literal, Protocol
 
 from zray.errors import OptionError
 
@@ -23,6 +23,8 @@ class NodeAffinitySchedulingStrategy:
         soft: if true, use another node when this one is dead or has had no free worker for a
             quarter of a second. If false, a dead node causes TaskUnschedulableError or
             ActorUnschedulableError.
+        _spill_on_unavailable: Ray's flag for the behavior that soft=True always has.
+        _fail_on_unavailable: Ray's flag, which must be false.
 
     Raises:
         OptionError: node_id is not a valid node id.
@@ -30,7 +32,19 @@ class NodeAffinitySchedulingStrategy:
 
     __slots__ = ("node_id", "soft")
 
-    def __init__(self, node_id: str | bytes, soft: bool) -> None:
+    def __init__(
+        self,
+        node_id: str | bytes,
+        soft: bool,
+        _spill_on_unavailable: bool = False,
+        _fail_on_unavailable: bool = False,
+    ) -> None:
+        if _fail_on_unavailable or (_spill_on_unavailable and not soft):
+            raise OptionError(
+                "with soft=False, work waits for its node: remove _fail_on_unavailable and"
+                " _spill_on_unavailable, or pass soft=True to use another node",
+                option="scheduling_strategy",
+            )
         text = node_id.hex() if isinstance(node_id, bytes) else node_id
         try:
             is_id = len(bytes.fromhex(text)) * 2 == _NODE_ID_HEX
@@ -129,8 +143,8 @@ class NodeLabelSchedulingStrategy:
 
     __slots__ = ("hard", "soft")
 
-    def __init__(self, hard: Conditions, *, soft: Conditions | None = None) -> None:
-        self.hard = _conditions("hard", hard)
+    def __init__(self, hard: Conditions | None, *, soft: Conditions | None = None) -> None:
+        self.hard = _conditions("hard", {} if hard is None else hard)
         self.soft = _conditions("soft", {} if soft is None else soft)
         if not self.hard and not self.soft:
             raise OptionError(
@@ -182,8 +196,8 @@ class PlacementGroupSchedulingStrategy:
     """Run a task or actor on the resources of a placement group's bundle.
 
     Args:
-        placement_group: the result of zray.util.placement_group(). None means no group, even if the
-            caller runs in one.
+        placement_group: the result of zray.util.placement_group(). None, "default" and an empty
+            group mean no group, even if the caller runs in one.
         placement_group_bundle_index: the index of the bundle, or -1 for any with free resources.
         placement_group_capture_child_tasks: whether child tasks and actors run in the same group by
             default.
@@ -200,11 +214,13 @@ class PlacementGroupSchedulingStrategy:
 
     def __init__(
         self,
-        placement_group: HasGroupId | None,
+        placement_group: HasGroupId | Literal["default"] | None,
         placement_group_bundle_index: int = -1,
         placement_group_capture_child_tasks: bool | None = None,
     ) -> None:
         group: Any = placement_group
+        if group == "default" or (is_placement_group(group) and not group.id):
+            group = None
         if group is not None and not is_placement_group(group):
             raise OptionError(
                 f"{placement_group!r} is not a placement group: zray.util.placement_group()"
@@ -223,7 +239,7 @@ class PlacementGroupSchedulingStrategy:
                 "placement_group_capture_child_tasks must be True or False",
                 option="scheduling_strategy",
             )
-        self.placement_group = placement_group
+        self.placement_group: HasGroupId | None = group
         self.placement_group_bundle_index = placement_group_bundle_index
         self.placement_group_capture_child_tasks = bool(captures)
 
@@ -244,6 +260,15 @@ class PlacementGroupSchedulingStrategy:
             f" {self.placement_group_bundle_index})"
         )
 
+
+SchedulingStrategyT = (
+    str
+    | PlacementGroupSchedulingStrategy
+    | NodeAffinitySchedulingStrategy
+    | NodeLabelSchedulingStrategy
+    | None
+)
+"""The type of the ``scheduling_strategy`` option."""
 
 __all__ = [
     "DoesNotExist",

@@ -207,7 +207,7 @@ def test_init_rejects_unsupported_options(options: dict[str, Any], said: str) ->
 
 
 def test_rays_tuning_options_are_accepted_with_one_warning() -> None:
-    given = {"num_cpus": 1, "include_dashboard": True, "_system_config": {}, "dashboard_port": None}
+    given = {"num_cpus": 1, "include_dashboard": True, "_system_config": {"a": 1}, "_b": None}
     with pytest.warns(UserWarning, match="accepts include_dashboard, _system_config") as caught:
         left = config.drop_ignored_options(given, "zray.init()", callers=0)
     assert left == {"num_cpus": 1}
