@@ -7,7 +7,7 @@ executor.py               a concurrent.futures.Executor that runs tasks
 multiprocessing.py        a multiprocessing.Pool that runs actors
 joblib.py                 a backend for joblib, and thus for scikit-learn
 joblib_batch.py           pickles joblib's batches, with memmaps and large arrays
-gymnasium.py              a Gymnasium vector environment that runs in actors
+gymnasium/                vector environments for Gymnasium and Stable-Baselines3
 collective/               allreduce() and other collective operations
 placement_group.py        atomic reservations of resources across nodes
 scheduling_strategies.py  the values of the scheduling_strategy option

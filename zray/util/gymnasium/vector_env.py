@@ -212,6 +212,23 @@ def _check_same(checked: tuple[Any, int], reference: tuple[Any, int], mode: Any)
 # -- in the driver ---------------------------------------------------------------------------------
 
 
+def _partition(
+    num_envs: int, num_actors: int | None, max_concurrency: int | None = None
+) -> list[slice]:
+    """Return the indices of each actor's environments. Raise ValueError for an invalid count."""
+    if not num_envs:
+        raise ValueError("env_fns is empty: pass one callable for each environment")
+    for name, limit in (("num_actors", num_actors), ("max_concurrency", max_concurrency)):
+        if limit is not None and not (isinstance(cast(object, limit), Integral) and limit >= 1):
+            raise ValueError(f"{name}={limit!r}: it must be 1 or more, or None")
+    _global_state.runtime()
+    if num_actors is None:
+        num_actors = max(1, int(cluster_resources().get("CPU", 1)))
+    count = min(num_actors, num_envs, max_concurrency or num_actors)
+    cuts = [num_envs * index // count for index in range(count + 1)]
+    return [slice(*ends) for ends in pairwise(cuts)]
+
+
 def _split(space: Any, batch: Any, parts: Sequence[slice]) -> list[Any]:
     """Split a batch of actions among the actors. Raise ValueError if its length is wrong."""
     if isinstance(space, spaces.Dict):
@@ -284,11 +301,6 @@ class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
         self.shared_memory, self.copy, self.daemon = shared_memory, copy, daemon
         self.observation_mode, self.max_concurrency = observation_mode, max_concurrency
         self.num_envs = len(env_fns)
-        if not env_fns:
-            raise ValueError("env_fns is empty: pass one callable for each environment")
-        for name, limit in (("num_actors", num_actors), ("max_concurrency", max_concurrency)):
-            if limit is not None and not (isinstance(cast(object, limit), Integral) and limit >= 1):
-                raise ValueError(f"{name}={limit!r}: it must be 1 or more, or None")
         for name, hint in _UNSUPPORTED.items():
             if actor_options.pop(name, None) is not None:
                 raise errors.OptionError(f"{name}: {hint}", option=name)
@@ -300,12 +312,7 @@ class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
                 f"autoreset_mode={autoreset_mode!r} needs gymnasium 1.1 or newer",
                 option="autoreset_mode",
             )
-        _global_state.runtime()
-        if num_actors is None:
-            num_actors = max(1, int(cluster_resources().get("CPU", 1)))
-        count = min(num_actors, self.num_envs, max_concurrency or num_actors)
-        cuts = [self.num_envs * index // count for index in range(count + 1)]
-        self._parts = [slice(*ends) for ends in pairwise(cuts)]
+        self._parts = _partition(self.num_envs, num_actors, max_concurrency)
         self._pending_operation = ""
         self._refs: list[Any] = []
         actor_class = remote(_Stepper).options(**actor_options)
