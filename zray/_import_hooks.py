@@ -48,7 +48,7 @@ class _Finder:
         package, _dot, last = name.rpartition(".")
         if package.startswith("zray"):
             reasons = getattr(sys.modules.get(package), "_NOT_HERE", {})
-            if last in reasons and "_find_and_load" in (callers := _importlib_callers()):
+            if last in reasons and "_find_and_load" in (callers := importlib_callers()):
                 # `from package import name` replaces an error that names the module with its own.
                 module = None if "_handle_fromlist" in callers else name
                 raise ModuleNotFoundError(f"{package} has no {last}: {reasons[last]}", name=module)
@@ -63,7 +63,7 @@ class _Finder:
         sys.modules[name] = importlib.import_module(MOVED[name])
 
 
-def _importlib_callers() -> list[str]:
+def importlib_callers() -> list[str]:
     """Return the functions of the import system that have directly called the finder."""
     names: list[str] = []
     frame: FrameType | None = sys._getframe(2)

@@ -11,10 +11,11 @@ import importlib.util
 import sys
 from functools import partial
 from importlib.machinery import ModuleSpec
-from types import FrameType, ModuleType
+from types import ModuleType
 from typing import Any
 
 import zray
+from zray._import_hooks import importlib_callers
 from zray.alias import activation, shims
 
 _LIBRARIES = ("air", "data", "llm", "rllib", "serve", "train", "tune", "workflow")
@@ -48,7 +49,7 @@ class _Finder:
             return None
         if _is_in_zray(name):
             return ModuleSpec(name, self)  # type: ignore[arg-type]
-        callers = _importlib_callers()
+        callers = importlib_callers()
         is_probe = "_find_and_load" not in callers
         # A few shims live in ray.data and ray.train, but a probe must not find these libraries.
         if name in _SHIM_MODULES and not (is_probe and _is_library(name)):
@@ -88,16 +89,6 @@ def _is_in_zray(name: str) -> bool:
     if not hasattr(parent, "__path__") or _reason_in_zray(name):
         return False
     return importlib.util.find_spec(f"z{name}") is not None
-
-
-def _importlib_callers() -> list[str]:
-    """Return the functions of the import system that have directly called the finder."""
-    names: list[str] = []
-    frame: FrameType | None = sys._getframe(2)
-    while frame is not None and frame.f_code.co_filename == "<frozen importlib._bootstrap>":
-        names.append(frame.f_code.co_name)
-        frame = frame.f_back
-    return names
 
 
 def _reason_in_zray(name: str) -> str:
