@@ -182,6 +182,15 @@ def test_an_installed_zray_runs_the_first_program_of_the_readme(installed: Path)
     assert done.stdout == printed
 
 
+def test_an_installed_zray_includes_the_alias_and_its_metadata(installed: Path):
+    done = run_installed(
+        installed,
+        "import zray; zray.install_as_ray(); import ray, importlib.metadata as m;"
+        "assert m.version('ray') == ray.__version__; print(m.distribution('ray').locate_file(''))",
+    )
+    assert done.stdout.strip() == str(installed / "zray/alias/path"), done.stderr
+
+
 def test_an_installed_zray_includes_the_demo(installed: Path, tmp_path: Path):
     words = ["--target", "15", "--out", str(tmp_path)]
     code = f"import runpy, sys; sys.argv[1:] = {words}"

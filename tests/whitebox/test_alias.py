@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import zray
+from zray.launch import node_address
 from zray.testing import Cluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -40,12 +41,13 @@ def python(folder, *arguments, executable=sys.executable, **variables):
     )
 
 
-def test_the_alias_reaches_a_running_node_and_only_its_own_job(tmp_path):
+def test_the_alias_reaches_a_second_node_and_only_its_own_job(tmp_path, monkeypatch):
     library = tmp_path / "library"
     shutil.copytree(zray.__path__[0], library / "zray")
     (library / "ray.py").write_text("IS_REAL = True")
     (tmp_path / "aliased.py").write_text(
-        CHECK + "zray.init(); assert check() != zray.get(zray.remote(check).remote())"
+        CHECK + "zray.init(); assert len(zray.nodes()) == 2\n"
+        "assert check() != zray.get(zray.remote(check).remote())"
     )
     late = CHECK + "zray.init(); zray.install_as_ray(); zray.get(zray.remote(check).remote())"
     plain = """
@@ -55,9 +57,16 @@ assert zray.get(zray.remote(lambda: __import__("ray").IS_REAL).remote())
 pytest.raises(zray.errors.UserError, zray.install_as_ray)
 """
     with Cluster() as cluster:
-        address = str(cluster.add_node(num_cpus=1).directory)
+        address = str(cluster.add_node(num_cpus=0).directory)
+        cluster.add_node(num_cpus=1)
+        (tmp_path / "run").mkdir()
+        with monkeypatch.context() as patch:
+            patch.setenv("XDG_RUNTIME_DIR", str(tmp_path / "run"))
+            node_address.register(address)  # `zray-node start` does the same.
+        as_ray = ["-m", "zray.cli", "run", "--as-ray", "aliased.py"]
         for arguments, variables in (
-            (["-m", "zray.cli", "run", "--as-ray", "aliased.py"], {"RAY_ADDRESS": address}),
+            (as_ray, {"XDG_RUNTIME_DIR": str(tmp_path / "run")}),
+            (as_ray, {"RAY_ADDRESS": address}),
             (["-c", late], {"ZRAY_ADDRESS": address}),
             (["-c", plain], {"ZRAY_ADDRESS": address, "RAY_ADDRESS": "auto"}),
         ):

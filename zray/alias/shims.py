@@ -60,10 +60,16 @@ def _actors(
     actor_id: str | None = None, job_id: str | None = None, actor_state_name: str | None = None
 ) -> dict[str, Any]:
     """Return the actor table by actor id, or the row of one actor ({} if it is unknown)."""
+    from zray.protocol.limits import QUERY_ROWS_MAX
     from zray.util import state
 
     wanted = {"actor_id": actor_id, "job_id": job_id, "state": actor_state_name}
     filters = [(column, "=", str(value)) for column, value in wanted.items() if value is not None]
+    rows = state.list_actors(filters=filters, limit=QUERY_ROWS_MAX, detail=True)
+    if rows.is_truncated:
+        raise errors.UserError(
+            f"more than {QUERY_ROWS_MAX} actors match: pass job_id or actor_state_name to actors()"
+        )
     addresses = {node["NodeID"]: node["NodeManagerAddress"] for node in zray.nodes()}
     table = {
         row["actor_id"]: {
@@ -77,7 +83,7 @@ def _actors(
             "Pid": row["pid"],
             "Address": {"NodeID": row["node_id"], "IPAddress": addresses.get(row["node_id"], "")},
         }
-        for row in state.list_actors(filters=filters, limit=1_000_000, detail=True)
+        for row in rows
     }
     return table if actor_id is None else table.get(actor_id, {})
 
