@@ -18,6 +18,7 @@ import zray
 from scripts.bench import measuring
 from scripts.bench.bench_node import Bench, started_node
 from scripts.bench.curve import Curve, Row
+from scripts.bench.ray_isolation import RAY_VARIABLE, isolated_command
 from scripts.bench.summary import RAY_COLUMN
 from zray.testing import Cluster
 
@@ -26,8 +27,6 @@ ABOUT = """Each step waits for its result before the next one begins. The baseli
 that pass a number along the same hops through `multiprocessing.Pipe`. For a call to another node it
 is one ZeroMQ round trip over TCP, without encryption and without nodes in between."""
 TIME_LIMIT_S = 600.0
-RAY_VARIABLE = "RAY_PYTHON"
-"""Names a Python that has the package ray. Without it, that column is left out."""
 CALL, PIPELINE, FAN_OUT, REMOTE = (
     "call",
     "pipeline of 4",
@@ -138,12 +137,8 @@ def _zray_rows(bench: Bench) -> list[Row]:
 
 
 def _ray_figures(python: str, home: Path) -> dict[str, Any]:
-    """Run ray_graphs.py with loopback as its only network: Ray queries cloud metadata servers."""
-    (home / "ray_bootstrap_config.yaml").write_text("{}")
-    command = ["unshare", "--map-root-user", "--net", "sh", "-c", 'ip link set lo up && exec "$@"']
-    command += ["sh", python, "-I", str(Path(__file__).with_name("ray_graphs.py"))]
-    environment = {**os.environ, "HOME": str(home), "RAY_USAGE_STATS_ENABLED": "0"}
-    output = subprocess.check_output(command, env=environment, timeout=TIME_LIMIT_S / 2)
+    command = isolated_command(python, "ray_graphs.py", home)
+    output = subprocess.check_output(command, timeout=TIME_LIMIT_S / 2)
     figures: dict[str, Any] = json.loads(output.splitlines()[-1])
     return figures
 

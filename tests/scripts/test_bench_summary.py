@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from scripts.bench import run, summary, variations
+from scripts.bench import applications, run, summary, variations
+from scripts.bench.bench_node import Bench
 from scripts.bench.curve import Curve, Result
 from tests.house.sources import ROOT
 
@@ -128,3 +129,11 @@ def test_the_readme_option_requires_all_headline_benchmarks(capsys):
     assert "startup" in capsys.readouterr().err
     assert run.parsed(["--readme", *summary.headline_benchmarks()]).readme
     assert run.parsed(["--readme"]).readme
+
+
+@pytest.mark.parametrize("python", ["", "/no/such/python", "false"])
+def test_the_applications_are_skipped_with_advice_without_ray(python, monkeypatch, tmp_path):
+    monkeypatch.setenv("RAY_PYTHON", python)
+    [curve] = applications.measure(Bench(tmp_path, quick=True))
+    [row] = curve.rows
+    assert row["skipped"].startswith("Install " if python == "false" else "Set RAY_PYTHON ")
