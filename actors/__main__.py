@@ -17,9 +17,9 @@ def main() -> int:
     parser.add_argument("--begun-fd", type=int, default=-1)
     arguments = parser.parse_args()
     if arguments.what == "worker":
-        from .process.bootstrap import resume_after_exec
+        from .process.after_exec import resume
 
-        return resume_after_exec(arguments.fd, arguments.dir)
+        return resume(arguments.fd)
     from zray.host import log_stream
 
     from .process.zygote import serve

@@ -43,6 +43,7 @@ from .tasks.cancellation import TaskInterrupter
 from .tasks.task_executor import TaskExecutor
 from .telemetry import breakpoint_hook, log_prefix
 from .telemetry.events import CoalescedSpan
+from .telemetry.slow_imports import SlowImports
 from .telemetry.stack_dump import WorkerInspector
 from .work_queue import ActorCall, ActorEnd, ActorStart, LoadedTaskClass, TaskRange
 
@@ -73,6 +74,7 @@ class WorkerLoop:
             runtime_env,
         )
         self.queue = context.queue
+        self._slow_imports = SlowImports(runtime.timers.report_in)
         self.classes: dict[tuple[bytes, int], LoadedTaskClass] = {}
         self.interrupts = TaskInterrupter(runtime, context.wake_main)
         self.tasks = TaskExecutor(context, self.interrupts, self.blocked_notifier)
@@ -118,13 +120,17 @@ class WorkerLoop:
             on_resumed=self.blocked_notifier.on_resumed,
             on_results_delayed=lambda: self.tasks.on_long_task(),
             on_tick=lambda: self.tasks.long_tasks.tick(),
-            send_reports=lambda: self.context.events.send(),
+            send_reports=self._send_reports,
             execution=current_task.current,
             on_submitted=lambda number: current_task.record_child(self.runtime, number),
             call_idempotent=lambda *call: self.idempotent_calls.call(*call),
             cancel_own_call=lambda actor, number: self.actors.cancel_own(actor, number),
             on_job=lambda job: self.context.join_job(job),
         )
+
+    def _send_reports(self) -> None:
+        self.context.events.send()
+        self._slow_imports.check()
 
     # -- the main loop ---------------------------------------------------------------------------
 
@@ -138,6 +144,7 @@ class WorkerLoop:
         forked_children.install(self.context, self.tasks)
         self.tasks.process_state.install()
         self.runtime.start()
+        self._slow_imports.install()
         self.context.set_up_runtime_env()
         context, runtime, actors = self.context, self.runtime, self.actors
         items, span, values = self.queue.items, context.events.span, context.values

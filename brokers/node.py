@@ -67,6 +67,7 @@ from .failover.journaled_names import JournaledNames
 from .failover.object_recovery import lost_object_outcome, maintain_lineage
 from .failover.revival import Revival
 from .gcs_client.shared_tables import SharedTables, StandaloneTables
+from .handlers import preloading
 from .handlers.commands import perform_all
 from .handlers.fate_sharing import FateSharing
 from .handlers.process_death import end_owned_work, process_died
@@ -187,6 +188,7 @@ class Node:
         self._deferred_forks: list[Fork] = []
         """The forks that have failed. The next sweep retries them."""
         self._fork_warned_at = float("-inf")
+        preloading.install(self, self.settings.get("preload"))
         self.scheduler.start_pool()
         perform_all(self)
 

@@ -10,7 +10,7 @@ import atexit
 import os
 import sys
 import threading
-from collections.abc import Callable, KeysView
+from collections.abc import Callable, KeysView, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray import errors
@@ -159,7 +159,7 @@ def connect(
     from zray.client.core_worker import CoreWorker as Runtime_
     from zray.host.node_directory import new_process_id, read_report
     from zray.host.node_release import refuse_other_release
-    from zray.host.paths import printable
+    from zray.host.paths import import_paths, printable
     from zray.launch.preflight import require_gil
     from zray.protocol.limits import HELLO_BYTES_MAX
     from zray.protocol.sizes import check_size
@@ -190,7 +190,7 @@ def connect(
             "namespace": namespace,
             "log": log_to_driver,
             "errors": errors_to_driver,
-            **_import_paths(),
+            **import_paths(),
             "env_vars": env_vars or {},
             "drives_itself": not has_thread,
             **(details or {}),
@@ -230,20 +230,6 @@ class _SessionOptions(NamedTuple):
                 env_vars=self.job_env.get("env_vars"),
                 has_thread=self.has_thread,
             )
-
-
-def _import_paths() -> dict[str, Any]:
-    """Return the import path and working directory that this program's workers should use."""
-    from zray.host.paths import to_portable
-
-    try:
-        cwd = os.getcwd()
-    except FileNotFoundError:  # The directory was removed, so relative entries cannot work.
-        absolute = [entry for entry in sys.path if os.path.isabs(entry)]
-        return {"path": list(map(to_portable, absolute)), "cwd": None}
-    # Like the interpreter, resolve "" and relative entries against the working directory.
-    path = [to_portable(os.path.join(cwd, entry)) for entry in sys.path]
-    return {"path": path, "cwd": to_portable(cwd)}
 
 
 class Context:
@@ -318,6 +304,7 @@ def init(
     logging_level: int | str | None = None,
     labels: dict[str, str] | None = None,
     keys: str | None = None,
+    preload: Sequence[str] | None = None,
     _temp_dir: str | None = None,
     **others: Any,
 ) -> Context:
@@ -343,6 +330,7 @@ def init(
         logging_level: the level of this process's "zray" logger. INFO shows which node is used.
         labels: the embedded node's labels, as a mapping from name to value.
         keys: the key directory for zray://, or "none" for no keys. The default is ~/.zray/cluster.
+        preload: modules that each node imports once for all workers (docs/how-to/preload.md).
         _temp_dir: the parent of the node's directory. Keep it short: it holds Unix sockets.
         others: logging_config and job_config; lineage_bytes and lineage_copies for an embedded
             node; driver_host, driver_port, driver_bulk_port and driver_advertise, by which nodes
@@ -362,11 +350,12 @@ def init(
         "spill_directory": spill_directory,
         "labels": labels,
     }
-    driver_args = {"address": address, "namespace": namespace, "log_to_driver": log_to_driver}
+    driver_args: dict[str, Any] = {"address": address, "namespace": namespace, "keys": keys}
     with _lock:
         _close_provisional()
         if not _has_live_session():
-            driver_args |= {"keys": keys, "errors_to_driver": errors_to_driver}
+            driver_args |= {"log_to_driver": log_to_driver, "errors_to_driver": errors_to_driver}
+            driver_args |= {"preload": preload}
             return _init(node_args, driver_args, runtime_env, logging_level, _temp_dir, others)
         if ignore_reinit_error or in_worker:
             return _context()
@@ -415,7 +404,7 @@ def _init(
     import logging
 
     from zray.launch import config, discovery, nodes, preflight
-    from zray.protocol.runtime_env import LOGGING
+    from zray.protocol.runtime_env import LOGGING, PRELOAD
 
     others = config.translate_ray_names(others)
     runtime_env, namespace = config.apply_job_config(
@@ -437,6 +426,8 @@ def _init(
         log.setLevel(level)
     if logging_config is not None:
         job_env = {**job_env, LOGGING: logging_config.apply()}
+    if modules := [*settings.values.get(PRELOAD, ()), *job_env.get(PRELOAD, ())]:
+        job_env = {**job_env, PRELOAD: list(dict.fromkeys(modules))}
     _forked = None
     options = _SessionOptions(
         settings, node_settings | {"_temp_dir": temp_dir}, job_env, has_thread
@@ -465,10 +456,10 @@ def _init(
 
 def _upload_runtime_env(core_worker: CoreWorker, job_env: dict[str, Any]) -> None:
     """Upload the job's runtime_env, and shut down if that fails."""
-    from zray.client.runtime_env import env_vars_for
+    from zray.client.runtime_env import set_job_env
 
     try:
-        core_worker.job.env_vars = env_vars_for(core_worker, job_env)
+        set_job_env(core_worker, job_env)
     except BaseException:
         shutdown()
         raise

@@ -17,7 +17,13 @@ from zray import _global_state, errors
 from zray._ray_ids import ActorID, JobID, NodeID, PlacementGroupID, TaskID, WorkerID
 from zray.actor import ActorHandle, exit_actor, restore_handle
 from zray.protocol import messages
-from zray.protocol.runtime_env import ENVIRONMENT_VARIABLE, GPU_VARIABLE, LOGGING, parts_of
+from zray.protocol.runtime_env import (
+    ENVIRONMENT_VARIABLE,
+    GPU_VARIABLE,
+    LOGGING,
+    PRELOAD_PATH,
+    parts_of,
+)
 from zray.protocol.units import device_kind, devices_of
 
 if TYPE_CHECKING:
@@ -247,6 +253,7 @@ class RuntimeContext:
         env_vars.pop(ENVIRONMENT_VARIABLE, None)
         env_vars.pop(GPU_VARIABLE, None)
         parts.pop(LOGGING, None)
+        parts.pop(PRELOAD_PATH, None)
         return {"env_vars": env_vars, **parts} if env_vars else parts
 
     def get_runtime_env_string(self) -> str:

@@ -22,6 +22,7 @@ from zray.client.core_worker import CoreWorker
 from zray.client.placement_groups import check_request, placement_of
 from zray.client.runtime_env import env_vars_for, portable_options
 from zray.options.table import TaskOptions
+from zray.protocol.runtime_env import PRELOAD, PRELOAD_OPTIONAL_VARIABLE, preload_of
 from zray.protocol.specs import TaskSpec
 from zray.refs import ObjectRef
 from zray.serialization import snapshots
@@ -159,7 +160,8 @@ def _export(runtime: CoreWorker, function: Callable[..., Any], *, alone: bool) -
     """Export a function's code. Unless `alone`, closures of one code object share an export."""
     match = None if alone else runtime.functions.families.find(function)
     if match is None:
-        return _Export(runtime, *runtime.functions.export(function), {}, [])
+        exported = runtime.functions.export(function, preload_of(runtime.job.env_vars))
+        return _Export(runtime, *exported, {}, [])
     family, values = match
     if family.exported is None:
         family.exported = _export(runtime, family.function, alone=True)
@@ -432,6 +434,9 @@ class RemoteFunction(CalledWithOptions):
         where = placement_of(options, runtime)
         check_request(runtime, where, resources, self._name)
         env_vars = env_vars_for(runtime, options.runtime_env, gpus=options.num_gpus)
+        has_own_preload = PRELOAD in (options.runtime_env or {})
+        if code.function_id in runtime.functions.independent and not has_own_preload:
+            env_vars[PRELOAD_OPTIONAL_VARIABLE] = "1"
         spec = TaskSpec(
             function_id=code.function_id,
             name=self._name,

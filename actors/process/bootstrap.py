@@ -8,19 +8,39 @@ from __future__ import annotations
 
 import contextlib
 import faulthandler
-import gc
-import json
 import os
 import signal
 import sys
-from collections.abc import Mapping, Sequence
-from typing import NoReturn
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple, NoReturn
 
 from zray.host.thread_excepthook import install_thread_excepthook
 
-from ..runtime_env.thread_limits import import_numpy
+from ..runtime_env.preload import PreloadedModules
+from ..runtime_env.thread_limits import one_thread
 from ..tasks.process_state import standard_stream
 from .reaper import allow_sessions
+
+
+class WorkerStart(NamedTuple):
+    """The arguments of a new worker or template. They pass through JSON across an exec()."""
+
+    directory: str
+    """The node's directory."""
+    started_fd: int
+    """The descriptor of the memory that records started calls."""
+    region: int = -1
+    """The worker's region of that memory."""
+    process: str = ""
+    """The worker's id in hex."""
+    variables: Mapping[str, str] = {}
+    """The environment variables that the node gives this worker."""
+    setup_error: str = ""
+    """The reason why its runtime_env could not be set up, or ""."""
+    imports: bool = False
+    """Whether the worker must import the modules of `preload` itself."""
+    template_fd: int = -1
+    """A template's stream to the zygote."""
 
 
 def import_everything() -> None:
@@ -30,13 +50,14 @@ def import_everything() -> None:
     import cloudpickle
     import msgpack
 
-    import_numpy()
+    with one_thread():
+        import numpy
     from zray import _decorators, actor
     from zray.store import segment
 
     from .. import worker_loop
 
-    del _decorators, actor, cloudpickle, hmac, msgpack, segment, worker_loop
+    del _decorators, actor, cloudpickle, hmac, msgpack, numpy, segment, worker_loop
 
 
 def prepare() -> None:
@@ -50,59 +71,49 @@ def prepare() -> None:
     faulthandler.register(signal.SIGUSR1, all_threads=True)
 
 
+def redirect_output(outputs: tuple[int, int]) -> None:
+    """Move a worker's output pipes to stdout and stderr."""
+    for standard, descriptor in enumerate(outputs, 1):
+        os.dup2(descriptor, standard)
+        os.close(descriptor)
+
+
 def run_worker(
-    directory: str,
-    process: bytes,
-    started_region: tuple[int, int],
+    start: WorkerStart,
     *,
-    variables: Mapping[str, str],
-    setup_error: str = "",
     package_path: Sequence[str] = (),
+    preloaded: PreloadedModules | None = None,
 ) -> int:
     """Run a worker whose descriptors and signals are set up, and return its exit status.
 
     Args:
-        directory: the node's directory.
-        started_region: the descriptor and region of the memory that records started calls.
-        variables: the environment variables that the node gives this worker.
-        setup_error: the reason why its runtime_env could not be set up, or "".
         package_path: the entries of sys.path that its own packages have added.
+        preloaded: the modules that its template has imported.
     """
     from ..runtime_env.activation import ActiveRuntimeEnv
     from ..worker_loop import run
 
     runtime_env = ActiveRuntimeEnv(
-        directory, variables, setup_error=setup_error, package_path=package_path
+        start.directory, start.variables, setup_error=start.setup_error, package_path=package_path
     )
-    return run(directory, process, started_region, runtime_env=runtime_env)
+    runtime_env.preloaded = preloaded
+    if not start.imports and preloaded is None:
+        runtime_env.preload = []
+    process, started_region = bytes.fromhex(start.process), (start.started_fd, start.region)
+    return run(start.directory, process, started_region, runtime_env=runtime_env)
 
 
-def resume_after_exec(descriptor: int, directory: str) -> NoReturn:
-    """Resume a worker's start after exec(), with the arguments in the file `descriptor`."""
-    with open(descriptor, encoding="utf-8") as file:
-        request = json.load(file)
-    for inherited in request["descriptors"]:
-        os.set_inheritable(inherited, False)  # A task's subprocesses must not inherit it.
-    started_with = {os.path.abspath(each) for each in os.getenv("PYTHONPATH", "").split(os.pathsep)}
-    for name, value in request["restore"].items():
-        if value is None:
-            os.environ.pop(name, None)
-        else:
-            os.environ[name] = value
-    not_own = started_with.union(request["node_path"] or sys.path)
-    package_path = [entry for entry in sys.path if entry not in not_own]
-    import_everything()
-    gc.collect()
-    gc.freeze()
-    prepare()
-    status = run_worker(
-        directory,
-        bytes.fromhex(request["process"]),
-        (request["begun"], request["region"]),
-        variables=request["variables"],
-        package_path=package_path,
-    )
-    with contextlib.suppress(OSError, ValueError):
-        sys.stdout.flush()
-        sys.stderr.flush()
-    os._exit(status)  # As in a forked worker: leftover threads must not delay the exit.
+def exit_after(run: Callable[[], int]) -> NoReturn:
+    """Run a function and exit with its result. Leftover threads do not delay the exit."""
+    status = 1
+    try:
+        status = run()
+    except BaseException:
+        import traceback
+
+        traceback.print_exc()
+    finally:
+        with contextlib.suppress(OSError, ValueError):
+            sys.stdout.flush()
+            sys.stderr.flush()
+        os._exit(status)

@@ -118,8 +118,8 @@ def _env_entry(process: bytes) -> bytes:
     return f"{WORKER_VARIABLE}={process.hex()}".encode()
 
 
-def adopt_orphans() -> None:
-    """Become the parent of every descendant whose own parent dies."""
+def adopt_orphans() -> bool:
+    """Become the parent of every descendant whose own parent dies; return whether that worked."""
     try:
         set_child_subreaper()
     except OSError as error:  # gVisor has no subreapers.
@@ -129,6 +129,8 @@ def adopt_orphans() -> None:
             file=sys.stderr,
             flush=True,
         )
+        return False
+    return True
 
 
 def lead_group(pid: int = 0) -> None:

@@ -10,10 +10,7 @@ import traceback
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from zray.alias.activation import follow_driver
 from zray.client.core_worker import CoreWorker
-from zray.errors import UserError
-from zray.host.paths import from_portable
 from zray.protocol.limits import DIRECT_BACKLOG_BYTES_MAX
 from zray.protocol.units import CPU
 from zray.serialization import functions, sys_path
@@ -108,6 +105,7 @@ class WorkerProcess(ExecutionContext):
             self._runtime_env.check()
             data = self.runtime.functions.fetch(code_id)  # This also brings the job's sys.path.
             self._runtime_env.check()
+            self._runtime_env.import_preload()
             if self._runtime_env.hook is not None:
                 self._runtime_env.call_hook(
                     lambda hook: functions.load(self.runtime.functions.fetch(hook))
@@ -117,16 +115,7 @@ class WorkerProcess(ExecutionContext):
 
     def join_job(self, job: dict[str, Any]) -> None:
         """Adopt the working directory, sys.path and namespace of the job's driver."""
-        directory = (
-            None if self._runtime_env.working_dir else job["cwd"] and from_portable(job["cwd"])
-        )
-        if directory and os.path.isdir(directory):
-            os.chdir(directory)
-        sys.path[:] = self._runtime_env.module_path(list(map(from_portable, job["path"])))
-        try:
-            follow_driver()
-        except UserError as error:  # The job's details arrive once, but every task must fail.
-            self._runtime_env.fail(str(error))
+        self._runtime_env.enter(job)
         sys_path.record_initial()
         os.environ["ZRAY_JOB_ID"] = job["job"]
         self.runtime.job.namespace = job["namespace"]

@@ -21,16 +21,23 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, NoReturn
 
-from zray.errors import RuntimeEnvSetupError
+from zray.alias.activation import follow_driver
+from zray.errors import RuntimeEnvSetupError, UserError
+from zray.host.paths import from_portable
 from zray.protocol.ids import JOB_VARIABLE, OWNER_VARIABLE
 from zray.protocol.runtime_env import (
     ENVIRONMENT_VARIABLE,
     GPU_VARIABLE,
     HOOK,
     LOGGING,
+    PRELOAD,
+    PRELOAD_OPTIONAL_VARIABLE,
+    PRELOAD_PATH,
     parts_of,
     setup_timeout_s,
 )
+
+from .preload import PreloadedModules, import_module
 
 _REFERENCE = re.compile(r"\$\{(?P<name>\w+)\}")
 _INSTALLED = ("site-packages", "dist-packages")
@@ -66,6 +73,7 @@ class ActiveRuntimeEnv:
         self.variables = dict(variables)
         self.variables.pop(JOB_VARIABLE, None)
         self.variables.pop(OWNER_VARIABLE, None)
+        self.variables.pop(PRELOAD_OPTIONAL_VARIABLE, None)
         self._setup_error = setup_error
         self._package_path = package_path
         parts = parts_of(self.variables)
@@ -82,11 +90,20 @@ class ActiveRuntimeEnv:
         self._modules: list[str] = []
         self.logging: dict[str, Any] | None = parts.get(LOGGING)
         """The job's logging configuration, if it has one."""
+        self.preload: list[str] = parts.get(PRELOAD, [])
+        """The modules to import before any of the job's code."""
+        self._preload_path: dict[str, Any] = parts.get(PRELOAD_PATH, {"cwd": None, "path": []})
+        self.preloaded: PreloadedModules | None = None
+        """The modules that this worker's template has imported."""
         if self.archives:
             from .file_cache import cache_path
 
             self._modules = [cache_path(directory, name) for name in self.archives]
             self.working_dir = self._modules[0] if working_dir else None
+
+    def has_files(self) -> bool:
+        """Return whether all archives are unpacked on this node."""
+        return all(map(os.path.isdir, self._modules))
 
     def fetch_files(self, read: Callable[[str], Iterable[Any]]) -> None:
         """Unpack the archives on this node, and enter the working_dir.
@@ -102,15 +119,38 @@ class ActiveRuntimeEnv:
             if self.working_dir is not None:
                 os.chdir(self.working_dir)
             # A task's subprocesses import from the same directories, wherever they run.
-            os.environ["PYTHONPATH"] = _join_paths(*self._modules, os.environ.get("PYTHONPATH"))
+            if not os.environ.get("PYTHONPATH", "").startswith(_join_paths(*self._modules)):
+                os.environ["PYTHONPATH"] = _join_paths(*self._modules, os.environ.get("PYTHONPATH"))
         except Exception as error:  # Tasks and actors report it.
             self._setup_error = (
                 f"the files of a runtime_env could not be fetched to this node: {error}"
             )
 
-    def fail(self, reason: str) -> None:
-        """Mark the setup as failed, so that this worker's tasks and actors raise the reason."""
-        self._setup_error = reason
+    def enter(self, job: Mapping[str, Any]) -> None:
+        """Adopt the working directory and sys.path of a job's driver."""
+        directory = None if self.working_dir else job["cwd"] and from_portable(job["cwd"])
+        if directory and os.path.isdir(directory):
+            os.chdir(directory)
+        sys.path[:] = self.module_path(list(map(from_portable, job["path"])))
+        try:
+            follow_driver()
+        except UserError as error:  # The job's details arrive once, but every task must fail.
+            self._setup_error = str(error)
+        if self.preloaded is not None:
+            self.preloaded.drop_stale()
+
+    def enter_preload_path(self) -> None:
+        """Give a template the directory and sys.path of the process that named its modules."""
+        if self.archives:
+            self.fetch_files(lambda _name: ())
+        self.enter(self._preload_path)
+        self.check()
+
+    def import_preload(self) -> None:
+        """Import the modules of `preload` that no template has imported for this worker."""
+        for name in self.preload:
+            import_module(name)
+        self.preload = []
 
     def check(self) -> None:
         """Raise RuntimeEnvSetupError if the setup has failed."""
@@ -146,7 +186,7 @@ class ActiveRuntimeEnv:
         return path + [entry for entry in sys.path if entry not in path]
 
 
-def _set_variables(variables: Mapping[str, str]) -> None:
+def set_variables(variables: Mapping[str, str]) -> None:
     """Set environment variables, expanding `${NAME}` from the node's environment.
 
     zray's own pseudo-variables are left out: subprocesses do not need them, and exec() fails if a
@@ -154,7 +194,7 @@ def _set_variables(variables: Mapping[str, str]) -> None:
     """
     before = dict(os.environ)
     for name, text in variables.items():
-        if name not in (ENVIRONMENT_VARIABLE, GPU_VARIABLE):
+        if name not in (ENVIRONMENT_VARIABLE, GPU_VARIABLE, PRELOAD_OPTIONAL_VARIABLE):
             os.environ[name] = _REFERENCE.sub(lambda match: before.get(match["name"], ""), text)
 
 
@@ -162,18 +202,18 @@ def _join_paths(*entries: str | None) -> str:
     return os.pathsep.join(filter(None, entries))
 
 
-def activate(directory: str, variables: Mapping[str, str], request: Mapping[str, Any]) -> str:
+def activate(start: Mapping[str, Any]) -> str:
     """Set this worker's variables, and exec() a new interpreter if they or its packages need one.
 
     Args:
-        directory: the node's directory.
-        request: the arguments to pass to the new interpreter.
+        start: the fields of the worker's WorkerStart, which a new interpreter gets too.
 
     Returns "" if the fork can continue, or the reason why the runtime_env cannot be set up.
     """
+    directory, variables = start["directory"], start["variables"]
     node = dict(os.environ)
     user_base = site.getuserbase()
-    _set_variables(variables)
+    set_variables(variables)
     changed = sorted(
         name
         for name in variables
@@ -192,7 +232,8 @@ def activate(directory: str, variables: Mapping[str, str], request: Mapping[str,
     os.environ.setdefault("PYTHONUSERBASE", user_base)
     if "PYTHONPATH" in changed:
         os.environ["PYTHONPATH"] = _join_paths(os.environ["PYTHONPATH"], node.get("PYTHONPATH"))
-    python, descriptors = sys.executable, [request["begun"]]
+    python = sys.executable
+    descriptors = [start[name] for name in ("started_fd", "template_fd") if start[name] >= 0]
     try:
         if has_packages:
             environment = VirtualEnvironment(parts, directory)
@@ -200,7 +241,7 @@ def activate(directory: str, variables: Mapping[str, str], request: Mapping[str,
             python = environment.python
         if changed:
             _probe(python, variables, changed)
-        arguments = {**request, "variables": dict(variables), "restore": restore}
+        arguments: dict[str, Any] = {"start": start, "restore": restore}
         arguments |= {"descriptors": descriptors, "node_path": sys.path if has_packages else None}
         _exec(python, directory, arguments)
     except RuntimeEnvSetupError as error:

@@ -1,38 +1,48 @@
 """Limits the compute threads of numpy, torch and other libraries to the CPUs that a task holds.
 
-Libraries that are loaded later read OMP_NUM_THREADS. numpy's OpenBLAS is already loaded by the
-zygote, and is set directly. A value that the user has set is never overridden.
+Libraries that are loaded later read OMP_NUM_THREADS. Those that are already loaded, by the zygote,
+a template or an earlier task, are set directly. A value that the user has set is never overridden.
 """
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import os
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Iterator
 from functools import lru_cache
 
 from zray.protocol.units import RESOURCE_UNITS
 
 _VARIABLE = "OMP_NUM_THREADS"
-_OPENBLAS_VARIABLE = "OPENBLAS_NUM_THREADS"
-_SETTERS = ("scipy_openblas_set_num_threads64_", "openblas_set_num_threads")
-_initial_threads = 0
-"""OpenBLAS's thread count in a new worker, or 0 if the user has set it."""
+_OPENBLAS_SETTERS = (
+    *("scipy_openblas_set_num_threads64_", "scipy_openblas_set_num_threads"),
+    *("openblas_set_num_threads64_", "openblas_set_num_threads"),
+)
+_SETTERS = {
+    b"openblas": ("OPENBLAS_NUM_THREADS", _OPENBLAS_SETTERS),
+    b"mkl_rt": ("MKL_NUM_THREADS", ("MKL_Set_Num_Threads",)),
+    **dict.fromkeys((b"libgomp", b"libomp", b"libiomp"), ("", ("omp_set_num_threads",))),
+}
+"""By a part of a library's file name: its own variable, and the possible names of its setter."""
 
 
-def import_numpy() -> None:
-    """Import numpy in the zygote with one thread.
+@contextlib.contextmanager
+def one_thread() -> Iterator[None]:
+    """Make the libraries that are imported in this block load with one thread.
 
-    Most workers then need not change the count, which takes 10 ms because it recreates the threads.
+    They then start no threads before a fork. Most workers need not change the count either, which
+    takes 10 ms because it recreates the threads.
     """
-    global _initial_threads
-    if _VARIABLE not in os.environ and _OPENBLAS_VARIABLE not in os.environ:
-        os.environ[_OPENBLAS_VARIABLE], _initial_threads = "1", 1
-    import numpy
-
-    del numpy
-    if _initial_threads:
-        del os.environ[_OPENBLAS_VARIABLE]
+    is_managed = not os.environ.get(_VARIABLE)
+    if is_managed:
+        os.environ[_VARIABLE] = "1"
+    try:
+        yield
+    finally:
+        if is_managed and os.environ.get(_VARIABLE) == "1":
+            del os.environ[_VARIABLE]
 
 
 class ThreadLimits:
@@ -42,42 +52,45 @@ class ThreadLimits:
         self._value = os.environ.get(_VARIABLE, "")
         self._is_managed = not self._value
         self._cpus = -1
-        self._openblas_threads = _initial_threads
+        self._threads = 1
+        """The thread count of the libraries that are loaded."""
 
     def apply(self, cpus: int) -> None:
         """Set the limit for work that holds this many CPU units."""
         if cpus == self._cpus:
             return
-        if self._is_managed:
-            # User code may have set it.
-            self._is_managed = os.environ.get(_VARIABLE, "") == self._value
-        if self._is_managed:
-            os.environ[_VARIABLE] = self._value = str(max(1, cpus // RESOURCE_UNITS))
-        if (
-            self._openblas_threads
-            and self._value.isdecimal()
-            and int(self._value) != self._openblas_threads
-        ):
-            _setter()(int(self._value))
-            self._openblas_threads = int(self._value)
         self._cpus = cpus
+        # User code may have set it.
+        self._is_managed = self._is_managed and os.environ.get(_VARIABLE, "") == self._value
+        if not self._is_managed:
+            return
+        threads = max(1, cpus // RESOURCE_UNITS)
+        os.environ[_VARIABLE] = self._value = str(threads)
+        if threads != self._threads:
+            self._threads = threads
+            for setter in _setters(len(sys.modules)):
+                setter(threads)
 
 
 @lru_cache(maxsize=1)
-def _setter() -> Callable[[int], object]:
-    """Return the setter of numpy's OpenBLAS. Other libraries read the variable when they load."""
+def _setters(_module_count: int) -> list[Callable[[int], object]]:
+    """Return the setters of the loaded libraries. The argument renews the cache after imports."""
     with open("/proc/self/maps", "rb") as file:
         # The sixth field is the rest of the line: a path may contain spaces.
-        paths = {line.split(None, 5)[-1].rstrip(b"\n") for line in file if b"openblas" in line}
+        paths = {line.split(None, 5)[-1].rstrip(b"\n") for line in file if b".so" in line}
+    setters: list[Callable[[int], object]] = []
     for path in paths:
         # The loader finds a library by its soname even if an upgrade has deleted the file.
         path = path.removesuffix(b" (deleted)")
-        library = _loaded_library(path) or _loaded_library(os.path.basename(path))
-        for name in _SETTERS:
-            if hasattr(library, name):
-                setter: Callable[[int], object] = getattr(library, name)
-                return setter
-    return lambda _count: None
+        file_name = os.path.basename(path)
+        for marker, (variable, names) in _SETTERS.items():
+            if marker in file_name and not os.environ.get(variable):
+                library = _loaded_library(path) or _loaded_library(file_name)
+                setters += [getattr(library, name) for name in names if hasattr(library, name)][:1]
+    set_torch = getattr(sys.modules.get("torch"), "set_num_threads", None)
+    if set_torch is not None and not os.environ.get("MKL_NUM_THREADS"):
+        setters.append(set_torch)
+    return setters
 
 
 def _loaded_library(name: bytes) -> ctypes.CDLL | None:

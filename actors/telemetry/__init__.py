@@ -4,6 +4,7 @@ Files (P = pure state machine, S = does I/O):
     events.py           S  records the runs that bypass the node, for the timeline
     task_stats.py       S  totals by function, and errors by kind
     resource_usage.py   S  measures the CPU time and peak memory of long runs
+    slow_imports.py     S  reports slow imports, so that the driver can suggest `preload`
     stack_dump.py       S  lists running and queued work for the state API
     log_prefix.py       S  prefixes printed lines with the name of their task or actor
     breakpoint_hook.py  S  makes breakpoint() wait for `zray-node debug`

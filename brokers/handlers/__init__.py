@@ -9,5 +9,6 @@ Files (P = pure state machine, S = does I/O):
     peer_messages.py     S  handles the messages of other nodes
     commands.py          S  carries out the commands of the state machines
     process_death.py     S  cleans up after a dead process or an ended job
+    preloading.py        S  starts the templates of `preload`, and handles their reports
     fate_sharing.py      S  ends the work of a detached actor when that actor dies
 """

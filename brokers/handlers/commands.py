@@ -5,6 +5,7 @@ One command may produce others, so perform_all() repeats until all three lists a
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -13,7 +14,7 @@ from zray.protocol import messages, outcome, peer_messages
 from zray.protocol.cancelled import task_cancelled
 from zray.protocol.end_reasons import NODE_STOPPED
 from zray.protocol.ids import node_of
-from zray.protocol.runtime_env import setup_timeout_s
+from zray.protocol.runtime_env import preload_of, setup_timeout_s
 from zray.serialization.exceptions import encode_exception
 from zray.store.journal import journal_exists, journal_path
 
@@ -179,8 +180,9 @@ def _fork(node: NodeInterface, command: scheduling.Fork) -> None:
         except OSError as error:
             node.defer_fork(scheduling.Fork(command.env, command.count - done), error)
             return
-        # The worker may have to install packages before it can send HELLO.
-        node.processes.forked(worker.process, node.loop.now + setup_timeout_s(dict(command.env)))
+        # A template's imports have a time limit of their own. preloading.py restarts the clock.
+        wait_s = math.inf if preload_of(dict(command.env)) else setup_timeout_s(dict(command.env))
+        node.processes.forked(worker.process, node.loop.now + wait_s)
         has_task_log = worker.region >= 0
         node.scheduler.worker_forked(worker.process, command.env, has_task_log=has_task_log)
 

@@ -286,7 +286,7 @@ def _drop_lineage_if_last(node: NodeInterface, job: str) -> None:
     if job in node.scheduler.ended_jobs and not any(
         job_of(worker.env) == job for worker in node.scheduler.workers.values()
     ):
-        _forget_lineage(node, job)
+        _forget_job(node, job)
 
 
 def _driver_ended(node: NodeInterface, process: Process) -> None:
@@ -318,7 +318,7 @@ def end_job(node: NodeInterface, job: str) -> None:
     # Detached actors still write to their job's lineage, so it stays until their last worker ends.
     used = {worker.env for worker in node.scheduler.workers.values()}
     if not any(job_of(env) == job != ends_with(env) for env in used):
-        _forget_lineage(node, job)
+        _forget_job(node, job)
 
 
 def end_owned_work(node: NodeInterface, owner: str) -> None:
@@ -330,7 +330,8 @@ def end_owned_work(node: NodeInterface, owner: str) -> None:
     node.placement_groups.owner_died(bytes.fromhex(owner), f"{owner_text} has ended")
 
 
-def _forget_lineage(node: NodeInterface, job: str) -> None:
+def _forget_job(node: NodeInterface, job: str) -> None:
+    node.workers.stop_templates(job)
     node.objects.reconstruction.job_ended(job)
     node.local_tables.drop_lineage(job)
     if node.cluster is not None:

@@ -20,6 +20,7 @@ from ..objects.allocator import Extent
 from ..objects.types import LocateTicket
 from ..processes.jobs import JOB_VARIABLE, OWNER_VARIABLE, with_job_and_owner
 from ..processes.registry import Process
+from . import preloading
 from .commands import cancel
 
 if TYPE_CHECKING:
@@ -57,6 +58,7 @@ def request_handlers(node: NodeInterface) -> Handlers:
     """Return the handlers for RPCs that may reply or be deferred. Each handler gets the Process."""
     return {
         messages.REGISTER_TASK_SPEC: partial(_register_task_spec, node),
+        messages.PRELOAD: partial(preloading.start_for_job, node),
         messages.PUT_FUNCTION: partial(_put_function, node),
         messages.GET_FUNCTION: partial(_get_function, node),
         messages.ALLOCATE: partial(_allocate, node),

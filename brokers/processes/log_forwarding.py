@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Mapping
 from zray.protocol import messages, peer_messages
 from zray.protocol.ids import NodeId, ProcessId, node_of
 from zray.protocol.limits import OUTPUT_BACKLOG_BYTES_MAX
-from zray.protocol.log_lines import PROGRESS_PREFIX, split
+from zray.protocol.log_lines import CONTROL_PREFIX, split
 
 from .log_rotation import OutputLog
 from .registry import Process
@@ -46,7 +46,7 @@ class RepeatedLines:
         shown: list[Line] = []
         for line in lines:
             _label, _is_stderr, text = line
-            is_text = text.strip() and not text.startswith(PROGRESS_PREFIX)
+            is_text = text.strip() and not text.startswith(CONTROL_PREFIX)
             if self._last is not None and _fold_key(line) == _fold_key(self._last) and is_text:
                 self._last = line
                 self._repeats += 1
@@ -62,6 +62,11 @@ class RepeatedLines:
             return []
         label, is_stderr, text = self._last
         return [(label, is_stderr, text if more == 1 else f"{text} [{more} times more]")]
+
+
+def _is_control(line: Line) -> bool:
+    _label, _is_stderr, text = line
+    return text.startswith(CONTROL_PREFIX)
 
 
 def _fold_key(line: Line) -> tuple[str, bool, str]:
@@ -112,11 +117,15 @@ class LogForwarder:
         recent.extend(
             (now, name, is_stderr, text[:_RECENT_LINE_LEN_MAX])
             for name, text in map(split, lines[-_RECENT_LINES_MAX:])
-            if not text.startswith(PROGRESS_PREFIX)
+            if not text.startswith(CONTROL_PREFIX)
         )
         self._recent.move_to_end(worker.process)
         if len(self._recent) > _RECENT_WORKERS_MAX:
             self._recent.popitem(last=False)
+
+    def warn(self, job: str, text: str) -> None:
+        """Show a message of the node to a job's driver, or to all local drivers for ""."""
+        self.unsent.setdefault(job, []).extend(("node", True, line) for line in text.splitlines())
 
     def recent(self, worker: ProcessId) -> Iterable[RecentLine]:
         """Return the last lines that a worker has printed."""
@@ -127,7 +136,7 @@ class LogForwarder:
         gathered, self.unsent = self.unsent, {}
         for job, lines in gathered.items():
             if self._log is not None:
-                self._log.write(lines)
+                self._log.write([line for line in lines if not _is_control(line)])
             driver_node = node_of(bytes.fromhex(job)) if job else self._node
             if driver_node != self._node:
                 self._sender.send(driver_node, peer_messages.OUTPUT, job, lines)

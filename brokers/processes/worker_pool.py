@@ -15,7 +15,7 @@ import subprocess
 import sys
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
@@ -157,6 +157,10 @@ class WorkerPool:
         self.on_lines: Callable[[WorkerProcess, bool, list[str]], None]
         """Called with (worker, is_stderr, lines) for worker output. Must be set before the first
         fork."""
+        self.on_preloaded: Callable[[str, str], None]
+        """Called with (job, warning) when the imports of a template have ended."""
+        self.on_forked: Callable[[WorkerProcess], None]
+        """Called when a worker's pid is known. It may have waited for a template until then."""
         self._watch = watch
         self._unwatch = unwatch
         self._early_statuses: dict[int, int] = {}
@@ -199,6 +203,19 @@ class WorkerPool:
         os.close(out_write)
         os.close(err_write)
         return worker
+
+    def start_template(self, variables: Mapping[str, str]) -> None:
+        """Have the zygote import the modules of `preload` for workers with these variables."""
+        self._notify(messages.START_TEMPLATE, dict(variables))
+
+    def stop_templates(self, job: str) -> None:
+        self._notify(messages.STOP_TEMPLATES, job)
+
+    def _notify(self, kind: int, *fields: Any) -> None:
+        if not isinstance(self.zygote, NoProcess):
+            self.channel.queue(frames.pack(kind, *fields))
+            while not self.channel.flush():
+                self._wait_writable()
 
     def _free_regions(self) -> None:
         forgotten, self._forgotten = self._forgotten, []
@@ -246,6 +263,8 @@ class WorkerPool:
         _version, kind, _payload_count, *fields = message
         if kind == messages.ZYGOTE_READY:
             self.ready = True
+        elif kind == messages.PRELOADED:
+            self.on_preloaded(*fields)
         elif kind == messages.FORKED:
             process, pid = fields
             forgotten = (each for each in self._forgotten if each.process == process)
@@ -256,6 +275,7 @@ class WorkerPool:
             elif worker is not None:
                 worker.pid = pid
                 self.by_pid[worker.pid] = worker
+                self.on_forked(worker)
                 if worker.pid in self._early_statuses:
                     worker.status = self._early_statuses.pop(worker.pid)
                     self.exited.append(worker)

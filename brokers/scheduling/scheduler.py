@@ -387,6 +387,12 @@ class Scheduler:
         worker.blameless = True
         self.commands.notify(worker.process, messages.EXIT, reason)
 
+    def replace_fresh_workers(self) -> None:
+        """End the idle workers that have served no job. The pool is refilled when they exit."""
+        pool = self.idle.get((), [])
+        while pool:
+            self._end_idle(pool)
+
     def job_ended(self, job: str) -> None:
         """End the idle workers of a driver or other owner. No other job may see their imports."""
         self.ended_jobs.add(job)

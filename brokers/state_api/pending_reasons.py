@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray.protocol.ids import node_of, object_id
 from zray.protocol.packing import packb
-from zray.protocol.runtime_env import setup_timeout_s
+from zray.protocol.runtime_env import preload_of, setup_timeout_s
 from zray.protocol.units import CPU, RESOURCE_UNITS
 
 from ..resources.bundles import without_group
@@ -255,6 +255,9 @@ def _startup_reason(node: NodeComponents) -> str:
             f"{starting} workers are being started; they first install the packages of a"
             " runtime_env"
         )
+    modules = sorted({name for env in scheduler.forking for name in preload_of(dict(env))})
+    if modules:
+        return f"{starting} workers are being started; the node first imports {', '.join(modules)}"
     if starting:
         return f"{starting} workers are being started"
     return "what it needs is free: it begins in a moment"

@@ -246,6 +246,9 @@ class SimWorkers:
     def read_output(self) -> None:
         return None
 
+    def stop_templates(self, _job: str) -> None:
+        return None
+
     def started_calls(self, worker: SimWorkerProcess) -> StartedCalls | None:
         result = self.world.processes.get(worker.process)
         assert result is not None

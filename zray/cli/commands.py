@@ -39,6 +39,7 @@ from zray.cli.options import (
     NewNodeDir,
     ObjectStoreMemory,
     Port,
+    Preload,
     Restore,
     SpillDirectory,
     Voter,
@@ -130,6 +131,7 @@ def start(
     bulk_advertise: BulkAdvertise = None,
     keys: Keys = None,
     labels: Labels = None,
+    preload: Preload = None,
     directory: NewNodeDir = None,
     block: Block = False,
     as_json: Json = False,
@@ -161,6 +163,7 @@ def start(
         "bulk_advertise": bulk_advertise,
         "keys": keys,
         "labels": labels,
+        "preload": ",".join(preload) if preload else None,
     }
     raise typer.Exit(
         nodes.start(settings, directory, restore=restore, block=block, as_json=as_json)
@@ -585,6 +588,7 @@ def run(
             help="Make `import ray` load zray in the program, its workers and its subprocesses.",
         ),
     ] = False,
+    preload: Preload = None,
     directory: Dir = None,
     address: Address = None,
     keys: AddressKeys = None,
@@ -600,6 +604,7 @@ def run(
         module=module,
         embedded=embedded,
         as_ray=as_ray,
+        preload=preload or (),
         directory=directory,
         address=address,
         keys=keys,

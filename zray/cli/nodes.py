@@ -21,8 +21,10 @@ from zray.cli import restore as new_cluster
 from zray.cli.cleanup import node_directories
 from zray.host import node_directory, state_directory
 from zray.host.node_release import other_release
+from zray.host.paths import to_portable
 from zray.launch import config, discovery, node_address
 from zray.protocol.limits import SHUTDOWN_GRACE_S
+from zray.protocol.runtime_env import PRELOAD, PRELOAD_PATH
 from zray.protocol.units import MEMORY, STORE
 
 _STOP_TIMEOUT_S = SHUTDOWN_GRACE_S + 10.0
@@ -117,6 +119,8 @@ def start(
             "--restore starts a new cluster from a backup: use it with --head, and without --join"
         )
         raise errors.OptionError(text, option="restore")
+    if "preload" in resolved.values:
+        settings["preload"] = _node_preload(resolved)
     default = node_directory.default_directory()
     if cluster is not None:
         joins = cluster.get("join", [])
@@ -186,6 +190,24 @@ def _announce(path: str, pid: int, *, as_json: bool) -> None:
         lines.insert(-3, f'  remote driver  zray.init("{remote_address}")')
         lines += ["", join.join_instructions(cluster["address"], cluster["keys"])]
     print("\n".join(lines), flush=True)
+
+
+def _node_preload(resolved: config.Resolved) -> dict[str, Any]:
+    """Return the runtime_env of a node's template, which also looks in the current directory."""
+    from importlib.machinery import PathFinder
+    from importlib.util import find_spec
+
+    modules = []
+    for name in resolved.values["preload"]:
+        package = name.partition(".")[0]
+        if find_spec(package) or PathFinder.find_spec(package, [os.getcwd()]):
+            modules.append(name)
+        elif resolved.is_explicit("preload"):  # A shared file may name the modules of a job.
+            raise errors.OptionError(
+                f"--preload: there is no module {name} here: install it, or set PYTHONPATH",
+                option="preload",
+            )
+    return {PRELOAD: modules, PRELOAD_PATH: {"cwd": None, "path": [to_portable(os.getcwd())]}}
 
 
 def _forward_signals(process: subprocess.Popen[bytes]) -> None:
@@ -332,6 +354,7 @@ def run(
     address: str | None = None,
     keys: str | None = None,
     as_ray: bool = False,
+    preload: Sequence[str] = (),
 ) -> NoReturn:
     """Replace this process with a Python process that runs ``program``.
 
@@ -344,6 +367,9 @@ def run(
     if not module and not os.path.isfile(program):
         raise errors.OptionError(f"there is no script {shlex.quote(program)}", option="program")
     environment = dict(os.environ)
+    if preload:
+        environment["ZRAY_PRELOAD"] = modules = ",".join(preload)
+        config.resolve({"preload": modules}, called="zray-node run")  # This validates the names.
     if keys is not None:
         environment["ZRAY_KEYS"] = keys if keys == discovery.NO_KEYS else os.path.abspath(keys)
     if embedded:

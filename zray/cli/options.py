@@ -137,6 +137,12 @@ Labels = Annotated[
         metavar="NAME=VALUE,…", help="Labels by which tasks and actors can select this node."
     ),
 ]
+Preload = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="MODULE,…", help="Modules to import once, before workers are forked, such as torch."
+    ),
+]
 ObjectStoreMemory = Annotated[
     str | None,
     typer.Option(metavar="BYTES", help="Size of the shared-memory object store, such as 2GiB."),

@@ -5,23 +5,48 @@ Lines arrive on the control channel and go to stdout or stderr with the prefix `
 
 import sys
 from collections.abc import Callable
+from functools import partial
 from typing import Any, TextIO
 
 from zray.client.progress import bars
 from zray.protocol import messages
-from zray.protocol.log_lines import PROGRESS_PREFIX
+from zray.protocol.log_lines import PROGRESS_PREFIX, SLOW_IMPORT_PREFIX
 
 
 def control_handlers() -> dict[int, Callable[..., None]]:
     """Return a driver's handlers for the control channel."""
-    return {messages.LOG: _print_lines}
+    return {messages.LOG: partial(_print_lines, _PreloadAdvice())}
 
 
-def _print_lines(printed: list[list[Any]]) -> None:
-    rows = []
+class _PreloadAdvice:
+    """Suggests `preload` once, when a second worker reports the same slow import."""
+
+    def __init__(self) -> None:
+        self._modules: set[str] = set()
+        self._is_given = False
+
+    def on_slow_import(self, module: str) -> list[tuple[str, bool, str]]:
+        """Return the lines to print. A worker reports a module only once."""
+        if self._is_given or module not in self._modules:
+            self._modules.add(module)
+            return []
+        self._is_given = True
+        text = (
+            f"several workers have each spent more than a second importing {module}. To import it"
+            f' once for each node, name it in zray.init(preload=["{module}"]).'
+        )
+        return [("zray", True, text)]
+
+
+def _print_lines(advice: _PreloadAdvice, printed: list[list[Any]]) -> None:
+    rows: list[tuple[str, bool, str]] = []
     for label, is_err, text in printed:
         if text.startswith(PROGRESS_PREFIX):
             bars.on_line(text)
+        elif SLOW_IMPORT_PREFIX in text:  # It may follow an unfinished line of the worker.
+            text, _prefix, module = text.partition(SLOW_IMPORT_PREFIX)
+            rows += [(label, is_err, text)] if text else []
+            rows += advice.on_slow_import(module)
         else:
             rows.append((label, is_err, text))
     for is_stderr in (False, True):

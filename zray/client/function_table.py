@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -24,13 +25,21 @@ class FunctionTable:
         self._rpc = rpc
         self._hooks = hooks
         self._exported: dict[bytes, bool] = {}
+        self.independent: set[bytes] = set()
+        """The functions that do not seem to need the job's preloaded modules."""
         self.families = ClosureFamilies()
         self.after_interrupt = connection.after_interrupt
 
     @interrupt_safe
-    def export(self, code: Any) -> tuple[bytes, list[Any]]:
-        """Export a function or class; return its id and the references that it captures."""
+    def export(self, code: Any, modules: Sequence[str] = ()) -> tuple[bytes, list[Any]]:
+        """Export a function or class; return its id and the references that it captures.
+
+        Args:
+            modules: if the code mentions none of these, its id is added to `independent`.
+        """
         function_id, data, refs = export(code)
+        if modules and not any(_mentions(data, name) for name in modules):
+            self.independent.add(function_id)
         if function_id not in self._exported:
             with self._connection.lock:
                 for ref in refs:
@@ -52,3 +61,9 @@ class FunctionTable:
         if job is not None and self._hooks.on_job is not None:
             self._hooks.on_job(job)
         return bytes(data)
+
+
+def _mentions(pickled: bytes, module: str) -> bool:
+    """Return whether a pickle has a module's package as a string, or as the start of a path."""
+    package = module.partition(".")[0].encode()
+    return bytes([len(package) & 0xFF]) + package in pickled or package + b"." in pickled

@@ -8,6 +8,7 @@ gets a clear error. The nodes check again, because they do not trust this proces
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, NoReturn
 
 from zray import errors
@@ -33,7 +34,7 @@ class _ReadOnlyRpc(RpcClient):
 
 
 class _NoFunctions(FunctionTable):
-    def export(self, code: Any) -> NoReturn:
+    def export(self, code: Any, modules: Sequence[str] = ()) -> NoReturn:
         name = getattr(code, "__qualname__", repr(code))
         _refuse(f"{name} would be sent to the cluster as code")
 

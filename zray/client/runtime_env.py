@@ -10,10 +10,14 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 from zray.client.core_worker import CoreWorker
+from zray.host.paths import import_paths
 from zray.options.table import ActorOptions, TaskOptions
+from zray.protocol import messages
 from zray.protocol.runtime_env import (
     ENVIRONMENT_VARIABLE,
     GPU_VARIABLE,
+    PRELOAD,
+    PRELOAD_PATH,
     merge_runtime_env,
     parts_of,
 )
@@ -44,7 +48,10 @@ def env_vars_for(
     else:
         from zray.client.runtime_env_upload import upload
 
-        variables = merge_runtime_env(runtime.job.env_vars, upload(runtime, runtime_env))
+        parts = upload(runtime, runtime_env)
+        if PRELOAD in parts:
+            parts[PRELOAD_PATH] = import_paths()  # A node learns the job's only after a fork.
+        variables = merge_runtime_env(runtime.job.env_vars, parts)
     # GPU and non-GPU tasks must not share workers: CUDA reads the visible devices only once.
     variables.pop(GPU_VARIABLE, None)
     if gpus:
@@ -54,6 +61,13 @@ def env_vars_for(
 
         variables |= merge_runtime_env({}, persist(runtime, parts_of(variables)))
     return variables
+
+
+def set_job_env(runtime: CoreWorker, runtime_env: Mapping[str, Any]) -> None:
+    """Set a driver's runtime_env. Its node starts to import the modules of `preload` at once."""
+    runtime.job.env_vars = env_vars_for(runtime, runtime_env)
+    if PRELOAD in runtime_env:
+        runtime.rpc.request(messages.PRELOAD, runtime.job.env_vars)
 
 
 def portable_options(runtime: CoreWorker | None, options: Options) -> Options:

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 
 from zray import _global_state, errors
 from zray.client.core_worker import CoreWorker
-from zray.client.runtime_env import env_vars_for
+from zray.client.runtime_env import set_job_env
 from zray.host import node_directory
 from zray.launch import discovery, node_address
 from zray.launch.nodes import OwnNode
@@ -115,7 +115,7 @@ class Reconnector:
             runtime = options.connect(directory, self._namespace)
             opened.callback(runtime.close)
             if options.job_env.keys() - {"env_vars"}:
-                runtime.job.env_vars = env_vars_for(runtime, options.job_env)
+                set_job_env(runtime, options.job_env)
             served = lost.successor(runtime)
             served.serve_missing()
             opened.pop_all()

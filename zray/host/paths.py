@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 import tempfile
+from typing import Any
 
 from zray.protocol.limits import IPC_PATH_BYTES_MAX
 
@@ -62,3 +64,15 @@ def journal_directory(directory: str) -> str:
     """Return the directory of a node's journals."""
     link = os.path.join(directory, STATE_LINK)
     return os.path.realpath(link) if os.path.islink(link) else directory
+
+
+def import_paths() -> dict[str, Any]:
+    """Return the import path and working directory that this program's workers should use."""
+    try:
+        cwd = os.getcwd()
+    except FileNotFoundError:  # The directory was removed, so relative entries cannot work.
+        absolute = [entry for entry in sys.path if os.path.isabs(entry)]
+        return {"path": list(map(to_portable, absolute)), "cwd": None}
+    # Like the interpreter, resolve "" and relative entries against the working directory.
+    path = [to_portable(os.path.join(cwd, entry)) for entry in sys.path]
+    return {"path": path, "cwd": to_portable(cwd)}

@@ -151,6 +151,12 @@ def _labels(_name: str, value: Any) -> dict[str, str]:
     return dict(value)
 
 
+def _module_names(name: str, value: Any) -> list[str]:
+    from zray.options.runtime_env import module_names
+
+    return module_names(name, value)
+
+
 def _port(name: str, value: Any) -> int:
     if isinstance(value, str):
         try:
@@ -204,6 +210,9 @@ SETTINGS: dict[str, Setting] = {
     "log_to_driver": Setting(_boolean, "driver", "print the workers' output in the driver"),
     "errors_to_driver": Setting(
         _boolean, "driver", "print task errors that the program never retrieves"
+    ),
+    "preload": Setting(
+        _module_names, "driver", "modules that a node imports once for all workers, such as torch"
     ),
     "driver_host": Setting(text, "driver", "IP address at which the nodes reach a remote driver"),
     "driver_port": Setting(_port, "driver", "TCP port of a remote driver; 0: any free port"),

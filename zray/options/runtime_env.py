@@ -118,6 +118,15 @@ def _strings(part: str, value: Any) -> list[str]:
     return list(value)
 
 
+def module_names(part: str, value: Any) -> list[str]:
+    """Return the module names in a list, or in a string with commas between them."""
+    names = [each.strip() for each in value.split(",")] if isinstance(value, str) else value
+    for name in (names := _strings(part, names)):
+        if not all(map(str.isidentifier, name.split("."))) or name == "__main__":
+            raise WrongValueError(f"{name!r} is not the name of a module, such as 'torch.nn'")
+    return list(dict.fromkeys(names))
+
+
 def _packages(part: str, value: Any) -> dict[str, Any]:
     """Normalize pip or uv. The packages are a list of requirements or the path of a file."""
     fields = dict(value) if isinstance(value, Mapping) else {"packages": value}
@@ -188,5 +197,6 @@ _VALIDATORS: dict[str, Callable[[str, Any], Any]] = {
     "pip": _packages,
     "uv": _packages,
     "worker_process_setup_hook": _hook,
+    "preload": module_names,
     "config": _config,
 }

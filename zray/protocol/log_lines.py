@@ -7,8 +7,12 @@ from __future__ import annotations
 
 _NAME_START, _NAME_END = "\x1e", "\x1f"
 
-PROGRESS_PREFIX = "\x1ezray-progress "
-"""The prefix of a line that carries the state of a progress bar instead of text."""
+CONTROL_PREFIX = "\x1ezray-"
+"""The prefix of a line that carries data for the driver instead of text."""
+PROGRESS_PREFIX = f"{CONTROL_PREFIX}progress "
+"""The data is the state of a progress bar."""
+SLOW_IMPORT_PREFIX = f"{CONTROL_PREFIX}slow-import "
+"""The data is the name of a module whose import has taken more than a second."""
 
 
 def name_prefix(name: str) -> str:

@@ -312,6 +312,14 @@ REGISTER_TASK_SPEC = _rpc(
     {"class_no": is_count, "spec": is_task_spec},
     "Registers a function with its options. Later batches refer to it by class_no.",
 )
+PRELOAD = _rpc(
+    107,
+    "PRELOAD",
+    "client",
+    {"env_vars": dict_of(is_text, is_text)},
+    "Starts the template for the job's workers, before any of them is needed.",
+    is_request=True,
+)
 PUT_FUNCTION = _rpc(
     34,
     "PUT_FUNCTION",
@@ -850,6 +858,33 @@ FENCE_WORKER = _row(
     _unchecked("process", "slot"),
     "Fencing: this worker runs actors, and must be paused while its slot in the lease"
     " table is expired. The first such message carries the descriptor of that table.",
+)
+START_TEMPLATE = _row(
+    101,
+    "START_TEMPLATE",
+    "zygote",
+    "node",
+    "zygote",
+    _unchecked("env_vars"),
+    "Starts the process that imports the modules of `preload`. Without a job, it serves all jobs.",
+)
+STOP_TEMPLATES = _row(
+    102,
+    "STOP_TEMPLATES",
+    "zygote",
+    "node",
+    "zygote",
+    _unchecked("job"),
+    "Stops the templates of a job that has ended.",
+)
+PRELOADED = _row(
+    103,
+    "PRELOADED",
+    "zygote",
+    "zygote",
+    "node",
+    _unchecked("job", "warning"),
+    "A template's imports have ended. The warning is empty if the template can fork workers.",
 )
 
 

@@ -23,6 +23,12 @@ HOOK = "worker_process_setup_hook"
 """The key of the hook that each process calls: "module.function", or the hash of its code."""
 LOGGING = "logging"
 """The key of the logging configuration, which comes from the job's LoggingConfig."""
+PRELOAD = "preload"
+"""The key of the modules that a template process imports before it forks the workers."""
+PRELOAD_PATH = "preload_path"
+"""The key of the directory and sys.path with which the template imports them."""
+PRELOAD_OPTIONAL_VARIABLE = "ZRAY_WAITS_BRIEFLY"
+"""The variable that marks workers for tasks that do not seem to need those modules."""
 
 
 class LocalFiles(NamedTuple):
@@ -68,6 +74,16 @@ def parts_of(variables: Mapping[str, str]) -> dict[str, Any]:
     text = variables.get(ENVIRONMENT_VARIABLE)
     parts: dict[str, Any] = {} if text is None else json.loads(text)
     return parts
+
+
+def preload_of(variables: Mapping[str, str]) -> list[str]:
+    """Return the modules to preload. Malformed input from a client gives an empty list."""
+    try:
+        modules = parts_of(variables).get(PRELOAD)
+    except (ValueError, AttributeError, RecursionError):
+        return []
+    is_valid = type(modules) is list and all(type(each) is str for each in modules)
+    return modules if modules and is_valid else []
 
 
 def setup_timeout_s(variables: Mapping[str, str]) -> float:

@@ -1,0 +1,109 @@
+"""Checks whether a process can still fork after an import, and reseeds generators after a fork."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import gc
+import os
+import random
+import secrets
+import stat
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+_FORK_SAFE_THREADS = ("jemalloc_bg_thd",)
+"""pyarrow's allocator starts this thread, and has fork handlers for it."""
+
+
+def open_descriptors() -> dict[int, str]:
+    """Return the targets of this process's descriptors."""
+    targets = {}
+    for name in os.listdir("/proc/self/fd"):
+        with contextlib.suppress(FileNotFoundError):  # The listing's own descriptor is closed.
+            targets[int(name)] = os.readlink(f"/proc/self/fd/{name}")
+    return targets
+
+
+def find_hazard(descriptors_before: dict[int, str]) -> str:
+    """Return what this process has done that forks cannot share, or "" if it is nothing."""
+    torch: Any = sys.modules.get("torch")
+    opened = {
+        descriptor: target
+        for descriptor, target in open_descriptors().items()
+        if descriptors_before.get(descriptor) != target
+    }
+    if "/dev/nvidia-uvm" in opened.values() or (
+        hasattr(torch, "cuda") and torch.cuda.is_initialized()
+    ):
+        return "initialises CUDA"
+    for thread in Path("/proc/self/task").iterdir():
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # It has just ended.
+            name = (thread / "comm").read_text(errors="replace").strip()
+            if int(thread.name) != os.getpid() and name not in _FORK_SAFE_THREADS:
+                return "starts threads"
+    for descriptor, target in opened.items():
+        mode = os.fstat(descriptor).st_mode
+        if stat.S_ISSOCK(mode):
+            return "opens a socket"
+        # Forks share a file's offset, so each would read a part of it. Appending is safe.
+        if stat.S_ISREG(mode) and not fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_APPEND:
+            return f"leaves {target} open"
+    return ""
+
+
+class Generators:
+    """The random generators that all forks would otherwise share.
+
+    These are the global ones of numpy and torch, and those that a module creates without a seed.
+    Python itself reseeds the global generator of `random`.
+    """
+
+    def __init__(self) -> None:
+        self._python: list[random.Random] = []
+        self._numpy: list[Any] = []
+
+    @contextlib.contextmanager
+    def recording(self) -> Iterator[None]:
+        """Record the generators that take their seed from the operating system in this block."""
+        from numpy.random import BitGenerator, bit_generator
+
+        seed, entropies = random.Random.seed, list[int]()
+        unseeded: dict[int, random.Random] = {}
+
+        def record_seed(generator: random.Random, a: Any = None, version: int = 2) -> None:
+            unseeded.pop(id(generator), None)
+            if a is None:
+                unseeded[id(generator)] = generator
+            seed(generator, a, version)
+
+        def record_entropy(bits: int) -> int:
+            entropies.append(secrets.randbits(bits))
+            return entropies[-1]
+
+        setattr(random.Random, "seed", record_seed)  # noqa: B010
+        vars(bit_generator)["randbits"] = record_entropy
+        try:
+            yield
+        finally:
+            setattr(random.Random, "seed", seed)  # noqa: B010
+            vars(bit_generator)["randbits"] = secrets.randbits
+        self._python = list(unseeded.values())
+        # isinstance() would read __class__, which makes a lazy proxy load its target.
+        for each in gc.get_objects() if entropies else ():
+            if issubclass(type(each), BitGenerator):
+                entropy = getattr(each.seed_seq, "entropy", None)
+                if type(entropy) is int and entropy in entropies:
+                    self._numpy.append(each)
+
+    def reseed(self) -> None:
+        """Give every generator a seed of its own. Call this in the fork."""
+        for generator in self._python:
+            generator.seed()
+        for bits in self._numpy:
+            bits.__init__()  # This also replaces the sequence from which spawn() derives seeds.
+        sys.modules["numpy"].random.seed()
+        if "torch" in sys.modules:
+            sys.modules["torch"].seed()

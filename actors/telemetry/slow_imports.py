@@ -1,0 +1,60 @@
+"""Reports the imports that take a worker more than a second, so that the driver can suggest
+`preload`.
+
+A finder notes the start of each outermost import, and the I/O thread looks again a second later.
+Wrapping the import instead would add frames to every traceback and warning.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import time
+from collections.abc import Callable
+
+from zray.protocol.log_lines import SLOW_IMPORT_PREFIX
+
+_SLOW_S = 1.0
+
+
+class SlowImports:
+    """An entry of sys.meta_path that finds nothing.
+
+    Args:
+        check_in: has check() called within a number of seconds.
+    """
+
+    def __init__(self, check_in: Callable[[float], None]) -> None:
+        self._check_in = check_in
+        self._current = ("", 0.0)
+        """The outermost import, and the time from which it is slow."""
+        self._reported = ""
+
+    def install(self) -> None:
+        sys.meta_path.insert(0, self)
+
+    def find_spec(self, fullname: str, path: object = None, target: object = None) -> None:
+        name, _slow_at = self._current
+        package = fullname.partition(".")[0]
+        if package != "zray" and package not in sys.stdlib_module_names and not _is_running(name):
+            self._current = fullname, time.monotonic() + _SLOW_S
+            self._check_in(_SLOW_S)
+
+    def check(self) -> None:
+        """Report the current import if it has become slow (any thread)."""
+        name, slow_at = self._current
+        if name == self._reported or not _is_running(name):
+            return
+        if (left_s := slow_at - time.monotonic()) > 0:
+            self._check_in(left_s)
+            return
+        self._reported = name
+        with contextlib.suppress(OSError):  # User code has closed stderr.
+            os.write(2, f"{SLOW_IMPORT_PREFIX}{name}\n".encode())
+
+
+def _is_running(name: str) -> bool:
+    """Return whether a module's code is running, by the flag that the import system sets."""
+    spec = getattr(sys.modules.get(name), "__dict__", {}).get("__spec__")
+    return bool(getattr(spec, "_initializing", False))

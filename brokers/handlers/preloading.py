@@ -1,0 +1,50 @@
+"""The node's part of `preload`: it has the zygote start templates, and handles their reports."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from zray.protocol.runtime_env import (
+    PRELOAD,
+    merge_runtime_env,
+    preload_of,
+    setup_timeout_s,
+)
+
+from ..processes.jobs import with_job_and_owner
+
+if TYPE_CHECKING:
+    from ..interfaces import NodeInterface
+    from ..processes.registry import Process
+    from ..processes.worker_pool import WorkerProcess
+
+
+def install(node: NodeInterface, node_env: dict[str, Any] | None) -> None:
+    """Connect the worker pool's reports, and start the node's own template if it has one."""
+    node.workers.on_forked = partial(_worker_forked, node)
+    node.workers.on_preloaded = partial(_imports_ended, node)
+    if node_env is not None and node_env[PRELOAD]:
+        node.workers.start_template(merge_runtime_env({}, node_env))
+
+
+def start_for_job(node: NodeInterface, process: Process, variables: dict[str, str]) -> None:
+    """Handle PRELOAD."""
+    job = node.job_of(process)
+    if job and preload_of(variables):
+        node.workers.start_template(with_job_and_owner(variables, job, job))
+    node.sender.reply(process, True)
+
+
+def _worker_forked(node: NodeInterface, worker: WorkerProcess) -> None:
+    """Start a worker's start timeout. It may have to install packages before it sends HELLO."""
+    if worker.process in node.processes.starting:
+        node.processes.forked(worker.process, node.loop.now + setup_timeout_s(dict(worker.env)))
+
+
+def _imports_ended(node: NodeInterface, job: str, warning: str) -> None:
+    if warning:
+        print(warning, flush=True)
+        node.log_forwarder.warn(job, warning)
+    if not job:
+        node.scheduler.replace_fresh_workers()
