@@ -10,16 +10,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, overload
 
 from zray import _global_state, errors
-from zray._fan_out import SharedArguments, is_disconnected, is_interrupting, observe, small_size
+from zray._fan_out import SharedArguments, is_disconnected, is_interrupting, observe
 from zray._special_methods import SHADOWED, with_special_methods
 from zray.actor import Actor, ActorClass, ActorHandle, ActorMethod, actor_class, named_handle
-from zray.client.arguments import plain_arguments
 from zray.client.core_worker import CoreWorker
 from zray.options.table import ActorOptions, MethodOptions
-from zray.protocol.limits import INLINE_BYTES_MAX
 from zray.protocol.routing_keys import Key, hash_key, jump_hash, pack_key
 from zray.protocol.specs import GROUP_CLASS_PREFIX
-from zray.refs import ObjectRef
 from zray.remote_function import CalledWithOptions, refused
 from zray.serialization.annotations import signature_of
 from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -237,8 +234,6 @@ class GroupMethod(CalledWithOptions):
         if methods[0]._route.pending_calls_max >= 0:
             for method in methods:  # Call all members or none.
                 method._route.check_limits()
-        if small_size(*args, *kwargs.values()) is not None:
-            return _call_with_small_arguments(methods, args, kwargs)
         is_later = methods[0]._schedule is not None or is_interrupting(runtime)
         if is_later or runtime.actors.sends_data_only or is_disconnected(runtime):
             return [method.remote(*args, **kwargs) for method in methods]
@@ -260,28 +255,6 @@ class GroupMethod(CalledWithOptions):
         raise TypeError(
             f"group method {self._name} cannot be called directly: use .{self._name}.remote(...)"
         )
-
-
-def _call_with_small_arguments(
-    methods: list[ActorMethod], args: tuple[Any, ...], kwargs: dict[str, Any]
-) -> list[Any]:
-    """Call equal methods with small plain arguments, which ordinary calls share as one pickle."""
-    first, *others = methods
-    refs = [first.remote(*args, **kwargs)]  # This checks the arguments.
-    runtime, name, retries = first._runtime, first._call_name, first._retries
-    hooks, actors = runtime.hooks, runtime.actors
-    is_plain = first._call == actors.call and first._returns == 1 and not actors.sends_data_only
-    is_timed = first._schedule or first._timeout_s is not None or hooks.deadline
-    is_special = hooks.recorder or hooks.on_refused or is_interrupting(runtime)
-    data = plain_arguments(args, kwargs, INLINE_BYTES_MAX)
-    if data is None or is_timed or is_special or not is_plain:
-        return refs + [method.remote(*args, **kwargs) for method in others]
-    for method in others:
-        number = actors.call_encoded(method._route, name, 1, data, method._ref, retries)
-        refs.append(ObjectRef(runtime, number))
-        if hooks.on_submitted is not None:
-            hooks.on_submitted(number)
-    return refs
 
 
 def restore_group(membership: Membership) -> ActorGroup:
