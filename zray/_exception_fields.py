@@ -153,7 +153,7 @@ def ray_arguments(*names: str) -> Callable[[C], C]:
     """
 
     def decorate(cls: C) -> C:
-        own_init = cls.__init__  # type: ignore[misc]
+        own_init: Any = cls.__init__  # type: ignore[misc]
         code = getattr(own_init, "__wrapped__", own_init).__code__
         own_names = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
         ray_only = frozenset(names).difference(own_names)

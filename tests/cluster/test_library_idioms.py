@@ -12,7 +12,12 @@ import zray
 from zray import exceptions
 from zray.util import ActorPool, annotations
 from zray.util.placement_group import PlacementGroup
-from zray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
+from zray.util.scheduling_strategies import (
+    In,
+    NodeAffinitySchedulingStrategy,
+    NodeLabelSchedulingStrategy,
+    PlacementGroupSchedulingStrategy,
+)
 
 
 class Echo:
@@ -76,6 +81,25 @@ def test_an_unknown_logging_level_is_an_option_error(no_session):
         zray.init(logging_level="loud")
 
 
+@pytest.mark.parametrize(("level", "is_logged"), [(None, False), ("info", True)])
+def test_the_choice_of_node_is_logged_only_on_request(local_default, caplog, level, is_logged):
+    logging.getLogger("zray").setLevel(logging.NOTSET)
+    caplog.set_level(logging.INFO)  # Frameworks do this to the root logger.
+    zray.init(logging_level=level)
+    assert ("this driver uses" in caplog.text) == is_logged
+
+
+@pytest.mark.parametrize("flag", ["_spill_on_unavailable", "_fail_on_unavailable"])
+def test_hard_affinity_rejects_rays_flags_for_unavailable_nodes(flag):
+    with pytest.raises(exceptions.OptionError, match=flag):
+        NodeAffinitySchedulingStrategy("ab" * 8, soft=False, **{flag: True})
+
+
+def test_a_label_strategy_needs_some_condition():
+    with pytest.raises(exceptions.OptionError):
+        NodeLabelSchedulingStrategy(hard=None)
+
+
 def test_waiting_for_all_of_no_refs_returns_at_once():
     assert zray.wait([], num_returns=0) == zray.wait([], num_returns=5) == ([], [])
 
@@ -123,6 +147,15 @@ class TestInASession:
         task = zray.remote(zray.util.get_current_placement_group)
         strategy = PlacementGroupSchedulingStrategy(placement_group=group)
         assert zray.get(task.options(scheduling_strategy=strategy).remote(), timeout=30) is None
+
+    def test_soft_strategies_in_rays_spellings(self):
+        node_id = zray.get_runtime_context().get_node_id()
+        task = zray.remote(lambda: 1)
+        for strategy in (
+            NodeAffinitySchedulingStrategy(node_id, soft=True, _spill_on_unavailable=True),
+            NodeLabelSchedulingStrategy(hard=None, soft={"zone": In("nowhere")}),
+        ):
+            assert zray.get(task.options(scheduling_strategy=strategy).remote(), timeout=30) == 1
 
     def test_half_private_attributes(self):
         assert RemoteEcho.__ray_actor_class__ is Echo
