@@ -27,7 +27,7 @@ from zray.protocol import messages
 from zray.protocol.ids import node_of
 from zray.protocol.limits import BLOCKED_AFTER_S
 from zray.protocol.packing import unpackb
-from zray.serialization import main_module, sources
+from zray.serialization import child_processes, sources
 from zray.store.started_calls import StartedCallsWriter
 
 from . import current_task
@@ -95,7 +95,7 @@ class WorkerLoop:
         self._waiting_threads = 0
         """The number of the user's own threads that are blocked in get()."""
         sources.set_fetch(runtime.functions.fetch)
-        main_module.install()
+        child_processes.install()
         runtime.connection.control_handlers.update(
             {
                 messages.STEAL_REQUEST: self._on_steal_request,

@@ -22,6 +22,7 @@ Code that is pickled by value:
     sources.py            sends source text, for tracebacks
     sys_path.py           sends entries that were added to sys.path
     main_module.py        lets plain pickle find by-value code in a worker
+    child_processes.py    sends by-value code to the multiprocessing children of a worker
     annotations.py        reads annotations on all Python versions
     legacy_pickles.py     loads the pickles of earlier releases
     stored_code.py        the code that values name by digest, for journals

@@ -12,13 +12,13 @@ import sys
 from typing import Any
 from weakref import WeakValueDictionary
 
-_received: WeakValueDictionary[str, Any] = WeakValueDictionary()
+received: WeakValueDictionary[str, Any] = WeakValueDictionary()
 
 
 def register(definition: Any) -> None:
     """Register a received class or function, if it has a top-level name in __main__."""
     if definition.__module__ == "__main__" and definition.__qualname__.isidentifier():
-        _received[definition.__qualname__] = definition
+        received[definition.__qualname__] = definition
 
 
 def install() -> None:
@@ -27,7 +27,7 @@ def install() -> None:
 
 
 def _lookup(name: str) -> Any:
-    definition = _received.get(name)
+    definition = received.get(name)
     if definition is None:
         raise AttributeError(f"module '__main__' has no attribute {name!r}")
     return definition
