@@ -2,7 +2,8 @@
 
 The output is an ordinary pickle that any program can load, unlike zray's own format for arguments
 and results (zray/serialization). Pickling an ObjectRef pins its object until the session ends,
-because zray cannot track copies of the bytes. zray.internal.free() releases it.
+because zray cannot track copies of the bytes. zray.internal.free() releases it. A ref in a pickle
+of any other pickler is a weak reference.
 """
 
 from __future__ import annotations

@@ -108,8 +108,7 @@ class ObjectRef(Generic[T_co]):
         return True
 
     def __reduce__(self) -> tuple[Any, ...]:
-        self.escape()
-        return restore, (self.id,)
+        return (restore, (self.id,)) if self.escape() else (_restore_plain, (_current, self.id))
 
     def check_session(self, client: Client) -> None:
         """Raise if the ref belongs to an earlier, closed session instead of ``client``'s."""
@@ -122,11 +121,26 @@ class ObjectRef(Generic[T_co]):
             self.client.connection.check_usable()
         refs.append(self)
 
-    def escape(self) -> None:
-        """Record that the ref is being pickled, so that its object stays alive in transit."""
-        if self.client.connection.closed:
-            self.client.connection.check_usable()
-        contained_refs.record(self)
+    def escape(self) -> bool:
+        """Record that the ref is being pickled, and return whether the pickler is zray's own.
+
+        zray's own picklers keep the object alive in transit. A plain pickle does not, but the node
+        must know the object before another process can load that pickle.
+        """
+        client = self.client
+        if client.connection.closed:
+            client.connection.check_usable()
+        if contained_refs.record(self):
+            return True
+        client.connection.refuse_reentry()
+        try:
+            with client.lock:
+                client.session.references.share(self.key)
+            client.sender.flush()
+        except BaseException:
+            client.connection.after_interrupt()
+            raise
+        return False
 
     def __copy__(self) -> ObjectRef[T_co]:
         return self
@@ -290,6 +304,15 @@ def restore(object_id: bytes, inlined: bytes | None = None) -> ObjectRef[Any]:
     if client.hooks.recorder is not None:
         client.hooks.recorder.track(ref)
     return ref
+
+
+def _restore_plain(current: Callable[[], Client], object_id: bytes) -> ObjectRef[Any]:
+    """Load a ref from a plain pickle. Like a handle, it starts a session if there is none.
+
+    An error here would kill a spawned child, and could block its parent on the pipe forever.
+    """
+    current()
+    return restore(object_id)
 
 
 def _reduce_in_value(ref: ObjectRef[Any], refs: list[Any]) -> tuple[Any, ...]:

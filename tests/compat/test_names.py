@@ -1,7 +1,6 @@
 """Tests that names from Ray's API either work or explain zray's alternative."""
 
 import importlib
-import pickle
 
 import numpy as np
 import pytest
@@ -131,8 +130,6 @@ def test_a_ref_pickled_by_hand_keeps_its_object():
 
     assert ray.get(total.remote(data), timeout=20) == 100_000
     assert ray.get(cloudpickle.loads(data)["ref"]).sum() == 100_000
-    with pytest.raises(TypeError, match="pickle it with zray"):
-        pickle.dumps(ray.put(1))
 
 
 def test_a_task_asks_for_memory_by_the_byte():

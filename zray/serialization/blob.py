@@ -21,9 +21,10 @@ encode() uses the cheapest method that gives the same result as cloudpickle:
 2. Most other values use the C pickler (pickler.py). Code that the receiver cannot import, such as a
    lambda or a class of __main__, must be sent *by value*. Such code is stored in the GCS once and
    then named by its digest (class_cache.py, closures.py).
-3. If a __reduce__ pickles an ObjectRef by itself, step 2 is repeated with a collector open
-   (contained_refs.py). Every Encoded lists its references, so that the caller can keep them alive.
-4. If the digests cannot be proved to give the same result, cloudpickle pickles the whole value.
+3. If the digests cannot be proved to give the same result, cloudpickle pickles the whole value.
+
+Every Encoded lists its references, so that the caller can keep them alive. The list includes those
+that a member's __reduce__ has pickled by itself (contained_refs.py).
 
 A signal handler may raise in the middle of pickling. So after a failure the operation is tried once
 more, and if it then succeeds, the exception did not come from the value and propagates unchanged.
@@ -52,7 +53,6 @@ from zray.interrupts.atomic import succeeds_on_retry
 from zray.protocol.legacy_arguments import register_extension_codes
 
 from . import arrays, contained_refs
-from .contained_refs import open_collectors
 from .pickler import Output, dump_fast, dump_with_cloudpickle
 from .reducers import dump_by_value
 from .safe_codec import decode_data
@@ -160,15 +160,12 @@ def encode(value: Any) -> Encoded:
         arrays.install_reducers()
     if kind is arrays.array_type and (direct := encode_array(value)) is not None:
         return direct
-    if open_collectors:
-        return _encode_with_collector(value)  # An outer collector must not get this value's refs.
     try:
         sent = dump_fast(value)
     except Exception as error:
-        # A member has pickled a reference by itself, or the value cannot be pickled at all.
         if not isinstance(error, _PICKLE_ERRORS) and succeeds_on_retry(partial(_dumps, value, 5)):
             raise  # An asynchronous exception, such as the program's own timeout.
-        return _encode_with_collector(value)
+        sent = None  # cloudpickle may still succeed.
     if sent is None:
         return _encode_by_value(value)
     inband, buffers, refs = sent
@@ -293,21 +290,6 @@ def decode(view: bytes | memoryview, *, writable: bool = False) -> Any:
 
 
 # ------------------------------------------------------------------------------------- encoding
-
-
-def _encode_with_collector(value: Any) -> Encoded:
-    """Encode with a collector open, for members that pickle references by themselves."""
-    refs = contained_refs.start()
-    try:
-        sent = dump_fast(value)
-    except Exception:
-        sent = None  # cloudpickle may still succeed.
-    finally:
-        contained_refs.stop(refs)
-    if sent is None:
-        return _encode_by_value(value)
-    inband, buffers, sent_refs = sent
-    return _assemble(inband, buffers, (*sent_refs, *refs))
 
 
 def _encode_by_value(value: Any) -> Encoded:

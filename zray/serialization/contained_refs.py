@@ -6,16 +6,17 @@ a __reduce__ that calls zray.put() collects into its own list.
 
 A collector is tied to its function's frame. If an asynchronous exception skips stop(), the
 collector is ignored after that function has ended.
+
+dump_fast() is too frequent to pay for start() and stop(), so record() finds it on the call stack.
 """
 
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from threading import get_ident
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any, NamedTuple
-
-from zray.errors import SerializationError
 
 
 class _Collector(NamedTuple):
@@ -31,8 +32,9 @@ class _Collector(NamedTuple):
 
 
 open_collectors: dict[int, _Collector] = {}
-"""The innermost collector of each thread. This is almost always empty, because blob.encode() opens
-a collector only after record() has raised."""
+"""The innermost collector of each thread."""
+implicit_collectors: dict[CodeType, Callable[[FrameType], list[Any] | None]] = {}
+"""The functions that collect without start(), each with a getter for the list of one call."""
 
 
 def start() -> list[Any]:
@@ -60,20 +62,22 @@ def stop(refs: list[Any]) -> list[Any]:
     return refs
 
 
-def record(ref: Any) -> None:
-    """Record that this thread is pickling `ref`.
-
-    Raises:
-        SerializationError: no collector is open, so nothing would keep the object alive.
-    """
+def record(ref: Any) -> bool:
+    """Add `ref` to the innermost collector on the call stack. Return False if there is none."""
+    opened: dict[FrameType, list[Any]] = {}
     collector = open_collectors.get(get_ident())
-    if collector is None or not _is_on_stack(collector.function, sys._getframe(1)):
-        raise SerializationError(
-            f"{ref!r} was pickled outside of zray, where nothing would keep its object alive: "
-            "pass it as an argument, return it, put it inside a value given to zray.put, or"
-            " pickle it with zray.cloudpickle, which keeps the object as long as this session"
-        )
-    collector.refs.append(ref)
+    while collector is not None:
+        opened.setdefault(collector.function, collector.refs)
+        collector = collector.outer
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        getter = implicit_collectors.get(frame.f_code)
+        refs = opened.get(frame) if getter is None else getter(frame)
+        if refs is not None:
+            refs.append(ref)
+            return True
+        frame = frame.f_back
+    return False
 
 
 def _is_on_stack(function: FrameType, frame: FrameType | None) -> bool:

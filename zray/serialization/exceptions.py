@@ -24,7 +24,7 @@ from zray.errors import (
 )
 from zray.interrupts.atomic import succeeds_on_retry
 
-from . import blob
+from . import blob, contained_refs
 
 _VERSION = 1
 _CHAIN_LEN_MAX = 16
@@ -146,12 +146,16 @@ def _encode_one(error: BaseException) -> bytes:
     """Pickle one exception so that it can be unpickled, or raise pickle's error."""
     if type(error).__module__ == "zray.errors":
         # A node reports these errors too, and should not import cloudpickle.
+        refs = contained_refs.start()
         try:
             data = pickle.dumps(error, 5)
-            pickle.loads(data)
+            if not refs:  # An error cannot keep objects alive.
+                pickle.loads(data)
         except Exception:
             data = b""  # It contains a user's exception.
-        if data:
+        finally:
+            contained_refs.stop(refs)
+        if data and not refs:
             return data
     from .exception_pickler import dump_exception
 

@@ -105,10 +105,11 @@ class StateCodec:
         Raises:
             SerializationError: a part of the state cannot be pickled.
         """
+        refs = contained_refs.start()  # __getstate__ may pickle references by itself.
         try:
             reduced = value.__reduce_ex__(5)
             if type(reduced) is not tuple or reduced[0] is not _NEW:
-                return self._dump((value,), None)  # The class has a custom reduction.
+                return self._dump((value,), None, refs)  # The class has a custom reduction.
             _make, (_cls, *arguments), *contents = reduced
             state, items, pairs = (*contents, None, None, None)[:3]
             if transient:
@@ -117,19 +118,17 @@ class StateCodec:
             is_plain = type(state) is dict and PLAIN.issuperset(map(type, state.values()))
             if is_plain and not (arguments or items or pairs):
                 data = pickle.dumps(content, 5)  # Some actors checkpoint on every call.
-                return EncodedState([data], len(data))
-            return self._dump(content, value)
+                return EncodedState([data], len(data), (*refs,))
+            return self._dump(content, value, refs)
         except Exception as error:  # From pickle, or from the user's __getstate__.
             raise SerializationError(f"{type(error).__name__}: {error}") from error
-
-    def _dump(self, content: Any, instance: Any) -> EncodedState:
-        install_tensor_reducer()
-        file, table = io.BytesIO(), aliasing.MemoryTable()
-        refs = contained_refs.start()
-        try:
-            _pickler()(file, self, instance, table, refs).dump(content)
         finally:
             contained_refs.stop(refs)
+
+    def _dump(self, content: Any, instance: Any, refs: list[Any]) -> EncodedState:
+        install_tensor_reducer()
+        file, table = io.BytesIO(), aliasing.MemoryTable()
+        _pickler()(file, self, instance, table, refs).dump(content)
         description, regions = table.finish()
         head, body = pickle.dumps(description, 5), file.getvalue()
         parts = [_HEADER.pack(_TAG, len(head), len(body)) + head, body, *regions]

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 import copyreg
 import pickle
-from types import FunctionType, MethodType
+from types import FrameType, FunctionType, MethodType
 from typing import Any
 
-from . import arrays, class_cache, closures
+from . import arrays, class_cache, closures, contained_refs
 from .reducers import (
     BufferCallback,
     custom_reducers,
@@ -149,6 +149,15 @@ def dump_fast(value: Any) -> Pickled | None:
         pickler.clear_memo()
         _idle.append(pickler)
     return pickled
+
+
+def _refs_of_call(frame: FrameType) -> list[Any] | None:
+    """Return the list in which a running dump_fast() collects references."""
+    pickler: _FastPickler | None = frame.f_locals.get("pickler")
+    return None if pickler is None else pickler.refs
+
+
+contained_refs.implicit_collectors[dump_fast.__code__] = _refs_of_call
 
 
 def dump_with_cloudpickle(value: Any, buffer_callback: BufferCallback) -> bytes:

@@ -201,6 +201,10 @@ class ReferenceCounter:
     def restore(self, key: Key) -> None:
         """Count an unpickled reference. The first one takes a unit at the node."""
         self.restored += 1
+        if isinstance(key, int) and key in self.results and not self.is_shared(key):
+            # An earlier reference is still counted, perhaps in `garbage`. Its release must not drop
+            # the value.
+            self.share(key)
         if key in self.units or key in self.registered:
             self.extra[key] = self.extra.get(key, 0) + 1
             return

@@ -7,13 +7,21 @@ import weakref
 
 import pytest
 
-from zray.errors import SerializationError
 from zray.serialization import contained_refs
 
 
-def test_a_ref_pickled_outside_zray_raises_with_advice() -> None:
-    with pytest.raises(SerializationError, match=r"'ref' was pickled outside .* zray\.put"):
-        contained_refs.record("ref")
+def test_a_ref_pickled_outside_zray_is_not_collected() -> None:
+    assert not contained_refs.record("ref")
+
+
+def test_an_abandoned_collector_does_not_hide_the_outer_one() -> None:
+    def abandon() -> None:
+        contained_refs.start()
+
+    outer = contained_refs.start()
+    abandon()
+    assert contained_refs.record(1)
+    assert contained_refs.stop(outer) == [1]
 
 
 def test_an_inner_collector_hides_the_outer_one_until_it_stops() -> None:
@@ -35,27 +43,19 @@ def test_a_collector_ends_with_its_function_even_without_stop() -> None:
 
     with pytest.raises(KeyboardInterrupt):
         interrupted()
-    with pytest.raises(SerializationError):
-        contained_refs.record(2)
+    assert not contained_refs.record(2)
     contained_refs.stop(contained_refs.start())
     assert not contained_refs.open_collectors
 
 
 def test_a_collector_is_thread_local() -> None:
-    refused: list[Exception] = []
-
-    def note_elsewhere() -> None:
-        try:
-            contained_refs.record(1)
-        except SerializationError as error:
-            refused.append(error)
-
+    recorded: list[bool] = []
     collected = contained_refs.start()
-    thread = threading.Thread(target=note_elsewhere)
+    thread = threading.Thread(target=lambda: recorded.append(contained_refs.record(1)))
     thread.start()
     thread.join()
     assert contained_refs.stop(collected) == []
-    assert len(refused) == 1
+    assert recorded == [False]
 
 
 def test_a_collector_does_not_keep_the_locals_of_its_function_alive() -> None:

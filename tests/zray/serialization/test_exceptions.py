@@ -282,13 +282,19 @@ def test_an_exception_that_cannot_be_printed_still_arrives() -> None:
     assert "Unprintable" in str(error)
 
 
-def test_refs_in_an_exception_are_left_out() -> None:
-    class Ref:
-        def __reduce__(self) -> tuple[Any, ...]:
-            contained_refs.record(self)
-            return int, (1,)
+class _Ref:
+    def __reduce__(self) -> tuple[Any, ...]:
+        contained_refs.record(self)
+        return int, (1,)
 
-    error = through(raised_by(lambda: _raise(ValueError("x", Ref()))))
+
+def test_a_zray_error_does_not_carry_a_ref_that_nothing_keeps_alive() -> None:
+    error = through(raised_by(lambda: _raise(SerializationError("x", _Ref()))))
+    assert 1 not in error.args
+
+
+def test_refs_in_an_exception_are_left_out() -> None:
+    error = through(raised_by(lambda: _raise(ValueError("x", _Ref()))))
     assert isinstance(error, ValueError)
     assert error.args[0] == "x"
     assert "ObjectRefs" in error.__notes__[0]

@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zray.errors import ReplayError, SerializationError
+from zray.serialization import contained_refs
 from zray.serialization.instance_state import StateCodec, run_start_hook
 
 
@@ -163,3 +164,13 @@ def test_the_reader_supplies_the_classes_that_it_knows_by_name():
     state = encode(Holder(price=old(10)))
     assert StateCodec(Holder, {(__name__, "Price"): new}).decode(state).price.taxed() == 20
     assert StateCodec(Holder, {}).decode(state).price.taxed() == 10
+
+
+@pytest.mark.parametrize("state", [{"data": b"plain"}, {"data": [b"nested"]}])
+def test_a_state_lists_the_refs_that_getstate_pickles(state):
+    class SelfPickling:
+        def __getstate__(self):
+            contained_refs.record("ref")
+            return state
+
+    assert StateCodec(SelfPickling, {}).encode(SelfPickling()).refs == ("ref",)

@@ -172,6 +172,17 @@ def test_a_shared_pending_result_is_published_after_its_local_reference_is_dropp
     assert not client.results
 
 
+def test_a_reference_that_returns_just_after_its_result_keeps_that_result(client: Client) -> None:
+    client.references.share(1)
+    client.drop(1)
+    client.references.arrived(1, PLAIN)
+    client.references.restore(1)
+    client.references.collect()
+    assert client.results == {1: PLAIN}
+    client.drop(1)
+    assert not client.results
+
+
 def test_an_unreferenced_result_is_not_kept(client: Client) -> None:
     client.drop(1)
     client.references.arrived(1, PLAIN)
