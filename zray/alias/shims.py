@@ -157,7 +157,7 @@ MODULES: dict[str, dict[str, Any]] = {
 }
 """The modules of Ray that have shims, and the shims of each by name."""
 
-_WORKER_API = dict.fromkeys(
+_WORKER_API: dict[str, str] = dict.fromkeys(
     (
         *("SCRIPT_MODE", "WORKER_MODE", "cancel", "get", "get_actor", "get_gpu_ids", "init"),
         *("is_initialized", "kill", "put", "remote", "shutdown", "wait"),

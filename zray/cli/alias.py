@@ -10,7 +10,7 @@ import re
 import shutil
 import sys
 import sysconfig
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import Annotated
 
@@ -169,7 +169,7 @@ def _delete(site: Path) -> bool:
 
 
 @contextlib.contextmanager
-def _explain_os_errors(site: Path) -> Iterator[None]:
+def _explain_os_errors(site: Path) -> Generator[None]:
     try:
         yield
     except OSError as error:
