@@ -341,21 +341,15 @@ def init(
         NodeStartError: there is no node at the address, or it fails to start or rejects the driver.
         SecurityError: the keys are missing, or other users can read them.
     """
-    node_args = {
-        "num_cpus": num_cpus,
-        "num_gpus": num_gpus,
-        "memory": memory,
-        "resources": resources,
-        "object_store_memory": object_store_memory,
-        "spill_directory": spill_directory,
-        "labels": labels,
-    }
+    node_args: dict[str, Any] = {"num_cpus": num_cpus, "num_gpus": num_gpus, "memory": memory}
+    node_args |= {"resources": resources, "object_store_memory": object_store_memory}
+    node_args |= {"spill_directory": spill_directory, "labels": labels}
     driver_args: dict[str, Any] = {"address": address, "namespace": namespace, "keys": keys}
+    driver_args |= {"log_to_driver": log_to_driver, "errors_to_driver": errors_to_driver}
+    driver_args |= {"preload": preload}
     with _lock:
         _close_provisional()
         if not _has_live_session():
-            driver_args |= {"log_to_driver": log_to_driver, "errors_to_driver": errors_to_driver}
-            driver_args |= {"preload": preload}
             return _init(node_args, driver_args, runtime_env, logging_level, _temp_dir, others)
         if ignore_reinit_error or in_worker:
             return _context()

@@ -1,5 +1,4 @@
-"""Reports the imports that take a worker more than a second, so that the driver can suggest
-`preload`.
+"""Reports the imports that take more than a second, so that the driver can suggest `preload`.
 
 A finder notes the start of each outermost import, and the I/O thread looks again a second later.
 Wrapping the import instead would add frames to every traceback and warning.

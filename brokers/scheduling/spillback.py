@@ -18,6 +18,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
 from zray.protocol.limits import BATCH_TASKS
+from zray.protocol.runtime_env import preload_of
 
 from ..processes.jobs import Environment, ends_with
 from ..resources.load_table import ALIVE, DRAINING, NodeLoad, estimate_wait_us
@@ -434,7 +435,11 @@ class Spillback:
                 worker_request.actor, now
             )
             required = worker_request.where.without_preferences()
-            if now - since > _STARVED_S and required is not worker_request.where:
+            if (
+                now - since > _STARVED_S
+                and required is not worker_request.where
+                and not self._awaits_preload(worker_request.where, worker_request.env)
+            ):
                 worker_request.where, dropped_preferences = required, True
             demand = self._demand_of(worker_request)
             if demand is None or (demand.may_run_here and now - since < SPILL_AFTER_S):
@@ -472,6 +477,18 @@ class Spillback:
             and waited_s > _STARVED_S
             # Work assigned by SPREAD keeps its node for as long as that node makes progress.
             and (where.for_locality or not self._state.running.get(key))
+            and not self._awaits_preload(where, key.env)
+        )
+
+    def _awaits_preload(self, where: NodeConstraints, env: Environment) -> bool:
+        """Return whether the preferred node has room, and is only importing the job's modules."""
+        if not preload_of(dict(env)):
+            return False
+        if self._state.forking.get(env) and where.node == self.table.own:
+            return True
+        return any(
+            not each.is_waiting and (each.demand.key.where, each.demand.key.env) == (where, env)
+            for each in self.requests.values()
         )
 
     def _drop_preferences(self, key: SchedulingKey) -> None:
