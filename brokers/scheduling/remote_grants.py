@@ -17,6 +17,7 @@ from typing import Protocol
 from zray._records import define
 from zray.errors import RemoteProtocolError
 from zray.protocol.peer_messages import REVOKE_WORKER
+from zray.protocol.runtime_env import preload_of
 
 from ..processes.jobs import Environment
 from ..resources.bundles import group_of
@@ -49,6 +50,7 @@ class PendingRequest:
     deadline: float
     for_actor: bool
     is_recovery: bool
+    preloads: bool
 
 
 @define
@@ -152,8 +154,9 @@ class RemoteGrants:
             self._offers.request_refused(requester, now)
             self._revoke_idle({group_of(resources): Counter([requester])}, now)
             return
+        preloads = bool(preload_of(dict(env)))
         self.pending[name] = PendingRequest(
-            requester, number, now + _REQUEST_TIMEOUT_S, for_actor, is_recovery
+            requester, number, now + _REQUEST_TIMEOUT_S, for_actor, is_recovery, preloads
         )
         request = WorkerRequest(
             name, placement, resources, env, is_remote=True, is_recovery=is_recovery
@@ -277,7 +280,8 @@ class RemoteGrants:
     def tick(self, now: float) -> None:
         """Refuse expired requests, and revoke leases that waiting work needs."""
         for name, pending in list(self.pending.items()):
-            if now > pending.deadline:
+            # A request that lacks only a template's imports would wait for them anywhere.
+            if now > pending.deadline and not (pending.preloads and self._fits(name)):
                 del self.pending[name]
                 self._state.cancel_request(name)
                 self._state.commands.append(GrantWorker(pending.requester, pending.number, None))
