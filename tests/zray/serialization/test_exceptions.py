@@ -289,8 +289,9 @@ class _Ref:
 
 
 def test_a_zray_error_does_not_carry_a_ref_that_nothing_keeps_alive() -> None:
-    error = through(raised_by(lambda: _raise(SerializationError("x", _Ref()))))
-    assert 1 not in error.args
+    sent = SerializationError("x")
+    vars(sent)["ref"] = _Ref()
+    assert "ref" not in vars(through(raised_by(lambda: _raise(sent))))
 
 
 def test_refs_in_an_exception_are_left_out() -> None:
