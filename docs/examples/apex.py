@@ -183,7 +183,7 @@ def main() -> None:
     parser.add_argument("--target", type=float, default=150, help="the mean return to reach")
     args = parser.parse_args()
 
-    zray.init()
+    zray.init(preload=["torch", "torch._dynamo", "gymnasium"])  # Optimizers import _dynamo.
     replay = ReplayBuffer.remote()
     learner = Learner.remote(replay)
     epsilons = (0.4 ** torch.linspace(1, 4, args.explorers)).tolist()

@@ -145,7 +145,7 @@ def main() -> None:
     starts = range(0, args.steps, REPORT_STEPS)
     rounds = [range(start, min(start + REPORT_STEPS, args.steps)) for start in starts]
 
-    zray.init()
+    zray.init(preload=["torch", "torch._dynamo"])  # Optimizers import _dynamo.
     torch.set_num_threads(1)  # The workers need the cores.
     slices = list(parameters_to_vector(make_model().parameters()).detach().chunk(SHARDS))
     shards = [Shard.remote(part) for part in slices]

@@ -82,7 +82,7 @@ def main() -> None:
     parser.add_argument("--target", type=float, default=180, help="the mean return to reach")
     args = parser.parse_args()
 
-    zray.init()
+    zray.init(preload=["torch", "gymnasium"])  # The workers start with these modules loaded.
     torch.set_num_threads(1)  # The workers need the cores.
     torch.manual_seed(0)
     weights = parameters_to_vector(make_policy().parameters()).detach()

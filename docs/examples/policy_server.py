@@ -64,7 +64,7 @@ class Policy:
 def serve(endpoint: str) -> Iterator[zray.actor.ActorHandle]:
     """Run the actor, and a gateway that exports its method act."""
     namespace = f"policy-server-{uuid.uuid4().hex}"  # Several runs can share a cluster.
-    context = zray.init(namespace=namespace)
+    context = zray.init(namespace=namespace, preload=["torch", "torch._dynamo"])
     policy = zray.remote(Policy).options(name="policy", num_cpus=1).remote()
     # This is `zray-node gateway`, which a deployment runs as a service of its own.
     command = [sys.executable, "-m", "zray.cli", "gateway", "--bind", endpoint]

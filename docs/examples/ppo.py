@@ -142,7 +142,7 @@ def main() -> None:
     parser.add_argument("--target", type=float, default=400, help="the mean return to reach")
     args = parser.parse_args()
 
-    zray.init()
+    zray.init(preload=["torch", "torch._dynamo", "gymnasium"])  # Optimizers import _dynamo.
     learner = start_learner(args.directory)
     workers = zray.ActorGroup(
         RolloutWorker,

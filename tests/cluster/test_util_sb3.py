@@ -34,7 +34,7 @@ def sb3():
 
 @pytest.fixture(scope="module")
 def adapter(sb3):
-    with zray.init("local", num_cpus=2):
+    with zray.init("local", num_cpus=2, preload=["stable_baselines3"]):
         yield zray.util.gymnasium.SB3VecEnv
 
 

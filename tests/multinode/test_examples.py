@@ -1,0 +1,85 @@
+"""Runs the programs of docs/examples briefly, on one node and on three."""
+
+import os
+import re
+import subprocess
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+from zray.testing import Cluster
+
+pytestmark = [
+    pytest.mark.timeout(300),
+    pytest.mark.skipif(find_spec("torch") is None, reason="the examples need torch"),
+]
+EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
+SHORT_RUNS = {
+    "evolution_strategies": "--generations 2 --pairs 20 --target 0",
+    "ppo": "--iterations 3 --workers 3 --target 0",
+    "apex": "--updates 100 --explorers 3 --target 0",
+    "data_parallel_sgd": "--steps 20 --workers 3 --target 0.2",
+    "policy_server": "--envs 8 --steps 50 --deadline 20",
+}
+
+
+@pytest.fixture(scope="module", params=[1, 3], ids=["one node", "three nodes"])
+def address(request):
+    with Cluster() as cluster:
+        for _ in range(request.param):
+            cluster.add_node(num_cpus=2, object_store_memory=256 << 20)
+        yield cluster.address
+
+
+def start(name, address, directory):
+    return subprocess.Popen(
+        [sys.executable, EXAMPLES / f"{name}.py", *SHORT_RUNS[name].split()],
+        cwd=directory,
+        env={**os.environ, "ZRAY_ADDRESS": address},
+        stdout=subprocess.PIPE,
+        text=True,
+    )
+
+
+def run(name, address, directory):
+    """Run an example, and return the text of its lines "ready:" and "result:"."""
+    with start(name, address, directory) as process:
+        try:
+            output, _ = process.communicate(timeout=240)
+        finally:
+            process.kill()
+    assert process.returncode == 0, output
+    ready, result = re.findall(r"^(?:ready|result): (.*)", output, re.MULTILINE)
+    return ready, result
+
+
+def test_every_example_has_a_short_run():
+    assert {path.stem for path in EXAMPLES.glob("*.py")} == set(SHORT_RUNS)
+
+
+@pytest.fixture(scope="module")
+def results():
+    """Return the result of each example's first uninterrupted run, which the tests fill in."""
+    return {}
+
+
+@pytest.mark.parametrize("name", SHORT_RUNS)
+def test_an_example_passes_its_own_check(name, address, results, tmp_path):
+    _ready, result = run(name, address, tmp_path)
+    if name in ("evolution_strategies", "ppo"):  # Their results do not depend on the cluster.
+        assert results.setdefault(name, result) == result
+
+
+def test_ppo_resumes_after_a_kill_and_ends_with_the_same_weights(results, tmp_path_factory):
+    expected = results.get("ppo") or run("ppo", "local", tmp_path_factory.mktemp("whole"))[1]
+    directory = tmp_path_factory.mktemp("killed")
+    with start("ppo", "local", directory) as process:
+        try:
+            assert any(line.startswith("iteration") for line in process.stdout)
+        finally:
+            process.kill()
+    ready, result = run("ppo", "local", directory)
+    assert re.fullmatch("the learner is at iteration [123]", ready)
+    assert result == expected
