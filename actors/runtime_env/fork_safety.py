@@ -8,8 +8,10 @@ import gc
 import os
 import random
 import secrets
+import signal
 import stat
 import sys
+import warnings
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -39,11 +41,10 @@ def find_hazard(descriptors_before: dict[int, str]) -> str:
         hasattr(torch, "cuda") and torch.cuda.is_initialized()
     ):
         return "initialises CUDA"
-    for thread in Path("/proc/self/task").iterdir():
-        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # It has just ended.
-            name = (thread / "comm").read_text(errors="replace").strip()
-            if int(thread.name) != os.getpid() and name not in _FORK_SAFE_THREADS:
-                return "starts threads"
+    if _has_threads():
+        _run_fork_handlers()  # OpenBLAS ends its threads in one, and restarts them on demand.
+        if _has_threads():
+            return "starts threads"
     for descriptor, target in opened.items():
         mode = os.fstat(descriptor).st_mode
         if stat.S_ISSOCK(mode):
@@ -52,6 +53,24 @@ def find_hazard(descriptors_before: dict[int, str]) -> str:
         if stat.S_ISREG(mode) and not fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_APPEND:
             return f"leaves {target} open"
     return ""
+
+
+def _has_threads() -> bool:
+    for thread in Path("/proc/self/task").iterdir():
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # It has just ended.
+            name = (thread / "comm").read_text(errors="replace").strip()
+            if int(thread.name) != os.getpid() and name not in _FORK_SAFE_THREADS:
+                return True
+    return False
+
+
+def _run_fork_handlers() -> None:
+    """Fork a child that is killed at once, because it might deadlock."""
+    with contextlib.suppress(OSError), warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)  # Python warns of the threads.
+        pid = os.fork()
+        os.kill(pid or os.getpid(), signal.SIGKILL)
+        os.waitpid(pid, 0)
 
 
 class Generators:

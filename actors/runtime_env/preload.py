@@ -29,6 +29,14 @@ def import_module(name: str) -> None:
         ) from None
 
 
+def peek(module_name: str, attribute: str) -> object:
+    """Return an attribute of a loaded module, or None. getattr() would load a lazy module."""
+    try:
+        return object.__getattribute__(sys.modules.get(module_name), attribute)
+    except AttributeError:
+        return None
+
+
 class PreloadedModules:
     """The modules that a template has imported. Create this before the imports.
 
@@ -48,8 +56,7 @@ class PreloadedModules:
         library = sysconfig.get_path("stdlib") + os.sep
         packages = {name.partition(".")[0] for name in names}
         for name in sys.modules.keys() - self._before:
-            # A lazy module would load more if getattr() were used.
-            path = getattr(sys.modules[name], "__dict__", {}).get("__file__")
+            path = peek(name, "__file__")
             if not isinstance(path, str) or not os.path.isabs(path) or name.startswith("zray."):
                 continue
             is_own = not path.startswith(library) and not any(each in path for each in _INSTALLED)

@@ -14,6 +14,8 @@ from collections.abc import Callable
 
 from zray.protocol.log_lines import SLOW_IMPORT_PREFIX
 
+from ..runtime_env.preload import peek
+
 _SLOW_S = 1.0
 
 
@@ -32,6 +34,11 @@ class SlowImports:
 
     def install(self) -> None:
         sys.meta_path.insert(0, self)
+        os.register_at_fork(after_in_child=self._disable)
+
+    def _disable(self) -> None:
+        """A forked child has no I/O thread, and must not use the descriptor that wakes it."""
+        self._check_in = lambda _seconds: None
 
     def find_spec(self, fullname: str, path: object = None, target: object = None) -> None:
         name, _slow_at = self._current
@@ -55,5 +62,4 @@ class SlowImports:
 
 def _is_running(name: str) -> bool:
     """Return whether a module's code is running, by the flag that the import system sets."""
-    spec = getattr(sys.modules.get(name), "__dict__", {}).get("__spec__")
-    return bool(getattr(spec, "_initializing", False))
+    return bool(getattr(peek(name, "__spec__"), "_initializing", False))

@@ -6,6 +6,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from zray.protocol.runtime_env import (
+    ENVIRONMENT_VARIABLE,
+    FILES,
     PRELOAD,
     merge_runtime_env,
     preload_of,
@@ -31,7 +33,8 @@ def install(node: NodeInterface, node_env: dict[str, Any] | None) -> None:
 def start_for_job(node: NodeInterface, process: Process, variables: dict[str, str]) -> None:
     """Handle PRELOAD."""
     job = node.job_of(process)
-    if job and preload_of(variables):
+    # Only a worker can fetch the files of a runtime_env, so their template waits for the first.
+    if job and preload_of(variables) and f'"{FILES}' not in variables[ENVIRONMENT_VARIABLE]:
         node.workers.start_template(with_job_and_owner(variables, job, job))
     node.sender.reply(process, True)
 

@@ -136,8 +136,8 @@ def test_the_import_sees_the_runtime_env(place: Place) -> None:
         """
         zray.init(num_cpus=1, preload=["my_sim"])
         seen = lambda sim: (sim.VERSION, sim.SETTING, sim.IMPORTER)
-        # TZ needs a new interpreter.
-        for variables in ({"SETTING": "a"}, {"SETTING": "b", "TZ": "Asia/Tokyo"}):
+        # This variable needs a new interpreter, in which numpy has fork-safe threads.
+        for variables in ({"SETTING": "a"}, {"SETTING": "b", "OMP_NUM_THREADS": "2"}):
             ((version, setting, _),) = set(in_new_actors(seen, runtime_env={"env_vars": variables}))
             assert (version, setting) == (1, variables["SETTING"])
         rows = in_new_actors(seen, 4, runtime_env={"working_dir": "shipped"})
@@ -226,3 +226,15 @@ def test_torch_has_its_own_weights_and_follows_num_cpus(place: Place) -> None:
     """
     drive(place, program, SIM + "import torch")
     assert imports(place) == 1
+
+
+@pytest.mark.skipif(not importlib.util.find_spec("torch"), reason="needs torch")
+def test_torch_follows_num_cpus_without_preload(place: Place) -> None:
+    program = """
+        import torch
+        zray.init(num_cpus=2)
+        threads = zray.remote(lambda: torch.get_num_threads())
+        counts = [1, 2, 1]
+        assert [zray.get(threads.options(num_cpus=each).remote()) for each in counts] == counts
+    """
+    drive(place, program)

@@ -1,0 +1,69 @@
+"""Tests the decisions about templates, without processes."""
+
+from zray.actors.process.template_table import (
+    OPTIONAL_WAIT_S,
+    TEMPLATES_MAX,
+    Fork,
+    ForkRequest,
+    Start,
+    Stop,
+    TemplateTable,
+)
+from zray.protocol.ids import JOB_VARIABLE
+from zray.protocol.runtime_env import PRELOAD_OPTIONAL_VARIABLE, merge_runtime_env
+
+
+def request(name: bytes, **variables: str) -> ForkRequest:
+    env = merge_runtime_env({JOB_VARIABLE: "job", **variables}, {"preload": ["torch"]})
+    return ForkRequest(name, env, 0, (0, 0))
+
+
+def taken(table: TemplateTable) -> list:
+    commands, table.commands = table.commands, []
+    return commands
+
+
+def test_only_a_worker_that_may_not_need_the_modules_stops_waiting():
+    table, needs = TemplateTable(), request(b"a")
+    optional = request(b"b", **{PRELOAD_OPTIONAL_VARIABLE: "1"})
+    table.request(needs, 0.0)
+    table.request(optional, 0.0)
+    ((template,),) = taken(table)
+    assert table.tick(0.0) == OPTIONAL_WAIT_S
+    assert table.tick(1000.0) is None
+    assert taken(table) == [Fork(optional)]
+    table.ready(template)
+    assert taken(table) == [Fork(needs, template)]
+
+
+def test_the_requests_of_a_dead_template_go_to_its_successor():
+    table, first, second = TemplateTable(), request(b"a"), request(b"b")
+    table.request(first, 0.0)
+    table.request(second, 0.0)
+    ((template,),) = taken(table)
+    table.ready(template)
+    taken(table)
+    assert table.died(template) == first
+    stop, start = taken(table)
+    assert (type(stop), type(start)) == (Stop, Start)
+    table.ready(start.template)
+    assert taken(table) == [Fork(second, start.template)]
+
+
+def test_an_ended_job_leaves_no_request_waiting():
+    table, waiting = TemplateTable(), request(b"a")
+    table.request(waiting, 0.0)
+    taken(table)
+    table.job_ended("another")
+    assert not taken(table)
+    table.job_ended("job")
+    assert [type(each) for each in taken(table)] == [Fork, Stop]
+
+
+def test_a_job_keeps_a_limited_number_of_idle_templates():
+    table = TemplateTable()
+    table.request(request(b"a", RANK="busy"), 0.0)
+    for rank in range(TEMPLATES_MAX + 2):
+        table.prepare(request(b"", RANK=str(rank)).variables)
+    stopped = [each.template.variables["RANK"] for each in taken(table) if type(each) is Stop]
+    assert stopped == ["0", "1"]
