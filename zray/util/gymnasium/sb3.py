@@ -62,7 +62,7 @@ class _SB3Stepper:
         return getattr(self._part, method)(*args, **kwargs)
 
 
-class SB3VecEnv(_sb3.VecEnv):  # type: ignore[misc, name-defined]
+class SB3VecEnv(_sb3.VecEnv):  # type: ignore[misc, name-defined, unused-ignore]
     """A replacement for Stable-Baselines3's SubprocVecEnv, whose environments run in actors.
 
     Pass an instance to an algorithm, or the class as ``make_vec_env(..., vec_env_cls=SB3VecEnv)``.
@@ -142,7 +142,8 @@ class SB3VecEnv(_sb3.VecEnv):  # type: ignore[misc, name-defined]
         )
 
     def _call_actors(self, method: str, *args: Any) -> list[Any]:
-        return api.get([actor.call.remote(method, args, {}) for actor, _part in self._slices()])
+        refs = [actor.call.remote(method, args, {}) for actor, _part in self._slices()]
+        return list(api.get(refs))
 
     def _call_envs(self, method: str, indices: Indices, /, *args: Any, **kwargs: Any) -> list[Any]:
         """Call a method of DummyVecEnv for each index, and return the replies in that order."""
@@ -153,9 +154,8 @@ class SB3VecEnv(_sb3.VecEnv):  # type: ignore[misc, name-defined]
         ]
         # An index that is out of range raises before any environment has changed.
         targets = [locations[index] for index in self._get_indices(indices)]
-        return api.get(
-            [actor.call.remote(method, args, {**kwargs, "indices": at}) for actor, at in targets]
-        )
+        refs = [actor.call.remote(method, args, {**kwargs, "indices": at}) for actor, at in targets]
+        return list(api.get(refs))
 
     def has_attr(self, attr_name: str) -> bool:
         """Return whether all environments have an attribute, which need not be picklable."""
