@@ -157,9 +157,9 @@ class WorkerPool:
         self.on_lines: Callable[[WorkerProcess, bool, list[str]], None]
         """Called with (worker, is_stderr, lines) for worker output. Must be set before the first
         fork."""
-        self.on_preloaded: Callable[[str, str], None]
+        self.on_preloaded: Callable[[str, str], None] = lambda _job, _warning: None
         """Called with (job, warning) when the imports of a template have ended."""
-        self.on_forked: Callable[[WorkerProcess], None]
+        self.on_forked: Callable[[WorkerProcess], None] = lambda _worker: None
         """Called when a worker's pid is known. It may have waited for a template until then."""
         self._watch = watch
         self._unwatch = unwatch

@@ -24,14 +24,14 @@ def test_two_threads_can_make_the_first_call_concurrently(node, monkeypatch):
     other_sends, is_sent = threading.Event(), threading.Event()
     other = threading.Thread(target=lambda: refs.append(add.remote(1)))
 
-    def send(runtime, function):
+    def send(runtime, function, modules):
         if function is add.__wrapped__:
             other.start()
             assert other_sends.wait(20)
         else:
             other_sends.set()
             assert is_sent.wait(20)
-        return export(runtime, function)
+        return export(runtime, function, modules)
 
     def go_on(spec):
         if threading.current_thread() is not other:
