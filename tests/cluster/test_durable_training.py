@@ -36,8 +36,13 @@ def test_ten_kills_of_all_processes_change_no_bit_of_the_weights(place):
 
     namespace = {}
     exec(program.partition("\nlearner = ")[0], namespace)
-    with torch.random.fork_rng():
-        _steps, expected = namespace["Learner"]().train(int(out.split()[-1]))
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)  # As in the actor. On a busy machine, two threads wait for each other.
+    try:
+        with torch.random.fork_rng():
+            _steps, expected = namespace["Learner"]().train(int(out.split()[-1]))
+    finally:
+        torch.set_num_threads(threads)
     weights = torch.load(place.folder / "weights.pt")
     assert weights.keys() == expected.keys()
     for name, tensor in expected.items():
