@@ -60,6 +60,7 @@ print("open", flush=True)
 for line in sys.stdin:
     if line != "open\\n":
         zray.kill(shop)
+        zray.get(zray.watch(shop))  # A call that races with the kill may have started.
     if line == "kill\\n":
         print("dead", flush=True)
     else:
