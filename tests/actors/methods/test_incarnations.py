@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from zray.actors.methods.incarnations import Incarnations
@@ -119,6 +119,7 @@ def test_an_actor_that_ends_with_its_worker_is_still_found(lives: Incarnations[A
     assert lives.lookup(call(1, 0)) is actor
 
 
+@settings(deadline=None)  # A busy machine may pause any example.
 @given(st.data())
 def test_each_incarnation_runs_its_own_calls_in_order_for_any_interleaving(data: Any) -> None:
     """Interleaves three FIFO streams: calls, starts and kills."""
