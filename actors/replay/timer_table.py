@@ -73,6 +73,18 @@ class _JournaledTimer(Timer):
     def fire(self) -> None:
         self.table.request_call(self)
 
+    def check_argument_of(self, route: ActorRoute) -> None:
+        # The journal records this actor's calls in order, so none can go before an earlier one.
+        if (
+            self.result is None
+            and route.has_order
+            and route in (self.route, self.table.own_route())
+        ):
+            raise errors.DeadlockError(
+                f"this call would wait for the timer of {self.method_name}, whose calls would queue"
+                f" behind it: make the call from {self.method_name} instead"
+            )
+
     def on_ending(self, error: bytes) -> bool:
         return self.table.request_end(self, error)
 

@@ -67,6 +67,9 @@ class Clock:
     def result(self, value):
         return zray.get(self.timers[value])
 
+    def chain(self, value):
+        me().add.remote(self.timers[value])
+
     def follow(self, other):
         self.timers["end"] = zray.watch(other)
         zray.watch(other, notify=me().ended, args=("other",))
@@ -102,6 +105,43 @@ def test_a_delayed_call_does_not_hold_up_later_ones_and_takes_a_snapshot():
     assert zray.get(clock.add.remote(clock.add.options(after=0).remote(zray.put(7)))) == 7
     with pytest.raises(KeyError):
         zray.get(clock.fail.options(after=0).remote())
+
+
+@zray.remote
+def first_of(values):
+    return zray.get(values[0])
+
+
+@pytest.mark.parametrize("options", [{"max_restarts": 1}, *JOURNALED], ids=str)
+def test_a_call_that_needs_a_timers_result_does_not_hold_up_that_timer(options):
+    clock = Clock.options(**options).remote()
+    late, early = (clock.add.options(after=delay).remote(delay) for delay in (0.4, 0.2))
+    indirect = first_of.remote([early])
+    calls = [clock.add.remote(each) for each in ("a", late, "b", indirect, "c")]
+    assert zray.get(calls, timeout=30) == ["a", 0.4, "b", 0.2, "c"]
+    order = seen(clock)
+    assert order[-4:] == [0.4, "b", 0.2, "c"]
+    assert sorted(order[:-4], key=str) == [0.2, 0.4, "a"]
+    if "recovery" in options:
+        crash(clock, options)
+        assert seen(clock) == order
+
+
+def test_many_calls_wait_for_timers_that_fire_in_another_order():
+    clock = Clock.remote()
+    timers = (clock.add.options(after=n * 7 % 10 * TICK_S).remote(n) for n in range(300))
+    assert zray.get([clock.add.remote(each) for each in timers], timeout=30) == [*range(300)]
+    assert sorted(seen(clock)) == sorted([*range(300)] * 2)
+
+
+@pytest.mark.parametrize("options", JOURNALED[:3], ids=str)
+def test_a_journaled_actor_cannot_queue_a_call_ahead_of_its_own_timer(options):
+    clock = Clock.options(**options).remote()
+    zray.get(clock.set.remote("later", after=NEVER_S))
+    with pytest.raises(DeadlockError, match="make the call from add"):
+        zray.get(clock.chain.remote("later"), timeout=30)
+    crash(clock, options)
+    assert seen(clock) == []
 
 
 def test_timers_fire_in_the_order_of_their_times():

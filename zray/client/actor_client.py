@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, cast
@@ -326,8 +326,12 @@ class ActorClient:
         deadline: Deadline | None = None,
         ref_args: RefArgs | None = None,
         may_flush: bool = True,
+        timer: int = 0,
     ) -> int:
-        """Submit a call whose arguments are encoded and placed, and return its number."""
+        """Submit a call whose arguments are encoded and placed, and return its number.
+
+        `timer` is the number of the timer that makes this call, if one does.
+        """
         if self._connection.closed:
             self._connection.check_usable()
         session, lock, number, reserved = self._session, self._lock, 0, 0
@@ -338,8 +342,11 @@ class ActorClient:
                 if route.successor is not None:
                     route = route.destination()
                 route.check_limits()
+                spare = None
+                if session.timers:
+                    reserved, spare = self._order_with_timers(route, method, ref_args, timer)
                 try:
-                    reserved = session.tasks.take_numbers()
+                    reserved = reserved or session.tasks.take_numbers()
                     if returns == STREAMING:
                         session.streams.start(reserved)
                     data: bytes | None = None
@@ -353,6 +360,8 @@ class ActorClient:
                     )
                     if data is None and ref_args and not isinstance(arguments, bytes):
                         resolver.add_actor_call(route, reserved, method, arguments, ref_args)
+                        if spare is not None:
+                            route.spare_numbers[reserved] = spare
                     if deadline is not None:
                         self._deadlines.add(reserved, deadline)
                 except BaseException:
@@ -372,3 +381,18 @@ class ActorClient:
             self.after_interrupt()
             drop_returns(self._client, number, returns)
             raise
+
+    def _order_with_timers(
+        self, route: ActorRoute, method: str | bytes, ref_args: RefArgs | None, timer: int
+    ) -> tuple[int, Iterator[int] | None]:
+        """Return a call's number (0: the next one), and the numbers left below it for timers."""
+        session = self._session
+        if timer and (number := session.actors.number_for_timer(route, method, timer)):
+            return number, None
+        for key in ref_args or ():
+            if type(key) is int and key in session.timers:
+                session.timers[key].check_argument_of(route)
+        if not (ref_args and (count := len(route.awaited_timers))):
+            return 0, None
+        first = session.tasks.take_numbers(count)
+        return 0, iter(range(first, first + count))

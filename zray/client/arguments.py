@@ -128,6 +128,8 @@ def encode_arguments(
         if isinstance(value, ObjectRef):
             if value.client is not client:
                 value.check_session(client)
+            if client.session.timers:
+                client.session.on_passed(value.key)
             ref_args.setdefault(value.key, []).append(position)
             arguments.keepalive.append(value)
             (positional if type(position) is int else keywords)[position] = None

@@ -79,6 +79,9 @@ class Timer(ABC):
     def fire(self) -> None:
         """Send the call and report it with CallTimers.on_sent(). This must not block."""
 
+    def check_argument_of(self, route: ActorRoute) -> None:  # noqa: B027
+        """Raise DeadlockError if a call on this route that takes the result would wait forever."""
+
     def on_ending(self, _error: bytes) -> bool:
         """Return whether the timer may end now. Otherwise it calls CallTimers.finish() later."""
         return True
@@ -179,6 +182,7 @@ class CallTimers:
         with self._lock:
             if self.timers.pop(timer.number, None) is None:
                 return
+            timer.route.awaited_timers.pop(timer.number, None)
             if timer.trigger is not None:
                 self._session.callbacks.pop(timer.trigger.key, None)
                 timer.trigger = None
@@ -190,6 +194,7 @@ class CallTimers:
     def _forward(self, timer: Timer, result: ObjectRef[Any]) -> None:
         with self._lock:
             if self.timers.pop(timer.number, None) is not None:
+                timer.route.awaited_timers.pop(timer.number, None)
                 placeholders.forward(self._client, timer.number, result)
                 self._has_outcomes = True
 

@@ -6,6 +6,10 @@ straight to its worker. The caller numbers them, so that the worker can drop dup
 A call with unresolved arguments blocks the later calls of the same caller and concurrency group,
 which wait in a queue. Calls to async or threaded actors have no order and block nothing.
 
+A blocked call may depend on a timer whose own call goes to the same actor, and must not block that
+one. A journaled actor needs rising numbers, so the blocked call leaves a gap below its number, and
+the timer's call takes a number from that gap.
+
 The node decides whether an actor restarts, and reports which calls had started in the dead
 incarnation. Those use up a retry; the others simply go to the next incarnation. If only the
 connection was lost, all calls without an outcome are sent again.
@@ -17,9 +21,11 @@ If a served object dies, the calls that it has certainly not run move to a BY_NA
 there to the route of the name's next holder (zray/client/name_lookup.py).
 """
 
+from bisect import insort
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from operator import attrgetter
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -126,13 +132,27 @@ class ActorSubmitter:
         """Queue a call if it is unresolved or follows a blocked call; otherwise send it."""
         name = _queue_key(route, call)
         queue = route.wait_queues.get(name)
-        if queue is not None:
+        if queue and call.number < queue[-1].number:  # It has a spare number.
+            route.pending = dict(sorted(route.pending.items()))
+            insort(queue, call, key=attrgetter("number"))
+            self._drain_queue(route, name)
+        elif queue is not None:
             queue.append(call)
         elif call.arguments is None:
             route.wait_queues[name] = deque((call,))
         else:
             route.highest_overtaking = call.number
             self._ready(route, call)
+
+    @staticmethod
+    def number_for_timer(route: ActorRoute, method: str | bytes, timer: int) -> int:
+        """Return a number below all blocked calls that may depend on a timer, or 0 if none does."""
+        first = route.awaited_timers.pop(timer, None)
+        if first is not None:
+            for call in route.wait_queues.get(group_of(method), ()):
+                if call.number >= first and call.number in route.spare_numbers:
+                    return next(route.spare_numbers[call.number], 0)
+        return 0
 
     def arguments_ready(self, route: ActorRoute, number: int, arguments: bytes) -> None:
         """Give a waiting call its resolved arguments."""
@@ -176,6 +196,7 @@ class ActorSubmitter:
                     else:
                         route.highest_overtaking = number
                     self._ready(route, ready)
+            route.spare_numbers.pop(number, None)
             queue.popleft()
         route.wait_queues.pop(name, None)
 

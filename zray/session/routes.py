@@ -1,7 +1,7 @@
 """A caller's record of one actor and of its pending calls."""
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from zray.errors import PendingCallsLimitError
@@ -72,6 +72,7 @@ class ActorRoute:
     __slots__ = (
         "__weakref__",
         "actor",
+        "awaited_timers",
         "batch_size",
         "batch_size_min",
         "cause",
@@ -95,6 +96,7 @@ class ActorRoute:
         "process",
         "reconnected",
         "resent",
+        "spare_numbers",
         "state",
         "successor",
         "transferred",
@@ -140,6 +142,11 @@ class ActorRoute:
         self.outgoing: list[Sequence[Any]] = []
         self.wait_queues: dict[str | int, deque[ActorCall]] = {}
         """The wait queues, each headed by a call with unresolved arguments."""
+        self.awaited_timers: dict[int, int] = {}
+        """The timers whose results were passed on before they fired, each with the lowest number
+        of a call that may depend on it."""
+        self.spare_numbers: dict[int, Iterator[int]] = {}
+        """For a blocked call, the unused numbers just below its own, one for each such timer."""
         self.highest_overtaking = 0
         """The highest call number that was sent while lower ones were waiting."""
         self.batch_size = self.batch_size_min = CALL_BATCH_SIZE
