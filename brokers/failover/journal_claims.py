@@ -124,7 +124,11 @@ class JournalClaims:
 
     def on_link_request(self, peer: NodeId, actor: ActorId, catalog_id: str, packed: bytes) -> None:
         """Handle LINK_JOURNAL: do step 2 for another node."""
-        cluster, record = self._node.cluster, JournalRecord.unpack(packed)._replace(actor=actor)
+        try:
+            record = JournalRecord.unpack(packed)._replace(actor=actor)
+        except (ValueError, TypeError) as error:
+            raise errors.RemoteProtocolError(f"LINK_JOURNAL with a bad record: {error}") from None
+        cluster = self._node.cluster
         assert cluster is not None
 
         def reply(problem: str) -> None:

@@ -266,6 +266,9 @@ _TWICE: list[Said] = [
     max_examples=80, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
 @given(st.lists(_honest, max_size=8), st.lists(_mutated(), min_size=1, max_size=4))
+@example(
+    honest=[], mutated=[(peer_messages.LINK_JOURNAL, HONEST[peer_messages.LINK_JOURNAL], 0, [])]
+)
 @example(honest=_TWICE, mutated=[_TWICE[0]])
 def test_mutated_frames_from_a_valid_key_do_not_stop_the_node(
     besieged: Cluster,
