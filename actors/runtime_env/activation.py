@@ -116,6 +116,8 @@ class ActiveRuntimeEnv:
         try:
             for name, path in zip(self.archives, self._modules, strict=True):
                 self._locks.append(acquire(path, partial(read, name)))
+            # An import during the download may have cached that these directories do not exist.
+            importlib.invalidate_caches()
             if self.working_dir is not None:
                 os.chdir(self.working_dir)
             # A task's subprocesses import from the same directories, wherever they run.
