@@ -30,6 +30,8 @@ def _median_us(width: int, length: int, **options: Any) -> float:
                 node = actors[-1].work.bind(node)
             ends.append(node)
     graph = (dag.MultiOutputNode(ends) if width > 1 else ends[0]).experimental_compile()
+    # If torch is installed, each actor first imports it, which exceeds the default timeout.
+    ray.get(graph.execute(0), timeout=120)
     times = []
     for _ in range(STEPS):
         started = time.perf_counter()
