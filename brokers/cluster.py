@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 from zray import errors
 from zray.net.peer_dealers import LinkState
 from zray.protocol import frames, peer_messages
+from zray.protocol.autoscaling import EPHEMERAL_LABEL
 from zray.protocol.ids import node_of
 from zray.protocol.limits import LINEAGE_COPIES
 from zray.protocol.roles import Role
@@ -154,6 +155,7 @@ class Cluster:
         node, transfer = self.node, self.remote_objects.ownership_transfer
         self.lineage_failover = LineageFailover(node, self.lineage, transfer.finish_failover)
         transfer.on_reports_collected = self.lineage_failover.on_reports_complete
+        transfer.leaves_first = lambda other: self.draining.leaves_first(other)
         transfer.head = self.gcs_service.head
         transfer.successor = self.actor_failover.successor
         node.objects.replication.successor = self.actor_failover.replica_node
@@ -414,8 +416,9 @@ class Cluster:
             elif isinstance(command, TakeOver):
                 dead_nodes.append(command.node)
             elif isinstance(command, EndIncarnation):
-                # An embedded node just ends.
-                will_restart = self.node.will_restart = not self.node.embedded
+                is_ending = self.node.embedded or self.draining.is_terminating
+                is_ephemeral = EPHEMERAL_LABEL in self.node.settings.get("labels", ())
+                will_restart = self.node.will_restart = not (is_ending or is_ephemeral)
                 end_incarnation(self.node.loop, command.reason, will_restart=will_restart)
         if membership.own in membership.living and membership.is_fully_linked:
             self.lineage.on_all_linked()

@@ -4,10 +4,13 @@ A draining node accepts no work, spills its queued tasks to other nodes and revo
 it has leased out. Actors that can restart move to other nodes. Objects that it stores for other
 nodes go to their owner nodes, and its own shared objects go to its successor. The node
 stays while it has the only up-to-date copy of a journal. If the two nodes with the copies of a
-journal drain at the same time, the one with the lower id leaves first.
+journal or an object drain at the same time, the one with the lower id leaves first.
 
 The node stops once nothing would be lost, and its successor takes over. If the timeout comes first,
 the node resumes normal operation, or with `force` stops anyway.
+
+SIGTERM begins a forced drain. That one waits only briefly for drivers and actors, because those
+that have not moved by then never will, and it does not wait at all if no other node stays.
 """
 
 from __future__ import annotations
@@ -26,6 +29,8 @@ from .scheduling.scheduler import Scheduler
 
 ANNOUNCE_S = 0.5
 """The interval at which the remaining blockers are announced to the other nodes."""
+MOVE_ACTORS_S = 2.0
+"""The time that actors get to move after SIGTERM."""
 
 
 class Draining:
@@ -61,6 +66,9 @@ class Draining:
         self._begun_at = 0.0
         self._deadline: float | None = None
         self._force = False
+        self._sigterm_timeout_s = 0.0
+        self._is_final = False
+        """Whether the drain after SIGTERM has begun. No request can replace that one."""
         self._announced_at = 0.0
         self._announced: list[str] | None = None
         self.others: dict[NodeId, list[str]] = {}
@@ -75,7 +83,15 @@ class Draining:
     def is_draining(self) -> bool:
         return self._deadline is not None
 
+    @property
+    def is_terminating(self) -> bool:
+        return bool(self._sigterm_timeout_s)
+
     # -- this node -------------------------------------------------------------------------------
+
+    def on_sigterm(self, timeout_s: float) -> None:
+        """Have the next tick begin a forced drain. A signal handler may call this."""
+        self._sigterm_timeout_s = timeout_s
 
     def begin(self, timeout_s: float, *, force: bool) -> None:
         """Handle DRAIN: start draining, or replace the timeout of a drain in progress.
@@ -83,6 +99,10 @@ class Draining:
         Args:
             force: stop after the timeout even if something is lost, rather than cancel the drain.
         """
+        if self._is_final:
+            return
+        if self.is_terminating:
+            timeout_s, force, self._is_final = self._sigterm_timeout_s, True, True
         print(f"this node is leaving, in {timeout_s:g} s at the latest", flush=True)
         self._begun_at, self._deadline = self._loop.now, self._loop.now + timeout_s
         self._force = force
@@ -97,6 +117,9 @@ class Draining:
 
     def tick(self) -> None:
         """Advance a drain in progress. Called twice a second."""
+        if self.is_terminating and not self._is_final:
+            self.begin(self._sigterm_timeout_s, force=True)
+            return
         if self._deadline is None:
             return
         loop = self._loop
@@ -107,7 +130,7 @@ class Draining:
         is_early = loop.now < min(self._begun_at + ANNOUNCE_S, self._deadline)
         if not blockers and not (is_early and self._other_copies()):
             loop.stop("drained")
-        elif loop.now >= self._deadline:
+        elif loop.now >= self._deadline or (self._is_final and self._is_futile()):
             if self._force:
                 loop.stop(f"drained by force, with {'; '.join(blockers)}")
             else:
@@ -116,6 +139,13 @@ class Draining:
             self._objects.evacuate()
             self._announce(blockers)
 
+    def _is_futile(self) -> bool:
+        """Return whether a longer wait would save nothing."""
+        if all(each.node in self.others for each in self._members.nodes):
+            return True
+        is_late = self._loop.now >= self._begun_at + MOVE_ACTORS_S
+        return is_late and not any(count for _description, count in self._in_transit())
+
     def _move_actors(self) -> None:
         for worker in list(self._actor_manager.by_worker):
             if node_of(worker) == self._node:
@@ -123,10 +153,11 @@ class Draining:
 
     def blockers(self) -> list[str]:
         """Describe and count everything that would be lost if this node stopped now."""
-        return [f"{description}: {count}" for description, count in self._blockers() if count]
+        blockers = (*self._residents(), *self._in_transit())
+        return [f"{description}: {count}" for description, count in blockers if count]
 
-    def _blockers(self) -> Iterator[tuple[str, int]]:
-        leases = list(self._scheduler.remote_grants.leases.values())
+    def _residents(self) -> Iterator[tuple[str, int]]:
+        leases = self._scheduler.remote_grants.leases.values()
         lasting = [
             actor
             for actor_id, actor in self._actor_manager.actors.items()
@@ -139,13 +170,17 @@ class Draining:
         yield "long-lived actors created there that would not survive it", len(lasting)
         pinned = sum(lease.for_actor for lease in leases)
         yield "actors of other nodes that can't restart on another node", pinned
+
+    def _in_transit(self) -> Iterator[tuple[str, int]]:
+        leases = self._scheduler.remote_grants.leases.values()
         yield "workers leased to other nodes", sum(not lease.for_actor for lease in leases)
         yield "objects on their way to their owner node", self._objects.stored_for_others
         yield "objects on their way to its successor", self._objects.at_risk
-        sole = sum(
-            not other or (other in self.others and other < self._node)
-            for other in self._other_copies().values()
-        )
+        # A node with a higher id waits for this one, once it has heard of this drain.
+        is_known = self._loop.now >= self._begun_at + 2 * ANNOUNCE_S
+        later = [other for other in self.others if is_known and other > self._node]
+        yield "objects of a leaving node without a new owner", self._objects.changing_owner(later)
+        sole = sum(not other or self.leaves_first(other) for other in self._other_copies().values())
         yield "actors whose journal has no up-to-date copy on a node that stays", sole
 
     def _announce(self, blockers: list[str] | None) -> None:
@@ -154,6 +189,10 @@ class Draining:
             self._members.send(member, peer_messages.LEAVING, blockers)
 
     # -- other nodes -----------------------------------------------------------------------------
+
+    def leaves_first(self, node: NodeId) -> bool:
+        """Return whether another node drains too, and will not wait for this one."""
+        return node in self.others and node < self._node
 
     def on_leaving(self, node: NodeId, blockers: list[str] | None) -> None:
         """Handle LEAVING: record another node's blockers. None means that its drain was

@@ -7,6 +7,7 @@ checker loads this module.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -228,6 +229,7 @@ class ClusterInterface(Protocol):
     rejections: Rejections
     deferred_messages: DeferredMessages
     refused: int
+    losses: Counter[bytes]
     """The number of rejected messages from other nodes."""
     inbox: PeerRouter
     keys: ClusterKeys | None

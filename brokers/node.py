@@ -92,6 +92,7 @@ from .processes.worker_pool import describe_exit
 from .resources.bundles import ResourcePools
 from .scheduling.scheduler import Scheduler
 from .scheduling.types import Fork
+from .state_api.autoscaler_status import AutoscalerStatus
 from .state_api.deadlock_monitor import DeadlockMonitor
 from .state_api.interfaces import ClusterComponents, NodeComponents, RetainedJournals
 from .state_api.peer_queries import PeerQueries, QueryHandler
@@ -303,6 +304,8 @@ class Node:
             queries=self.queries,
             job_of=self.job_of,
             malformed=self.malformed,
+            autoscaler=AutoscalerStatus(),
+            shared_tables=lambda: self.shared_tables,
             retained_journals=RetainedJournals(
                 problems=self.revival.problems,
                 why_missing=self.journaled_names.why_missing,
@@ -321,9 +324,11 @@ class Node:
     def join(self, cluster: Cluster) -> None:
         """Switch to cluster mode."""
         self.cluster = cluster
+        self.scheduler.spillback.in_cluster = True
         self.queries.members = cluster.members
         self.fate_sharing.subscriptions = cluster.actor_subscriptions
         self.placement_groups.join(cluster.members, cluster.membership)
+        self.placement_groups.is_adding_node = self.parts.autoscaler.is_adding_node
         self.parts.cluster = ClusterComponents(
             members=cluster.members,
             lost_nodes=cluster.lost_nodes,
@@ -637,7 +642,7 @@ class Node:
             now = self.clock()
             self.local_tables.job_started(process_id, pid, details, now)
             self.processes.driver_joined(process)
-            self.shared_tables.job_started(process_id, pid, str(details.get("entrypoint", "")), now)
+            self.shared_tables.job_started(process_id, pid, details, now)
         else:
             self.scheduler.worker_ready(process_id)
 

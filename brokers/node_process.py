@@ -25,7 +25,7 @@ from zray.net.poller import new_poller
 from zray.net.wakeup_fd import WakeupFd
 from zray.protocol import frames, messages
 from zray.protocol.ids import NODE_PREFIX_BYTES, node_id
-from zray.protocol.limits import LINEAGE_BYTES_MAX, PROTOCOL_VERSION
+from zray.protocol.limits import LINEAGE_BYTES_MAX, PROTOCOL_VERSION, SIGTERM_DRAIN_S
 from zray.protocol.roles import Role
 from zray.protocol.units import STORE
 from zray.protocol.version import release_name
@@ -320,5 +320,11 @@ def _last_line(directory: str) -> str:
 
 def _on_signal(node: Node, number: int) -> None:
     node.will_restart = False
+    # A voter that drains gives up its vote for good, and SIGTERM may mean only a restart.
+    if number == signal.SIGTERM and node.cluster is not None and node.cluster.gcs_proxy is None:
+        drain_s = node.settings["cluster"].get("drain_s", SIGTERM_DRAIN_S)
+        if drain_s and node.role is Role.NODE:
+            node.cluster.draining.on_sigterm(drain_s)
+            return
     node.loop.stop(f"signal {signal.Signals(number).name}")
     node.loop.wakeup.set()

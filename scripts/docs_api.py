@@ -107,6 +107,7 @@ PARTS = (
         "zray.util",
         _plain(
             *("as_completed", "map_unordered", "list_named_actors", "get_node_ip_address"),
+            "request_resources",
             *("placement_group", "get_placement_group", "get_current_placement_group"),
             *("placement_group_table", "remove_placement_group", "inspect_serializability"),
             *("register_serializer", "deregister_serializer"),

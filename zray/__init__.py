@@ -78,6 +78,8 @@ Tools:
     cli/                  the zray-node command
     launch/               configures, starts and finds nodes
     launchers/            generates deployment files for ssh, Slurm, Kubernetes and systemd
+    autoscaler/           starts and drains nodes as the work changes
+    jobs/                 detached jobs, whose driver runs on a node
     dashboard/            the web dashboard
     gateway/              lets clients in any language call actors
     demo/                 a reinforcement learning demo: `python -m zray.demo`
@@ -127,12 +129,11 @@ _NOT_HERE = {
     "ClientBuilder": "zray.init('zray://HOST:PORT') connects from another machine",
     "Language": _PYTHON_ONLY,
     "cross_language": _PYTHON_ONLY,
-    "autoscaler": "zray does not start machines",
     "client_builder": "zray.init('zray://HOST:PORT') connects from another machine",
     "cpp_function": _PYTHON_ONLY,
     "java_actor_class": _PYTHON_ONLY,
     "java_function": _PYTHON_ONLY,
-    "job_submission": "start the program itself on a node, or with zray.init('zray://HOST:PORT')",
+    "job_submission": "use `zray-node run --detach`",
     "show_in_dashboard": "use zray.util.state or `zray-node status` to see what is running",
     "data": "zray is the core only",
     "rllib": "zray is the core only",

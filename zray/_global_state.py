@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from zray.client.task_context import Execution
     from zray.launch.config import Resolved
     from zray.launch.nodes import OwnNode
+    from zray.protocol.detached_jobs import JobContext
 
 _lock = threading.RLock()
 _runtime: CoreWorker | None = None
@@ -221,6 +222,9 @@ class _SessionOptions(NamedTuple):
     def connect(self, directory: str, namespace: str | None) -> CoreWorker:
         from zray.launch import preflight
 
+        job = _detached_job(directory)
+        if job is not None and self.has_thread:
+            namespace = namespace or f"job-{job.job_id}"  # A retry finds the same named actors.
         with preflight.explain_os_errors():
             return connect(
                 directory,
@@ -228,8 +232,17 @@ class _SessionOptions(NamedTuple):
                 log_to_driver=self.settings.values.get("log_to_driver", True),
                 errors_to_driver=self.settings.values.get("errors_to_driver", True),
                 env_vars=self.job_env.get("env_vars"),
+                details=None if job is None else {"parent_job": job.job_id},
                 has_thread=self.has_thread,
             )
+
+
+def _detached_job(directory: str | None) -> JobContext | None:
+    """Return the detached job of this process, if it has one and connects to that job's node."""
+    from zray.protocol.detached_jobs import JobContext
+
+    job = JobContext.of(os.environ)
+    return job if job is not None and job.directory == directory else None
 
 
 class Context:
@@ -430,6 +443,8 @@ def _init(
     # Frameworks set the root logger to INFO, which is no request for zray's messages.
     log.log(logging.INFO if log.level else logging.DEBUG, "this driver uses %s", choice.reason)
     directory = choice.directory
+    if (job := _detached_job(directory)) is not None:
+        job_env.setdefault("working_dir", job.working_dir)
     try:
         if directory is None:
             _node = nodes.OwnNode(choice.settings, temp_dir)
@@ -486,9 +501,8 @@ def _at_exit() -> None:
 
     if not hasattr(sys, "ps1"):  # At an interactive prompt, the last error did not end the program.
         _record_failure(getattr(sys, "last_value", None))
-        if _runtime is not None and not _runtime.job.failed:
-            # Unknown: after sys.exit(), only the exit status shows a failure.
-            _runtime.job.failed = None
+        if _runtime is not None:
+            _runtime.job.is_exiting = True
     thread_futures.on_program_exit()
     shutdown()
 
@@ -508,9 +522,11 @@ def shutdown() -> None:
     if loop is not None:
         loop.before_shutdown()  # Its callbacks need the session, and must not run under the lock.
     with _lock:
-        current = _adopt_provisional()
+        current, reports_exit = _adopt_provisional(), False
         if current is not None and is_initialized():
             current.deferred.finish()  # Run after shutdown, these calls would start a new session.
+            # A remote driver's node stays to report this process's exit status to the cluster.
+            reports_exit = current.job.is_exiting and current.is_remote_driver
         set_runtime(None)
         if current is not None:
             current.close(node_ends=_node is not None)
@@ -518,5 +534,5 @@ def shutdown() -> None:
 
             thread_futures.close()
         if (node := release_own_node()) is not None:
-            node.stop()
+            node.stop(wait=not reports_exit)
         atexit.unregister(_at_exit)

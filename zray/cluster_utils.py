@@ -124,7 +124,7 @@ class Cluster:
 
 def __getattr__(name: str) -> NoReturn:
     """Explain why a name from Ray is missing."""
-    hint = ": zray starts no machines" if name == "AutoscalingCluster" else ""
+    hint = ": run `zray-node autoscale --provider local`" if name == "AutoscalingCluster" else ""
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}{hint}", name=name)
 
 

@@ -236,9 +236,9 @@ class Cluster:
             self._await_all()
 
     def stop_node(self, node: TestNode) -> None:
-        """Stop a node with SIGTERM, without draining it, and wait until the other nodes know."""
+        """Stop a node without draining it, and wait until the other nodes know."""
         self._detach(node)
-        os.kill(node.pid, signal.SIGTERM)
+        os.kill(node.pid, signal.SIGINT)
         self._await_exit(node)
         if self.nodes:
             self._await_all()
@@ -280,9 +280,9 @@ class Cluster:
         leaving, self._nodes = self._nodes, []
         for node in leaving:
             self._remember_processes(node)
-            # Use SIGTERM, so that the node removes its workers' files and spilled objects.
+            # Use SIGINT, so that the node removes its workers' files and spilled objects.
             with contextlib.suppress(ProcessLookupError):
-                node._process.terminate()
+                node._process.send_signal(signal.SIGINT)
         for node in leaving:
             self._await_exit(node)
         for processes in self._processes.values():

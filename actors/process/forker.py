@@ -14,14 +14,15 @@ from functools import partial
 from typing import NoReturn
 
 from zray.net.unix_stream import Channel
+from zray.protocol.ids import WORKER_VARIABLE
 from zray.protocol.limits import ENVIRONMENT_SETUP_S
 from zray.protocol.packing import packb, unpackb
-from zray.protocol.runtime_env import PRELOAD, parts_of
+from zray.protocol.runtime_env import preload_of
 
 from ..runtime_env.activation import activate
 from . import template as templates
 from .bootstrap import WorkerStart, exit_after, prepare, redirect_output, run_worker
-from .reaper import WORKER_VARIABLE, lead_group
+from .reaper import lead_group
 from .template_table import Fork, ForkRequest, Start, Template, TemplateTable
 
 IGNORED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -242,4 +243,4 @@ class Forker:
 
 
 def _modules_of(variables: Mapping[str, str]) -> str:
-    return ", ".join(parts_of(variables)[PRELOAD])
+    return ", ".join(preload_of(variables))

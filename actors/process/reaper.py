@@ -18,9 +18,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from zray._syscalls import set_child_subreaper
-
-WORKER_VARIABLE = "ZRAY_WORKER_ID"
-"""An environment variable that a worker's subprocesses inherit, and that identifies them."""
+from zray.protocol.ids import WORKER_VARIABLE
 
 GRACE_S = 0.5
 """The time between SIGTERM and SIGKILL, in which a process can clean up."""

@@ -19,6 +19,7 @@ from functools import partial
 
 from zray.errors import RuntimeEnvSetupError
 from zray.net.unix_stream import Channel
+from zray.protocol.ids import WORKER_VARIABLE
 from zray.protocol.packing import packb, unpackb
 
 from ..runtime_env import fork_safety, thread_limits
@@ -26,7 +27,7 @@ from ..runtime_env.activation import ActiveRuntimeEnv, set_variables
 from ..runtime_env.preload import PreloadedModules, import_module
 from ..tasks.process_state import standard_stream
 from .bootstrap import WorkerStart, exit_after, redirect_output, run_worker
-from .reaper import WORKER_VARIABLE, lead_group
+from .reaper import lead_group
 
 NEEDS_FILES, IMPORTING, READY, UNSAFE, FAILED, FORKED = range(6)
 _FILES_POLL_S = 0.02

@@ -308,13 +308,13 @@ def _job_start(state: State, fields: Any, _now: float) -> Applied:
 
 
 def _job_finish(state: State, fields: Any, _now: float) -> Applied:
-    job_id, final_state, ended_at, message = fields
+    job_id, final_state, ended_at, message, code = fields
     record = record_of(state, "jobs", job_id, JobRecord)
     if record is None:
         raise GcsError(f"job {job_id.hex()} is not known; start it first")
     if record.state != "running":
         return record.state, []  # The first final state is kept.
-    ended = replace(record, state=final_state, ended_at=ended_at, message=message)
+    ended = replace(record, state=final_state, ended_at=ended_at, message=message, exit_code=code)
     return final_state, [Put("jobs", job_id, ended.pack())]
 
 

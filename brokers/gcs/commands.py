@@ -283,6 +283,7 @@ _JOB_FIELDS: dict[str, Check] = {
     "entrypoint": _text,
     "namespace": _text,
     "started_at": _number,
+    "parent_job": _text,
 }
 
 # ------------------------------------------------------------------------------------- the table
@@ -356,6 +357,7 @@ _JOB_END: dict[str, Check] = {
     "state": lambda value: value in JobRecord.STATES[1:],
     "ended_at": _number,
     "message": _text,
+    "exit_code": _or_none(is_count),
 }
 _CHUNK: dict[str, Check] = {**_HASH, "index": is_count, "chunk": _chunk}
 _FUNCTION: dict[str, Check] = {**_HASH, "code_bytes": is_count, "chunk": _chunk}

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from typing import Any
 
 from zray.errors import RemoteProtocolError
+from zray.protocol.detached_jobs import LOG_PREFIX, NAMESPACE
 from zray.protocol.journal_records import ENDED, RECORD_PREFIX
 from zray.protocol.packing import packb, unpack_plain
 from zray.protocol.roles import Role, may_claim
@@ -115,6 +116,8 @@ def _refusal_reason(role: Role, node: bytes, name: str, fields: list[Any]) -> st
         return "only authorities may change the list of keys" if writes else ""
     if name in _TABLE_COMMANDS and _mentions_keys_table(fields):
         return f"a {role} may not read the list of keys"
+    if role is Role.GATEWAY and _reads_job_output(name, fields):
+        return "a gateway may not read the output of jobs"
     if name not in _ALLOWED[role]:
         return f"{name} is refused to the key of a {role}"
     check = _OWNERSHIP_CHECKS.get(name)
@@ -132,6 +135,13 @@ def _refusal_reason(role: Role, node: bytes, name: str, fields: list[Any]) -> st
         if is_own
         else f"{name} is refused to a {role}, except for itself and its own jobs and actors"
     )
+
+
+def _reads_job_output(name: str, fields: list[Any]) -> bool:
+    if name == "KV_GET":
+        is_log = any(type(each) is bytes and each.startswith(LOG_PREFIX) for each in fields)
+        return is_log and NAMESPACE in fields
+    return name in _TABLE_COMMANDS and fields[:1] == ["kv"]
 
 
 def _mentions_keys_table(fields: Any) -> bool:

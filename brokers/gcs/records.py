@@ -104,6 +104,7 @@ class ActorRecord(Record):
 class JobRecord(Record):
     """One driver's run. Times are seconds of the caller's clock; `ended_at` is 0 while it runs."""
 
+    SCHEMA: ClassVar[int] = 2
     STATES: ClassVar[tuple[str, ...]] = ("running", "succeeded", "failed", "stopped")
 
     job_id: bytes
@@ -115,6 +116,15 @@ class JobRecord(Record):
     ended_at: float = 0.0
     state: str = "running"
     message: str = ""
+    exit_code: int | None = None
+    parent_job: str = ""
+    """The id of the detached job that this driver runs or submits."""
+
+
+def new_job(driver: bytes, pid: int, hello: Mapping[str, Any], now: float) -> dict[str, Any]:
+    """Return the fields of JOB_START for a driver, given the details of its HELLO."""
+    texts = {name: hello.get(name) or "" for name in ("entrypoint", "namespace", "parent_job")}
+    return {"job_id": driver, "driver_id": driver, "driver_pid": pid, "started_at": now, **texts}
 
 
 @dataclass(frozen=True, slots=True)

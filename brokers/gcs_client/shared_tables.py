@@ -99,11 +99,11 @@ class SharedTables(Protocol):
         """Look up code and the job's details. `done` receives [code, details]; each may be None."""
         ...
 
-    def job_started(self, driver: ProcessId, pid: int, entrypoint: str, now: float) -> None:
+    def job_started(self, driver: ProcessId, pid: int, hello: dict[str, Any], now: float) -> None:
         """Record that a driver has connected to this node."""
         ...
 
-    def job_ended(self, driver: ProcessId, state: str, now: float) -> None:
+    def job_ended(self, driver: ProcessId, state: str, now: float, code: int | None) -> None:
         """Record that a driver of this node has ended."""
         ...
 
@@ -218,8 +218,8 @@ class StandaloneTables:
         """Look up code in the local tables."""
         done([self._local_tables.code_of(function), None], None)
 
-    def job_started(self, driver: ProcessId, pid: int, entrypoint: str, now: float) -> None:
+    def job_started(self, driver: ProcessId, pid: int, hello: dict[str, Any], now: float) -> None:
         """Do nothing: the local tables already have the job."""
 
-    def job_ended(self, driver: ProcessId, state: str, now: float) -> None:
+    def job_ended(self, driver: ProcessId, state: str, now: float, code: int | None) -> None:
         """Do nothing: the local tables already have the job's end."""

@@ -25,7 +25,7 @@ from ..gcs.apply_deaths import NODE_PREFIX_BYTES, job_key
 from ..gcs.code_gc import detached_key
 from ..gcs.commands import PAGE_LEN_MAX, Command
 from ..gcs.permissions import may_issue
-from ..gcs.records import ActorRecord
+from ..gcs.records import ActorRecord, new_job
 from ..lineage.local_tables import KV_COMMANDS, STATES, LocalTables
 from ..peers.members import Members
 from ..peers.membership import Membership
@@ -450,24 +450,15 @@ class GcsTables:
 
         self._request("GET", "cluster", job_key(bytes.fromhex(job)), done=on_details)
 
-    def job_started(self, driver: ProcessId, pid: int, entrypoint: str, now: float) -> None:
+    def job_started(self, driver: ProcessId, pid: int, hello: dict[str, Any], now: float) -> None:
         """Register a job and its details with the GCS."""
-        details = self._processes.jobs[driver.hex()]
-        record = {
-            "job_id": driver,
-            "driver_id": driver,
-            "driver_pid": pid,
-            "entrypoint": entrypoint,
-            "namespace": details["namespace"],
-            "started_at": now,
-        }
-        self._update("JOB_START", record)
+        self._update("JOB_START", new_job(driver, pid, hello, now))
         if self._role is not Role.GATEWAY:  # No worker ever runs a gateway's code.
-            self.put_job_details(driver, details)
+            self.put_job_details(driver, self._processes.jobs[driver.hex()])
 
-    def job_ended(self, driver: ProcessId, state: str, now: float) -> None:
+    def job_ended(self, driver: ProcessId, state: str, now: float, code: int | None) -> None:
         """Record the end of a job in the GCS."""
-        self._update("JOB_FINISH", driver, state, now, "")
+        self._update("JOB_FINISH", driver, state, now, "", code)
         if self._role is not Role.GATEWAY:
             self.delete_job_details(driver)
 
@@ -484,8 +475,7 @@ class GcsTables:
     def on_joined(self, now: float) -> None:
         """Send the jobs and named actors to the GCS after this node has joined or rejoined."""
         for driver, process in self._processes.drivers.items():
-            entrypoint = str(process.details.get("entrypoint", ""))
-            self.job_started(driver, process.pid, entrypoint, now)
+            self.job_started(driver, process.pid, process.details, now)
         for actor in self._actors.values():
             if actor.details["name"] is not None and actor.actor not in self._registered:
                 job = actor.details["env"][JOB_VARIABLE]

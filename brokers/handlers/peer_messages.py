@@ -49,7 +49,7 @@ _CONTROL_MESSAGES = frozenset(
     )
 )
 """The control messages that a requester may send to a granted worker."""
-_NOT_FOR_GATEWAYS = frozenset(("log", "actor_activity", "find", "journal_part"))
+_NOT_FOR_GATEWAYS = frozenset(("log", "actor_activity", "find", "journal_part", "demand"))
 """The queries that a gateway may not make. Logs may contain anything, and a gateway is only meant
 to call actors."""
 
@@ -90,6 +90,8 @@ def handle(
                 return
         member = cluster.members.get(sender.peer)
         if member is None:
+            if sender.peer in cluster.losses:
+                return  # The end of its link has overtaken its last messages.
             raise errors.RemoteProtocolError("a message of a node that is not a member")
         if member.role is not Role.NODE or sender.role is not Role.NODE:
             if not may_claim(sender.role, member.role):

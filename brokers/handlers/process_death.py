@@ -19,7 +19,7 @@ from zray.net.unix_stream import Channel
 from zray.protocol import messages
 from zray.protocol.at_most_once import AtMostOnceRecord
 from zray.protocol.end_reasons import CRASHED, EXITED, NODE_LOST, NODE_STOPPED, EndReason
-from zray.protocol.ids import ActorId, ProcessId, node_of
+from zray.protocol.ids import ActorId, node_of
 from zray.protocol.limits import WORKER_STARTS_FAILED_MAX
 from zray.protocol.roles import Role
 from zray.store.journal import journal_path
@@ -41,10 +41,13 @@ if TYPE_CHECKING:
 def process_died(node: NodeInterface, process_id: bytes, reason: str) -> None:
     """Handle the death of a local driver or worker."""
     process = node.processes.by_id.get(process_id)
-    if node.embedded and process is not None and set(node.processes.drivers) == {process_id}:
+    is_last = node.embedded and set(node.processes.drivers) == {process_id}
+    awaits_exit = node.cluster is not None and node.driver_exits.is_watched(process_id)
+    if process is not None and is_last and not awaits_exit:
         # The whole node ends with its driver. That is faster than ending ten thousand actors one by
         # one.
-        node.loop.stop("its driver has ended")
+        if node.loop.stopping is None:
+            _job_ended(node, process, None)
         return
     # A stopping embedded node skips the cleanup of its workers too: no state survives it, and no
     # other node needs to know.
@@ -290,12 +293,7 @@ def _drop_lineage_if_last(node: NodeInterface, job: str) -> None:
 
 
 def _driver_ended(node: NodeInterface, process: Process) -> None:
-    if _has_exited(process):
-        node.driver_exits.when_exited(
-            process.process_id, partial(_job_ended, node, process.process_id)
-        )
-    else:
-        _job_ended(node, process.process_id, True)
+    node.driver_exits.when_exited(process.process_id, partial(_job_ended, node, process))
     _announce_end(node, process.process_id.hex())
 
 
@@ -306,10 +304,12 @@ def _announce_end(node: NodeInterface, owner: str) -> None:
         node.cluster.job_ended(owner)
 
 
-def _job_ended(node: NodeInterface, driver: ProcessId, failed: bool) -> None:
-    state, now = "failed" if failed else "succeeded", node.clock()
-    node.local_tables.job_ended(driver, state, now)
-    node.shared_tables.job_ended(driver, state, now)
+def _job_ended(node: NodeInterface, driver: Process, code: int | None) -> None:
+    state, now = "succeeded" if _has_exited(driver) and not code else "failed", node.clock()
+    node.local_tables.job_ended(driver.process_id, state, now, code)
+    node.shared_tables.job_ended(driver.process_id, state, now, code)
+    if node.embedded and node.processes.drivers.keys() <= {driver.process_id}:
+        node.loop.stop("its driver has ended")
 
 
 def end_job(node: NodeInterface, job: str) -> None:

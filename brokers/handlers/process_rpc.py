@@ -488,10 +488,12 @@ def _backup(node: NodeInterface, process: Process, position: bytes) -> None:
     voters.backup(position, partial(node.sender.reply, process))
 
 
-def _goodbye(node: NodeInterface, process: Process, failed: bool | None, done: bool) -> None:
-    process.sent_goodbye, process.has_failed, process.is_done = True, bool(failed), done
+def _goodbye(
+    node: NodeInterface, process: Process, failed: bool, done: bool, exiting: bool
+) -> None:
+    process.sent_goodbye, process.has_failed, process.is_done = True, failed, done
     if process.role == "driver":
-        if failed is None:
+        if exiting:
             node.driver_exits.watch(process.process_id, process.control_channel.peer_pid)
         # Send the job's pending output first, because the reply is the last thing that the driver
         # reads.

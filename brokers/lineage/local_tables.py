@@ -27,7 +27,7 @@ from zray.protocol.specs import ActorSpec
 from ..gcs import code_gc
 from ..gcs.apply import function_commands
 from ..gcs.commands import Command, check_command
-from ..gcs.records import ActorRecord, JobRecord
+from ..gcs.records import ActorRecord, JobRecord, new_job
 from ..gcs.standalone import read, read_all, read_function, run
 from ..storage.fsync_thread import FsyncThread
 from ..storage.lineage_log import LineageLog
@@ -161,7 +161,7 @@ class LocalTables:
             for actor in living
         ]
         commands += [
-            ("JOB_FINISH", (job.job_id, "failed", time.time(), _STOPPED))
+            ("JOB_FINISH", (job.job_id, "failed", time.time(), _STOPPED, None))
             for job in self.jobs()
             if job.state == "running"
         ]
@@ -180,21 +180,13 @@ class LocalTables:
     # -- jobs ------------------------------------------------------------------------------------
 
     def job_started(self, driver: bytes, pid: int, details: dict[str, Any], now: float) -> None:
-        entrypoint = str(details.get("entrypoint", ""))
-        record = {
-            "job_id": driver,
-            "driver_id": driver,
-            "driver_pid": pid,
-            "entrypoint": entrypoint,
-            "namespace": details.get("namespace") or "",
-            "started_at": now,
-        }
+        record = new_job(driver, pid, details, now)
         self._run_command("JOB_START", record)
-        self.events.record("job_started", now, driver.hex(), pid, entrypoint)
+        self.events.record("job_started", now, driver.hex(), pid, record["entrypoint"])
 
-    def job_ended(self, driver: bytes, state: str, now: float) -> None:
+    def job_ended(self, driver: bytes, state: str, now: float, code: int | None = None) -> None:
         """Record the end of a job, and prune the oldest ended jobs."""
-        self._run_command("JOB_FINISH", driver, state, now, "")
+        self._run_command("JOB_FINISH", driver, state, now, "", code)
         self._ended_jobs.append(driver)
         excess = len(self._ended_jobs) - _ENDED_JOBS_MAX
         if excess > 0:

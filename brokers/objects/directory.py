@@ -98,7 +98,7 @@ class ObjectDirectory:
         )
         self.is_foreign = self.ownership.is_foreign
         """Returns whether another node is an object's owner node."""
-        self.evacuation = Evacuation(self)
+        self.evacuation = Evacuation(self, self.ownership.owner_node)
         self.replication = ObjectReplication(self, resolve=self._resolve)
         self.reconstruction = Reconstruction(
             self,

@@ -8,9 +8,10 @@ draining node itself owns go to its successor instead (ownership_transfer.py).
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Protocol
 
-from zray.protocol.ids import NodeId, ObjectId, node_of
+from zray.protocol.ids import NodeId, ObjectId
 
 from .types import Command, ObjectEntry, RemoveRemoteRef
 
@@ -34,7 +35,8 @@ class _Directory(Protocol):
 class Evacuation:
     """Both sides of the evacuation, for one directory."""
 
-    def __init__(self, directory: _Directory) -> None:
+    def __init__(self, directory: _Directory, owner_node: Callable[[ObjectId], NodeId]) -> None:
+        self._owner_node = owner_node
         self._directory = directory
         self._draining: dict[ObjectId, set[NodeId]] = {}
         """The objects that are being pulled, with the draining nodes that store them until then."""
@@ -43,7 +45,7 @@ class Evacuation:
         """Return the objects that this node stores for these nodes, by owner node."""
         rows: dict[NodeId, list[EvacuationRow]] = {}
         for object_id, entry in self._directory.entries.items():
-            owner_node = node_of(object_id)
+            owner_node = self._owner_node(object_id)
             if (
                 owner_node in nodes
                 and owner_node in entry.holders

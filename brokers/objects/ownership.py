@@ -389,6 +389,21 @@ class Ownership:
                 to_visit += entry.contained
         return list(rows.values())
 
+    def changing_owner(self, except_of: Collection[NodeId]) -> int:
+        """Return the number of objects for whose failover this node is needed.
+
+        These are the objects that it is taking over, and the copies that it has yet to report.
+        """
+        return sum(
+            FAILOVER_HOLDER in entry.holders
+            or (
+                (entry.offset >= 0 or entry.file is not None)
+                and self.owner_node(object_id) in self.undecided
+            )
+            for object_id, entry in self._directory.entries.items()
+            if self.owner_node(object_id) not in except_of
+        )
+
     def keep_replicas(self, rows: Iterable[ReplicaRow]) -> list[ObjectId]:
         """Handle REPLICATE from a draining node, and return the objects that are local already."""
         directory = self._directory

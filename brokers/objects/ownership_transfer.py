@@ -73,6 +73,8 @@ class OwnershipTransfer:
         self.successor: Callable[[], NodeId | None] = lambda: None
         """Set by the cluster. Returns this node's successor, None if it has none, or b"" if the
         successor is not known yet, in which case no object counts as safe."""
+        self.leaves_first: Callable[[NodeId], bool] = lambda _node: False
+        """Set by the cluster to Draining.leaves_first()."""
         self._replicated: set[ObjectId] = set()
         """The objects of this draining node that its successor has acknowledged."""
         self._replicated_to: NodeId = b""
@@ -170,7 +172,8 @@ class OwnershipTransfer:
         successor = self.successor()
         if successor is None:
             return 0
-        is_safe = self._replicated if successor == self._replicated_to else ()
+        will_stay = successor == self._replicated_to and not self.leaves_first(successor)
+        is_safe = self._replicated if will_stay else ()
         return sum(row[0] not in is_safe for row in self._ownership.objects_at_risk())
 
     def replicate_to_successor(self) -> None:

@@ -399,6 +399,9 @@ class RemoteObjects:
         """Return the number of owned objects that other nodes would lose with this node."""
         return self.ownership_transfer.at_risk
 
+    def changing_owner(self, except_of: list[NodeId]) -> int:
+        return self._directory.ownership.changing_owner(except_of)
+
     def drain_cancelled(self, node: NodeId) -> None:
         """Release the replicas for a node whose drain was cancelled."""
         self._directory.ownership.release_replicas(node)

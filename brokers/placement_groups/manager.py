@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from zray import errors
 from zray.protocol import peer_messages
+from zray.protocol.autoscaling import Shape
 from zray.protocol.ids import GROUP_ID_BYTES, OBJECT_ID_BYTES, NodeId, node_of
 
 from ..actor_manager.manager import ActorManager
@@ -115,6 +116,8 @@ class PlacementGroupManager:
             remove_groups_of=self._remove_groups_of,
             wake=self.wake,
         )
+        self.is_adding_node: Callable[[list[Shape], float], bool] = lambda _shapes, _now: False
+        """AutoscalerStatus.is_adding_node(). Set by the node."""
         self._awaited: dict[bytes, list[Callable[[], None]]] = {}
         """For each group, the callbacks to run when this node sees its creation or removal."""
         self._pending_lookups: set[bytes] = set()
@@ -512,7 +515,7 @@ class PlacementGroupManager:
             since = before.get(job, now)
             if since is not None:
                 group = next((each for each in self.waiting(job) if each.problem), None)
-                if group is None:
+                if group is None or self.is_adding_node(group.spec.shapes, now):
                     continue
                 if now - since >= _INFEASIBLE_WARNING_S:
                     since = None

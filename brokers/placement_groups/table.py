@@ -11,6 +11,7 @@ from typing import Any
 
 from zray._records import frozen
 from zray.errors import OptionError, RemoteProtocolError
+from zray.protocol.autoscaling import Shape
 from zray.protocol.ids import NodeId
 from zray.protocol.labels import parse_selector
 from zray.protocol.limits import BUNDLES_MAX
@@ -82,6 +83,11 @@ class GroupSpec:
             PlacementRequest(amounts, parse_selector(selector))
             for amounts, selector in self.bundles
         )
+
+    @property
+    def shapes(self) -> list[Shape]:
+        """The bundles as the autoscaler sees them."""
+        return [Shape.of(each.amounts, each.rules) for each in self.requests]
 
     @property
     def name_key(self) -> bytes:

@@ -2,7 +2,6 @@
 
 The node holds a pidfd for each exiting driver. When the process has ended, the status comes from
 /proc if the parent has not reaped it yet, and otherwise from PIDFD_GET_INFO (Linux 6.15 and later).
-An unknown status counts as success.
 """
 
 from __future__ import annotations
@@ -15,6 +14,7 @@ from collections.abc import Callable
 from functools import partial
 
 from zray._syscalls import pidfd_open
+from zray.protocol.end_reasons import shell_exit_code
 
 from .loop import Loop
 
@@ -23,8 +23,8 @@ _INFO_BYTES = 80
 _PIDFD_INFO_EXIT = 1 << 3
 _EXIT_CODE_AT = 60
 
-OnExit = Callable[[bool], None]
-"""Called with whether the driver has failed."""
+OnExit = Callable[[int | None], None]
+"""Called with the exit code as a shell reports it, or None if it is unknown."""
 
 
 class DriverExits:
@@ -46,30 +46,34 @@ class DriverExits:
         """Call back when a disconnected driver has exited, or at once if that cannot be
         observed."""
         if driver not in self._descriptors:
-            callback(False)
+            callback(None)
             return
         self._callbacks[driver] = callback
         self._loop.watch(self._descriptors[driver][0], partial(self._on_exit, driver))
 
+    def is_watched(self, driver: bytes) -> bool:
+        return driver in self._descriptors
+
     def _on_exit(self, driver: bytes) -> None:
         descriptor, pid = self._descriptors.pop(driver)
         self._loop.unwatch(descriptor)
-        failed = _status(descriptor, pid) != 0
+        status = _status(descriptor, pid)
         os.close(descriptor)
-        self._callbacks.pop(driver)(failed)
+        self._callbacks.pop(driver)(
+            None if status is None else shell_exit_code(os.waitstatus_to_exitcode(status))
+        )
 
     def close(self) -> None:
-        """Stop waiting, and report the remaining drivers as successful."""
-        for driver, (descriptor, _pid) in self._descriptors.items():
-            self._loop.unwatch(descriptor)
+        """Stop waiting for the remaining drivers."""
+        for driver in list(self._callbacks):
+            self._on_exit(driver)
+        for descriptor, _pid in self._descriptors.values():
             os.close(descriptor)
-            if driver in self._callbacks:
-                self._callbacks.pop(driver)(False)
         self._descriptors.clear()
 
 
-def _status(descriptor: int, pid: int) -> int:
-    """Return the status of an ended process in the format of waitpid(), or 0 if it is unknown."""
+def _status(descriptor: int, pid: int) -> int | None:
+    """Return the status of an ended process in the format of waitpid(), if it is known."""
     with contextlib.suppress(OSError), open(f"/proc/{pid}/stat", "rb") as file:
         fields = file.read().rpartition(b")")[2].split()
         if fields[0] == b"Z":
@@ -79,4 +83,4 @@ def _status(descriptor: int, pid: int) -> int:
         fcntl.ioctl(descriptor, _PIDFD_GET_INFO, info)
         if info[0] & _PIDFD_INFO_EXIT:
             return int(struct.unpack_from("<i", info, _EXIT_CODE_AT)[0])
-    return 0
+    return None

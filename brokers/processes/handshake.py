@@ -183,7 +183,7 @@ class Handshakes:
         return role, process_id, pid, details
 
     def _check_details(self, details: dict[str, Any]) -> None:
-        for name in ("cwd", "entrypoint", "namespace"):
+        for name in ("cwd", "entrypoint", "namespace", "parent_job"):
             if type(details.get(name, "")) not in (str, type(None)):
                 raise errors.RemoteProtocolError(f"HELLO with a malformed {name}")
         job = details.get("for_job", "")

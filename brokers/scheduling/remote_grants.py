@@ -105,6 +105,7 @@ class RemoteGrants:
         """By worker id."""
         self.pending: dict[bytes, PendingRequest] = {}
         """By the name of the WorkerRequest that represents each one in the scheduler."""
+        self.grant_count = 0
         self._missing_since = 0.0
         self._idle_revoked_at = 0.0
 
@@ -182,6 +183,7 @@ class RemoteGrants:
     def grant(self, request: WorkerRequest, worker: bytes, grant: Grant) -> None:
         """Grant the worker that the scheduler has found for a remote request."""
         pending = self.pending.pop(request.actor)
+        self.grant_count += 1
         self._offers.worker_granted()
         self.leases[worker] = RemoteLease(
             pending.requester, pending.for_actor, group_of(request.resources)

@@ -474,6 +474,12 @@ class WorkerRequest:
     yields_until: int = 0
     """The request yields to queued tasks until `TaskQueues.start_count` reaches this value."""
 
+    @property
+    def needs(self) -> dict[str, int]:
+        """The units that must be free for the actor to start."""
+        larger = {k: n for k, n in self.resources.items() if n >= self.placement.get(k, 0)}
+        return self.placement | larger
+
 
 @define
 class Run:

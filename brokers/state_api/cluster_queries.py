@@ -25,6 +25,7 @@ from zray.protocol.roles import Role
 from ..processes.registry import Process
 from ..processes.sender import Packed
 from . import gcs_rows, node_status, state_rows
+from .detached_job_rows import DetachedJobsRead
 from .filters import StateQuery, parse_query
 from .incremental import Steps, in_steps
 from .interfaces import NodeComponents
@@ -86,7 +87,8 @@ def _query_all(
     """Query every node, and also the GCS if it has rows of the table."""
     cluster, nodes = node.cluster, all_nodes(node)
     gcs = None if cluster is None or table not in gcs_rows.GCS_TABLES else cluster.gcs()
-    sources = nodes if gcs is None else [*nodes, gcs_rows.SOURCE]
+    has_shared_rows = gcs is not None or table == "jobs"
+    sources = [*nodes, gcs_rows.SOURCE] if has_shared_rows else nodes
     number = node.queries.query(
         sources, name, arguments, done, rows_max=rows_max, per_node=per_node
     )
@@ -95,8 +97,18 @@ def _query_all(
             if each not in cluster.members:
                 error = errors.ClusterError("it is alive, and there is no link to it")
                 node.queries.add_reply(number, each, [], error)
+    reply = partial(node.queries.add_reply, number, gcs_rows.SOURCE)
+
+    def on_rows(rows: list[Any], error: Exception | None) -> None:
+        if error is None and table == "jobs":
+            DetachedJobsRead(node.shared_tables(), lambda more, why: reply([*more, *rows], why))
+        else:
+            reply(rows, error)
+
     if gcs is not None:
-        gcs_rows.read_table(gcs, table, partial(node.queries.add_reply, number, gcs_rows.SOURCE))
+        gcs_rows.read_table(gcs, table, on_rows)
+    elif has_shared_rows:
+        on_rows([], None)
 
 
 def _missing(gathered: GatherResult) -> dict[str, str]:
@@ -115,8 +127,16 @@ def _missing(gathered: GatherResult) -> dict[str, str]:
 # -- listings and summaries ----------------------------------------------------------------------
 
 
-def _state(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
+def _parse(arguments: dict[str, Any]) -> StateQuery:
+    """Parse a query. A detached job's row stands for its drivers, unless they are asked for."""
     query = parse_query(arguments)
+    if query.table.name == "jobs" and not any(map(query.has_filter, ("job_id", "parent_job_id"))):
+        query.filters.append(("parent_job_id", "=", ""))
+    return query
+
+
+def _state(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
+    query = _parse(arguments)
     table = query.table.name
     node_query = query
     if table == "nodes" or query.table.merge_by:
@@ -220,7 +240,7 @@ def _role_of(node: NodeComponents, node_id: NodeId) -> Role:
 
 
 def _summary(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
-    query = parse_query({**arguments, "limit": 0})
+    query = _parse({**arguments, "limit": 0})
 
     def on_gathered(result: GatherResult) -> None:
         counts: Counter[tuple[str, ...]] = Counter()
@@ -231,6 +251,11 @@ def _summary(node: NodeComponents, arguments: dict[str, Any], done: Done) -> Non
                 known = oldest.setdefault(tuple(group), [since, task_id])
                 if since is not None and (known[0] is None or since < known[0]):
                     oldest[tuple(group)] = [since, task_id]
+        replied = {source.hex() for source in result.rows}
+        for row in filter(query.matches, result.rows.get(gcs_rows.SOURCE, ())):
+            if row["is_detached"] or row["node_id"] not in replied:  # No node has counted this job.
+                counts[row["status"],] += 1
+                oldest.setdefault((row["status"],), [None, None])
         done(
             {
                 "by": list(query.table.counted_by),
@@ -241,7 +266,8 @@ def _summary(node: NodeComponents, arguments: dict[str, Any], done: Done) -> Non
             None,
         )
 
-    _query_all(node, "counts", query.fields(), on_gathered)
+    table = "jobs" if query.table.name == "jobs" else ""
+    _query_all(node, "counts", query.fields(), on_gathered, table=table)
 
 
 def _events_since(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
@@ -279,6 +305,17 @@ def _actor_activity(node: NodeComponents, arguments: dict[str, Any], done: Done)
         done({"rows": rows, "missing": _missing(result)}, None)
 
     _query_all(node, "actor_activity", arguments, on_gathered)
+
+
+def _demand(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
+    """Return each node's report for the autoscaler, and the nodes that have sent none."""
+
+    def on_gathered(result: GatherResult) -> None:
+        reports = [row for rows in result.rows.values() for row in rows]
+        done({"reports": reports, "silent": list(result.missing)}, None)
+
+    own = {node.process: {"with_groups": True}}
+    _query_all(node, "demand", arguments, on_gathered, per_node=own)
 
 
 # -- cluster status ------------------------------------------------------------------------------
@@ -540,6 +577,7 @@ HANDLERS: dict[str, Handler] = {
     "events_since": _events_since,
     "metrics": _metrics,
     "cluster_status": _cluster_status,
+    "demand": _demand,
     "why": _why,
     "actor_activity": _actor_activity,
     "log": _log,

@@ -11,6 +11,7 @@ from collections.abc import Hashable, Iterator, Mapping
 from dataclasses import dataclass
 
 from zray.protocol import peer_messages
+from zray.protocol.autoscaling import Shape
 from zray.protocol.ids import node_of, object_id
 from zray.protocol.units import RESOURCE_UNITS
 
@@ -80,7 +81,10 @@ class DeadlockMonitor:
     def _lacking(self, wait: _QueuedWork, available: Mapping[str, int]) -> list[str] | None:
         """Return the insufficient resources, [] if infeasible, or None if the work can run."""
         needs = dict(wait.needs)
-        table = self._node.scheduler.spillback.table
+        node, shape = self._node, Shape.of(needs, wait.where.rules)
+        if node.autoscaler.is_adding_node([shape], node.loop.now):
+            return None
+        table = node.scheduler.spillback.table
         if not wait.where.group and why_infeasible(wait.where.request(needs), table):
             return []
         if table.has_others():
@@ -113,13 +117,10 @@ class DeadlockMonitor:
         for request in scheduler.worker_requests:
             actor = self._node.actor_manager.actors.get(request.actor)
             if actor is not None and not request.is_remote:
-                needs = dict(request.placement)
-                for name, units in request.resources.items():
-                    needs[name] = max(units, needs.get(name, 0))
                 yield _QueuedWork(
                     job_of(request.env),
                     f"actor {actor.details['class']}",
-                    tuple(sorted(needs.items())),
+                    tuple(sorted(request.needs.items())),
                     request.actor,
                     request.where,
                 )

@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
+from zray.protocol.autoscaling import EPHEMERAL_LABEL
 from zray.protocol.roles import Role
 from zray.protocol.units import RESOURCE_UNITS
 
@@ -35,6 +36,11 @@ def problems(node: NodeComponents, *, not_repeatable: int) -> Iterator[str]:
     Args:
         not_repeatable: the number of objects whose lineage was evicted at its cap.
     """
+    yield from (
+        f"the autoscaler's node type {each.name}: {each.error}"
+        for each in node.autoscaler.types(node.loop.now)
+        if each.error
+    )
     yield from _work(node)
     yield from _store(node)
     if not_repeatable:
@@ -59,12 +65,15 @@ def problems(node: NodeComponents, *, not_repeatable: int) -> Iterator[str]:
 def _work(node: NodeComponents) -> Iterator[str]:
     scheduler = node.scheduler
     counts = scheduler.statistics()
-    if counts["queued_tasks"] and not counts["running_tasks"]:
+    # Waiting is no problem while the autoscaler adds nodes.
+    is_stuck = not any(each.is_growing for each in node.autoscaler.types(node.loop.now))
+    if is_stuck and counts["queued_tasks"] and not counts["running_tasks"]:
         yield (
             f"{counts['queued_tasks']} tasks wait and none runs: actors or leases hold the"
             " resources they ask for"
         )
-    yield from _infeasible(node)
+    if is_stuck:
+        yield from _infeasible(node)
     stopped = scheduler.oom_policy.kill_counts
     if stopped:
         names = ", ".join(f"{count} × {name}" for name, count in stopped.most_common(4))
@@ -72,7 +81,7 @@ def _work(node: NodeComponents) -> Iterator[str]:
             f"memory ran short, and tasks were stopped to run again alone ({names}): set"
             ' memory="auto", or start fewer at a time'
         )
-    if counts["pending_actors"]:
+    if is_stuck and counts["pending_actors"]:
         yield f"{counts['pending_actors']} actors wait for resources"
     yield from _crash_loops(node)
     if scheduler.failed_starts > 1:
@@ -168,7 +177,8 @@ def _cluster(node: NodeComponents, cluster: ClusterComponents) -> Iterator[str]:
     now = time.time()
     for lost in cluster.lost_nodes:
         has_returned = lost.node in cluster.members
-        if now - lost.at < _LOSS_SHOWN_S and not has_returned:
+        is_routine = EPHEMERAL_LABEL in lost.details.get("labels", ())
+        if now - lost.at < _LOSS_SHOWN_S and not (has_returned or is_routine):
             yield f"node {lost.node.hex()} was lost in the last 10 minutes: {lost.reason}"
     for member in cluster.members.values():
         _messages, queued = cluster.members.links.queued(member.link)
@@ -178,7 +188,9 @@ def _cluster(node: NodeComponents, cluster: ClusterComponents) -> Iterator[str]:
         is_awaited = row.role is Role.NODE and other != node.process
         if is_awaited and cluster.membership.is_partitioned(other):
             yield f"node {other.hex()} is alive, and there is no link to it"
-    refused = cluster.router.refused
+    # Each remote driver probes the port before it connects, and so do load balancers.
+    refused = cluster.router.refused.copy()
+    del refused["handshake broken off"]
     if refused.total():
         reasons = ", ".join(f"{count} × {reason}" for reason, count in refused.most_common(4))
         yield f"{refused.total()} connections of other machines were refused: {reasons}"

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from ..gcs_client.acl import AclSync
     from ..gcs_client.connection import GcsConnection
     from ..gcs_client.proxy import GcsProxy
+    from ..gcs_client.shared_tables import SharedTables
     from ..lineage.local_tables import LocalTables
     from ..lineage.replicas import LineageReplicas
     from ..objects.directory import ObjectDirectory
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
     from ..processes.worker_pool import WorkerPool
     from ..resources.bundles import ResourcePools
     from ..scheduling.scheduler import Scheduler
+    from .autoscaler_status import AutoscalerStatus
     from .peer_queries import PeerQueries
     from .process_queries import ProcessQueries
 
@@ -115,5 +117,7 @@ class NodeComponents:
     malformed: Callable[[], int]
     """Returns the number of rejected messages and connections."""
     retained_journals: RetainedJournals
+    autoscaler: AutoscalerStatus
+    shared_tables: Callable[[], SharedTables]
     cluster: ClusterComponents | None = None
     """None if the node is not in a cluster."""

@@ -17,7 +17,7 @@ from zray.protocol.ids import object_id
 from zray.protocol.limits import QUERY_ROWS_MAX
 
 from ..scheduling.types import Range
-from . import explain, lineage_rows, node_status, state_rows
+from . import demand, explain, lineage_rows, node_status, state_rows
 from .actor_activity import actor_activity
 from .filters import StateQuery, parse_query
 from .incremental import Steps
@@ -202,6 +202,7 @@ LOCAL_HANDLERS: dict[str, Callable[[NodeComponents, dict[str, Any], Done], None]
     "rows": _rows,
     "counts": _counts,
     "status": _status,
+    "demand": demand.report,
     "news": _events_since,
     "metrics": lambda node, _arguments, done: done(node.tables.metrics.rows(), None),
     "explain": explain.explain,

@@ -73,6 +73,10 @@ def _status(node: NodeComponents, _arguments: dict[str, Any]) -> Steps[dict[str,
         "malformed_messages": node.malformed(),
         "problems": list(problems(node, not_repeatable=objects["not_repeatable"])),
         "losses": _losses(node),
+        "autoscaler": [
+            each._asdict() | {"resources": amounts(each.resources)}
+            for each in node.autoscaler.types(node.loop.now)
+        ],
         "uses": _usage_notes(node),
         "replicated_journals": 0 if copies is None else len(copies.other_copies()),
         "under_replicated_actors": [

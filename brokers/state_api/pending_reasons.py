@@ -7,9 +7,10 @@ any node could ever satisfy the request.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from zray.protocol.autoscaling import Shape
 from zray.protocol.ids import node_of, object_id
 from zray.protocol.packing import packb
 from zray.protocol.runtime_env import preload_of, setup_timeout_s
@@ -117,10 +118,7 @@ def actor(node: NodeComponents, waiting: Actor, state: str) -> Row:
     parked = scheduler.state.parked_requests.get(waiting.actor)
     for position, request in enumerate(scheduler.worker_requests if parked is None else [parked]):
         if request.actor == waiting.actor:
-            needs = dict(request.placement)
-            for name, units in request.resources.items():
-                needs[name] = max(units, needs.get(name, 0))
-            reason, next_steps = lacking(node, needs, request.where)
+            reason, next_steps = lacking(node, request.needs, request.where)
             if position:
                 reason = (
                     f"number {position + 1} of {len(scheduler.worker_requests)} in the"
@@ -143,11 +141,21 @@ def lacking(
     node: NodeComponents, needs: Mapping[str, int], where: NodeConstraints
 ) -> tuple[str, list[list[bytes]]]:
     """Return why work that needs these units cannot start, and the targets to explain next."""
+    if not where.group:
+        reason, next_steps = _shortage(node, needs, where)
+        shapes: Sequence[Shape] = [Shape.of(needs, where.rules)]
+    elif (unplaced := _unplaced_group(node, where.group)) is not None:
+        (reason, next_steps), spec = unplaced, node.placement_groups.table.specs.get(where.group)
+        shapes = () if spec is None else spec.shapes
+    else:
+        return _shortage(node, needs, where)
+    return reason + node.autoscaler.explain(shapes, node.loop.now), next_steps
+
+
+def _shortage(
+    node: NodeComponents, needs: Mapping[str, int], where: NodeConstraints
+) -> tuple[str, list[list[bytes]]]:
     spillback = node.scheduler.spillback
-    if where.group:
-        unplaced = _unplaced_group(node, where.group)
-        if unplaced is not None:
-            return unplaced
     infeasible = why_infeasible(where.request(needs), spillback.table)
     if infeasible:
         return f"no node can ever run it in the current cluster: {infeasible}", []

@@ -411,6 +411,7 @@ def job_row(job: Any) -> dict[str, Any]:
     return {
         "job_id": job.job_id.hex(),
         "status": job.state.upper(),
+        "exit_code": job.exit_code,
         "entrypoint": job.entrypoint,
         "start_time": int(job.started_at * 1000),
         "end_time": int(job.ended_at * 1000),
@@ -418,6 +419,8 @@ def job_row(job: Any) -> dict[str, Any]:
         "driver_pid": job.driver_pid,
         "namespace": job.namespace,
         "message": job.message,
+        "is_detached": False,
+        "parent_job_id": job.parent_job,
     }
 
 

@@ -6,6 +6,7 @@ objects are fakes. tests/sim and tests/multinode drain whole nodes.
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -59,6 +60,13 @@ class World(dict[bytes, Any]):
 
     def drain_cancelled(self, node: bytes) -> None:
         self.stay.append(node)
+
+    def changing_owner(self, _except_of: list[bytes]) -> int:
+        return 0
+
+    @property
+    def nodes(self) -> list[Any]:
+        return [SimpleNamespace(node=node) for node in self]
 
     def evacuate(self) -> None:
         self.moves += 1
@@ -176,3 +184,23 @@ def test_an_actor_leaves_a_draining_node_once_its_replica_is_complete(world: Wor
         world.draining.on_leaving(OTHER, [])
     manager.worker_died(worker, "killed")
     assert manager.actors[b"actor"].restarts_left == 2
+
+
+def test_no_request_cancels_or_extends_the_drain_after_sigterm(world: World) -> None:
+    world.stored_for_others = 1
+    world.draining.on_sigterm(10.0)
+    world.passes(ANNOUNCE_S)
+    world.draining.begin(0.0, force=False)
+    world.draining.begin(100.0, force=False)
+    world.passes(9.0)
+    assert not world.why_stopped
+    world.passes(1.0)
+    assert "by force" in world.why_stopped
+
+
+def test_sigterm_does_not_wait_if_no_other_node_stays(world: World) -> None:
+    world.stored_for_others = 1
+    world.draining.on_leaving(OTHER, [])
+    world.draining.on_sigterm(10.0)
+    world.passes(ANNOUNCE_S)
+    assert "by force" in world.why_stopped

@@ -169,6 +169,7 @@ def test_the_dashboard_shows_running_waiting_and_failed_tasks_and_escapes_markup
     tab.evaluate("pausedAt = 0")
     tab.locator("#waiting summary").first.press("Enter")
     sees(tab, "waiting", "→ worker licensed RUNNING")
+    sees(tab, "jobs", "RUNNING")
     sees(tab, "errors", "is bad <script>")
     tab.locator("#errors summary", has_text="ValueError").press("Enter")
     sees(tab, "errors", "Traceback (most recent call last)")

@@ -218,3 +218,42 @@ def test_the_key_copier_writes_loadable_keys_and_follows_the_secret(play, pod, n
         process.send_signal(signal.SIGTERM)
         assert process.wait(RUN_TIMEOUT_S) == 0, "the process exits on request"
     assert os.listdir(target) == ["keys.json"]
+
+
+def _objects_of(name: str) -> list[dict[str, Any]]:
+    return list(yaml.safe_load_all((DEPLOY / name).read_text(encoding="utf-8")))
+
+
+@pytest.mark.parametrize("name", ["kubernetes.yaml", "kubernetes-autoscale.yaml"])
+def test_a_manifest_matches_the_schemas_of_kubernetes(name):
+    from kubernetes_validate.utils import ValidationError, latest_version, validate
+
+    for each in _objects_of(name):
+        validate(each, latest_version(), strict=True)
+    with pytest.raises(ValidationError):
+        validate({**each, "spec": {**each["spec"], "misspelt": 1}}, latest_version(), strict=True)
+
+
+def test_the_autoscaler_the_workers_and_their_hpa_agree(play):
+    from zray.autoscaler.metrics import families
+    from zray.protocol.autoscaling import LAUNCH_LABEL, NODE_TYPE_LABEL, TypeStatus
+
+    hpa, workers, autoscaler, _policy = _objects_of("kubernetes-autoscale.yaml")
+    play.command("install", "")
+    play.command("zray-node", 'echo zray-node "$@" >>"$PLAY/log"')
+    pods = [each["spec"]["template"]["spec"] for each in (workers, autoscaler)]
+    for pod in pods:
+        play.run(*pod["containers"][0]["command"], POD_NAME="w-3").check_returncode()
+    drain = pods[0]["containers"][0]["lifecycle"]["preStop"]["exec"]["command"]
+    worker, own_node, scale = map(str.split, play.log)
+    for words in (worker, own_node, scale, drain):
+        check_command_line(words)
+    assert _value(drain, "--dir") == _value(worker, "--dir")
+    assert int(_value(drain, "--timeout")) < pods[0]["terminationGracePeriodSeconds"]
+    assert _value(worker, "--labels") == f"{NODE_TYPE_LABEL}=default,{LAUNCH_LABEL}=w-3"
+    assert _value(worker, "--num-cpus") == _value(scale, "--num-cpus")
+    assert hpa["spec"]["maxReplicas"] == int(_value(scale, "--max"))
+    assert hpa["spec"]["scaleTargetRef"]["name"] == workers["metadata"]["name"]
+    metric = hpa["spec"]["metrics"][0]["external"]["metric"]
+    (wanted,) = next(families([TypeStatus("default", {}, {}, 9, 3, 0, 0, "", "")])).samples
+    assert wanted[:3] == (metric["name"], metric["selector"]["matchLabels"], 3)

@@ -60,7 +60,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("zray.embedding*",),
     (
         *("zray.util*", "zray.testing", "zray.pytest_plugin", "zray.gateway*", "zray.cli*", "zray"),
-        "zray.dashboard*",
+        *("zray.dashboard*", "zray.autoscaler*", "zray.jobs*"),
         *("zray.cloudpickle", "zray.cluster_utils", "zray.runtime_env"),
         *("zray.experimental*", "zray.internal", "zray.runtime_context", "zray.types"),
         *("zray.demo*", "zray.alias.*"),
@@ -90,6 +90,7 @@ PURE = (
     *("zray.errors", "zray._exception_fields", "zray._records", "zray.interrupts.atomic"),
     *("zray.options*", "zray.session*", "zray.protocol*"),
     "zray.cli.doctor_checks",
+    *("zray.autoscaler.backlog", "zray.autoscaler.packing", "zray.autoscaler.policy"),
     *("zray.gateway.calls", "zray.gateway.clients", "zray.gateway.exports", "zray.gateway.values"),
     "zray.gateway.majordomo",
     "zray.serialization.safe_codec",

@@ -51,7 +51,7 @@ def test_tasks_with_hard_affinity_fail_with_an_error_that_names_the_dead_node(
     if way == "killed":
         cluster.kill_node(victim)
     else:
-        os.kill(victim.pid, signal.SIGTERM)
+        os.kill(victim.pid, signal.SIGINT)
     for ref in running:
         with pytest.raises(WorkerCrashedError, match=name):
             zray.get(ref, timeout=30)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -187,3 +189,14 @@ def test_the_arguments_of_a_detached_actor_outlive_the_node_that_created_it(
         model = zray.get_actor("model")
         cluster.kill_node(far)
         assert zray.get(model.report.remote(), timeout=40)[1] == [LARGE] * 5 + [5]
+
+
+def test_a_subprocess_of_a_detached_actor_can_be_a_driver(cluster: Cluster) -> None:
+    @zray.remote(lifetime="detached")
+    class Starter:
+        def run(self, address: str) -> int:
+            return subprocess.call([sys.executable, "-c", f"import zray; zray.init({address!r})"])
+
+    cluster.add_node()
+    with zray.init(cluster.address):
+        assert zray.get(Starter.remote().run.remote(cluster.address), timeout=30) == 0

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pytest
 
 import zray
 from tests.cluster.nodes import COMMAND, exit_code
@@ -165,3 +168,40 @@ def test_an_actor_with_a_replicated_journal_moves_when_its_node_is_drained(
         code, _told = drain(first, left, "--timeout", "20")
         assert code == 0
         assert zray.get(counts.add.remote(), timeout=20) == [*former, others[0].node_id]
+
+
+def test_sigterm_lets_a_task_finish_and_does_not_wait_for_a_bound_actor(cluster, tmp_path) -> None:
+    cluster.add_node(num_cpus=1)
+    second = cluster.add_node(num_cpus=1, resources={"second": 1})
+    with zray.init(cluster.address):
+        bound = at(Bound, "second").remote()
+        zray.get(bound.node.remote(), timeout=30)
+        running = at(waits_for, "second").remote(str(tmp_path / "end"))
+        wait_until(lambda: sum(bool(w["lent_to"]) for w in asked(second, "workers")) == 2, 30)
+        os.kill(second.pid, signal.SIGTERM)
+        wait_until(lambda: is_leaving(second), 10, what="the node to be leaving")
+        (tmp_path / "end").touch()
+        assert zray.get(running, timeout=30) == second.node_id
+        wait_until(lambda: exit_code(second.pid) == 0, 20)
+
+
+@zray.remote(num_cpus=0.1, max_retries=0)
+def owns_objects(other: str) -> list[Any]:
+    stored_there = at(ones, other).options(max_retries=0).remote(MB)
+    zray.wait([stored_there], fetch_local=False)
+    return [stored_there, zray.put(np.ones(MB, dtype=np.uint8))]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("together", [False, True])
+def test_objects_survive_the_drain_of_their_owner_and_then_of_their_holder(cluster, together):
+    cluster.add_node(num_cpus=1)
+    leaving = [cluster.add_node(num_cpus=1, resources={name: 1}) for name in "abc"]
+    with zray.init(cluster.address):
+        made = [at(owns_objects, owner).remote(other) for owner, other in ("ab", "bc", "ca")]
+        refs = [ref for pair in zray.get(made, timeout=30) for ref in pair]
+        for node in leaving:
+            os.kill(node.pid, signal.SIGTERM)
+            wait_until(lambda node=node: together or exit_code(node.pid) == 0, 20)
+        wait_until(lambda: all(exit_code(node.pid) == 0 for node in leaving), 20)
+        assert [array.sum() for array in zray.get(refs, timeout=20)] == [MB] * 6

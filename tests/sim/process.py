@@ -445,7 +445,7 @@ class SimProcess:
             return
         self.world.log(f"{self.name} exits")
         self.flush()
-        self.call(messages.GOODBYE, False, not self.session.is_needed)
+        self.call(messages.GOODBYE, False, not self.session.is_needed, False)
         self.world.had_faults = True
         self.dead = True
         if self.world.loss_oracle is not None:

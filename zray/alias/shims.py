@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import os
-import warnings
 from types import SimpleNamespace
 from typing import Any, NoReturn
 
@@ -16,22 +15,6 @@ import zray
 from zray import errors
 
 _Key = str | bytes
-_has_warned_of_autoscaler = False
-
-
-def _request_resources(
-    num_cpus: int | None = None,
-    bundles: list[dict[str, float]] | None = None,
-    bundle_label_selectors: list[dict[str, str]] | None = None,
-) -> None:
-    """Warn once that no autoscaler acts on the request. An empty request asks for nothing."""
-    global _has_warned_of_autoscaler
-    if (num_cpus or bundles or bundle_label_selectors) and not _has_warned_of_autoscaler:
-        _has_warned_of_autoscaler = True
-        warnings.warn(
-            "no autoscaler acts on request_resources(): add nodes with `zray-node start --join`",
-            stacklevel=2,
-        )
 
 
 def _from_pandas_refs(*_args: Any, **_options: Any) -> NoReturn:
@@ -136,7 +119,6 @@ MODULES: dict[str, dict[str, Any]] = {
     "ray._private.state": _STATE,
     "ray._private.worker": _WORKER,
     "ray._raylet": {},
-    "ray.autoscaler.sdk": {"request_resources": _request_resources},
     "ray.data": {"from_pandas_refs": _from_pandas_refs},
     "ray.experimental.internal_kv": {
         "_internal_kv_initialized": lambda: zray.is_initialized(),

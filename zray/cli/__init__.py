@@ -5,6 +5,7 @@ most implementations only when they run.
 
     __main__.py        The entry point for `python -m zray.cli`.
     alias.py           `alias`: installs and removes the package `ray`.
+    autoscale.py       `autoscale`.
     backup.py          `gcs backup` and `gcs recover`.
     bench.py           `bench`.
     cleanup.py         Finds node directories, and removes the files of dead nodes.
@@ -19,6 +20,7 @@ most implementations only when they run.
     gateway.py         `gateway`.
     gcs.py             `gcs`: shows and changes the voters.
     help_format.py     The layout of --help.
+    jobs.py            `run --detach`, `logs --job`, `wait` and `cancel`.
     join.py            `keygen`, and the cluster settings of `start`.
     journal_copies.py  Makes `drain` and `stop` wait for the replication of journals.
     keys.py            `keys`: issues, rotates and revokes keys.

@@ -7,12 +7,12 @@ completion fast.
 from __future__ import annotations
 
 import sys
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
 from zray import errors
-from zray.cli import nodes
+from zray.cli import autoscale, nodes
 from zray.cli.alias import app as alias_app
 from zray.cli.exit_codes import run_guarded
 from zray.cli.gcs import app as gcs_app
@@ -26,9 +26,12 @@ from zray.cli.options import (
     BulkAdvertise,
     BulkPort,
     Dir,
+    DrainS,
+    Ephemeral,
     GraceS,
     Head,
     Host,
+    JobId,
     Join,
     Json,
     Keys,
@@ -36,10 +39,12 @@ from zray.cli.options import (
     LeaseS,
     LineageBytes,
     LineageCopies,
+    Memory,
     NewNodeDir,
     ObjectStoreMemory,
     Port,
     Preload,
+    Resources,
     Restore,
     SpillDirectory,
     Voter,
@@ -107,13 +112,8 @@ def _root(
 def start(
     num_cpus: Annotated[float | None, typer.Option(help="CPUs to offer. Default: all.")] = None,
     num_gpus: Annotated[float | None, typer.Option(help="GPUs to offer. Default: all.")] = None,
-    memory: Annotated[
-        str | None, typer.Option(metavar="BYTES", help="Memory to offer, such as 8GiB.")
-    ] = None,
-    resources: Annotated[
-        str | None,
-        typer.Option(metavar="JSON", help="""Custom resources, such as '{"license": 2}'."""),
-    ] = None,
+    memory: Memory = None,
+    resources: Resources = None,
     object_store_memory: ObjectStoreMemory = None,
     spill_directory: SpillDirectory = None,
     lineage_bytes: LineageBytes = None,
@@ -123,6 +123,7 @@ def start(
     voter: Voter = None,
     lease_s: LeaseS = None,
     grace_s: GraceS = None,
+    drain_s: DrainS = None,
     restore: Restore = None,
     host: Host = None,
     port: Port = None,
@@ -134,6 +135,7 @@ def start(
     preload: Preload = None,
     directory: NewNodeDir = None,
     block: Block = False,
+    ephemeral: Ephemeral = False,
     as_json: Json = False,
 ) -> None:
     """Start a persistent node, and print how programs connect to it and other nodes join it.
@@ -156,6 +158,7 @@ def start(
         "voter": voter,
         "lease_s": lease_s,
         "grace_s": grace_s,
+        "drain_s": drain_s,
         "host": host,
         "port": port,
         "bulk_port": bulk_port,
@@ -166,7 +169,9 @@ def start(
         "preload": ",".join(preload) if preload else None,
     }
     raise typer.Exit(
-        nodes.start(settings, directory, restore=restore, block=block, as_json=as_json)
+        nodes.start(
+            settings, directory, restore=restore, block=block, ephemeral=ephemeral, as_json=as_json
+        )
     )
 
 
@@ -490,6 +495,9 @@ def drain(
     )
 
 
+app.command(epilog=autoscale.EXAMPLES)(autoscale.autoscale)
+
+
 @app.command(
     epilog="""Examples:
 
@@ -563,6 +571,7 @@ def keygen(
     zray-node run train.py --epochs 3
     zray-node run --embedded train.py
     zray-node run --address zray://10.0.0.7:6380 train.py
+    zray-node run --detach --retries 2 train.py
     zray-node run --as-ray written_for_ray.py
     zray-node run -m package.module --verbose
 """,
@@ -588,6 +597,17 @@ def run(
             help="Make `import ray` load zray in the program, its workers and its subprocesses.",
         ),
     ] = False,
+    detach: Annotated[
+        bool,
+        typer.Option(
+            "--detach",
+            help="Upload this directory, run the program on a node, and print its job id.",
+        ),
+    ] = False,
+    retries: Annotated[
+        int,
+        typer.Option(min=0, max=10**6, help="With --detach: restarts after the loss of its node."),
+    ] = 0,
     preload: Preload = None,
     directory: Dir = None,
     address: Address = None,
@@ -596,19 +616,70 @@ def run(
     """Run a Python program on the last node started, or on an embedded node if none is running.
 
     The program replaces this command's process, so it receives signals directly and sets the exit
-    code.
+    code. With --detach it outlives this command: see `logs --job`, `wait` and `cancel`.
     """
-    nodes.run(
-        program,
-        arguments or [],
-        module=module,
-        embedded=embedded,
-        as_ray=as_ray,
-        preload=preload or (),
-        directory=directory,
-        address=address,
-        keys=keys,
-    )
+    how: dict[str, Any] = {"module": module, "as_ray": as_ray, "preload": preload or ()}
+    if retries and not detach:
+        raise errors.OptionError("--retries needs --detach", option="retries")
+    if embedded and detach:
+        raise errors.OptionError("--embedded and --detach exclude each other", option="detach")
+    if not detach:
+        how |= {"embedded": embedded, "directory": directory, "address": address, "keys": keys}
+        nodes.run(program, arguments or [], **how)
+    from zray.cli import jobs
+
+    target = jobs.Target(directory, address, keys)
+    jobs.submit(target, program, arguments or [], retries=retries, **how)
+
+
+@app.command(
+    epilog="""Examples:
+
+    zray-node wait 5c1f9e02
+    zray-node wait 5c1f9e02 --timeout 3600 --address zray://10.0.0.7:6380
+"""
+)
+def wait(
+    job: JobId,
+    timeout: Annotated[
+        float | None,
+        typer.Option(min=0, metavar="SECONDS", help="Exit with code 124 after this time."),
+    ] = None,
+    directory: Dir = None,
+    address: Address = None,
+    keys: AddressKeys = None,
+    as_json: Json = False,
+) -> None:
+    """Wait for a detached job, and exit with its exit code.
+
+    The code is 0 only if the job has succeeded. Ctrl-C ends the wait and leaves the job running.
+    """
+    from zray.cli import jobs
+
+    target = jobs.Target(directory, address, keys)
+    raise typer.Exit(jobs.wait(target, job, timeout, as_json=as_json))
+
+
+@app.command(
+    epilog="""Examples:
+
+    zray-node cancel 5c1f9e02
+"""
+)
+def cancel(
+    job: JobId,
+    directory: Dir = None,
+    address: Address = None,
+    keys: AddressKeys = None,
+    as_json: Json = False,
+) -> None:
+    """Stop a detached job, and wait until it has ended.
+
+    Its driver gets SIGTERM, and SIGKILL after 10 s. The job is not retried.
+    """
+    from zray.cli import jobs
+
+    jobs.cancel(jobs.Target(directory, address, keys), job, as_json=as_json)
 
 
 @app.command(
@@ -618,13 +689,15 @@ def run(
     zray-node logs --node --lines 200
     zray-node logs --follow
     zray-node logs --on 8edf55e9
+    zray-node logs --job 5c1f9e02 --follow
 """
 )
 def logs(
     directory: Dir = None,
     lines: Annotated[
-        int, typer.Option(min=0, help="Number of lines to show from the end of the log.")
-    ] = 50,
+        int | None,
+        typer.Option(min=0, help="Lines to show from the end. Default: 50, or all of a job."),
+    ] = None,
     follow: Annotated[
         bool, typer.Option("--follow", "-f", help="Keep printing new lines until Ctrl-C.")
     ] = False,
@@ -639,10 +712,25 @@ def logs(
             help="Show the log of another node, given by a prefix of its id.",
         ),
     ] = None,
+    job: Annotated[
+        str | None, typer.Option(metavar="ID", help="Show the output of this detached job.")
+    ] = None,
+    address: Address = None,
+    keys: AddressKeys = None,
 ) -> None:
-    """Show the output of tasks and actors, or the node's own log."""
+    """Show the output of tasks and actors, that of a detached job, or the node's own log."""
+    if job is not None:
+        if node or on is not None:
+            raise errors.OptionError("--job excludes --node and --on", option="job")
+        from zray.cli import jobs
+
+        jobs.logs(jobs.Target(directory, address, keys), job, lines, follow=follow)
+        return
+    if address is not None or keys is not None:
+        raise errors.OptionError("--address and --keys need --job", option="address")
     from zray.cli import logs
 
+    lines = 50 if lines is None else lines
     name = "node.log" if node else "workers.log"
     if on is not None:
         node_directory = nodes.running_directory(directory)
@@ -658,7 +746,12 @@ def logs(
 """
 )
 def launch(
-    kind: Annotated[str, typer.Argument(help="The platform: ssh, slurm, kubernetes or systemd.")],
+    kind: Annotated[
+        str,
+        typer.Argument(
+            help="The platform: ssh, slurm, kubernetes, kubernetes-autoscale or systemd."
+        ),
+    ],
 ) -> None:
     """Write a deployment template for a cluster into the current directory, to edit and run."""
     from zray.cli import launch

@@ -7,8 +7,8 @@ from typing import Any
 from typer.core import TyperCommand, TyperGroup
 
 PANELS = {
-    "Nodes and clusters": ("start", "stop", "drain", "launch", "gcs", "delete-state"),
-    "Programs": ("run", "alias", "gateway", "kill"),
+    "Nodes and clusters": ("start", "stop", "drain", "autoscale", "launch", "gcs", "delete-state"),
+    "Programs": ("run", "wait", "cancel", "alias", "gateway", "kill"),
     "Monitoring": ("status", "list", "logs", "dashboard"),
     "Diagnostics": ("why", "lineage", "debug", "replay", "doctor", "bench"),
     "Security": ("keygen", "keys"),

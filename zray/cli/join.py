@@ -59,7 +59,7 @@ def node_settings(resolved: Mapping[str, Any]) -> dict[str, Any]:
         settings["keys"] = keys.directory
         known = seed_addresses.load(keys.directory, join) if join else []
         settings["join"] = list(dict.fromkeys((*join, *known)))
-    for name in ("bulk_port", "advertise", "bulk_advertise", "voter"):
+    for name in ("bulk_port", "advertise", "bulk_advertise", "voter", "drain_s"):
         if name in resolved:
             settings[name] = resolved[name]
     if leases := {name: resolved[name] for name in ("lease_s", "grace_s") if name in resolved}:

@@ -12,6 +12,10 @@ LAUNCHERS = {
     "ssh": (("ssh-launch",), "./ssh-launch up hosts.txt"),
     "slurm": (("slurm.sh",), "sbatch --nodes 4 slurm.sh train.py"),
     "kubernetes": (("kubernetes.yaml",), "kubectl apply -f kubernetes.yaml"),
+    "kubernetes-autoscale": (
+        ("kubernetes-autoscale.yaml",),
+        "kubectl apply -f kubernetes-autoscale.yaml",
+    ),
     "systemd": (
         tuple(f"systemd/{name}" for name in ("zray-head.service", "zray-node.service", "node.env")),
         "cp zray-*.service /etc/systemd/system/",

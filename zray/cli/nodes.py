@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import shlex
+import shutil
 import signal
 import subprocess
 import sys
@@ -23,6 +24,7 @@ from zray.host import node_directory, state_directory
 from zray.host.node_release import other_release
 from zray.host.paths import to_portable
 from zray.launch import config, discovery, node_address
+from zray.protocol.autoscaling import EPHEMERAL_LABEL
 from zray.protocol.limits import SHUTDOWN_GRACE_S
 from zray.protocol.runtime_env import PRELOAD, PRELOAD_PATH
 from zray.protocol.units import MEMORY, STORE
@@ -102,6 +104,7 @@ def start(
     *,
     restore: str | None = None,
     block: bool,
+    ephemeral: bool = False,
     as_json: bool,
 ) -> int:
     """Start a persistent node, and return the exit code.
@@ -121,6 +124,8 @@ def start(
         raise errors.OptionError(text, option="restore")
     if "preload" in resolved.values:
         settings["preload"] = _node_preload(resolved)
+    if ephemeral:
+        return _run_ephemeral(settings, cluster, directory, as_json=as_json)
     default = node_directory.default_directory()
     if cluster is not None:
         joins = cluster.get("join", [])
@@ -154,6 +159,37 @@ def start(
     # init adopts the node when this process exits, so Popen must not warn about it.
     process.returncode = 0
     return 0
+
+
+def _run_ephemeral(
+    settings: dict[str, Any],
+    cluster: dict[str, Any] | None,
+    directory: str | None,
+    *,
+    as_json: bool,
+) -> int:
+    """Run a node that ends with this process, and leaves no files. Return the exit code."""
+    from zray.launch import nodes
+
+    if cluster is None or not cluster.get("join") or cluster.get("voter"):
+        raise errors.OptionError("--ephemeral needs --join, without --voter", option="ephemeral")
+    if directory is not None and os.path.lexists(directory):
+        text = f"{directory} exists, and --ephemeral would delete it: name a new directory"
+        raise errors.OptionError(text, option="dir")
+    settings |= {"cluster": join.node_settings(cluster), "parent": os.getpid()}
+    settings["labels"] = {**settings.get("labels", {}), EPHEMERAL_LABEL: "true"}
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # Clean up during the start, too.
+    path = nodes.new_directory() if directory is None else node_directory.prepare(directory)
+    try:
+        process = nodes.launch_node(path, settings)
+        _forward_signals(process)
+        report = json.dumps({"directory": path, "pid": process.pid})
+        print(report if as_json else f"A node runs in {path} (pid {process.pid}).", flush=True)
+        status = process.wait()
+        print(nodes.log_tail(os.path.join(path, "node.log")), file=sys.stderr)
+        return 0 if status == 0 else 1
+    finally:
+        shutil.rmtree(path, ignore_errors=True)
 
 
 def _announce(path: str, pid: int, *, as_json: bool) -> None:
@@ -211,8 +247,8 @@ def _node_preload(resolved: config.Resolved) -> dict[str, Any]:
 
 
 def _forward_signals(process: subprocess.Popen[bytes]) -> None:
-    def end(_number: int, _frame: FrameType | None) -> None:
-        process.terminate()
+    def end(number: int, _frame: FrameType | None) -> None:
+        process.send_signal(number if number == signal.SIGTERM else signal.SIGINT)
 
     for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(signum, end)
@@ -280,7 +316,7 @@ def _stop_node(path: str, stopping: Sequence[str], *, force: bool) -> tuple[dict
     processes = _processes_of(pid)
     if force:
         # The lock proves that this pid is the node. Its workers and zygote exit with it.
-        os.kill(pid, signal.SIGTERM)
+        os.kill(pid, signal.SIGINT)
         if not _wait_for_exit(path, processes, _FORCE_AFTER_S):
             os.kill(pid, signal.SIGKILL)
     elif other_release(path):

@@ -168,3 +168,23 @@ Block = Annotated[
     bool,
     typer.Option("--block", help="Stay in the foreground until the node exits; Ctrl-C stops it."),
 ]
+Ephemeral = Annotated[
+    bool,
+    typer.Option(
+        "--ephemeral",
+        help="With --join: run in the foreground until the node leaves, and keep no files.",
+    ),
+]
+DrainS = Annotated[
+    float | None,
+    typer.Option(
+        metavar="SECONDS", help="How long a node that is no voter drains on SIGTERM. Default: 25."
+    ),
+]
+Memory = Annotated[str | None, typer.Option(metavar="BYTES", help="Memory to offer, such as 8GiB.")]
+Resources = Annotated[
+    str | None, typer.Option(metavar="JSON", help="""Custom resources, such as '{"license": 2}'.""")
+]
+JobId = Annotated[
+    str, typer.Argument(metavar="ID", help="The id of a detached job, or a prefix of it.")
+]

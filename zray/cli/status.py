@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 from zray.cli.journal_copies import under_replicated
 from zray.launch.admin_client import AdminClient
+from zray.protocol.autoscaling import EPHEMERAL_LABEL, LAUNCH_LABEL, NODE_TYPE_LABEL, TypeStatus
 from zray.protocol.labels import NODE_ID_LABEL
+from zray.protocol.limits import QUERY_ROWS_MAX
 from zray.protocol.units import MEMORY, STORE
 from zray.util.explanations import Why
 
@@ -31,7 +33,8 @@ if TYPE_CHECKING:
 
 PROBLEMS_CODE = 4
 _ROWS_MAX = 20
-_QUERIES = ("status", "nodes", "workers", "actors", "tasks", "objects", "jobs")
+_HIDDEN_LABELS = (NODE_ID_LABEL, EPHEMERAL_LABEL, LAUNCH_LABEL, NODE_TYPE_LABEL)
+_QUERIES = ("status", "nodes", "workers", "actors", "tasks", "objects")
 
 
 def status(directory: str, *, as_json: bool, check: bool = False) -> int:
@@ -42,9 +45,11 @@ def status(directory: str, *, as_json: bool, check: bool = False) -> int:
     with AdminClient(directory) as client:
         replies = {query: client.query(query) for query in _QUERIES}
         cluster_status = client.query("cluster_status")
+        jobs = client.query("state", of="jobs", limit=QUERY_ROWS_MAX, detail=True)["rows"]
     report = {
         **replies.pop("status"),
         **replies,
+        "jobs": [_job(row) for row in jobs],
         "problems": cluster_status["problems"],
         "under_replicated_actors": under_replicated(cluster_status),
         "missing": cluster_status["missing"],
@@ -56,6 +61,18 @@ def status(directory: str, *, as_json: bool, check: bool = False) -> int:
     else:
         _show(report)
     return PROBLEMS_CODE if check and report["problems"] else 0
+
+
+def _job(row: dict[str, Any]) -> dict[str, Any]:
+    """Convert a row of the state API to the keys of `status --json`."""
+    same = ("job_id", "entrypoint", "exit_code", "node_id", "is_detached", "message")
+    return {
+        **{name: row[name] for name in same},
+        "state": row["status"].lower(),
+        "pid": row["driver_pid"],
+        "started_at": row["start_time"] / 1000,
+        "ended_at": row["end_time"] / 1000,
+    }
 
 
 def format_size(nbytes: float) -> str:
@@ -99,6 +116,8 @@ def _show(report: dict[str, Any]) -> None:
     _show_problems(console, report["problems"])
     if report["cluster"] is not None:
         _show_nodes(console, report)
+    for row in report["autoscaler"]:  # The errors are among the problems.
+        console.print(f"  autoscaler: {TypeStatus(**row)._replace(error='')}", markup=False)
     _show_resources(console, report)
     _show_load(console, report)
     _show_usage(console, list(report["status_of"].values()) or [report])
@@ -110,7 +129,7 @@ def _show_problems(console: Console, problems: list[str]) -> None:
     if not problems:
         console.print("[green]nothing is wrong[/]")
     for problem in problems:
-        console.print(f"[yellow]! {problem}[/]")
+        console.print(f"! {problem}", style="yellow", markup=False)
 
 
 def _show_nodes(console: Console, report: dict[str, Any]) -> None:
@@ -179,7 +198,7 @@ def _node_cells(row: dict[str, Any], report: dict[str, Any]) -> tuple[str, ...]:
         ", ".join(
             f"{name}={value}"
             for name, value in sorted(row["labels"].items())
-            if name != NODE_ID_LABEL  # The first column already shows it.
+            if name not in _HIDDEN_LABELS
         ),
     )
 
@@ -277,19 +296,26 @@ def _show_actors(console: Console, actors: list[dict[str, Any]]) -> None:
 
 
 def _show_jobs(console: Console, jobs: list[dict[str, Any]]) -> None:
+    from rich.markup import escape
+
     if not jobs:
         return
-    table = _table("Jobs", "job", "state", "pid", "began", "took", "program")
-    for job in sorted(jobs, key=lambda row: -row["started_at"])[:_ROWS_MAX]:
+    table = _table("Jobs", "job", "state", "exit", "pid", "began", "took", "program")
+    table.padding = (0, 1, 0, 0)
+    table.columns[0].no_wrap = table.columns[1].no_wrap = True
+    for job in sorted(jobs, key=lambda row: (bool(row["ended_at"]), -row["started_at"]))[
+        :_ROWS_MAX
+    ]:
         began = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(job["started_at"]))
         end = job["ended_at"] or time.time()
         table.add_row(
             job["job_id"],
             job["state"],
+            "" if job["exit_code"] is None else str(job["exit_code"]),
             str(job["pid"]),
             began,
             format_duration(end - job["started_at"]),
-            job["entrypoint"],
+            escape(job["entrypoint"]),
         )
     _note_truncation(table, len(jobs))
     console.print(table)

@@ -218,7 +218,7 @@ class CoreWorker:
                 self.garbage.clear()
             with contextlib.suppress(OSError):
                 self.sender.flush()
-                self.rpc.send_goodbye(self.job.failed)
+                self.rpc.send_goodbye(self.job.failed, self.job.is_exiting)
         connection.closed = True
         connection.wakeup.set()
         if thread.is_alive() and threading.current_thread() is not thread:

@@ -16,5 +16,7 @@ class JobState:
         """The uploaded directories and modules of runtime_envs, by their contents."""
         self.captured_group: list[Any] | None = None
         """The placement group, in its wire form, that the running task or actor submits to."""
-        self.failed: bool | None = False
-        """Whether the program ends with an error; None if only its exit status will tell."""
+        self.failed = False
+        """Whether the program is known to end with an error."""
+        self.is_exiting = False
+        """The interpreter is exiting. After sys.exit(), only its exit status shows a failure."""

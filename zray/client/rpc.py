@@ -91,11 +91,12 @@ class RpcClient:
             finally:
                 lock.release()
 
-    def send_goodbye(self, program_failed: bool | None) -> None:
+    def send_goodbye(self, program_failed: bool, is_exiting: bool) -> None:
         """Send GOODBYE. A driver awaits the reply, which follows the last output of its tasks."""
         connection, request = self._connection, Request()
         with connection.send_lock:
-            packed = frames.pack(messages.GOODBYE, program_failed, not connection.session.is_needed)
+            is_done = not connection.session.is_needed
+            packed = frames.pack(messages.GOODBYE, program_failed, is_done, is_exiting)
             connection.rpc_stream.send([packed], partial(self.queue.in_flight.append, request))
         if connection.role == "driver" and connection.rpc_lock.acquire(timeout=GOODBYE_TIMEOUT_S):
             try:

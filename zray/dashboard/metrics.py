@@ -11,7 +11,7 @@ import math
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from copy import copy
-from itertools import accumulate
+from itertools import accumulate, islice
 from threading import Lock
 from typing import Any, NamedTuple
 
@@ -24,7 +24,9 @@ from prometheus_client.core import (
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.samples import Sample
 
+from zray.autoscaler.metrics import families as autoscaler_families
 from zray.launch.admin_client import AdminClient
+from zray.protocol.autoscaling import TypeStatus
 from zray.protocol.metrics import COUNTER, GAUGE, HISTOGRAM
 
 _LIVE = [["state", "!=", "FINISHED"], ["state", "!=", "FAILED"]]
@@ -149,6 +151,9 @@ def _built_in(results: dict[str, Any]) -> Iterator[Metric]:
     yield from _functions(results["functions"])
     errors = {tuple(key): count for key, count in results["errors"]}
     yield _gauge("error_kinds", "Errors and deaths by kind", ("Kind", "Name", "Type"), errors)
+    # The first status is that of the local node.
+    for status in islice(results["status"]["status_of"].values(), 1):
+        yield from autoscaler_families([TypeStatus(**row) for row in status.get("autoscaler", ())])
     problems = len(results["status"]["problems"])
     yield _gauge("problems", "Problems that need attention", (), {(): problems})
 
@@ -273,7 +278,7 @@ def _host_metrics(nodes: list[dict[str, Any]]) -> Iterator[Metric]:
 
 def _resources(nodes: list[dict[str, Any]]) -> dict[tuple[str, ...], float]:
     amounts: dict[tuple[str, ...], float] = {}
-    for row in nodes:
+    for row in (row for row in nodes if row["state"] != "DEAD"):
         for name, total in row["resources_total"].items():
             free = row["resources_available"].get(name, 0.0)
             for state, amount in (("AVAILABLE", free), ("USED", total - free)):

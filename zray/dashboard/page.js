@@ -432,6 +432,17 @@ function showObjects() {
   ]))] : [], orNoMatch("No objects."));
 }
 
+function showJobs() {
+  const rows = shown.jobs.filter((row) => matches(row.job_id, row.status, row.entrypoint));
+  fill("jobs", rows.length ? [table(["program", "-job", "state", ">exit code", ">duration"], rows.map((row) => [
+    make("span", { title: row.entrypoint }, row.entrypoint),
+    make("span", { class: "id" }, row.job_id),
+    make("span", { title: row.message }, state(row.status, ["RUNNING", "SUCCEEDED"], ["FAILED"])),
+    row.exit_code === null ? "" : String(row.exit_code),
+    duration(Math.max(0, (row.end_time / 1000 || current()) - row.start_time / 1000)),
+  ]))] : [], orNoMatch("No jobs."));
+}
+
 function showAll() {
   const alive = shown.nodes.rows.filter((node) => node.state !== "DEAD");
   const cpus = alive.reduce((sum, node) => sum + node.cpus, 0);
@@ -448,6 +459,7 @@ function showAll() {
   showActors();
   showNodes();
   showObjects();
+  showJobs();
   $("foot").textContent = `Polling takes ${shown.cost_ms} ms per second, and stops when no dashboard is open. `
     + "Times are on the node's clock.";
   draw();

@@ -9,11 +9,13 @@ from typing import Any
 
 from zray.launch.admin_client import AdminClient
 from zray.protocol.events import newest_events
+from zray.protocol.limits import QUERY_ROWS_MAX
 
 ROWS_MAX = 200
 """The row limit of each table."""
 ERRORS_MAX = 50
 OBJECTS_MAX = 20
+JOBS_MAX = 50
 EVENTS_MAX = 2000
 """The limit on the events of all nodes in one round. The newest are kept."""
 _SLOW_ROUNDS = 5
@@ -46,6 +48,7 @@ class Poller:
                 "actors": self._rows("actors", filters=[["state", "!=", "DEAD"]], detail=True),
                 "actor_counts": self.query("summary", of="actors")["counts"],
                 "objects": self._rows("objects", limit=OBJECTS_MAX, largest=True),
+                "jobs": self._jobs(),
             }
         return {
             "status": status,
@@ -66,6 +69,11 @@ class Poller:
     def _rows(self, table: str, *, limit: int = ROWS_MAX, **arguments: Any) -> Results:
         result: Results = self.query("state", of=table, limit=limit, at_once=True, **arguments)
         return result
+
+    def _jobs(self) -> list[dict[str, Any]]:
+        """Return the running jobs and then the latest ones."""
+        rows = self._rows("jobs", limit=QUERY_ROWS_MAX, detail=True)["rows"]
+        return sorted(rows, key=lambda row: (bool(row["end_time"]), -row["start_time"]))[:JOBS_MAX]
 
     def _workers(self) -> Results:
         """Return the first workers, and the total number of workers."""

@@ -142,6 +142,7 @@ class ViewModel:
                 "rows": results["objects"]["rows"],
                 "is_cut": results["objects"]["is_truncated"],
             },
+            "jobs": results["jobs"],
             "problems": results["status"]["problems"],
             "left_out": results["events"]["left_out"],
         }
@@ -156,16 +157,16 @@ class ViewModel:
         self._totals.append((now, ran, failed))
         # Workers report every half second, so the rate over a single round would oscillate.
         at, before, _failed = self._totals[max(0, len(self._totals) - 3)]
-        nodes = sections["nodes"]
+        nodes = [node for node in sections["nodes"]["rows"] if node["state"] != "DEAD"]
         self.history.append(
             {
                 "at": now,
                 "rate": max(0, ran - before) / (now - at) if now > at else None,
-                "cpus": round(sum(node["cpus"] - node["cpus_free"] for node in nodes["rows"]), 2),
-                "cpus_total": sum(node["cpus"] for node in nodes["rows"]),
+                "cpus": round(sum(node["cpus"] - node["cpus_free"] for node in nodes), 2),
+                "cpus_total": sum(node["cpus"] for node in nodes),
                 "waiting": sum(group["count"] for group in waiting),
-                "memory": sum(node["store_used"] for node in nodes["rows"]),
-                "memory_total": sum(node["store_total"] for node in nodes["rows"]),
+                "memory": sum(node["store_used"] for node in nodes),
+                "memory_total": sum(node["store_total"] for node in nodes),
                 "errors": self._recent_errors(results["errors"]["rows"], now),
             }
         )

@@ -36,7 +36,8 @@ class AdminClient:
         deadline = time.monotonic() + _RESTART_WAIT_S
         while True:
             try:
-                self._control, self._rpc = _connect(directory)
+                self.process_id = new_process_id(directory)
+                self._control, self._rpc = _connect(directory, self.process_id)
             except errors.NodeStartError:
                 # A restarting node still holds its directory's lock, and will answer shortly.
                 if running_pid(directory) is None or time.monotonic() > deadline:
@@ -47,7 +48,7 @@ class AdminClient:
 
     def query(self, what: str, **arguments: Any) -> Any:
         """Run an INSPECT query (brokers/state_api/node_status.py), and return its result."""
-        return self._request(messages.INSPECT, what, arguments)
+        return self.request(messages.INSPECT, what, arguments)
 
     def voters(self, op: str = "list", node: bytes | None = None) -> list[dict[str, Any]]:
         """Optionally change the GCS voters, and return them.
@@ -57,7 +58,7 @@ class AdminClient:
             node: the node whose voter is added, removed or made the leader. The voter of a dead
                 node is named by its own id.
         """
-        rows: list[dict[str, Any]] = self._request(messages.VOTERS, op, node)
+        rows: list[dict[str, Any]] = self.request(messages.VOTERS, op, node)
         return rows
 
     def backup(self, cursor: bytes) -> tuple[bytes, bytes]:
@@ -65,18 +66,23 @@ class AdminClient:
 
         Pass b"" to get the first part. The returned cursor is b"" after the last part.
         """
-        next_cursor, part = self._request(messages.BACKUP, cursor)
+        next_cursor, part = self.request(messages.BACKUP, cursor)
         return next_cursor, part
 
     def delete_state(self, namespace: str, name: str) -> None:
         """Delete the journal of a named actor that is not running."""
-        self._request(messages.DELETE_DURABLE_STATE, namespace, name)
+        self.request(messages.DELETE_DURABLE_STATE, namespace, name)
 
     def kill_actor(self, actor: bytes, *, no_restart: bool) -> bool:
         """Kill an actor's incarnation, wait for its end, and return whether the actor restarts."""
-        return bool(self._request(messages.KILL_ACTOR, actor, no_restart))
+        return bool(self.request(messages.KILL_ACTOR, actor, no_restart))
 
-    def _request(self, kind: int, *fields: Any) -> Any:
+    def kv(self, op: str, namespace: str, *arguments: Any) -> Any:
+        """Run an operation on the key-value table."""
+        return self.request(messages.KV, op, [namespace, *arguments])
+
+    def request(self, kind: int, *fields: Any) -> Any:
+        """Send an RPC, and return its reply or raise its error."""
         try:
             self._rpc.send(frames.pack(kind, *fields))
             reply = self._rpc.receive()
@@ -105,7 +111,10 @@ class AdminClient:
 
     def drain(self, node: bytes, timeout_s: float, *, force: bool) -> None:
         """Ask a node to leave its cluster. The "nodes" query shows the progress."""
-        self._rpc.send(frames.pack(messages.DRAIN_NODE, node, timeout_s, force))
+        try:
+            self._rpc.send(frames.pack(messages.DRAIN_NODE, node, timeout_s, force))
+        except OSError as error:
+            raise errors.NodeDiedError(f"the node at {self.directory} is gone: {error}") from None
         # As in stop(), a reply confirms the request. A node with nothing to drain exits first.
         with contextlib.suppress(errors.NodeDiedError):
             self.query("totals")
@@ -121,10 +130,9 @@ class AdminClient:
         self.close()
 
 
-def _connect(directory: str) -> list[unix_stream.Channel]:
+def _connect(directory: str, process_id: bytes) -> list[unix_stream.Channel]:
     """Open the control channel and the RPC stream. Raise NodeStartError if no node answers."""
     path = os.path.join(directory, "node.sock")
-    process_id = new_process_id(directory)
     streams: list[unix_stream.Channel] = []
     try:
         for role in ("observer", "calls"):

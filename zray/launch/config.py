@@ -20,6 +20,7 @@ from zray import errors
 from zray.alias import variables as ray_variables
 from zray.host.text_files import decode_text
 from zray.job_config import JobConfig
+from zray.options.timeout import seconds_between
 from zray.options.validators import (
     WrongTypeError,
     WrongValueError,
@@ -29,6 +30,8 @@ from zray.options.validators import (
     integer_from,
     text,
 )
+from zray.protocol.detached_jobs import CONTEXT_VARIABLE
+from zray.protocol.ids import JOB_VARIABLE, OWNER_VARIABLE, WORKER_VARIABLE
 from zray.protocol.limits import NODE_LEASE_S
 from zray.protocol.units import RESOURCE_UNITS, RESOURCE_UNITS_MAX
 
@@ -42,7 +45,10 @@ _ADVERTISED = re.compile(
     r"|(?:\[[0-9a-fA-F:.]+\]|[^\s:/\[\]]+)(?::(?P<port>\d{1,5}))?"
 )
 _FILES = ("zray.toml", "pyproject.toml")
-_OTHER_VARIABLES = {"ZRAY_CONFIG", "ZRAY_TMPDIR", "ZRAY_JOB_ID", "ZRAY_WORKER_ID", "ZRAY_PYTHON"}
+_OTHER_VARIABLES = {
+    *("ZRAY_CONFIG", "ZRAY_TMPDIR", "ZRAY_PYTHON"),
+    *(JOB_VARIABLE, OWNER_VARIABLE, WORKER_VARIABLE, CONTEXT_VARIABLE),
+}
 """ZRAY_* variables that are not settings."""
 
 
@@ -104,24 +110,6 @@ def _amount(name: str, value: Any) -> float:
         except ValueError:
             raise WrongValueError(f"it must be a number, not {value!r}") from None
     return amount(name, value)
-
-
-def _seconds(min_s: float, max_s: float) -> Callable[[str, Any], float]:
-    """Return a validator for a duration within these bounds."""
-
-    def check(_name: str, value: Any) -> float:
-        text = f"it must be a number of seconds from {min_s:g} to {max_s:g}"
-        if isinstance(value, bool) or not isinstance(value, (int, float, str)):
-            raise WrongTypeError(text)
-        try:
-            seconds = float(value)
-        except ValueError:
-            raise WrongValueError(text) from None
-        if not min_s <= seconds <= max_s:
-            raise WrongValueError(text)
-        return seconds
-
-    return check
 
 
 def _boolean(name: str, value: Any) -> bool:
@@ -265,12 +253,17 @@ SETTINGS: dict[str, Setting] = {
     "bulk_advertise": Setting(_advertised, "cluster", "like advertise, for bulk_port"),
     "keys": Setting(text, "cluster", "directory of the cluster's keys, or none"),
     "lease_s": Setting(
-        _seconds(NODE_LEASE_S, 600),
+        seconds_between(NODE_LEASE_S, 600),
         "cluster",
         "seconds without a heartbeat after which a node is declared dead",
     ),
+    "drain_s": Setting(
+        seconds_between(0, 3600), "cluster", "seconds for which a node drains after SIGTERM"
+    ),
     "grace_s": Setting(
-        _seconds(1, 86_400), "cluster", "seconds that a node with an expired lease keeps its actors"
+        seconds_between(1, 86_400),
+        "cluster",
+        "seconds that a node with an expired lease keeps its actors",
     ),
 }
 REMOTE_DRIVER_SETTINGS = ("driver_host", "driver_port", "driver_bulk_port", "driver_advertise")

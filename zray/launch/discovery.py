@@ -21,6 +21,7 @@ from zray.host import node_directory, seed_addresses
 from zray.launch import node_address
 from zray.launch.config import Resolved, refuse_node_settings
 from zray.net.curve import ClusterKeys, default_directory
+from zray.protocol.detached_jobs import JobContext
 from zray.protocol.roles import Role
 
 NO_KEYS = "none"
@@ -62,6 +63,8 @@ def choose_node(settings: Resolved, explicit: Mapping[str, Any]) -> NodeChoice:
     """
     address = settings.values.get("address")
     warn_if_address_is_ignored(address)
+    if address == "auto" and (job := JobContext.of(os.environ)) is not None:
+        address = job.directory
     if address is None:
         return _recent_or_embedded(settings, explicit)
     if address == "local":

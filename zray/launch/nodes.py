@@ -158,8 +158,11 @@ class OwnNode:
             shutil.rmtree(self.directory, ignore_errors=True)
             raise
 
-    def stop(self, *, terminate: bool = False) -> None:
+    def stop(self, *, terminate: bool = False, wait: bool = True) -> None:
         """Wait for the node, which exits when its driver's control channel closes."""
+        if not wait:
+            self.process.returncode = 0  # init adopts it, and it removes its own directory.
+            return
         if terminate:
             self.process.terminate()
         try:
@@ -217,13 +220,14 @@ def _wait_ready(descriptor: int, process: subprocess.Popen[bytes], log_path: str
         readable = is_readable(descriptor, remaining_s)
         if not readable:
             raise errors.NodeStartError(
-                f"the node was not ready after {NODE_START_TIMEOUT_S} s; its log: {_tail(log_path)}"
+                f"the node was not ready after {NODE_START_TIMEOUT_S} s; its log:"
+                f" {log_tail(log_path)}"
             )
         part = os.read(descriptor, 65536)
         if not part:
             raise errors.NodeStartError(
                 f"the node ended with status {process.wait()} before it was ready; its log:"
-                f" {_tail(log_path)}"
+                f" {log_tail(log_path)}"
             )
         line += part
     report = json.loads(line)
@@ -280,7 +284,7 @@ def _join_timeout_message(status: dict[str, Any], addresses: list[str], *, is_dr
     )
 
 
-def _tail(path: str) -> str:
+def log_tail(path: str) -> str:
     try:
         with open(path, "rb") as log:
             return log.read()[-2000:].decode(errors="replace") or "(empty)"

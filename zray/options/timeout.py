@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from math import inf
 from typing import Any
+
+from zray.options.validators import WrongTypeError, WrongValueError
 
 from .validators import WrongTypeError, WrongValueError
 
@@ -71,3 +74,21 @@ def _to_float(timeout: Any, name: str) -> float:
             pass  # Other complex types and signalling NaNs are rejected below.
     advice = f": give {name}.total_seconds()" if hasattr(timeout, "total_seconds") else ""
     raise TypeError(f"{name}={timeout!r}: it must be a number of seconds, or None{advice}")
+
+
+def seconds_between(min_s: float, max_s: float) -> Callable[[str, Any], float]:
+    """Return a validator for a duration within these bounds."""
+
+    def check(_name: str, value: Any) -> float:
+        text = f"it must be a number of seconds from {min_s:g} to {max_s:g}"
+        if isinstance(value, bool) or not isinstance(value, (int, float, str)):
+            raise WrongTypeError(text)
+        try:
+            duration = float(value)
+        except ValueError:
+            raise WrongValueError(text) from None
+        if not min_s <= duration <= max_s:
+            raise WrongValueError(text)
+        return duration
+
+    return check

@@ -5,9 +5,11 @@ No module of this package opens a socket, reads a clock or draws a random number
     arguments.py          The argument record of a task or an actor call.
     at_most_once.py       A dead worker's record of tasks that must not run twice.
     authorization.py      Checks of the ids that a peer message may name.
+    autoscaling.py        The records that the nodes and the autoscaler exchange.
     cancelled.py          The error of a cancelled task or call.
     end_reasons.py        The reasons for which an actor ends.
     deadlines.py          The deadline of a task or call, between processes.
+    detached_jobs.py      The record of a detached job.
     events.py             The field names of events, and the decoding of event batches.
     frames.py             The encoding and decoding of message headers.
     ids.py                The ids of nodes, processes, tasks, objects and actors.

@@ -16,3 +16,8 @@ NODE_STOPPED = "its node was stopped"
 
 def is_end_reason(value: Any) -> bool:
     return type(value) is str and value in get_args(EndReason)
+
+
+def shell_exit_code(returncode: int) -> int:
+    """Convert Popen's return code, in which a signal is negative, to a shell's exit code."""
+    return returncode if returncode >= 0 else 128 - returncode

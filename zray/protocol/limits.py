@@ -349,6 +349,18 @@ BUNDLES_MAX = 1000
 EVENTS_REPLY_S = 0.25
 """A query for events waits at most this long for workers that do not reply."""
 
+SIGTERM_DRAIN_S = 25.0
+"""The default time for which a node drains after SIGTERM. Slurm and Kubernetes wait for 30 s."""
+
+JOB_LOG_BYTES_MAX = 4 * 1024 * 1024
+"""The GCS keeps this much of the latest output of each detached job."""
+
+DETACHED_JOBS_KEPT = 100
+"""The number of ended detached jobs that the GCS keeps, with their output."""
+
+JOB_CANCEL_GRACE_S = 10.0
+"""The time between SIGTERM and SIGKILL for the driver of a cancelled job."""
+
 QUERY_REPLY_S = 2.0
 """A cluster-wide query waits at most this long for a silent node, and then reports it as
 missing."""

@@ -614,9 +614,9 @@ GOODBYE = _rpc(
     61,
     "GOODBYE",
     "process",
-    {"failed": or_none(is_flag), "done": is_flag},
-    "Announces a clean disconnect. A driver reports whether its program failed, or null if"
-    " its exit status will show that. done is true if all its submissions have an outcome."
+    {"failed": is_flag, "done": is_flag, "exiting": is_flag},
+    "Announces a clean disconnect. A driver reports whether its program failed, and whether"
+    " its process is about to exit. done is true if all its submissions have an outcome."
     " The node replies once it has forwarded the output of the driver's tasks.",
 )
 EVENTS = _rpc(

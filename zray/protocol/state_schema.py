@@ -184,11 +184,15 @@ _JOBS = StateTable(
     "jobs",
     "job_id",
     {
-        "job_id": "the id of its driver, in hex",
+        "job_id": "the id of its driver in hex, or the one that `zray-node run --detach` prints",
         "status": (
             "RUNNING, SUCCEEDED, FAILED (the driver died, raised an error or exited with a"
-            " nonzero status) or STOPPED. Linux before 6.15 does not report the status of a"
-            " program that calls sys.exit(), so such a job counts as SUCCEEDED there"
+            " nonzero status) or STOPPED (cancelled)"
+        ),
+        "exit_code": (
+            "the driver's exit code, or None if it is unknown. A job that is not detached ends with"
+            " zray.shutdown(), and has a code only if its program exits without that call, on Linux"
+            " 6.15 or later"
         ),
         "entrypoint": "the driver's command line",
         "start_time": "the start time in ms since 1970",
@@ -199,6 +203,11 @@ _JOBS = StateTable(
     {
         "namespace": "the namespace of its named actors",
         "message": "the reason why it failed, if known",
+        "is_detached": "whether `zray-node run --detach` has started it",
+        "parent_job_id": (
+            "the detached job that this driver belongs to. Such a driver is listed only with a"
+            " filter on this column or on job_id"
+        ),
     },
     ("status",),
     "The drivers of all nodes. For dead nodes, the GCS supplies the jobs. Each node and"

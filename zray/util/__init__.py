@@ -29,6 +29,7 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from zray.autoscaler.sdk import request_resources
     from zray.serialization.inspect import inspect_serializability
     from zray.serialization.reducers import deregister_serializer, register_serializer
     from zray.state import get_node_ip_address
@@ -63,6 +64,7 @@ _MODULE_OF = {
     "placement_group_table": "zray.util.placement_group",
     "remove_placement_group": "zray.util.placement_group",
     "register_serializer": "zray.serialization.reducers",
+    "request_resources": "zray.autoscaler.sdk",
 }
 _NOT_HERE = {
     "accelerators": "this release does not tell models of GPUs apart: use labels or resources",
@@ -96,6 +98,7 @@ __all__ = [
     "placement_group_table",
     "register_serializer",
     "remove_placement_group",
+    "request_resources",
 ]
 
 

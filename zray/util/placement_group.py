@@ -165,16 +165,7 @@ def placement_group(
         raise errors.OptionError("lifetime must be None or 'detached'", option="lifetime")
     if not isinstance(name, str):
         raise errors.OptionError("name must be a string", option="name")
-    selectors = [{}] * len(bundles) if bundle_label_selector is None else bundle_label_selector
-    if not bundles or len(selectors) != len(bundles):
-        raise errors.OptionError(
-            "bundles must be a list of dicts, with as many label selectors or none",
-            option="bundles",
-        )
-    rows = [
-        [_units(bundle), _selector(selector)]
-        for bundle, selector in zip(bundles, selectors, strict=True)
-    ]
+    rows = _parse_bundles(bundles, bundle_label_selector)
     check_size("a placement group", [name, rows], OPTION_BYTES_MAX, instead="make several")
     runtime = _global_state.runtime()
     detached = lifetime == "detached"
@@ -190,6 +181,19 @@ def _change(op: str, fields: list[Any]) -> Any:
     created = call_in_cluster(f"{op}_placement_group", _change, op, fields)
     runtime.rpc.request(messages.GROUP, "await", [created or fields[0], op == "remove"])
     return created
+
+
+def _parse_bundles(
+    bundles: Sequence[Mapping[str, float]], selectors: Sequence[Mapping[str, str]] | None
+) -> list[tuple[dict[str, int], dict[str, str]]]:
+    """Validate bundles and their label selectors, and convert the amounts to units."""
+    selectors = [{}] * len(bundles) if selectors is None else selectors
+    if not bundles or len(selectors) != len(bundles):
+        raise errors.OptionError(
+            "bundles must be a list of dicts, with as many label selectors or none",
+            option="bundles",
+        )
+    return list(zip(map(_units, bundles), map(_selector, selectors), strict=True))
 
 
 def _units(bundle: Mapping[str, float]) -> dict[str, int]:

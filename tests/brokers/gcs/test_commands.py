@@ -42,7 +42,7 @@ GOOD = {
     "ACTOR_LOOKUP": [ACTOR],
     "ACTOR_LIST": [None, None, 10, b""],
     "JOB_START": [{"job_id": DRIVER, "entrypoint": "train.py"}],
-    "JOB_FINISH": [DRIVER, "succeeded", 2.0, ""],
+    "JOB_FINISH": [DRIVER, "succeeded", 2.0, "", None],
     "JOB_LIST": [10, b""],
     "NODE_LIST": [10, b""],
     "FUNCTION_CHUNK": [bytes(16), 1, b"x"],
@@ -502,15 +502,15 @@ def test_nodes_and_jobs_are_listed_page_by_page(run):
 def test_a_job_keeps_its_first_final_state(run):
     assert run("JOB_START", {"job_id": DRIVER}) is True
     assert run("JOB_START", {"job_id": DRIVER}) is False
-    assert run("JOB_FINISH", DRIVER, "failed", 2.0, "x") == "failed"
-    assert run("JOB_FINISH", DRIVER, "succeeded", 3.0, "y") == "failed"
+    assert run("JOB_FINISH", DRIVER, "failed", 2.0, "x", None) == "failed"
+    assert run("JOB_FINISH", DRIVER, "succeeded", 3.0, "y", None) == "failed"
     ((packed,), _after) = run("JOB_LIST", 10, b"")
     ended = JobRecord.unpack(packed)
     assert (ended.state, ended.ended_at, ended.message) == ("failed", 2.0, "x")
     with pytest.raises(GcsError, match="not known"):
-        run("JOB_FINISH", b"nobody!!", "failed", 2.0, "x")
+        run("JOB_FINISH", b"nobody!!", "failed", 2.0, "x", None)
     with pytest.raises(RemoteProtocolError, match="state"):
-        check_command(Command("JOB_FINISH", (DRIVER, "running", 2.0, "")))
+        check_command(Command("JOB_FINISH", (DRIVER, "running", 2.0, "", None)))
 
 
 def test_keys_and_values(run):
@@ -630,3 +630,9 @@ def test_a_transaction_with_an_oversized_reply_is_rejected(run, monkeypatch):
     with pytest.raises(GcsError, match="read large values with GET"):
         run("TRANSACT", [], [["get", "kv", b"\0k"], ["put", "kv", b"x", b""]], [])
     assert run("GET", "kv", b"x") is None
+
+
+def test_a_job_record_of_schema_1_has_no_exit_code() -> None:
+    stored = b"\x9a\x01\xc4\x01j\xc4\x01j\x07\xa4a.py\xa1n\x05\x09\xa6failed\xa3why"
+    job = JobRecord.unpack(stored)
+    assert (job.state, job.message, job.exit_code, job.parent_job) == ("failed", "why", None, "")

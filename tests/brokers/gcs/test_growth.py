@@ -40,7 +40,7 @@ def test_finished_jobs_and_actors_are_pruned_even_if_no_node_dies(world, small_l
         node.start("JOB_START", {"job_id": job})
         node.start("ACTOR_REGISTER", named_actor(job, f"actor {number}"))
         node.start("ACTOR_END", job + bytes(8), False)
-        node.start("JOB_FINISH", job, "succeeded", 1.0, "")
+        node.start("JOB_FINISH", job, "succeeded", 1.0, "", None)
         if number % KEPT == 0:
             world.passes(1.0, step=0.5)
     world.passes(10.0, step=0.5)

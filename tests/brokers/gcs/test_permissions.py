@@ -44,7 +44,7 @@ ITS_OWN: list[tuple[Any, ...]] = [
     ("FUNCTION_PUT", (b"h" * 16, 1, b"c")),
     ("LEAVE", (OWN, 1)),
     ("JOB_START", ({"job_id": DRIVER},)),
-    ("JOB_FINISH", (DRIVER, "failed", 1.0, "")),
+    ("JOB_FINISH", (DRIVER, "failed", 1.0, "", None)),
     ("ACTOR_REGISTER", ({"actor_id": DRIVER + bytes(8), "job_id": DRIVER, "node_id": OWN},)),
     ("ACTOR_UPDATE", (DRIVER + bytes(8), {"state": "dead"})),
     ("ACTOR_END", (DRIVER + bytes(8), True)),
@@ -60,7 +60,7 @@ OF_OTHERS: list[tuple[Any, ...]] = [
     ("JOIN", (OWN, {}, {"CPU": 1.0}, {}, "", 1, "client")),
     ("JOIN", (OWN, {}, {}, {}, "", 1, "node")),
     ("JOB_START", ({"job_id": OTHER},)),
-    ("JOB_FINISH", (OTHER, "failed", 1.0, "")),
+    ("JOB_FINISH", (OTHER, "failed", 1.0, "", None)),
     ("ACTOR_REGISTER", ({"actor_id": OTHER + bytes(8), "job_id": DRIVER},)),
     ("ACTOR_REGISTER", ({"actor_id": DRIVER + bytes(8), "job_id": DRIVER, "node_id": NODE},)),
     ("ACTOR_UPDATE", (OTHER + bytes(8), {"state": "dead"})),
@@ -166,3 +166,10 @@ def test_an_alternative_encoding_of_the_table_name_does_not_bypass_the_acl_check
     assert unpack_plain(longer) == unpack_plain(put)
     sent = pack(COMMANDS, SESSION, 1, 1, [longer])
     assert names(joined("node").authorize(Role.NODE, sent, may_change_keys=False)) == ["REFUSED"]
+
+
+def test_a_gateway_may_list_detached_jobs_but_not_read_their_output() -> None:
+    record, output = (("KV_GET", ("zray.jobs", key)) for key in (b"job/ab", b"log/ab/0"))
+    sent = frame(record, output, ("RANGE", ("kv", b"", 10, b"")))
+    assert names(joined("gateway").authorize(Role.GATEWAY, sent)) == ["KV_GET", *["REFUSED"] * 2]
+    assert joined().authorize(Role.CLIENT, sent) == sent

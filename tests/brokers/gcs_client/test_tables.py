@@ -372,13 +372,13 @@ def test_code_and_job_config_are_found_without_the_node_of_the_driver(
 ) -> None:
     one, two = sides
     code = bytes(range(256)) * 10_000
-    one.tables.job_started(one.driver, 7, "program", 5.0)
+    one.tables.job_started(one.driver, 7, {"entrypoint": "program"}, 5.0)
     one.tables.put_function(code_hash(code), code)
     one.client.session.flush()
     world.settle()
     two.tables.get_function(code_hash(code), one.driver.hex(), two.done)
     assert two.answer() == [code, one.node.processes.jobs[one.driver.hex()]]
-    one.tables.job_ended(one.driver, "succeeded", 6.0)
+    one.tables.job_ended(one.driver, "succeeded", 6.0, 0)
     world.settle()
     two.tables.get_function(code_hash(b"other"), one.driver.hex(), two.done)
     assert two.answer() == [None, None]
@@ -391,7 +391,7 @@ def test_the_names_and_jobs_of_a_dead_node_are_removed(
     one, two = sides
     one.register("n")
     assert one.answer() is True
-    one.tables.job_started(one.driver, 7, "program", 5.0)
+    one.tables.job_started(one.driver, 7, {"entrypoint": "program"}, 5.0)
     world.settle()
     world.replica.on_peer_died(A)
     world.run()

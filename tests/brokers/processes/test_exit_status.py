@@ -26,9 +26,9 @@ def loop() -> Iterator[Loop]:
     wake.close()
 
 
-def ends(loop: Loop, status: int, *, is_reaped: bool) -> list[bool]:
-    """Return the failure reports for a process that exits with the given status."""
-    exits, told = DriverExits(loop), list[bool]()
+def ends(loop: Loop, status: int, *, is_reaped: bool) -> list[int | None]:
+    """Return the reported exit codes for a process that exits with the given status."""
+    exits, told = DriverExits(loop), list[int | None]()
     with subprocess.Popen(
         ["sh", "-c", f"read line; exit {status}"], stdin=subprocess.PIPE
     ) as child:
@@ -45,24 +45,22 @@ def ends(loop: Loop, status: int, *, is_reaped: bool) -> list[bool]:
 
 @pytest.mark.parametrize("is_reaped", [True, False])
 @pytest.mark.parametrize("status", [0, 3])
-def test_the_exit_status_decides_whether_a_driver_has_failed(
-    loop: Loop, status: int, is_reaped: bool
-) -> None:
+def test_the_exit_code_of_a_driver_is_reported(loop: Loop, status: int, is_reaped: bool) -> None:
     is_known = EXPOSES_EXIT_STATUS or not is_reaped
-    assert ends(loop, status, is_reaped=is_reaped) == [is_known and status != 0]
+    assert ends(loop, status, is_reaped=is_reaped) == [status if is_known else None]
 
 
-def test_a_driver_that_outlives_its_node_has_not_failed(loop: Loop) -> None:
-    exits, told = DriverExits(loop), list[bool]()
+def test_a_driver_that_outlives_its_node_has_no_exit_code(loop: Loop) -> None:
+    exits, told = DriverExits(loop), list[int | None]()
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
         exits.watch(DRIVER, child.pid)
         exits.when_exited(DRIVER, told.append)
         exits.close()
         child.kill()
-    assert told == [False]
+    assert told == [None]
 
 
-def test_a_driver_that_could_not_be_watched_has_not_failed(loop: Loop) -> None:
-    exits, told = DriverExits(loop), list[bool]()
+def test_a_driver_that_could_not_be_watched_has_no_exit_code(loop: Loop) -> None:
+    exits, told = DriverExits(loop), list[int | None]()
     exits.when_exited(DRIVER, told.append)
-    assert told == [False]
+    assert told == [None]

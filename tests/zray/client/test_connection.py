@@ -38,7 +38,7 @@ def test_a_message_added_while_calls_are_written_is_sent_once() -> None:
     """Regression: both this flush and the next sent it, so tasks ran twice."""
     client = OfflineClient()
     client.connection.rpc_stream = client.connection.transport = streams = Streams(client.session)
-    client.session.outbox.call(messages.GOODBYE, False, True)
+    client.session.outbox.call(messages.GOODBYE, False, True, False)
     client.sender.flush()
     client.sender.flush()
     assert streams.sent == [WORKER]

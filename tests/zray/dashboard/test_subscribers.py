@@ -36,6 +36,7 @@ class Source:
             **dict.fromkeys(("functions", "errors", "running"), empty),
             "workers": {**empty, "count": 0},
             **dict.fromkeys(("actors", "objects"), empty),
+            "jobs": [],
         }
 
     def explain(self, _identity):

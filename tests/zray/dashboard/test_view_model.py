@@ -49,6 +49,7 @@ def found():
         "actors": rows(),
         "actor_counts": [],
         "objects": rows(),
+        "jobs": [],
     }
 
 
@@ -163,3 +164,10 @@ def test_the_message_for_a_huge_cluster_is_under_a_mebibyte_with_exact_counts(fo
     assert sections["nodes"]["count"] == 1000
     assert sections["workers"]["count"] == 4000
     assert len(json.dumps([sections, spans])) < 1 << 20
+
+
+def test_the_cpus_of_a_dead_node_are_not_in_use(found):
+    found["status"]["nodes"].append(node("bb", state="DEAD", resources_available={}))
+    picture = ViewModel()
+    picture.sections(found, 10.0)
+    assert (picture.history[0]["cpus"], picture.history[0]["cpus_total"]) == (3, 4)

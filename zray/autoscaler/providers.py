@@ -1,0 +1,244 @@
+"""The providers, which start and stop nodes: locally, through Slurm, or with the user's commands.
+
+A provider knows a node only by the name of its launch, so a restarted autoscaler needs no handle
+that it might not have recorded. All methods block, and stop() is idempotent.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Collection, Iterator, Sequence
+from typing import Any, Protocol
+
+import psutil
+
+from zray import errors
+from zray.autoscaler.config import TypeConfig
+from zray.autoscaler.ledger import LaunchRecord
+from zray.host.node_directory import default_directory
+from zray.launch.config import SETTINGS
+from zray.launch.nodes import package_environment
+
+_COMMAND_TIMEOUT_S = 120.0
+_EXIT_TIMEOUT_S, _POLL_S = 10.0, 0.05
+_OUTPUT_BYTES = 1000
+_SHUTDOWN_S = 5
+"""The time that a node needs after its drain."""
+_START = (sys.executable, "-P", "-m", "zray.cli", "start")
+
+
+class ProviderError(errors.ClusterError):
+    """A provider could not start, list or stop nodes. Its message has the provider's own output."""
+
+
+class Provider(Protocol):
+    """A source of nodes."""
+
+    poll_s: float
+    """The interval between two calls of alive()."""
+
+    def start(
+        self, launch: LaunchRecord, config: TypeConfig, keys: str, options: list[str]
+    ) -> None:
+        """Have `zray-node start` run with these keys and options, now or later."""
+        ...
+
+    def alive(self, names: Collection[str]) -> dict[str, str]:
+        """Return the launches that may still join, each with the reason why it is queued, or ""."""
+        ...
+
+    def stop(self, launch: LaunchRecord) -> None: ...
+
+
+class LocalProvider:
+    """Runs nodes on this machine. They outlive the autoscaler, as remote ones do."""
+
+    poll_s = 0.5
+
+    def start(
+        self, launch: LaunchRecord, config: TypeConfig, keys: str, options: list[str]
+    ) -> None:
+        command = [*_START, *options, "--keys", keys, *config.args]
+        child = _spawn([*command, "--dir", self._directory(launch.name)], _output_path(launch))
+        threading.Thread(target=child.wait, daemon=True).start()
+
+    def alive(self, names: Collection[str]) -> dict[str, str]:
+        return {name: "" for name, _process in self._processes(names)}
+
+    def stop(self, launch: LaunchRecord) -> None:
+        kill_at = time.monotonic() + _EXIT_TIMEOUT_S
+        while processes := list(self._processes([launch.name])):
+            if time.monotonic() > kill_at + _EXIT_TIMEOUT_S:
+                raise ProviderError("its processes do not end after SIGKILL")
+            for _name, process in processes:
+                # The node ends with its parent, and then ends its workers in order.
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    if "--ephemeral" in process.info["cmdline"] or time.monotonic() > kill_at:
+                        process.kill()
+            time.sleep(_POLL_S)
+        shutil.rmtree(self._directory(launch.name), ignore_errors=True)
+
+    @staticmethod
+    def _directory(name: str) -> str:
+        return os.path.join(os.path.dirname(default_directory()), name)
+
+    @staticmethod
+    def _processes(names: Collection[str]) -> Iterator[tuple[str, Any]]:
+        """Yield the processes of these launches. A recorded pid might have been reused."""
+        for process in psutil.process_iter(["cmdline"]):
+            words = process.info["cmdline"] or []
+            if "--dir" in words[:-1] and {"--ephemeral", "zray.brokers", "zray.actors"} & {*words}:
+                name = os.path.basename(words[words.index("--dir") + 1])
+                if name in names:
+                    yield name, process
+
+
+class SlurmProvider:
+    """Runs each node as a batch job, whose name is that of the launch."""
+
+    poll_s = 5.0
+
+    def start(
+        self, launch: LaunchRecord, config: TypeConfig, keys: str, options: list[str]
+    ) -> None:
+        settings = config.settings
+        defaults = [
+            f"--cpus-per-task={max(1, math.ceil(settings['num_cpus']))}",
+            # B: only the node gets the signal, and its workers finish their tasks.
+            f"--signal=B:TERM@{math.ceil(settings['drain_s']) + _SHUTDOWN_S}",
+        ]
+        if settings["num_gpus"] and not any(w.startswith(("--gpus", "-G")) for w in config.args):
+            defaults.append(f"--gres=gpu:{math.ceil(settings['num_gpus'])}")
+        # The last occurrence of an option wins, so the user overrides only the defaults.
+        fixed = ["--nodes=1", "--ntasks=1", "--no-requeue", f"--job-name={launch.name}"]
+        fixed.append(f"--output={_output_path(launch).replace('%', '%%')}")
+        script = f"#!/bin/sh\nexec {shlex.join([*_START, *options, '--keys', keys])}\n"
+        _run(["sbatch", *defaults, *config.args, *fixed], script)
+
+    def alive(self, names: Collection[str]) -> dict[str, str]:
+        command = ["squeue", "--noheader", "--all", f"--user={os.getuid()}", "--format=%j|%i|%T|%r"]
+        jobs = {}
+        for line in _run(command).splitlines():
+            name, _bar, rest = line.partition("|")
+            if name in names:
+                job, state, reason = rest.split("|", 2)
+                is_queued = state in ("PENDING", "CONFIGURING")
+                jobs[name] = f"Slurm job {job} is {state} ({reason})" if is_queued else ""
+        return jobs
+
+    def stop(self, launch: LaunchRecord) -> None:
+        _run(["scancel", f"--user={os.getuid()}", f"--name={launch.name}"])
+
+
+class CommandProvider:
+    """Runs the user's two commands. docs/how-to/autoscale.md has their contract."""
+
+    poll_s = math.inf
+
+    def start(
+        self, launch: LaunchRecord, config: TypeConfig, keys: str, options: list[str]
+    ) -> None:
+        command = [*config.start, launch.name, keys, *options, *config.args]
+        self._call(command, _output_path(launch), config.kind.start_timeout_s)
+
+    def alive(self, names: Collection[str]) -> dict[str, str]:
+        return dict.fromkeys(names, "")
+
+    def stop(self, launch: LaunchRecord) -> None:
+        os.makedirs(launch.directory, mode=0o700, exist_ok=True)
+        output = os.path.join(launch.directory, "stop-output")
+        self._call([*launch.stop_command, launch.name], output, _COMMAND_TIMEOUT_S)
+
+    @staticmethod
+    def _call(command: list[str], output: str, timeout_s: float) -> None:
+        # A file, unlike a pipe, lets the command leave a node running in the background.
+        child = _spawn(command, output)
+        try:
+            if not (code := child.wait(timeout_s)):
+                return
+            problem = f"exited with code {code}"
+        except subprocess.TimeoutExpired:
+            os.killpg(child.pid, signal.SIGKILL)
+            child.wait()
+            problem = f"did not return within {timeout_s:g} s"
+        raise ProviderError(f"{os.path.basename(command[0])} {problem}: {_tail(output)}")
+
+
+PROVIDERS: dict[str, Provider] = {
+    "local": LocalProvider(),
+    "slurm": SlurmProvider(),
+    "command": CommandProvider(),
+}
+
+
+def output_of(launch: LaunchRecord) -> str:
+    """Return the end of the output of a launch, on one line."""
+    return _tail(_output_path(launch))
+
+
+def _output_path(launch: LaunchRecord) -> str:
+    return os.path.join(launch.directory, "output")
+
+
+def _tail(path: str) -> str:
+    try:
+        with open(path, "rb") as file:
+            file.seek(max(0, file.seek(0, os.SEEK_END) - _OUTPUT_BYTES))
+            return " ".join(file.read().decode(errors="replace").split()) or "no output"
+    except OSError as error:
+        return f"{path} can't be read ({error.strerror})"
+
+
+def _environment() -> dict[str, str]:
+    """Return an environment without the settings of the local node, such as its port."""
+    settings = {f"ZRAY_{name.upper()}" for name in SETTINGS}
+    inherited = {name: text for name, text in package_environment().items() if name not in settings}
+    return inherited | {"ZRAY_CONFIG": os.devnull}
+
+
+def _spawn(command: Sequence[str], output: str) -> subprocess.Popen[bytes]:
+    with open(output, "wb") as file:
+        return subprocess.Popen(
+            command,
+            stdin=subprocess.DEVNULL,
+            stdout=file,
+            stderr=file,
+            env=_environment(),
+            start_new_session=True,
+        )
+
+
+def _run(command: list[str], text: str = "") -> str:
+    """Run one of Slurm's commands, and return its output."""
+    # These variables are filters, which could hide a job.
+    filters = ("SQUEUE_", "SCANCEL_")
+    try:
+        done = subprocess.run(
+            command,
+            input=text,
+            capture_output=True,
+            errors="replace",
+            env={
+                name: value
+                for name, value in _environment().items()
+                if not name.startswith(filters)
+            },
+            timeout=_COMMAND_TIMEOUT_S,
+            start_new_session=True,
+            check=False,
+        )
+    except subprocess.TimeoutExpired:
+        raise ProviderError(f"{command[0]} hung for {_COMMAND_TIMEOUT_S:g} s") from None
+    if done.returncode:
+        output = " ".join(done.stderr[-_OUTPUT_BYTES:].split())
+        raise ProviderError(output or f"{command[0]} exited with code {done.returncode}")
+    return done.stdout

@@ -1,0 +1,10 @@
+"""Detached jobs: programs whose driver runs on a node, and outlives the terminal that sent it.
+
+As in Ray, a job's *supervisor* is a detached actor that runs the driver as a subprocess. A retry is
+a restart of that actor, so it inherits the failover and the fencing of actors. The job's record and
+output are in the GCS, where they outlive the node.
+
+    submission.py  Uploads the working directory and creates the supervisor.
+    supervisor.py  The actor that runs the driver.
+    table.py       Reads and writes the records and the output.
+"""

@@ -1,0 +1,177 @@
+"""The actor that runs the driver of a detached job, and stores its output and its exit code."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+import time
+import traceback
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import psutil
+
+import zray
+from zray import _global_state, errors
+from zray.host.node_directory import read_report
+from zray.jobs.table import CHUNK_BYTES, JobTable
+from zray.net.poller import is_readable
+from zray.protocol.detached_jobs import CONTEXT_VARIABLE, DetachedJob, JobContext
+from zray.protocol.end_reasons import shell_exit_code
+from zray.protocol.ids import WORKER_VARIABLE
+from zray.protocol.limits import JOB_CANCEL_GRACE_S
+
+_POLL_S = 0.2
+_HEARTBEAT_S = 10.0
+"""The record is written at least this often, which gives a lost job an end time."""
+_BATCH_BYTES = 32 * CHUNK_BYTES
+
+
+class JobSpec(NamedTuple):
+    """The description of a job."""
+
+    job_id: str
+    entrypoint: str
+    arguments: list[str]
+    """The arguments of `zray-node run` that start the driver."""
+    working_dir: str
+    retries: int
+
+
+class JobSupervisor:
+    """One attempt of a job. The worker's directory is the job's copy of the working directory."""
+
+    def __init__(self, spec: JobSpec) -> None:
+        self._spec, self._runtime = spec, _global_state.runtime()
+        self._table = JobTable(self._request)
+        now = time.time()
+        stored = self._table.find(spec.job_id)
+        self._job = stored or DetachedJob(spec.job_id, spec.entrypoint, now, now)
+        if stored is None:  # Without retries: the submitter waits, and must hear of a full disk.
+            JobTable(self._runtime.rpc.request).put(self._job)
+        me = zray.get_runtime_context().current_actor
+        threading.Thread(target=self._supervise, args=(me,), daemon=True).start()
+
+    def exit(self) -> None:
+        zray.actor.exit_actor()
+
+    def _request(self, *request: Any) -> Any:
+        """Retry a request until the GCS answers. Meanwhile the pipe holds the driver's output."""
+        while True:
+            try:
+                return self._runtime.rpc.request(*request)
+            except errors.GcsError as error:
+                print(f"job {self._spec.job_id} waits for the GCS: {error}", file=sys.stderr)
+                time.sleep(1.0)
+
+    def _supervise(self, me: Any) -> None:
+        try:
+            if self._job.state == "running":  # An earlier attempt may have died after its end.
+                self._run()
+        except Exception as error:
+            message = f"its supervisor has failed: {error}"
+            self._save(traceback.format_exc().encode(), state="failed", message=message)
+        finally:
+            me.exit.options(num_returns=0).remote()
+
+    def _run(self) -> None:
+        job_id, node = self._spec.job_id, self._runtime.connection.node.hex()
+        if self._table.is_cancelled(job_id):
+            self._save(state="stopped", message="it was cancelled")
+            return
+        attempt = self._job.attempts + 1
+        note = f"zray: attempt {attempt} starts on node {node}\n" if attempt > 1 else ""
+        uploaded = _modification_times()
+        driver = self._start_driver()
+        self._save(note.encode(), attempts=attempt, node_id=node, driver_pid=driver.pid)
+        was_cancelled = self._follow(driver)
+        code = shell_exit_code(driver.returncode)
+        # If the driver has ended because its node stops, this write fails, and the job is retried.
+        self._save(self._keep_new_files(uploaded))
+        if was_cancelled:
+            self._save(state="stopped", exit_code=code, message="it was cancelled")
+        else:
+            self._save(state="failed" if code else "succeeded", exit_code=code)
+
+    def _start_driver(self) -> subprocess.Popen[bytes]:
+        spec, directory = self._spec, self._runtime.connection.directory
+        # The driver gets the node's environment, because a worker's limits its threads and GPUs.
+        environment = psutil.Process(read_report(directory)["pid"]).environ() | {
+            CONTEXT_VARIABLE: json.dumps(JobContext(spec.job_id, directory, spec.working_dir)),
+            WORKER_VARIABLE: os.environ[WORKER_VARIABLE],  # The driver ends with this worker.
+            "PYTHONUNBUFFERED": "1",
+            "PWD": os.getcwd(),
+        }
+        return subprocess.Popen(
+            [sys.executable, "-P", "-m", "zray.cli", "run", "--dir", directory, *spec.arguments],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            env=environment,
+            process_group=0,
+        )
+
+    def _follow(self, driver: subprocess.Popen[bytes]) -> bool:
+        """Store the driver's output until it exits, and return whether it was cancelled."""
+        assert driver.stdout is not None
+        kill_at: float | None = None
+        while driver.poll() is None:
+            if kill_at is None and self._table.is_cancelled(self._spec.job_id):
+                kill_at = time.monotonic() + JOB_CANCEL_GRACE_S
+                _signal_group(driver, signal.SIGTERM)
+            elif kill_at is not None and time.monotonic() > kill_at:
+                _signal_group(driver, signal.SIGKILL)
+            output = _read(driver.stdout.fileno())
+            if output or time.time() - self._job.updated_at > _HEARTBEAT_S:
+                self._save(output)
+        # A child of the driver may keep the pipe open, so its end is not awaited.
+        self._save(_read(driver.stdout.fileno()))
+        return kill_at is not None
+
+    def _keep_new_files(self, uploaded: dict[Path, int]) -> bytes:
+        """Move the job's files out of the copy, which is about to be deleted. Return a log line."""
+        written = [path for path, at in _modification_times().items() if uploaded.get(path) != at]
+        target = Path(self._runtime.connection.directory, "jobs", self._spec.job_id)
+        for path in written:
+            (target / path).parent.mkdir(parents=True, exist_ok=True)
+            shutil.move(path, target / path)
+        line = f"zray: the files that this job has written are in {os.uname().nodename}:{target}\n"
+        return os.fsencode(line) if written else b""
+
+    def _save(self, output: bytes = b"", **changes: Any) -> None:
+        job = self._table.append_log(self._job, output)
+        self._job = job._replace(updated_at=time.time(), **changes)
+        self._table.put(self._job)
+
+
+def _read(pipe: int) -> bytes:
+    """Collect output for a moment, so that a chatty program causes few writes to the GCS."""
+    output, deadline = bytearray(), time.monotonic() + _POLL_S
+    left_s = _POLL_S
+    while left_s > 0 and len(output) < _BATCH_BYTES and is_readable(pipe, left_s):
+        if not (data := os.read(pipe, _BATCH_BYTES)):
+            time.sleep(left_s)
+            break
+        output += data
+        left_s = deadline - time.monotonic()
+    return bytes(output)
+
+
+def _signal_group(driver: subprocess.Popen[bytes], number: int) -> None:
+    with contextlib.suppress(ProcessLookupError):
+        os.killpg(driver.pid, number)
+
+
+def _modification_times() -> dict[Path, int]:
+    times = {}
+    for path in Path().rglob("*"):
+        with contextlib.suppress(FileNotFoundError):  # A child of the driver may still be running.
+            if "__pycache__" not in path.parts and not path.is_dir():
+                times[path] = path.lstat().st_mtime_ns
+    return times
