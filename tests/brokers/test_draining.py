@@ -34,6 +34,7 @@ class World(dict[bytes, Any]):
         self.told: list[list[str] | None] = []
         self.stored_for_others = self.at_risk = 0
         self.stay: list[bytes] = []
+        self.replicas_of: list[bytes] = []
         self.moves = 0
         self.copies: dict[bytes, bytes] = {}
         self.manager = ActorManager(shared_workers_max=1)
@@ -61,8 +62,8 @@ class World(dict[bytes, Any]):
     def drain_cancelled(self, node: bytes) -> None:
         self.stay.append(node)
 
-    def changing_owner(self, _except_of: list[bytes]) -> int:
-        return 0
+    def changing_owner(self, except_of: list[bytes]) -> int:
+        return sum(owner not in except_of for owner in self.replicas_of)
 
     @property
     def nodes(self) -> list[Any]:
@@ -204,3 +205,13 @@ def test_sigterm_does_not_wait_if_no_other_node_stays(world: World) -> None:
     world.draining.on_sigterm(10.0)
     world.passes(ANNOUNCE_S)
     assert "by force" in world.why_stopped
+
+
+@pytest.mark.parametrize(("owner", "waits"), [(node_id(b"less"), True), (OTHER, False)])
+def test_a_successor_waits_for_a_draining_owner_with_a_lower_id(world, owner, waits) -> None:
+    world.replicas_of = [owner]
+    world.draining.on_leaving(owner, [])
+    world.draining.begin(10.0, force=False)
+    assert not world.why_stopped, "the owner has not heard of this drain yet"
+    world.passes(2 * ANNOUNCE_S)
+    assert world.why_stopped == ("" if waits else "drained")

@@ -142,6 +142,11 @@ def test_actors_groups_and_the_floor_start_their_types_and_keep_their_nodes(scal
     actor = Where.options(resources={"license": 1}, max_restarts=1).remote()
     assert zray.get(actor.node_type.remote(), timeout=WAIT_S) == "licensed"
     (licensed,) = scaled.nodes()
+    # This actor replaces the first, and holds no resources. A drain would restart it.
+    there = {"zray.io/node-type": "licensed"}
+    resident = Where.options(num_cpus=0, label_selector=there, max_restarts=1).remote()
+    zray.get(resident.node_type.remote(), timeout=WAIT_S)
+    zray.kill(actor)
     ssd = [{"disk": "ssd"}] * 2
     group = placement_group([{"CPU": 0.5}] * 2, "STRICT_SPREAD", bundle_label_selector=ssd)
     zray.get(group.ready(), timeout=WAIT_S)

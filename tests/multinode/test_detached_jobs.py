@@ -57,12 +57,13 @@ def test_a_job_runs_from_its_uploaded_files_and_reports_to_a_client(cluster, pla
     head = cluster.add_node(resources={"a": 1})
     cluster.add_node(resources={"b": 1})
     remote = client_options(place, cluster)
-    place.program("def read(): print(open('data').read())", "library.py", "laptop")
+    place.program("def read(): print(open('data').read()); return __file__", "library.py", "laptop")
     place.program("payload", "data", "laptop")
     text = """
     import sys, library, zray
     zray.init("auto")
-    zray.get([zray.remote(resources={n: 1})(library.read).remote() for n in "ab"])
+    copies = zray.get([zray.remote(resources={n: 1})(library.read).remote() for n in "ab"])
+    assert len(set(copies)) == 2, "each node has its own copy"
     print(sys.argv[1:], file=sys.stderr)
     open("weights", "w").write("trained")
     sys.exit(3)

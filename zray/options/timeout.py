@@ -6,8 +6,6 @@ from collections.abc import Callable
 from math import inf
 from typing import Any
 
-from zray.options.validators import WrongTypeError, WrongValueError
-
 from .validators import WrongTypeError, WrongValueError
 
 FOREVER_S = 1e9
