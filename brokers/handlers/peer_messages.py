@@ -90,8 +90,8 @@ def handle(
                 return
         member = cluster.members.get(sender.peer)
         if member is None:
-            if sender.peer in cluster.losses:
-                return  # The end of its link has overtaken its last messages.
+            if _has_left(cluster, sender):
+                return
             raise errors.RemoteProtocolError("a message of a node that is not a member")
         if member.role is not Role.NODE or sender.role is not Role.NODE:
             if not may_claim(sender.role, member.role):
@@ -115,6 +115,13 @@ def handle(
                 traceback.print_exception(error)
 
 
+def _has_left(cluster: ClusterInterface, sender: Sender) -> bool:
+    """Return whether the sender was a member. The end of a link may overtake its last messages."""
+    peer = sender.peer
+    was_member = peer in cluster.losses or cluster.membership.is_dead(peer)
+    return was_member and peer not in cluster.members
+
+
 def _defer_if_early(cluster: ClusterInterface, message: LinkMessage) -> bool:
     """Defer a message that may come from a successor. Return whether the caller must skip it.
 
@@ -128,7 +135,7 @@ def _defer_if_early(cluster: ClusterInterface, message: LinkMessage) -> bool:
             sender.role is Role.NODE
             and frames.unpack(header)[frames.KIND] not in cluster.open_handlers
         )
-        cluster.refused += is_void
+        cluster.refused += is_void and not _has_left(cluster, sender)
         return is_void
     return member.role is Role.NODE and cluster.deferred_messages.defer(message)
 
@@ -183,7 +190,11 @@ def _gcs_request(
 ) -> None:
     if cluster.gcs_proxy is None:
         raise errors.RemoteProtocolError("GCS_REQUEST to a node without a GCS process")
-    cluster.gcs_proxy.handle_call(sender, offset, nbytes, bytes(piece))
+    try:
+        cluster.gcs_proxy.handle_call(sender, offset, nbytes, bytes(piece))
+    except errors.RemoteProtocolError:
+        if not _has_left(cluster, sender):
+            raise
 
 
 def _gcs_raft(

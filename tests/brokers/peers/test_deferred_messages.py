@@ -63,6 +63,7 @@ class World:
             member_handlers={kind: self._rule(kind) for kind in PEER_ROWS},
             rejections=SimpleNamespace(ban=lambda _sender, why: self.shut_out.append(why)),
             refused=0,
+            losses={},
         )
         for node in (THEIRS, OTHER):
             self.membership.table_changed(NodeRow(node, 1, "tcp://there:1", alive=True), 0.0)
