@@ -16,6 +16,7 @@ HOW_TO = {
     "slurm.sh": "deploy-slurm.md",
     "ssh-launch": "deploy-ssh.md",
     "kubernetes.yaml": "deploy-kubernetes.md",
+    "kubernetes-autoscale.yaml": "deploy-kubernetes.md",
     "systemd": "deploy-systemd.md",
 }
 HARMFUL = {

@@ -62,8 +62,11 @@ def test_live_objects_and_actors_work_in_other_processes(where, dumps):
 @NODES
 @pytest.mark.parametrize("value", [1, LARGE], ids=["small", "large"])
 def test_a_released_object_is_lost(where, value):
-    data = pickle.dumps(zray.put(value))
-    pickle.dumps(zray.put(0))  # This flushes the release.
+    ref = zray.put(value)
+    data, object_id = pickle.dumps(ref), ref.hex()
+    del ref
+    pickle.dumps(zray.put(0))  # This flushes the release, which the node applies a moment later.
+    wait_until(lambda: all(row["object_id"] != object_id for row in zray.state.ask("objects")))
     assert zray.get(read.options(**where).remote(data), timeout=60) is errors.ObjectLostError
     assert _read(data) is errors.ObjectLostError
 
