@@ -81,10 +81,10 @@ def _backlogs(node: NodeComponents) -> Iterator[Backlog]:
     for key in {*queues.waiting_keys(), *busy}:
         if key.throttle != TRIAL and _may_use_new_node(key.where):
             ages_s = sorted(node.loop.now - worker.reported_at for worker in busy[key]) or [0.0]
-            sample = list(islice(queues.by_key.get(key, ()), _SAMPLED_RANGES))
-            task_s = max(_mean_s(sample), ages_s[len(ages_s) // 2])
+            mean_s = _mean_s(list(islice(queues.by_key.get(key, ()), _SAMPLED_RANGES)))
+            task_s = max(mean_s, ages_s[len(ages_s) // 2])
             shape = Shape.of(key.amounts, key.where.rules)
-            yield Backlog(shape, queues.counts.get(key, 0), len(busy[key]), task_s)
+            yield Backlog(shape, queues.counts.get(key, 0), len(busy[key]), task_s, mean_s > 0)
 
 
 def _mean_s(ranges: list[Range]) -> float:

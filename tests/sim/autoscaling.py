@@ -46,6 +46,7 @@ class Outcome:
     flaps: int = 0
     """The removals that followed a launch by less than IDLE_S."""
     launches: int = 0
+    joins: int = 0
     decisions_s: list = field(default_factory=list)
 
 
@@ -105,6 +106,7 @@ class Simulation:
             if at <= now and joins:
                 del self.starting[name]
                 self.running[name] = []
+                self.outcome.joins += 1
             elif at <= now:
                 self.policy.on_failed(name, "no capacity")
         for name in [name for name in self.draining if not self.running[name]]:
@@ -123,7 +125,7 @@ class Simulation:
     def reports(self, now):
         ages = sorted(now - began for tasks in self.running.values() for began in tasks)
         task_s = max(self.task_s, ages[len(ages) // 2] if ages else 0)
-        backlog = Backlog(TASK, len(self.queue), len(ages), task_s)
+        backlog = Backlog(TASK, len(self.queue), len(ages), task_s, self.task_s > 0)
         long = [
             n.encode()
             for n, tasks in self.running.items()
@@ -164,7 +166,7 @@ if __name__ == "__main__":
         ours, best = Simulation(tasks, 0).run(), oracle(tasks)
         print(
             f"{load}: {ours.node_s / best.node_s:.2f} of the oracle's node-seconds, finished after"
-            f" {ours.finished_at} s against {best.finished_at} s, {ours.launches} launches for a"
-            f" peak of {ours.peak} nodes, {ours.flaps} flaps, slowest decision"
-            f" {max(ours.decisions_s) * 1e3:.0f} ms"
+            f" {ours.finished_at} s against {best.finished_at} s, {ours.launches} launches and"
+            f" {ours.joins} joins for a peak of {ours.peak} nodes, {ours.flaps} flaps, slowest"
+            f" decision {max(ours.decisions_s) * 1e3:.0f} ms"
         )

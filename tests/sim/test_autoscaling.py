@@ -16,4 +16,5 @@ def test_the_policy_stays_close_to_an_oracle_and_does_not_flap(load):
     assert ours.finished_at <= best.finished_at + 2 * max(DELAY_S)
     assert ours.flaps == 0
     rises = 2 if load == "two bursts" else 1
-    assert ours.launches <= 1.5 * rises * ours.peak, "the cluster's size oscillates"
+    assert ours.joins <= 1.2 * rises * ours.peak, "the cluster's size oscillates"
+    assert ours.launches <= 1.6 * ours.joins, "too many launches are cancelled"

@@ -36,6 +36,8 @@ class BacklogEstimator:
 
     def __init__(self) -> None:
         self._queues: dict[Shape, _Queue] = {}
+        self._planned: dict[Shape, int] = {}
+        """The running and additional workers of the last estimate."""
 
     def demands(
         self, backlogs: Iterable[Backlog], start_delay_s: Callable[[Shape], float], now: float
@@ -44,17 +46,22 @@ class BacklogEstimator:
         by_shape: defaultdict[Shape, list[Backlog]] = defaultdict(list)
         for backlog in backlogs:
             by_shape[backlog.shape].append(backlog)
-        demands = []
+        demands, planned, self._planned = list[Demand](), self._planned, {}
         for shape, parts in by_shape.items():
             if queued := sum(each.queued for each in parts):
                 task_s = sum(each.queued * each.task_s for each in parts) / queued
                 total = Backlog(shape, queued, sum(each.running for each in parts), task_s)
-                demands.append(Demand((shape,), self._workers(total, start_delay_s(shape), now)))
+                workers = self._workers(total, start_delay_s(shape), now)
+                if not any(each.is_measured for each in parts):
+                    # Young tasks only look short, which is no reason to cancel a launch.
+                    workers = max(workers, min(queued, planned.get(shape, 0) - total.running))
+                self._planned[shape] = total.running + workers
+                demands.append(Demand((shape,), workers))
         self._queues = {k: each for k, each in self._queues.items() if now - each.seen_at < _GAP_S}
         return [each for each in demands if each.copies]
 
     def _workers(self, backlog: Backlog, delay_s: float, now: float) -> int:
-        shape, queued, running, task_s = backlog
+        shape, queued, running, task_s, _is_measured = backlog
         if not task_s:
             return queued
         queue = self._queues.get(shape)

@@ -55,6 +55,8 @@ class Backlog(NamedTuple):
     running: int
     task_s: float
     """The estimated duration of a queued task, or 0 if none has started yet."""
+    is_measured: bool = True
+    """False if none has finished yet, so that `task_s` is only a lower bound."""
 
 
 class Demand(NamedTuple):

@@ -108,6 +108,14 @@ def test_a_backlog_that_ends_before_a_node_arrives_starts_none():
     assert world.started(backlogs=[Backlog(shape(CPU=1), 1200, 4, 0.1)]) == {"small": 2}
 
 
+def test_launches_are_cancelled_only_once_the_tasks_have_proved_short():
+    world = World()
+    assert world.started(backlogs=[Backlog(shape(CPU=1), 12, 0, 0, False)]) == {"small": 3}
+    young = Backlog(shape(CPU=1), 11, 1, 0.1, False)
+    assert not world.run(2 * IDLE_S, backlogs=[young])
+    assert len(world.run(2 * IDLE_S, backlogs=[young._replace(is_measured=True)])) == 2
+
+
 def test_a_short_queue_that_is_always_refilled_doubles_the_workers():
     backlog = Backlog(shape(CPU=1), 50, 8, 0.5)
     assert World().started(4 * DELAY_S, backlogs=[backlog]) == {"small": 2}
