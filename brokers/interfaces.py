@@ -229,8 +229,9 @@ class ClusterInterface(Protocol):
     rejections: Rejections
     deferred_messages: DeferredMessages
     refused: int
-    losses: Counter[bytes]
     """The number of rejected messages from other nodes."""
+    losses: Counter[bytes]
+    """The number of times that the link to each node was lost."""
     inbox: PeerRouter
     keys: ClusterKeys | None
     relays: Relays

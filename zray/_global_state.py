@@ -221,10 +221,11 @@ class _SessionOptions(NamedTuple):
 
     def connect(self, directory: str, namespace: str | None) -> CoreWorker:
         from zray.launch import preflight
+        from zray.protocol.detached_jobs import default_namespace
 
         job = _detached_job(directory)
         if job is not None and self.has_thread:
-            namespace = namespace or f"job-{job.job_id}"  # A retry finds the same named actors.
+            namespace = namespace or default_namespace(job.job_id)
         with preflight.explain_os_errors():
             return connect(
                 directory,

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from zray import errors
-from zray.protocol.detached_jobs import NAMESPACE, RECORD_PREFIX, DetachedJob
+from zray.protocol.detached_jobs import NAMESPACE, RECORD_PREFIX, DetachedJob, default_namespace
 
 from ..gcs_client.shared_tables import SharedTables
 from .peer_queries import Done
@@ -71,7 +71,7 @@ def _row(job: DetachedJob) -> dict[str, Any]:
         "end_time": 0 if job.state == "running" else int(job.updated_at * 1000),
         "node_id": job.node_id,
         "driver_pid": job.driver_pid,
-        "namespace": f"job-{job.job_id}",
+        "namespace": default_namespace(job.job_id),
         "message": job.message,
         "is_detached": True,
         "parent_job_id": "",

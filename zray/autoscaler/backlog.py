@@ -19,7 +19,7 @@ from math import ceil
 from zray.protocol.autoscaling import Backlog, Demand, Shape
 
 _GAP_S = 3.0
-"""A queue that is empty for less than this, as between two rounds, has not ended."""
+"""A backlog's age is reset once its queue has been empty for this many seconds."""
 _GROWTH = 1.1
 """If the workers grow by this factor, the queue gets a new forecast."""
 
@@ -53,7 +53,7 @@ class BacklogEstimator:
                 total = Backlog(shape, queued, sum(each.running for each in parts), task_s)
                 workers = self._workers(total, start_delay_s(shape), now)
                 if not any(each.is_measured for each in parts):
-                    # Young tasks only look short, which is no reason to cancel a launch.
+                    # The duration is only a lower bound until a task finishes, so keep the plan.
                     workers = max(workers, min(queued, planned.get(shape, 0) - total.running))
                 self._planned[shape] = total.running + workers
                 demands.append(Demand((shape,), workers))

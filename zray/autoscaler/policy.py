@@ -284,12 +284,12 @@ class Policy:
 
     def _running_bins(self, reports: Sequence[NodeReport]) -> list[Bin]:
         """Return the nodes that accept work, with their short tasks packed into the busiest."""
-        pinned = {node for report in reports for node in report.needed_nodes}
+        pinned = _pinned_nodes(reports)
         ranked: list[tuple[float, Bin, Shape | None]] = []
         for report in reports:
             if report.accepts_work:
                 name, launch = self._type_of(report), report.labels.get(LAUNCH_LABEL, "")
-                stays = not name or bool(report.pinned_by) or report.node in pinned
+                stays = not name or report.node in pinned
                 free = dict(report.available)
                 each = Bin(name, report.total, free, report.labels, stays, report.node, launch)
                 if name:
@@ -358,11 +358,11 @@ class Policy:
 
     def _pinned_replicas(self, node_type: str, reports: Sequence[NodeReport]) -> int:
         """Return the size below which a StatefulSet, which shrinks from the end, loses work."""
-        pinned = {node for report in reports for node in report.needed_nodes}
+        pinned = _pinned_nodes(reports)
         ordinals = (
             report.labels.get(LAUNCH_LABEL, "").rpartition("-")[2]
             for report in reports
-            if (report.pinned_by or report.node in pinned) and self._type_of(report) == node_type
+            if report.node in pinned and self._type_of(report) == node_type
         )
         return max((int(each) + 1 for each in ordinals if each.isdecimal()), default=0)
 
@@ -385,6 +385,12 @@ class Policy:
             )
             rows.append(row)
         return rows
+
+
+def _pinned_nodes(reports: Sequence[NodeReport]) -> set[bytes]:
+    """Return the nodes that must not be drained, by their own report or by another node's."""
+    needed = {node for report in reports for node in report.needed_nodes}
+    return needed | {report.node for report in reports if report.pinned_by}
 
 
 def _stop(launch: Launch, reason: str) -> Stop:

@@ -95,9 +95,9 @@ class NodeReport(NamedTuple):
 
     @classmethod
     def parse(cls, fields: Sequence[Any]) -> NodeReport:
-        plain: Any = cls(*fields)
-        backlogs = [Backlog(Shape.parse(shape), *rest) for shape, *rest in plain.backlogs]
-        return cls(*fields)._replace(backlogs=backlogs, demands=[*map(Demand.parse, plain.demands)])
+        plain = cls(*fields)
+        backlogs = [Backlog(Shape.parse(row[0]), *row[1:]) for row in plain.backlogs]
+        return plain._replace(backlogs=backlogs, demands=[*map(Demand.parse, plain.demands)])
 
 
 class TypeStatus(NamedTuple):

@@ -18,6 +18,11 @@ CONTEXT_VARIABLE = "ZRAY_DETACHED_JOB"
 _FORMAT = 1
 
 
+def default_namespace(job_id: str) -> str:
+    """Return the namespace of a job's drivers, in which a retry finds the same named actors."""
+    return f"job-{job_id}"
+
+
 class JobContext(NamedTuple):
     """The defaults for zray.init() in the driver of a detached job."""
 
