@@ -165,3 +165,11 @@ def test_gcs_replies_bypass_the_buffer() -> None:
     world.cluster.open_handlers[link_messages.GCS_REPLY] = lambda *_fields: heard.append(1)
     world.hear(link_messages.GCS_REPLY, [0, 0])
     assert heard == [1]
+
+
+def test_the_last_messages_of_a_departed_node_are_not_counted_as_refused():
+    world = World()
+    world.cluster.members.clear()
+    world.cluster.losses[THEIRS] = 1
+    world.hear(link_messages.JOURNAL_DELETE, _fields(link_messages.JOURNAL_DELETE))
+    assert (world.obeyed, world.cluster.refused) == ([], 0)
