@@ -192,13 +192,14 @@ class Membership:
     def has_live_owner(self, node: NodeId, head: NodeId) -> bool:
         """Return whether a live node is responsible for a node's ids, or will be after a failover.
 
-        The head does not count: the GCS ends with it, so no failover would follow. Before the table
-        has been read the answer is True, because no node is known to be missing.
+        An unreachable head does not count: the GCS ends with it, so no failover would follow.
+        Before the table has been read the answer is True, because no node is known to be missing.
         """
         if not (self.living or self.dead_incarnations):
             return True
         owner_node = self.owner_node_of(node)
-        return owner_node in self.living and owner_node != head
+        is_reachable = owner_node == self.own or owner_node in self.linked
+        return owner_node in self.living and (is_reachable or owner_node != head)
 
     def nodes_represented_by(self, node: NodeId) -> tuple[NodeId, ...]:
         """Return a node together with the dead nodes that it has taken over."""

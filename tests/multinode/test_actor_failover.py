@@ -7,6 +7,7 @@ neither the head nor the driver's node.
 from __future__ import annotations
 
 import os
+import signal
 from typing import Any
 
 import pytest
@@ -181,3 +182,18 @@ def test_a_drained_node_hands_over_the_actors_that_it_owns(
         cluster.wait_for_nodes(2)
         again: Any = zray.get_actor("moves")
         assert zray.get(again.add.remote(2), timeout=30) == (2 if survives else 0)
+
+
+def test_the_head_takes_over_from_a_node_that_is_declared_dead_while_linked(cluster):
+    head, home = (cluster.add_node(num_cpus=1) for _ in range(2))
+    with zray.init(cluster.address):
+        assert successor_of(cluster, home) is head
+        options = {"lifetime": "detached", "max_restarts": 1, "scheduling_strategy": near(head)}
+        log = zray.get(make.options(scheduling_strategy=near(home)).remote(options), timeout=20)
+        pid = zray.get(log.pid.remote(), timeout=20)
+        os.kill(home.pid, signal.SIGSTOP)
+        try:
+            wait_until(lambda: sum(each["Alive"] for each in zray.nodes()) == 1, 30)
+        finally:
+            cluster.kill_node(home)
+        assert zray.get([log.pid.remote(), log.all.remote()], timeout=30) == [pid, ["made"]]
