@@ -1,13 +1,15 @@
 """Fixtures for clusters whose nodes run in separate network namespaces.
 
 `fleet` has a head with the driver, and two nodes with the resource "far". In `voters`, all three
-are GCS voters. The tests are skipped if namespaces cannot be created.
+are GCS voters. `hosts` is an empty network for separate hosts. The tests are skipped if namespaces
+cannot be created.
 """
 
 from __future__ import annotations
 
 import contextlib
 import json
+import os
 import shutil
 import subprocess
 import tempfile
@@ -20,6 +22,7 @@ import pytest
 import zray
 from tests.cluster.nodes import COMMAND, Place
 from tests.leaks import Snapshot
+from tests.netns.hosts import Hosts
 from tests.netns.network import Machine, Network, reason_for_none
 from tests.waiting import wait_until
 from zray.errors import ClusterError
@@ -40,8 +43,30 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def namespaces() -> None:
     """Skip the test if network namespaces are unavailable."""
     reason = reason_for_none()
+    if reason and os.environ.get("CI") == "true" and "install" in reason:
+        pytest.fail(reason)
     if reason:
         pytest.skip(reason)
+
+
+@contextlib.contextmanager
+def temporary_hosts(run_folder: Path) -> Iterator[Hosts]:
+    """Provide hosts for a fixture of any scope. pytest shows their node logs after a failure."""
+    with (
+        tempfile.TemporaryDirectory(prefix="h", dir=run_folder) as folder,
+        contextlib.closing(Hosts(Path(folder))) as made,
+    ):
+        try:
+            yield made
+        finally:
+            for host in made.all:
+                print(f"node.log of {host.name}:\n{host.node_log()[-4000:]}")
+
+
+@pytest.fixture
+def hosts(namespaces: None, run_folder: Path) -> Iterator[Hosts]:
+    with temporary_hosts(run_folder) as made:
+        yield made
 
 
 class Node:
