@@ -301,10 +301,11 @@ class EventLoop:
             method = instance.methods.get(call.method) or instance.method(call.method)
         except BaseException as error:
             executor.handle_error(instance, call, instance.running, "", error)
-            self._finish(instance, None)
+            self._finish(instance)
             return
         group = instance.groups[method.group]
-        if group.running >= group.limit:
+        # Backpressure leaves calls waiting below the limit, and a new call must not overtake them.
+        if group.running >= group.limit or group.waiting:
             group.waiting.append(call)
             self._waiting[(call.client, call.number)] = call
         else:
@@ -320,7 +321,9 @@ class EventLoop:
             # A synchronous method needs no asyncio Task, which would often cost more.
             with self._executor.entered(execution):
                 self._executor.execute(instance, call, execution)
-            self._finish(instance, group)
+            # _start_waiting() loops over a backlog. Recursion would overflow the stack.
+            group.running -= 1
+            self._finish(instance)
             return
         task = self.loop.create_task(self._run(instance, group, method, call, execution))
         self._running[(call.client, call.number)] = (task, execution)
@@ -353,7 +356,9 @@ class EventLoop:
         finally:
             execution.deadline = None  # The asyncio tasks that it has created share this object.
             self._running.pop((call.client, call.number), None)
-            self._finish(instance, group)
+            group.running -= 1
+            self._start_waiting(instance, group)
+            self._finish(instance)
 
     @calls_user_code
     async def _call_and_reply(
@@ -397,10 +402,7 @@ class EventLoop:
                 return
         executor.reply_parts(instance, call, value, method.label)
 
-    def _finish(self, instance: Instance, group: ConcurrencyGroup | None) -> None:
-        if group is not None:
-            group.running -= 1
-            self._start_waiting(instance, group)
+    def _finish(self, instance: Instance) -> None:
         self._call_ended(instance)
         if self._context.exiting is not None and self.in_main_thread:
             self.loop.stop()
@@ -419,7 +421,7 @@ class EventLoop:
             if instance.ended or (
                 (executor.cancelled or call.deadline) and executor.must_skip(call)
             ):
-                self._call_ended(instance)
+                self._finish(instance)
                 continue
             self._start(instance, group, instance.method(call.method), call)
 

@@ -92,6 +92,33 @@ def test_max_concurrency_limits_running_calls(box):
     assert max(zray.get([narrow.stay.remote(0.02) for _ in range(12)], timeout=20)) == 3
 
 
+@pytest.mark.parametrize(
+    "options", [{}, {"isolation": "shared"}, {"concurrency_groups": {"other": 1}}], ids=str
+)
+def test_a_long_backlog_of_plain_calls_behind_a_coroutine_runs_in_order(options):
+    @zray.remote(max_concurrency=1, **options)
+    class Counter:
+        count = 0
+
+        async def hold(self, boxed):
+            await boxed[0]
+
+        def add(self):
+            self.count += 1
+            if self.count % 500 == 0:
+                raise KeyError(self.count)
+            return self.count
+
+    counter, gate = Counter.remote(), Actor.remote()
+    counter.hold.remote([gate.take.remote()])
+    refs = [counter.add.remote() for _ in range(2000)]
+    assert not zray.wait(refs, timeout=0.2)[0]
+    gate.put.remote(None)
+    assert not zray.wait(refs, num_returns=len(refs), timeout=20)[1]
+    counts = [ref.exception().cause.args[0] if ref.exception() else ref.result() for ref in refs]
+    assert counts == list(range(1, 2001))
+
+
 def test_plain_methods_run_between_coroutines(box):
     stays = box.stay.remote(30)
     wait_until(lambda: zray.get(box.state.remote(), timeout=10)[0] == 1)
