@@ -1,0 +1,90 @@
+"""Everything that release 0.2 has stored opens whole.
+
+release_0_2_writer.py wrote the fixture with that release. Never write it with a later one.
+"""
+
+import json
+import sys
+import tarfile
+from pathlib import Path
+
+import pytest
+
+import zray
+from tests.waiting import wait_until
+from zray.util import kv, state
+from zray.util.placement_group import get_placement_group
+
+pytestmark = pytest.mark.skipif(
+    sys.version_info[:2] != (3, 11), reason="the fixture contains bytecode of Python 3.11"
+)
+
+HERE = Path(__file__).parent
+PROGRAM = (HERE / "release_0_2_program.py").read_text()
+HEAD = ("--head", "--keys", "none")
+LEDGER = [[15, 15, 0], [1, 2, 4, 8], [20_000]]
+JOBS = {"0": "succeeded", "3": "failed", "cancelled": "stopped", "running": "failed"}
+
+
+def extract(place, kind, *names):
+    with tarfile.open(HERE / "release_0_2.tar.xz") as archive:
+        for member in archive:
+            top, *parts = Path(member.name).parts
+            if top == kind and parts and parts[0] in names:
+                path = place.folder.joinpath(*parts)
+                if member.isdir():
+                    path.mkdir(0o700)
+                elif member.isfile():
+                    path.write_bytes(archive.extractfile(member).read())
+
+
+def check_journals(place):
+    with zray.init(str(place.node), namespace="stored"):
+        wait_until(lambda: {"kept replay", "kept state"} <= {*zray.util.list_named_actors()}, 40)
+    assert json.loads(place.drive(PROGRAM, "read_journals")) == [LEDGER] * 2
+
+
+def check_tables(place):
+    with zray.init(str(place.node), namespace="stored"):
+        assert kv.get("key") == b"value"
+        assert get_placement_group("group").wait(30)
+        states = {row["job_id"]: row["status"].lower() for row in state.list_jobs()}
+    jobs = json.loads((place.folder / "jobs.json").read_text())
+    node = ("--dir", str(place.node))
+    assert {name: states[job] for name, job in jobs.items()} == JOBS
+    assert place.run("wait", jobs["3"], *node).returncode == 3
+    assert "output of 3" in place.run("logs", "--job", jobs["3"], *node).stdout
+
+
+@pytest.mark.parametrize("kind", ["closed", "killed"])
+def test_the_directory_of_a_head_and_a_durable_directory_open(place, kind):
+    extract(place, kind, "node", "durable", "jobs.json")
+    place.start(*HEAD)
+    assert json.loads(place.drive(PROGRAM, "read_directory")) == {
+        "actors": [LEDGER] * 2,
+        "keyed": [[[11, 11, 0], [1, 2, 8], []]] * 3,
+        "other keys": [[[key, key, 0], [key], []] for key in range(101, 400)],
+    }
+    check_journals(place)
+    check_tables(place)
+
+
+def test_the_directory_of_a_standalone_node_opens(place):
+    extract(place, "standalone", "node")
+    place.start()
+    check_journals(place)
+
+
+def test_a_backup_restores_its_tables_and_journals(place):
+    extract(place, "closed", "tables.backup", "jobs.json")
+    place.start(*HEAD, "--restore", "tables.backup")
+    check_journals(place)
+    check_tables(place)
+
+
+def test_an_exported_journal_replays(place):
+    extract(place, "closed", "exported.journal")
+    done = place.run("replay", "exported.journal", "--to", "2")  # Later calls need a cluster.
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "result differs" not in done.stdout
+    assert "[3., 3., 0., 0.]" in done.stdout
