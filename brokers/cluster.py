@@ -98,8 +98,6 @@ class Cluster:
         self.role = node.role
         self.membership = Membership(node.node_id)
         node.scheduler.spillback.is_partitioned = self.membership.is_partitioned
-        self.gcs: GcsConnection | None = None
-        """None if the cluster has no GCS, or this node does not know of it yet."""
         self.gcs_proxy: GcsProxy | None = None
         """Set if this node runs a GCS process: on the head and on other voters."""
         self._ended_jobs: deque[str] = deque(maxlen=_ENDED_JOBS_MAX)
@@ -144,6 +142,7 @@ class Cluster:
             would_survive=self.actor_failover.would_survive,
             other_copies=self.journal_copies.other_copies,
         )
+        self.gcs: GcsConnection = self.gcs_service.open_session()
         self.open_handlers = open_handlers(self)
         self.member_handlers = member_handlers(self)
         self.refused = 0
@@ -229,7 +228,6 @@ class Cluster:
             local_tables=node.local_tables,
             job_of=node.job_of,
             has_ended=lambda job: job in node.scheduler.ended_jobs,
-            has_gcs=lambda: self.gcs is not None,
             find=lambda function, job, done: node.shared_tables.get_function(function, job, done),
             on_code=partial(code_arrived, node),
         )
@@ -303,9 +301,7 @@ class Cluster:
         )
         if self.relays.backpressure.behind:
             due = min(due, _BACKLOG_POLL_S)
-        due = min(due, self.lineage.due_s)
-        if self.gcs is not None:
-            due = min(due, self.gcs.due_s)
+        due = min(due, self.lineage.due_s, self.gcs.due_s)
         return due if self.gcs_proxy is None else min(due, self.gcs_proxy.due_s)
 
     def serve(self) -> None:
@@ -326,8 +322,7 @@ class Cluster:
             self.relays.backpressure.tick()
         if self.gcs_proxy is not None:
             self.gcs_proxy.serve()
-        if self.gcs is not None:
-            self.gcs.serve()
+        self.gcs.serve()
         self.key_list_sharing.serve()
         if self.has_more:
             self._take_messages()
@@ -373,10 +368,9 @@ class Cluster:
     def after_iteration(self) -> None:
         """Run spillback, report the load, and flush the messages that this iteration has queued."""
         load = self.spillback_handlers.after_iteration()
-        if self.gcs is not None:
-            if load is not None:
-                self.gcs.session.set_load(load)
-            self.gcs.flush()
+        if load is not None:
+            self.gcs.session.set_load(load)
+        self.gcs.flush()
         self.remote_objects.flush_acks()
         self.lineage.serve()
 
@@ -436,11 +430,9 @@ class Cluster:
         self.actor_failover.finish_takeover()  # Not earlier, or a query would miss some actors.
         self.remote_objects.ownership_transfer.begin_failover()
 
-    def _catch_up(self, done: Callable[[], None]) -> bool:
-        """Call back once the node table is up to date. Return False if there is no GCS."""
-        if self.gcs is not None:
-            self.gcs.session.catch_up("nodes", b"", done)
-        return self.gcs is not None
+    def _catch_up(self, done: Callable[[], None]) -> None:
+        """Call back once the node table is up to date."""
+        self.gcs.session.catch_up("nodes", b"", done)
 
     @property
     def is_settled(self) -> bool:
@@ -450,12 +442,8 @@ class Cluster:
         registration = self.gcs_service.registration
         if registration is not None and registration.is_pending:
             return False  # The operator may rely on this node's vote as soon as it has started.
-        if self.gcs is not None:
-            # A client runs nothing itself, so it waits until it has links to all nodes.
-            return self.gcs.is_joined and (
-                self.role is Role.NODE or self.membership.is_fully_linked
-            )
-        return not self.members.joining
+        # A client runs nothing itself, so it waits until it has links to all nodes.
+        return self.gcs.is_joined and (self.role is Role.NODE or self.membership.is_fully_linked)
 
     def dial(self, address: str) -> None:
         """Connect to the node at an address and start the handshake."""
@@ -489,7 +477,7 @@ class Cluster:
             "address": self.inbox.address,
             "to": peer.decode(),
             "answers": answers,
-            "gcs": None if self.gcs is None else self.gcs.leader_tracker.fields,
+            "gcs": self.gcs.leader_tracker.fields if self.gcs.is_located else None,
             "role": self.role,
             "incarnation": self.membership.incarnation,
             "losses": [list(each) for each in self.losses.items()],
@@ -505,10 +493,7 @@ class Cluster:
         self.links.send(peer, frames.pack(peer_messages.LINK_HELLO, details))
 
     def on_hello(self, sender: Sender, details: dict[str, Any]) -> None:
-        """Handle LINK_HELLO: admit the peer as a member, and reply unless this node dialled it.
-
-        Without a GCS, also dial the nodes that the peer knows.
-        """
+        """Handle LINK_HELLO: admit the peer as a member, and reply unless this node dialled it."""
         if "refused" in details:
             self.rejections.on_rejection(details)
             return
@@ -529,8 +514,7 @@ class Cluster:
             )
         if details["gcs"] is not None and role is Role.NODE:
             self.gcs_service.on_hello(address, details["gcs"])
-        if self.gcs is not None:
-            self.gcs.on_peer_connected(peer, address)
+        self.gcs.on_peer_connected(peer, address)
         known = self.members.get(peer)
         if known is not None and self._losses_in(details) <= self._losses_in(known.details):
             known.stream = sender.stream
@@ -563,9 +547,6 @@ class Cluster:
             for job in self._ended_jobs:  # A third node may have leased its workers for the job.
                 self.members.send(peer, peer_messages.JOB_ENDED, job)
         print(f"{role} {peer.hex()} at {address} is there", flush=True)
-        for other, other_address in details["members"] if self.gcs is None else ():
-            if other != self.node.node_id and other not in self.members:
-                self.ensure_dialling(other_address)
 
     def _losses_in(self, details: dict[str, Any]) -> int:
         """Return how often the sender of a LINK_HELLO has lost this node."""
@@ -653,8 +634,7 @@ class Cluster:
         alive.
         """
         self.lease_enforcement.close(all_ended=all_ended and self.role is Role.NODE)
-        if self.gcs is not None:
-            self.gcs.close()
+        self.gcs.close()
         if self.gcs_proxy is not None:
             self.gcs_proxy.close()
         self.remote_objects.close()

@@ -1,8 +1,9 @@
 """Connects a node to the cluster's GCS.
 
-The node opens its session as soon as it learns where the GCS leader is, and uses the cluster's
-tables from then on. After a leader election it redirects the session. If the node runs a GCS
-process itself, it also proxies for that process and announces each new leader to the other nodes.
+A cluster node has a session from its start, and no tables but the GCS's. The session holds all
+requests until the node has found the GCS and joined. After a leader election the node redirects the
+session. If the node runs a GCS process itself, it also proxies for that process and announces each
+new leader to the other nodes.
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ class GcsService:
     """Creates and maintains a node's GCS session and GCS proxy.
 
     Args:
-        cluster: the cluster, whose ``gcs`` and ``gcs_proxy`` this class sets.
+        cluster: the cluster, whose ``gcs_proxy`` this class sets.
     """
 
     def __init__(self, cluster: ClusterInterface) -> None:
@@ -131,8 +132,7 @@ class GcsService:
                 each.address == address for each in cluster.members.values()
             ),
         )
-        if cluster.gcs is not None:
-            cluster.gcs.process_started(cluster.gcs_proxy.send)
+        cluster.gcs.process_started(cluster.gcs_proxy.send)
         if bootstraps:
             self._on_local_leader(0, self.leader_tracker.own, [self.leader_tracker.own])
 
@@ -154,8 +154,8 @@ class GcsService:
     def _update_leader(self, term: int, leader: str, voters: list[str], *, source: str) -> None:
         cluster, before = self._cluster, self.leader_tracker.leader
         is_new = self.leader_tracker.update(term, leader, voters, source=source)
-        if cluster.gcs is None:
-            self._connect()
+        if not cluster.gcs.is_located:
+            self._on_located()
             return
         if not is_new:
             return
@@ -170,14 +170,20 @@ class GcsService:
                     member.node, peer_messages.GCS_LEADER, *self.leader_tracker.fields
                 )
 
-    def _connect(self) -> None:
-        """Open the GCS session, switch to the cluster's tables, and tell the linked nodes."""
+    def _on_located(self) -> None:
+        """Join the cluster, and tell the linked nodes where its GCS is."""
         cluster = self._cluster
         print(
             f"the cluster's GCS is at {self.leader_tracker.leader or 'no known node'}", flush=True
         )
-        node, proxy = cluster.node, cluster.gcs_proxy
-        cluster.gcs = GcsConnection(
+        cluster.gcs.on_located()
+        for member in cluster.members.values():
+            cluster.send_hello(member.link)
+
+    def open_session(self) -> GcsConnection:
+        """Create the node's session. The cluster's other components must exist."""
+        cluster, node = self._cluster, self._cluster.node
+        gcs = GcsConnection(
             node.node_id,
             cluster.members,
             cluster.membership,
@@ -185,7 +191,6 @@ class GcsService:
             acl=cluster.key_list_sharing,
             leader_tracker=self.leader_tracker,
             new_id=partial(node.random_bytes, 16),
-            send=None if proxy is None else proxy.send,
             new_tables=self._new_tables,
             request_join=self._request_join,
             on_joined=self._joined,
@@ -197,25 +202,19 @@ class GcsService:
         )
         if cluster.keys is not None and node.role is Role.NODE:
             self.key_list = AclSync(
-                cluster.gcs.session,
+                gcs.session,
                 cluster.keys,
                 is_leader=lambda: self.leader_tracker.is_leader_local,
                 voters=lambda: cluster.key_list_sharing.members_at(self.leader_tracker.voters),
             )
-        cluster.lineage.on_first_backup_changed = cluster.gcs.successor_registration.tick
+        cluster.lineage.on_first_backup_changed = gcs.successor_registration.tick
         cluster.lineage.is_successor_registered = cluster.actor_failover.is_successor_registered
-        cluster.gcs.session.watch_loads(cluster.spillback_handlers.on_loads_published)
-        node.shared_tables = cluster.gcs.tables
-        node.placement_groups.use_gcs(cluster.gcs.session)
-        node.revival.use_gcs(cluster.gcs.session)
-        for member in cluster.members.values():
-            cluster.send_hello(member.link)
+        gcs.session.watch_loads(cluster.spillback_handlers.on_loads_published)
+        return gcs
 
     def _request(
         self, command: Command, done: Done, *, timeout_s: float = REQUEST_TIMEOUT_S
     ) -> None:
-        if self._cluster.gcs is None:
-            raise errors.GcsUnavailableError("this node knows of no GCS yet")
         self._cluster.gcs.session.request(command, done, timeout_s=timeout_s)
 
     def _address_of(self, node: NodeId) -> str:
@@ -243,22 +242,21 @@ class GcsService:
     def tick(self) -> None:
         """Do the periodic work. Called twice a second."""
         gcs = self._cluster.gcs
-        if gcs is not None:
-            linked = {each.address for each in self._cluster.members.values()}
-            can_write = self.leader_tracker.failure_tolerance(linked) >= 0
-            gcs.session.outage_reason = (
-                "" if can_write else self.leader_tracker.describe_missing_voters(linked)
-            )
-            awaited = "" if gcs.is_joined else self.leader_tracker.describe_missing_quorum(linked)
-            if awaited not in ("", self._awaited):
-                print(awaited, flush=True)
-            self._awaited = awaited
+        linked = {each.address for each in self._cluster.members.values()}
+        can_write = self.leader_tracker.failure_tolerance(linked) >= 0
+        gcs.session.outage_reason = (
+            "" if can_write else self.leader_tracker.describe_missing_voters(linked)
+        )
+        awaited = "" if gcs.is_joined else self.leader_tracker.describe_missing_quorum(linked)
+        if awaited not in ("", self._awaited):
+            print(awaited, flush=True)
+        self._awaited = awaited
         if self._cluster.gcs_proxy is not None:
             self._cluster.gcs_proxy.process.has_other_voters = len(self.leader_tracker.voters) > 1
         self._list_learners()
-        if self.key_list is not None:
+        if self.key_list is not None and gcs.is_located:
             self.key_list.tick()
-        if self.registration is not None and gcs is not None and gcs.is_joined:
+        if self.registration is not None and gcs.is_joined:
             before = self.registration.error
             self.registration.tick(self._cluster.node.loop.now)
             self.registration.confirm()
@@ -308,7 +306,7 @@ class GcsService:
             permanently: the node is leaving the cluster rather than just restarting.
         """
         now, handover = self._cluster.node.loop.now, self._handover
-        is_joined = self._cluster.gcs is not None and self._cluster.gcs.is_joined
+        is_joined = self._cluster.gcs.is_joined
         return (
             handover is not None and is_joined and handover.advance(now, is_permanent=permanently)
         )
@@ -331,7 +329,8 @@ class GcsService:
             when_settled=node.actor_terminations.when_settled,
             query_remote=cluster.remote_actors.query,
             owner_node=cluster.successors.owner_node_of,
-            standalone=node.standalone_tables,
+            local_names=node.local_names,
+            kill=partial(node.actor_manager.kill, no_restart=True, lost=True),
             on_name_freed=node.actor_terminations.name_released,
         )
 
@@ -388,20 +387,17 @@ class GcsService:
 
     def _received(self, frame: bytes) -> None:
         """Pass a frame from the local GCS process to this node's own session."""
-        if self._cluster.gcs is not None:
-            self._cluster.gcs.on_frame(frame)
+        self._cluster.gcs.on_frame(frame)
 
     def _on_partial_frame(self, now: float) -> None:
         """Tell the session that the local GCS process is alive and in the middle of a large
         frame."""
-        if self._cluster.gcs is not None:
-            self._cluster.gcs.session.on_progress(now)
+        self._cluster.gcs.session.on_progress(now)
 
     def head(self) -> bytes:
         """Return the node that runs the only voter, or b"" if there are several or none is
         known."""
-        gcs = self._cluster.gcs
-        return b"" if gcs is None or len(self.leader_tracker.voters) > 1 else gcs.head
+        return b"" if len(self.leader_tracker.voters) > 1 else self._cluster.gcs.head
 
     @property
     def known_addresses(self) -> list[str]:

@@ -33,8 +33,7 @@ if TYPE_CHECKING:
     from .gcs_client.connection import GcsConnection
     from .gcs_client.function_table import RemoteFunctions
     from .gcs_client.proxy import GcsProxy
-    from .gcs_client.session import GcsSession
-    from .gcs_client.shared_tables import AddRef, Done, SharedTables, StandaloneTables
+    from .gcs_client.shared_tables import AddRef, Done, LocalNames, SharedTables
     from .handlers.fate_sharing import FateSharing
     from .lineage.local_tables import LocalTables
     from .lineage.replicas import LineageReplicas
@@ -99,7 +98,7 @@ class NodeInterface(Protocol):
     replica_syncs: DiskJobs
     store: Store
     local_tables: LocalTables
-    standalone_tables: StandaloneTables
+    local_names: LocalNames
     shared_tables: SharedTables
     placement_groups: PlacementGroupManager
     process_queries: ProcessQueries
@@ -145,8 +144,6 @@ class Revival(Protocol):
 
     @property
     def has_retained_journals(self) -> bool: ...
-
-    def use_gcs(self, session: GcsSession) -> None: ...
 
     def actor_changed(self, actor_id: ActorId) -> None: ...
 
@@ -235,7 +232,7 @@ class ClusterInterface(Protocol):
     inbox: PeerRouter
     keys: ClusterKeys | None
     relays: Relays
-    gcs: GcsConnection | None
+    gcs: GcsConnection
     gcs_proxy: GcsProxy | None
     remote_objects: RemoteObjects
     remote_actors: RemoteActors

@@ -66,7 +66,7 @@ from .failover.journal_backup import list_journals, read_local_part
 from .failover.journaled_names import JournaledNames
 from .failover.object_recovery import lost_object_outcome, maintain_lineage
 from .failover.revival import Revival
-from .gcs_client.shared_tables import SharedTables, StandaloneTables
+from .gcs_client.shared_tables import LocalNames, SharedTables, StandaloneTables
 from .handlers import preloading
 from .handlers.commands import perform_all
 from .handlers.fate_sharing import FateSharing
@@ -146,16 +146,7 @@ class Node:
         """The REMOVE_REF calls to apply after the streams have been read once more."""
         self.process_queries = ProcessQueries(self.processes, self.sender, self.loop)
         self.queries = PeerQueries(self.node_id, self.loop, self._query_handler)
-        self.standalone_tables = StandaloneTables(
-            self.local_tables,
-            self.loop,
-            actors=self.actor_manager.actors,
-            is_ending=self.actor_manager.is_ending,
-            when_settled=self.actor_terminations.when_settled,
-            on_name_freed=self.actor_terminations.name_released,
-        )
-        self.shared_tables: SharedTables = self.standalone_tables
-        """The GCS tables if the cluster has a GCS, and otherwise the standalone tables."""
+        self._set_up_names()
         self.fate_sharing = FateSharing(
             self.node_id, self.scheduler, self.actor_manager, partial(end_owned_work, self)
         )
@@ -275,6 +266,23 @@ class Node:
         )
         self.loop.register(self.inbox.descriptor, READABLE)
 
+    def _set_up_names(self) -> None:
+        self.local_names = LocalNames(
+            self.local_tables,
+            self.loop,
+            actors=self.actor_manager.actors,
+            is_ending=self.actor_manager.is_ending,
+            when_settled=self.actor_terminations.when_settled,
+        )
+        if self.settings.get("cluster") is None:  # A cluster node gets the GCS's tables in join().
+            self.shared_tables: SharedTables = StandaloneTables(
+                self.local_tables,
+                self.loop,
+                local_names=self.local_names,
+                when_settled=self.actor_terminations.when_settled,
+                on_name_freed=self.actor_terminations.name_released,
+            )
+
     def _set_up_revival(self, io: NodeIO) -> None:
         self.replica_syncs = DiskJobs(self.loop.wakeup.set)
         self.revival: Revival = Revival(self, io.journal_store)
@@ -322,12 +330,14 @@ class Node:
         return None if handler is None else partial(handler, self.parts)
 
     def join(self, cluster: Cluster) -> None:
-        """Switch to cluster mode."""
+        """Complete a cluster node, before its event loop runs."""
         self.cluster = cluster
+        self.shared_tables = cluster.gcs.tables
         self.scheduler.spillback.in_cluster = True
         self.queries.members = cluster.members
         self.fate_sharing.subscriptions = cluster.actor_subscriptions
-        self.placement_groups.join(cluster.members, cluster.membership)
+        self.placement_groups.join(cluster.members, cluster.membership, cluster.gcs.session)
+        self.revival.join(cluster.gcs.session)
         self.placement_groups.is_adding_node = self.parts.autoscaler.is_adding_node
         self.parts.cluster = ClusterComponents(
             members=cluster.members,
@@ -562,9 +572,8 @@ class Node:
             )
             self.processes.forget_jobs(living)
         # In a cluster, deleted code is fetched again from the job's node or from the GCS.
-        has_other_copy = self.cluster is None or self.cluster.gcs is not None
         is_needed = self.actor_manager.actors or self.revival.has_retained_journals
-        if has_other_copy and not (self.processes.drivers or is_needed):
+        if not (self.processes.drivers or is_needed):
             self.local_tables.collect_code()
 
     def job_of(self, process: Process) -> str:

@@ -95,7 +95,7 @@ class ActorFailover:
     def successor(self) -> NodeId | None:
         """Return this node's successor, b"" if it is unconfirmed, or None if there is none."""
         gcs = self._cluster.gcs
-        if gcs is None or not self._cluster.lineage.replication.has_candidates:
+        if not self._cluster.lineage.replication.has_candidates:
             return None
         return gcs.successor_registration.successor
 
@@ -109,7 +109,7 @@ class ActorFailover:
         b"" means that no successor is confirmed yet, and the actor must wait for one.
         """
         actor, gcs = self._node.actor_manager.actors.get(actor_id), self._cluster.gcs
-        if actor is None or not actor.outlives_owner_node or gcs is None:
+        if actor is None or not actor.outlives_owner_node:
             return None
         owner = actor.ends_with
         is_local = not is_actor_id(owner) and node_of(bytes.fromhex(owner)) == self._node.node_id
@@ -121,7 +121,7 @@ class ActorFailover:
         others = [each.node for each in self._members.nodes if each.node not in leaving]
         if self._node.role is not Role.NODE or not others:
             return None  # The actors of a remote driver end with it.
-        successor = b"" if gcs is None else gcs.successor_registration.successor
+        successor = gcs.successor_registration.successor
         return successor if successor in others else min(others)
 
     def _send(self) -> None:
@@ -165,7 +165,6 @@ class ActorFailover:
         cause = f"its owner node {owner_node.hex()} is dead"
         actors = self.spec_replication.pop_replicas(owner_node)
         gcs = self._cluster.gcs
-        assert gcs is not None, "only the GCS names successors"
         for actor, _details in actors:
             if self._has_job_ended(actor.ends_with):
                 actor.worker = None  # The actor ends with its driver.
@@ -244,8 +243,6 @@ class ActorFailover:
                 if actor.journal_node == owner_node:
                     self._node.revival.remove_journal(actor.actor)
         gcs = self._cluster.gcs
-        if gcs is None:
-            return
         due = [owner_node for owner_node, free_at in self._free_names_at.items() if free_at <= now]
         for owner_node in due:
             del self._free_names_at[owner_node]

@@ -66,12 +66,16 @@ class JournaledNames:
         for request in waiting:
             request()
 
+    @property
+    def _is_loading(self) -> bool:
+        catalog = self._revival.catalog
+        return isinstance(catalog, GcsCatalog) and not catalog.is_loaded
+
     def _is_undecided(self, key: bytes) -> bool:
         """Return whether the catalog is still loading, or this node is about to change the key."""
-        revival, catalog = self._revival, self._revival.catalog
-        is_loading = isinstance(catalog, GcsCatalog) and not catalog.is_loaded
+        revival = self._revival
         is_claiming = revival.claims is not None and key in revival.claims.busy
-        return is_loading or is_claiming or revival.can_adopt(key)
+        return self._is_loading or is_claiming or revival.can_adopt(key)
 
     def _may_return_soon(self, key: bytes) -> bool:
         revival = self._revival
@@ -145,13 +149,13 @@ class JournaledNames:
                 f"durable=True needs a persistent directory, and {reason}: restart the node with"
                 " --dir, or use durable=DIRECTORY"
             )
-        if node.cluster is not None and node.cluster.gcs is None:
-            return "durable=True needs the GCS, which this node has not found: try again later"
         return ""
 
     def _register(self, request: _Request) -> None:
         revival, key = self._revival, key_of(request.details)
-        if self._is_undecided(key):
+        if self._is_loading:  # The read waits for the GCS, and fails like any other request.
+            revival.catalog.read(key, partial(self._on_read, request))
+        elif self._is_undecided(key):
             self._wait(request)
         elif key in revival.catalog.records or self._is_cataloged(request.details):
             revival.catalog.read(key, partial(self._on_read, request))

@@ -77,7 +77,8 @@ class Revival:
         self._catalog_id = ""
         self._logged: set[str] = set()
 
-    def use_gcs(self, session: GcsSession) -> None:
+    def join(self, session: GcsSession) -> None:
+        """Open the cluster's catalog, before the node serves any request."""
         node = self._node
         if self.store is not None:
             self.catalog = GcsCatalog(
@@ -492,7 +493,7 @@ class Revival:
                 yield why_foreign(copy.record)
             elif problem := self.problem_of(copy.record.key):
                 yield f"{copy.record.label} cannot be revived here: {problem}"
-        is_leader = cluster is None or (cluster.gcs and cluster.gcs.leader_tracker.is_leader_local)
+        is_leader = cluster is None or cluster.gcs.leader_tracker.is_leader_local
         away = [record for record in self.catalog.records.values() if self.is_away(record)]
         present = self.present() if away else {}
         for record in away:

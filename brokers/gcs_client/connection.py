@@ -50,7 +50,6 @@ class GcsConnection:
         membership: decides which nodes should be linked.
         acl: records the key that each node was seen with.
         new_id: returns 16 random bytes.
-        send: GcsProxy.send() if this node runs a GCS process, else None.
         new_tables: creates the cluster's tables for a session.
         request_join: calls GcsSession.join() for this node.
         on_joined: called with this node's new incarnation.
@@ -71,7 +70,6 @@ class GcsConnection:
         acl: KeyListSharing,
         leader_tracker: LeaderTracker,
         new_id: Callable[[], bytes],
-        send: Callable[[bytes], bool] | None,
         new_tables: Callable[[GcsSession], GcsTables],
         request_join: Callable[[GcsSession, Done], None],
         on_joined: Callable[[int], None],
@@ -84,6 +82,8 @@ class GcsConnection:
         self.leader_tracker = leader_tracker
         self.head: NodeId = b""
         """The node of the current or last known leader, or b"" if this node has not met it."""
+        self.is_located = False
+        """Whether any node or the local GCS process has reported where the GCS is."""
         self.is_joined = False
         self._node = node
         self._members = members
@@ -95,7 +95,7 @@ class GcsConnection:
         self._perform = perform
         self._dial = dial
         self._stop_dialling = stop_dialling
-        self._send_local = send
+        self._send_local: Callable[[bytes], bool] | None = None
         self._incoming = Reassembler()
         self._fragments: deque[tuple[int, bytes]] = deque()
         """The unsent fragments of a frame that is too large for one message."""
@@ -117,8 +117,14 @@ class GcsConnection:
         )
         self.tables = new_tables(self.session)
         self.session.watch("nodes", b"", self._on_nodes_changed)
+        self.session.hold_until_joined()
+
+    def on_located(self) -> None:
+        """Join the cluster, after the first report of where its GCS is."""
+        self.is_located = True
         self._resolve_head()
         self._join()
+        self.session.on_rerouted()
 
     # -- the route to the GCS --------------------------------------------------------------------
 
@@ -144,7 +150,7 @@ class GcsConnection:
         return members.send_on_link(link, kind, 0, nbytes, payloads=(frame,))
 
     def process_started(self, send: Callable[[bytes], bool]) -> None:
-        """Use the GCS process that this node has just started. `send` is as in __init__()."""
+        """Use the GCS process that this node has just started. `send` is GcsProxy.send()."""
         self._send_local = send
 
     def _send_fragments(self) -> None:

@@ -43,7 +43,6 @@ class RemoteFunctions:
         local_tables: the code that is stored on this node.
         job_of: returns the job of a local process, in hex.
         has_ended: returns whether a job has ended.
-        has_gcs: returns whether a GCS is available.
         find: SharedTables.get_function().
         on_code: called with a function's id and its code, for which workers may be waiting.
     """
@@ -60,7 +59,6 @@ class RemoteFunctions:
         local_tables: LocalTables,
         job_of: Callable[[Process], str],
         has_ended: Callable[[str], bool],
-        has_gcs: Callable[[], bool],
         find: Callable[[bytes, str, Done], None],
         on_code: Callable[[bytes, bytes], None],
     ) -> None:
@@ -73,7 +71,6 @@ class RemoteFunctions:
         self._local_tables = local_tables
         self._job_of = job_of
         self._has_ended = has_ended
-        self._has_gcs = has_gcs
         self._find = find
         self._on_code = on_code
         self._incoming_requests: dict[bytes, dict[tuple[NodeId, str], float]] = {}
@@ -84,11 +81,8 @@ class RemoteFunctions:
         """The number of attempts in which neither the owner node nor the GCS had the code."""
 
     def is_remote_job(self, job: str) -> bool:
-        """Return whether another node owns a job, and this node can request the job's code."""
-        owner_node = node_of(bytes.fromhex(job))
-        if not job or owner_node == self._node:
-            return False
-        return owner_node in self._members or self._has_gcs()
+        """Return whether another node owns a job."""
+        return bool(job) and node_of(bytes.fromhex(job)) != self._node
 
     # -- code for and from local processes -------------------------------------------------------
 
@@ -97,8 +91,7 @@ class RemoteFunctions:
 
         A job also needs the code of other jobs, for the values that named actors return.
         """
-        can_request = self.is_remote_job(job) or bool(job and self._has_gcs())
-        if can_request and (function, job) not in self._outgoing_requests:
+        if job and (function, job) not in self._outgoing_requests:
             self._outgoing_requests[function, job] = self._loop.now
             if not self._request_from_owner(function, job):
                 self._request_from_gcs(function, job)

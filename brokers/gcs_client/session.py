@@ -67,6 +67,7 @@ Done = Callable[[Any, GcsError | None], None]
 OnLoads = Callable[[Mapping[bytes, bytes]], None]
 
 _EXPIRE_S = 0.1
+_JOINING_COMMANDS = ("LEASE_SETTINGS", "JOIN")
 _NOOP = packb(("NOOP", ()))
 
 
@@ -76,6 +77,10 @@ class _PendingRequest:
     done: Done | None
     deadline: float
     name: str
+
+
+def _new_request(command: Command, done: Done | None, deadline: float) -> _PendingRequest:
+    return _PendingRequest(packb((command.name, command.fields)), done, deadline, command.name)
 
 
 class GcsSession:
@@ -108,6 +113,9 @@ class GcsSession:
         self._on_lost = on_lost
         self._now = now
         self._pending: dict[int, _PendingRequest] = {}
+        self._held: list[_PendingRequest] | None = None
+        """The requests that wait for the first join, or None if requests do not wait for it."""
+        self._held_bytes = 0
         self._queue_bytes = 0
         self._term = b""
         self._reason = "it has not answered yet"
@@ -145,6 +153,13 @@ class GcsSession:
 
     # -- requests --------------------------------------------------------------------------------
 
+    def hold_until_joined(self) -> None:
+        """Send no request until join() has succeeded. Their timeouts run meanwhile.
+
+        The GCS can fence only a session that is bound to a node.
+        """
+        self._held = []
+
     def request(
         self, command: Command, done: Done, *, timeout_s: float = REQUEST_TIMEOUT_S
     ) -> None:
@@ -170,19 +185,24 @@ class GcsSession:
             raise LocalProtocolError(str(error)) from None
         if spec.effect not in ("write", "read"):
             raise LocalProtocolError(f"{command.name} can't be sent as a sequenced command")
-        if len(self._pending) >= QUEUE_LEN_MAX or self._queue_bytes >= QUEUE_BYTES_MAX:
+        is_joining, nbytes = command.name in _JOINING_COMMANDS, self._queue_bytes + self._held_bytes
+        if not is_joining and (self.unanswered >= QUEUE_LEN_MAX or nbytes >= QUEUE_BYTES_MAX):
             raise GcsUnavailableError(
-                f"{len(self._pending)} commands ({self._queue_bytes} bytes) wait for the GCS "
-                f"already ({self.outage_reason or self._reason}); nothing was sent, try"
-                " again when it"
+                f"{self.unanswered} commands ({nbytes} bytes) wait for the GCS already"
+                f" ({self.outage_reason or self._reason}); nothing was sent, try again when it"
                 " answers"
             )
-        self._enqueue(command, done, self._now + timeout_s)
+        request = _new_request(command, done, self._now + timeout_s)
+        if self._held is None or is_joining:
+            self._append(request)
+        else:
+            self._held.append(request)
+            self._held_bytes += len(request.packed)
 
     def _enqueue(self, command: Command, done: Done | None, deadline: float) -> None:
-        request = _PendingRequest(
-            packb((command.name, command.fields)), done, deadline, command.name
-        )
+        self._append(_new_request(command, done, deadline))
+
+    def _append(self, request: _PendingRequest) -> None:
         if not self._pending:
             self._progress_at = self._now
         self._pending[self._next] = request
@@ -196,7 +216,7 @@ class GcsSession:
     @property
     def unanswered(self) -> int:
         """The number of pending commands."""
-        return len(self._pending)
+        return len(self._pending) + len(self._held or ())
 
     # ------------------------------------------------------------------------------- conveniences
 
@@ -227,6 +247,9 @@ class GcsSession:
                 self.incarnation = result
                 self.lease_expires_at = max(self.lease_expires_at, sent_at + self.lease_s)
                 self._next_heartbeat_at = self._now
+                held, self._held, self._held_bytes = self._held, None, 0
+                for request in held or ():
+                    self._append(request)
             done(result, error)
 
         fields = (node_id, dict(addresses), dict(resources), dict(labels), host, pid, role)
@@ -565,6 +588,7 @@ class GcsSession:
         if now >= self._next_expiry:
             self._next_expiry = now + _EXPIRE_S
             self._expire(now)
+            self._expire_held(now)
             self._ranges.tick()
         timeout_s = self._resend_s + self._queue_bytes / RESEND_BYTES_PER_S
         if self._unsent > self._first and now - self._progress_at >= timeout_s:
@@ -600,12 +624,28 @@ class GcsSession:
                 )
                 request.done(None, GcsUnavailableError(text))
 
+    def _expire_held(self, now: float) -> None:
+        if not self._held:
+            return
+        expired = [request for request in self._held if request.deadline <= now]
+        self._held = [request for request in self._held if request.deadline > now]
+        for request in expired:
+            self._held_bytes -= len(request.packed)
+            text = (
+                f"this node has not joined its cluster, so {request.name} was not sent to the GCS"
+                f" ({self.outage_reason or self._reason}): check that the head is running and"
+                " that this machine reaches it (`zray-node doctor`), then try again"
+            )
+            assert request.done is not None
+            request.done(None, GcsUnavailableError(text))
+
     def check(self) -> None:
         """Raise AssertionError if an invariant is violated."""
         assert list(self._pending) == list(range(self._first, self._next)), (
             "the sequence numbers have a gap"
         )
         assert self._first <= self._unsent <= self._next
+        assert self._held_bytes == sum(len(request.packed) for request in self._held or ())
         assert self._queue_bytes == sum(len(request.packed) for request in self._pending.values())
 
 

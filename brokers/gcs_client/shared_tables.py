@@ -1,6 +1,6 @@
 """The interface of the tables that all nodes share: named actors, key-value pairs, code, jobs.
 
-Results are delivered by callback. StandaloneTables, for a node without a GCS process, answers from
+Results are delivered by callback. StandaloneTables, for a node outside any cluster, answers from
 the node's local tables. GcsTables in tables.py implements the interface for a cluster. Neither
 decides whether an actor is alive: only the actor's owner node does.
 """
@@ -108,14 +108,13 @@ class SharedTables(Protocol):
         ...
 
 
-class StandaloneTables:
-    """The shared tables of a node that is not in a cluster.
+class LocalNames:
+    """Finds the named actors that this node owns.
 
     Args:
         actors: the living actors that this node owns.
         is_ending: returns whether an actor is being terminated.
         when_settled: calls back once no termination of an actor is in progress.
-        on_name_freed: called with a dead actor once lookups by name no longer find it.
     """
 
     def __init__(
@@ -126,12 +125,59 @@ class StandaloneTables:
         actors: Mapping[ActorId, LocalActor],
         is_ending: Callable[[ActorId], bool],
         when_settled: Callable[[ActorId, float, Settled], None],
-        on_name_freed: Callable[[ActorId], None],
     ) -> None:
         self._local_tables = local_tables
         self._loop = loop
         self._actors = actors
         self._is_ending = is_ending
+        self._when_settled = when_settled
+
+    def find(
+        self, name: str, namespace: str, add_ref: AddRef, done: Done, *, retry: FindActor
+    ) -> bool:
+        """Look up a name among this node's actors. Return False, without a reply, if none has it.
+
+        If the actor is being terminated, the lookup waits for that and continues with `retry`.
+        """
+        actor = self._local_tables.actor_named(name, namespace)
+        if actor is None:
+            return False
+
+        def settled(incarnations: int, error: Exception | None) -> None:
+            if error is not None:
+                done(None, error)
+            elif incarnations:
+                add_ref(actor)
+                done([actor, self._actors[actor].details], None)
+            else:
+                retry(name, namespace, add_ref, done)
+
+        if actor not in self._actors and not self._is_ending(actor):
+            return False  # The actor is still being registered, or this node has forgotten it.
+        self._when_settled(actor, self._loop.now, settled)
+        return True
+
+
+class StandaloneTables:
+    """The shared tables of a node that is not in a cluster.
+
+    Args:
+        when_settled: calls back once no termination of an actor is in progress.
+        on_name_freed: called with a dead actor once lookups by name no longer find it.
+    """
+
+    def __init__(
+        self,
+        local_tables: LocalTables,
+        loop: Loop,
+        *,
+        local_names: LocalNames,
+        when_settled: Callable[[ActorId, float, Settled], None],
+        on_name_freed: Callable[[ActorId], None],
+    ) -> None:
+        self._local_tables = local_tables
+        self._loop = loop
+        self._local_names = local_names
         self._when_settled = when_settled
         self._on_name_freed = on_name_freed
 
@@ -174,33 +220,8 @@ class StandaloneTables:
         callback()
 
     def find_actor(self, name: str, namespace: str, add_ref: AddRef, done: Done) -> None:
-        if not self.find_local(name, namespace, add_ref, done, retry=self.find_actor):
+        if not self._local_names.find(name, namespace, add_ref, done, retry=self.find_actor):
             done(None, None)
-
-    def find_local(
-        self, name: str, namespace: str, add_ref: AddRef, done: Done, *, retry: FindActor
-    ) -> bool:
-        """Look up a name among this node's actors. Return False, without a reply, if none has it.
-
-        If the actor is being terminated, the lookup waits for that and continues with `retry`.
-        """
-        actor = self._local_tables.actor_named(name, namespace)
-        if actor is None:
-            return False
-
-        def settled(incarnations: int, error: Exception | None) -> None:
-            if error is not None:
-                done(None, error)
-            elif incarnations:
-                add_ref(actor)
-                done([actor, self._actors[actor].details], None)
-            else:
-                retry(name, namespace, add_ref, done)
-
-        if actor not in self._actors and not self._is_ending(actor):
-            return False  # The actor is still being registered, or this node has forgotten it.
-        self._when_settled(actor, self._loop.now, settled)
-        return True
 
     def actor_names(self, namespace: str | None, done: Done) -> None:
         done(self._local_tables.actor_names(namespace), None)

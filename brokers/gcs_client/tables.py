@@ -12,6 +12,7 @@ is reachable. Every request gets exactly one reply, which may be an error.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 from zray import errors
@@ -33,7 +34,7 @@ from ..processes.jobs import JOB_VARIABLE
 from ..processes.loop import Loop
 from ..processes.registry import Processes
 from .session import REQUEST_TIMEOUT_S, GcsSession
-from .shared_tables import AddRef, Done, LocalActor, Settled, StandaloneTables
+from .shared_tables import AddRef, Done, LocalActor, LocalNames, Settled
 
 _OWNER_TIMEOUT_S = 5.0
 _RETRY_S = 0.1
@@ -68,7 +69,8 @@ class GcsTables:
         when_settled: calls back once no termination of such an actor is in progress.
         query_remote: asks the owner node of any other actor whether it is alive.
         owner_node: returns the node that manages an actor: b"" for none, None if not yet known.
-        standalone: answers the lookups of this node's own actors.
+        local_names: answers the lookups of this node's own actors.
+        kill: ends such an actor, with a cause.
         on_name_freed: called with a dead actor once lookups by name no longer find it.
     """
 
@@ -87,7 +89,8 @@ class GcsTables:
         when_settled: Callable[[ActorId, float, Settled], None],
         query_remote: Callable[[ActorId, Settled], None],
         owner_node: Callable[[ActorId], NodeId | None],
-        standalone: StandaloneTables,
+        local_names: LocalNames,
+        kill: Callable[[ActorId, str], None],
         on_name_freed: Callable[[ActorId], None],
     ) -> None:
         self._node = node
@@ -102,7 +105,8 @@ class GcsTables:
         self._when_settled = when_settled
         self._query_remote = query_remote
         self._owner_node = owner_node
-        self._standalone = standalone
+        self._local_names = local_names
+        self._kill = kill
         self._on_name_freed = on_name_freed
         self._registering: dict[ActorId, list[Callable[[], None]]] = {}
         self._registered: dict[ActorId, dict[str, Any]] = {}
@@ -300,7 +304,7 @@ class GcsTables:
             waiting.append(callback)
 
     def find_actor(self, name: str, namespace: str, add_ref: AddRef, done: Done) -> None:
-        if self._standalone.find_local(name, namespace, add_ref, done, retry=self.find_actor):
+        if self._local_names.find(name, namespace, add_ref, done, retry=self.find_actor):
             return
 
         def on_holder(holder: Any, error: Exception | None) -> None:
@@ -313,9 +317,7 @@ class GcsTables:
                 self._request("ACTOR_LOOKUP", holder, done=on_record)
 
         def on_registered() -> None:
-            if not self._standalone.find_local(
-                name, namespace, add_ref, done, retry=self.find_actor
-            ):
+            if not self._local_names.find(name, namespace, add_ref, done, retry=self.find_actor):
                 done(None, None)
 
         def on_record(packed: Any, error: Exception | None) -> None:
@@ -476,25 +478,25 @@ class GcsTables:
         """Send the jobs and named actors to the GCS after this node has joined or rejoined."""
         for driver, process in self._processes.drivers.items():
             self.job_started(driver, process.pid, process.details, now)
-        for actor in self._actors.values():
-            if actor.details["name"] is not None and actor.actor not in self._registered:
-                job = actor.details["env"][JOB_VARIABLE]
-                record = self._record(actor.actor, actor.class_id, job, actor.details)
-                self._registered[actor.actor] = record
-        for record in self._registered.values():
-            self._request("ACTOR_REGISTER", record, done=self._on_reregistered)
+        for actor in self._registered:
+            self._register_again(actor)
 
-    def _on_reregistered(self, holder: Any, error: Exception | None) -> None:
-        if error is not None:
-            self._on_update_reply(None, error)
-        elif holder is not None:
-            print(
-                (
-                    f"the name of an actor on this node belongs to actor {holder.hex()} in the"
-                    " cluster"
-                ),
-                flush=True,
-            )
+    def _register_again(self, actor: ActorId) -> None:
+        """Restore an actor's name in a GCS that has lost its tables, or else end the actor."""
+
+        def on_reply(holder: Any, error: Exception | None) -> None:
+            if error is not None:
+                self._on_update_reply(None, error)
+            elif holder == b"":
+                retry = partial(self._register_again, actor)
+                self._retries.append((self._loop.now + _RETRY_S, retry))
+            elif holder is not None and self._registered.pop(actor, None) is not None:
+                cause = f"the GCS lost its tables, and gave the name to actor {holder.hex()}"
+                print(f"actor {actor.hex()} ends: {cause}", flush=True)
+                self._kill(actor, cause)
+
+        if record := self._registered.get(actor):
+            self._request("ACTOR_REGISTER", record, done=on_reply, timeout_s=float("inf"))
 
     def tick(self, now: float) -> None:
         """Retry registrations, and resume the requests whose owner nodes are now linked or dead."""

@@ -213,7 +213,7 @@ def _gcs_raft(
 def _gcs_reply(
     cluster: ClusterInterface, sender: Sender, offset: int, nbytes: int, piece: Payload
 ) -> None:
-    if cluster.gcs is None:
+    if not cluster.gcs.is_located:
         raise errors.RemoteProtocolError("GCS_REPLY to a node that knows of no GCS")
     cluster.gcs.on_fragment(sender.peer, offset, nbytes, bytes(piece))
 

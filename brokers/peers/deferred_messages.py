@@ -41,11 +41,10 @@ class DeferredMessages:
     """The buffered messages of all peers.
 
     Args:
-        catch_up: brings the node table up to date and then calls back. It returns False if there is
-            no GCS.
+        catch_up: brings the node table up to date and then calls back.
     """
 
-    def __init__(self, catch_up: Callable[[Callable[[], None]], bool]) -> None:
+    def __init__(self, catch_up: Callable[[Callable[[], None]], None]) -> None:
         self._catch_up = catch_up
         self.waiting: dict[NodeId, _Buffer] = {}
         self._replaying: NodeId = b""
@@ -68,8 +67,9 @@ class DeferredMessages:
         """Start buffering with a message that may be early. Return False if it is surely
         invalid."""
         node, buffer = message[0].peer, _Buffer([message])
-        if node == self._replaying or not self._catch_up(lambda: self.ready.append((node, buffer))):
+        if node == self._replaying:
             return False
+        self._catch_up(lambda: self.ready.append((node, buffer)))
         self.waiting[node] = buffer
         return True
 

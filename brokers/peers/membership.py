@@ -8,8 +8,6 @@ each dead node's successor, which becomes the owner node of its objects and acto
 If this node's own lease expires, its actors are paused (brokers/actor_manager/leases.py), because
 other nodes may be about to replace them. The node ends its incarnation when the GCS declares it
 dead, or when it has failed to renew the lease for the whole grace period.
-
-Without a GCS, the links alone define the membership.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Iterator
 from functools import partial
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray import errors
 from zray.protocol import peer_messages
@@ -34,6 +34,9 @@ from .reservations import Reservations
 from .store import GroupStore, LocalStore
 from .strategies import why_group_infeasible
 from .table import GroupSpec, GroupTable
+
+if TYPE_CHECKING:
+    from ..gcs_client.session import GcsSession
 
 _TICK_S = 0.05
 """The tick interval while a protocol step is in progress."""
@@ -104,8 +107,7 @@ class PlacementGroupManager:
         self.table = GroupTable()
         self.reservations = Reservations(resources)
         self.store: GroupStore | None = None
-        """None until the first request on a standalone node, or until the cluster's GCS is known.
-        """
+        """None until the first request on a standalone node."""
         self.election = CoordinatorElection(
             node,
             self.table,
@@ -130,20 +132,17 @@ class PlacementGroupManager:
         self._next_tick_at = self._warn_at = 0.0
         self._waiting_s = _TICK_S
 
-    def join(self, members: Members, membership: Membership) -> None:
-        """Switch to cluster mode."""
+    def join(self, members: Members, membership: Membership, session: GcsSession) -> None:
+        """Enter cluster mode, before the node serves any request."""
+        from .gcs_store import GcsStore
+
+        self.store = GcsStore(session, self._table_changed)
         self._members = members
         self.election.join(members, membership)
 
     def wake(self) -> None:
         """Have serve() run at once."""
         self.is_due = True
-
-    def use_gcs(self, session: Any) -> None:
-        """Use the table in the cluster's GCS from now on."""
-        from .gcs_store import GcsStore
-
-        self.store = GcsStore(session, self._table_changed)
 
     # -- client requests -------------------------------------------------------------------------
 
@@ -224,8 +223,18 @@ class PlacementGroupManager:
         store.get(group_table.name_key(str(fields[0]), str(fields[1])), on_name)
 
     def _rows(self, _process: Process, fields: list[Any], reply: _Reply) -> None:
-        self._get_store()
-        reply(self.rows(None if fields[0] is None else [_group_id(fields[0])]), None)
+        store, groups = self._get_store(), None if fields[0] is None else [_group_id(fields[0])]
+
+        def answer(_result: Any, error: Exception | None) -> None:
+            if error is not None:
+                reply(None, error)
+            elif self._members is None or self.table.is_read:
+                reply(self.rows(groups), None)
+            else:
+                # Any request is answered after the pending read of the table, or times out.
+                store.get(group_table.spec_key(b""), answer)
+
+        answer(None, None)
 
     def rows(self, groups: list[bytes] | None = None) -> list[dict[str, Any]]:
         """Return a row of plain types for each of these groups, or for all groups.
@@ -246,11 +255,6 @@ class PlacementGroupManager:
 
     def _get_store(self) -> GroupStore:
         if self.store is None:
-            if self._members is not None:
-                raise errors.ClusterError(
-                    "this node has not found the GCS of its cluster yet, which keeps placement"
-                    " groups: start one node with `zray-node start --head`, and try again"
-                )
             self.store = LocalStore(self._table_changed)
         return self.store
 

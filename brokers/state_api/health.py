@@ -203,9 +203,7 @@ def _cluster(node: NodeComponents, cluster: ClusterComponents) -> Iterator[str]:
                 f"the clock of node {other.hex()} differs from this node's by"
                 f" {clock.ahead_s:+.1f} s"
             )
-    gcs = cluster.gcs()
-    if gcs is not None:
-        yield from _gcs(node, cluster, gcs)
+    yield from _gcs(node, cluster, cluster.gcs())
 
 
 def _journals(cluster: ClusterComponents) -> Iterator[str]:

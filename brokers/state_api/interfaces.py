@@ -61,8 +61,7 @@ class ClusterComponents:
     lineage: LineageReplicas
     journals: JournalReplication
     journal_copies: JournalCopies
-    gcs: Callable[[], GcsConnection | None]
-    """Returns None if the cluster has no GCS process, or this node has not found it yet."""
+    gcs: Callable[[], GcsConnection]
     acl: Callable[[], AclSync | None]
     """Returns the cluster's list of authorized keys, or None if it uses no keys."""
     gcs_proxy: Callable[[], GcsProxy | None]

@@ -149,7 +149,7 @@ def _cluster(node: NodeComponents, _arguments: dict[str, Any]) -> dict[str, Any]
         return None
     gcs = cluster.gcs()
     awaited = ""
-    if gcs is not None and not gcs.is_joined and cluster.gcs_proxy() is not None:
+    if not gcs.is_joined and cluster.gcs_proxy() is not None:
         awaited = gcs.leader_tracker.describe_missing_quorum(
             {each.address for each in cluster.members.values()}
         )
@@ -158,14 +158,12 @@ def _cluster(node: NodeComponents, _arguments: dict[str, Any]) -> dict[str, Any]
         "bulk_address": cluster.remote_objects.address,
         "keys": node.settings["cluster"].get("keys"),
         "role": node.role,
-        # A full node can work in a cluster without the GCS, but a driver's own node cannot.
+        # A full node may wait for the GCS in the background, but a driver's own node may not.
         "has_joined": bool(cluster.members.nodes)
         and (node.role is Role.NODE or cluster.is_settled()),
         "waiting": awaited,
-        "gcs": None if gcs is None else gcs.leader_tracker.leader.removeprefix("tcp://"),
-        "voters": []
-        if gcs is None
-        else [each.removeprefix("tcp://") for each in gcs.leader_tracker.voters],
+        "gcs": gcs.leader_tracker.leader.removeprefix("tcp://") if gcs.is_located else None,
+        "voters": [each.removeprefix("tcp://") for each in gcs.leader_tracker.voters],
         "nodes": (node.role is Role.NODE) + len(_other_loads(node)),
         "drivers_elsewhere": len(cluster.members) - len(cluster.members.nodes),
         "joining": sorted(cluster.members.joining.values()),
@@ -174,7 +172,7 @@ def _cluster(node: NodeComponents, _arguments: dict[str, Any]) -> dict[str, Any]
         "security": _security(cluster),
         "transfers": cluster.remote_objects.statistics(),
         "lineage": cluster.lineage.statistics(),
-        "successor": "" if gcs is None else gcs.successor_registration.successor.hex(),
+        "successor": gcs.successor_registration.successor.hex(),
         "resources": _resources(node, {}),
     }
 

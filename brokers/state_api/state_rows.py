@@ -350,8 +350,7 @@ def own_node_row(node: NodeComponents) -> dict[str, Any]:
 
 def _is_head(cluster: ClusterComponents | None) -> bool:
     """Return whether this node has the GCS leader or is not in a cluster."""
-    gcs = None if cluster is None else cluster.gcs()
-    return cluster is None or (gcs is not None and gcs.leader_tracker.is_leader_local)
+    return cluster is None or cluster.gcs().leader_tracker.is_leader_local
 
 
 def silent_node_row(node: NodeComponents, silent: NodeId, reason: str) -> dict[str, Any]:

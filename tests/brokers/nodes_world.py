@@ -178,7 +178,7 @@ class FakeCluster(Cluster):
         self.answered: list[tuple[bytes, int]] = []
         """Each actor, and the latest request whose objects are all replicated."""
         node.objects.replication.successor = lambda: min(self.members, default=None)
-        self.deferred_messages = DeferredMessages(lambda _done: False)
+        self.deferred_messages = DeferredMessages(lambda _done: None)
         self.open_handlers = {}
         self.member_handlers = object_handlers(self)
 

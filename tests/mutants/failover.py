@@ -157,8 +157,8 @@ HOMES = (
     Fault(
         "a node may speak for another live node",
         "brokers/peers/deferred_messages.py",
-        "node == self._replaying or not",
-        "not",
+        "node == self._replaying",
+        "False",
         "tests/brokers/peers/test_deferred_messages.py::"
         "test_a_sender_that_acts_for_a_live_node_is_banned",
     ),

@@ -259,7 +259,7 @@ class Host(Machine):
         """Return the id of the node's current incarnation, or "" while it has none."""
         try:
             return str(json.loads(self.path(f"{NODE_DIRECTORY}/node.json").read_text())["node"])
-        except FileNotFoundError:
+        except (FileNotFoundError, ValueError):  # The node may be writing the file.
             return ""
 
     def node_log(self) -> str:

@@ -186,8 +186,7 @@ class SimMember(SimNode):
         assert exposed, f"{self.name} exits without a fault: {self.loop.stopping}"
         if self.loop.stopping == "drained":
             self.world.loss_oracle.left.add(self.node_id)
-            if self.cluster.gcs is not None:
-                self.cluster.gcs.close()  # Announces the departure.
+            self.cluster.gcs.close()  # Announces the departure.
         self.crash(f"the node stops: {self.loop.stopping}")
         if self.will_restart:
             self.world.restart_node(self.cluster.inbox.address)
@@ -245,8 +244,7 @@ class SimMember(SimNode):
         self.resources.check()
         if self.placement_groups.election.coordinator is not None:
             self.placement_groups.election.coordinator.check()
-        if self.cluster.gcs is not None:
-            self.cluster.gcs.session.check()
+        self.cluster.gcs.session.check()
         assert not self.world.rejections, self.world.rejections
 
     def leaks(self) -> list[str]:

@@ -6,6 +6,7 @@ Several nodes share one replica over an in-memory network.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -17,9 +18,10 @@ from tests.brokers.gcs.gcs_world import World
 from zray.brokers.actor_manager.manager import ActorManager
 from zray.brokers.actor_manager.remote_actors import RemoteActors
 from zray.brokers.actor_manager.termination import ActorTerminations
+from zray.brokers.gcs.commands import Command
 from zray.brokers.gcs.records import code_hash
 from zray.brokers.gcs_client.function_table import RemoteFunctions
-from zray.brokers.gcs_client.shared_tables import StandaloneTables
+from zray.brokers.gcs_client.shared_tables import LocalNames
 from zray.brokers.gcs_client.tables import GcsTables
 from zray.brokers.handlers.peer_messages import actor_handlers
 from zray.brokers.lineage.local_tables import LocalTables
@@ -77,13 +79,13 @@ class Side:
             when_settled=self.node.actor_terminations.when_settled,
             query_remote=cluster.remote_actors.query,
             owner_node=successors.owner_node_of,
-            standalone=StandaloneTables(
+            kill=partial(self.node.actor_manager.kill, no_restart=True),
+            local_names=LocalNames(
                 self.node.local_tables,
                 self.node.loop,
                 actors=self.node.actor_manager.actors,
                 is_ending=self.node.actor_manager.is_ending,
                 when_settled=self.node.actor_terminations.when_settled,
-                on_name_freed=self.node.actor_terminations.name_released,
             ),
             on_name_freed=self.node.actor_terminations.name_released,
         )
@@ -425,6 +427,42 @@ def test_a_node_republishes_its_actors_and_jobs_after_the_gcs_loses_its_data(
     assert two.told[-1][1]["path"] == ["/x"]
 
 
+def test_an_actor_ends_if_its_name_was_taken_after_the_gcs_lost_its_data(world, sides):
+    one, two = sides
+    first = one.register("n")
+    assert one.answer() is True
+    world.store.close(sync=False)
+    world.folder += "-new"
+    world.store = None
+    world.open()
+    world.passes(1.0)
+    two.client.join(B)
+    two.register("n")
+    assert two.answer() is True
+    assert first in one.node.actor_manager.actors
+    one.client.join(A)
+    one.tables.on_joined(world.now)
+    world.settle()
+    assert first not in one.node.actor_manager.actors
+
+
+def test_requests_wait_for_the_join_and_one_that_has_failed_is_never_sent(world):
+    client, told = world.client(A), []
+    client.session.hold_until_joined()
+    for key, timeout_s in (b"early", 1.0), (b"late", 30.0):
+        command = Command("TRANSACT", ([], [["put", "cluster", key, b""]], []))
+        client.session.request(command, lambda _, error: told.append(error), timeout_s=timeout_s)
+    world.passes(2.0)
+    client.session.check()
+    assert "has not joined" in str(told.pop())
+    assert not told
+    client.join(A)
+    world.settle()
+    assert told == [None]
+    assert world.store.get("cluster", b"early") is None
+    assert world.store.get("cluster", b"late") is not None
+
+
 def test_code_is_fetched_from_the_gcs_if_the_node_of_the_driver_does_not_send_it() -> None:
     """The fallback starts after a second, or immediately without a link. A late reply has no
     effect.
@@ -452,7 +490,6 @@ def test_code_is_fetched_from_the_gcs_if_the_node_of_the_driver_does_not_send_it
         local_tables=not_asked,
         job_of=not_asked,
         has_ended=not_asked,
-        has_gcs=lambda: True,
         find=get_function,
         on_code=lambda function, _code: arrived.append(function),
     )

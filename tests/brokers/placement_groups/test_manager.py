@@ -32,7 +32,6 @@ from zray.brokers.resources.bundles import ResourcePools
 from zray.brokers.resources.node_selection import NodeConstraints, PlacementRequest
 from zray.brokers.scheduling.scheduler import Scheduler
 from zray.brokers.scheduling.types import Run, WorkerRequest
-from zray.errors import ClusterError
 from zray.protocol import peer_messages
 from zray.protocol.ids import GROUP_ID_BYTES, node_id, process_id
 from zray.protocol.packing import packb
@@ -219,17 +218,11 @@ def test_a_client_with_the_lowest_id_does_not_keep_a_node_from_coordinating(worl
     client = SimpleNamespace(node=node_id(b"aaaa"), role=Role.CLIENT)
     members: Any = {}
     membership: Any = SimpleNamespace(living={client.node: client})
-    world.groups.join(members, membership)
+    store = world.groups.store
+    world.groups.join(members, membership, Mock())
+    world.groups.store = store
     world.passes(1.0)
     assert world.state_of(group) == "CREATED"
-
-
-def test_a_cluster_node_rejects_requests_before_it_finds_the_gcs(world: World) -> None:
-    members: Any = {}
-    membership: Any = SimpleNamespace(living={})
-    world.groups.join(members, membership)
-    with pytest.raises(ClusterError, match="has not found the GCS"):
-        world.create(1)
 
 
 # -- in a cluster --------------------------------------------------------------------------------
@@ -257,7 +250,7 @@ class Others(dict[bytes, Any]):
 def others(world: World) -> Others:
     """Return two other nodes with an in-memory table; the second is the coordinator."""
     made: Any = Others(OTHER, THIRD)
-    world.groups.join(made, made)
+    world.groups.join(made, made, Mock())
     world.groups.store = LocalStore(world.groups._table_changed)
     _write(world, TERM, Term(7, THIRD).pack())
     return cast(Others, made)
