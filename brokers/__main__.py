@@ -20,6 +20,7 @@ from zray.host import log_stream, node_directory
 from zray.host.malloc_tuning import retain_freed_memory
 from zray.host.paths import journal_directory
 from zray.host.thread_excepthook import install_thread_excepthook
+from zray.net import fds
 
 from .restart import exec_restart, unblock_signals
 
@@ -71,12 +72,15 @@ def main() -> int:
     except (errors.NodeStartError, OSError) as error:
         os.write(arguments.ready_fd, json.dumps({"error": str(error)}).encode() + b"\n")
         return 1
+    # Workers keep the user's limit, because their code may use select(), which ends at 1024.
+    user_limit = fds.raise_soft_limit()
     from .node_process import serve
 
     status, restart_settings = serve(arguments.dir, arguments.settings, arguments.ready_fd, zygote)
     sys.stdout.flush()
     sys.stderr.flush()
     if restart_settings is not None:
+        fds.set_soft_limit(user_limit)
         exec_restart(arguments.dir, restart_settings, lock)
     os.close(lock)  # Last, so that the next holder of the lock finds everything else finished.
     # Skip interpreter cleanup. Freeing ten thousand records one by one would take 0.15 s.

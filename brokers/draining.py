@@ -15,6 +15,7 @@ that have not moved by then never will, and it does not wait at all if no other 
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterator
 
 from zray.protocol import peer_messages
@@ -31,6 +32,7 @@ ANNOUNCE_S = 0.5
 """The interval at which the remaining blockers are announced to the other nodes."""
 MOVE_ACTORS_S = 2.0
 """The time that actors get to move after SIGTERM."""
+_STOPPED_MAX = 256
 
 
 class Draining:
@@ -73,6 +75,8 @@ class Draining:
         self._announced: list[str] | None = None
         self.others: dict[NodeId, list[str]] = {}
         """The other draining nodes, each with its blockers."""
+        self.stopped: deque[NodeId] = deque(maxlen=_STOPPED_MAX)
+        """The last nodes that have stopped on request, with or without a drain."""
 
     @property
     def waits_for(self) -> list[str] | None:
@@ -129,10 +133,10 @@ class Draining:
         # The node with the other copy of a journal may have begun to drain at the same moment.
         is_early = loop.now < min(self._begun_at + ANNOUNCE_S, self._deadline)
         if not blockers and not (is_early and self._other_copies()):
-            loop.stop("drained")
+            loop.stop("drained", is_requested=True)
         elif loop.now >= self._deadline or (self._is_final and self._is_futile()):
             if self._force:
-                loop.stop(f"drained by force, with {'; '.join(blockers)}")
+                loop.stop(f"drained by force, with {'; '.join(blockers)}", is_requested=True)
             else:
                 self._cancel()
         elif loop.now - self._announced_at >= ANNOUNCE_S or self._announced is None:
@@ -187,6 +191,11 @@ class Draining:
         self._announced, self._announced_at = blockers, self._loop.now
         for member in list(self._members):
             self._members.send(member, peer_messages.LEAVING, blockers)
+
+    def announce_stop(self) -> None:
+        """Tell the other nodes that the coming end of this node is no failure."""
+        for member in list(self._members):
+            self._members.send(member, peer_messages.STOPPING)
 
     # -- other nodes -----------------------------------------------------------------------------
 

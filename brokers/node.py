@@ -342,6 +342,7 @@ class Node:
         self.parts.cluster = ClusterComponents(
             members=cluster.members,
             lost_nodes=cluster.lost_nodes,
+            stopped_nodes=cluster.draining.stopped,
             membership=cluster.membership,
             router=cluster.inbox,
             keys=cluster.keys,
@@ -742,6 +743,8 @@ class Node:
 
     def _shut_down(self) -> None:
         self.scheduler.stop_forking()  # Otherwise every exiting worker would be replaced.
+        if self.cluster is not None and self.role is Role.NODE and self.loop.is_stop_requested:
+            self.cluster.draining.announce_stop()
         for process_id in list(self.processes.by_id):
             self.sender.notify(process_id, messages.EXIT, f"the node stops: {self.loop.stopping}")
         self._await_workers()

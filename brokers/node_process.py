@@ -326,5 +326,5 @@ def _on_signal(node: Node, number: int) -> None:
         if drain_s and node.role is Role.NODE:
             node.cluster.draining.on_sigterm(drain_s)
             return
-    node.loop.stop(f"signal {signal.Signals(number).name}")
+    node.loop.stop(f"signal {signal.Signals(number).name}", is_requested=True)
     node.loop.wakeup.set()

@@ -178,17 +178,13 @@ def handle_leased_task(
 
 
 def resubmit(node: NodeInterface, command: Resubmit) -> None:
-    """Queue lost tasks for reconstruction."""
+    """Queue lost tasks for reconstruction. They wait for capacity like any task."""
     batch: LineageBatch = command.batch
     task_class, first = batch.task_class, batch.first
     numbers = range(first + command.low, first + command.high)
-
-    def fail(reason: str) -> None:
-        node.objects.reconstruction.failed(task_class.client, numbers, reason)
-
     packed = node.local_tables.read_lineage_record(batch.job, batch.position)
     if packed is None:
-        fail(BEYOND_CAP)
+        node.objects.reconstruction.failed(task_class.client, numbers, BEYOND_CAP)
         return
     _kind, _client, row, payload = msgpack.unpackb(packed)
     _class, _first, count, _low, _high, mode, _retries = row[:7]
@@ -196,9 +192,6 @@ def resubmit(node: NodeInterface, command: Resubmit) -> None:
     retries = task_class.spec.max_retries
     work = Range(task_class, first, count, command.low, command.high, mode, payload, retries)
     work.record = batch.position
-    if not node.scheduler.feasibility.is_feasible(work.scheduling_key):
-        fail(f"no node that is there could run its task {work.name_of(work.low)}")
-        return
     node.scheduler.resubmit(work)
 
 

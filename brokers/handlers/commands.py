@@ -538,6 +538,10 @@ def cancel(
         node.scheduler.suppress_retry(worker, client, first, item)
         _cancelled(node, client, first, item, name)
         kill_worker(node, worker)
+    elif node.cluster is not None and node_of(worker) != node.node_id:
+        node.cluster.members.send(
+            node_of(worker), peer_messages.CANCEL_AT_WORKER, worker, client, first, item, recursive
+        )
     else:
         node.sender.notify(worker, messages.INTERRUPT, client, first, item, recursive)
 

@@ -44,7 +44,7 @@ _RELAYED = frozenset((link.RELAY, link.GCS_RAFT))
 """The messages that only pass through this node and change none of its state."""
 _CONTROL_MESSAGES = frozenset(
     (
-        *(messages.STEAL_REQUEST, messages.INTERRUPT, messages.SUPERSEDED),
+        *(messages.STEAL_REQUEST, messages.SUPERSEDED),
         *(messages.END_ACTOR, messages.RELEASE_ACTOR, messages.EXIT),
     )
 )
@@ -177,6 +177,8 @@ def open_handlers(cluster: ClusterInterface) -> Handlers:
     """
     return {
         link.LINK_HELLO: cluster.on_hello,
+        # The GCS's notice of the departure may overtake this message.
+        link.STOPPING: lambda sender: cluster.draining.stopped.append(sender.peer),
         link.ACL_UPDATE: cluster.key_list_sharing.on_key_list,
         link.GCS_REQUEST: partial(_gcs_request, cluster),
         link.GCS_REPLY: partial(_gcs_reply, cluster),
@@ -441,6 +443,9 @@ def spillback_handlers(cluster: ClusterInterface) -> Handlers:
         ),
         link.TO_WORKER: partial(_to_worker, cluster),
         link.CONTROL_WORKER: partial(_control_worker, node),
+        link.CANCEL_AT_WORKER: lambda _peer, worker, *call: node.sender.notify(
+            worker, messages.INTERRUPT, *call
+        ),
         link.KILL_WORKER: scheduler.remote_grants.on_end_worker,
         link.FROM_WORKER: partial(_from_worker, cluster),
         link.WORKER_DIED: partial(_worker_died, cluster),

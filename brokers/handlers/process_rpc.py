@@ -77,7 +77,9 @@ def request_handlers(node: NodeInterface) -> Handlers:
         messages.KV: partial(_kv, node),
         messages.GROUP: node.placement_groups.on_client_request,
         messages.INSPECT: partial(_inspect, node),
-        messages.STOP: lambda process, reason: node.loop.stop(f"{process} asked: {reason}"),
+        messages.STOP: lambda process, reason: node.loop.stop(
+            f"{process} asked: {reason}", is_requested=True
+        ),
         messages.DRAIN_NODE: partial(_drain_node, node),
         messages.VOTERS: partial(_voters, node),
         messages.BACKUP: partial(_backup, node),

@@ -26,6 +26,8 @@ from ..processes.outcomes import error_outcome
 from ..processes.registry import Process, Processes
 from ..processes.sender import ProcessSender
 from ..resources.bundles import ResourcePools
+from ..resources.load_table import LoadTable
+from ..resources.node_selection import why_unreachable
 from ..scheduling.scheduler import Scheduler
 from . import coordinator, reservations, transactions
 from . import table as group_table
@@ -523,9 +525,8 @@ class PlacementGroupManager:
                     continue
                 if now - since >= _INFEASIBLE_WARNING_S:
                     since = None
-                    self._log_forwarder.show(
-                        job.hex(), [("node", True, _warning(group))], option="errors"
-                    )
+                    text = _warning(group, self._scheduler.spillback.table)
+                    self._log_forwarder.show(job.hex(), [("node", True, text)], option="errors")
             self._infeasible_since[job] = since
 
 
@@ -552,10 +553,13 @@ def _bundles(packed: bytes) -> list[list[Any]]:
     return [list(bundle) for bundle in group_table.unpack_spec(packed).bundles]
 
 
-def _warning(group: WaitingGroup) -> str:
+def _warning(group: WaitingGroup, table: LoadTable) -> str:
     spec = group.spec
     name = f" {spec.name!r}" if spec.name else ""
     more = f" So do {group.others} more like it." if group.others else ""
+    for bundle in spec.requests:
+        if missing_link := why_unreachable(bundle, table):
+            return f"placement group{name} {spec.group.hex()} waits: {missing_link}.{more}"
     return (
         f"placement group{name} {spec.group.hex()} waits for nodes that are not there:"
         f" {group.problem}.{more} Ask for less, or add nodes"

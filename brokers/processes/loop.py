@@ -23,6 +23,8 @@ class Loop:
         """The time at which this iteration began. All parts of the node use it as their clock."""
         self.stopping: str | None = None
         """The reason why the node stops after this iteration, or None."""
+        self.is_stop_requested = False
+        """Whether the node stops because of a command or a signal, rather than a failure."""
         self.is_dirty = False
         """Whether an iteration that only relayed messages has changed local state after all."""
         self.relay_descriptors: set[int] = set()
@@ -62,9 +64,9 @@ class Loop:
             if callback is not None:
                 callback()
 
-    def stop(self, reason: str) -> None:
+    def stop(self, reason: str, *, is_requested: bool = False) -> None:
         """Stop the node after this iteration."""
-        self.stopping = reason
+        self.stopping, self.is_stop_requested = reason, is_requested
 
     def close(self) -> None:
         self._poller.close()

@@ -10,7 +10,7 @@ See section 4.2.2 of the Ray paper (OSDI 2018).
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -148,6 +148,8 @@ class LoadTable:
         self.revision = 0
         """Counts the publications, so that a randomized decision is made once for each."""
         self.rows: dict[bytes, NodeLoad] = {}
+        self.unlinked_rows: Callable[[], list[NodeLoad]] = list
+        """Returns the rows of the live nodes that this node has no link to. Set in a cluster."""
         self._dead_incarnations: dict[bytes, int] = {}
         """The last dead incarnation of each node. Late rows of it are ignored."""
         self._unreported: dict[bytes, _UnreportedWork] = {}

@@ -295,6 +295,26 @@ def _sample(
 
 def why_infeasible(request: PlacementRequest, table: LoadTable) -> str:
     """Return a message that explains why no node can run a request, or "" if one can."""
+    reason = _why_no_candidate(request, table)
+    return reason and (why_unreachable(request, table) or reason)
+
+
+def why_unreachable(request: PlacementRequest, table: LoadTable) -> str:
+    """Name the missing link to a live node that could run a request, or return ""."""
+    for row in table.unlinked_rows():
+        if (
+            (request.soft or request.node in (b"", row.node))
+            and all(rule.matches(row.labels) for rule in request.rules)
+            and all(units <= row.total.get(name, 0) for name, units in request.amounts.items())
+        ):
+            return (
+                f"node {row.node.hex()} is alive and could run it, but node {table.own.hex()} has"
+                " no link to it"
+            )
+    return ""
+
+
+def _why_no_candidate(request: PlacementRequest, table: LoadTable) -> str:
     nodes = table.candidates
     if request.node and not request.soft:
         if request.node not in nodes:

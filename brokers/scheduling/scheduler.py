@@ -707,9 +707,10 @@ class Scheduler:
         self.schedule()
 
     def tick(self, now: float) -> None:
-        """Run work stealing and speculation, and then a scheduling pass."""
+        """Run work stealing, lease timeouts and speculation, and then a scheduling pass."""
         self.state.now = now
         self.work_stealing.tick(now)
+        self.leases.tick(now)
         self.speculation.tick()
         self.schedule()
 

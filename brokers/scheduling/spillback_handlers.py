@@ -21,13 +21,13 @@ from ..peers.membership import Membership
 from ..processes.jobs import ends_with, is_actor_id, job_of
 from ..processes.loop import Loop
 from ..processes.registry import Process, Processes
-from ..resources.load_table import read_load
+from ..resources.load_table import ALIVE, NodeLoad, read_load
 from ..resources.node_resources import read_request
 from . import types
 from .scheduler import Scheduler
 
 _REPORT_INTERVAL_S = 0.1
-_EARLY_ROWS_MAX = 4096
+_PUBLISHED_MAX = 4096
 _URGENT_REPORT_INTERVAL_S = 0.01
 """The shorter interval for load reports that show more free resources, which other nodes may be
 waiting for."""
@@ -110,8 +110,9 @@ class SpillbackHandlers:
         self._on_death = on_death
         self.remote_workers: dict[bytes, Process] = {}
         self._reported_at = self._requested_at = self._swept_at = 0.0
-        self._early_reports: dict[NodeId, bytes] = {}
-        """The published load reports of nodes that this node has no link to yet."""
+        self._published: dict[NodeId, bytes] = {}
+        """The last published load report of each node, for the times without a link to it."""
+        scheduler.spillback.table.unlinked_rows = self._unlinked_rows
         self._last_load: list[Any] = []
         """The significant fields of the last load report, to detect changes."""
         self._started_calls: dict[bytes, StartedCalls | None] = {}
@@ -187,11 +188,23 @@ class SpillbackHandlers:
                 row = read_load(unpackb(packed))
                 if row.node == node and self._membership.admits(node, row.incarnation):
                     reports.append(row)
-            elif node != self._node:
-                self._early_reports[node] = packed
-        while len(self._early_reports) > _EARLY_ROWS_MAX:
-            del self._early_reports[next(iter(self._early_reports))]
+            if node != self._node:
+                self._published.pop(node, None)  # The oldest report is evicted first.
+                self._published[node] = packed
+        while len(self._published) > _PUBLISHED_MAX:
+            del self._published[next(iter(self._published))]
         self._scheduler.spillback.table.apply_published(reports)
+
+    def _unlinked_rows(self) -> list[NodeLoad]:
+        membership = self._membership
+        rows = (
+            read_load(unpackb(self._published[node]))
+            for node, each in membership.living.items()
+            if each.role is Role.NODE
+            and membership.is_partitioned(node)
+            and node in self._published
+        )
+        return [row for row in rows if row.state == ALIVE]
 
     def node_joined(self, node: NodeId, load: list[Any]) -> None:
         """Add a new member to the load table.
@@ -200,7 +213,7 @@ class SpillbackHandlers:
             load: the report in the node's handshake. The GCS may have published a newer one since.
         """
         self._scheduler.spillback.on_load_report(read_load(load))
-        early = self._early_reports.pop(node, None)
+        early = self._published.pop(node, None)
         if early is not None:
             self.on_loads_published({node: early})
 

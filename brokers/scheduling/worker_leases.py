@@ -2,7 +2,8 @@
 
 A client that asks for a lease gets an idle worker or waits for a leased one. If no lease could end
 in its favor, it is refused, and its tasks go through the queues. The queues and the waiting clients
-take turns, so neither starves.
+take turns, so neither starves. The wait is bounded, because only queued tasks can spill to other
+nodes or count as demand for the autoscaler.
 
 The node never takes a leased worker away; it asks the lessee to return it. The lessee then keeps
 the worker for a turn of a few milliseconds (zray/session/worker_leases.py), because returning it
@@ -15,9 +16,10 @@ node must see each of them.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Mapping
 
 from zray.protocol import messages
-from zray.protocol.limits import LEASE_TURN_S
+from zray.protocol.limits import LEASE_TURN_S, LEASE_WAIT_S
 
 from ..processes.jobs import is_plain
 from ..resources.bundles import needs_devices
@@ -36,6 +38,8 @@ class WorkerLeases:
         soon."""
         self.has_priority = False
         """The next free worker goes to a waiting client rather than to the queues."""
+        self._stalled_since: float | None = None
+        """The first tick since the waiting requests last made progress."""
         self._lease_count = 0
         self._revoked_for_queue = False
         """A lease has been revoked for the queues. If its task is long, another lease may end
@@ -52,14 +56,39 @@ class WorkerLeases:
             or state.has_feasible_requests
             or needs_devices(task_class.scheduling_key.amounts)
             or task_class.scheduling_key.where is not ANYWHERE
+            or not self._fits_after_tasks(task_class.scheduling_key.amounts)
         ):
             state.commands.append(LeaseReply(client, class_number, None, False))
             return
         if any(worker.lessee == client for worker in state.workers.values()):
             self._grant_another(task_class)
             return
+        if not self.waiting:
+            self._stalled_since = None
         self.waiting.append(task_class)
         self.serve()
+
+    def _fits_after_tasks(self, amounts: Mapping[str, int]) -> bool:
+        """Return whether these units are free here once the tasks that are not blocked end."""
+        resources = self._state.resources
+        if resources.fits(amounts):
+            return True
+        held = [
+            worker.grant.amounts
+            for worker in self._state.workers.values()
+            if worker.grant is not None and worker.pooled and not worker.blocked
+        ]
+        return all(
+            units <= resources.available.get(name, 0) + sum(each.get(name, 0) for each in held)
+            for name, units in amounts.items()
+        )
+
+    def tick(self, now: float) -> None:
+        """Refuse the waiting clients if none has been served for LEASE_WAIT_S."""
+        if self._stalled_since is None:
+            self._stalled_since = now
+        elif now - self._stalled_since >= LEASE_WAIT_S:
+            self._refuse_waiting()
 
     def _grant_another(self, task_class: TaskClass) -> None:
         """Grant an additional lease only if a worker is idle and no other client waits."""
@@ -95,6 +124,7 @@ class WorkerLeases:
             if worker is None:
                 break
             self.waiting.popleft()
+            self._stalled_since = None
             self._grant(task_class, worker)
             if self.has_priority:
                 # The queues go next. The waiting clients get any workers that are left.

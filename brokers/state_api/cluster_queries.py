@@ -462,6 +462,13 @@ class _WhyQuery:
                 step, f"node {owner_node.hex()}, which would know, is not in the cluster"
             )
             return
+        is_remote = owner_node != node.process
+        if is_remote and cluster is not None and cluster.membership.is_partitioned(owner_node):
+            text = (
+                f"node {owner_node.hex()} is alive, but node {node.process.hex()} has no link to it"
+            )
+            self._walk.failed(step, text)
+            return
 
         def on_gathered(result: GatherResult) -> None:
             rows = result.rows.get(owner_node)

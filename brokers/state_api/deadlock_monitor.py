@@ -16,7 +16,7 @@ from zray.protocol.ids import node_of, object_id
 from zray.protocol.units import RESOURCE_UNITS
 
 from ..processes.jobs import job_of
-from ..resources.node_selection import ANYWHERE, NodeConstraints, why_infeasible
+from ..resources.node_selection import ANYWHERE, NodeConstraints, why_infeasible, why_unreachable
 from . import deadlock, pending_reasons
 from .interfaces import NodeComponents
 
@@ -177,6 +177,8 @@ class DeadlockMonitor:
                 f"{units / RESOURCE_UNITS:g} {name}" for name, units in wait.needs if name in short
             )
             advice = self._advice(needed, short)
+        elif why_unreachable(wait.where.request(dict(wait.needs)), node.scheduler.spillback.table):
+            advice = "check the network and the firewalls between the two nodes"
         else:
             advice = "ask for less, or add a node that has it"
         text = f"{wait.name}{more} can't begin: {reason}; {advice}"

@@ -32,6 +32,7 @@ from .pending_reasons import Row, row
 
 if TYPE_CHECKING:
     from ..actor_manager.manager import Actor
+    from ..objects.reconstruction import TaskLineage
     from ..objects.types import ObjectEntry
 
 _FOLLOWED_MAX = 4
@@ -95,6 +96,9 @@ def _object(
     node: NodeComponents, object_id: bytes, about: Mapping[str, Any] | None, silent: str
 ) -> Row:
     entry = node.objects.entries.get(object_id)
+    is_lost = entry is not None and entry.outcome is node.objects.all_copies_lost_outcome
+    if is_lost and (lineage := node.objects.reconstruction.producers.get(object_id)) is not None:
+        return _reconstruction(node, object_id, lineage)
     if about is None:
         return _ownerless(node, object_id, entry, silent)
     explainer = _EXPLAINERS.get(about.get("state", ""))
@@ -108,6 +112,20 @@ def _object(
         f"process {owner_of(object_id).hex()} knows no such object: its last reference was dropped,"
         " or the id is wrong",
     )
+
+
+def _reconstruction(node: NodeComponents, object_id: bytes, lineage: TaskLineage) -> Row:
+    """Explain a task's result that has lost all its copies."""
+    lost, number = "all its copies were lost", task_number_of(number_of(object_id))
+    if missing := sorted(lineage.missing_inputs):
+        text = f"{lost}, and its reconstruction waits for {_count(len(missing), 'argument')}"
+        next_steps = [_next_step(each) for each in missing[:_FOLLOWED_MAX]]
+        return row("task", "PENDING_ARGS_AVAIL", text, next=next_steps)
+    if (task := pending_reasons.scheduled(node, owner_of(object_id), number)) is not None:
+        return {**task, "text": f"{lost}, and its reconstruction is {task['text']}"}
+    if reason := lineage.batch.unrepeatable_reason:
+        return row("object", "LOST", f"{lost}, and get() raises, because {reason}")
+    return row("object", "LOST", f"{lost}: get() runs its task again")
 
 
 def _ownerless(

@@ -15,7 +15,7 @@ from zray.protocol.roles import Role
 from zray.protocol.units import RESOURCE_UNITS
 
 from ..actor_manager.death_notices import describe_actor
-from ..resources.node_selection import why_infeasible
+from ..resources.node_selection import why_infeasible, why_unreachable
 from .interfaces import ClusterComponents, NodeComponents
 
 if TYPE_CHECKING:
@@ -112,8 +112,11 @@ def _infeasible(node: NodeComponents) -> Iterator[str]:
     for scheduling_key in scheduler.queues.waiting_keys():
         if scheduling_key.where.group:
             continue  # The check of its placement group reports this.
-        reason = why_infeasible(scheduling_key.where.request(scheduling_key.amounts), table)
-        if reason:
+        wanted = scheduling_key.where.request(scheduling_key.amounts)
+        reason = why_infeasible(wanted, table)
+        if reason and why_unreachable(wanted, table):
+            yield f"{scheduler.queues.counts[scheduling_key]} tasks wait: {reason}"
+        elif reason:
             needs = {name: units / RESOURCE_UNITS for name, units in scheduling_key.amounts.items()}
             yield (
                 f"{scheduler.queues.counts[scheduling_key]} tasks wait for {needs}, which no node"
@@ -177,7 +180,8 @@ def _cluster(node: NodeComponents, cluster: ClusterComponents) -> Iterator[str]:
     now = time.time()
     for lost in cluster.lost_nodes:
         has_returned = lost.node in cluster.members
-        is_routine = EPHEMERAL_LABEL in lost.details.get("labels", ())
+        is_ephemeral = EPHEMERAL_LABEL in lost.details.get("labels", ())
+        is_routine = is_ephemeral or lost.node in cluster.stopped_nodes
         if now - lost.at < _LOSS_SHOWN_S and not (has_returned or is_routine):
             yield f"node {lost.node.hex()} was lost in the last 10 minutes: {lost.reason}"
     for member in cluster.members.values():
@@ -185,7 +189,7 @@ def _cluster(node: NodeComponents, cluster: ClusterComponents) -> Iterator[str]:
         if queued > _LINK_QUEUED_BYTES:
             yield f"{queued} bytes wait for node {member.node.hex()}: it reads too slowly"
     for other, row in cluster.membership.living.items():
-        is_awaited = row.role is Role.NODE and other != node.process
+        is_awaited = row.role is Role.NODE and other not in (node.process, *cluster.stopped_nodes)
         if is_awaited and cluster.membership.is_partitioned(other):
             yield f"node {other.hex()} is alive, and there is no link to it"
     # Each remote driver probes the port before it connects, and so do load balancers.

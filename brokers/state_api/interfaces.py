@@ -52,6 +52,8 @@ class ClusterComponents:
     members: Members
     lost_nodes: Sequence[LostNode]
     """The most recently lost nodes, oldest first."""
+    stopped_nodes: Sequence[bytes]
+    """The nodes that have recently stopped on request."""
     membership: Membership
     router: PeerRouter
     keys: ClusterKeys | None

@@ -17,7 +17,7 @@ from zray.protocol.runtime_env import preload_of, setup_timeout_s
 from zray.protocol.units import CPU, RESOURCE_UNITS
 
 from ..resources.bundles import without_group
-from ..resources.node_selection import why_infeasible
+from ..resources.node_selection import why_infeasible, why_unreachable
 from ..scheduling.types import LEASED, Range, WorkerState
 from .interfaces import NodeComponents
 
@@ -157,6 +157,8 @@ def _shortage(
 ) -> tuple[str, list[list[bytes]]]:
     spillback = node.scheduler.spillback
     infeasible = why_infeasible(where.request(needs), spillback.table)
+    if infeasible and why_unreachable(where.request(needs), spillback.table):
+        return infeasible, []
     if infeasible:
         return f"no node can ever run it in the current cluster: {infeasible}", []
     if not node.scheduler.feasibility.may_run_here(where, needs):

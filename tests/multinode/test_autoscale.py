@@ -223,3 +223,14 @@ def test_the_autoscaler_rides_out_a_restart_of_the_head(scaled):
     scaled.place.start("--head", "--num-cpus", "0")
     wait_until(lambda: "adopted 1 nodes" in scaled.log.read_text(), WAIT_S)
     scaled.await_nodes(1)
+
+
+def test_a_lost_result_is_demand_for_a_new_node(scaled):
+    scaled.autoscale("--provider", "local", "--object-store-memory", "64MiB", "--max", "1")
+    ref = zray.remote(lambda: np.ones(500_000)).remote()
+    zray.wait([ref], timeout=WAIT_S, fetch_local=False)
+    wait_until(lambda: not scaled.place.ask("tasks"))
+    (node,) = scaled.nodes()
+    os.kill(json.loads(Path(node["Directory"], "node.json").read_text())["pid"], signal.SIGKILL)
+    scaled.await_nodes(0)
+    assert zray.get(ref, timeout=WAIT_S).sum() == 500_000

@@ -14,6 +14,7 @@ from tests.multinode.objects import MB, asked
 from tests.waiting import wait_until
 from zray import errors
 from zray.testing import Cluster, TestNode
+from zray.util import state
 from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 
@@ -175,12 +176,13 @@ def test_the_error_for_an_unreconstructable_object_gives_the_reason(cluster: Clu
     with zray.init(cluster.address):
         with full(first):
             once = on(filled, victim).options(max_retries=0).remote(1)
-            bound = filled.options(resources={"far": 0.1}).remote(1)
+            pinned = NodeAffinitySchedulingStrategy(victim.node_id, soft=False)
+            bound = filled.options(scheduling_strategy=pinned).remote(1)
             keeper = on(Keeper, victim).remote()
             called = keeper.make.remote()
             zray.wait([once, bound, called], num_returns=3, timeout=20, fetch_local=False)
         cluster.kill_node(victim)
-        for ref, reason in ((once, "max_retries"), (bound, "no node"), (called, "actor")):
+        for ref, reason in ((once, "max_retries"), (bound, "not alive"), (called, "actor")):
             with pytest.raises(errors.ObjectLostError, match=reason):
                 zray.get(ref, timeout=20)
 
@@ -208,3 +210,18 @@ def test_an_object_is_reconstructed_after_its_owner_has_exited(cluster: Cluster)
         zray.kill(submitter)
         cluster.kill_node(victim)
         assert int(zray.get(ref, timeout=20)[-1]) == 5
+
+
+def test_reconstruction_waits_for_a_node_that_can_run_it(cluster):
+    first, victim = cluster.add_node(), cluster.add_node(resources={"spot": 1})
+    with zray.init(cluster.address):
+        spot = {"resources": {"spot": 1}}
+        ref = added.options(**spot).remote(filled.options(**spot).remote(1), 2)
+        zray.wait([ref], timeout=20, fetch_local=False)
+        wait_until(lambda: not asked(first, "tasks"))
+        cluster.kill_node(victim)
+        future = ref.future()
+        wait_until(lambda: "spot 1 of 0" in str(state.why(ref)), 20)
+        assert "its reconstruction waits for 1 argument" in str(state.why(ref))
+        cluster.add_node(**spot)
+        assert set(future.result(20).tolist()) == {3}

@@ -18,6 +18,7 @@ from tests.multinode.test_drain import drain
 from tests.waiting import wait_until
 from zray import errors
 from zray.testing import Cluster
+from zray.util import state
 
 SERVE = "embedded.serve('prices', Prices()) and None"
 
@@ -111,3 +112,17 @@ def test_a_drain_waits_for_served_objects_and_reports_them(
     assert got(prices.quote.remote("tea")) == 3.5, "the actor is still served"
     program.do("embedded.close()")
     wait_until(lambda: drain(nodes.nodes[1], nodes.nodes[0])[0] == 0, what="the node to leave")
+
+
+@places
+def test_a_queued_call_from_another_node_can_be_cancelled(program, tmp_path):
+    prices = zray.get_actor("prices", namespace=NAMESPACE)
+    got(prices.pid.remote())
+    prices.wait_for.remote(str(tmp_path / "gate"))
+    leave = prices.leave.remote()
+    zray.cancel(leave)
+    state.why(leave)  # This query follows the cancellation to the program's node.
+    (tmp_path / "gate").touch()
+    with pytest.raises(errors.TaskCancelledError):
+        got(leave)
+    assert got(prices.quote.remote("tea")) == 3.5

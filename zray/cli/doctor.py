@@ -194,13 +194,13 @@ def _shared_memory() -> Iterator[Finding]:
 def _descriptors() -> Iterator[Finding]:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     detail = f"{soft} of at most {hard}"
-    if soft < _DESCRIPTORS_MIN:
+    if hard < _DESCRIPTORS_MIN:  # A node raises its soft limit by itself.
         yield Finding(
             "open files",
             WARNING,
             detail,
-            f"ulimit -n {min(max(_DESCRIPTORS_MIN, 65536), hard)} before the node"
-            " starts: each worker and driver needs about ten",
+            "raise the hard limit (ulimit -Hn) to 65536 before the node starts: each worker, driver"
+            " and other node needs about ten",
         )
     else:
         yield Finding("open files", OK, detail)

@@ -21,6 +21,22 @@ ACCEPT_RESERVE = 64
 """The node accepts no process if fewer descriptors than this are free."""
 
 
+def raise_soft_limit() -> int:
+    """Raise this process's soft limit on open files to the hard limit. Return the former one."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    set_soft_limit(hard)
+    return soft
+
+
+def set_soft_limit(limit: int) -> None:
+    """Set the soft limit on open files. If the system refuses that, log it and go on."""
+    _soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    try:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
+    except (OSError, ValueError) as error:
+        print(f"the limit on open files can't be set to {limit}: {error}", flush=True)
+
+
 def is_scarce(descriptor: int, reserve: int) -> bool:
     """Return whether a newly opened descriptor lies within the reserve.
 

@@ -89,6 +89,10 @@ process has been stopped."""
 LEASE_IDLE_S = 0.2
 """A caller returns a worker lease that it has not used for this long."""
 
+LEASE_WAIT_S = 0.1
+"""If the oldest request for a worker lease makes no progress for this long, the node refuses the
+waiting requests, and their tasks go through its queue."""
+
 LEASE_TURN_S = 0.01
 """The time that a caller may keep a leased worker while other work waits: about forty short
 calls."""

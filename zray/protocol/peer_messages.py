@@ -19,6 +19,7 @@ from zray.protocol import messages
 from .authorization import (
     Authorizer,
     OwnedNodes,
+    authorize_cancellation,
     authorize_code,
     authorize_failover_report,
     authorize_worker_grant,
@@ -230,6 +231,21 @@ CONTROL_WORKER = _row(
     {"worker": is_process, "packed": is_bytes},
     "A message for the control channel of a worker that the sender has leased.",
     authorize=receiver_owns,
+)
+CANCEL_AT_WORKER = _row(
+    159,
+    "CANCEL_AT_WORKER",
+    _ALL,
+    {
+        "worker": is_process,
+        "client": is_process,
+        "first": is_count,
+        "item": is_count,
+        "recursive": is_flag,
+    },
+    "Cancels a task or call that a process of the sender has submitted. The sender needs no lease"
+    " on the worker, because any node may call an actor.",
+    authorize=authorize_cancellation,
 )
 KILL_WORKER = _row(
     121,
@@ -534,6 +550,14 @@ LEAVING = _row(
     {"waits_for": or_none(is_texts)},
     "The sender is draining. waits_for describes, in sentences, what still blocks it. null"
     " cancels the drain.",
+    uses_barrier=False,
+)
+STOPPING = _row(
+    169,
+    "STOPPING",
+    _NODES,
+    {},
+    "The sender stops on request, so its departure is no failure.",
     uses_barrier=False,
 )
 LINEAGE = _row(

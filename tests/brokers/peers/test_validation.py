@@ -70,6 +70,8 @@ HONEST: dict[int, list[Any]] = {
     peer_messages.REVOKE_WORKER: [_process(THEIRS), True],
     peer_messages.TO_WORKER: [_process(OURS)],
     peer_messages.CONTROL_WORKER: [_process(OURS), b"packed"],
+    peer_messages.CANCEL_AT_WORKER: [_process(OURS), _process(THEIRS), 1, 0, True],
+    peer_messages.STOPPING: [],
     peer_messages.KILL_WORKER: [_process(OURS)],
     peer_messages.FROM_WORKER: [_process(THEIRS), b"packed"],
     peer_messages.WORKER_DIED: [

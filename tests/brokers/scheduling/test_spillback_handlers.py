@@ -136,7 +136,7 @@ def test_a_change_of_drain_state_is_published_even_if_the_load_is_unchanged() ->
     reports = iter(rows)
     scheduler = SimpleNamespace(
         resources=SimpleNamespace(offered=CPU),
-        spillback=SimpleNamespace(load_report=lambda _now: next(reports)),
+        spillback=SimpleNamespace(table=SimpleNamespace(), load_report=lambda _now: next(reports)),
     )
     membership = Membership(OWN)
     membership.joined(1)

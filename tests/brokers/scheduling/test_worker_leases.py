@@ -13,6 +13,7 @@ from zray.brokers.resources.bundles import ResourcePools, in_group
 from zray.brokers.scheduling.scheduler import Scheduler
 from zray.brokers.scheduling.types import LeaseReply, WorkerRequest
 from zray.protocol import messages
+from zray.protocol.limits import LEASE_WAIT_S
 
 THIRD, FOURTH = b"client-3", b"client-4"
 
@@ -252,3 +253,22 @@ def test_a_lease_is_revoked_for_tasks_behind_a_long_task(node: Node) -> None:
     node.scheduler.unlease(OTHER, lent)
     assert node.items(busy) == [0]
     assert node.items(lent)
+
+
+def test_a_request_that_no_lease_here_could_satisfy_is_rejected_at_once(node):
+    lend_both(node)
+    node.declare(FOURTH, 0, {"elsewhere": ONE})
+    node.scheduler.lease(FOURTH, 0)
+    assert node.commands() == [LeaseReply(FOURTH, 0, None, False)]
+
+
+def test_a_request_is_rejected_if_the_revoked_lease_does_not_end_in_time(node):
+    lend_both(node)
+    node.scheduler.tick(1.0)
+    node.scheduler.lease(THIRD, 0)
+    recalled(node)
+    for now in (5.0, 5.0 + LEASE_WAIT_S / 2):
+        node.scheduler.tick(now)
+    assert node.commands() == []
+    node.scheduler.tick(5.0 + LEASE_WAIT_S * 2)
+    assert node.commands() == [LeaseReply(THIRD, 0, None, False)]
