@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from zray.protocol.ids import NodeId
     from zray.store.segment import Segment
 
+    from .failover.lost_jobs import Restart
     from .lineage.local_tables import LocalTables
     from .objects.spill import SpillStore
     from .objects.spill_thread import SpillThread
@@ -58,6 +59,8 @@ class NodeIO:
     """None on an embedded node, whose files are deleted when it ends."""
     journal_store: JournalStore | None = None
     """None if the node retains no journals."""
+    restart_jobs: Restart | None = None
+    """None if the node restarts no detached jobs."""
 
 
 @define

@@ -64,6 +64,7 @@ from .actor_manager.termination import ActorTerminations
 from .failover.disk_jobs import DiskJobs
 from .failover.journal_backup import list_journals, read_local_part
 from .failover.journaled_names import JournaledNames
+from .failover.lost_jobs import LostJobs
 from .failover.object_recovery import lost_object_outcome, maintain_lineage
 from .failover.revival import Revival
 from .gcs_client.shared_tables import LocalNames, SharedTables, StandaloneTables
@@ -287,6 +288,7 @@ class Node:
         self.replica_syncs = DiskJobs(self.loop.wakeup.set)
         self.revival: Revival = Revival(self, io.journal_store)
         self.journaled_names: JournaledNames = JournaledNames(self, self.revival)
+        self.lost_jobs = LostJobs(io.restart_jobs)
 
     def _state_api_parts(self) -> NodeComponents:
         return NodeComponents(
@@ -559,6 +561,10 @@ class Node:
         return bool(self.scheduler.idle) or now > self._ready_by
 
     def _sweep_jobs(self) -> None:
+        gcs = None if self.cluster is None else self.cluster.gcs
+        leads = gcs is not None and gcs.is_joined and gcs.leader_tracker.is_leader_local
+        is_alone = self.cluster is None
+        self.lost_jobs.tick(self.loop.now, self.shared_tables, is_leader=leads or is_alone)
         if self.output_log is not None:
             rotate_log(os.path.join(self.directory, "node.log"))
         if self.actor_manager.shared_workers.kinds:
@@ -574,7 +580,8 @@ class Node:
             self.processes.forget_jobs(living)
         # In a cluster, deleted code is fetched again from the job's node or from the GCS.
         is_needed = self.actor_manager.actors or self.revival.has_retained_journals
-        if not (self.processes.drivers or is_needed):
+        awaits_retry = is_alone and self.lost_jobs.may_need_code
+        if not (self.processes.drivers or is_needed or awaits_retry):
             self.local_tables.collect_code()
 
     def job_of(self, process: Process) -> str:
@@ -743,6 +750,7 @@ class Node:
 
     def _shut_down(self) -> None:
         self.scheduler.stop_forking()  # Otherwise every exiting worker would be replaced.
+        self.lost_jobs.close()
         if self.cluster is not None and self.role is Role.NODE and self.loop.is_stop_requested:
             self.cluster.draining.announce_stop()
         for process_id in list(self.processes.by_id):

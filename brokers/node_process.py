@@ -14,6 +14,7 @@ import re
 import shutil
 import signal
 import time
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
@@ -31,6 +32,7 @@ from zray.protocol.units import STORE
 from zray.protocol.version import release_name
 from zray.store.segment import Segment, default_capacity_bytes
 
+from .failover.lost_jobs import spawn_restart
 from .io_ports import ClusterIO, NodeIO
 from .lineage.local_tables import LocalTables
 from .node import Node
@@ -155,6 +157,7 @@ def _open_node_io(directory: str, settings: dict[str, Any], zygote: Zygote | NoZ
             os.path.join(directory, "node.sock"), descriptor_reserve=ACCEPT_RESERVE
         ),
         journal_store=_open_journal_store(directory, settings),
+        restart_jobs=None if is_embedded else partial(spawn_restart, directory),
     )
 
 

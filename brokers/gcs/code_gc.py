@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from zray.protocol.detached_jobs import RETRY_ROWS
 from zray.protocol.journal_records import RECORD_PREFIX
 
 from ..storage.store import Delete, State, Write
@@ -28,9 +29,9 @@ def detached_key(actor: bytes) -> bytes:
 
 
 def is_quiescent(state: State) -> bool:
-    """Return whether the cluster has no running job and no actor that lives or may be revived."""
+    """Return whether the cluster has no job and no actor that runs or may be started again."""
     roots = [("cluster", prefix) for prefix in (job_key(b""), detached_key(b""), RECORD_PREFIX)]
-    roots.append(("names", b""))
+    roots += [("names", b""), ("kv", RETRY_ROWS)]
     return not any(state.scan(table, prefix, 1).entries for table, prefix in roots)
 
 

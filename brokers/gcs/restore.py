@@ -24,6 +24,7 @@ from typing import Any
 
 from zray.errors import GcsError, GcsUnavailableError, ZrayError
 from zray.host.backup_file import read_parts
+from zray.protocol.detached_jobs import RETRY_ROWS
 from zray.protocol.journal_records import CATALOG_ID_KEY
 
 from ..raft.configuration import Configuration
@@ -57,6 +58,8 @@ def mark_all_ended(rows: Iterable[Row], revision: int, wall: float, cause: str) 
         table, key, entry = row
         if table in _DROPPED_TABLES or (table == "cluster" and key.startswith(_LIVENESS_PREFIXES)):
             continue
+        if table == "kv" and key.startswith(RETRY_ROWS):
+            continue  # The job may have finished after these tables were written.
         value = _ended_value(table, entry.value, wall, cause)
         if (table, key) == ("cluster", CATALOG_ID_KEY):
             # These tables may be outdated, so they must not declare any journal obsolete.

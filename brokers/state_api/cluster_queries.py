@@ -322,6 +322,11 @@ def _demand(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None
 
 
 def _cluster_status(node: NodeComponents, _arguments: dict[str, Any], done: Done) -> None:
+    # A remote driver may leave or sleep at any time, and the cluster is healthy without it.
+    members = () if node.cluster is None else node.cluster.members.values()
+    optional = {gcs_rows.SOURCE, *(each.node for each in members if each.role is not Role.NODE)}
+    stopped = () if node.cluster is None else node.cluster.stopped_nodes
+
     def on_gathered(result: GatherResult) -> None:
         statuses = {
             source: rows[0]
@@ -334,7 +339,7 @@ def _cluster_status(node: NodeComponents, _arguments: dict[str, Any], done: Done
             *(
                 f"node {source.hex()}: {reason}"
                 for source, reason in result.missing.items()
-                if source != gcs_rows.SOURCE
+                if source not in optional and source not in stopped
             ),
             *_problems(node, statuses),
         ]

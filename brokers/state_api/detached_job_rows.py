@@ -7,7 +7,13 @@ from functools import partial
 from typing import Any
 
 from zray import errors
-from zray.protocol.detached_jobs import NAMESPACE, RECORD_PREFIX, DetachedJob, default_namespace
+from zray.protocol.detached_jobs import (
+    NAMESPACE,
+    RECORD_PREFIX,
+    RETRY_PREFIX,
+    DetachedJob,
+    default_namespace,
+)
 
 from ..gcs_client.shared_tables import SharedTables
 from .peer_queries import Done
@@ -16,9 +22,8 @@ from .peer_queries import Done
 class DetachedJobsRead:
     """One read of all records, which passes their rows or an error to `done`.
 
-    A record that says "running" and has no supervisor is that of a lost job. A supervisor exists
-    before its first write and exits after its last, so the names are read after the keys and before
-    the records.
+    A record that says "running" and has neither a retry entry nor a supervisor is that of a lost
+    job. DetachedJob.unpack() explains the order of the reads.
     """
 
     def __init__(self, tables: SharedTables, done: Done) -> None:
@@ -43,19 +48,25 @@ class DetachedJobsRead:
     def _on_keys(self, keys: list[bytes]) -> None:
         self._unread = set(keys)
         if keys:
-            self._tables.actor_names(NAMESPACE, partial(self._step, self._on_names))
+            self._tables.kv(
+                "keys", [NAMESPACE, RETRY_PREFIX], partial(self._step, self._on_retries)
+            )
         else:
             self._done([], None)
 
-    def _on_names(self, names: list[list[str]]) -> None:
-        supervised = {RECORD_PREFIX + name.encode() for _namespace, name in names}
+    def _on_retries(self, keys: list[bytes]) -> None:
+        on_names = partial(self._on_names, {key.removeprefix(RETRY_PREFIX) for key in keys})
+        self._tables.actor_names(NAMESPACE, partial(self._step, on_names))
+
+    def _on_names(self, retriable: set[bytes], names: list[list[str]]) -> None:
+        active = retriable | {name.encode() for _namespace, name in names}
         for key in sorted(self._unread):
-            on_record = partial(self._on_record, key, key in supervised)
+            on_record = partial(self._on_record, key, key.removeprefix(RECORD_PREFIX) in active)
             self._tables.kv("get", [NAMESPACE, key], partial(self._step, on_record))
 
-    def _on_record(self, key: bytes, has_supervisor: bool, packed: bytes | None) -> None:
+    def _on_record(self, key: bytes, is_active: bool, packed: bytes | None) -> None:
         if packed is not None:
-            self._rows.append(_row(DetachedJob.unpack(packed, has_supervisor=has_supervisor)))
+            self._rows.append(_row(DetachedJob.unpack(packed, is_active=is_active)))
         self._unread.remove(key)
         if not self._unread:
             self._done(self._rows, None)

@@ -56,7 +56,7 @@ class World(dict[bytes, Any]):
         assert (node, kind) == (OTHER, peer_messages.LEAVING)
         self.told.append(blockers)
 
-    def stop(self, reason: str) -> None:
+    def stop(self, reason: str, *, is_requested: bool) -> None:
         self.why_stopped = reason
 
     def drain_cancelled(self, node: bytes) -> None:

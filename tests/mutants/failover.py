@@ -48,7 +48,7 @@ HOMES = (
     Fault(
         "a drained node keeps answering",
         "brokers/draining.py",
-        '            loop.stop("drained")\n',
+        '            loop.stop("drained", is_requested=True)\n',
         "            pass\n",
         "tests/brokers/test_draining.py::test_an_idle_node_drains_immediately",
     ),

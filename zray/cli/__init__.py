@@ -20,6 +20,7 @@ most implementations only when they run.
     gateway.py         `gateway`.
     gcs.py             `gcs`: shows and changes the voters.
     help_format.py     The layout of --help.
+    target.py          Finds the node for --dir or --address.
     jobs.py            `run --detach`, `logs --job`, `wait` and `cancel`.
     join.py            `keygen`, and the cluster settings of `start`.
     journal_copies.py  Makes `drain` and `stop` wait for the replication of journals.

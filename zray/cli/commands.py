@@ -49,6 +49,7 @@ from zray.cli.options import (
     SpillDirectory,
     Voter,
 )
+from zray.cli.target import Target
 from zray.protocol.state_schema import STATE_TABLES
 
 EXIT_CODES = {
@@ -185,6 +186,8 @@ def start(
 )
 def status(
     directory: Dir = None,
+    address: Address = None,
+    keys: AddressKeys = None,
     check: Annotated[
         bool, typer.Option("--check", help="Exit with code 4 if there is a problem.")
     ] = False,
@@ -197,9 +200,8 @@ def status(
     """
     from zray.cli import status
 
-    raise typer.Exit(
-        status.status(nodes.running_directory(directory), as_json=as_json, check=check)
-    )
+    with Target(directory, address, keys).node() as node:
+        raise typer.Exit(status.status(node, as_json=as_json, check=check))
 
 
 @app.command(
@@ -232,13 +234,16 @@ def list_rows(
         bool, typer.Option("--largest", help="For objects: list the largest ones first.")
     ] = False,
     directory: Dir = None,
+    address: Address = None,
+    keys: AddressKeys = None,
     as_json: Json = False,
 ) -> None:
     """List the cluster's functions, errors, tasks, actors, objects and more."""
     from zray.cli import listing
 
     request = listing.ListRequest(of, where or [], limit, detail=detail, largest=largest)
-    raise typer.Exit(listing.show(nodes.running_directory(directory), request, as_json=as_json))
+    with Target(directory, address, keys).node() as node:
+        raise typer.Exit(listing.show(node, request, as_json=as_json))
 
 
 @app.command(
@@ -353,6 +358,8 @@ def why(
         ),
     ],
     directory: Dir = None,
+    address: Address = None,
+    keys: AddressKeys = None,
     as_json: Json = False,
 ) -> None:
     """Explain what a ref, task or actor is waiting for.
@@ -361,7 +368,8 @@ def why(
     """
     from zray.cli import status
 
-    raise typer.Exit(status.why(nodes.running_directory(directory), identity, as_json=as_json))
+    with Target(directory, address, keys).node() as node:
+        raise typer.Exit(status.why(node, identity, as_json=as_json))
 
 
 @app.command(
@@ -384,6 +392,8 @@ def lineage(
         typer.Option("--svg", metavar="FILE", help="Draw the lineage into this SVG file."),
     ] = None,
     directory: Dir = None,
+    address: Address = None,
+    keys: AddressKeys = None,
     as_json: Json = False,
 ) -> None:
     """Show the tasks and actor calls that produced an object, with their inputs and submitters.
@@ -393,8 +403,8 @@ def lineage(
     """
     from zray.cli import lineage
 
-    node_directory = nodes.running_directory(directory)
-    raise typer.Exit(lineage.lineage(node_directory, ref, svg_path=svg, as_json=as_json))
+    with Target(directory, address, keys).node() as node:
+        raise typer.Exit(lineage.lineage(node, ref, svg_path=svg, as_json=as_json))
 
 
 @app.command(
@@ -628,7 +638,7 @@ def run(
         nodes.run(program, arguments or [], **how)
     from zray.cli import jobs
 
-    target = jobs.Target(directory, address, keys)
+    target = Target(directory, address, keys)
     jobs.submit(target, program, arguments or [], retries=retries, **how)
 
 
@@ -656,7 +666,7 @@ def wait(
     """
     from zray.cli import jobs
 
-    target = jobs.Target(directory, address, keys)
+    target = Target(directory, address, keys)
     raise typer.Exit(jobs.wait(target, job, timeout, as_json=as_json))
 
 
@@ -679,7 +689,7 @@ def cancel(
     """
     from zray.cli import jobs
 
-    jobs.cancel(jobs.Target(directory, address, keys), job, as_json=as_json)
+    jobs.cancel(Target(directory, address, keys), job, as_json=as_json)
 
 
 @app.command(
@@ -724,7 +734,7 @@ def logs(
             raise errors.OptionError("--job excludes --node and --on", option="job")
         from zray.cli import jobs
 
-        jobs.logs(jobs.Target(directory, address, keys), job, lines, follow=follow)
+        jobs.logs(Target(directory, address, keys), job, lines, follow=follow)
         return
     if address is not None or keys is not None:
         raise errors.OptionError("--address and --keys need --job", option="address")

@@ -11,57 +11,28 @@ import shlex
 import signal
 import sys
 import time
-from collections.abc import Generator, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Sequence
 
 from zray import errors
-from zray.cli import nodes
 from zray.cli.logs import last_lines
 from zray.cli.status import format_duration, format_size
+from zray.cli.target import Target
 from zray.host import archives
 from zray.host.paths import printable
 from zray.jobs.table import JobTable
-from zray.launch import config, discovery, node_address
+from zray.launch import config
 from zray.launch.admin_client import AdminClient
-from zray.launch.nodes import OwnNode
 from zray.protocol.detached_jobs import DetachedJob
 
 TIMEOUT_CODE = 124
 _POLL_S = 0.2
-
-
-class Target(NamedTuple):
-    """The options that select a cluster."""
-
-    directory: str | None
-    address: str | None
-    keys: str | None
-
-    @contextlib.contextmanager
-    def node(self) -> Generator[str]:
-        """Yield the directory of a local node, or of a client node that joins for this command."""
-        if self.directory is not None and self.address is not None:
-            raise errors.OptionError("--dir and --address exclude each other", option="dir")
-        settings = config.resolve({"address": self.address, "keys": self.keys}, called="zray-node")
-        address = settings.values.get("address", "auto")
-        if self.directory is not None or node_address.cluster_endpoints(address) is None:
-            if self.keys is not None:
-                raise errors.OptionError("--keys needs --address zray://HOST:PORT", option="keys")
-            named = None if self.address == "auto" else self.address
-            yield nodes.running_directory(self.directory or named)
-        elif (choice := discovery.choose_node(settings, {})).directory is not None:
-            yield choice.directory
-        else:
-            own = OwnNode(choice.settings, None)
-            try:
-                yield own.directory
-            finally:
-                own.stop(terminate=True)
-
-    @contextlib.contextmanager
-    def table(self) -> Generator[JobTable]:
-        with self.node() as directory, AdminClient(directory) as client:
-            yield JobTable(client.request)
+_RECONNECT_S = 1.0
+_OUTAGES = (
+    errors.NodeDiedError,
+    errors.NodeStartError,
+    errors.GcsUnavailableError,
+    errors.GcsSessionLostError,
+)
 
 
 def submit(
@@ -107,27 +78,26 @@ def _uploaded_path(script: str) -> str:
 
 def logs(target: Target, prefix: str, lines: int | None, *, follow: bool) -> None:
     """Print a job's output, or its last lines. With `follow`, go on until the job has ended."""
-    with target.table() as table, contextlib.suppress(KeyboardInterrupt):
-        job_id, offset = table.resolve(prefix), 0
-        while True:
-            job = table.get(job_id)
-            output = table.read_log(job, offset)
-            if lines is not None:
-                output, lines = last_lines(io.BytesIO(output), lines), None
-            elif deleted := job.log_bytes - offset - len(output):
-                print(f"zray-node: {format_size(deleted)} of output are not kept", file=sys.stderr)
-            sys.stdout.buffer.write(output)
-            sys.stdout.flush()
-            if not follow or job.state != "running":
-                return
-            offset = job.log_bytes
-            time.sleep(_POLL_S)
+    offset = 0
+
+    def show(table: JobTable, job: DetachedJob) -> None:
+        nonlocal offset, lines
+        output = table.read_log(job, offset)
+        if lines is not None:
+            output, lines = last_lines(io.BytesIO(output), lines), None
+        elif deleted := job.log_bytes - offset - len(output):
+            print(f"zray-node: {format_size(deleted)} of output are not kept", file=sys.stderr)
+        sys.stdout.buffer.write(output)
+        sys.stdout.flush()
+        offset = job.log_bytes
+
+    with contextlib.suppress(KeyboardInterrupt):
+        _follow(target, prefix, math.inf if follow else 0.0, show)
 
 
 def wait(target: Target, prefix: str, timeout_s: float | None, *, as_json: bool) -> int:
     """Wait for a job, and return its exit code. That is 0 only if the job has succeeded."""
-    with target.table() as table:
-        job = _wait(table, table.resolve(prefix), math.inf if timeout_s is None else timeout_s)
+    job = _follow(target, prefix, math.inf if timeout_s is None else timeout_s)
     _report(job, as_json=as_json)
     codes = {"succeeded": 0, "failed": 1, "stopped": 128 + signal.SIGTERM, "running": TIMEOUT_CODE}
     return job.exit_code or codes[job.state]
@@ -135,17 +105,48 @@ def wait(target: Target, prefix: str, timeout_s: float | None, *, as_json: bool)
 
 def cancel(target: Target, prefix: str, *, as_json: bool) -> None:
     """Stop a job, and wait for its end. A job that has ended keeps its state."""
-    with target.table() as table:
-        job_id = table.resolve(prefix)
-        table.cancel(job_id)
-        _report(_wait(table, job_id, math.inf), as_json=as_json)
+
+    def request(table: JobTable, job: DetachedJob) -> None:
+        if not table.is_cancelled(job.job_id):
+            table.cancel(job.job_id)
+
+    _report(_follow(target, prefix, math.inf, request), as_json=as_json)
 
 
-def _wait(table: JobTable, job_id: str, timeout_s: float) -> DetachedJob:
+def _follow(
+    target: Target,
+    prefix: str,
+    timeout_s: float,
+    visit: Callable[[JobTable, DetachedJob], None] = lambda _table, _job: None,
+) -> DetachedJob:
+    """Poll a job's record until the job ends or the time is up, and return the last record.
+
+    A job with a retry left outlives an outage of its cluster, so the command then reconnects.
+    """
     deadline = time.monotonic() + timeout_s
-    while (job := table.get(job_id)).state == "running" and time.monotonic() < deadline:
-        time.sleep(_POLL_S)
-    return job
+    job: DetachedJob | None = None
+    may_retry = has_warned = False
+    while True:
+        try:
+            with target.node() as directory, AdminClient(directory) as client:
+                table = JobTable(client.request)
+                job_id = table.resolve(prefix) if job is None else job.job_id
+                may_retry = may_retry or (timeout_s > 0 and table.find_retry(job_id) is not None)
+                while True:
+                    job, has_warned = table.get(job_id), False
+                    visit(table, job)
+                    if job.state != "running" or time.monotonic() >= deadline:
+                        return job
+                    time.sleep(_POLL_S)
+        except _OUTAGES as error:
+            if job is None or not may_retry:
+                raise
+            if not has_warned:
+                print(f"zray-node: waiting for the cluster to return: {error}", file=sys.stderr)
+            has_warned = True
+            if time.monotonic() >= deadline:
+                return job
+            time.sleep(_RECONNECT_S)
 
 
 def _report(job: DetachedJob, *, as_json: bool) -> None:

@@ -1,18 +1,19 @@
-"""Submits a detached job: uploads the working directory, and creates the supervisor on a node."""
+"""Creates the supervisor of a detached job: at its submission, or again from its record."""
 
 from __future__ import annotations
 
 import os
 import random
+import time
 from typing import Any
 
 import zray
 from zray import _global_state, errors
 from zray.client.runtime_env_upload import persist, upload
-from zray.jobs.supervisor import JobSpec, JobSupervisor
+from zray.jobs.supervisor import JobSupervisor
 from zray.jobs.table import JobTable
 from zray.protocol.autoscaling import EPHEMERAL_LABEL
-from zray.protocol.detached_jobs import NAMESPACE
+from zray.protocol.detached_jobs import NAMESPACE, JobSpec
 from zray.protocol.runtime_env import files_name, parse_files_name
 from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -41,6 +42,39 @@ def submit(directory: str, entrypoint: str, arguments: list[str], retries: int) 
     return job_id
 
 
+def restart(directory: str, job_id: str) -> None:
+    """Use a retry of a job that has lost its supervisor.
+
+    The supervisor's name admits only one attempt. The GCS frees that name only after the lease of
+    the former supervisor has expired.
+    """
+    runtime = _global_state.connect(directory, log_to_driver=False, details={"parent_job": job_id})
+    _global_state.set_runtime(runtime)
+    try:
+        table = JobTable(runtime.rpc.request)
+        if job_id in table.supervised() or (spec := table.find_retry(job_id)) is None:
+            return
+        job = table.find(job_id)
+        if job is None or job.state != "running":  # The supervisor died between two writes.
+            table.set_retries(spec, 0)
+            return
+        retries = spec.retries - 1
+        try:
+            _create_supervisor(spec._replace(retries=retries))
+        except errors.NameTakenError:
+            return
+        except (errors.ActorDiedError, errors.RuntimeEnvSetupError) as error:
+            if table.find_retry(job_id) != spec:
+                return  # The supervisor has started.
+            if not retries:
+                message = f"it could not be restarted: {error}"
+                table.put(job._replace(state="failed", message=message, updated_at=time.time()))
+            table.set_retries(spec, retries)
+            raise
+    finally:
+        zray.shutdown()
+
+
 def _choose_node() -> str:
     """Prefer the local node, and then a node that no autoscaler or time limit will remove."""
     local = _global_state.runtime().connection.node.hex()
@@ -59,6 +93,16 @@ def _start_job(spec: JobSpec) -> None:
     stored = persist(runtime, {"working_dir": spec.working_dir})["working_dir"]
     # A node has one copy for each hash. The id in its place gives each job a copy of its own.
     files = files_name(spec.job_id, parse_files_name(stored)[1])
+    try:
+        _create_supervisor(spec._replace(working_dir=files))
+    except errors.ActorError:
+        if table.find(spec.job_id) is None:  # Otherwise the job has run, and is over already.
+            raise
+
+
+def _create_supervisor(spec: JobSpec) -> None:
+    """Create a job's supervisor, preferably on this node, and wait until it has started."""
+    runtime = _global_state.runtime()
     supervisor: Any = zray.remote(JobSupervisor)
     actor = supervisor.options(
         name=spec.job_id,
@@ -66,13 +110,9 @@ def _start_job(spec: JobSpec) -> None:
         lifetime="detached",
         num_cpus=0,
         max_restarts=spec.retries,
-        runtime_env={"working_dir": files},
+        runtime_env={"working_dir": spec.working_dir},
         scheduling_strategy=NodeAffinitySchedulingStrategy(
             runtime.connection.node.hex(), soft=True
         ),
-    ).remote(spec._replace(working_dir=files))
-    try:
-        zray.get(actor.__ray_ready__.remote())
-    except errors.ActorError:
-        if table.find(spec.job_id) is None:  # Otherwise the job has run, and is over already.
-            raise
+    ).remote(spec)
+    zray.get(actor.__ray_ready__.remote())

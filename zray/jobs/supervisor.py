@@ -13,7 +13,7 @@ import threading
 import time
 import traceback
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import psutil
 
@@ -22,26 +22,16 @@ from zray import _global_state, errors
 from zray.host.node_directory import read_report
 from zray.jobs.table import CHUNK_BYTES, JobTable
 from zray.net.poller import is_readable
-from zray.protocol.detached_jobs import CONTEXT_VARIABLE, DetachedJob, JobContext
+from zray.protocol.detached_jobs import CONTEXT_VARIABLE, DetachedJob, JobContext, JobSpec
 from zray.protocol.end_reasons import shell_exit_code
 from zray.protocol.ids import WORKER_VARIABLE
 from zray.protocol.limits import JOB_CANCEL_GRACE_S
+from zray.util import state
 
 _POLL_S = 0.2
 _HEARTBEAT_S = 10.0
 """The record is written at least this often, which gives a lost job an end time."""
 _BATCH_BYTES = 32 * CHUNK_BYTES
-
-
-class JobSpec(NamedTuple):
-    """The description of a job."""
-
-    job_id: str
-    entrypoint: str
-    arguments: list[str]
-    """The arguments of `zray-node run` that start the driver."""
-    working_dir: str
-    retries: int
 
 
 class JobSupervisor:
@@ -54,12 +44,27 @@ class JobSupervisor:
         stored = self._table.find(spec.job_id)
         self._job = stored or DetachedJob(spec.job_id, spec.entrypoint, now, now)
         if stored is None:  # Without retries: the submitter waits, and must hear of a full disk.
-            JobTable(self._runtime.rpc.request).put(self._job)
+            table = JobTable(self._runtime.rpc.request)
+            table.set_retries(spec, spec.retries)
+            table.put(self._job)
+        else:
+            self._table.set_retries(spec, self._retries_left())
         me = zray.get_runtime_context().current_actor
         threading.Thread(target=self._supervise, args=(me,), daemon=True).start()
 
     def exit(self) -> None:
         zray.actor.exit_actor()
+
+    def _retries_left(self) -> int:
+        """Return the restarts that this actor has left. Only its owner node can count them."""
+        context = zray.get_runtime_context()
+        if not context.was_current_actor_reconstructed:
+            return self._spec.retries
+        me = [("actor_id", "=", context.get_actor_id())]
+        for row in state.list_actors(filters=me, detail=True, raise_on_missing_output=False):
+            return int(row["restarts_left"])
+        stored = self._table.find_retry(self._spec.job_id)
+        return 0 if stored is None else stored.retries - 1
 
     def _request(self, *request: Any) -> Any:
         """Retry a request until the GCS answers. Meanwhile the pipe holds the driver's output."""
@@ -148,6 +153,8 @@ class JobSupervisor:
         job = self._table.append_log(self._job, output)
         self._job = job._replace(updated_at=time.time(), **changes)
         self._table.put(self._job)
+        if self._job.state != "running":
+            self._table.set_retries(self._spec, 0)
 
 
 def _read(pipe: int) -> bytes:

@@ -16,7 +16,9 @@ from zray.protocol.detached_jobs import (
     LOG_PREFIX,
     NAMESPACE,
     RECORD_PREFIX,
+    RETRY_PREFIX,
     DetachedJob,
+    JobSpec,
 )
 from zray.protocol.limits import DETACHED_JOBS_KEPT, JOB_LOG_BYTES_MAX
 
@@ -33,10 +35,13 @@ class JobTable:
     def _kv(self, op: str, *arguments: Any) -> Any:
         return self._request(messages.KV, op, [NAMESPACE, *arguments])
 
-    def _ids(self) -> list[str]:
-        return [key.removeprefix(RECORD_PREFIX).decode() for key in self._kv("keys", RECORD_PREFIX)]
+    def _ids(self, prefix: bytes = RECORD_PREFIX) -> list[str]:
+        return [key.removeprefix(prefix).decode() for key in self._kv("keys", prefix)]
 
-    def _supervised(self) -> set[str]:
+    def _active(self) -> set[str]:
+        return {*self._ids(RETRY_PREFIX), *self.supervised()}
+
+    def supervised(self) -> set[str]:
         return {name for _namespace, name in self._request(messages.LIST_NAMED, NAMESPACE)}
 
     # -- records ---------------------------------------------------------------------------------
@@ -51,19 +56,32 @@ class JobTable:
             raise _unknown(prefix)
         return matches[0]
 
-    def find(self, job_id: str, *, has_supervisor: bool = True) -> DetachedJob | None:
+    def find(self, job_id: str, *, is_active: bool = True) -> DetachedJob | None:
         packed = self._kv("get", RECORD_PREFIX + job_id.encode())
-        return None if packed is None else DetachedJob.unpack(packed, has_supervisor=has_supervisor)
+        return None if packed is None else DetachedJob.unpack(packed, is_active=is_active)
 
     def get(self, job_id: str) -> DetachedJob:
-        """Return a job's current state, in which a lost job has failed."""
-        job = self.find(job_id, has_supervisor=job_id in self._supervised())
+        """Return a job's current state, in which a lost job without retries has failed."""
+        job = self.find(job_id, is_active=job_id in self._active())
         if job is None:
             raise _unknown(job_id)
         return job
 
     def put(self, job: DetachedJob) -> None:
         self._kv("put", RECORD_PREFIX + job.job_id.encode(), job.pack(), True)
+
+    def find_retry(self, job_id: str) -> JobSpec | None:
+        """Return the spec of a job that has a retry left."""
+        packed = self._kv("get", RETRY_PREFIX + job_id.encode())
+        return None if packed is None else JobSpec.unpack(packed)
+
+    def set_retries(self, spec: JobSpec, retries: int) -> None:
+        """Store how many retries a job has left."""
+        key = RETRY_PREFIX + spec.job_id.encode()
+        if retries:
+            self._kv("put", key, spec._replace(retries=retries).pack(), True)
+        else:
+            self._kv("delete", key)
 
     def cancel(self, job_id: str) -> None:
         """Record the request, which also reaches a supervisor that is being restarted."""
@@ -74,7 +92,7 @@ class JobTable:
 
     def prune(self) -> None:
         """Delete the jobs that have ended first."""
-        ended = set(self._ids()) - self._supervised()
+        ended = set(self._ids()) - self._active()
         if len(ended) <= DETACHED_JOBS_KEPT:
             return
         jobs = sorted(filter(None, map(self.find, ended)), key=lambda job: job.updated_at)

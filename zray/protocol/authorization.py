@@ -72,12 +72,6 @@ def authorize_worker_grant(
     return (worker is None or node_of(worker) in sender) and (load is None or load[0] in sender)
 
 
-def authorize_cancellation(fields: Sequence[Any], sender: OwnedNodes, receiver: OwnedNodes) -> bool:
-    """Check that the worker is the receiver's, and that the submitter is the sender's."""
-    worker, client, _first, _item, _recursive = fields
-    return node_of(worker) in receiver and node_of(client) in sender
-
-
 def authorize_code(fields: Sequence[Any], sender: OwnedNodes, _receiver: OwnedNodes) -> bool:
     """Check that the sender owns the job: only its owner node may report its import path."""
     _function, _code, job = fields

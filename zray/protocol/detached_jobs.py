@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
-from typing import NamedTuple
+from collections.abc import Callable, Mapping
+from typing import NamedTuple, TypeVar
 
 from zray.errors import GcsError
 
@@ -13,9 +13,14 @@ from .packing import packb, unpackb
 NAMESPACE = "zray.jobs"
 """The namespace of the entries, and of the supervisors, each of which is named by its job's id."""
 RECORD_PREFIX, CANCEL_PREFIX, LOG_PREFIX = b"job/", b"cancel/", b"log/"
+RETRY_PREFIX = b"retry/"
+"""A job has this entry, its JobSpec, while it has not ended and has a retry left."""
+RETRY_ROWS = NAMESPACE.encode() + b"\0" + RETRY_PREFIX
+"""The prefix of those entries' rows in the GCS."""
 CONTEXT_VARIABLE = "ZRAY_DETACHED_JOB"
 """The environment variable with a driver's JobContext, as JSON."""
 _FORMAT = 1
+_Record = TypeVar("_Record")
 
 
 def default_namespace(job_id: str) -> str:
@@ -38,8 +43,27 @@ class JobContext(NamedTuple):
         return None if text is None else cls(*json.loads(text))
 
 
+class JobSpec(NamedTuple):
+    """Everything that is needed to start a job."""
+
+    job_id: str
+    entrypoint: str
+    arguments: list[str]
+    """The arguments of `zray-node run` that start the driver."""
+    working_dir: str
+    retries: int
+    """The number of retries that are left."""
+
+    def pack(self) -> bytes:
+        return packb([_FORMAT, *self])
+
+    @classmethod
+    def unpack(cls, packed: bytes) -> JobSpec:
+        return _unpack(cls, packed)
+
+
 class DetachedJob(NamedTuple):
-    """The record of a detached job. Only the job's supervisor writes it."""
+    """The record of a detached job. While the job has a supervisor, no other process writes it."""
 
     job_id: str
     entrypoint: str
@@ -59,16 +83,26 @@ class DetachedJob(NamedTuple):
         return packb([_FORMAT, *self])
 
     @classmethod
-    def unpack(cls, packed: bytes, *, has_supervisor: bool = True) -> DetachedJob:
-        """Parse a record. Look for the supervisor first, because it exits after its last write."""
-        try:
-            version, *fields = unpackb(packed)
-            if version != _FORMAT:
-                raise ValueError(f"it has format {version!r}, and this release reads {_FORMAT}")
-            job = cls(*fields)
-        except (ValueError, TypeError) as error:
-            raise GcsError(f"the record of a detached job can't be read: {error}") from None
-        if job.state == "running" and not has_supervisor:
+    def unpack(cls, packed: bytes, *, is_active: bool = True) -> DetachedJob:
+        """Parse a record.
+
+        Args:
+            is_active: the job has a retry entry or a supervisor. Read the entry, the supervisor's
+                name and the record in this order: a supervisor exists before it deletes the entry,
+                and exits after its last write.
+        """
+        job = _unpack(cls, packed)
+        if job.state == "running" and not is_active:
             message = f"it was lost with node {job.node_id} or its supervisor, and is not retried"
             return job._replace(state="failed", message=message)
         return job
+
+
+def _unpack(record: Callable[..., _Record], packed: bytes) -> _Record:
+    try:
+        version, *fields = unpackb(packed)
+        if version != _FORMAT:
+            raise ValueError(f"it has format {version!r}, and this release reads {_FORMAT}")
+        return record(*fields)
+    except (ValueError, TypeError) as error:
+        raise GcsError(f"the record of a detached job can't be read: {error}") from None

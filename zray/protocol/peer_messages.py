@@ -19,7 +19,6 @@ from zray.protocol import messages
 from .authorization import (
     Authorizer,
     OwnedNodes,
-    authorize_cancellation,
     authorize_code,
     authorize_failover_report,
     authorize_worker_grant,
@@ -245,7 +244,9 @@ CANCEL_AT_WORKER = _row(
     },
     "Cancels a task or call that a process of the sender has submitted. The sender needs no lease"
     " on the worker, because any node may call an actor.",
-    authorize=authorize_cancellation,
+    authorize=lambda fields, *nodes: (
+        receiver_owns(fields, *nodes) and sender_owns(fields[1:], *nodes)
+    ),
 )
 KILL_WORKER = _row(
     121,

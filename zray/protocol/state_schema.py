@@ -104,6 +104,7 @@ _ACTORS = StateTable(
         ),
         "isolation": "process, shared or service; null if only a stored record of it remains",
         "num_restarts": "the number of restarts",
+        "restarts_left": "the number of restarts that it has left; -1 without a limit",
         "restarts": (
             "its latest 20 restarts, each with time_ms, reason, message, the worker_id of the"
             " incarnation that ended, and the delay_s of the backoff"
