@@ -177,6 +177,30 @@ def _cluster(node: NodeComponents, _arguments: dict[str, Any]) -> dict[str, Any]
     }
 
 
+def _advertised(node: NodeComponents, _arguments: dict[str, Any]) -> list[dict[str, str]]:
+    """Return the addresses of the other live nodes, in the order in which they were linked."""
+    cluster = node.cluster
+    if cluster is None:
+        return []
+    linked = [
+        {
+            "node": each.node.hex(),
+            "address": each.address,
+            "bulk_address": each.details["bulk"][0],
+            "hostname": each.details["hostname"],
+            "dialled": each.link.decode(),
+        }
+        for each in cluster.members.nodes
+    ]
+    return linked + [
+        {"node": other.hex(), "address": row.address}
+        for other, row in cluster.membership.living.items()
+        if row.role is Role.NODE
+        and other not in cluster.members
+        and row.address != cluster.router.address
+    ]
+
+
 def _security(cluster: ClusterComponents) -> dict[str, Any]:
     """Return the rejected peers and the version of the key list that rejects them."""
     keys = cluster.keys
@@ -422,6 +446,7 @@ _HANDLERS: dict[str, Callable[[NodeComponents, dict[str, Any]], Any]] = {
     "resources": _resources,
     "totals": _totals,
     "cluster": _cluster,
+    "advertised": _advertised,
     "actors": _actors,
     "missing_actor": _missing_actor,
     "sole_journals": _sole_journals,

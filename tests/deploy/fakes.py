@@ -33,6 +33,7 @@ case "$1" in
     echo '{"secret": "of the cluster"}' >"$2/keys.json" ;;
   start)
     case " $* " in *" --fails "*) echo "the port is taken" >&2; exit 1 ;; esac
+    [ ! -e "$PLAY/nodes/$me" ] || { echo "a node runs already, and listens on port 1"; exit 1; }
     : >"$PLAY/nodes/$me"
     case " $* " in *" --block "*) while [ -e "$PLAY/nodes/$me" ]; do sleep 0.02; done ;; esac ;;
   status)

@@ -220,3 +220,11 @@ def test_every_command_line_is_valid_for_zray_node(fleet):
     assert len(lines) == 8
     for line in lines:
         check_command_line(shlex.split(line.replace('{"license":2}', "'{}'"))[1:])
+
+
+def test_a_second_up_starts_only_the_missing_nodes(fleet):
+    fleet.run(SCRIPT, "up", "hosts.txt")
+    (fleet.folder / "nodes" / "h3").unlink()
+    done = fleet.run(SCRIPT, "up", "hosts.txt")
+    assert (done.returncode, done.stdout.count("its node runs already")) == (0, 2)
+    assert fleet.nodes == ["h1", "h2", "h3"]

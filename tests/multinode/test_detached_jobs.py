@@ -166,3 +166,16 @@ def test_bad_requests_say_what_to_change(place):
     }.items():
         done = place.run(*command.split())
         assert (done.returncode, message in done.stderr) == (2, True), done.stderr
+
+
+def test_each_restart_of_a_standalone_node_uses_one_retry(place):
+    place.start()
+    job = detach(place, FOREVER, "--retries", "1")
+    logged(place, job, "child")
+    place.run("stop")
+    place.start()
+    assert listed(place) == {job: ("running", None)}
+    logged(place, job, "attempt 2 .*\nchild")
+    place.run("stop")
+    place.start()
+    assert listed(place) == {job: ("failed", None)}

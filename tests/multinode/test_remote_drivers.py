@@ -415,7 +415,7 @@ def test_a_node_of_the_cluster_on_this_machine_is_used(place: Place) -> None:
     assert place.run("stop", "--all").returncode == 0
     gone = place.run("status", env={"ZRAY_ADDRESS": other["driver"]})
     assert gone.returncode == 3
-    assert "no node of the cluster" in gone.stderr
+    assert "no node answers at" in gone.stderr
 
 
 def test_without_an_address_init_uses_the_last_running_node_or_starts_its_own(

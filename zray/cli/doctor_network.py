@@ -76,21 +76,19 @@ def _status(directory: str) -> dict[str, Any]:
 
 
 def _check_planned_node(settings: Mapping[str, Any]) -> Iterator[Finding]:
-    from zray.net.addresses import address_towards, check_binding, is_loopback
+    from zray.launch.advertising import choose_binding
+    from zray.net.addresses import check_binding, is_loopback
 
     joins = list(settings.get("join", ()))
-    host = settings.get("host")
     try:
-        host = host or (address_towards(joins[0]) if joins else "127.0.0.1")
-    except OSError as error:
-        reason = error.strerror or str(error)
-        yield Finding(
-            "join",
-            FAILURE,
-            f"there is no route to {joins[0].removeprefix('tcp://')}: {reason.lower()}",
-            "check the address, or set --host to the address at which this node is reached",
+        host, advertise, _note = choose_binding(
+            settings.get("host"), settings.get("advertise"), joins
         )
+    except errors.NodeStartError as error:
+        found, _colon, advice = str(error).rpartition(": ")
+        yield Finding("join", FAILURE, found, advice)
         return
+    settings = {**settings, "advertise": advertise}
     without_keys = settings.get("keys") == NO_KEYS
     if without_keys:
         try:

@@ -5,6 +5,9 @@ from __future__ import annotations
 import json
 import os
 import shlex
+import signal
+import subprocess
+import sys
 from collections.abc import Mapping
 from typing import Any
 
@@ -42,8 +45,9 @@ def node_settings(resolved: Mapping[str, Any]) -> dict[str, Any]:
 
     Raises:
         SecurityError: the keys are missing or unsafe, or a public port would have no keys.
-        NodeStartError: there is no route to the node to join.
+        NodeStartError: there is no route to the node to join, or none back from it.
     """
+    from zray.launch.advertising import choose_binding
     from zray.net.addresses import check_binding
     from zray.net.curve import ClusterKeys
 
@@ -52,14 +56,18 @@ def node_settings(resolved: Mapping[str, Any]) -> dict[str, Any]:
     if resolved.get("keys") != NO_KEYS:
         load_keys = ClusterKeys.load if join else ClusterKeys.ensure
         keys = load_keys(resolved.get("keys"))
-    host = resolved.get("host") or _default_host(join)
+    host, advertise, note = choose_binding(resolved.get("host"), resolved.get("advertise"), join)
     check_binding(host, keys)
+    if note:
+        print(f"zray-node: {note}", file=sys.stderr, flush=True)
     settings = {"host": host, "port": resolved.get("port", 0), "join": join, "head": not join}
     if keys is not None:
         settings["keys"] = keys.directory
         known = seed_addresses.load(keys.directory, join) if join else []
         settings["join"] = list(dict.fromkeys((*join, *known)))
-    for name in ("bulk_port", "advertise", "bulk_advertise", "voter", "drain_s"):
+    if advertise:
+        settings["advertise"] = advertise
+    for name in ("bulk_port", "bulk_advertise", "voter", "drain_s"):
         if name in resolved:
             settings[name] = resolved[name]
     if leases := {name: resolved[name] for name in ("lease_s", "grace_s") if name in resolved}:
@@ -97,20 +105,35 @@ def refuse_second_cluster(directory: str, settings: Mapping[str, Any]) -> None:
         )
 
 
-def _default_host(join: list[str]) -> str:
-    """Return the default address to bind: one that the node to join can dial."""
-    from zray.net.addresses import address_towards
+def refuse_taken_port(settings: Mapping[str, Any]) -> None:
+    """Raise NodeStartError if a node of this user has the port. ssh-launch matches the message."""
+    from zray.launch.advertising import node_at_port
+    from zray.net.connectivity_check import bind_error
 
-    if not join:
-        return "127.0.0.1"
-    try:
-        return address_towards(join[0])
-    except OSError as error:
+    port = settings["port"]
+    if (path := node_at_port(port)) and (reason := bind_error(settings["host"], port)):
         raise errors.NodeStartError(
-            f"there is no route to {join[0].removeprefix('tcp://')} ({error.strerror}):"
-            " check the address, or set --host to the address at which this node is"
-            " reached"
-        ) from None
+            f"cannot bind {settings['host']}:{port} ({reason}). A node runs in {path} already, and"
+            f" listens on port {port}: use it, stop it with `zray-node stop --dir {path}`, or start"
+            " another one with --dir and --port"
+        )
+
+
+def verify_addresses(
+    directory: str, settings: Mapping[str, Any], node: subprocess.Popen[bytes]
+) -> None:
+    """Warn of the ports that a new node can't reach. Stop it if the cluster's address is wrong."""
+    from zray.launch.advertising import verify_cluster
+
+    # A voter stays, because the cluster's quorum may already depend on it.
+    tables = os.path.join(directory, "cluster-gcs")
+    is_voter = settings.get("voter") or (os.path.isdir(tables) and os.listdir(tables))
+    for problem in verify_cluster(directory) if settings["join"] else ():
+        if problem.is_fatal and not is_voter:
+            node.send_signal(signal.SIGINT)
+            node.wait()
+            raise errors.NodeStartError(problem.text)
+        print(f"zray-node: warning: {problem.text}", file=sys.stderr, flush=True)
 
 
 def free_directory(base: str, joins: list[str]) -> str:

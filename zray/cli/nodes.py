@@ -130,6 +130,7 @@ def start(
     if cluster is not None:
         joins = cluster.get("join", [])
         settings["cluster"] = cluster = join.node_settings(cluster)
+        join.refuse_taken_port(cluster)
         if joins:
             default = join.free_directory(default, joins)
     path = node_directory.prepare(directory or default)
@@ -151,6 +152,12 @@ def start(
     node_address.register(path)
     if block:
         _forward_signals(process)
+    if cluster is not None:
+        try:
+            join.verify_addresses(path, cluster, process)
+        except errors.NodeStartError:
+            node_address.unregister(path)
+            raise
     _announce(path, process.pid, as_json=as_json)
     if block:
         status = process.wait()
@@ -183,6 +190,7 @@ def _run_ephemeral(
     try:
         process = nodes.launch_node(path, settings)
         _forward_signals(process)
+        join.verify_addresses(path, settings["cluster"], process)
         report = json.dumps({"directory": path, "pid": process.pid})
         print(report if as_json else f"A node runs in {path} (pid {process.pid}).", flush=True)
         status = process.wait()

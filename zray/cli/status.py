@@ -46,6 +46,9 @@ def status(directory: str, *, as_json: bool, check: bool = False) -> int:
         replies = {query: client.query(query) for query in _QUERIES}
         cluster_status = client.query("cluster_status")
         jobs = client.query("state", of="jobs", limit=QUERY_ROWS_MAX, detail=True)["rows"]
+        if _is_remote(replies["status"]):
+            actors = client.query("state", of="actors", limit=QUERY_ROWS_MAX, detail=True)["rows"]
+            replies["actors"] = [_actor(row) for row in actors]
     report = {
         **replies.pop("status"),
         **replies,
@@ -61,6 +64,23 @@ def status(directory: str, *, as_json: bool, check: bool = False) -> int:
     else:
         _show(report)
     return PROBLEMS_CODE if check and report["problems"] else 0
+
+
+def _is_remote(status: dict[str, Any]) -> bool:
+    """Return whether a status is that of a client node, which has no resources or work to show."""
+    return status["cluster"] is not None and status["cluster"]["role"] != "node"
+
+
+def _actor(row: dict[str, Any]) -> dict[str, Any]:
+    """Convert a row of the state API to the keys of `status --json`."""
+    return {
+        **{name: row[name] for name in ("actor_id", "class_name", "state", "name", "job_id")},
+        "namespace": row["ray_namespace"],
+        "incarnation": row["num_restarts"],
+        "worker": row["worker_id"],
+        "detached": row["is_detached"],
+        "served_by_pid": row["pid"] if row["is_served"] else 0,
+    }
 
 
 def _job(row: dict[str, Any]) -> dict[str, Any]:
@@ -109,17 +129,21 @@ def _show(report: dict[str, Any]) -> None:
     from rich.console import Console
 
     console = Console(highlight=False)
-    console.print(
-        f"[bold]node {report['node']}[/] at {report['directory']}, pid {report['pid']},"
-        f" up {format_duration(report['uptime_s'])}"
-    )
+    if is_remote := _is_remote(report):
+        console.print(f"cluster at {report['cluster']['gcs']}", style="bold", markup=False)
+    else:
+        console.print(
+            f"[bold]node {report['node']}[/] at {report['directory']}, pid {report['pid']},"
+            f" up {format_duration(report['uptime_s'])}"
+        )
     _show_problems(console, report["problems"])
     if report["cluster"] is not None:
         _show_nodes(console, report)
     for row in report["autoscaler"]:  # The errors are among the problems.
         console.print(f"  autoscaler: {TypeStatus(**row)._replace(error='')}", markup=False)
-    _show_resources(console, report)
-    _show_load(console, report)
+    if not is_remote:
+        _show_resources(console, report)
+        _show_load(console, report)
     _show_usage(console, list(report["status_of"].values()) or [report])
     _show_actors(console, report["actors"])
     _show_jobs(console, report["jobs"])

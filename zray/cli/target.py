@@ -33,7 +33,12 @@ class Target(NamedTuple):
                 raise errors.OptionError("--keys needs --address zray://HOST:PORT", option="keys")
             named = None if self.address == "auto" else self.address
             yield nodes.running_directory(named)
-        elif (choice := discovery.choose_node(settings, {})).directory is not None:
+            return
+        try:
+            choice = discovery.choose_node(settings, {})
+        except errors.NodeStartError as error:
+            raise nodes.NoNodeError(str(error)) from None
+        if choice.directory is not None:
             yield choice.directory
         else:
             from zray.launch.nodes import OwnNode

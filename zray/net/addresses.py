@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 import socket as sockets
 
 from zray.errors import SecurityError
 from zray.net.curve import ClusterKeys
+
+WILDCARDS = ("0.0.0.0", "::", "*")
 
 
 def is_loopback(host: str) -> bool:
@@ -70,9 +73,15 @@ def advertised(host: str, port: int, advertise: str | None) -> str:
             return endpoint(advertise, port)  # It has no port, or is a bare IPv6 address.
         return endpoint(name, int(advertised_port))
     bare = host.strip("[]")
-    if bare in ("0.0.0.0", "::", "*"):
-        return endpoint(_default_route_address(bare), port)
+    if bare in WILDCARDS:
+        loopback = "::1" if bare == "::" else "127.0.0.1"
+        return endpoint(next(iter(machine_addresses(bare)), loopback), port)
     return endpoint(bare, port)
+
+
+def host_of(address: str) -> str:
+    """Return the host of "tcp://HOST:PORT", without brackets."""
+    return address.removeprefix("tcp://").rpartition(":")[0].strip("[]")
 
 
 def address_towards(address: str) -> str:
@@ -80,8 +89,7 @@ def address_towards(address: str) -> str:
 
     Raises OSError if the host cannot be resolved or has no route.
     """
-    host = address.removeprefix("tcp://").rpartition(":")[0].strip("[]")
-    candidates = sockets.getaddrinfo(host, 9, type=sockets.SOCK_DGRAM)
+    candidates = sockets.getaddrinfo(host_of(address), 9, type=sockets.SOCK_DGRAM)
     return _source_address(candidates[0][0], str(candidates[0][4][0]))
 
 
@@ -95,15 +103,28 @@ def is_local(address: str) -> bool:
         return False
 
 
-def _default_route_address(wildcard: str) -> str:
-    """Return the local address on the default route, or loopback if there is no such route."""
-    family, target, loopback = sockets.AF_INET, "192.0.2.1", "127.0.0.1"
-    if wildcard == "::":
-        family, target, loopback = sockets.AF_INET6, "2001:db8::1", "::1"
-    try:
-        return _source_address(family, target)
-    except OSError:
-        return loopback
+def machine_addresses(wildcard: str) -> list[str]:
+    """Return the addresses at which other machines may reach a port that is bound to a wildcard.
+
+    Those on a default route come first. "::" also accepts IPv4 connections.
+    """
+    import psutil
+
+    targets = {sockets.AF_INET6: "2001:db8::1"} if wildcard == "::" else {}
+    targets[sockets.AF_INET] = "192.0.2.1"
+    found = []
+    for family, target in targets.items():
+        with contextlib.suppress(OSError):  # This family has no default route.
+            found.append(_source_address(family, target))
+    with contextlib.suppress(OSError):  # A sandbox may forbid listing the interfaces.
+        is_down = {name for name, stats in psutil.net_if_stats().items() if not stats.isup}
+        for name, rows in psutil.net_if_addrs().items():
+            found += [row.address for row in rows if row.family in targets and name not in is_down]
+    parsed = map(ipaddress.ip_address, dict.fromkeys(found))
+    # A link-local IPv6 address is useless without the name of the peer's own interface.
+    return [
+        str(ip) for ip in parsed if not (ip.is_loopback or (ip.version == 6 and ip.is_link_local))
+    ]
 
 
 def _source_address(family: sockets.AddressFamily, target: str) -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import socket
+import threading
 import time
 from collections.abc import Sequence
 
@@ -65,6 +66,23 @@ def handshake_errors(
     for target in silent:
         refused[target] = _greeting_error(target, timeout_s) or "the handshake does not complete"
     return refused
+
+
+def port_errors(addresses: Sequence[str], timeout_s: float) -> dict[str, str]:
+    """Return the reason for each address at which no ZeroMQ port answers. No key is needed."""
+    reasons = dict.fromkeys(addresses, f"no answer within {timeout_s:g} s")
+
+    def probe(address: str) -> None:
+        reasons[address] = _greeting_error(address, timeout_s)
+
+    # The threads are daemons, because name resolution has no timeout.
+    threads = [threading.Thread(target=probe, args=(each,), daemon=True) for each in reasons]
+    for thread in threads:
+        thread.start()
+    deadline = time.monotonic() + timeout_s
+    for thread in threads:
+        thread.join(max(0.0, deadline - time.monotonic()))
+    return {address: reason for address, reason in reasons.items() if reason}
 
 
 def _greeting_error(address: str, timeout_s: float) -> str:

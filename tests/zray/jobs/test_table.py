@@ -7,7 +7,7 @@ import pytest
 from zray.errors import GcsError, OptionError
 from zray.jobs.table import CHUNK_BYTES, JobTable
 from zray.protocol import messages
-from zray.protocol.detached_jobs import DetachedJob
+from zray.protocol.detached_jobs import DetachedJob, JobSpec
 from zray.protocol.limits import DETACHED_JOBS_KEPT, JOB_LOG_BYTES_MAX
 
 
@@ -58,3 +58,13 @@ def test_format_1_stays_readable_and_a_later_one_is_refused():
     assert (job.state, job.exit_code, job.attempts, job.log_bytes) == ("failed", 3, 2, 11)
     with pytest.raises(GcsError, match="format 2"):
         DetachedJob.unpack(b"\x91\x02")
+
+
+def test_a_lost_job_is_running_while_it_has_a_retry_entry_of_format_1():
+    table = JobTable(Store({b"retry/ab": b"\x96\x01\xa2ab\xa4a.py\x91\xa4a.py\xa1f\x02"}).request)
+    table.put(DetachedJob("ab", "a.py", 0.0, 0.0))
+    spec = table.find_retry("ab")
+    assert spec == JobSpec("ab", "a.py", ["a.py"], "f", 2)
+    assert table.get("ab").state == "running"
+    table.set_retries(spec, 0)
+    assert table.get("ab").state == "failed"
