@@ -4,8 +4,9 @@ Cluster assembles the components that exist only in a cluster, owns the peer lin
 handshake (LINK_HELLO), and notifies every component when a node joins or is lost. The message
 handlers are in brokers/handlers/peer_messages.py.
 
-A lost link is not a death; only the GCS declares a node dead. But messages may have been lost with
-the link, so both sides discard their shared state and start again. Each LINK_HELLO says how often
+A link survives broken connections (zray/net/peer_links.py). If it ends all the same, that is not a
+death; only the GCS declares a node dead. But messages may have been lost with the link,
+so both sides discard their shared state and start again. Each LINK_HELLO says how often
 the sender has lost each node, which lets the receiver notice a loss that it has not seen itself.
 """
 
@@ -19,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.net.peer_dealers import LinkState
+from zray.net.peer_links import LINK_TIMEOUT_S_MIN
 from zray.protocol import frames, peer_messages
 from zray.protocol.autoscaling import EPHEMERAL_LABEL
 from zray.protocol.ids import node_of
@@ -66,6 +68,12 @@ if TYPE_CHECKING:
 _BATCH_BYTES = 4 << 20
 _MESSAGE_BYTES = 4096
 """The fixed share of a batch that each message is charged, for the cost of handling it."""
+_GOODBYE_MS = 250
+"""The time that a stopping node gives its peers to read its last messages."""
+_NO_DESCRIPTORS = (
+    "it has reached its limit of open files; raise the hard limit there (ulimit -Hn, or LimitNOFILE"
+    " under systemd) and start that node again"
+)
 _LOST_NODES_MAX = 16
 _ENDED_JOBS_MAX = 256
 """The number of this node's ended jobs that are announced to a joining node."""
@@ -105,6 +113,7 @@ class Cluster:
         """The number of times that the link to each node was lost. It is sent in LINK_HELLO."""
         self.lost_nodes: deque[LostNode] = deque(maxlen=_LOST_NODES_MAX)
         """The most recently lost nodes, for diagnostics."""
+        self._io = io
         self.context = io.context
         self.inbox, self.links, self.deliveries = io.inbox, io.links, io.deliveries
         self.members = Members(self.links, node.loop)
@@ -311,7 +320,7 @@ class Cluster:
         self.lineage_failover.serve()
         for event in self.links.events():
             if event.state is LinkState.DISCONNECTED:
-                self._disconnected(event.peer)
+                self._disconnected(event.peer, event.reason)
             elif event.state is LinkState.REFUSED:
                 self.rejections.rejected_by_peer(event.peer, event.reason)
             elif event.peer in self.members.joining:
@@ -324,7 +333,7 @@ class Cluster:
             self.gcs_proxy.serve()
         self.gcs.serve()
         self.key_list_sharing.serve()
-        if self.has_more:
+        if self.has_more or self.inbox.has_pending:
             self._take_messages()
         if self.deferred_messages.ready:
             self.deferred_messages.replay(partial(handle, self))
@@ -334,7 +343,7 @@ class Cluster:
                 self.node_lost(peer, "it does not read what it is sent")
 
     def _take_messages(self) -> None:
-        nbytes = 0
+        nbytes, self.has_more = 0, True
         while nbytes < _BATCH_BYTES:
             received = self.inbox.receive()
             if received is None:
@@ -353,7 +362,7 @@ class Cluster:
         """
         node, inbox, nbytes = self.node, self.inbox, 0
         while self.has_more and nbytes < _BATCH_BYTES:
-            received = inbox.receive_data()
+            received = inbox.receive(serves_handshakes=False)
             if received is None:
                 self.has_more = False
                 break
@@ -362,7 +371,7 @@ class Cluster:
             if node.loop.is_dirty:
                 return
             nbytes += _MESSAGE_BYTES + sum(map(len, payloads))
-        if self.has_more or inbox.has_departures:
+        if self.has_more or inbox.has_pending:
             self.has_more = node.loop.is_dirty = True
 
     def after_iteration(self) -> None:
@@ -376,7 +385,11 @@ class Cluster:
 
     def tick(self) -> None:
         """Do the periodic work. Called twice a second."""
+        self.links.timeout_s = max(LINK_TIMEOUT_S_MIN, self.membership.lease_s)
         self.key_list_sharing.tick()
+        self._tend_dialling()
+        if self.gcs_proxy is not None:
+            self.gcs_proxy.raft_transport.tick()
         self.gcs_service.tick()
         self.deliveries.retry()
         self.remote_functions.tick()
@@ -448,6 +461,9 @@ class Cluster:
     def dial(self, address: str) -> None:
         """Connect to the node at an address and start the handshake."""
         link = address.encode()
+        if any(member.link == link for member in self.members.values()):
+            self.links.probe(link)  # Another node may have taken the member's place.
+            return
         self.members.joining[link] = address
         self.links.connect(link, address, self.key_list_sharing.expected_at(address))
         self.send_hello(link)
@@ -457,6 +473,8 @@ class Cluster:
         rejection."""
         link = address.encode()
         if link in self.members.joining and self.links.knows(link):
+            return
+        if not self._has_room_for(address):
             return
         try:
             self.dial(address)
@@ -468,6 +486,32 @@ class Cluster:
         link = address.encode()
         if self.members.joining.pop(link, None) is not None:
             self.links.drop(link)
+
+    def _tend_dialling(self) -> None:
+        """Close the links that are not needed, and let a driver without a route start over."""
+        links = self.links
+        for member in self.members.nodes if self.members.joining else ():
+            if links.peer_of(member.link) == member.node:  # It knows the link that stays.
+                self._drop_second_links(member)
+        if self.role is Role.NODE or any(links.is_connected(m.link) for m in self.members.nodes):
+            return
+        # The address that the driver was given may be a tunnel, and its only way in.
+        for address in self.node.settings["cluster"].get("join", ()):
+            self.ensure_dialling(address)
+
+    def _drop_second_links(self, member: Member) -> None:
+        """Stop dialling the addresses that have turned out to be other names of a member."""
+        for link, address in list(self.members.joining.items()):
+            if address == member.address or self.links.peer_of(link) == member.node:
+                self.stop_dialling(address)
+                self.rejections.silent.discard(address)
+
+    def _has_room_for(self, address: str) -> bool:
+        """Return whether to link to one more node. The reserve is there for the voters."""
+        if address in self.gcs_service.leader_tracker.voters or self._io.has_room_for_peer():
+            return True
+        self.rejections.no_room_at = self.node.loop.now
+        return False
 
     def send_hello(self, peer: bytes, answers: str = "") -> None:
         """Send LINK_HELLO on a link."""
@@ -488,7 +532,6 @@ class Cluster:
             "journals": node.revival.holder,
             "hostname": os.uname().nodename,
             "labels": node.settings.get("labels", {}),
-            "members": [[each.node, each.address] for each in self.members.nodes],
         }
         self.links.send(peer, frames.pack(peer_messages.LINK_HELLO, details))
 
@@ -512,18 +555,22 @@ class Cluster:
             raise errors.RemoteProtocolError(
                 f"LINK_HELLO of incarnation {incarnation} of a node that is dead"
             )
+        # This node may have dialled the peer by another address than it advertises.
+        dialled = details["answers"].encode()
+        link = dialled if dialled in self.members.joining else address.encode()
+        if peer not in self.members and not self._make_room(sender, link, role):
+            self.inbox.end(sender.stream)  # The peer will try again.
+            return
         if details["gcs"] is not None and role is Role.NODE:
             self.gcs_service.on_hello(address, details["gcs"])
         self.gcs.on_peer_connected(peer, address)
         known = self.members.get(peer)
         if known is not None and self._losses_in(details) <= self._losses_in(known.details):
-            known.stream = sender.stream
+            known.streams = tuple({*known.streams, sender.stream})
             return
         if known is not None:
+            known.streams = tuple(set(known.streams) - {sender.stream})
             self.node_lost(peer, "it had lost this node, and is there again")
-        # This node may have dialled the peer by another address than it advertises.
-        dialled = details["answers"].encode()
-        link = dialled if dialled in self.members.joining else address.encode()
         if role is not Role.NODE and not self.links.is_connected(link):
             self.stop_dialling(link.decode())  # The link was expecting a full node's key.
         if self.members.joining.pop(link, None) is None:
@@ -532,12 +579,35 @@ class Cluster:
         self.rejections.silent.discard(link.decode())
         self.membership.linked_to(peer, incarnation, address)
         self.members[peer] = member = Member(
-            peer, address, details, link, sender.stream, role, sender.key
+            peer, address, details, link, (sender.stream,), role, sender.key
         )
+        self.links.identify(link, peer, address, is_full_node=role is Role.NODE)
+        self._on_member_added(member)
+
+    def _make_room(self, sender: Sender, link: bytes, role: Role) -> bool:
+        """Return whether a new peer can be admitted now, and drop a former node at its address."""
+        for former in [each for each in self.members.values() if each.link == link]:
+            if role is not Role.NODE or self.links.is_connected(link):
+                # The newcomer may be misconfigured, so the link decides which of the two is there.
+                self.links.probe(link)
+                return False
+            self.node_lost(former.node, "another node has its address")
+        if link in self.members.joining or self._has_room_for(link.decode()):
+            return True
+        self.inbox.reject(sender, _NO_DESCRIPTORS)
+        return False
+
+    def _on_member_added(self, member: Member) -> None:
+        """Notify every component of a completed handshake."""
+        peer, address, role, details = member.node, member.address, member.role, member.details
         self.key_list_sharing.send_to(member)
         if self.gcs_proxy is not None:
             self.gcs_proxy.on_member_added(peer)
-        self.remote_objects.node_joined(peer, details["bulk"], sender.key, role)
+            # An election may have ended since this node wrote its LINK_HELLO.
+            self.members.send(
+                peer, peer_messages.GCS_LEADER, *self.gcs_service.leader_tracker.fields
+            )
+        self.remote_objects.node_joined(peer, details["bulk"], member.key, role)
         if role is Role.NODE:
             self.actor_subscriptions.node_joined(peer)
             self.spillback_handlers.node_joined(peer, details["load"])
@@ -552,17 +622,19 @@ class Cluster:
         """Return how often the sender of a LINK_HELLO has lost this node."""
         return int(dict(details["losses"]).get(self.node.node_id, 0))
 
-    def _disconnected(self, link: bytes) -> None:
+    def _disconnected(self, link: bytes, reason: str) -> None:
         for member in list(self.members.values()):
             if member.link == link:
-                self.node_lost(member.node, "its connection ended")
+                self.node_lost(member.node, reason or "its link has ended")
         if link in self.members.joining:
             self.send_hello(link)  # A different node may listen at that address next.
 
     def _departed(self, sender: Sender) -> None:
         member = self.members.get(sender.peer)
-        if member is not None and member.stream == sender.stream:
-            self.node_lost(sender.peer, "its connection ended")
+        if member is not None and sender.stream in member.streams:
+            member.streams = tuple(set(member.streams) - {sender.stream})
+            if not member.streams:
+                self.node_lost(sender.peer, "its link has ended")
         elif self.gcs_proxy is not None:
             self.gcs_proxy.on_stream_closed(sender)
 
@@ -571,7 +643,10 @@ class Cluster:
         if peer not in self.members:
             return
         member = self.members.pop(peer)
+        self._drop_second_links(member)
         self.links.drop(member.link)
+        for stream in member.streams:
+            self.inbox.end(stream)
         node = self.node
         self.losses[peer] += 1
         if member.role is Role.NODE:  # The loss of a remote driver is routine.
@@ -637,9 +712,9 @@ class Cluster:
         self.gcs.close()
         if self.gcs_proxy is not None:
             self.gcs_proxy.close()
+        self.links.close(_GOODBYE_MS)  # The transfer thread waits for the chunks that links hold.
         self.remote_objects.close()
         self.lineage.close()
         self.deliveries.close()
-        self.links.close(50)
         self.inbox.close()
         self.context.destroy(0)

@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 if TYPE_CHECKING:
     from zray.net.curve import ClusterKeys
     from zray.net.node_sockets import ProcessDealers
-    from zray.net.peer_router import PeerRouter, Sender
+    from zray.net.peer_inbox import PeerInbox
+    from zray.net.peer_router import Sender
     from zray.protocol.ids import ActorId, NodeId, ProcessId
     from zray.protocol.journal_records import Holder
     from zray.protocol.roles import Role
@@ -229,7 +230,7 @@ class ClusterInterface(Protocol):
     """The number of rejected messages from other nodes."""
     losses: Counter[bytes]
     """The number of times that the link to each node was lost."""
-    inbox: PeerRouter
+    inbox: PeerInbox
     keys: ClusterKeys | None
     relays: Relays
     gcs: GcsConnection

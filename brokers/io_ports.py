@@ -14,8 +14,8 @@ if TYPE_CHECKING:
     from zray.host.journal_store import JournalStore
     from zray.host.resources import NodeResources
     from zray.net.node_sockets import Context, NodeRouter, ProcessDealers
-    from zray.net.peer_dealers import PeerDealers
-    from zray.net.peer_router import PeerRouter
+    from zray.net.peer_inbox import PeerInbox
+    from zray.net.peer_links import PeerLinks
     from zray.net.relay_sender import RelaySender
     from zray.net.unix_stream import Listener
     from zray.protocol.ids import NodeId
@@ -69,10 +69,12 @@ class ClusterIO:
 
     context: Context
     """The ZeroMQ context of `inbox` and `links`."""
-    inbox: PeerRouter
-    links: PeerDealers
+    inbox: PeerInbox
+    links: PeerLinks
     deliveries: RelaySender
     """The streams that deliver relayed messages to local processes."""
     bulk: TransferThread
     bulk_address: str
     """The address at which other nodes reach the object transfer port."""
+    has_room_for_peer: Callable[[], bool]
+    """Returns whether the process has the descriptors for one more peer."""

@@ -21,7 +21,7 @@ from zray import errors
 from zray.host import node_directory, node_port, resources
 from zray.host.journal_store import JournalStore
 from zray.net import node_sockets, tokens, unix_stream
-from zray.net.fds import ACCEPT_RESERVE
+from zray.net.fds import ACCEPT_RESERVE, has_room_for_peer
 from zray.net.poller import new_poller
 from zray.net.wakeup_fd import WakeupFd
 from zray.protocol import frames, messages
@@ -253,19 +253,23 @@ def _open_cluster_io(
     Args:
         settings: ``host`` is the address to bind. ``port`` and ``bulk_port`` are 0 for any free
             port. ``advertise`` and ``bulk_advertise`` are the "HOST" or "HOST:PORT" by which other
-            nodes reach those ports.
+            nodes reach those ports. With ``outbound_only`` the node advertises neither.
         keys: the cluster's keys, or None if the cluster is confined to this host.
         key_role: the role of the key that this node presents.
     """
     from zray.net import addresses
+    from zray.net.link_routes import Routes
     from zray.net.peer_dealers import PeerDealers
+    from zray.net.peer_inbox import PeerInbox
+    from zray.net.peer_links import PeerLinks
     from zray.net.peer_router import PeerRouter
     from zray.net.relay_sender import RelaySender
+    from zray.protocol.link_packets import outbound_only_address
 
     from .transfer.io_thread import TransferThread
 
     host, context = settings["host"], node_sockets.new_context()
-    inbox = PeerRouter(
+    router = PeerRouter(
         context,
         keys,
         host=host,
@@ -282,17 +286,26 @@ def _open_cluster_io(
         host=host,
         port=settings.get("bulk_port", 0),
         role=key_role,
+        has_links=True,
     )
-    own_host = inbox.address.removeprefix("tcp://").rpartition(":")[0]
+    own_host = router.address.removeprefix("tcp://").rpartition(":")[0]
+    address = router.address
+    bulk_address = addresses.advertised(own_host, bulk.port, settings.get("bulk_advertise"))
+    if settings.get("outbound_only"):
+        address = bulk_address = outbound_only_address(node.node_id)
+    dealers = PeerDealers(context, node.node_id, keys, key_role, ipv6_names=":" in host)
+    routes = Routes(router, dealers, address)
+    links = PeerLinks(node.node_id, routes)
     return ClusterIO(
         context=context,
-        inbox=inbox,
-        links=PeerDealers(context, node.node_id, keys, key_role, ipv6_names=":" in host),
+        inbox=PeerInbox(routes, links),
+        links=links,
         deliveries=RelaySender(
             node.node_id, node.secret, frames.pack(messages.FORWARDED, payloads=1)
         ),
         bulk=bulk,
-        bulk_address=addresses.advertised(own_host, bulk.port, settings.get("bulk_advertise")),
+        bulk_address=bulk_address,
+        has_room_for_peer=has_room_for_peer,
     )
 
 

@@ -16,6 +16,7 @@ from typing import Any
 from zray import errors
 from zray.protocol import peer_messages
 from zray.protocol.ids import NodeId
+from zray.protocol.link_packets import Lane
 from zray.protocol.roles import Role
 
 from ..gcs.commands import Command
@@ -138,8 +139,8 @@ class GcsConnection:
         link = leader.encode() if member is None else member.link
         if member is None and link not in members.joining:
             return False
-        # The link stays full during a large frame, so heartbeats may go between its fragments.
-        if not is_soft(frame) if self._fragments else members.is_congested(link):
+        lane = Lane.LEASE if is_soft(frame) else Lane.GCS
+        if members.is_congested(link, lane) or (self._fragments and lane is Lane.GCS):
             return False
         if len(frame) > FRAGMENT_BYTES:
             self._fragments.extend(split_frame(frame))
@@ -147,7 +148,7 @@ class GcsConnection:
             self._send_fragments()
             return True
         kind, nbytes = peer_messages.GCS_REQUEST, len(frame)
-        return members.send_on_link(link, kind, 0, nbytes, payloads=(frame,))
+        return members.send_on_link(link, lane, kind, 0, nbytes, payloads=(frame,))
 
     def process_started(self, send: Callable[[bytes], bool]) -> None:
         """Use the GCS process that this node has just started. `send` is GcsProxy.send()."""
@@ -156,10 +157,10 @@ class GcsConnection:
     def _send_fragments(self) -> None:
         """Send fragments while the link has room, so other messages can go between them."""
         members, link = self._members, self._large_link
-        while self._fragments and not members.is_congested(link):
+        while self._fragments and not members.is_congested(link, Lane.GCS):
             offset, fragment = self._fragments.popleft()
             message = (peer_messages.GCS_REQUEST, offset, self._large_bytes)
-            if not members.send_on_link(link, *message, payloads=(fragment,)):
+            if not members.send_on_link(link, Lane.GCS, *message, payloads=(fragment,)):
                 self._fragments.clear()  # The session will retransmit the frame.
 
     def on_fragment(self, head: NodeId, offset: int, nbytes: int, fragment: bytes) -> None:

@@ -22,6 +22,7 @@ from zray._records import frozen
 from zray.errors import RemoteProtocolError
 from zray.protocol import peer_messages
 from zray.protocol.ids import NodeId
+from zray.protocol.link_packets import Lane
 from zray.protocol.packing import unpack_plain
 from zray.protocol.roles import Role, may_claim
 
@@ -207,7 +208,7 @@ class GcsProxy:
             self._incoming.pop(peer, None)
             leader_info = self._leader_tracker.fields
             self._members.send_on_link(
-                self._link_of(peer) or b"", peer_messages.GCS_LEADER, *leader_info
+                self._link_of(peer) or b"", Lane.GCS, peer_messages.GCS_LEADER, *leader_info
             )
             return
         frame = self._incoming.setdefault(peer, Reassembler()).add(offset, nbytes, fragment)
@@ -355,11 +356,12 @@ class GcsProxy:
         self._peer.send(sender, role, frame)
 
     def _forward_reply(self, peer: NodeId, frame: bytes) -> None:
-        if self._link_of(peer) is None:
+        link = self._link_of(peer)
+        if link is None:
             return  # The GCS has been or will be notified that the link is closed.
         waiting = self._waiting.setdefault(peer, deque())
         if is_renewal(frame):
-            waiting.appendleft((0, len(frame), frame))
+            self._send_reply(peer, link, Lane.LEASE, (0, len(frame), frame))
         else:
             waiting.extend(
                 (offset, len(frame), fragment) for offset, fragment in split_frame(frame)
@@ -370,16 +372,21 @@ class GcsProxy:
         """Send fragments while the link has room, so other messages can go between them."""
         members, link = self._members, self._link_of(peer)
         waiting = self._waiting[peer]
-        unacked = self._unacked.setdefault(peer, _Unacked())
-        while waiting and link is not None and not members.is_congested(link):
-            offset, nbytes, fragment = waiting.popleft()
-            message = (peer_messages.GCS_REPLY, offset, nbytes)
-            if not members.send_on_link(link, *message, payloads=(fragment,)):
-                members.mark_overflowed(peer)
-            unacked.nbytes += len(fragment)
-            unacked.frames += offset + len(fragment) == nbytes
+        while waiting and link is not None and not members.is_congested(link, Lane.GCS):
+            self._send_reply(peer, link, Lane.GCS, waiting.popleft())
         if not waiting:
             del self._waiting[peer]
+
+    def _send_reply(
+        self, peer: NodeId, link: bytes, lane: Lane, piece: tuple[int, int, bytes]
+    ) -> None:
+        offset, nbytes, fragment = piece
+        message = (peer_messages.GCS_REPLY, offset, nbytes)
+        if not self._members.send_on_link(link, lane, *message, payloads=(fragment,)):
+            self._members.mark_overflowed(peer)
+        unacked = self._unacked.setdefault(peer, _Unacked())
+        unacked.nbytes += len(fragment)
+        unacked.frames += offset + len(fragment) == nbytes
         if unacked.is_ack_due:
             self._notify(FLOW_ACK, peer, self._unacked.pop(peer))
 

@@ -35,8 +35,7 @@ _LARGE_BYTES_MAX = 64 << 20
 _FULL_LINK_POLL_S = 0.005
 """The polling interval while a link is full."""
 _REDIAL_S = 0.3
-"""A voter that reaches this node but is not reachable is dialled again after this time, because
-libzmq's own backoff keeps growing."""
+"""The least time between two attempts to dial a voter that refuses this node."""
 
 
 class RaftTransport:
@@ -141,21 +140,18 @@ class RaftTransport:
         Raises:
             RemoteProtocolError: the fragment is malformed.
         """
-        link = address.encode()
-        is_unreachable = self._links.knows(link) and not self._links.is_connected(link)
-        if is_unreachable and self._loop.now - self._dialled_at[address] >= _REDIAL_S:
-            self._links.drop(link)
-            self._dial(address)
         if not nbytes:
             self._on_disconnected(address)
             return
-        frame = self._incoming.setdefault(sender.peer, Reassembler()).add(offset, nbytes, fragment)
+        frame = self._incoming.setdefault(sender.stream, Reassembler()).add(
+            offset, nbytes, fragment
+        )
         if frame is not None:
             self._deliver(sender.peer[:PROCESS_ID_BYTES], VOTER, frame)
 
     def on_stream_closed(self, sender: Sender) -> None:
         """Discard the partial frame of a stream that has closed."""
-        self._incoming.pop(sender.peer, None)
+        self._incoming.pop(sender.stream, None)
 
     def _on_disconnected(self, address: str) -> None:
         self._fragments.pop(address, None)
@@ -175,6 +171,10 @@ class RaftTransport:
             return 0.0
         return _FULL_LINK_POLL_S if self._fragments else 60.0
 
+    def tick(self) -> None:
+        """Follow the changed addresses and keys of the other voters."""
+        self._links.tick()
+
     def serve(self) -> None:
         """Send queued fragments, and notify the GCS process of closed links."""
         if not self._has_events and not self._fragments:
@@ -184,6 +184,7 @@ class RaftTransport:
             for event in self._links.events():
                 if event.state is not LinkState.CONNECTED:
                     self._on_disconnected(event.peer.decode())
+            self._links.replies.clear()  # A voter answers on a connection of its own.
         for address in list(self._fragments):
             self._send_fragments(address)
 
@@ -195,7 +196,6 @@ class RaftTransport:
 def voter_name(node: NodeId) -> bytes:
     """Return the name that a node uses on the links of its Raft transport.
 
-    A receiver keeps one stream per name, so this must differ from the name on the node's peer
-    links.
+    It differs from the node's id, so that these connections do not count as its peer links.
     """
     return node + VOTER

@@ -319,6 +319,7 @@ def object_handlers(cluster: ClusterInterface) -> Handlers:
         link.STORED_AT: partial(_stored_at, cluster.node),
         link.LOCATE_REMOTE: directory.locate,
         link.LOCATE_REPLY: remote_objects.on_locate_reply,
+        link.TRANSFER: remote_objects.on_transfer,
         link.VALUE: remote_objects.on_value,
         link.COPY_DROPPED: directory.on_copy_dropped,
         link.EVACUATE: directory.evacuation.on_evacuate,

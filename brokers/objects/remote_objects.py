@@ -7,6 +7,7 @@ outgoing messages (borrow_barrier.py).
 
 from __future__ import annotations
 
+import os
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
@@ -103,6 +104,8 @@ class RemoteObjects:
         """The number of ADD_REF messages from each node that await an acknowledgement."""
         self._pulls: Counter[Purpose] = Counter()
         """The number of pulls by purpose."""
+        self._sources: dict[ObjectId, tuple[NodeId, ...]] = {}
+        """The nodes from which each object is being pulled, for the error of a failed pull."""
         self._deferred_pulls = DeferredPulls()
         self.inline = InlineTransfer(node, members, directory=directory, store=store)
         self._allocation_errors: dict[ObjectId, Exception] = {}
@@ -340,6 +343,7 @@ class RemoteObjects:
             case types.Pull():
                 self._pull(command)
             case types.CancelPull(object_id):
+                self._sources.pop(object_id, None)
                 if not (self._deferred_pulls.cancel(object_id) or self.inline.cancel(object_id)):
                     self.bulk.cancel(object_id)
             case types.Serve(object_id, offset, nbytes):
@@ -366,6 +370,7 @@ class RemoteObjects:
 
     def _start_pull(self, command: types.Pull) -> None:
         object_id, purpose = command.object, Purpose(command.purpose)
+        self._sources[object_id] = tuple(command.sources)
         known = [self.peers[node] for node in command.sources if self._is_source(node)]
         if not known and any(map(self._is_connecting, command.sources)):
             self._deferred_pulls.defer(command, self._loop.now)
@@ -421,6 +426,7 @@ class RemoteObjects:
                     if pinned:
                         self._store.pin(offset)
                     self._allocation_errors.pop(object_id, None)
+                    self._sources.pop(object_id, None)
                     self._directory.pulled(object_id, offset, nbytes)
                 case transferring.Failed(object_id, reason):
                     self._pull_failed(object_id, reason)
@@ -429,8 +435,37 @@ class RemoteObjects:
                         self._expected.add(object_id)
                     else:
                         self._directory.serve(object_id)
+                case transferring.SendOnLink(peer, header, chunk):
+                    self._send_on_link(peer, header, chunk)
                 case transferring.Unpin(_object_id, offset):
                     self._store.unpin(offset)
+
+    def _send_on_link(self, peer: bytes, header: bytes, chunk: memoryview | None) -> None:
+        node = node_of(peer)
+        if self.peers.get(node) == peer:
+            payloads = () if chunk is None else (chunk,)
+            self._members.send(node, peer_messages.TRANSFER, header, payloads=payloads)
+
+    def on_transfer(self, node: NodeId, header: bytes, chunk: Payload | None = None) -> None:
+        """Handle TRANSFER."""
+        self.bulk.received_on_link(self.peers[node], header, chunk)
+
+    def closed_ports(self) -> dict[NodeId, str]:
+        """Return a sentence about each linked node whose bulk port this node cannot reach."""
+        unreachable = self.bulk.unreachable
+        return {
+            node: f"{self._describe(self._node)} cannot connect to the transfer port of"
+            f" {self._describe(node)} at {unreachable[peer].removeprefix('tcp://')}, so objects"
+            " take the slower peer link: open that port, or set --bulk-port or --bulk-advertise"
+            for node, peer in self.peers.items()
+            if peer in unreachable and self._members.links.is_connected(self._members[node].link)
+        }
+
+    def _describe(self, node: NodeId) -> str:
+        member = self._members.get(node)
+        host = member.details["hostname"] if member is not None else ""
+        host = os.uname().nodename if node == self._node else host
+        return f"node {node.hex()} ({host})" if host else f"node {node.hex()}"
 
     def _is_source(self, node: NodeId) -> bool:
         """Return whether this node accepts values from another node."""
@@ -454,10 +489,13 @@ class RemoteObjects:
 
     def _pull_failed(self, object_id: ObjectId, reason: str) -> None:
         error = self._allocation_errors.pop(object_id, None)
+        sources = self._sources.pop(object_id, ())
         store_full = error is not None
         if error is None:
+            names = ", ".join(map(self._describe, sources)) or "any other node"
             error = errors.ObjectLostError(
-                f"object {object_id.hex()} could not be fetched: {reason}"
+                f"object {object_id.hex()} could not be fetched by {self._describe(self._node)}"
+                f" from {names}: {reason}"
             )
         self._directory.pull_failed(object_id, error_outcome(error), store_full=store_full)
 

@@ -16,7 +16,8 @@ from typing import Any
 
 from zray import errors
 from zray.net.curve import ClusterKeys
-from zray.net.peer_router import PeerRouter, Sender
+from zray.net.peer_inbox import PeerInbox
+from zray.net.peer_router import Sender
 from zray.protocol import peer_messages
 from zray.protocol.roles import Role
 
@@ -38,7 +39,7 @@ class KeyListSharing:
     def __init__(
         self,
         members: Members,
-        inbox: PeerRouter,
+        inbox: PeerInbox,
         keys: ClusterKeys | None,
         *,
         role: Role,

@@ -11,16 +11,24 @@ from collections.abc import Sequence
 from typing import Any, Protocol
 
 from zray._records import define
-from zray.net.peer_dealers import PeerDealers
+from zray.net.peer_links import PeerLinks
 from zray.net.peer_router import Payload
 from zray.protocol import frames, peer_messages
 from zray.protocol.ids import NodeId
+from zray.protocol.link_packets import Lane
 from zray.protocol.roles import Role
 
 from ..processes.loop import Loop
 
 _CONGESTED_MESSAGES = 100
 _CONGESTED_BYTES = 1 << 20
+_LANES = {
+    peer_messages.RENEW_ACTOR_LEASE: Lane.LEASE,
+    peer_messages.ACTOR_LEASE_RENEWED: Lane.LEASE,
+    peer_messages.GCS_LEADER: Lane.GCS,
+    peer_messages.TRANSFER: Lane.TRANSFER,
+}
+"""The messages that may overtake those of Lane.WORK."""
 
 
 @define
@@ -33,8 +41,8 @@ class Member:
     link: bytes
     """The name of the outgoing link. It is the address, because the link may be dialled before the
     node's id is known."""
-    stream: bytes = b""
-    """The id of the current incoming stream. Messages on an older stream are stale."""
+    streams: tuple[bytes, ...] = ()
+    """The ids of the incoming streams. There are two if the node has dialled two addresses."""
     role: Role = Role.NODE
     key: bytes = b""
     """The public key that the node has presented."""
@@ -71,7 +79,7 @@ class Members(dict[NodeId, Member]):
     barrier: SendBarrier
     """Must be set before anything is sent."""
 
-    def __init__(self, links: PeerDealers, loop: Loop) -> None:
+    def __init__(self, links: PeerLinks, loop: Loop) -> None:
         super().__init__()
         self.links = links
         self.joining: dict[bytes, str] = {}
@@ -92,7 +100,7 @@ class Members(dict[NodeId, Member]):
         """Send to another node. Return False if it is gone or its link is full."""
         header = frames.pack(kind, *fields, payloads=len(payloads))
         if kind in peer_messages.BARRIER_EXEMPT:
-            return self.deliver(node, header, payloads)
+            return self.deliver(node, header, payloads, _LANES.get(kind, Lane.WORK))
         return self.send_header(node, header, payloads)
 
     def send_header(self, node: NodeId, header: bytes, payloads: tuple[Payload, ...]) -> bool:
@@ -102,12 +110,14 @@ class Members(dict[NodeId, Member]):
             return self.deliver(node, header, payloads)
         return True
 
-    def deliver(self, node: NodeId, header: bytes, payloads: Sequence[Payload]) -> bool:
+    def deliver(
+        self, node: NodeId, header: bytes, payloads: Sequence[Payload], lane: Lane = Lane.WORK
+    ) -> bool:
         """Send past the barrier, or buffer the message if the node has no link yet."""
         member = self.get(node)
         if member is None:
             return self.barrier.buffer_until_joined(node, header, tuple(payloads))
-        sent = self.links.send(member.link, header, payloads)
+        sent = self.links.send(member.link, header, payloads, lane)
         if not sent:
             self.mark_overflowed(node)
         return sent
@@ -118,12 +128,13 @@ class Members(dict[NodeId, Member]):
         self._loop.is_dirty = True
 
     def send_on_link(
-        self, link: bytes, kind: int, *fields: Any, payloads: tuple[Payload, ...] = ()
+        self, link: bytes, lane: Lane, kind: int, *fields: Any, payloads: tuple[Payload, ...] = ()
     ) -> bool:
         """Send on a link whose peer need not be a member. Return False if it is full or gone."""
-        return self.links.send(link, frames.pack(kind, *fields, payloads=len(payloads)), payloads)
+        header = frames.pack(kind, *fields, payloads=len(payloads))
+        return self.links.send(link, header, payloads, lane)
 
-    def is_congested(self, link: bytes) -> bool:
-        """Return whether a link's queue is so long that messages that can wait should wait."""
-        messages_len, nbytes = self.links.queued(link)
+    def is_congested(self, link: bytes, lane: Lane = Lane.WORK) -> bool:
+        """Return whether a lane's queue is so long that messages that can wait should wait."""
+        messages_len, nbytes = self.links.queued(link, lane)
         return messages_len > _CONGESTED_MESSAGES or nbytes > _CONGESTED_BYTES

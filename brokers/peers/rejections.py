@@ -1,7 +1,7 @@
 """Rejected handshakes in both directions, and banned peers, with the reasons for operators.
 
 A peer that claims a role that its key does not allow, or that uses another protocol version, is
-sent a LINK_HELLO with only the reason. It would otherwise wait for a reply forever. A peer that
+told the reason. It would otherwise wait for a reply forever. A peer that
 sends an invalid or unauthorized message is disconnected and banned. This node never dials back a
 peer that has not presented a member's key.
 """
@@ -12,10 +12,12 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from zray.net.peer_router import PeerRouter, Sender
+from zray.net.peer_inbox import PeerInbox
+from zray.net.peer_router import Sender
 from zray.protocol import frames, messages, peer_messages
 from zray.protocol.frames import parse_other_version
 from zray.protocol.ids import NodeId, ProcessId
+from zray.protocol.link_packets import is_outbound_only, outbound_only_address
 from zray.protocol.roles import Role, may_claim
 from zray.protocol.version import release_name
 
@@ -45,7 +47,7 @@ class Rejections:
     def __init__(
         self,
         members: Members,
-        inbox: PeerRouter,
+        inbox: PeerInbox,
         loop: Loop,
         *,
         role: Role,
@@ -62,6 +64,8 @@ class Rejections:
         """The reason for the last rejection by each address that this node dials."""
         self.silent: set[str] = set()
         """The addresses that have accepted this node's key but not sent LINK_HELLO yet."""
+        self.no_room_at = float("-inf")
+        """When this node last turned a peer away for lack of file descriptors."""
         self.count = 0
         """The number of messages that were rejected as invalid or unauthorized."""
         self._banned: OrderedDict[tuple[bytes, bytes], str] = OrderedDict()
@@ -74,9 +78,9 @@ class Rejections:
 
     def rejected_by_peer(self, link: bytes, reason: str) -> None:
         """Record that a peer has rejected this node's key or its LINK_HELLO."""
-        if link in self._rejection_links:
-            return
         if link in self._members.joining:
+            if self.by_address.get(self._members.joining[link]) == reason:
+                return
             self.by_address[self._members.joining[link]] = reason
         where = link.decode() if link.startswith(b"tcp:") else link.hex()
         print(f"the link to {where} was refused: {reason}", flush=True)
@@ -103,8 +107,11 @@ class Rejections:
             why = f"its name is that of a {known.role}"
         if not why and claimed is not Role.NODE and self._role is not Role.NODE:
             why = "clients and gateways know nodes only"
+        address = details["address"]
+        if not why and is_outbound_only(address) and address != outbound_only_address(sender.peer):
+            why = "its address is that of another node"
         if why:
-            self._send_rejection(sender, details, why)
+            self._inbox.reject(sender, why)
             raise RoleError(f"{sender.peer.hex()} is refused: {why}")
         return claimed
 
@@ -127,21 +134,25 @@ class Rejections:
         self.rejected_by_peer(str(details["answers"]).encode(), str(details["refused"])[:500])
 
     def _send_rejection(self, sender: Sender, details: dict[str, Any], why: str) -> None:
+        """Reject another release. Those before protocol 4 read only their own port."""
         address = str(details["address"])
+        if "notice" in details:
+            self._inbox.reject(sender, why)
+            return
         link = b"refusal of " + address.encode()
         if link in self._rejection_links or len(self._rejection_links) >= _REJECTION_LINKS_MAX:
             return
         self._rejection_links[link] = self._loop.now + _REJECTION_LINK_S
-        self._members.links.connect(link, address, [sender.key] if sender.key else [])
+        self._members.links.dealers.connect(link, address, [sender.key] if sender.key else [])
         reply = {"refused": why, "answers": str(details["to"])}
-        self._members.links.send(link, frames.pack(peer_messages.LINK_HELLO, reply))
+        self._members.links.dealers.send(link, frames.pack(peer_messages.LINK_HELLO, reply))
 
     def tick(self) -> None:
         """Close the links that were opened only to send a rejection."""
         now = self._loop.now
         for link in [each for each, until in self._rejection_links.items() if now > until]:
             del self._rejection_links[link]
-            self._members.links.drop(link)
+            self._members.links.dealers.drop(link)
 
     # -- bans ------------------------------------------------------------------------------------
 

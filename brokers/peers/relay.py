@@ -29,8 +29,6 @@ from .members import Members
 
 _ENVELOPES_MAX = 256
 """The limit per RELAY, so that the receiving node can serve others in between."""
-_LARGE_BYTES = 16 * 1024
-"""A single shorter envelope cannot fill a link, so the link's queue is not checked for it."""
 _PAUSE_BYTES = LINK_BACKLOG_BYTES_MAX // 2
 _RESUME_BYTES = LINK_BACKLOG_BYTES_MAX // 8
 _KIND_AT = slice(2, 3)
@@ -85,8 +83,7 @@ class Relays:
             if opened is not None:
                 node, envelope = opened
                 self._members.send_header(node, RELAY_ONE, (envelope,))
-                if len(envelope) >= _LARGE_BYTES:
-                    self._pause_if_full(process, node)
+                self._pause_if_full(process, node)
             return ()
         return self._filter_forwards(process, calls)
 
@@ -144,8 +141,7 @@ class Relays:
                 by_node.setdefault(node, []).append(envelope)
         for node, sealed in by_node.items():
             self._send_envelopes(node, sealed)
-            if len(sealed) > 1 or len(sealed[0]) >= _LARGE_BYTES:
-                self._pause_if_full(process, node)
+            self._pause_if_full(process, node)
 
     def _unwrap(self, process: Process, packed: bytes) -> tuple[NodeId, bytes] | None:
         """Return the destination node and the envelope of a FORWARD, or None if it is invalid."""

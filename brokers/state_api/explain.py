@@ -102,7 +102,8 @@ def _object(
     if about is None:
         return _ownerless(node, object_id, entry, silent)
     explainer = _EXPLAINERS.get(about.get("state", ""))
-    if explainer is not None:
+    is_in_transfer = entry is not None and entry.pulling is not None
+    if explainer is not None and not is_in_transfer:
         return explainer(node, object_id, about)
     if entry is not None:
         return _from_entry(node, object_id, entry)
@@ -155,7 +156,9 @@ def _from_entry(node: NodeComponents, object_id: bytes, entry: ObjectEntry) -> R
     size = f"{entry.nbytes} bytes, " if entry.nbytes else ""
     if entry.pulling is not None:
         locations = ", ".join(place.hex() for place in entry.locations)
-        return row("object", "FETCHED", f"{size}being fetched from node {locations}")
+        closed = {} if node.cluster is None else node.cluster.remote_objects.closed_ports()
+        detours = "".join(f"; {closed[place]}" for place in entry.locations if place in closed)
+        return row("object", "FETCHED", f"{size}being fetched from node {locations}{detours}")
     if entry.restoring:
         return row("object", "RESTORED", f"{size}being restored from disk after it was spilled")
     if entry.outcome is not None:

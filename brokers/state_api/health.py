@@ -188,6 +188,12 @@ def _cluster(node: NodeComponents, cluster: ClusterComponents) -> Iterator[str]:
         _messages, queued = cluster.members.links.queued(member.link)
         if queued > _LINK_QUEUED_BYTES:
             yield f"{queued} bytes wait for node {member.node.hex()}: it reads too slowly"
+        if not cluster.members.links.is_connected(member.link) and member.role is Role.NODE:
+            yield f"the link to node {member.node.hex()} is down, and messages wait for it"
+    if node.role is Role.NODE:
+        yield from cluster.remote_objects.closed_ports().values()
+    if node.loop.now - cluster.rejections.no_room_at < _LOSS_SHOWN_S:
+        yield "it has refused a peer at its limit of open files: raise the hard limit (ulimit -Hn)"
     for other, row in cluster.membership.living.items():
         is_awaited = row.role is Role.NODE and other not in (node.process, *cluster.stopped_nodes)
         if is_awaited and cluster.membership.is_partitioned(other):
@@ -195,6 +201,7 @@ def _cluster(node: NodeComponents, cluster: ClusterComponents) -> Iterator[str]:
     # Each remote driver probes the port before it connects, and so do load balancers.
     refused = cluster.router.refused.copy()
     del refused["handshake broken off"]
+    del refused["handshake refused"]  # A valid peer tries the key of each node in turn.
     if refused.total():
         reasons = ", ".join(f"{count} × {reason}" for reason, count in refused.most_common(4))
         yield f"{refused.total()} connections of other machines were refused: {reasons}"

@@ -12,7 +12,7 @@ from zray._records import define
 
 if TYPE_CHECKING:
     from zray.net.curve import ClusterKeys
-    from zray.net.peer_router import PeerRouter
+    from zray.net.peer_inbox import PeerInbox
     from zray.protocol.ids import NodeId
     from zray.protocol.roles import Role
 
@@ -55,7 +55,7 @@ class ClusterComponents:
     stopped_nodes: Sequence[bytes]
     """The nodes that have recently stopped on request."""
     membership: Membership
-    router: PeerRouter
+    router: PeerInbox
     keys: ClusterKeys | None
     acl_sync: KeyListSharing
     rejections: Rejections

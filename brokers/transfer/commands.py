@@ -70,6 +70,15 @@ class Unpin:
     offset: int
 
 
+@define
+class SendOnLink:
+    """Send a message over the peer link, because the peer's bulk port is not connected."""
+
+    peer: Peer
+    header: bytes
+    chunk: memoryview | None
+
+
 # -- for the transfer thread ---------------------------------------------------------------------
 
 
@@ -93,5 +102,5 @@ class SendChunk:
     serial: int
 
 
-NodeCommand = Allocate | FreeExtent | Arrived | Failed | Locate | Unpin
+NodeCommand = Allocate | FreeExtent | Arrived | Failed | Locate | Unpin | SendOnLink
 Command = NodeCommand | Send | SendChunk

@@ -27,7 +27,7 @@ from zray.protocol.purposes import Purpose
 from zray.protocol.transfer_messages import Chunk, pack, unpack
 from zray.store.segment import Segment
 
-from .commands import Arrived, Failed, NodeCommand, Peer, Send, SendChunk
+from .commands import Arrived, Failed, NodeCommand, Peer, Send, SendChunk, SendOnLink
 from .manager import TICK_S, TransferManager
 
 _CLOSE_TIMEOUT_S = 5.0
@@ -56,6 +56,11 @@ class _Queues:
     closing: bool = False
     failure: BaseException | None = None
 
+    def discard_detours(self) -> None:
+        """Release the chunks of SendOnLink events that a closing node will not handle."""
+        if self.closing:
+            self.events.clear()
+
     def wake_thread(self) -> None:
         """Wake the transfer thread. This costs no system call if it is awake."""
         if self.sleeping:
@@ -73,6 +78,7 @@ class TransferThread:
         host: the IP address to bind, or "localhost".
         port: the port to bind, or 0 for any free one.
         role: the role whose key this node presents.
+        has_links: whether the caller carries out SendOnLink.
 
     Raises:
         OSError: the address cannot be bound.
@@ -90,9 +96,17 @@ class TransferThread:
         host: str = "127.0.0.1",
         port: int = 0,
         role: Role = Role.NODE,
+        has_links: bool = False,
     ) -> None:
         self.name = name
-        link = TransferSockets(name, keys, host=host, port=port, role=role)
+
+        def detour(peer: Peer, header: bytes, chunk: memoryview | None) -> None:
+            self._queues.events.append(SendOnLink(peer, header, chunk))
+            wake()
+
+        link = TransferSockets(
+            name, keys, host=host, port=port, role=role, detour=detour if has_links else None
+        )
         self.endpoint, self.port = link.endpoint, link.port
         """The address that other nodes connect to, with the actual port."""
         self._queues = _Queues()
@@ -128,6 +142,15 @@ class TransferThread:
     def disconnect(self, peer: Peer) -> None:
         """Stop sending to and receiving from a node that has died or left."""
         self._submit(lambda: self._loop.disconnect(peer))
+
+    def received_on_link(self, peer: Peer, header: bytes, chunk: bytes | memoryview | None) -> None:
+        """Handle the message of another node's SendOnLink."""
+        self._submit(lambda: self._loop.inject(peer, header, chunk))
+
+    @property
+    def unreachable(self) -> dict[Peer, str]:
+        """The address of each node whose bulk port accepts no connection from this node."""
+        return self._loop.link.unreachable
 
     # -- pulling ---------------------------------------------------------------------------------
 
@@ -260,6 +283,7 @@ class _Loop:
             self.wake_node()
         finally:
             self.link.close()
+            self.queues.discard_detours()
             self._await_releases()
 
     def _serve(self) -> None:
@@ -320,6 +344,10 @@ class _Loop:
             self.link.connect(peer, endpoint, server_key)
         except SecurityError as error:
             print(f"no bulk connection to {endpoint}: {error}", flush=True)
+
+    def inject(self, peer: Peer, header: bytes, chunk: bytes | memoryview | None) -> None:
+        self.link.inject(peer, header, chunk)
+        self._receive()
 
     def enforce_limits(self) -> None:
         """Enforce the port's limits and its list of authorized keys."""

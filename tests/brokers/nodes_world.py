@@ -133,11 +133,11 @@ class Links:
         self.world = world
         self.own = own
 
-    def send(self, link: bytes, header: bytes, payloads: Iterable[bytes] = ()) -> bool:
+    def send(self, link: bytes, header: bytes, payloads: Iterable[bytes] = (), _lane=0) -> bool:
         self.world.links.setdefault((self.own, link), deque()).append((header, list(payloads)))
         return True
 
-    def queued(self, _link: bytes) -> tuple[int, int]:
+    def queued(self, _link: bytes, _lane=0) -> tuple[int, int]:
         return 0, 1 << 30  # A full queue prevents inlining, so values are pulled.
 
     def connect(self, _peer: bytes, _address: str) -> None:
@@ -219,6 +219,7 @@ class Process:
 
     def __init__(self, identity: bytes) -> None:
         self.process_id = identity
+        self.rpc_stream = None
         self.mailbox: deque[list[Any]] = deque()
         self.held: set[bytes] = set()
         self.results: dict[bytes, list[bytes]] = {}

@@ -162,7 +162,7 @@ def test_a_gcs_session_survives_a_reset_of_the_link_to_the_head(
         took.append(time.monotonic() - began)
     at_work.end()
     assert min(took) < 0.9, "the node redials the head immediately and resends lost commands"
-    assert "its connection ended" in pair.log(pair.node)
+    assert "is gone" not in pair.log(pair.node) + pair.log(pair.head)
     wait_until(lambda: pair.nodes() == [2, 2])
     assert pair.process.status() != psutil.STATUS_ZOMBIE
 

@@ -394,7 +394,9 @@ print(context.address, context.node_id, len(zray.nodes()))
 
 
 def test_a_node_of_the_cluster_on_this_machine_is_used(place: Place) -> None:
-    head = start(place, "--head", "--num-cpus", "1", "--dir", str(place.folder / "a"))
+    head = start(
+        place, "--head", "--grace-s", "120", "--num-cpus", "1", "--dir", str(place.folder / "a")
+    )
     other = start(
         place,
         *("--join", head["address"], "--dir", str(place.folder / "b"), "--num-cpus", "1"),

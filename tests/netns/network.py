@@ -27,7 +27,13 @@ ROUTER = f"{LAN}.254"
 """The switch's own address, from which connections from behind NAT appear to come."""
 
 _ENV = {"PATH": SYSTEM_PATH}
-_PACKAGES = {"ip": "iproute2", "nft": "nftables", "unshare": "util-linux", "mount": "mount"}
+_PACKAGES = {
+    "ip": "iproute2",
+    "nft": "nftables",
+    "unshare": "util-linux",
+    "mount": "mount",
+    "socat": "socat",
+}
 
 
 @functools.cache

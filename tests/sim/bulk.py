@@ -47,6 +47,7 @@ class SimTransferSockets:
         self._payload: bytes | None = None
         self.descriptors: list[int] = []
         self.endpoint, self.port = "tcp://sim:2", 2
+        self.unreachable: dict[bytes, str] = {}
         self.has_connections = False
         """Always false: there are no real connections to close."""
 

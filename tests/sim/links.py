@@ -4,6 +4,9 @@ SimLinks is the sending side: it connects, buffers messages until the connection
 state changes. SimLinkInbox is the receiving side: it reports the end of a stream after the stream's
 last message, or when the same peer opens a new stream. SimRelaySender relays messages from remote
 processes to local ones.
+
+A simulated connection stands for a whole stream, and breaks like a real link after its timeout.
+tests/property/test_link_streams.py covers the retransmission within a stream.
 """
 
 from __future__ import annotations
@@ -58,7 +61,8 @@ class Link:
             return
         self.host = inbox.node.node_id
         stream = inbox.connected(links.node.node_id)
-        self.connection = Connection(
+        stream.reset = lambda: self.connection is connection and self.broken()
+        self.connection = connection = Connection(
             links.network,
             links.node.node_id,
             self.host,
@@ -83,7 +87,7 @@ class Link:
 
 
 class SimLinks:
-    """The send-only links to other nodes, by peer. Simulates zray/net/peer_dealers.py."""
+    """The send-only links to other nodes, by peer. Simulates zray/net/peer_links.py."""
 
     def __init__(self, node: SimMember) -> None:
         self.node = node
@@ -112,11 +116,22 @@ class SimLinks:
     def is_connected(self, peer: bytes) -> bool:
         return peer in self.by_peer and self.by_peer[peer].is_up
 
-    def queued(self, peer: bytes) -> tuple[int, int]:
+    def identify(self, *_peer: Any, is_full_node: bool) -> None:
+        return
+
+    def probe(self, _peer: bytes) -> None:
+        return  # A simulated link notices a dead peer by itself.
+
+    def peer_of(self, _peer: bytes) -> bytes:
+        return b""  # A simulated node has only one address.
+
+    def queued(self, peer: bytes, _lane: int = 0) -> tuple[int, int]:
         link = self.by_peer.get(peer)
         return (0, 0) if link is None else (len(link.backlog), 0)
 
-    def send(self, peer: bytes, header: bytes, payloads: Sequence[Any] = ()) -> bool:
+    def send(
+        self, peer: bytes, header: bytes, payloads: Sequence[Any] = (), _lane: int = 0
+    ) -> bool:
         link = self.by_peer.get(peer)
         if link is None:
             return False
@@ -196,10 +211,11 @@ class _Inbound:
 
     def __init__(self, sender: Sender) -> None:
         self.sender: Sender | None = sender
+        self.reset: Callable[[], object] = lambda: None
 
 
 class SimLinkInbox:
-    """The receiving end of all peer links. Simulates zray/net/peer_router.py."""
+    """The receiving end of all peer links. Simulates zray/net/peer_inbox.py."""
 
     def __init__(self, node: SimMember, address: str) -> None:
         self.node = node
@@ -238,9 +254,9 @@ class SimLinkInbox:
         self._queue.append((inbound, _END))
         self.node.wake_soon()
 
-    def receive(self) -> tuple[Sender, bytes, list[Any]] | None:
+    def receive(self, *, serves_handshakes: bool = True) -> tuple[Sender, bytes, list[Any]] | None:
         received = self.receive_data()
-        if received is None:
+        if received is None and serves_handshakes:
             for inbound in self._ended:
                 if inbound.sender is not None:
                     self.departed.append(inbound.sender)
@@ -248,7 +264,7 @@ class SimLinkInbox:
         return received
 
     @property
-    def has_departures(self) -> bool:
+    def has_pending(self) -> bool:
         return bool(self._ended or self.departed)
 
     def receive_data(self) -> tuple[Sender, bytes, list[Any]] | None:
@@ -278,6 +294,12 @@ class SimLinkInbox:
 
     def tick(self) -> None:
         return
+
+    def end(self, stream: bytes) -> None:
+        for inbound in self._streams.values():
+            if inbound.sender is not None and inbound.sender.stream == stream:
+                inbound.sender = None
+                self.world.after(self.world.rng.uniform(0, 0.5), "link", inbound.reset)
 
     def refuse(self, sender: Sender, reason: str) -> None:
         raise AssertionError(

@@ -144,6 +144,7 @@ class SimMember(SimNode):
             deliveries=deliveries,
             bulk=SimTransferThread(self, self.node_id + self.world.rng.randbytes(8)),
             bulk_address="tcp://sim:2",
+            has_room_for_peer=lambda: True,
         )
 
     def start_gcs(self, *, bootstraps: bool) -> None:

@@ -290,7 +290,7 @@ class SimLocalTables:
     def read_lineage_record(self, job: str, position: int) -> bytes | None:
         return self.lineage.record(job, position)
 
-    def renew(self, job: str, record: bytes) -> int:
+    def reappend_lineage(self, job: str, record: bytes) -> int:
         return self.lineage.append(job, [record])
 
     def open_replica_log(self, _path: Any) -> SimLineageLog:

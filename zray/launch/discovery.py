@@ -32,6 +32,8 @@ PROBE_S = 3.0
 
 _ROLES = (Role.CLIENT, Role.GATEWAY, Role.NODE)
 """The roles whose key a driver presents, in order of preference."""
+_INBOUND_SETTINGS = ("driver_host", "driver_port", "driver_bulk_port", "driver_advertise")
+"""With any of these, the nodes connect to a remote driver as they do to each other."""
 _STORE_SETTINGS = ("object_store_memory", "spill_directory")
 """The only node settings that apply to a remote driver's node, which offers no resources."""
 
@@ -194,10 +196,14 @@ def _remote_driver_settings(settings: Resolved, joins: list[str]) -> dict[str, A
             " machine"
         ) from None
     check_binding(host, keys)
+    is_outbound_only = not any(values.get(name) for name in _INBOUND_SETTINGS)
+    if is_outbound_only:
+        host = "::1" if ":" in host else "127.0.0.1"  # No other machine will connect.
     role = Role.GATEWAY if key_role is Role.GATEWAY else Role.CLIENT
     cluster = {
         "join": joins,
         "host": host,
+        "outbound_only": is_outbound_only,
         "port": values.get("driver_port", 0),
         "bulk_port": values.get("driver_bulk_port", 0),
         "role": role,

@@ -26,9 +26,13 @@ Between hosts:
     topic_sockets.py       The PUB and SUB sockets of a gateway's bridges.
     gateway_router.py      The port of a gateway, for clients in any language.
     key_files.py           Private, atomic access to the key file.
+    link_routes.py         Packets on any connection, directly or through another node.
     listeners.py           Listening sockets that allow key rotation without a disconnect.
-    peer_dealers.py        The sending side of the peer links.
-    peer_router.py         The receiving side of the peer links.
+    peer_dealers.py        The connections that a node dials.
+    peer_inbox.py          The receiving side of the peer links.
+    peer_links.py          The sending side of the peer links.
+    peer_router.py         The connections that a node accepts.
+    resolver.py            Resolves host names in background threads.
     tcp_connections.py     Limits on the connections of a port.
     tcp_probe.py           Checks whether a node's port has closed.
     transfer_sockets.py    The bulk port, which carries chunks of objects.

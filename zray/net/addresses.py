@@ -36,23 +36,6 @@ def endpoint(host: str, port: int) -> str:
     return f"tcp://[{bare}]:{port}" if ":" in bare else f"tcp://{bare}:{port}"
 
 
-def needs_ipv6(address: str, *, by_name: bool) -> bool:
-    """Return whether a libzmq socket needs the IPV6 option to reach "tcp://HOST:PORT".
-
-    Args:
-        by_name: the result for a host name. A name may resolve to both address families while
-            libzmq uses only one, so the caller passes whether its own port is bound to IPv6.
-    """
-    host = address.removeprefix("tcp://").rpartition(":")[0]
-    if host.startswith("["):
-        return True
-    try:
-        ipaddress.IPv4Address(host)
-    except ValueError:
-        return by_name
-    return False
-
-
 def resolve_ip(host: str) -> str:
     """Resolve a host to an IP address to bind, or raise OSError.
 

@@ -22,13 +22,18 @@ from .poller import READABLE, new_poller
 from .tcp_connections import CONNECTIONS_MAX, Connection, ConnectionTracker
 
 PEER_PROPERTY = "X-zray"
-"""The handshake metadata property that carries a peer's name and stream token."""
+"""The handshake metadata property that carries a peer's name."""
 
 _PEER_BYTES_MAX = 64
 _NAMES_MAX = 4096
 """The number of peer names whose owner is remembered."""
 _KEEPALIVE_S = ((zmq.TCP_KEEPALIVE_IDLE, 10), (zmq.TCP_KEEPALIVE_INTVL, 5))
 _KEEPALIVE_PROBES = 3
+_UNACKNOWLEDGED_MS = 4000
+"""TCP drops a dialled connection whose data stays unacknowledged for this long."""
+_CONNECT_MS = 1800
+_RECONNECT_MS = 50
+_RECONNECT_MS_MAX = 400
 
 Socket = zmq.Socket[bytes]
 
@@ -39,7 +44,6 @@ class PeerInfo:
 
     Args:
         peer: the name that the peer announced, or b"".
-        token: a random value that is new for each stream that the peer starts.
         role: the role of its key; NODE if the port has no keys.
         key: its public key (Z85); b"" if the port has no keys.
         member: the owner of that key; "" if the port has no keys.
@@ -47,7 +51,6 @@ class PeerInfo:
     """
 
     peer: bytes
-    token: bytes
     role: Role
     key: bytes
     member: str
@@ -75,6 +78,7 @@ class CurveRouter:
             message.
         socket_type: another type than ROUTER, for the bridges of topics.
         is_allowed: returns whether the member with this name may connect.
+        replies_max: the outgoing messages queued per peer.
 
     Raises SecurityError if other hosts could reach a port without keys, and OSError if the address
     cannot be bound.
@@ -96,12 +100,14 @@ class CurveRouter:
         probes: bool = True,
         socket_type: int = zmq.ROUTER,
         is_allowed: Callable[[str], bool] | None = None,
+        replies_max: int = 1000,
     ) -> None:
         is_path = host.startswith("/")
         if not is_path:
             check_binding(host, keys)
         self._keys = keys
         self._role = role
+        self._admits = admits
         self._revision = 0 if keys is None else keys.revision
         self.server_key = b"" if keys is None else keys.pair(role).public
         """The public key that peers must expect. It changes with a key rotation."""
@@ -118,6 +124,7 @@ class CurveRouter:
             self._listeners.close()
             raise
         self._set_options(frame_bytes_max, queue_messages_max, handshake_s)
+        self.socket.setsockopt(zmq.SNDHWM, replies_max)
         self._connections = ConnectionTracker(
             context,
             self.socket,
@@ -177,21 +184,24 @@ class CurveRouter:
         """
         descriptor = int(frame.get(zmq.SRCFD))
         connection = self._connections.identify(routing_id, descriptor)
-        peer, token = _parse_announcement(frame)
-        key, role, member = b"", Role.NODE, ""
-        if self._keys is not None:
-            key = str(frame.get("User-Id")).encode()
-            listed_role = self._keys.role_of(key, retired=True)
-            if listed_role is None:
-                self.disconnect(connection, "revoked key")
-                return connection, None
-            role, member = listed_role, self._keys.member_of(key)
-        peer_info = PeerInfo(peer, token, role, key, member, str(frame.get("Peer-Address")))
-        if peer and not self._claim_name(peer_info):
-            self.disconnect(connection, "name of another")
+        key = b"" if self._keys is None else str(frame.get("User-Id")).encode()
+        peer_info = self.authorize(key, _announced_name(frame), str(frame.get("Peer-Address")))
+        if isinstance(peer_info, str):
+            self.disconnect(connection, peer_info)
             return connection, None
         self._peers[descriptor] = connection, peer_info
         return connection, peer_info
+
+    def authorize(self, key: bytes, peer: bytes, address: str) -> PeerInfo | str:
+        """Return the holder of an authenticated key under a name, or the reason to refuse it."""
+        role, member = Role.NODE, ""
+        if self._keys is not None:
+            listed_role = self._keys.role_of(key, retired=True)
+            if listed_role is None or listed_role not in self._admits:
+                return "revoked key"
+            role, member = listed_role, self._keys.member_of(key)
+        peer_info = PeerInfo(peer, role, key, member, address)
+        return "name of another" if peer and not self._claim_name(peer_info) else peer_info
 
     def _claim_name(self, peer_info: PeerInfo) -> bool:
         """Bind a peer name to the first member that uses it; return whether the peer may use it.
@@ -205,7 +215,7 @@ class CurveRouter:
         if owner != claimant:
             if peer_info.role is not Role.NODE or owner[1] is Role.NODE:
                 return False
-            self._name_owners[peer_info.peer] = claimant
+            self.reserve_name(peer_info.peer, peer_info.key)
         if len(self._name_owners) > _NAMES_MAX:
             greediest, _count = Counter(self._name_owners.values()).most_common(1)[0]
             del self._name_owners[
@@ -302,18 +312,30 @@ def enable_keepalive(socket: Socket) -> None:
     socket.setsockopt(zmq.TCP_KEEPALIVE_CNT, _KEEPALIVE_PROBES)
 
 
-def announce(socket: Socket, peer: bytes, token: bytes) -> None:
-    """Configure an unconnected socket to announce its name and token in the handshake."""
-    socket.setsockopt(zmq.METADATA, f"{PEER_PROPERTY}:{peer.hex()}.{token.hex()}".encode())
+def redial_quickly(socket: Socket) -> None:
+    """Make a connecting socket replace a stuck connection, and keep trying at a steady rate.
+
+    TCP doubles its pause after each lost segment, so it could stay silent for longer than a lease
+    after the network has returned.
+    """
+    socket.setsockopt(zmq.TCP_MAXRT, _UNACKNOWLEDGED_MS)
+    socket.setsockopt(zmq.CONNECT_TIMEOUT, _CONNECT_MS)
+    socket.setsockopt(zmq.RECONNECT_IVL, _RECONNECT_MS)
+    socket.setsockopt(zmq.RECONNECT_IVL_MAX, _RECONNECT_MS_MAX)
+    enable_keepalive(socket)
+
+
+def announce(socket: Socket, peer: bytes) -> None:
+    """Configure an unconnected socket to announce its name in the handshake."""
+    socket.setsockopt(zmq.METADATA, f"{PEER_PROPERTY}:{peer.hex()}".encode())
     # An initial empty message lets the port identify the connection before any traffic.
     socket.setsockopt(zmq.PROBE_ROUTER, 1)
 
 
-def _parse_announcement(frame: zmq.Frame) -> tuple[bytes, bytes]:
-    """Return (peer, token) from the handshake's metadata, or empty values if it has none."""
+def _announced_name(frame: zmq.Frame) -> bytes:
+    """Return the name in the handshake's metadata, or b"". Earlier releases add a suffix."""
     try:
-        peer, _dot, token = str(frame.get(PEER_PROPERTY)).partition(".")
-        name = bytes.fromhex(peer)
-        return (name, bytes.fromhex(token)) if len(name) <= _PEER_BYTES_MAX else (b"", b"")
+        name = bytes.fromhex(str(frame.get(PEER_PROPERTY)).partition(".")[0])
     except (zmq.ZMQError, ValueError):
-        return b"", b""  # A third-party client need not have a name.
+        return b""  # A third-party client need not have a name.
+    return name if len(name) <= _PEER_BYTES_MAX else b""

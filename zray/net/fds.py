@@ -1,8 +1,8 @@
 """File descriptor reserves, and the cleanup of descriptors after a fork.
 
 The kernel assigns the lowest free number, so the number of a new descriptor shows how full the
-table is. As it fills, a node first stops starting workers and then stops accepting processes, which
-leaves descriptors for peer links, tables and files.
+table is. As it fills, a node first stops starting workers and admitting peers, and then stops
+accepting processes, which leaves descriptors for reconnects, tables and files.
 """
 
 from __future__ import annotations
@@ -16,6 +16,12 @@ FORK_RESERVE = 256
 
 WORKER_DESCRIPTORS = 10
 """The descriptors that the node needs for each worker."""
+
+PEER_DESCRIPTORS = 13
+"""The descriptors that the node needs for each peer."""
+
+PEER_RESERVE = 128
+"""The node admits no peer if fewer descriptors than this would stay free."""
 
 ACCEPT_RESERVE = 64
 """The node accepts no process if fewer descriptors than this are free."""
@@ -46,6 +52,20 @@ def is_scarce(descriptor: int, reserve: int) -> bool:
     if limit == resource.RLIM_INFINITY:
         return False
     return descriptor >= limit - reserve * min(limit, 1024) // 1024
+
+
+def has_room_for_peer() -> bool:
+    """Return whether enough descriptors are free for the connections of one more peer."""
+    opened: list[int] = []
+    try:
+        while len(opened) < PEER_DESCRIPTORS:
+            opened.append(os.open(os.devnull, os.O_RDONLY))
+        return not is_scarce(opened[-1] + 2 * WORKER_DESCRIPTORS, PEER_RESERVE)
+    except OSError:
+        return False
+    finally:
+        for descriptor in opened:
+            os.close(descriptor)
 
 
 def release_in_child(descriptors: Iterable[int]) -> None:

@@ -1,9 +1,8 @@
-"""The sending side of the peer links: one send-only DEALER for each other node.
+"""The connections that a node dials: one DEALER for each.
 
 Sending never blocks. Messages for a peer that is not connected or does not read are buffered up to
-a limit. The end of a TCP connection is reported at once as DISCONNECTED. Messages sent before that
-event may be lost. Messages sent after it start a new stream, which delivers them in order and
-without gaps.
+a limit. The end of a TCP connection is reported at once as DISCONNECTED, and messages sent before
+that event may be lost. peer_links.py builds streams that lose nothing on these connections.
 
 The links use libzmq's CURVE (RFC 26). Reading and encrypting the streams in the node itself would
 save only a tenth of a remote call's latency, and would require a private CURVE implementation.
@@ -13,7 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import enum
-import os
+import errno
 import time
 from collections import deque
 from collections.abc import Sequence
@@ -23,9 +22,8 @@ import zmq
 from zmq.backend import Socket as _Backend
 
 from zray.errors import LocalProtocolError, SecurityError
-from zray.net.addresses import needs_ipv6
 from zray.net.curve import ClusterKeys, Role, secure_client
-from zray.net.curve_router import announce, enable_keepalive
+from zray.net.curve_router import announce, redial_quickly
 from zray.net.peer_router import (
     LINK_FRAME_BYTES_MAX,
     LINK_QUEUE_MESSAGES_MAX,
@@ -33,7 +31,9 @@ from zray.net.peer_router import (
     Payload,
 )
 from zray.net.poller import READABLE, new_poller
+from zray.net.resolver import Resolver
 from zray.net.tcp_connections import close_monitored, open_monitor, read_event
+from zray.net.wakeup_fd import WakeupFd
 from zray.protocol.limits import HELLO_TIMEOUT_S
 
 LINK_MESSAGE_BYTES_MAX = 64 * 1024 * 1024
@@ -45,17 +45,12 @@ LINK_BACKLOG_BYTES_MAX = 128 * 1024 * 1024
 LINK_BACKLOG_MESSAGES_MAX = 100_000
 """The limit on the messages buffered for one peer."""
 
-_TOKEN_BYTES = 8
-_RECONNECT_MS = 100
-_RECONNECT_MS_MAX = 2000
-_UNACKNOWLEDGED_MS = 15_000
-"""TCP drops a connection whose data stays unacknowledged for this long."""
 _SHORT_CONNECTION_S = 1.0
 _SHORT_CONNECTIONS_MAX = 3
-"""A link gives up after this many short-lived connections in a row, because reconnecting at that
-rate would keep both sides busy."""
-_HANDSHAKE_BYTES_MAX = 4096
-"""A peer's ROUTER sends only its part of the handshake, which is smaller than this."""
+"""A link gives up after this many short-lived connections in a row without a reply, because
+reconnecting at that rate would keep both sides busy."""
+_REPLIES_MAX = 256
+"""The number of replies that one call of events() reads from a connection."""
 
 _FLUSH_EVERY = 64
 """The number of messages buffered between two attempts to flush the backlog."""
@@ -69,6 +64,10 @@ _DENIED = {
 
 # Call pyzmq's C layer directly, as node_sockets.py does.
 _send = _Backend.send
+_recv = _Backend.recv
+_get = _Backend.get
+_EVENTS = int(zmq.EVENTS)
+_POLLIN = 1
 _DONTWAIT = 1
 _MORE = 3
 """SNDMORE | DONTWAIT. Without DONTWAIT, a disconnect in mid-message would block forever."""
@@ -79,10 +78,9 @@ class LinkState(enum.Enum):
     """The kind of a LinkEvent."""
 
     CONNECTED = "connected"
-    """The peer is authenticated. The stream starts with the first message that was accepted after
-    the last DISCONNECTED."""
+    """The peer is authenticated."""
     DISCONNECTED = "disconnected"
-    """The stream has ended, and its undelivered messages are lost. The link is reconnecting."""
+    """The undelivered messages are lost, and the link is reconnecting."""
     REFUSED = "refused"
     """The handshake failed with every candidate key."""
 
@@ -91,36 +89,36 @@ class LinkEvent(NamedTuple):
     """A change in the state of a link.
 
     Args:
-        reason: the cause of a REFUSED event. If the peer has rejected this node, the link stops
-            until the next connect(), and PeerDealers.knows() is False. Otherwise it retries every
-            two seconds.
+        reason: the cause, if it is known.
+        is_final: a key was rejected or revoked, so the link stops until the next connect().
     """
 
     peer: bytes
     state: LinkState
     reason: str = ""
+    is_final: bool = False
+
+
+class Reply(NamedTuple):
+    """A message that came back on a dialled connection, from the holder of ``key``."""
+
+    connection: bytes
+    key: bytes
+    header: bytes
+    payloads: list[Payload]
 
 
 class _Link:
     """The socket and the backlog of one peer."""
 
-    __slots__ = (
-        *("backlog", "backlog_bytes", "denied", "endpoint", "is_up", "key_index", "keys_tried"),
-        *(
-            "known_keys",
-            "large",
-            "large_bytes",
-            "monitor",
-            "peer",
-            "server_keys",
-            "short_connections",
-        ),
-        *("socket", "up_since"),
-    )
-
     def __init__(self, peer: bytes, endpoint: str, known_by: tuple[bytes, ...]) -> None:
         self.peer = peer
         self.endpoint = endpoint
+        self.resolved = ""
+        """The endpoint with an IP address, or "" until its name has been resolved."""
+        self.is_stopped = False
+        self.good_key = b""
+        """The peer's key in the last successful handshake."""
         self.known_keys = known_by
         self.server_keys: tuple[bytes, ...] = ()
         self.key_index = 0
@@ -148,16 +146,16 @@ class _Link:
 
 
 class PeerDealers:
-    """Send-only DEALERs, by peer id.
+    """DEALERs, by name.
 
-    Poll ``descriptor`` for reading, and call events() when it is readable.
+    Poll ``descriptor`` for reading. When it is readable, call events() and empty ``replies``.
 
     Args:
         own_name: this node's name, up to 64 bytes. Receivers see it as Sender.peer.
         keys: the cluster's keys. None selects plain TCP, which only a port on loopback accepts.
         role: the role whose key is presented.
         backlog_bytes_max: the buffer limit for each peer.
-        ipv6_names: whether to resolve host names to IPv6 addresses.
+        ipv6_names: whether to prefer the IPv6 address of a host name.
     """
 
     def __init__(
@@ -170,7 +168,6 @@ class PeerDealers:
         backlog_bytes_max: int = LINK_BACKLOG_BYTES_MAX,
         ipv6_names: bool = False,
     ) -> None:
-        self._ipv6_names = ipv6_names
         self._context = context
         self._own_name = own_name
         self._keys = keys
@@ -183,6 +180,15 @@ class PeerDealers:
         """Events from tick() that events() has not returned yet."""
         self._poller = new_poller()
         self.descriptor = self._poller.fileno()
+        self.replies: deque[Reply] = deque()
+        self._unread: set[_Link] = set()
+        """The links with work that their edge-triggered descriptor will not signal."""
+        self._wakeup = WakeupFd()
+        self._poller.register(self._wakeup.fileno(), READABLE)
+        self.wake = self._wakeup.set
+        """Makes ``descriptor`` readable (any thread)."""
+        self._has_answers = False
+        self._resolver = Resolver(self._on_resolved, prefers_ipv6=ipv6_names)
 
     def connect(self, peer: bytes, endpoint: str, server_keys: Sequence[bytes] = ()) -> None:
         """Connect to a peer, unless a link with the same endpoint and keys is open.
@@ -196,7 +202,7 @@ class PeerDealers:
         """
         known_keys = tuple(server_keys)
         link = self._links.get(peer)
-        if link is not None and link.socket is not None:
+        if link is not None and not link.is_stopped:
             if link.endpoint == endpoint and link.known_keys == known_keys:
                 return
             self.drop(peer)
@@ -204,6 +210,12 @@ class PeerDealers:
         self._refresh_keys(link)
         self._dial(link)
         self._links[peer] = link
+
+    def connect_beside(self, peer: bytes, first: bytes) -> None:
+        """Open a second connection to the peer of ``first``, if that one is up."""
+        link = self._links.get(first)
+        if link is not None and link.is_up and not self.knows(peer):
+            self.connect(peer, link.endpoint, [link.good_key] if link.good_key else [])
 
     def _refresh_keys(self, link: _Link) -> None:
         if self._keys is None:
@@ -214,27 +226,46 @@ class PeerDealers:
             owner = ", ".join(map(self._keys.member_of, link.known_keys)) or "any node"
             raise SecurityError(f"there is no valid key of {owner} in {self._keys.directory}")
         link.server_keys = candidates
-        link.key_index = 0
+        link.key_index = candidates.index(link.good_key) if link.good_key in candidates else 0
+
+    def _on_resolved(self) -> None:
+        self._has_answers = True
+        self.wake()
+
+    def _dial_waiting(self, events_out: list[LinkEvent]) -> None:
+        """Dial the links that lacked an address or a descriptor, or whose name has moved."""
+        for link in self._links.values():
+            if link.is_up or link.is_stopped:
+                continue
+            if link.socket is None or self._resolver.resolve(link.endpoint) != link.resolved:
+                self._close_socket(link)
+                self._redial(link, events_out)
 
     def tick(self) -> None:
-        """Disconnect the peers whose key was revoked. Call it several times a second."""
+        """Follow changed addresses and revoked keys. Call it several times a second."""
+        self._dial_waiting(self._pending_events)
         keys = self._keys
         if keys is None or keys.revision == self._revision:
             return
         self._revision = keys.revision
         for link in self._links.values():
-            if link.socket is not None and keys.is_revoked(link.server_keys[link.key_index]):
+            if not link.is_stopped and keys.is_revoked(link.server_keys[link.key_index]):
                 if link.is_up:
                     self._pending_events.append(LinkEvent(link.peer, LinkState.DISCONNECTED))
-                self._disconnect(link)
                 owner = keys.member_of(link.server_keys[link.key_index])
                 reason = f"the key of {owner} was revoked"
-                self._pending_events.append(LinkEvent(link.peer, LinkState.REFUSED, reason))
+                self._stop(link, reason, self._pending_events)
+                self.wake()
 
     def knows(self, peer: bytes) -> bool:
         """Return whether the link to this peer is connected or connecting."""
         link = self._links.get(peer)
-        return link is not None and link.socket is not None
+        return link is not None and not link.is_stopped
+
+    def resolved(self, peer: bytes) -> str:
+        """Return the numeric endpoint that was last dialled for a peer, or ""."""
+        link = self._links.get(peer)
+        return "" if link is None else link.resolved
 
     def is_connected(self, peer: bytes) -> bool:
         """Return whether the peer is authenticated and no disconnect has been seen."""
@@ -258,7 +289,7 @@ class PeerDealers:
         LocalProtocolError if the message is too large.
         """
         link = self._links.get(peer)
-        if link is None or link.socket is None:
+        if link is None or link.is_stopped:
             return False
         size = len(header)
         for payload in payloads:
@@ -271,7 +302,12 @@ class PeerDealers:
             # Keep libzmq busy even if the caller sends a lot without calling events().
             if len(link.backlog) % _FLUSH_EVERY == _FLUSH_EVERY - 1:
                 self._flush(link)
-            if not link.backlog and self._write(link, header, payloads):
+            is_sent = not link.backlog and self._write(link, header, payloads)
+            # Sending may have consumed the edge that signals a reply, or room for the backlog.
+            assert link.socket is not None
+            if int(_get(link.socket, _EVENTS)) & (_POLLIN if is_sent else _POLLIN | _POLLOUT):
+                self._mark_unread(link)
+            if is_sent:
                 return True
         if (
             len(link.backlog) >= LINK_BACKLOG_MESSAGES_MAX
@@ -281,6 +317,11 @@ class PeerDealers:
         link.backlog.append((header, tuple(payloads), size))
         link.backlog_bytes += size
         return True
+
+    def _mark_unread(self, link: _Link) -> None:
+        if link not in self._unread:
+            self._unread.add(link)
+            self.wake()
 
     def _write(self, link: _Link, header: bytes, payloads: Sequence[Payload]) -> bool:
         """Pass a message to libzmq. Return False if its queue is full or it has no connection."""
@@ -327,12 +368,40 @@ class PeerDealers:
     # -- events ------------------------------------------------------------------------------------
 
     def events(self) -> list[LinkEvent]:
-        """Return the events since the last call, and flush the backlogs."""
+        """Return the events since the last call, read replies, and flush the backlogs."""
         events_out, self._pending_events = self._pending_events, []
-        ready = {self._by_descriptor[descriptor] for descriptor, _ in self._poller.poll(0)}
+        ready, self._unread = self._unread, set()
+        for descriptor, _events in self._poller.poll(0):
+            if descriptor in self._by_descriptor:
+                ready.add(self._by_descriptor[descriptor])
+            else:
+                self._wakeup.clear()
         for link in ready:
             self._handle_monitor_events(link, events_out)
+        if self._has_answers:
+            self._has_answers = False
+            self._dial_waiting(events_out)
         return events_out
+
+    def _read_replies(self, link: _Link, count_max: int) -> None:
+        socket = link.socket
+        assert socket is not None
+        key = link.server_keys[link.key_index] if link.server_keys else b""
+        for _ in range(count_max):
+            events = int(_get(socket, _EVENTS))
+            if not events & _POLLIN:
+                if link.is_up and link.backlog and events & _POLLOUT:
+                    break
+                return
+            frame = _recv(socket, _DONTWAIT, False)
+            reply = Reply(link.peer, key, frame.bytes, [])
+            while frame.more:
+                frame = _recv(socket, 0, False)
+                is_large = len(frame) >= ZERO_COPY_BYTES_MIN
+                reply.payloads.append(frame.buffer if is_large else frame.bytes)
+            self.replies.append(reply)
+            link.short_connections = 0
+        self._mark_unread(link)
 
     def _handle_monitor_events(self, link: _Link, events_out: list[LinkEvent]) -> None:
         socket, monitor = link.socket, link.monitor
@@ -346,6 +415,7 @@ class PeerDealers:
                 link.is_up = True
                 link.up_since = time.monotonic()
                 link.keys_tried = 0
+                link.good_key = link.server_keys[link.key_index] if link.server_keys else b""
                 events_out.append(LinkEvent(link.peer, LinkState.CONNECTED))
             elif kind == _DISCONNECTED and link.is_up:
                 self._on_disconnected(link, events_out)
@@ -354,11 +424,12 @@ class PeerDealers:
             else:
                 link.denied = _DENIED[kind]
         if link.socket is socket and socket is not None:
-            socket.get(zmq.EVENTS)  # Otherwise the descriptor would stay readable.
             if link.is_up:
                 self._flush(link)
+            self._read_replies(link, _REPLIES_MAX)
 
     def _on_disconnected(self, link: _Link, events_out: list[LinkEvent]) -> None:
+        self._read_replies(link, LINK_QUEUE_MESSAGES_MAX)
         events_out.append(LinkEvent(link.peer, LinkState.DISCONNECTED))
         self._disconnect(link)
         is_short = time.monotonic() - link.up_since < _SHORT_CONNECTION_S
@@ -366,7 +437,11 @@ class PeerDealers:
         if link.short_connections < _SHORT_CONNECTIONS_MAX:
             self._redial(link, events_out, refresh_keys=True)
             return
-        reason = "it closes every connection at once, because another member has our name there"
+        link.is_stopped = True
+        reason = (
+            "it closes every connection at once: it runs an earlier release, or another member has"
+            " our name there"
+        )
         events_out.append(LinkEvent(link.peer, LinkState.REFUSED, reason))
 
     def _on_handshake_failed(self, link: _Link, events_out: list[LinkEvent]) -> None:
@@ -382,10 +457,16 @@ class PeerDealers:
             self._close_socket(link)
             self._redial(link, events_out)
             return
-        reason = link.denied or "the handshake broke off: it has another key, or is not a zray port"
-        events_out.append(LinkEvent(link.peer, LinkState.REFUSED, reason))
         if link.denied:
-            self._disconnect(link)
+            self._stop(link, link.denied, events_out)
+            return
+        reason = "the handshake broke off: it has another key, or is not a zray port"
+        events_out.append(LinkEvent(link.peer, LinkState.REFUSED, reason))
+
+    def _stop(self, link: _Link, reason: str, events_out: list[LinkEvent]) -> None:
+        self._disconnect(link)
+        link.is_stopped = True
+        events_out.append(LinkEvent(link.peer, LinkState.REFUSED, reason, is_final=True))
 
     def _keys_changed(self, link: _Link) -> bool:
         """Refresh the peer's keys after all have failed, and return whether they have changed."""
@@ -405,44 +486,42 @@ class PeerDealers:
                 self._refresh_keys(link)  # The peer may have rotated its key.
             self._dial(link)
         except SecurityError as error:  # This node's key or the peer's key was revoked.
-            self._disconnect(link)
-            events_out.append(LinkEvent(link.peer, LinkState.REFUSED, str(error)))
+            self._stop(link, str(error), events_out)
 
     def _dial(self, link: _Link) -> None:
-        """Start a stream with a new socket and a new token.
-
-        libzmq retries by itself until a handshake succeeds. If it reconnects after a disconnect,
-        the peer recognizes the old token and rejects the connection.
-        """
+        """Connect a new socket, which libzmq retries. Without an address or a descriptor, wait."""
         pair = None if self._keys is None else self._keys.pair(self._role)
-        socket = self._context.socket(zmq.DEALER)
+        link.resolved = self._resolver.resolve(link.endpoint)
+        if not link.resolved:
+            return
+        socket = None
+        try:
+            socket = self._context.socket(zmq.DEALER)
+            events = _SUCCEEDED | _DISCONNECTED | sum(_DENIED)
+            link.monitor = open_monitor(self._context, socket, events)
+        except zmq.ZMQError as error:
+            if socket is not None:
+                socket.disable_monitor()
+                socket.close(0)
+            if error.errno not in (errno.EMFILE, errno.ENFILE):
+                raise
+            return
         socket.setsockopt(zmq.LINGER, 0)
-        socket.setsockopt(zmq.SNDHWM, LINK_QUEUE_MESSAGES_MAX)
-        socket.setsockopt(zmq.RCVHWM, 1)
-        socket.setsockopt(zmq.MAXMSGSIZE, _HANDSHAKE_BYTES_MAX)
-        # Queue nothing without a connection, or the next listener at that address would get it.
-        socket.setsockopt(zmq.IMMEDIATE, 1)
-        socket.setsockopt(zmq.RECONNECT_IVL, _RECONNECT_MS)
-        socket.setsockopt(zmq.RECONNECT_IVL_MAX, _RECONNECT_MS_MAX)
+        socket.set_hwm(LINK_QUEUE_MESSAGES_MAX)
+        socket.setsockopt(zmq.MAXMSGSIZE, LINK_FRAME_BYTES_MAX)
         socket.setsockopt(zmq.HANDSHAKE_IVL, int(HELLO_TIMEOUT_S * 1000))
-        socket.setsockopt(zmq.TCP_MAXRT, _UNACKNOWLEDGED_MS)
-        enable_keepalive(socket)
-        announce(socket, self._own_name, os.urandom(_TOKEN_BYTES))
+        socket.setsockopt(zmq.IPV6, int("[" in link.resolved))
+        redial_quickly(socket)
+        announce(socket, self._own_name)
         if pair is not None:
             secure_client(socket, pair, link.server_keys[link.key_index])
-        is_ipv6 = needs_ipv6(link.endpoint, by_name=self._ipv6_names)
-        socket.setsockopt(zmq.IPV6, int(is_ipv6))
-        events = _SUCCEEDED | _DISCONNECTED
-        for event in _DENIED:
-            events |= event
         link.socket = socket
-        link.monitor = open_monitor(self._context, socket, events)
         link.denied = ""
         for each in (socket, link.monitor):
             descriptor = int(each.get(zmq.FD))
             self._by_descriptor[descriptor] = link
             self._poller.register(descriptor, READABLE)
-        socket.connect(link.endpoint)
+        socket.connect(link.resolved)
 
     def _disconnect(self, link: _Link) -> None:
         self._close_socket(link)
@@ -460,26 +539,29 @@ class PeerDealers:
             del self._by_descriptor[descriptor]
         close_monitored(socket, monitor, linger_ms)
 
-    def drop(self, peer: bytes) -> None:
+    def drop(self, peer: bytes, linger_ms: int = 0) -> None:
         """Close the link to a peer, and drop its backlog."""
         link = self._links.pop(peer, None)
         if link is not None:
-            self._close_socket(link)
+            self._close_socket(link, linger_ms if link.is_up else 0)
 
     def close(self, linger_ms: int = 0) -> None:
         """Close all links, allowing ``linger_ms`` for the messages in libzmq to be sent."""
         for link in self._links.values():
             if link.is_up:
                 self._flush(link)
-            self._close_socket(link, linger_ms)
+            self._close_socket(link, linger_ms if link.is_up else 0)
         self._links.clear()
         self._poller.close()
+        self._wakeup.close()
 
 
-def check_size(header: bytes, payloads: Sequence[Payload], size: int) -> None:
-    """Raise LocalProtocolError if a message is too large for a link."""
+def check_size(
+    header: bytes, payloads: Sequence[Payload], size: int, *, margin_bytes: int = 0
+) -> None:
+    """Raise LocalProtocolError if a message, with a margin for a prefix, exceeds a limit."""
     largest = max(len(header), *map(len, payloads)) if payloads else len(header)
-    if size > LINK_MESSAGE_BYTES_MAX or largest > LINK_FRAME_BYTES_MAX:
+    if size > LINK_MESSAGE_BYTES_MAX or largest + margin_bytes > LINK_FRAME_BYTES_MAX:
         raise LocalProtocolError(
             f"a message of {size} bytes with a frame of {largest} bytes exceeds a link's"
             f" limits of {LINK_MESSAGE_BYTES_MAX} and {LINK_FRAME_BYTES_MAX}; send objects"

@@ -1,20 +1,20 @@
-"""The receiving side of the peer links: a node's ROUTER for messages from other members.
+"""A node's peer port: the ROUTER that accepts the connections of other members.
 
-Every message comes with its sender's authenticated key. A *stream* is the sequence of messages that
-one DEALER (peer_dealers.py) sends over one connection. A stream is delivered in order and without
-gaps, or else it ends and both sides are notified.
+Every message comes with its sender's authenticated key, and a reply can go back on the same
+connection. peer_inbox.py builds streams on these connections.
 """
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict, deque
+from collections import Counter, deque
+from collections.abc import Sequence
 
 import zmq
 from zmq.backend import Socket as _Backend
 
 from zray._records import frozen
 from zray.net.curve import ClusterKeys, Role
-from zray.net.curve_router import CurveRouter, PeerInfo
+from zray.net.curve_router import CurveRouter
 from zray.net.tcp_connections import CONNECTIONS_MAX, Connection
 from zray.protocol.limits import HELLO_TIMEOUT_S
 
@@ -29,14 +29,16 @@ ZERO_COPY_BYTES_MIN = 64 * 1024
 
 _CONTROL_EVERY = 256
 """Under sustained traffic, handshakes are served once per this many messages."""
-_STREAMS_MAX = 4096
-"""The number of ended streams that are remembered in order to reject libzmq's reconnects."""
+_REPLIES_MAX = 65_536
+"""The replies queued for one connection, which is several windows. Further ones are dropped."""
 # Call pyzmq's C layer directly: its Python layer costs more than the message.
 _recv = _Backend.recv
+_send = _Backend.send
 _get = _Backend.get
 _EVENTS = int(zmq.EVENTS)
 _POLLIN = int(zmq.POLLIN)
 _DONTWAIT = 1
+_MORE = 3
 
 Payload = bytes | memoryview
 """A large payload is a memoryview that keeps libzmq's buffer alive."""
@@ -44,14 +46,14 @@ Payload = bytes | memoryview
 
 @frozen
 class Sender:
-    """The sender of a stream.
+    """The sender of a message.
 
     Args:
         peer: the name that it announced, or b"". Only the first member to use a name may use it.
         role: the role of its key; NODE if the port has no keys.
         key: its public key (Z85); b"" if the port has no keys.
         address: its IP address.
-        stream: the connection's unique id. A peer's new stream ends its previous one.
+        stream: the unique id of the message's stream, or of its connection if it has no stream.
         member: the owner of the key; "" if the port has no keys.
     """
 
@@ -110,20 +112,19 @@ class PeerRouter:
             handshake_s=HELLO_TIMEOUT_S,
             connections_max=connections_max,
             role=role,
+            replies_max=_REPLIES_MAX,
         )
         self._socket = self._port.socket
         self.port = self._port.port
         self.address = self._port.address(advertise)
         """The advertised endpoint, as "tcp://HOST:PORT"."""
         self._inbound: dict[bytes, _Inbound] = {}
-        self._streams: OrderedDict[bytes, Sender] = OrderedDict()
-        self._tokens: dict[bytes, bytes] = {}
         self._until_control = _CONTROL_EVERY
         self._burst_length = 0
         """The number of messages received since the socket was last empty."""
         self.departed: deque[Sender] = deque()
-        """The senders of ended streams, in order after their last messages. The caller removes
-        them."""
+        """The senders of closed connections, in order after their last messages. The caller
+        removes them."""
         self.descriptors = self._port.descriptors
 
     @property
@@ -179,12 +180,12 @@ class PeerRouter:
                 payloads.append(frame.buffer if large else frame.bytes)
             if inbound.sender is None:
                 continue
-            if header or payloads:  # An empty message only opens a stream.
+            if header or payloads:  # An empty message only opens a connection.
                 return inbound.sender, header, payloads
 
     @property
     def has_departures(self) -> bool:
-        """Whether a stream has ended. Call receive() to complete ``departed``."""
+        """Whether a connection has closed. Call receive() to complete ``departed``."""
         return bool(self._port.ended or self.departed)
 
     def _serve_control(self) -> bool:
@@ -198,13 +199,40 @@ class PeerRouter:
             inbound = self._inbound.pop(ended.popleft(), None)
             if inbound is not None and inbound.sender is not None:
                 self.departed.append(inbound.sender)
-                if self._streams.get(inbound.sender.peer) is inbound.sender:
-                    self._streams.move_to_end(inbound.sender.peer, last=False)
 
     def tick(self) -> None:
         """Enforce the traffic limits and apply key changes, as CurveRouter.tick() does."""
         for routing_id in self._port.tick(drained=not self._burst_length):
-            self._end_stream(self._inbound.get(routing_id))
+            self._mute(self._inbound.get(routing_id))
+
+    # -- replying --------------------------------------------------------------------------------
+
+    def reply(self, routing_id: bytes, header: bytes, payloads: Sequence[Payload]) -> bool:
+        """Send on an accepted connection. The message is dropped if that is closed or full.
+
+        Returns whether receive() has a message, because sending may consume the descriptor's edge.
+        """
+        if not self.is_open(routing_id):
+            return False
+        socket, remaining = self._socket, len(payloads)
+        _send(socket, routing_id, _MORE)
+        _send(socket, header, _MORE if remaining else _DONTWAIT)
+        for payload in payloads:
+            remaining -= 1
+            flags = _MORE if remaining else _DONTWAIT
+            if len(payload) < ZERO_COPY_BYTES_MIN:
+                _send(socket, payload, flags)
+            else:
+                _send(socket, payload, flags, False)
+        return bool(int(_get(socket, _EVENTS)) & _POLLIN)
+
+    def is_open(self, routing_id: bytes) -> bool:
+        inbound = self._inbound.get(routing_id)
+        return inbound is not None and inbound.sender is not None
+
+    def has_connection_from(self, peer: bytes) -> bool:
+        senders = (inbound.sender for inbound in self._inbound.values())
+        return any(sender is not None and sender.peer == peer for sender in senders)
 
     # -- identifying senders ---------------------------------------------------------------------
 
@@ -213,7 +241,7 @@ class PeerRouter:
         inbound = self._inbound[routing_id] = _Inbound(connection, None)
         if peer_info is None:
             return inbound
-        sender = Sender(
+        inbound.sender = Sender(
             peer_info.peer,
             peer_info.role,
             peer_info.key,
@@ -221,43 +249,26 @@ class PeerRouter:
             routing_id,
             peer_info.member,
         )
-        if peer_info.peer:
-            return self._begin_stream(inbound, sender, peer_info)
-        inbound.sender = sender
         return inbound
 
-    def _begin_stream(self, inbound: _Inbound, sender: Sender, peer_info: PeerInfo) -> _Inbound:
-        previous = self._streams.get(sender.peer)
-        if previous is not None:
-            if self._tokens[sender.peer] == peer_info.token:
-                # libzmq has reconnected by itself, so the messages in flight were lost.
-                return self._refuse(inbound, "stream with a gap")
-            previous_inbound = self._inbound.get(previous.stream)
-            if previous_inbound is not None and previous_inbound.sender is not None:
-                # The old stream's last messages must not follow the new stream's first ones.
-                previous_inbound.sender = None
-                self.departed.append(previous)
-        self._streams[sender.peer] = sender
-        self._streams.move_to_end(sender.peer)
-        self._tokens[sender.peer] = peer_info.token
-        while len(self._streams) > _STREAMS_MAX + len(self._inbound):
-            oldest, _sender = self._streams.popitem(last=False)
-            del self._tokens[oldest]
-        inbound.sender = sender
-        return inbound
+    def holder_of(self, key: bytes, peer: bytes = b"", address: str = "") -> Sender | None:
+        """Describe a peer whose key was authenticated elsewhere than at this port.
 
-    def refuse(self, sender: Sender, reason: str) -> None:
+        Returns None if the key is not valid, or if the name ``peer`` belongs to another member.
+        """
+        info = self._port.authorize(key, peer, address)
+        if isinstance(info, str):
+            return None
+        return Sender(peer, info.role, info.key, address, b"", info.member)
+
+    def refuse(self, routing_id: bytes, reason: str) -> None:
         """Close the connection of a sender that has violated the protocol."""
-        inbound = self._inbound.get(sender.stream)
-        if inbound is not None and inbound.sender is sender:
-            self._refuse(inbound, reason)
+        if self.is_open(routing_id):
+            inbound = self._inbound[routing_id]
+            self._mute(inbound)
+            self._port.disconnect(inbound.connection, reason)
 
-    def _refuse(self, inbound: _Inbound, reason: str) -> _Inbound:
-        self._end_stream(inbound)
-        self._port.disconnect(inbound.connection, reason)
-        return inbound
-
-    def _end_stream(self, inbound: _Inbound | None) -> None:
+    def _mute(self, inbound: _Inbound | None) -> None:
         if inbound is not None and inbound.sender is not None:
             self.departed.append(inbound.sender)
             inbound.sender = None

@@ -1,4 +1,4 @@
-"""Checks with one TCP connection whether a node's process has died.
+"""Checks with TCP connections whether a node's process has died.
 
 The port of a killed process refuses connections, whereas a live process greets them, however busy
 its event loop is. Silence proves nothing, because it may be a network partition; the node's lease
@@ -7,12 +7,17 @@ decides that case.
 
 from __future__ import annotations
 
+import contextlib
 import socket
 import threading
 from collections import deque
 from collections.abc import Callable
 
+from zray.protocol.link_packets import is_outbound_only
+
 _TIMEOUT_S = 1.0
+_CONFIRMATIONS = 3
+"""The port must be closed this many times in a row, because a firewall may reset one probe."""
 
 
 class Prober:
@@ -28,12 +33,16 @@ class Prober:
 
     def probe(self, name: bytes, address: str) -> None:
         """Probe "tcp://HOST:PORT". If the port is closed, take_dead() returns the name."""
-        threading.Thread(
-            target=self._run_probe, args=(name, address), name="zray-probe", daemon=True
-        ).start()
+        if is_outbound_only(address):
+            return
+        # If the process has no thread to spare, the lease decides.
+        with contextlib.suppress(RuntimeError):
+            threading.Thread(
+                target=self._run_probe, args=(name, address), name="zray-probe", daemon=True
+            ).start()
 
     def _run_probe(self, name: bytes, address: str) -> None:
-        if is_port_closed(address):
+        if all(is_port_closed(address) for _ in range(_CONFIRMATIONS)):
             self._dead.append(name)
             self._wake()
 

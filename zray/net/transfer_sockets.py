@@ -4,12 +4,16 @@ The port has its own ZeroMQ context, so that chunks never delay a control messag
 receive-only ROUTER and a send-only DEALER for each other node. Chunks are sent from shared memory
 without a copy, and are received with one copy from ZeroMQ's buffer, without the GIL. Sending never
 blocks; credit-based flow control in the layer above bounds the queues.
+
+While there is no connection to a node's port, its messages take a *detour* over the peer link. That
+is how objects reach a driver behind NAT, or a node whose firewall admits only the first port.
 """
 
 from __future__ import annotations
 
 import contextlib
-import os
+import errno
+import time
 import weakref
 from collections.abc import Callable
 from typing import Any
@@ -20,12 +24,13 @@ from zmq.backend import Socket as _Backend
 from zray._records import define
 from zray._syscalls import libc
 from zray.protocol.limits import HELLO_TIMEOUT_S
+from zray.protocol.link_packets import is_outbound_only
 from zray.protocol.transfer_messages import CHUNK_BYTES
 
-from .addresses import needs_ipv6
 from .curve import ClusterKeys, Role, secure_client
-from .curve_router import CurveRouter, PeerInfo, announce, enable_keepalive
+from .curve_router import CurveRouter, PeerInfo, announce, redial_quickly
 from .node_sockets import new_context
+from .resolver import Resolver
 from .tcp_connections import CONNECTIONS_MAX, Connection
 
 _send = _Backend.send
@@ -44,24 +49,29 @@ _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 _HEAP_RETAINED_BYTES = 16 * CHUNK_BYTES
 """Two transfer windows (brokers/transfer/pull_manager.py), for two concurrent sources."""
 
-_TOKEN_BYTES = 8
-_RECONNECT_MS = 50
-_RECONNECT_MS_MAX = 2_000
+_REDIAL_S = 3.0
+"""libzmq does not retry a rejected handshake, and does not see a name move."""
+_UNREACHABLE_S = 5.0
+"""A port counts as unreachable after this long without a connection."""
 _REPLACED_LINGER_MS = 2_000
 """The time that a replaced socket gets to send its queued messages."""
 
 Socket = zmq.Socket[bytes]
+Detour = Callable[[bytes, bytes, memoryview | None], object]
+"""Takes a node's name, a header, and a chunk or None."""
 
 
 @define
 class _Outbound:
     """The socket to one node, and the keys with which it was connected."""
 
-    socket: Socket
+    socket: Socket | None
+    """None while the node has no address, or this process has no descriptor."""
     endpoint: str
     known_key: bytes
     server_key: bytes
     client_key: bytes
+    dialled_at: float
 
 
 @define
@@ -77,6 +87,8 @@ class TransferSockets:
 
     Args:
         own_name: this node's name, 1 to 64 bytes, which must change with each restart.
+        detour: carries a message for which there is no connection. Without it, such a message waits
+            for the connection.
 
     The other arguments and the errors are those of CurveRouter.
     """
@@ -90,7 +102,16 @@ class TransferSockets:
         port: int = 0,
         connections_max: int = CONNECTIONS_MAX,
         role: Role = Role.NODE,
+        detour: Detour | None = None,
     ) -> None:
+        self._detour = detour
+        self._on_detour: set[tuple[bytes, bytes]] = set()
+        """The node and the header of each chunk that is on a detour now."""
+        self._injected: tuple[bytes, bytes, bool] | None = None
+        self._injected_chunk: bytes | memoryview | None = None
+        self._down_since: dict[bytes, float] = {}
+        self.unreachable: dict[bytes, str] = {}
+        """The address of each node whose port cannot be reached (any thread)."""
         self._own_name = own_name
         self._keys = keys
         self._role = role
@@ -100,8 +121,6 @@ class TransferSockets:
         self._inbound: dict[bytes, _Inbound] = {}
         self._members: dict[bytes, str] = {}
         """The member whose key each node must present, by node name."""
-        self._rejected_by: set[bytes] = set()
-        """The nodes that rejected the handshake. libzmq neither reconnects nor queues for them."""
         self._view_refs: dict[int, weakref.ref[memoryview]] = {}
         self._drained = True
         try:
@@ -120,7 +139,7 @@ class TransferSockets:
             self._context.term()
             raise
         self._router = self._port.socket
-        self._is_ipv6 = self._port.is_ipv6
+        self._resolver = Resolver(lambda: None, prefers_ipv6=self._port.is_ipv6)
         self.port = self._port.port
         self.endpoint = self._port.address(None)
         self.descriptors = self._port.descriptors
@@ -145,23 +164,30 @@ class TransferSockets:
         self._outbound[peer] = self._dial(endpoint, server_key)
 
     def _dial(self, endpoint: str, known_key: bytes) -> _Outbound:
-        socket = self._context.socket(zmq.DEALER)
+        resolved = "" if is_outbound_only(endpoint) else self._resolver.resolve(endpoint)
+        outbound = _Outbound(None, endpoint, known_key, b"", b"", time.monotonic())
+        if not resolved:
+            return outbound
+        try:
+            socket = outbound.socket = self._context.socket(zmq.DEALER)
+        except zmq.ZMQError as error:
+            if error.errno not in (errno.EMFILE, errno.ENFILE):
+                raise
+            return outbound
         socket.set_hwm(0)
         socket.setsockopt(zmq.LINGER, 0)
-        socket.setsockopt(zmq.IPV6, int(needs_ipv6(endpoint, by_name=self._is_ipv6)))
+        socket.setsockopt(zmq.IPV6, int("[" in resolved))
         socket.setsockopt(zmq.HANDSHAKE_IVL, int(HELLO_TIMEOUT_S * 1000))
-        socket.setsockopt(zmq.RECONNECT_IVL, _RECONNECT_MS)
-        socket.setsockopt(zmq.RECONNECT_IVL_MAX, _RECONNECT_MS_MAX)
-        enable_keepalive(socket)
-        announce(socket, self._own_name, os.urandom(_TOKEN_BYTES))
-        outbound = _Outbound(socket, endpoint, known_key, b"", b"")
+        socket.setsockopt(zmq.IMMEDIATE, int(self._detour is not None))
+        redial_quickly(socket)
+        announce(socket, self._own_name)
         if self._keys is not None:
             pair = self._keys.pair(self._role)
             # The member may have rotated its key, so expect one that is valid now.
             outbound.server_key = next(iter(self._keys.server_keys([known_key])), known_key)
             outbound.client_key = pair.public
             secure_client(socket, pair, outbound.server_key)
-        socket.connect(endpoint)
+        socket.connect(resolved)
         return outbound
 
     def knows(self, peer: bytes) -> bool:
@@ -171,19 +197,29 @@ class TransferSockets:
         """Close the socket to a node, and release the chunks queued for it."""
         self._members.pop(peer, None)
         outbound = self._outbound.pop(peer, None)
-        if outbound is not None:
+        self._down_since.pop(peer, None)
+        if outbound is not None and outbound.socket is not None:
             outbound.socket.close(0)
 
     # -- sending ---------------------------------------------------------------------------------
 
     def send(self, peer: bytes, header: bytes) -> None:
-        """Send one frame. It is dropped if the node is not connected or has rejected this one."""
+        """Send one frame. It is dropped if the node is unknown."""
+        if not self._write(peer, header, None) and self._detour is not None:
+            self._detour(peer, header, None)
+
+    def _write(self, peer: bytes, header: bytes, view: memoryview | None) -> bool:
+        """Pass a message to libzmq. Return False if there is no connection."""
         outbound = self._outbound.get(peer)
-        if outbound is not None:
-            try:
-                _send(outbound.socket, header, _DONTWAIT)
-            except zmq.Again:
-                self._rejected_by.add(peer)
+        if outbound is None or outbound.socket is None:
+            return False
+        try:
+            _send(outbound.socket, header, _DONTWAIT if view is None else _SNDMORE | _DONTWAIT)
+            if view is not None:
+                _send(outbound.socket, view, _DONTWAIT, False)
+        except zmq.Again:
+            return False
+        return True
 
     def send_chunk(
         self, peer: bytes, header: bytes, view: memoryview, on_released: Callable[[], Any]
@@ -196,6 +232,13 @@ class TransferSockets:
             on_released: called once when ZeroMQ no longer needs the bytes, whether or not they were
                 sent. It may run in any thread and must not take a lock.
         """
+        detoured = peer, header
+        # The link loses nothing, so a repeated request would only slow a slow link further.
+        if not (detoured in self._on_detour or self._write(peer, header, view)) and self._detour:
+            view = memoryview(bytes(view))  # The link may outlive the segment's mapping.
+            self._on_detour.add(detoured)
+            weakref.finalize(view, self._on_detour.discard, detoured)
+            self._detour(peer, header, view)
         # A weak reference detects the release: pyzmq holds the view until libzmq calls back, from a
         # thread shared by all contexts. A MessageTracker would cost 9 us and need polling.
         key = id(view)
@@ -206,15 +249,13 @@ class TransferSockets:
             on_released()
 
         watches[key] = weakref.ref(view, released)
-        outbound = self._outbound.get(peer)
-        if outbound is not None:
-            try:
-                _send(outbound.socket, header, _SNDMORE | _DONTWAIT)
-                _send(outbound.socket, view, _DONTWAIT, False)
-            except zmq.Again:
-                self._rejected_by.add(peer)
 
     # -- receiving -------------------------------------------------------------------------------
+
+    def inject(self, peer: bytes, header: bytes, chunk: bytes | memoryview | None) -> None:
+        """Make the next receive() return a message that has taken the detour."""
+        self._injected = peer if peer in self._members else b"", header, chunk is not None
+        self._injected_chunk = chunk
 
     def receive(self) -> tuple[bytes, bytes, bool] | None:
         """Serve handshakes, and return (node, header, whether a chunk follows) or None.
@@ -222,6 +263,9 @@ class TransferSockets:
         The node is b"" if connect() has not named the sender, or if it presented another member's
         key. The caller must consume a chunk with receive_into() or skip() before the next call.
         """
+        if self._injected is not None:
+            injected, self._injected = self._injected, None
+            return injected
         router = self._router
         while True:
             try:
@@ -254,6 +298,10 @@ class TransferSockets:
 
         A chunk that is longer than the view is truncated.
         """
+        if self._injected_chunk is not None:
+            chunk, self._injected_chunk = self._injected_chunk, None
+            view[: len(chunk)] = chunk[: len(view)]
+            return len(chunk)
         nbytes = int(_recv_into(self._router, view))
         if self._router.getsockopt(zmq.RCVMORE):
             self.skip()
@@ -262,6 +310,9 @@ class TransferSockets:
 
     def skip(self) -> None:
         """Discard the rest of the message."""
+        if self._injected_chunk is not None:
+            self._injected_chunk = None
+            return
         while _recv(self._router, 0, False).more:
             continue
 
@@ -281,16 +332,35 @@ class TransferSockets:
             inbound = self._inbound.get(routing_id)
             if inbound is not None:
                 inbound.peer_info = None
+        now = time.monotonic()
         for peer, outbound in list(self._outbound.items()):
-            if self._keys is not None and self._keys.is_revoked(outbound.server_key):
-                outbound.socket.close(0)
-                del self._outbound[peer]
-                if self._keys.server_keys([outbound.known_key]):
-                    self._outbound[peer] = self._dial(outbound.endpoint, outbound.known_key)
-            elif peer in self._rejected_by or self._has_stale_keys(outbound):
+            if not is_outbound_only(outbound.endpoint):
+                self._check(peer, outbound, now)
+        self.unreachable = {
+            peer: self._outbound[peer].endpoint
+            for peer, since in self._down_since.items()
+            if now - since > _UNREACHABLE_S and peer in self._outbound
+        }
+
+    def _check(self, peer: bytes, outbound: _Outbound, now: float) -> None:
+        """Replace a socket whose keys or address have changed, or that stays unconnected."""
+        socket, keys = outbound.socket, self._keys
+        if socket is not None and keys is not None and keys.is_revoked(outbound.server_key):
+            socket.close(0)
+            del self._outbound[peer]
+            if keys.server_keys([outbound.known_key]):
                 self._outbound[peer] = self._dial(outbound.endpoint, outbound.known_key)
-                outbound.socket.close(_REPLACED_LINGER_MS)
-        self._rejected_by.clear()
+            return
+        is_up = socket is not None and bool(int(socket.get(zmq.EVENTS)) & zmq.POLLOUT)
+        if is_up:
+            self._down_since.pop(peer, None)
+        else:
+            self._down_since.setdefault(peer, now)
+        is_stuck = not is_up and now - outbound.dialled_at > _REDIAL_S
+        if socket is None or is_stuck or self._has_stale_keys(outbound):
+            self._outbound[peer] = self._dial(outbound.endpoint, outbound.known_key)
+            if socket is not None:
+                socket.close(_REPLACED_LINGER_MS if is_up else 0)
 
     def _has_stale_keys(self, outbound: _Outbound) -> bool:
         """Return whether a socket was connected with keys that are no longer in use."""

@@ -17,6 +17,8 @@ No module of this package opens a socket, reads a clock or draws a random number
     labels.py             Label selectors for nodes.
     legacy_arguments.py   Readers for the argument formats of release 0.1.
     limits.py             All limits, timeouts and sizes.
+    link_packets.py       The packets that carry peer messages.
+    link_streams.py       The two ends of a resumable stream of such packets.
     log_lines.py          The prefixes of the lines that workers print.
     messages.py           The table of messages within a node.
     method_names.py       The wire format of actor method names.

@@ -4,8 +4,8 @@ Each row gives a message's number, the roles that may send it, a validator for e
 authorization check on its ids (docs/explanation/threat-model.md). brokers/peers/validation.py
 checks every message against its row, and brokers/handlers/peer_messages.py has the handlers.
 
-link      The peer link: ZeroMQ over TCP with CURVE, from a DEALER of the sender to the single
-          ROUTER of the receiver. It is ordered for each pair of nodes. A node that acts on behalf
+link      The peer link: ZeroMQ over TCP with CURVE, as a stream of packets that resumes after a
+          reconnect. It is ordered for each pair of nodes. A node that acts on behalf
           of its processes is a client of the other node, and sends the same messages as a process.
 """
 
@@ -151,6 +151,17 @@ RELAY = _row(
     "Messages from the sender's processes to the receiver's processes, in order.",
     payload="envelopes (zray/protocol/relay.py)",
     payloads=(1, _UNLIMITED),
+)
+TRANSFER = _row(
+    210,
+    "TRANSFER",
+    _ALL,
+    {"header": is_bytes},
+    "A message of the object transfer, from a sender that has no connection to the receiver's"
+    " transfer port.",
+    payload="a chunk",
+    payloads=(0, 1),
+    uses_barrier=False,
 )
 OFFER = _row(
     156,

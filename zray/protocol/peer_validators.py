@@ -167,7 +167,6 @@ _is_welcome = _dict_with(
     directory=is_text,
     hostname=is_text,
     labels=_is_labels,
-    members=list_of(row_of(is_node, is_address)),
 )
 
 

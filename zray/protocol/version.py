@@ -5,8 +5,8 @@ PROTOCOL_VERSION in limits.py decides whether two releases can talk to each othe
 
 from . import limits
 
-VERSION = "0.2.0"
-_EARLIER = {1: "zray 0.1.0", 2: "zray 0.1.0"}
+VERSION = "0.3.0"
+_EARLIER = {1: "zray 0.1.0", 2: "zray 0.1.0", 3: "zray 0.2.0"}
 """The names of earlier releases, by protocol version."""
 
 

@@ -11,6 +11,7 @@ import pytest
 from zray.brokers.gcs.wire import COMMANDS, SOFT, pack
 from zray.brokers.gcs_client.connection import GcsConnection
 from zray.brokers.peers.membership import Membership
+from zray.protocol.link_packets import Lane
 
 LINK = "tcp://head:1"
 BEAT, COMMAND = (pack(kind, b"session", 1, []) for kind in (SOFT, COMMANDS))
@@ -19,18 +20,18 @@ BEAT, COMMAND = (pack(kind, b"session", 1, []) for kind in (SOFT, COMMANDS))
 @pytest.mark.parametrize(
     ("waiting", "frame", "is_sent"),
     [
-        ((), BEAT, False),  # The head may have stopped reading, so heartbeats would pile up.
+        ((), BEAT, True),
         ((), COMMAND, False),
         (((0, b"a piece"),), BEAT, True),
         (((0, b"a piece"),), COMMAND, False),
     ],
 )
-def test_a_heartbeat_is_interleaved_with_the_fragments_of_a_large_frame(waiting, frame, is_sent):
+def test_a_heartbeat_passes_a_full_link_and_the_fragments_of_a_frame(waiting, frame, is_sent):
     sent = []
     members = SimpleNamespace(
         get={}.get,
         joining={LINK.encode(): LINK},
-        is_congested=lambda _link: True,
+        is_congested=lambda _link, lane: lane is not Lane.LEASE,
         send_on_link=lambda _link, *_fields, payloads: sent.append(payloads) or True,
     )
     connection = SimpleNamespace(

@@ -28,6 +28,7 @@ class Links:
     def __init__(self) -> None:
         self.up: dict[bytes, bool] = {}
         self.sent: deque[tuple[int, int, int, bytes]] = deque()
+        self.replies: list[Any] = []
         self.told: list[LinkEvent] = []
 
     def knows(self, link: bytes) -> bool:
@@ -138,14 +139,3 @@ def test_the_gcs_process_is_notified_when_the_link_to_a_voter_breaks(
     world.voters._on_readable()
     world.voters.serve()
     assert world.brought == [(THERE.encode(), b"voter", b"")]
-
-
-def test_a_voter_that_sends_but_is_unreachable_is_redialed(world: SimpleNamespace) -> None:
-    world.voters.send(THERE, b"beat")
-    dropped: list[bytes] = []
-    world.links.drop = lambda link: dropped.append(link)
-    sender = Sender(voter_name(NODE), Role.NODE, b"", "10.0.0.2", b"stream")
-    for now, expected in ((1.1, 0), (2.0, 1)):
-        world.loop.now = now
-        world.voters.on_fragment(sender, THERE, 0, 1, b"x")
-        assert len(dropped) == expected

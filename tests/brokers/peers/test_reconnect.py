@@ -24,6 +24,7 @@ def test_dialing_a_node_with_revoked_keys_does_not_crash_the_dialer() -> None:
         links=SimpleNamespace(knows=lambda _link: False),
         rejections=SimpleNamespace(rejected_by_peer=lambda *said: refused.append(said)),
         dial=dial,
+        _has_room_for=lambda _address: True,
     )
     Cluster.ensure_dialling(node, ADDRESS)
     assert refused == [(ADDRESS.encode(), "no key of worker-3 counts any more")]

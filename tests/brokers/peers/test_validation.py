@@ -47,7 +47,6 @@ GREETING = {
     "directory": "/tmp/n",
     "hostname": "there",
     "labels": {"zone": "a"},
-    "members": [[OTHER, "tcp://10.0.0.1:1"]],
 }
 ACTOR = {
     "name": None,
@@ -133,6 +132,7 @@ HONEST: dict[int, list[Any]] = {
     peer_messages.GCS_REPLY: [0, 10],
     peer_messages.GCS_RAFT: ["tcp://10.0.0.2:1", 0, 10],
     peer_messages.GCS_REPLICA: [True],
+    peer_messages.TRANSFER: [b"header"],
     peer_messages.GCS_LEADER: [3, "tcp://10.0.0.2:1", ["tcp://10.0.0.2:1"]],
     peer_messages.QUERY: [1, "tasks", {"limit": 3}],
     peer_messages.QUERY_ROWS: [1, [["row"]], False, None, 1.5, 2],
@@ -252,7 +252,9 @@ def test_every_field_rejects_invalid_values(kind: int) -> None:
 @pytest.mark.parametrize("kind", sorted(set(HONEST) - {peer_messages.LINEAGE}))
 def test_a_wrong_payload_count_is_rejected(kind: int) -> None:
     count = (
-        2 if kind in (peer_messages.LOCATE_REPLY, peer_messages.VALUE) else 1 - payloads_of(kind)
+        2
+        if kind in (peer_messages.LOCATE_REPLY, peer_messages.VALUE, peer_messages.TRANSFER)
+        else 1 - payloads_of(kind)
     )  # One value, or none.
     with pytest.raises(BreachError, match="payloads"):
         _check(kind, HONEST[kind], count)
@@ -276,7 +278,6 @@ def test_a_handshake_with_an_invalid_address_is_rejected(address: str) -> None:
     for greeting in (
         GREETING | {"address": address},
         GREETING | {"bulk": [address, b"name"]},
-        GREETING | {"members": [[OTHER, address]]},
     ):
         with pytest.raises(BreachError):
             _check(peer_messages.LINK_HELLO, [greeting])

@@ -341,12 +341,12 @@ def test_unknown_peers_and_malformed_messages_are_counted_and_ignored(ends):
     context = zmq.Context()
     try:
         socket = context.socket(zmq.DEALER)
-        announce(socket, b"stranger", b"1")
+        announce(socket, b"stranger")
         socket.connect(source.bulk.endpoint)
         socket.send(pack(Ask(1, OBJECT, 9 * MIB, 0, [0])))
         socket.send_multipart([pack(Chunk(1, 0)), b"y", b"z"])
         known = context.socket(zmq.DEALER)
-        announce(known, b"known", b"1")
+        announce(known, b"known")
         source.bulk.connect(b"known", "tcp://127.0.0.1:1")
         known.connect(source.bulk.endpoint)
         for frames in (
@@ -375,7 +375,7 @@ def test_chunks_are_accepted_only_from_permitted_sources(ends, is_source):
     settle([source, puller], lambda: source.keeps_locates, "the question")
     with zmq.Context() as context, context.socket(zmq.DEALER) as socket:
         socket.setsockopt(zmq.LINGER, 0)
-        announce(socket, b"gateway", b"1")
+        announce(socket, b"gateway")
         puller.bulk.connect(b"gateway", "tcp://127.0.0.1:1", is_source=is_source)
         wait_until(lambda: not puller.bulk._queues.jobs)  # Until then the peer is unknown.
         socket.connect(puller.bulk.endpoint)
@@ -411,7 +411,7 @@ def test_a_source_that_sends_a_chunk_of_the_wrong_length_is_dropped(ends, payloa
         puller.bulk.pull(OBJECT, 3 * MIB, [source.name], Purpose.GET)
         wait_until(lambda: not puller.bulk._queues.jobs)  # The bad chunk must arrive after this.
         socket = context.socket(zmq.DEALER)
-        announce(socket, b"liar", b"1")
+        announce(socket, b"liar")
         socket.connect(puller.bulk.endpoint)
         socket.send_multipart([pack(Chunk(ask.pull, ask.chunks[0])), *payload])
         settle([source, puller], lambda: OBJECT in puller.ended, "the object")
@@ -452,7 +452,7 @@ def _hostile(name: bytes, pair: KeyPair | None, end: End, server_key: bytes) -> 
     """Return a DEALER that claims to be ``name`` and requests an object from this node."""
     socket: zmq.Socket[bytes] = zmq.Context.instance().socket(zmq.DEALER)
     socket.setsockopt(zmq.LINGER, 0)
-    announce(socket, name, os.urandom(4))
+    announce(socket, name)
     if pair is not None:
         secure_client(socket, pair, server_key)
     socket.connect(end.bulk.endpoint)
@@ -522,7 +522,7 @@ def test_a_member_is_disconnected_when_its_key_is_revoked(members):
 
         # The member redials and is rejected, and its unsendable messages do no harm.
         settle([one, two], refusals, "a refusal")
-        settle([one, two], lambda: two.bulk._loop.link._rejected_by, "what is not sent")
+        settle([one, two], lambda: refusals() and two.bulk._loop.link._down_since, "no connection")
         assert asked not in two.ended
     finally:
         one.close()

@@ -11,8 +11,11 @@ import psutil
 
 from tests.waiting import wait_until
 from zray.net.curve import ClusterKeys
+from zray.net.link_routes import Routes
 from zray.net.node_sockets import new_context
 from zray.net.peer_dealers import LinkState, PeerDealers
+from zray.net.peer_inbox import PeerInbox
+from zray.net.peer_links import PeerLinks
 from zray.net.peer_router import PeerRouter
 from zray.protocol import frames, peer_messages
 from zray.protocol.ids import node_id
@@ -33,8 +36,10 @@ class HostileNode:
         self.own = node_id(os.urandom(4))
         self.address = f"tcp://{address}"
         self.contexts = [new_context(), new_context()]
-        self.inbox = PeerRouter(self.contexts[0], keys)
-        self.links = PeerDealers(self.contexts[1], self.own, keys)
+        router = PeerRouter(self.contexts[0], keys)
+        routes = Routes(router, PeerDealers(self.contexts[1], self.own, keys), router.address)
+        self.links = PeerLinks(self.own, routes)
+        self.inbox = PeerInbox(routes, self.links)
         self.heard: list[list[Any]] = []
         self.states: list[LinkState] = []
         self.links.connect(NODE, self.address)
@@ -74,7 +79,6 @@ class HostileNode:
             "directory": "/nowhere",
             "hostname": "nowhere",
             "labels": {},
-            "members": [],
             **other,
         }
 

@@ -7,8 +7,11 @@ from typing import Any
 
 from tests.waiting import wait_until
 from zray.net.curve import ClusterKeys
+from zray.net.link_routes import Routes
 from zray.net.node_sockets import new_context
 from zray.net.peer_dealers import LinkState, PeerDealers
+from zray.net.peer_inbox import PeerInbox
+from zray.net.peer_links import PeerLinks
 from zray.net.peer_router import PeerRouter
 from zray.protocol import frames, peer_messages
 from zray.protocol.ids import node_id
@@ -38,8 +41,12 @@ class Member:
         self.identity = identity or node_id(os.urandom(4))
         self.driver = self.identity[:4] + b"driv"
         self.context = new_context()
-        self.inbox = PeerRouter(self.context, keys, role=key_role)
-        self.links = PeerDealers(self.context, self.identity, keys, key_role)
+        router = PeerRouter(self.context, keys, role=key_role)
+        dealers = PeerDealers(self.context, self.identity, keys, key_role)
+        routes = Routes(router, dealers, router.address)
+        self.links = PeerLinks(self.identity, routes)
+        self.inbox = PeerInbox(routes, self.links)
+        self.reasons: list[str] = []
         self.address = address.encode()
         self.received: list[tuple[list[Any], list[bytes]]] = []
         self.states: list[LinkState] = []
@@ -64,7 +71,6 @@ class Member:
             "directory": "",
             "hostname": "",
             "labels": {},
-            "members": [],
         } | others
 
     def say(self, kind: int, *fields: Any, payloads: tuple[bytes, ...] = ()) -> None:
@@ -90,7 +96,10 @@ class Member:
 
     def step(self) -> None:
         """Receive the pending messages and link events."""
-        self.states += [event.state for event in self.links.events()]
+        for event in self.links.events():
+            self.states.append(event.state)
+            if event.state is LinkState.REFUSED:
+                self.reasons.append(event.reason)
         while (message := self.inbox.receive()) is not None:
             _sender, header, payloads = message
             self.received.append((frames.unpack(header), [bytes(each) for each in payloads]))
@@ -103,6 +112,10 @@ class Member:
     def await_welcome(self) -> None:
         """Wait for the node's LINK_HELLO."""
         wait_until(lambda: self.heard(peer_messages.LINK_HELLO), what="a greeting")
+
+    def await_rejection(self) -> str:
+        """Wait for the node's reason not to admit this member."""
+        return wait_until(lambda: self.step() or self.reasons, what="a rejection")[0]
 
     def await_end(self) -> None:
         """Wait until the node has disconnected this member."""

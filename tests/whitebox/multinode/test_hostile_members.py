@@ -25,6 +25,7 @@ from tests.waiting import wait_until
 from tests.whitebox.multinode.hostile import HostileNode, Vitals
 from zray.launch.admin_client import AdminClient
 from zray.net.curve import ClusterKeys, Role
+from zray.net.peer_dealers import LinkState
 from zray.protocol import frames, messages, peer_messages
 from zray.protocol.ids import process_id
 from zray.protocol.relay import seal
@@ -201,7 +202,7 @@ def test_a_member_that_forges_a_message_is_banned_and_reported(
         liar.states.clear()
         liar.heard.clear()
         liar.send(peer_messages.LINK_HELLO, liar.greeting())
-        liar.until(lambda: any("refused" in str(each) for each in liar.heard), "a refusal")
+        liar.until(lambda: LinkState.REFUSED in liar.states, "a refusal")
     _assert_all_is_well(besieged)
 
 

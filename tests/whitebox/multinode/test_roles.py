@@ -245,7 +245,6 @@ def test_a_gateway_that_sends_an_unauthorized_message_is_banned(
     wait_until(lambda: f"{member.identity.hex()} at" in log_of(cluster))
     assert "is shut out: " in log_of(cluster)
     # It can reconnect, but gets a rejection with the reason.
-    before = len(member.heard(peer_messages.LINK_HELLO))
 
     def is_back() -> bool:
         member.step()
@@ -253,8 +252,7 @@ def test_a_gateway_that_sends_an_unauthorized_message_is_banned(
 
     wait_until(is_back)
     member.say(peer_messages.LINK_HELLO, member.hello(Role.GATEWAY))
-    told = wait_until(lambda: member.heard(peer_messages.LINK_HELLO)[before:])
-    assert "refused" in told[0][0][3]
+    assert member.await_rejection() in log_of(cluster)
     assert zray.get(actor.count.remote(), timeout=20) >= 0
 
 
@@ -289,8 +287,7 @@ def test_a_member_that_claims_a_higher_role_than_its_key_has_is_rejected(
     service: tuple[Cluster, Any], join: Callable[..., Member], key: Role, claims: Role
 ) -> None:
     member = join(key, claims)
-    told = wait_until(lambda: member.heard(peer_messages.LINK_HELLO))
-    assert f"its key is that of a {key}" in told[0][0][3]["refused"]
+    assert f"its key is that of a {key}" in member.await_rejection()
     assert asked(service[0])["nodes"] == 2
 
 
@@ -320,5 +317,5 @@ def test_a_client_cannot_take_the_id_of_a_live_node(
     cluster = service[0]
     victim = bytes.fromhex(cluster.nodes[1].node_id)
     member = join(Role.CLIENT, Role.CLIENT, identity=victim)
-    member.await_end()
+    assert "another member has our name" in member.await_rejection()
     assert asked(cluster)["nodes"] == 2

@@ -137,6 +137,7 @@ def test_the_node_of_a_remote_driver_has_no_resources_and_advertises_its_address
         "cluster": {
             "join": [f"tcp://127.0.0.1:{port}"],
             "host": "127.0.0.1",
+            "outbound_only": False,
             "port": 7003,
             "bulk_port": 0,
             "advertise": "b",

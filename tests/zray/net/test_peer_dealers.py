@@ -10,7 +10,6 @@ import pytest
 from tests.waiting import wait_until
 from tests.zray.net.link_ends import HERE, OTHER, THERE, Ends
 from zray.errors import SecurityError
-from zray.net import peer_router
 from zray.net.curve import ClusterKeys, Role, make_pair, secure_client
 from zray.net.node_sockets import new_context
 from zray.net.peer_dealers import LinkState
@@ -127,37 +126,6 @@ def test_the_last_message_precedes_the_disconnect_even_within_one_poll(ends, lin
     ends.until(lambda: ends.departed)
 
 
-def test_an_automatic_reconnect_of_libzmq_is_rejected(ends, keys):
-    name = HERE.hex().encode() + b".0123"
-    first = ends.raw(keys.pair(Role.NODE), name)
-    first.send(b"1")
-    ends.until(lambda: ends.messages)
-    _cut_from_outside(ends)
-    ends.until(lambda: ends.departed)
-    ends.until(lambda: len(ends.inbox) == 1)
-    first.send(b"after a gap")
-    ends.until(lambda: ends.inbox.refused["stream with a gap"])
-    fresh = ends.raw(keys.pair(Role.NODE), HERE.hex().encode() + b".4567")
-    fresh.send(b"2")
-    ends.until(lambda: len(ends.messages) == 2)
-    assert ends.headers() == [b"1", b"2"]
-
-
-def test_no_message_of_an_old_stream_arrives_after_a_new_stream_starts(ends, keys):
-    first = ends.raw(keys.pair(Role.NODE), HERE.hex().encode() + b".01")
-    first.send(b"1")
-    ends.until(lambda: ends.messages)
-    second = ends.raw(keys.pair(Role.NODE), HERE.hex().encode() + b".02")
-    second.send(b"2")
-    ends.until(lambda: len(ends.messages) == 2)
-    assert ends.departed == [ends.messages[0][0]]
-    first.send(b"too late")
-    second.send(b"3")
-    ends.until(lambda: len(ends.messages) == 3)
-    ends.assert_alive()
-    assert b"too late" not in ends.headers()
-
-
 def test_a_peer_that_starts_late_gets_all_queued_messages(make_ends, keys):
     ends = make_ends()
     with socket.create_server(("127.0.0.1", 0)) as reserved:
@@ -222,8 +190,7 @@ def test_dropping_links_in_any_state_does_not_block_others(ends, link):
     ends.until(lambda: b"still here" in ends.headers())
 
 
-def test_state_for_departed_peers_is_bounded(ends, monkeypatch):
-    monkeypatch.setattr(peer_router, "_STREAMS_MAX", 3)
+def test_state_for_departed_peers_is_bounded(ends):
     for number in range(20):
         link = ends.links(bytes([number]))
         link.connect(THERE, ends.inbox.address)
@@ -234,7 +201,6 @@ def test_state_for_departed_peers_is_bounded(ends, monkeypatch):
     inbox = ends.inbox
     assert not inbox._inbound
     assert len(inbox) == 0
-    assert len(inbox._streams) == len(inbox._tokens) <= 4
 
 
 # -- rotation --------------------------------------------------------------------------------------

@@ -23,7 +23,7 @@ def test_an_unknown_key_is_rejected_with_a_reason_even_if_it_knows_the_server_ke
     stranger.connect(THERE, ends.inbox.address, keys.server_keys())
     assert stranger.send(THERE, b"let me in")
     event = ends.until(lambda: ends.events and ends.events[0])
-    assert event == (THERE, LinkState.REFUSED, "it does not know our key")
+    assert event == (THERE, LinkState.REFUSED, "it does not know our key", True)
     assert not stranger.send(THERE, b"please")
     assert not stranger.knows(THERE)
     assert ends.inbox.refused["unknown key"] == 1
@@ -253,7 +253,7 @@ def test_a_node_takes_its_name_back_from_a_client(ends, keys):
     node.connect(THERE, ends.inbox.address)
     node.send(THERE, b"from the node")
     ends.until(lambda: ends.headers()[1:] == [b"from the node"])
-    assert [sender.role for sender in ends.departed] == [Role.CLIENT]
+    assert [sender.role for sender in ends.until(lambda: ends.departed)] == [Role.CLIENT]
 
 
 def test_a_node_cannot_impersonate_another_node(ends, keys, link, tmp_path):

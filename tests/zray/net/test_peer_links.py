@@ -1,0 +1,229 @@
+"""Tests whole peer links on loopback: resumption, their ends, forwarding and name resolution."""
+
+import os
+import socket
+import threading
+import time
+
+import pytest
+
+from tests.multinode.forwarder import Forwarder, free_port
+from tests.waiting import wait_until
+from zray.net.curve import Role
+from zray.net.link_routes import CONTROL, Route, Routes
+from zray.net.node_sockets import new_context
+from zray.net.peer_dealers import LinkState, PeerDealers
+from zray.net.peer_inbox import PeerInbox
+from zray.net.peer_links import PeerLinks
+from zray.net.peer_router import PeerRouter
+from zray.protocol import link_packets as packets
+from zray.protocol.link_packets import Lane
+from zray.protocol.link_streams import WINDOW_BYTES
+from zray.protocol.packing import packb
+
+
+class Peer:
+    def __init__(self, keys, role=Role.NODE, limit=64 << 20, **options):
+        self.id, self.context = os.urandom(8), new_context()
+        self.router = PeerRouter(self.context, keys, role=role, **options)
+        self.is_node = role is Role.NODE
+        address = self.router.address if self.is_node else packets.outbound_only_address(self.id)
+        self.routes = Routes(self.router, PeerDealers(self.context, self.id, keys, role), address)
+        self.links = PeerLinks(self.id, self.routes, backlog_bytes_max=limit)
+        self.inbox = PeerInbox(self.routes, self.links)
+        self.headers, self.senders, self.ends = [], set(), []
+        self.is_running, self._tick_at = True, 0
+
+    def link(self, other, endpoint=None):
+        self.links.connect(other.id, endpoint or other.inbox.address)
+        self.links.identify(other.id, other.id, other.inbox.address, is_full_node=other.is_node)
+
+    def turn(self):
+        events = self.links.events()
+        self.ends += [each.reason for each in events if each.state is LinkState.DISCONNECTED]
+        while (message := self.inbox.receive()) is not None:
+            self.senders.add(message[0])
+            self.headers.append(message[1])
+        if time.monotonic() > self._tick_at:
+            self._tick_at = time.monotonic() + 0.05
+            self.inbox.tick()
+            self.links.tick()
+
+    def kill(self):
+        """Close the sockets without a last packet."""
+        self.is_running = False
+        if not self.context.closed:
+            self.routes.dealers.close()
+            self.inbox.close()
+            self.context.destroy(0)
+
+
+class Peers(list):
+    def add(self, *arguments, **options):
+        self.append(Peer(*arguments, **options))
+        return self[-1]
+
+    def until(self, condition):
+        def turned():
+            for peer in self:
+                if peer.is_running:
+                    peer.turn()
+            return condition()
+
+        wait_until(turned, 30, interval_s=0.0005)
+
+    def say(self, sender, receiver, header):
+        assert sender.links.send(receiver.id, header)
+        self.until(lambda: header in receiver.headers)
+
+
+@pytest.fixture
+def peers():
+    made = Peers()
+    yield made
+    for peer in made:
+        peer.kill()
+
+
+@pytest.fixture
+def laptop(peers, keys, tmp_path):
+    return peers.add(keys.issue("laptop", Role.CLIENT, str(tmp_path / "laptop")), Role.CLIENT)
+
+
+def numbered(count):
+    return [b"%d" % number for number in range(count)]
+
+
+def test_resets_in_mid_transfer_lose_repeat_and_reorder_nothing(peers, keys):
+    one, two = peers.add(keys), peers.add(keys)
+    with Forwarder(two.inbox.port) as forwarder:
+        one.link(two, f"tcp://{forwarder.address}")
+        for number, header in enumerate(numbered(3000)):
+            assert one.links.send(two.id, header, [bytes(number % 7 * 4000)])
+            if number % 300 == 299:
+                peers.until(lambda number=number: len(two.headers) > number - 290)
+                forwarder.cut()
+        peers.until(lambda: len(two.headers) >= 3000)
+        assert forwarder.opened >= 10
+    assert two.headers == numbered(3000)
+    assert len(two.senders) == 1
+    assert not one.ends
+
+
+def test_a_full_link_is_bounded_and_does_not_delay_a_lease(peers, keys):
+    one, two = peers.add(keys, limit=4 << 20), peers.add(keys)
+    one.link(two)
+    peers.say(one, two, b"hello")
+    peers.until(
+        lambda: (
+            one.links.send(two.id, b"early", (), Lane.LEASE)
+            and one.links.dealers.is_connected(two.id + CONTROL)
+        )
+    )
+    accepted = 0
+    while one.links.send(two.id, b"call", [bytes(100_000)]):
+        accepted += 1
+    assert 0.95 < accepted * 100_000 / (WINDOW_BYTES + (4 << 20)) < 1.05
+    assert one.links.send(two.id, b"renew", (), Lane.LEASE)
+    one.is_running = False  # It reads no acknowledgement, so its window stays full.
+    peers.until(lambda: b"renew" in two.headers)
+    one.is_running = True
+    peers.until(lambda: two.headers.count(b"call") == accepted)
+
+
+def test_a_closed_port_ends_a_link_only_after_the_peers_own_connections(peers, keys):
+    one, two = peers.add(keys), peers.add(keys)
+    two.link(one)
+    with Forwarder(two.inbox.port) as forwarder:
+        one.link(two, f"tcp://{forwarder.address}")
+        peers.say(one, two, b"hello")
+        peers.say(two, one, b"hello")
+    peers.until(lambda: one.ends or one.links._links[two.id].is_port_closed)
+    peers.say(two, one, b"alive")
+    assert not one.ends
+    two.kill()
+    peers.until(lambda: one.ends)
+    assert one.ends == ["its process has exited"]
+
+
+def test_both_ends_give_up_after_the_timeout(peers, keys):
+    one, two = peers.add(keys), peers.add(keys)
+    with Forwarder(two.inbox.port) as forwarder:
+        one.link(two, f"tcp://{forwarder.address}")
+        peers.say(one, two, b"hello")
+        one.links.timeout_s = two.links.timeout_s = 0.3
+        forwarder.deaf()
+        forwarder.cut()
+        peers.until(lambda: one.ends and two.senders <= set(two.inbox.departed))
+    assert "unreachable" in one.ends[0]
+
+
+def test_a_new_node_at_the_same_port_gets_no_message_for_the_old_one(peers, keys):
+    one, old = peers.add(keys), peers.add(keys)
+    one.link(old)
+    one.links.send(old.id, b"for the old one")
+    old.kill()
+    new = peers.add(keys, port=old.inbox.port)
+    peers.until(lambda: one.ends)
+    assert not new.headers
+
+
+def test_a_laptop_reaches_a_node_through_another_and_changes_the_forwarder(peers, keys, laptop):
+    first, second, far = (peers.add(keys) for _ in range(3))
+    for entry in first, second:
+        entry.link(far)
+        laptop.link(entry)
+    laptop.link(far, f"tcp://127.0.0.1:{free_port()}")
+    far.link(laptop)
+    for header in numbered(400):
+        assert laptop.links.send(far.id, header, [bytes(80_000)])
+        assert far.links.send(laptop.id, header, [bytes(80_000)])
+    peers.until(lambda: far.headers and laptop.headers)
+    used = laptop.links._links[far.id].route.connection
+    next(each for each in (first, second) if each.id == used).kill()
+    assert len(far.headers) < 400
+    peers.until(lambda: min(len(far.headers), len(laptop.headers)) >= 400)
+    assert far.headers == laptop.headers == numbered(400)
+    assert [(s.peer, s.role, s.member) for s in far.senders] == [(laptop.id, Role.CLIENT, "laptop")]
+    keys.revoke("laptop")
+    peers.until(lambda: far.senders <= set(far.inbox.departed))
+
+
+def test_a_client_can_neither_vouch_for_a_key_nor_use_another_name(peers, keys, laptop):
+    entry, far = peers.add(keys), peers.add(keys)
+    entry.link(far)
+    laptop.link(entry)
+    laptop.link(far, f"tcp://127.0.0.1:{free_port()}")
+    peers.say(laptop, far, b"before")
+    fields = (packets.MARKER, packets.DATA, b"stranger", packets.ANY_NODE, b"stream", 0, 0)
+    forged = packets.PREFIX.pack(*fields) + b"forged"
+    origin = packb((b"hop", keys.pair(Role.NODE).public, ""))
+    route = Route(entry.id, True)
+    laptop.routes.send(route, bytes((packets.MARKER, packets.FORWARDED)) + origin, [forged])
+    laptop.routes.send(route, forged)
+    laptop.routes.send(route._replace(hop=far.inbox.address.encode()), forged)
+    peers.say(laptop, far, b"after")
+    assert entry.headers + far.headers == [b"before", b"after"]
+
+
+def test_a_silent_name_server_delays_only_its_link_which_then_follows_the_name(
+    peers, keys, monkeypatch
+):
+    one, two, named = peers.add(keys), peers.add(keys), peers.add(keys)
+    answers, ips, real = threading.Event(), ["127.0.0.9"], socket.getaddrinfo
+
+    def getaddrinfo(host, *arguments, **options):
+        if host == "moving.test":
+            answers.wait(30)
+            host = ips[-1]
+        return real(host, *arguments, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    one.links.connect(named.id, f"tcp://moving.test:{named.inbox.port}")
+    one.link(two)
+    peers.say(one, two, b"meanwhile")
+    assert not one.links.dealers.resolved(named.id)
+    answers.set()
+    peers.until(lambda: "127.0.0.9" in one.links.dealers.resolved(named.id))
+    ips.append("127.0.0.1")
+    peers.say(one, named, b"found")

@@ -1,0 +1,258 @@
+"""The receiving side of the peer links: delivers each stream in order, without gaps or repeats.
+
+A stream ends if either side ends it, if its key is revoked, or if it has had no connection for the
+links' timeout. A bare message, which is not a packet, belongs to no stream and is delivered as it
+comes: Raft does its own retransmission, and other releases must get an error about their version.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter, OrderedDict, deque
+
+from zray.protocol import link_packets as packets
+from zray.protocol.ids import NodeId
+from zray.protocol.link_packets import MARKER, PREFIX
+from zray.protocol.link_streams import OVERHEAD_BYTES, ReceiveStream
+
+from .link_routes import Route, Routes
+from .peer_links import TICK_S_MAX, PeerLinks, ReturnPath
+from .peer_router import LinkMessage, Payload, Sender
+
+_ENDED_MAX = 4096
+"""The number of ended streams that are remembered, so that a retransmission cannot reopen one."""
+_STREAMS_PER_PEER_MAX = 32
+"""A peer has several streams only while it dials this node by several addresses."""
+_SKIPPED_MAX = 256
+"""The number of packets without a message for the caller that one call handles."""
+_PREFIX_BYTES = PREFIX.size
+
+
+class _Incoming:
+    """One incoming stream."""
+
+    def __init__(self, sender: Sender, route: Route) -> None:
+        self.sender = sender
+        self.stream = ReceiveStream()
+        self.path = ReturnPath(route)
+        self.epoch = 0
+        self.silent_s = 0.0
+        self.is_rejected = False
+
+
+class PeerInbox:
+    """The messages that other nodes send to this one.
+
+    Poll ``descriptors`` for reading. If one is readable or ``has_pending`` is true, call receive()
+    until it returns None, and then empty ``departed``. Call tick() a few times a second.
+    """
+
+    def __init__(self, routes: Routes, links: PeerLinks) -> None:
+        self._routes = routes
+        self._router = routes.router
+        self._links = links
+        self._own = links.own
+        self.address = routes.address
+        self.port = routes.router.port
+        self.descriptors = routes.router.descriptors
+        self.departed: deque[Sender] = deque()
+        """The senders of ended streams and of closed connections. The caller removes them."""
+        self._streams: dict[bytes, _Incoming] = {}
+        self._by_peer: dict[NodeId, list[_Incoming]] = {}
+        self._ended: OrderedDict[bytes, Route] = OrderedDict()
+        self._resets: list[tuple[Route, bytes]] = []
+        self._ticked_at = time.monotonic()
+
+    @property
+    def server_key(self) -> bytes:
+        """The key that peers pass to PeerLinks.connect(). It changes with a key rotation."""
+        return self._router.server_key
+
+    @property
+    def refused(self) -> Counter[str]:
+        """The number of rejected connections and handshakes, by reason."""
+        return self._router.refused
+
+    @property
+    def has_pending(self) -> bool:
+        """Whether receive() has work that no descriptor signals."""
+        routes = self._routes
+        is_queued = bool(routes.dealers.replies or self.departed)
+        return is_queued or routes.has_unread or self._router.has_departures
+
+    # -- receiving -------------------------------------------------------------------------------
+
+    def receive(self, *, serves_handshakes: bool = True) -> LinkMessage | None:
+        """Return the next message as (sender, header, payloads), or None.
+
+        Args:
+            serves_handshakes: False is faster, for a caller that has seen only the first descriptor
+                become readable.
+        """
+        for _ in range(_SKIPPED_MAX):
+            arrival = self._routes.receive(serves_handshakes=serves_handshakes)
+            if arrival is None:
+                while self._router.departed:
+                    self.departed.append(self._router.departed.popleft())
+                    self._links.on_connection_closed(self.departed[-1].peer)
+                return None
+            route, sender, header, payloads = arrival
+            if packets.is_packet(header):
+                message = self._on_packet(route, sender, header, payloads)
+                if message is not None:
+                    return message
+            elif header and not (route.is_dialled or header.startswith(packets.OWN_VERSION_NOTICE)):
+                return sender, header, payloads
+        self._routes.has_unread = True
+        self._routes.dealers.wake()
+        return None
+
+    def _on_packet(
+        self, route: Route, sender: Sender, packet: bytes, payloads: list[Payload]
+    ) -> LinkMessage | None:
+        _, kind, source, destination, stream_id, epoch, number = PREFIX.unpack_from(packet)
+        if kind >= packets.ACK:
+            self._links.on_reply(route, packet)
+            return None
+        incoming = self._streams.get(stream_id)
+        if incoming is None:
+            is_ours = destination in (self._own, packets.ANY_NODE)
+            if not is_ours or stream_id in self._ended or kind == packets.END:
+                self._reply(route, packets.RESET, stream_id)
+                return None
+            if kind != packets.DATA or number:
+                self._reply(route, packets.GAP, stream_id, epoch)
+                return None
+            incoming = self._open(route, sender, source, stream_id)
+        if incoming is None or (sender.key != incoming.sender.key and not _rekey(incoming, sender)):
+            return None
+        incoming.silent_s = 0.0
+        header = packet[_PREFIX_BYTES:]
+        if kind == packets.DATAGRAM:
+            incoming.path.control = route
+            if not header:
+                self._links.on_keepalive(incoming.sender.peer)
+            return (incoming.sender, header, payloads) if header else None
+        if epoch >= incoming.epoch:  # Otherwise the packet is a straggler on an abandoned route.
+            incoming.epoch = epoch
+            if route != incoming.path.route:
+                incoming.path = ReturnPath(route)
+                self._links.set_return_path(incoming.sender.peer, incoming.path)
+        stream, is_next = incoming.stream, False
+        if kind == packets.DATA:
+            nbytes = OVERHEAD_BYTES + len(header) + sum(map(len, payloads))
+            is_next, reply = stream.on_data(epoch, number, nbytes)
+        elif kind == packets.PROBE:
+            reply = stream.on_probe(number)
+        else:
+            self._close(incoming)
+            reply = packets.RESET
+        if reply is not None:
+            self._reply(route, reply, stream_id, epoch, stream.received)
+        return (incoming.sender, header, payloads) if is_next else None
+
+    def _reply(
+        self, route: Route, kind: int, stream_id: bytes, epoch: int = 0, number: int = 0
+    ) -> None:
+        self._routes.send(route, self._prefix(kind, stream_id, epoch, number))
+
+    def _prefix(self, kind: int, stream_id: bytes, epoch: int = 0, number: int = 0) -> bytes:
+        return PREFIX.pack(MARKER, kind, self._own, packets.ANY_NODE, stream_id, epoch, number)
+
+    # -- the life of a stream --------------------------------------------------------------------
+
+    def _open(
+        self, route: Route, sender: Sender, source: NodeId, stream_id: bytes
+    ) -> _Incoming | None:
+        """Accept a stream if its sender may use the name ``source``."""
+        if route.is_dialled:
+            # The server of a connection announces no name in the handshake.
+            holder = self._router.holder_of(sender.key, source)
+            is_allowed = self._routes.is_outbound_only and holder is not None
+        else:
+            is_allowed = source == sender.peer
+        if not is_allowed:
+            return None
+        for other in list(self._by_peer.get(source, ())):
+            if other.sender.member != sender.member:  # A node has taken its name from a client.
+                self.end(other.sender.stream)
+        if len(self._by_peer.get(source, ())) >= _STREAMS_PER_PEER_MAX:
+            return None
+        named = Sender(source, sender.role, sender.key, sender.address, stream_id, sender.member)
+        incoming = self._streams[stream_id] = _Incoming(named, route)
+        self._by_peer.setdefault(source, []).append(incoming)
+        self._links.set_return_path(source, incoming.path)
+        return incoming
+
+    def _close(self, incoming: _Incoming) -> None:
+        sender = incoming.sender
+        del self._streams[sender.stream]
+        self._ended[sender.stream] = incoming.path.route
+        if len(self._ended) > _ENDED_MAX:
+            self._ended.popitem(last=False)
+        others = self._by_peer[sender.peer]
+        others.remove(incoming)
+        if not others:
+            del self._by_peer[sender.peer]
+        self._links.set_return_path(sender.peer, others[-1].path if others else None)
+        self.departed.append(sender)
+        self._routes.dealers.wake()
+
+    def end(self, stream_id: bytes) -> None:
+        """End a stream. Its sender is told with the next tick, which paces its next attempt."""
+        incoming = self._streams.get(stream_id)
+        if incoming is not None:
+            self._close(incoming)
+            self._resets.append((incoming.path.route, stream_id))
+
+    def _route_to(self, sender: Sender) -> Route:
+        incoming = self._streams.get(sender.stream)
+        if incoming is not None:
+            return incoming.path.route
+        return self._ended.get(sender.stream) or Route(sender.stream, False)
+
+    def reject(self, sender: Sender, reason: str) -> None:
+        """Tell a sender why it is not admitted. This needs no new connection."""
+        packet = self._prefix(packets.REJECT, sender.stream) + reason.encode()
+        self._routes.send(self._route_to(sender), packet)
+        if sender.stream in self._streams:
+            self._streams[sender.stream].is_rejected = True
+
+    def refuse(self, sender: Sender, reason: str) -> None:
+        """End the stream and the connection of a sender that has violated the protocol."""
+        route, incoming = self._route_to(sender), self._streams.get(sender.stream)
+        self.end(sender.stream)
+        if incoming is not None and incoming.is_rejected:
+            return  # Closing the connection would discard the reason.
+        if not route.is_dialled and not route.hop:
+            self._router.refuse(route.connection, reason)
+
+    def tick(self) -> None:
+        """End the streams that have timed out or lost their key. The errors are PeerRouter's."""
+        now = time.monotonic()
+        elapsed_s, self._ticked_at = min(now - self._ticked_at, TICK_S_MAX), now
+        while self._resets:
+            route, stream_id = self._resets.pop()
+            self._reply(route, packets.RESET, stream_id)
+        for stream_id, incoming in list(self._streams.items()):
+            route = incoming.path.route
+            if route.hop or not self._routes.is_open(route):
+                incoming.silent_s += elapsed_s
+            if incoming.silent_s > self._links.timeout_s:
+                self.end(stream_id)
+        self._router.tick()
+        for stream_id, incoming in list(self._streams.items()):
+            if self._router.holder_of(incoming.sender.key) is None:
+                self.end(stream_id)
+
+    def close(self) -> None:
+        self._router.close()
+
+
+def _rekey(incoming: _Incoming, new: Sender) -> bool:
+    """Let a stream go on under another key of the same member, after a key rotation."""
+    old = incoming.sender
+    if (new.member, new.role) != (old.member, old.role):
+        return False
+    incoming.sender = Sender(old.peer, old.role, new.key, new.address, old.stream, old.member)
+    return True
