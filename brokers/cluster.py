@@ -68,6 +68,7 @@ if TYPE_CHECKING:
 _BATCH_BYTES = 4 << 20
 _MESSAGE_BYTES = 4096
 """The fixed share of a batch that each message is charged, for the cost of handling it."""
+_ALL_LINKS_S = 3.0
 _GOODBYE_MS = 250
 """The time that a stopping node gives its peers to read its last messages."""
 _NO_DESCRIPTORS = (
@@ -114,6 +115,8 @@ class Cluster:
         self.lost_nodes: deque[LostNode] = deque(maxlen=_LOST_NODES_MAX)
         """The most recently lost nodes, for diagnostics."""
         self._io = io
+        self._unjoined_at = node.loop.now
+        """The last tick at which the GCS had not admitted this node."""
         self.context = io.context
         self.inbox, self.links, self.deliveries = io.inbox, io.links, io.deliveries
         self.members = Members(self.links, node.loop)
@@ -385,6 +388,8 @@ class Cluster:
 
     def tick(self) -> None:
         """Do the periodic work. Called twice a second."""
+        if not self.gcs.is_joined:
+            self._unjoined_at = self.node.loop.now
         self.links.timeout_s = max(LINK_TIMEOUT_S_MIN, self.membership.lease_s)
         self.key_list_sharing.tick()
         self._tend_dialling()
@@ -455,8 +460,10 @@ class Cluster:
         registration = self.gcs_service.registration
         if registration is not None and registration.is_pending:
             return False  # The operator may rely on this node's vote as soon as it has started.
-        # A client runs nothing itself, so it waits until it has links to all nodes.
-        return self.gcs.is_joined and (self.role is Role.NODE or self.membership.is_fully_linked)
+        # A client runs nothing itself, so it waits for its links, but not for a dying node's lease.
+        is_late = self.node.loop.now - self._unjoined_at > _ALL_LINKS_S
+        has_links = self.role is Role.NODE or self.membership.is_fully_linked or is_late
+        return self.gcs.is_joined and has_links
 
     def dial(self, address: str) -> None:
         """Connect to the node at an address and start the handshake."""

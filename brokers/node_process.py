@@ -295,7 +295,7 @@ def _open_cluster_io(
         address = bulk_address = outbound_only_address(node.node_id)
     dealers = PeerDealers(context, node.node_id, keys, key_role, ipv6_names=":" in host)
     routes = Routes(router, dealers, address)
-    links = PeerLinks(node.node_id, routes)
+    links = PeerLinks(node.node_id, routes, has_transfer_connection=bulk.has_connection_from)
     return ClusterIO(
         context=context,
         inbox=PeerInbox(routes, links),

@@ -147,6 +147,10 @@ class TransferThread:
         """Handle the message of another node's SendOnLink."""
         self._submit(lambda: self._loop.inject(peer, header, chunk))
 
+    def has_connection_from(self, node: bytes) -> bool:
+        """Return whether the node with this id is connected to the port. A change calls `wake`."""
+        return any(peer.startswith(node) for peer in self._loop.link.connected)
+
     @property
     def unreachable(self) -> dict[Peer, str]:
         """The address of each node whose bulk port accepts no connection from this node."""
@@ -298,7 +302,10 @@ class _Loop:
                 self.now = time.monotonic()
                 # The socket descriptors are edge-triggered: they signal again only after the socket
                 # has been drained.
+                connected = self.link.connected
                 more = self._receive()
+                if self.link.connected is not connected:
+                    self.wake_node()
                 self._process_pending()
                 if more:
                     continue
@@ -321,7 +328,7 @@ class _Loop:
             self.transfer.sent(queues.released.popleft())
         if self.now >= self._next_tick:
             self._next_tick = self.now + TICK_S
-            self.transfer.tick(self.now)
+            self.transfer.tick(self.now, self.link.on_link())
         has_events = False
         for command in self.transfer.take_commands(self.now):
             if isinstance(command, Send):

@@ -31,7 +31,8 @@ because it may be being forwarded.
 Failures. If a source dies, refuses or sends a bad chunk, only its outstanding chunks are requested
 from the others. A silent source is asked again every 2 s, and dropped after five retries. A pull
 fails when no source is left or no chunk has arrived for too long, and the object directory then
-decides whether to retry it.
+decides whether to retry it. A complete source is merely slow, and is kept, while it delivers chunks
+of other pulls, or while it shares the peer link with sources that deliver.
 """
 
 from __future__ import annotations
@@ -45,6 +46,9 @@ from zray.protocol.transfer_messages import Ask, Chunk, Drop, Gone, Have, Messag
 from .commands import Command, Peer
 from .pull_manager import WINDOW_BYTES, PullManager
 from .push_manager import PushManager
+
+LINK_PATIENCE_S = 60.0
+"""A source that sends over the peer link is kept until no chunk has arrived for this long."""
 
 TICK_S = 0.5
 """The interval at which tick() must be called while a transfer is in progress."""
@@ -62,6 +66,10 @@ class TransferManager:
 
     def __init__(self, name: Peer, budget_bytes: int, *, window_bytes: int = WINDOW_BYTES) -> None:
         self._commands: list[Command] = []
+        self._delivering: set[Peer] = set()
+        """The sources of the chunks since the last tick."""
+        self._progress_at = 0.0
+        """When the last chunk arrived, or when pulling began after a pause."""
         emit = self._commands.append
         self.pushes = PushManager(emit, self.is_pulling)
         self.pulls = PullManager(name, budget_bytes, window_bytes, emit=emit, serving=self.pushes)
@@ -102,6 +110,8 @@ class TransferManager:
         """
         if nbytes < 1:
             raise ValueError(f"an object of {nbytes} bytes cannot be pulled")
+        if not self.pulls.by_number:
+            self._progress_at = now
         self.pulls.pull(object_id, nbytes, sources, priority, now)
 
     def cancel(self, object_id: ObjectId) -> None:
@@ -155,6 +165,8 @@ class TransferManager:
 
     def chunk_received(self, peer: Peer, pull: int, chunk: int, now: float) -> None:
         """Record that a chunk was written or discarded, as destination() directed."""
+        self._delivering.add(peer)
+        self._progress_at = now
         self.pulls.chunk_received(peer, pull, chunk, now)
 
     def bad_chunk(self, peer: Peer, pull: int, reason: str) -> None:
@@ -169,9 +181,12 @@ class TransferManager:
         """Record that ZeroMQ has released the data of the SendChunk with this serial number."""
         self.pushes.sent(serial)
 
-    def tick(self, now: float) -> None:
-        """Apply timeouts."""
-        self.pulls.tick(now)
+    def tick(self, now: float, on_link: Iterable[Peer] = ()) -> None:
+        """Apply timeouts. ``on_link`` names the peers whose messages take the peer link."""
+        if now - self._progress_at < LINK_PATIENCE_S:
+            self._delivering.update(on_link)
+        self.pulls.tick(now, slow=self._delivering)
+        self._delivering.clear()
         self.pushes.tick(now)
 
     def check(self) -> None:

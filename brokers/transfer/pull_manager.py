@@ -10,7 +10,7 @@ chunks that it has announced, so two nodes that pull from each other cannot dead
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from math import gcd
 from typing import TYPE_CHECKING
 from zlib import crc32
@@ -593,13 +593,16 @@ class PullManager:
 
     # -- timeouts --------------------------------------------------------------------------------
 
-    def tick(self, now: float) -> None:
-        """Retry silent sources, and fail the pulls that make no progress."""
+    def tick(self, now: float, slow: Container[Peer] = ()) -> None:
+        """Retry silent sources, and fail the stalled pulls that wait for no ``slow`` source."""
         for pull in list(self.by_number.values()):
             if pull.copy is None:
                 continue
             if self._is_starved(pull):
                 pull.progress_at = now
+            for link in pull.links.values():
+                if link.peer in slow and link.have is None and link.requested:
+                    link.timeouts, pull.progress_at = min(link.timeouts, 1), now
             stalled_s = now - pull.progress_at
             complete = any(link.have is None for link in pull.links.values())
             if stalled_s >= (LOCATING_S if complete else STALL_S):

@@ -83,6 +83,18 @@ def test_resets_and_a_closed_transfer_port_only_delay_calls_and_objects(hosts):
     wait_until(lambda: "nothing is wrong" in status(), 30)
 
 
+def test_a_firewall_that_resets_every_packet_is_not_taken_for_an_exit(hosts):
+    head, worker = hosts.add("head"), hosts.add("worker")
+    head.start_head("--lease-s", "30")
+    worker.join(head)
+    caller = head.python(CALLER.replace("5_000_000", "5"), "1")
+    next_turn(caller)
+    worker.firewall("meta l4proto tcp reject with tcp reset")
+    wait_until(lambda: "paused" in worker.node_log() or "is gone" in head.node_log(), 30)
+    worker.firewall()
+    finish(caller)
+
+
 def test_a_link_that_is_full_for_longer_than_a_lease_ends_nothing(hosts):
     head, worker = hosts.add("head"), hosts.add("worker", mbit=20)
     head.start_head("--lease-s", "3")

@@ -84,6 +84,9 @@ class SimTransferSockets:
             self._connections[peer].end()
             self._connections[peer] = self._open(peer)
 
+    def on_link(self) -> list[bytes]:
+        return []
+
     def knows(self, peer: bytes) -> bool:
         return peer in self._connections
 

@@ -27,7 +27,8 @@ PEER_PROPERTY = "X-zray"
 _PEER_BYTES_MAX = 64
 _NAMES_MAX = 4096
 """The number of peer names whose owner is remembered."""
-_KEEPALIVE_S = ((zmq.TCP_KEEPALIVE_IDLE, 10), (zmq.TCP_KEEPALIVE_INTVL, 5))
+_KEEPALIVE_IDLE_S = 10
+_KEEPALIVE_INTERVAL_S = 5
 _KEEPALIVE_PROBES = 3
 _UNACKNOWLEDGED_MS = 4000
 """TCP drops a dialled connection whose data stays unacknowledged for this long."""
@@ -79,6 +80,7 @@ class CurveRouter:
         socket_type: another type than ROUTER, for the bridges of topics.
         is_allowed: returns whether the member with this name may connect.
         replies_max: the outgoing messages queued per peer.
+        keepalive_s: the idle time after which TCP probes a connection.
 
     Raises SecurityError if other hosts could reach a port without keys, and OSError if the address
     cannot be bound.
@@ -101,6 +103,7 @@ class CurveRouter:
         socket_type: int = zmq.ROUTER,
         is_allowed: Callable[[str], bool] | None = None,
         replies_max: int = 1000,
+        keepalive_s: int = _KEEPALIVE_IDLE_S,
     ) -> None:
         is_path = host.startswith("/")
         if not is_path:
@@ -125,6 +128,7 @@ class CurveRouter:
             raise
         self._set_options(frame_bytes_max, queue_messages_max, handshake_s)
         self.socket.setsockopt(zmq.SNDHWM, replies_max)
+        self.socket.setsockopt(zmq.TCP_KEEPALIVE_IDLE, keepalive_s)
         self._connections = ConnectionTracker(
             context,
             self.socket,
@@ -307,8 +311,8 @@ class CurveRouter:
 def enable_keepalive(socket: Socket) -> None:
     """Enable TCP keepalive, which detects a dead host within half a minute."""
     socket.setsockopt(zmq.TCP_KEEPALIVE, 1)
-    for option, seconds in _KEEPALIVE_S:
-        socket.setsockopt(option, seconds)
+    socket.setsockopt(zmq.TCP_KEEPALIVE_IDLE, _KEEPALIVE_IDLE_S)
+    socket.setsockopt(zmq.TCP_KEEPALIVE_INTVL, _KEEPALIVE_INTERVAL_S)
     socket.setsockopt(zmq.TCP_KEEPALIVE_CNT, _KEEPALIVE_PROBES)
 
 

@@ -94,7 +94,7 @@ class PeerInbox:
             if arrival is None:
                 while self._router.departed:
                     self.departed.append(self._router.departed.popleft())
-                    self._links.on_connection_closed(self.departed[-1].peer)
+                    self._routes.dealers.wake()  # The links may now see that the peer has exited.
                 return None
             route, sender, header, payloads = arrival
             if packets.is_packet(header):

@@ -5,7 +5,7 @@ event, only in these cases:
 
 - The receiver has ended it, has forgotten it, or no longer accepts this node's key.
 - The receiver's process has exited: its port refuses connections, and its own connections to this
-  node are closed too. A firewall that rejects only one direction does not count.
+  node are closed too. A firewall can refuse and reset connections as well, but not an idle one.
 - The receiver has been unreachable for ``timeout_s``.
 
 The link then starts a new stream, and the undelivered messages of the old one are lost.
@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from zray._records import define
 from zray.errors import SecurityError
@@ -72,7 +72,6 @@ class _Link:
         self.route: Route | None = None
         self.silent_s = 0.0
         self.route_age_s = 0.0
-        self.is_port_closed = False
 
 
 class PeerLinks:
@@ -83,11 +82,20 @@ class PeerLinks:
 
     Args:
         backlog_bytes_max: the limit on the messages that wait in one lane of one link.
+        has_transfer_connection: returns whether a node is connected to this node's transfer port.
+            Call events() after that has changed.
     """
 
     def __init__(
-        self, own: NodeId, routes: Routes, *, backlog_bytes_max: int = LINK_BACKLOG_BYTES_MAX
+        self,
+        own: NodeId,
+        routes: Routes,
+        *,
+        backlog_bytes_max: int = LINK_BACKLOG_BYTES_MAX,
+        has_transfer_connection: Callable[[NodeId], bool] = lambda _node: False,
     ) -> None:
+        self._has_transfer_connection = has_transfer_connection
+        self._port_closed: set[_Link] = set()
         self.own = own
         self.timeout_s = LINK_TIMEOUT_S_MIN
         self.dealers = routes.dealers
@@ -145,6 +153,7 @@ class PeerLinks:
 
     def _forget(self, link: _Link) -> None:
         self._signal(link, packets.END)
+        self._port_closed.discard(link)
         del self._links[link.name], self._by_stream[link.id]
         if self._routes.nodes.get(link.address.encode()) == link.name:
             del self._routes.nodes[link.address.encode()]
@@ -352,11 +361,6 @@ class PeerLinks:
             if link.peer == peer and link.route is not None:
                 link.silent_s = 0.0
 
-    def on_connection_closed(self, peer: NodeId) -> None:
-        """Handle the end of a connection that a peer had dialled."""
-        for link in [each for each in self._links.values() if each.peer == peer]:
-            self._end_if_exited(link)
-
     # -- events and time -------------------------------------------------------------------------
 
     def events(self) -> list[LinkEvent]:
@@ -370,8 +374,9 @@ class PeerLinks:
         for stream_id in self._prober.take_dead():
             link = self._by_stream.get(stream_id)
             if link is not None and not self.dealers.is_connected(link.name):
-                link.is_port_closed = True
-                self._end_if_exited(link)
+                self._port_closed.add(link)
+        for link in list(self._port_closed):
+            self._end_if_exited(link)
         events, self._events = self._events, []
         return events
 
@@ -379,7 +384,7 @@ class PeerLinks:
         self._reroute(link)
         self._reroute_all()
         if event.state is LinkState.CONNECTED:
-            link.is_port_closed = False
+            self._port_closed.discard(link)
             self._events.append(event)
         elif event.state is LinkState.DISCONNECTED:
             self._probe_port(link)
@@ -396,8 +401,12 @@ class PeerLinks:
             self._prober.probe(link.id, target)
 
     def _end_if_exited(self, link: _Link) -> None:
-        is_gone = link.is_port_closed and not self._routes.router.has_connection_from(link.peer)
-        if is_gone and link.route is None:
+        if link.route is not None:
+            self._port_closed.discard(link)
+        elif not (
+            self._routes.router.has_connection_from(link.peer)
+            or self._has_transfer_connection(link.peer)
+        ):
             self._end_stream(link, "its process has exited")
 
     def tick(self) -> None:

@@ -49,6 +49,9 @@ _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 _HEAP_RETAINED_BYTES = 16 * CHUNK_BYTES
 """Two transfer windows (brokers/transfer/pull_manager.py), for two concurrent sources."""
 
+_KEEPALIVE_S = 240
+"""An idle connection shows that its node is alive behind a firewall that resets all traffic
+(peer_links.py), so it sends as little as the idle timeouts of NAT devices allow."""
 _REDIAL_S = 3.0
 """libzmq does not retry a rejected handshake, and does not see a name move."""
 _UNREACHABLE_S = 5.0
@@ -105,6 +108,8 @@ class TransferSockets:
         detour: Detour | None = None,
     ) -> None:
         self._detour = detour
+        self.connected: dict[bytes, bytes] = {}
+        """The newest inbound connection of each node, while it is open (any thread)."""
         self._on_detour: set[tuple[bytes, bytes]] = set()
         """The node and the header of each chunk that is on a detour now."""
         self._injected: tuple[bytes, bytes, bool] | None = None
@@ -134,6 +139,7 @@ class TransferSockets:
                 handshake_s=HELLO_TIMEOUT_S,
                 connections_max=connections_max,
                 role=role,
+                keepalive_s=_KEEPALIVE_S,
             )
         except BaseException:
             self._context.term()
@@ -180,6 +186,7 @@ class TransferSockets:
         socket.setsockopt(zmq.HANDSHAKE_IVL, int(HELLO_TIMEOUT_S * 1000))
         socket.setsockopt(zmq.IMMEDIATE, int(self._detour is not None))
         redial_quickly(socket)
+        socket.setsockopt(zmq.TCP_KEEPALIVE_IDLE, _KEEPALIVE_S)
         announce(socket, self._own_name)
         if self._keys is not None:
             pair = self._keys.pair(self._role)
@@ -275,7 +282,7 @@ class TransferSockets:
                     continue  # A closed connection queues its last messages before its event.
                 self._drained = True
                 while self._port.ended:
-                    self._inbound.pop(self._port.ended.popleft(), None)
+                    self._forget(self._port.ended.popleft())
                 return None
             self._drained = False
             frame = _recv(router, 0, False)
@@ -283,10 +290,22 @@ class TransferSockets:
             if inbound is None:
                 inbound = _Inbound(*self._port.identify(routing_id, frame))
                 self._inbound[routing_id] = inbound
+                if inbound.peer_info is not None:
+                    self.connected = {**self.connected, inbound.peer_info.peer: routing_id}
             inbound.connection.messages += 1
             if not len(frame) and not frame.more:
                 continue  # An empty message only opens a connection.
             return self._verified_node(inbound.peer_info), frame.bytes, bool(frame.more)
+
+    def on_link(self) -> list[bytes]:
+        """Return the nodes that have no connection to this port, and so send over the peer link."""
+        if self._detour is None:
+            return []
+        return [peer for peer in self._members if peer not in self.connected]
+
+    def _forget(self, routing_id: bytes) -> None:
+        self._inbound.pop(routing_id, None)
+        self.connected = {peer: each for peer, each in self.connected.items() if each != routing_id}
 
     def _verified_node(self, peer_info: PeerInfo | None) -> bytes:
         if peer_info is None or self._members.get(peer_info.peer) != peer_info.member:

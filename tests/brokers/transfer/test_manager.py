@@ -6,6 +6,7 @@ import pytest
 
 from tests.brokers.transfer_world import MIB, SPACE, World, name_of
 from zray.brokers.transfer.commands import Arrived, Failed, SendChunk
+from zray.brokers.transfer.manager import LINK_PATIENCE_S
 from zray.brokers.transfer.pull_manager import (
     PULLS_MAX,
     RETRIES_MAX,
@@ -340,6 +341,20 @@ def test_a_silent_source_is_retried_and_eventually_dropped():
     failed = world[1].ended[1]
     assert isinstance(failed, Failed)
     assert "does not answer" in failed.reason
+
+
+def test_a_source_on_a_slow_peer_link_gets_more_time_but_not_for_ever():
+    world = World(2)
+    began, source, puller = world.now, world[0], world[1]
+    puller.want(OBJECT, 5 * MIB, [source.name])
+    puller.settle()
+    puller.answer_allocate()
+    while not puller.ended and world.now < began + 2 * LINK_PATIENCE_S:
+        world.now += 0.5
+        puller.transfer.tick(world.now, on_link=[source.name])
+        puller.settle()
+    assert isinstance(puller.ended[0], Failed)
+    assert world.now > began + LINK_PATIENCE_S
 
 
 def test_a_cancelled_pull_frees_its_extent_only_after_outgoing_chunks_are_sent():

@@ -138,7 +138,7 @@ def test_a_closed_port_ends_a_link_only_after_the_peers_own_connections(peers, k
         one.link(two, f"tcp://{forwarder.address}")
         peers.say(one, two, b"hello")
         peers.say(two, one, b"hello")
-    peers.until(lambda: one.ends or one.links._links[two.id].is_port_closed)
+    peers.until(lambda: one.ends or one.links._port_closed)
     peers.say(two, one, b"alive")
     assert not one.ends
     two.kill()
