@@ -22,6 +22,7 @@ Files (P = pure state machine, S = does I/O):
     work_queue.py         P  the queue of task ranges, calls, and actor starts and ends
     generators.py         S  runs generators, with backpressure
     multiple_returns.py   S  splits a result into several return values
+    load_failures.py      S  explains why this node cannot load a task or an actor
     values.py             S  loads arguments and encodes results
     result_batcher.py     S  coalesces results into messages
     current_task.py       S  tracks the running task of each thread and coroutine

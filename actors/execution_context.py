@@ -11,6 +11,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Protocol
 
 from zray.client.core_worker import CoreWorker
@@ -18,7 +19,7 @@ from zray.protocol.deadlines import local_time
 from zray.protocol.limits import DIRECT_BACKLOG_BYTES_MAX, RESULT_DELAY_US
 from zray.store.started_calls import StartedCallsWriter
 
-from . import current_task
+from . import current_task, load_failures
 from .generators import GeneratorRunner
 from .result_batcher import ResultBatcher
 from .telemetry.events import CoalescedSpan, EventReporter
@@ -81,6 +82,8 @@ class ExecutionContext(ABC):
         """The process is shared: it outlives each of its actors."""
         self.journaled: Journaled | None = None
         """The current actor, if it has a journal."""
+        self.load_error: BaseException | None = None
+        """The last error that another node may not have. User code can raise the same types."""
 
     @property
     def is_congested(self) -> bool:
@@ -113,6 +116,19 @@ class ExecutionContext(ABC):
     def wake_main(self) -> None:
         """Wake the main thread with a message to this process's own transport."""
         self.runtime.connection.wake_reader()
+
+    def load_failed(self, error: BaseException) -> None:
+        """Record an error that has kept work from starting, if another node may try that work."""
+        if self.runtime.connection.welcome["in_cluster"]:
+            load_failures.add_node(error, self.runtime.connection.node)
+            self.load_error = error
+
+    def newer_modules(self, _row: Sequence[str] | None) -> AbstractContextManager[bool]:
+        """Import from an upgrade's ScriptModules from now on, unless the block fails.
+
+        The block gets whether the files are others than before. Only a worker replaces them.
+        """
+        return nullcontext(False)
 
     @abstractmethod
     def load_code(self, code_id: bytes) -> Any:

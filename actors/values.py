@@ -28,6 +28,7 @@ from zray.serialization.blob import PLAIN
 from zray.serialization.exceptions import encode_exception
 from zray.session.reference_counter import Key
 
+from .load_failures import missing_module_note
 from .work_queue import TaskRange
 
 _loads = pickle.loads
@@ -406,6 +407,8 @@ class ValueIO:
         self.on_error(error, where)
         if isinstance(error, ValueError) and "read-only" in str(error):
             error.add_note(_READ_ONLY_HINT)
+        elif type(error) is ModuleNotFoundError and self.runtime.connection.welcome["in_cluster"]:
+            error.add_note(missing_module_note(self.runtime.connection.node))
         return outcome.error(
             encode_exception(
                 error, where=where, pid=os.getpid(), node_id=self.runtime.connection.node.hex()

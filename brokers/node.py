@@ -205,6 +205,7 @@ class Node:
             is_referenced=lambda actor: actor in self.objects.entries,
             clock=lambda: self.loop.now,
         )
+        self.actor_manager.untried_node = self.scheduler.feasibility.untried_node
         self.actor_terminations = ActorTerminations(self.actor_manager)
         self.objects.owner_died_outcome = error_outcome(
             errors.OwnerDiedError(

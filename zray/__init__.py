@@ -48,6 +48,7 @@ Private modules:
     _decorators.py        the remote and method decorators
     _delegation.py        tasks that act on behalf of a remote driver
     _durable.py           creates durable actors
+    _remote_durable.py    finds the durable directories of a remote driver in the cluster
     _dynamic_returns.py   generators with num_returns="dynamic" or 1
     _exception_fields.py  copies and formats users' exceptions
     _fan_out.py           the parts that groups and topics share

@@ -7,6 +7,7 @@ from typing import Any
 
 from zray.client.core_worker import CoreWorker
 from zray.host import durable_directory
+from zray.host.durable_placement import ClusterDirectory
 from zray.options.table import ActorOptions
 from zray.protocol.specs import ActorSpec, DurableSpec
 from zray.refs import ObjectRef
@@ -22,10 +23,15 @@ def create(
     details: ActorSpec = shared_details.copy()
     name, namespace = details["name"] or "", details["namespace"] or ""
     if isinstance(options.durable, str):
-        spec = durable_directory.prepare(os.path.expanduser(options.durable), namespace, name)
+        directory, node = options.durable, runtime.connection.node
+        if isinstance(directory, ClusterDirectory):
+            spec = DurableSpec(str(directory), namespace, name, directory.token)
+            node = directory.node
+        else:
+            spec = durable_directory.prepare(os.path.expanduser(directory), namespace, name)
         if details["where"] is None and options.isolation == "process":
-            # Prefer this node, because other machines may not have the directory.
-            details["where"] = ["DEFAULT", runtime.connection.node, True, {}]
+            # A preference suffices, because a machine without the directory passes the actor on.
+            details["where"] = ["DEFAULT", node, True, {}]
     else:
         spec = DurableSpec("", namespace, name, "")
     details["durable"], details["main_classes"] = spec, main_class_ids()
@@ -38,3 +44,13 @@ def create(
     if not details["detached"] and runtime.connection.role == "driver":
         runtime.actors.durable.created[route.identity] = route
     return ref, route
+
+
+def delete_state(runtime: CoreWorker, spec: DurableSpec) -> None:
+    """Delete the state of an actor that has been killed, on whichever machine it is."""
+    if spec.directory and runtime.is_remote_driver:
+        from zray import _remote_durable
+
+        _remote_durable.delete_state(spec)
+    else:
+        runtime.actors.durable.delete_state(spec)

@@ -18,6 +18,7 @@ from zray.protocol.version import VERSION
 
 if TYPE_CHECKING:
     from zray.client.core_worker import CoreWorker
+    from zray.client.script_modules import PackedModules
     from zray.client.task_context import Execution
     from zray.launch.config import Resolved
     from zray.launch.nodes import OwnNode
@@ -226,16 +227,35 @@ class _SessionOptions(NamedTuple):
         job = _detached_job(directory)
         if job is not None and self.has_thread:
             namespace = namespace or default_namespace(job.job_id)
+        details: dict[str, Any] = {} if job is None else {"parent_job": job.job_id}
+        if (packed := self.pack_modules(directory)) is not None:
+            details["script_modules"] = packed.modules
         with preflight.explain_os_errors():
-            return connect(
+            core_worker = connect(
                 directory,
                 namespace=namespace,
                 log_to_driver=self.settings.values.get("log_to_driver", True),
                 errors_to_driver=self.settings.values.get("errors_to_driver", True),
                 env_vars=self.job_env.get("env_vars"),
-                details=None if job is None else {"parent_job": job.job_id},
+                details=details,
                 has_thread=self.has_thread,
             )
+        if packed is not None:
+            core_worker.job.script_modules = packed.modules
+            core_worker.functions.put_with_next(packed.modules.code_id, packed.data)
+        return core_worker
+
+    def pack_modules(self, directory: str) -> PackedModules | None:
+        """Pack the script's modules, if the node in `directory` may run code on other machines."""
+        from zray.host.node_directory import read_report
+
+        report = read_report(directory)
+        is_needed = report.get("address") and report.get("role") != "gateway"
+        if not (is_needed and self.settings.values.get("send_modules", True)):
+            return None
+        from zray.client.script_modules import pack
+
+        return pack(self.job_env)
 
 
 def _detached_job(directory: str | None) -> JobContext | None:
@@ -319,6 +339,7 @@ def init(
     labels: dict[str, str] | None = None,
     keys: str | None = None,
     preload: Sequence[str] | None = None,
+    send_modules: bool | None = None,
     _temp_dir: str | None = None,
     **others: Any,
 ) -> Context:
@@ -345,6 +366,7 @@ def init(
         labels: the embedded node's labels, as a mapping from name to value.
         keys: the key directory for zray://, or "none" for no keys. The default is ~/.zray/cluster.
         preload: modules that each node imports once for all workers (docs/how-to/preload.md).
+        send_modules: whether other machines get the script's own modules. The default is true.
         _temp_dir: the parent of the node's directory. Keep it short: it holds Unix sockets.
         others: logging_config and job_config; lineage_bytes and lineage_copies for an embedded
             node; driver_host, driver_port, driver_bulk_port and driver_advertise, by which nodes
@@ -360,7 +382,7 @@ def init(
     node_args |= {"spill_directory": spill_directory, "labels": labels}
     driver_args: dict[str, Any] = {"address": address, "namespace": namespace, "keys": keys}
     driver_args |= {"log_to_driver": log_to_driver, "errors_to_driver": errors_to_driver}
-    driver_args |= {"preload": preload}
+    driver_args |= {"preload": preload, "send_modules": send_modules}
     with _lock:
         _close_provisional()
         if not _has_live_session():

@@ -208,6 +208,11 @@ class ActorClass(CalledWithOptions):
         ):
             runtime = self._prepare()
         options, details = self._options, self._details
+        if type(options.durable) is str and runtime.is_remote_driver:
+            running = options.get_if_exists and named_handle(options.name or "", options.namespace)
+            if isinstance(running, ActorHandle):
+                return running
+            return self._in_cluster_directory().remote(*args, **kwargs)
         if details["detached"] and runtime.is_remote_driver:
             return self._create_in_cluster(args, kwargs)
         if options.get_if_exists:
@@ -273,6 +278,15 @@ class ActorClass(CalledWithOptions):
         if details["name"] is not None:
             route.name = details["namespace"] or "", details["name"]
         return ActorHandle(runtime, ref, self.__name__, details["methods"], route)
+
+    def _in_cluster_directory(self) -> ActorClass:
+        """Return this class with its `durable` directory resolved, for a remote driver."""
+        from dataclasses import replace
+
+        from zray._remote_durable import locate
+
+        options = replace(self._options, durable=locate(self._options))
+        return ActorClass(self._cls, options, self._facts)
 
     def _create_in_cluster(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ActorHandle:
         """Create a detached actor from a task, because a remote driver's node exits with it."""

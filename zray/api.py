@@ -280,7 +280,9 @@ def kill(actor: ActorHandle, *, no_restart: bool = True, delete_state: bool = Fa
         if is_running or (no_restart and route.durable and not route.durable.directory):
             current.actors.kill(route.actor, actor._class_name, no_restart=no_restart)
         if delete_state and route.durable is not None:
-            current.actors.durable.delete_state(route.durable)
+            from zray import _durable
+
+            _durable.delete_state(current, route.durable)
 
     if current.deferred.must_defer():
         current.deferred.add(end, returns=0)

@@ -267,7 +267,7 @@ class RuntimeContext:
         """Whether the current actor has been restarted. Raises UserError outside an actor."""
         place = self._require_actor("was_current_actor_reconstructed").info
         _runtime_unreplayable()
-        return place.incarnation > 0
+        return place.is_restarted
 
     @property
     def current_actor(self) -> ActorHandle:

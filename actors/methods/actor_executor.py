@@ -148,6 +148,9 @@ class ActorExecutor:
             else:
                 make()
         except BaseException as error:
+            if error is context.load_error:
+                self._give_back(instance, error)
+                return
             raised = error
         executor = instance.executor
         loop = executor.default if isinstance(executor, GroupLoops) else self.loop
@@ -157,6 +160,21 @@ class ActorExecutor:
         self._initializing[start.actor, start.incarnation] = None
         finish = partial(self._finish_start, instance, start, started)
         loop.start_hook(initialize(instance, instance.init_coroutine), instance.running, finish)
+
+    def _give_back(self, instance: Instance, error: BaseException) -> None:
+        """Return an actor that this node cannot load. Its callers resend or fail their calls."""
+        context, cause = self.context, outcome.error(self._encode_init_error(error, instance))
+        context.load_error, instance.ended = None, True
+        self._close_journal(instance)
+        with context.dequeue_lock:
+            if (older := self.instances.get(instance.actor)) is not None:
+                self._abandon(older)
+            self.incarnations.register(instance)
+            self.incarnations.record_death(instance, b"")
+        if isinstance(instance.executor, GroupLoops):
+            instance.executor.abandon(instance)
+        failed = instance.actor, instance.incarnation, cause
+        context.runtime.sender.notify(messages.ACTOR_LOAD_FAILED, *failed)
 
     def _finish_start(
         self, instance: Instance, start: ActorStart, started: float, raised: BaseException | None
@@ -256,7 +274,8 @@ class ActorExecutor:
             # Tasks that __init__ schedules on the loop inherit this context.
             before = current_task.local.set(running)
             try:
-                with self._switched_to(instance):
+                modules = instance.details.get("script_modules")
+                with self.context.newer_modules(modules), self._switched_to(instance):
                     self._instantiate(instance, start)
             finally:
                 current_task.local.reset(before)
@@ -265,7 +284,11 @@ class ActorExecutor:
     def _instantiate(self, instance: Instance, start: ActorStart) -> None:
         @calls_user_code
         def construct(cls: Any, arguments: bytes) -> Any:
-            args, kwargs = self.context.values.load_arguments(arguments, instance.writable)
+            try:
+                args, kwargs = self.context.values.load_arguments(arguments, instance.writable)
+            except errors.SerializationError as error:
+                self.context.load_failed(error)
+                raise
             if not inspect.iscoroutinefunction(getattr(cls, "__init__", None)):
                 return cls(*args, **kwargs)
             # Do what calling the class does, but leave __init__ to the loop.

@@ -212,6 +212,7 @@ class Instance:
         self.place.actor_name = details["name"] or ""
         self.place.class_name = self.place.printed_name = details["class"]
         self.place.incarnation = start.incarnation
+        self.place.is_restarted = start.incarnation > details.get("load_failures", 0)
         self.place.methods = details["methods"]
         self.place.pending_calls_max = details["pending"]
         if durable := details.get("durable"):

@@ -58,7 +58,7 @@ def upgrade(context: ExecutionContext, instance: Instance, spec: UpgradeSpec) ->
     instance.place.class_name = instance.place.printed_name = spec.class_name
     instance.place.methods = spec.methods
     instance.set_printed_name()
-    announced = (instance.actor, spec.class_id, spec.class_name, spec.methods)
+    announced = (instance.actor, spec.class_id, spec.class_name, spec.methods, spec.script_modules)
     announce = partial(context.runtime.sender.notify, messages.ACTOR_UPGRADED, *announced)
     if recovery is None:
         announce()
@@ -70,7 +70,10 @@ def upgrade(context: ExecutionContext, instance: Instance, spec: UpgradeSpec) ->
 def _replace_instance(context: ExecutionContext, instance: Instance, spec: UpgradeSpec) -> None:
     old = instance.version or ClassVersion(type(instance.value), b"", {})
     state = old.codec.encode(instance.value, instance.transient)
-    with _fresh_modules({*old.code.modules, *spec.modules}):
+    with (
+        context.newer_modules(spec.script_modules) as are_replaced,
+        _fresh_modules({*old.code.modules, *spec.modules}, are_replaced=are_replaced),
+    ):
         cls = functions.load(context.runtime.functions.fetch(spec.class_id))
         new = ClassVersion(cls, spec.class_id, spec.main_classes)
         value = new.decode(b"".join(state.parts))
@@ -86,12 +89,12 @@ def _replace_instance(context: ExecutionContext, instance: Instance, spec: Upgra
 
 
 @contextlib.contextmanager
-def _fresh_modules(names: Iterable[str]) -> Generator[None]:
+def _fresh_modules(names: Iterable[str], *, are_replaced: bool) -> Generator[None]:
     """Have the user's modules imported again if a file has changed, unless the block fails."""
     loaded = {name: sys.modules[name] for name in names if name in sys.modules}
     paths = {name: getattr(module, "__file__", None) or "" for name, module in loaded.items()}
     sources = [name for name, path in paths.items() if path.endswith(".py")]
-    stale = sources if any(_has_changed(paths[name]) for name in sources) else []
+    stale = sources if are_replaced or any(_has_changed(paths[name]) for name in sources) else []
     for name in stale:
         del sys.modules[name]
     importlib.invalidate_caches()

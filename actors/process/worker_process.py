@@ -7,16 +7,20 @@ import os
 import sys
 import time
 import traceback
-from collections.abc import Iterable, Mapping
+from collections.abc import Generator, Iterable, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from zray.client.core_worker import CoreWorker
+from zray.errors import RuntimeEnvSetupError
 from zray.protocol.limits import DIRECT_BACKLOG_BYTES_MAX
+from zray.protocol.runtime_env import ScriptModules
 from zray.protocol.units import CPU
 from zray.serialization import functions, sys_path
 from zray.store.started_calls import StartedCallsWriter
 
 from ..execution_context import RESULT_DELAY_S, ExecutionContext
+from ..load_failures import LOAD_ERRORS
 from ..runtime_env.accelerators import Devices
 from ..runtime_env.activation import ActiveRuntimeEnv
 from ..runtime_env.thread_limits import ThreadLimits
@@ -84,6 +88,9 @@ class WorkerProcess(ExecutionContext):
         """Fetch the files of the runtime_env and configure logging, before any work runs."""
         if self._runtime_env.archives:
             self._runtime_env.fetch_files(self._read_files)
+        # A template may be waiting for the modules. After a failure, load_code() tries again.
+        with suppress(RuntimeEnvSetupError):
+            self._runtime_env.script_modules.fetch(self.runtime.functions.fetch)
         if (config := self._runtime_env.logging) is not None:
             from zray.logging_config import apply_here
 
@@ -102,22 +109,40 @@ class WorkerProcess(ExecutionContext):
         """
         code = self._code.get(code_id)
         if code is None:
-            self._runtime_env.check()
-            data = self.runtime.functions.fetch(code_id)  # This also brings the job's sys.path.
-            self._runtime_env.check()
-            self._runtime_env.import_preload()
-            if self._runtime_env.hook is not None:
-                self._runtime_env.call_hook(
-                    lambda hook: functions.load(self.runtime.functions.fetch(hook))
-                )
-            code = self._code[code_id] = functions.load(data)
+            try:
+                code = self._code[code_id] = self._fetch_and_load(code_id)
+            except LOAD_ERRORS as error:
+                self.load_failed(error)
+                raise
         return code
+
+    def _fetch_and_load(self, code_id: bytes) -> Any:
+        self._runtime_env.check()
+        data = self.runtime.functions.fetch(code_id)  # This also brings the job's sys.path.
+        self._runtime_env.check()
+        self._runtime_env.mount_modules(self.runtime.functions.fetch)
+        self._runtime_env.import_preload()
+        if self._runtime_env.hook is not None:
+            self._runtime_env.call_hook(
+                lambda hook: functions.load(self.runtime.functions.fetch(hook))
+            )
+        return functions.load(data)
+
+    @contextmanager
+    def newer_modules(self, row: Sequence[str] | None) -> Generator[bool]:
+        if row is None:
+            yield False
+            return
+        copies = self._runtime_env.script_modules
+        with copies.upgraded(ScriptModules(*row), self.runtime.functions.fetch) as are_replaced:
+            yield are_replaced
 
     def join_job(self, job: dict[str, Any]) -> None:
         """Adopt the working directory, sys.path and namespace of the job's driver."""
         self._runtime_env.enter(job)
         sys_path.record_initial()
         os.environ["ZRAY_JOB_ID"] = job["job"]
+        self.runtime.job.script_modules = job.get("script_modules")
         self.runtime.job.namespace = job["namespace"]
         self.runtime.error_log.is_enabled = job.get("errors", True)
 

@@ -65,8 +65,10 @@ class Durability:
         self._is_locked = False
         try:
             self.journal = self._open(node_path)
-        except BaseException:
+        except BaseException as error:
             self.unlock()
+            if spec.directory and not durable_directory.is_visible(spec):
+                context.load_failed(error)
             raise
         self.journal.on_full = self._on_full
         hooks, variables = context.runtime.hooks, context.runtime.job.env_vars

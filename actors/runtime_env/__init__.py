@@ -4,6 +4,8 @@ Files (P = pure state machine, S = does I/O):
     activation.py        S  applies env_vars, working_dir, py_modules and packages
     pip_environments.py  S  builds each virtual environment once per machine
     file_cache.py        S  unpacks each archive once per node, and evicts unused ones
+    script_copies.py     S  fetches the modules of a script that runs on another machine
+    module_overlay.py    S  imports a script's modules from their copy on another machine
     preload.py           S  imports the modules of `preload`, and drops stale ones
     fork_safety.py       S  detects imports that prevent a fork, and reseeds generators after one
     accelerators.py      S  sets the GPUs and other devices that user code can see

@@ -38,6 +38,7 @@ from zray.protocol.runtime_env import (
 )
 
 from .preload import PreloadedModules, import_module
+from .script_copies import ScriptCopies
 
 _REFERENCE = re.compile(r"\$\{(?P<name>\w+)\}")
 _INSTALLED = ("site-packages", "dist-packages")
@@ -93,6 +94,8 @@ class ActiveRuntimeEnv:
         self.preload: list[str] = parts.get(PRELOAD, [])
         """The modules to import before any of the job's code."""
         self._preload_path: dict[str, Any] = parts.get(PRELOAD_PATH, {"cwd": None, "path": []})
+        self.script_modules = ScriptCopies(directory)
+        self.script_modules.set_job(self._preload_path.get("script_modules"))
         self.preloaded: PreloadedModules | None = None
         """The modules that this worker's template has imported."""
         if self.archives:
@@ -103,7 +106,7 @@ class ActiveRuntimeEnv:
 
     def has_files(self) -> bool:
         """Return whether all archives are unpacked on this node."""
-        return all(map(os.path.isdir, self._modules))
+        return all(map(os.path.isdir, self._modules)) and self.script_modules.are_unpacked()
 
     def fetch_files(self, read: Callable[[str], Iterable[Any]]) -> None:
         """Unpack the archives on this node, and enter the working_dir.
@@ -138,7 +141,13 @@ class ActiveRuntimeEnv:
             follow_driver()
         except UserError as error:  # The job's details arrive once, but every task must fail.
             self._setup_error = str(error)
+        self.script_modules.set_job(job.get("script_modules"))
         if self.preloaded is not None:
+            self.preloaded.drop_stale()
+
+    def mount_modules(self, fetch: Callable[[bytes], bytes]) -> None:
+        """Make the script's modules importable after enter(). Raises as ScriptCopies.fetch()."""
+        if self.script_modules.mount(fetch) and self.preloaded is not None:
             self.preloaded.drop_stale()
 
     def enter_preload_path(self) -> None:
@@ -146,6 +155,7 @@ class ActiveRuntimeEnv:
         if self.archives:
             self.fetch_files(lambda _name: ())
         self.enter(self._preload_path)
+        self.mount_modules(lambda _code_id: b"")
         self.check()
 
     def import_preload(self) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import glob
 import os
 import shutil
 import time
@@ -17,6 +18,8 @@ from typing import Any
 from zray.protocol.limits import ENVIRONMENT_KEEP_S
 from zray.protocol.runtime_env import ENVIRONMENT_VARIABLE, parse_files_name
 
+SCRIPT_PREFIX = "script-"
+"""The start of the names of the directories with a script's modules."""
 _LOCK = ".lock"
 _UNFINISHED = ".new"
 _REMOVED = ".gone"
@@ -112,6 +115,9 @@ class CacheEvictor:
         """Schedule an eviction. It is delayed because a new worker may need the same files."""
         if worker in self._holders:
             self._holders.discard(worker)
+            self._due_s = time.monotonic() + ENVIRONMENT_KEEP_S
+        elif self._due_s is None and glob.glob(f"{SCRIPT_PREFIX}*", root_dir=self._cache):
+            # Any worker may have held a script's modules, whatever its variables are.
             self._due_s = time.monotonic() + ENVIRONMENT_KEEP_S
 
     def tick(self) -> float | None:

@@ -13,6 +13,7 @@ from typing import Any
 from zray.client.actor_client import STREAMING
 from zray.client.deadlines import deadline_exceeded
 from zray.client.task_context import Execution
+from zray.errors import SerializationError
 from zray.protocol.cancelled import task_cancelled
 from zray.protocol.ids import return_number
 
@@ -60,7 +61,11 @@ class TaskInvoker:
         """Run a task with one return value."""
         running.deadline = None
         try:
-            args, kwargs = self.values.load_arguments(data, task_class.writable)
+            try:
+                args, kwargs = self.values.load_arguments(data, task_class.writable)
+            except SerializationError as error:
+                self.context.load_failed(error)
+                raise
             if task_class.retry_types is None:
                 value = invoke(task_class.function, args, kwargs)
             else:
@@ -120,7 +125,11 @@ class TaskInvoker:
         value: Any = self._yielded
         failed: list[bytes] = []
         try:
-            args, kwargs = self.values.load_arguments(data, task_class.writable)
+            try:
+                args, kwargs = self.values.load_arguments(data, task_class.writable)
+            except SerializationError as error:
+                self.context.load_failed(error)
+                raise
             if task_class.retry_types is None:
                 value = self._call(running, task_class, args, kwargs)
             else:
@@ -146,7 +155,12 @@ class TaskInvoker:
     # -- Errors ----------------------------------------------------------------------------------
 
     def error_outcome(self, running: Execution, error: BaseException) -> bytes:
-        """Return the outcome for the running task's exception, or raise WorkerExitError."""
+        """Return the outcome for the running task's exception.
+
+        Raises WorkerExitError, or the error itself if the task must go back to its scheduler.
+        """
+        if error is self.context.load_error:
+            raise error
         if isinstance(error, SystemExit):
             raise WorkerExitError(error.code)
         if isinstance(error, _ExpiredError):

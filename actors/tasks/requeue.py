@@ -53,13 +53,14 @@ class LongTaskMonitor:
         runtime.timers.tick_in(min(now - self._since, _PAUSE_MAX_S))
         runtime.receiver.read_pending()
         self._release()
-        work = queue.running
-        if work is not None and work.direct:
-            low, high = queue.requeue_unstarted(work)
-            if low < high:
-                self._return_tasks(work.client, work.first, low, high)
+        with queue.lock:  # The submitter needs the returns of one batch in order.
+            work = queue.running
+            if work is not None and work.direct:
+                low, high = queue.requeue_unstarted(work)
+                if low < high:
+                    self.return_tasks(work.client, work.first, low, high)
         for queued in queue.requeue_queued():
-            self._return_tasks(queued.client, queued.first, 0, queued.count)
+            self.return_tasks(queued.client, queued.first, 0, queued.count)
         if runtime.session.outbox:
             runtime.sender.flush()
 
@@ -70,7 +71,7 @@ class LongTaskMonitor:
             return None
         return work.client, running.current_number() if running is not None else 0
 
-    def _return_tasks(self, client: bytes, first: int, low: int, high: int) -> None:
+    def return_tasks(self, client: bytes, first: int, low: int, high: int) -> None:
         runtime = self._context.runtime
         with runtime.lock:
             runtime.session.outbox.message(client, messages.TASKS_RETURNED, first, low, high)

@@ -7,6 +7,7 @@ never runs.
 
 from __future__ import annotations
 
+import os
 import pickle
 import sys
 import threading
@@ -17,11 +18,14 @@ from typing import Any, NamedTuple, cast
 import msgpack
 
 from zray.client.task_context import Execution, ExecutionInfo
-from zray.protocol import outcome
+from zray.errors import SerializationError
+from zray.host.paths import printable
+from zray.protocol import messages, outcome
 from zray.protocol.limits import INLINE_BYTES_MAX, LEASED_TASK_US
 from zray.protocol.packing import packer
 from zray.serialization import blob
 from zray.serialization.blob import PLAIN
+from zray.serialization.exceptions import encode_exception
 from zray.session.batches import MODE_MAP
 from zray.store.at_most_once import AtMostOnceWriter
 
@@ -98,8 +102,15 @@ class TaskExecutor:
             items = self._load(work)
             if work.direct and work.count == 1 == task_class.returns and type(items) is list:
                 self._run_single(work, running, items)
+            elif items is context.load_error:
+                self._give_back(work, work.next, work.count)
             else:
                 self._run_items(work, running, items)
+        except SerializationError as error:
+            if error is not context.load_error:
+                raise
+            item = running.number - work.first
+            self._give_back(work, item, item + 1)
         except WorkerExitError as end:
             context.crash(end.status)
         finally:
@@ -110,6 +121,29 @@ class TaskExecutor:
             if self._prefetch.refs and not queue.items:
                 self._prefetch.clear()
             current_task.main = self._interrupts.running = None
+
+    def _give_back(self, work: TaskRange, low: int, failed_high: int) -> None:
+        """Return the items from `low` on, because those before `failed_high` cannot be loaded."""
+        context = self.context
+        error, context.load_error = context.load_error, None
+        assert error is not None
+        if self.process_state.changed:
+            self._restore_process_state()
+        if self._blocked_notifier.is_idle:
+            self._blocked_notifier.on_resumed()
+        with context.queue.lock:
+            high, work.high, work.next = work.high, low, low
+            if work.direct and low < high:  # The lease holder passes them to its node.
+                self.long_tasks.return_tasks(work.client, work.first, low, high)
+        self._at_most_once_record(work, low)  # The item has not started after all.
+        if work.direct or low >= high:
+            context.runtime.sender.flush()
+            return
+        failure = outcome.error(encode_exception(error, where=work.name_of(low), pid=os.getpid()))
+        items, is_code = (work.client, work.first, low, high), work.task_class.function is None
+        context.runtime.sender.notify(
+            messages.LOAD_FAILED, *items, failed_high, is_code, printable(str(error)), failure
+        )
 
     def _run_items(
         self, work: TaskRange, running: Execution, items: Sequence[Any] | BaseException
@@ -211,7 +245,11 @@ class TaskExecutor:
     def _load_items(self, work: TaskRange) -> Sequence[Any]:
         """Return a tuple of items that can run in bulk, or a list of their packed arguments."""
         task_class = work.task_class
-        items = self.values.load_items(work.payload)
+        try:
+            items = self.values.load_items(work.payload)
+        except SerializationError as error:
+            self.context.load_failed(error)
+            raise
         is_bulk = not task_class.runs_singly and task_class.retry_types is None
         return items if is_bulk else [blob.to_bytes(blob.encode((item,))) for item in items]
 

@@ -121,6 +121,7 @@ class IncarnationStopped:
 
 UNREFERENCED = "its last handle was dropped"
 _MIGRATING = "its node is leaving"
+_NOT_LOADED = "its node could not load it"
 
 Command = (
     PublishActorState
@@ -144,6 +145,17 @@ class Crash:
     calls: list[list[Any]]
     """The [caller, number] of each call that raised the exception. It is empty for __init__."""
     started_calls: dict[ProcessId, int]
+
+
+@frozen
+class _LoadFailures:
+    """The attempts to load an actor since its last start."""
+
+    nodes: frozenset[NodeId]
+    error: bytes
+    """The error of the first node, which was the preferred one."""
+    incarnation: int
+    """The last incarnation that has failed."""
 
 
 @frozen
@@ -195,6 +207,7 @@ class Actor:
         "incarnation",
         "journal_node",
         "last_worker",
+        "load_failures",
         "moves_from",
         "owner",
         "reason",
@@ -229,6 +242,7 @@ class Actor:
         self.last_worker: ProcessId = b""
         """The worker that the actor has last been detached from."""
         self.incarnation = 0
+        self.load_failures: _LoadFailures | None = None
         self.journal_node: NodeId = b""
         """The node that has the actor's journal, or b"". The actor restarts there."""
         self.moves_from: NodeId = b""
@@ -266,6 +280,19 @@ class Actor:
         """The state that users see. It stays RESTARTING until the constructor of a restart
         returns."""
         return RESTARTING if self.state == STARTING and self.incarnation else self.state
+
+    @property
+    def restart_count(self) -> int:
+        """The number of restarts. An incarnation that its node could not load does not count."""
+        return self.incarnation - self.details.get("load_failures", 0)
+
+    @property
+    def where(self) -> NodeConstraints:
+        """The placement constraints of its options, with the nodes that could not load it."""
+        where = read_where(self.details.get("where"))
+        if self.load_failures is None:
+            return where
+        return replace(where, failed_nodes=self.load_failures.nodes).without_failed_affinity()
 
     @property
     def ends_with(self) -> str:
@@ -360,6 +387,10 @@ class ActorManager:
         self._backoffs: list[tuple[float, ActorId]] = []
         """A heap of the actors that wait for their `restart_at`. Some may have died."""
         self._is_referenced = is_referenced
+        self.untried_node: Callable[[NodeConstraints, dict[str, int]], NodeId | None] = (
+            lambda _where, _amounts: None
+        )
+        """Feasibility.untried_node() of the node's scheduler."""
         self.is_node_available: Callable[[NodeId], bool] = lambda _node: True
         """Returns whether an actor can restart on a node that has its journal."""
         self.actors: dict[ActorId, Actor] = {}
@@ -451,7 +482,7 @@ class ActorManager:
             self._request_worker(actor, None)
 
     def _request_worker(self, actor: Actor, shared_worker: ProcessId | None) -> None:
-        where = read_where(actor.details.get("where"))
+        where = actor.where
         if self._is_pinned_to_journal(actor) and not where.group:
             # This node has a replica.
             soft = actor.can_change_node and (where.soft or not where.node)
@@ -470,12 +501,16 @@ class ActorManager:
     def _is_pinned_to_journal(self, actor: Actor) -> bool:
         """Return whether the actor must restart on the node that has its journal."""
         journal_node = actor.journal_node
+        if actor.can_change_node and journal_node in actor.where.failed_nodes:
+            return False
         return bool(journal_node) and (
             not actor.can_change_node or self.is_node_available(journal_node)
         )
 
     def _find_shared_worker(self, actor: Actor) -> None:
         place = actor.journal_node if self._is_pinned_to_journal(actor) else b""
+        if not place and actor.load_failures is not None:
+            place = self._untried_node_for(actor) or b""
         kind = SharedWorkerKind(actor.env, actor.is_journaled, place)
         if (shared_worker := self.shared_workers.assign(actor.actor, kind)) is not None:
             self._join_shared_worker(actor, shared_worker)
@@ -592,6 +627,7 @@ class ActorManager:
             self._end(actor, error, CRASHED)
             return
         actor.state, actor.moves_from, actor.alive_since = ALIVE, b"", self.clock()
+        actor.load_failures = None
         self._release_killed(actor_id)
         if actor.is_journaled and not actor.survives_node:
             self._require_journal(actor)
@@ -601,8 +637,51 @@ class ActorManager:
         if actor.unreferenced:
             self._end_if_unreferenced(actor)
 
+    def load_failed(
+        self, worker: ProcessId, actor_id: ActorId, incarnation: int, error: bytes
+    ) -> None:
+        """Handle ACTOR_LOAD_FAILED: move the actor to another node, or end it after the last."""
+        actor = self.actors.get(actor_id)
+        if actor is None or actor.worker != worker or actor.incarnation != incarnation:
+            return
+        before = actor.load_failures or _LoadFailures(frozenset(), error, incarnation)
+        nodes = before.nodes | {node_of(worker)}
+        actor.load_failures = _LoadFailures(nodes, before.error, incarnation)
+        may_have_state = actor.is_journaled and (actor.has_journal or actor.restart_count)
+        if (may_have_state and not actor.can_change_node) or not self._untried_node_for(actor):
+            self._end(actor, before.error, CRASHED)
+            return
+        if not actor.can_change_node:
+            actor.journal_node = b""  # Nothing has run, so the next node begins a new journal.
+        if worker in self.shared_workers.kinds:
+            self._detach_from_worker(actor)
+            self._skip_incarnation(actor)
+            self._find_worker(actor)
+        else:
+            self._kill_for_restart(worker, _NOT_LOADED)
+
+    def _untried_node_for(self, actor: Actor) -> NodeId | None:
+        where, details = actor.where, actor.details
+        needs = {} if actor.shared else {**details["placement"], **details["resources"]}
+        return self.untried_node(where, where.amounts(read_request(needs)))
+
+    def _skip_incarnation(self, actor: Actor) -> None:
+        """Begin the next incarnation without using up a restart, because this one never ran."""
+        count = actor.details.get("load_failures", 0) + 1
+        actor.details = {**actor.details, "load_failures": count}
+        actor.incarnation += 1
+        actor.state = RESTARTING
+        actor.cause, actor.crash, actor.started_calls = actor.cause or _NOT_LOADED, None, {}
+        self._publish(actor)
+
     def upgraded(
-        self, worker: ProcessId, actor_id: ActorId, class_id: bytes, class_name: str, methods: Any
+        self,
+        worker: ProcessId,
+        actor_id: ActorId,
+        class_id: bytes,
+        class_name: str,
+        methods: Any,
+        script_modules: list[str] | None,
     ) -> Actor | None:
         """Handle ACTOR_UPGRADED: restarts and new handles use this class. Return the actor."""
         actor = self.actors.get(actor_id)
@@ -610,6 +689,8 @@ class ActorManager:
             return None
         actor.class_id = class_id
         actor.details = {**actor.details, "class": class_name, "methods": methods}
+        if script_modules is not None:
+            actor.details["script_modules"] = script_modules
         self.commands.append(RecordActorState(actor_id))
         return actor
 
@@ -931,6 +1012,9 @@ class ActorManager:
         lost: bool = False,
     ) -> bool:
         """Begin the next incarnation, or end the actor. Return whether it needs a new worker."""
+        if actor.load_failures is not None and actor.load_failures.incarnation == actor.incarnation:
+            self._skip_incarnation(actor)
+            return True
         if (crash := actor.reported_crash) is not None:
             cause, reason, started_calls = crash.summary, CRASHED, crash.started_calls
         may_restart = actor.restarts_left != 0 and self._is_still_referenced(actor)

@@ -200,28 +200,44 @@ def _kill(node: NodeInterface, command: scheduling.Kill) -> None:
 
 
 def _tasks_failed(
-    node: NodeInterface, client: bytes, first: int, items: list[int], name: str, error: Exception
+    node: NodeInterface,
+    client: bytes,
+    first: int,
+    items: list[int],
+    name: str,
+    error: Exception,
+    failure: bytes = b"",
 ) -> None:
     for item in items[:_EVENTS_MAX]:
         node.local_tables.task_failed(client, first + item, name, str(error))
     node.local_tables.function_stats.add(name, False, ran=len(items), failed=len(items), busy_s=0.0)
-    failure = outcome.error(encode_exception(error, where="node"))
+    failure = failure or outcome.error(encode_exception(error, where="node"))
     node.sender.send(client, messages.TASK_FAILED, first, items, failure)
 
 
 def _end_tasks(
-    node: NodeInterface, command: scheduling.Fail | scheduling.Unschedulable, error: Exception
+    node: NodeInterface,
+    command: scheduling.Fail | scheduling.Unschedulable,
+    error: Exception,
+    failure: bytes = b"",
 ) -> None:
-    """Fail tasks, and notify their submitter or the lineage reconstruction that ran them."""
+    """Fail tasks, and notify their submitter or the lineage reconstruction that ran them.
+
+    Args:
+        failure: the outcome for the submitter, if a worker has already encoded the error.
+    """
     client, first, items = command.client, command.first, command.items
     if command.is_reconstruction:
         numbers = [first + item for item in items]
         node.objects.reconstruction.failed(client, numbers, str(error))
     else:
-        _tasks_failed(node, client, first, items, command.name, error)
+        _tasks_failed(node, client, first, items, command.name, error, failure)
 
 
 def _fail(node: NodeInterface, command: scheduling.Fail) -> None:
+    if command.load_error:
+        _end_tasks(node, command, errors.SerializationError(command.reason), command.load_error)
+        return
     kind = errors.OutOfMemoryError if command.out_of_memory else errors.WorkerCrashedError
     error = kind(
         f"task {command.name} did not finish: {command.reason}; its max_retries are used up"
@@ -303,9 +319,11 @@ def _started_calls_of(receiver: bytes, actor: manager.Actor) -> Any:
     """Return the receiver's last call that had started in the actor's previous incarnation.
 
     For a node, the result maps each of its processes to that call. None means unknown, and -1 that
-    the actor's journal deduplicates the calls.
+    the actor's journal deduplicates the calls, or that no incarnation has run any.
     """
     if actor.is_journaled:
+        return -1
+    if actor.incarnation and not actor.restart_count:
         return -1
     started_calls = actor.started_calls
     if started_calls is None:

@@ -43,6 +43,8 @@ def notification_handlers(node: NodeInterface) -> Handlers:
         messages.BLOCKED: scheduler.blocked,
         messages.UNBLOCKED: scheduler.unblocked,
         messages.STEAL_REPLY: scheduler.reclaimed,
+        messages.LOAD_FAILED: scheduler.load_failed,
+        messages.ACTOR_LOAD_FAILED: actor_manager.load_failed,
         messages.LEASE: scheduler.lease,
         messages.RETURN_LEASE: scheduler.unlease,
         messages.ACTOR_ARGUMENTS: actor_manager.arguments_arrived,

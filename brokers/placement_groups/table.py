@@ -12,7 +12,7 @@ from typing import Any
 from zray._records import frozen
 from zray.errors import OptionError, RemoteProtocolError
 from zray.protocol.autoscaling import Shape
-from zray.protocol.ids import NodeId
+from zray.protocol.ids import NodeId, node_of
 from zray.protocol.labels import parse_selector
 from zray.protocol.limits import BUNDLES_MAX
 from zray.protocol.packing import packb, unpackb
@@ -80,7 +80,7 @@ class GroupSpec:
     def requests(self) -> tuple[PlacementRequest, ...]:
         """The bundles as input for plan()."""
         return tuple(
-            PlacementRequest(amounts, parse_selector(selector))
+            PlacementRequest(amounts, parse_selector(selector), origin=node_of(self.group))
             for amounts, selector in self.bundles
         )
 

@@ -24,6 +24,7 @@ from zray.protocol.limits import (
     HELLO_TIMEOUT_S,
     UNNAMED_CONNECTIONS_MAX,
 )
+from zray.protocol.task_validators import is_script_modules
 
 from .loop import Loop
 from .registry import Processes
@@ -192,6 +193,8 @@ class Handshakes:
         path = details.get("path", [])
         if type(path) is not list or not all(type(entry) is str for entry in path):
             raise errors.RemoteProtocolError("HELLO with a malformed path")
+        if not is_script_modules(details.get("script_modules")):
+            raise errors.RemoteProtocolError("HELLO with malformed script_modules")
         env_vars = details.get("env_vars", {})
         if type(env_vars) is not dict or not all(
             type(text) is str for pair in env_vars.items() for text in pair

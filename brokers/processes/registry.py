@@ -104,6 +104,7 @@ class Processes:
             "job": job,
             "path": process.details.get("path", []),
             "cwd": process.details.get("cwd"),
+            "script_modules": process.details.get("script_modules"),
             "namespace": process.details.get("namespace") or "",
             "env_vars": process.details.get("env_vars", {}),
             "errors": process.details.get("errors", True),

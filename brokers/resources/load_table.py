@@ -17,6 +17,7 @@ from typing import Any
 from zray.errors import RemoteProtocolError
 from zray.protocol.peer_validators import is_load
 from zray.protocol.units import CPU, RESOURCE_UNITS
+from zray.protocol.version import PYTHON
 
 ALIVE, DRAINING, DEAD = "ALIVE", "DRAINING", "DEAD"
 
@@ -44,6 +45,7 @@ class NodeLoad:
         store_bytes: the bytes in use in the object store.
         store_bytes_max: the capacity of the object store.
         state: ALIVE, DRAINING or DEAD. Only an ALIVE node gets work.
+        python: the minor version of the node's Python, such as "3.12".
     """
 
     node: bytes
@@ -57,6 +59,7 @@ class NodeLoad:
     store_bytes: int = 0
     store_bytes_max: int = 0
     state: str = ALIVE
+    python: str = PYTHON
     slots: float = field(init=False, compare=False)
     """The number of one-CPU tasks that the node runs at once. A node without CPUs counts as 1."""
 
@@ -83,6 +86,7 @@ class NodeLoad:
             self.store_bytes,
             self.store_bytes_max,
             self.state,
+            self.python,
         ]
 
 

@@ -11,7 +11,7 @@ See section 4.2.2 of the Ray paper (OSDI 2018).
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from zray.errors import RemoteProtocolError
@@ -57,6 +57,8 @@ class PlacementRequest:
         soft: whether another node is acceptable if that node is gone.
         strategy: DEFAULT or SPREAD.
         preferred: soft label conditions. A node that meets them goes before one that does not.
+        failed_nodes: the nodes that could not load the work.
+        origin: the node whose Python has pickled the work, if it is not the table's own.
     """
 
     amounts: Mapping[str, int]
@@ -65,6 +67,8 @@ class PlacementRequest:
     soft: bool = False
     strategy: str = DEFAULT
     preferred: tuple[LabelCondition, ...] = ()
+    failed_nodes: frozenset[bytes] = frozenset()
+    origin: bytes = field(default=b"", compare=False)  # Equal groups share a queue.
 
     def __post_init__(self) -> None:
         if self.strategy not in (DEFAULT, SPREAD):
@@ -76,7 +80,32 @@ class PlacementRequest:
         return self.amounts.get(CPU, 0) / RESOURCE_UNITS or 1.0
 
     def may_run_on(self, table: LoadTable, node: bytes) -> bool:
-        """Return whether the node has the required labels and total resources. Ignores affinity."""
+        """Return whether the node has the labels and total resources, and is not avoided.
+
+        The result does not depend on which node an affinity names.
+        """
+        return self._fits(table, node) and not self.avoids(table, node)
+
+    def avoids(self, table: LoadTable, node: bytes) -> bool:
+        """Return whether another node fits, and is more likely to load the work.
+
+        A node with another Python or an earlier failure is the last resort, and is not excluded.
+        The work then runs or fails with the reason, instead of waiting for ever.
+        """
+        doubt = self._doubt(table, node)
+        if not doubt or (self.node and not self.soft):
+            return False
+        return any(
+            self._doubt(table, each) < doubt and self._fits(table, each)
+            for each in table.candidates
+        )
+
+    def _doubt(self, table: LoadTable, node: bytes) -> int:
+        origin = table.rows.get(self.origin) or table.rows.get(table.own)
+        has_other_python = origin is not None and table.rows[node].python != origin.python
+        return 2 * has_other_python + (node in self.failed_nodes)
+
+    def _fits(self, table: LoadTable, node: bytes) -> bool:
         if self.rules:
             labels = table.rows[node].labels
             if not all(rule.matches(labels) for rule in self.rules):
@@ -122,6 +151,7 @@ class NodeConstraints:
         group: the placement group, or b"".
         bundle: the bundle index within the group, or -1 for any bundle.
         for_locality: the scheduler chose `node` for data locality; the user did not ask for it.
+        failed_nodes: the nodes that could not load the work.
     """
 
     rules: tuple[LabelCondition, ...] = ()
@@ -132,23 +162,38 @@ class NodeConstraints:
     group: bytes = b""
     bundle: int = -1
     for_locality: bool = False
+    failed_nodes: frozenset[bytes] = frozenset()
 
     def request(self, amounts: Mapping[str, int]) -> PlacementRequest:
         """Return the request for these amounts under these constraints."""
         return PlacementRequest(
-            amounts, self.rules, self.node, self.soft, self.strategy, self.preferred
+            amounts,
+            self.rules,
+            self.node,
+            self.soft,
+            self.strategy,
+            self.preferred,
+            self.failed_nodes,
         )
 
     def amounts(self, amounts: Mapping[str, int]) -> dict[str, int]:
         """Return the amounts under the resource names of the pool that they are drawn from."""
         return in_group(amounts, self.group, self.bundle)
 
+    def without_failed_affinity(self) -> NodeConstraints:
+        """Return the constraints without a soft affinity for a node that has failed."""
+        if self.soft and self.node in self.failed_nodes:
+            return replace(self, node=b"", soft=False, for_locality=False)
+        return self
+
     def without_preferences(self) -> NodeConstraints:
         """Return the constraints without soft node affinity and soft label conditions."""
         if not (self.preferred or (self.node and self.soft)):
             return self
         node = b"" if self.soft else self.node
-        required = NodeConstraints(self.rules, node, group=self.group, bundle=self.bundle)
+        required = NodeConstraints(
+            self.rules, node, group=self.group, bundle=self.bundle, failed_nodes=self.failed_nodes
+        )
         return ANYWHERE if required == ANYWHERE else required
 
 

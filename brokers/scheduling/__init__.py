@@ -15,6 +15,7 @@ Files (P = pure state machine, S = does I/O):
     feasibility.py         P  whether work may run on this node, or fits on another
     group_states.py        P  which placement groups exist, and which have been removed
     retries.py             P  retries or fails the tasks of a dead worker
+    load_failures.py       P  moves tasks that a node cannot load to other nodes
     auto_resources.py      P  automatic sizing for memory="auto" and num_cpus="auto"
     oom_policy.py          P  holds tasks back and kills workers under memory pressure
     work_stealing.py       P  takes unstarted tasks away from stuck workers

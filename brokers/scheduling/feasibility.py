@@ -66,7 +66,17 @@ class Feasibility:
             return False
         if where.preferred and self._prefers_other_node(where, amounts):
             return False
+        if where.failed_nodes and where.request(amounts).avoids(self.table, self.table.own):
+            return False
         return not state.resources.infeasible(amounts)
+
+    def untried_node(self, where: NodeConstraints, amounts: Mapping[str, int]) -> bytes | None:
+        """Return a node that may run the work and has not failed to load it, if there is one."""
+        if where.node and not where.soft:
+            return None
+        request, table = where.request(amounts), self.table
+        untried = (node for node in table.candidates if node not in where.failed_nodes)
+        return next((node for node in untried if request.may_run_on(table, node)), None)
 
     def is_feasible(self, key: SchedulingKey) -> bool:
         """Return whether any current node could run a task with this key if it were idle."""

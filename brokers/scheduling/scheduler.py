@@ -45,7 +45,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from zray.protocol import messages
-from zray.protocol.ids import is_external_process
+from zray.protocol.ids import is_external_process, node_of
 from zray.protocol.limits import (
     WORKER_BACKLOG_TASKS_MAX,
     WORKER_BACKLOG_US,
@@ -61,6 +61,7 @@ from .exiting_workers import ExitingWorkers
 from .feasibility import Feasibility
 from .group_states import GroupStates
 from .idle_offers import IdleOffers
+from .load_failures import LoadFailure, LoadRetries, avoid_nodes
 from .oom_policy import OomPolicy
 from .queues import missing_ranges
 from .remote_grants import RemoteGrants
@@ -161,6 +162,7 @@ class Scheduler:
         )
         self.exiting_workers = ExitingWorkers(resources)
         self.retries = TaskRetries(self.commands, groups, partial(self.queue, front=True))
+        self._load_retries = LoadRetries(state, self.feasibility, partial(self.queue, front=True))
         self.failed_starts = 0
         """The number of consecutive workers that died during startup. It sets the backoff for
         forks."""
@@ -225,6 +227,8 @@ class Scheduler:
 
     def queue(self, work: Range, *, front: bool = False) -> None:
         """Queue a range, or fail it if no node can ever run it."""
+        if work.task_class.failed_nodes:
+            avoid_nodes(work, work.task_class.failed_nodes)
         if work.scheduling_key.where is not ANYWHERE:
             reason = self.spillback.why_unschedulable(
                 work.scheduling_key.where, work.scheduling_key.amounts
@@ -738,6 +742,21 @@ class Scheduler:
         stolen = self.work_stealing.take_stolen(worker, rows)
         for work in self.speculation.filter_stolen(worker, stolen):
             self.queue(work, front=True)
+        self._after_return(worker)
+
+    def load_failed(self, process: bytes, *fields: Any) -> None:
+        """Handle LOAD_FAILED: try the returned tasks on another node, or fail them."""
+        worker, failure = self.workers.get(process), LoadFailure(*fields)
+        if worker is None:
+            return
+        returned = self.work_stealing.take_returned(
+            worker, failure.client, failure.first, failure.low, failure.high
+        )
+        for work in self.speculation.filter_stolen(worker, returned):
+            self._load_retries.returned(work, node_of(process), failure)
+        self._after_return(worker)
+
+    def _after_return(self, worker: WorkerState) -> None:
         if not worker.outstanding:
             self._worker_drained(worker)
         self.schedule()

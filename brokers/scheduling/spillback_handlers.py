@@ -39,6 +39,7 @@ WORK_MESSAGES = frozenset((messages.FINISHED, messages.RECONSTRUCTED, messages.A
 WORK_RPCS = frozenset(
     (
         *(messages.STEAL_REPLY, messages.ACTOR_EXIT, messages.ACTOR_KILLED),
+        *(messages.LOAD_FAILED, messages.ACTOR_LOAD_FAILED),
         *(messages.ACTOR_CRASHED, messages.ACTOR_UPGRADED, messages.BLOCKED, messages.UNBLOCKED),
     )
 )

@@ -110,6 +110,7 @@ class TaskClass:
         "auto_resources",
         "client",
         "estimate_us",
+        "failed_nodes",
         "has_names",
         "is_measured",
         "key",
@@ -141,6 +142,8 @@ class TaskClass:
         self.where = where = read_where(spec.where)
         amounts = where.amounts(read_request(spec.resources))
         self.scheduling_key = SchedulingKey(amounts, tuple(sorted(spec.env_vars.items())), where)
+        self.failed_nodes: frozenset[bytes] = frozenset()
+        """The nodes that could not load the function (load_failures.py)."""
         self.estimate_us = float(TASK_ESTIMATE_US)
         self.is_measured = False
         """The estimate is based on a measurement."""
@@ -547,6 +550,8 @@ class Fail:
     """The tasks ran for lineage reconstruction, so their submitter is not notified."""
     out_of_memory: bool = False
     """Memory ran out although no other task was running."""
+    load_error: bytes = b""
+    """The outcome from the last worker, if no node could load the tasks."""
 
 
 @define

@@ -147,6 +147,27 @@ class WorkStealing:
                 stolen.append(self._take(worker, work, low, high))
         return stolen
 
+    def take_returned(
+        self, worker: WorkerState, client: bytes, first: int, low: int, high: int
+    ) -> list[Range]:
+        """Remove the items that a worker has returned by itself. Return those that must still run.
+
+        They may be in the middle of a range, whose end a STEAL_REPLY in transit gives up.
+        """
+        returned = []
+        for work in list(worker.outstanding):
+            start, end = max(low, work.low), min(high, work.high)
+            if (work.task_class.client, work.first) != (client, first) or start >= end:
+                continue
+            is_withdrawn = isinstance(work, Withdrawn)
+            if end < work.high:
+                rest = Withdrawn(work.tail(end)) if is_withdrawn else work.tail(end)
+                worker.outstanding.insert(worker.outstanding.index(work) + 1, rest)
+                work.high = end
+            taken = self._take(worker, work, start, end)
+            returned += [] if is_withdrawn else [taken]
+        return returned
+
     def _take(self, worker: WorkerState, work: Range, low: int, high: int) -> Range:
         stolen = work.tail(low)
         work.high = low

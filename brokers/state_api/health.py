@@ -7,6 +7,7 @@ status of a cluster combines the results of all nodes.
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -57,6 +58,7 @@ def problems(node: NodeComponents, *, not_repeatable: int) -> Iterator[str]:
     if node.cluster is not None:
         yield from _cluster(node, node.cluster)
         yield from _journals(node.cluster)
+        yield from _python(node)
 
 
 # -- this node -------------------------------------------------------------------------------------
@@ -215,6 +217,21 @@ def _cluster(node: NodeComponents, cluster: ClusterComponents) -> Iterator[str]:
                 f" {clock.ahead_s:+.1f} s"
             )
     yield from _gcs(node, cluster, cluster.gcs())
+
+
+def _python(node: NodeComponents) -> Iterator[str]:
+    """Yield the problem of this node if another version of Python is at least as common."""
+    table = node.scheduler.spillback.table
+    counts = Counter(table.rows[each].python for each in table.candidates)
+    own = table.rows[table.own].python
+    own_count = counts.pop(own, 0)
+    for other, count in counts.most_common(1):
+        if count >= own_count and table.own in table.candidates:
+            yield (
+                f"node {table.own.hex()} runs Python {own}, and {count} of the other nodes"
+                f" Python {other}: it cannot load the work of programs with Python {other}, and"
+                " gets none that another node can run. Start all nodes with the same minor version"
+            )
 
 
 def _journals(cluster: ClusterComponents) -> Iterator[str]:

@@ -181,7 +181,7 @@ def _actor_row(node: NodeComponents, actor: Actor, other_copy: NodeId) -> dict[s
         "is_detached": spec["detached"],
         "is_served": actor.is_served,
         "isolation": spec["isolation"],
-        "num_restarts": actor.incarnation,
+        "num_restarts": actor.restart_count,
         "restarts_left": actor.restarts_left,
         "restarts": _restart_rows(node, () if actor.restarts is None else actor.restarts.history),
         "restart_in_s": actor.backoff_left_s(node.loop.now),

@@ -49,6 +49,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
         *("zray._method_signature", "zray._dynamic_returns", "zray.logging_config"),
         *(
             "zray._durable",
+            "zray._remote_durable",
             "zray._upgrade",
             "zray.supervision",
             "zray.keyed_actors",

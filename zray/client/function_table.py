@@ -25,6 +25,7 @@ class FunctionTable:
         self._rpc = rpc
         self._hooks = hooks
         self._exported: dict[bytes, bool] = {}
+        self._postponed: dict[bytes, bytes] = {}
         self.independent: set[bytes] = set()
         """The functions that do not seem to need the job's preloaded modules."""
         self.families = ClosureFamilies()
@@ -38,6 +39,9 @@ class FunctionTable:
             modules: if the code mentions none of these, its id is added to `independent`.
         """
         function_id, data, refs = export(code)
+        for entry in self._postponed.items():
+            self.put(*entry)
+        self._postponed = {}
         if modules and not any(_mentions(data, name) for name in modules):
             self.independent.add(function_id)
         if function_id not in self._exported:
@@ -54,6 +58,10 @@ class FunctionTable:
                 mark_exported = (partial(self._exported.__setitem__, digest, True),)
                 outbox = self._connection.session.outbox
                 outbox.call(messages.PUT_FUNCTION, digest, data, then=mark_exported)
+
+    def put_with_next(self, digest: bytes, data: bytes) -> None:
+        """Store data before the next export. A program that only calls actors never sends it."""
+        self._postponed = {**self._postponed, digest: data}
 
     def fetch(self, digest: bytes) -> bytes:
         """Return the data that any process has stored under this hash."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 
@@ -14,6 +15,8 @@ class JobState:
         """The runtime_env that submitted tasks and actors inherit, as environment variables."""
         self.uploads: dict[Any, tuple[str, list[Any]]] = {}
         """The uploaded directories and modules of runtime_envs, by their contents."""
+        self.script_modules: Sequence[str] | None = None
+        """The row of ScriptModules that the driver has sent, if any."""
         self.captured_group: list[Any] | None = None
         """The placement group, in its wire form, that the running task or actor submits to."""
         self.failed = False

@@ -50,7 +50,8 @@ def env_vars_for(
 
         parts = upload(runtime, runtime_env)
         if PRELOAD in parts:
-            parts[PRELOAD_PATH] = import_paths()  # A node learns the job's only after a fork.
+            # A node learns the job's details only after a fork.
+            parts[PRELOAD_PATH] = import_paths() | {"script_modules": runtime.job.script_modules}
         variables = merge_runtime_env(runtime.job.env_vars, parts)
     # GPU and non-GPU tasks must not share workers: CUDA reads the visible devices only once.
     variables.pop(GPU_VARIABLE, None)

@@ -21,6 +21,7 @@ class ExecutionInfo:
         "group",
         "has_ended",
         "incarnation",
+        "is_restarted",
         "is_serial",
         "journal_path",
         "methods",
@@ -42,6 +43,7 @@ class ExecutionInfo:
         self.printed_name = ""
         """The prefix of the actor's output in the driver: its class name or its repr()."""
         self.incarnation = 0
+        self.is_restarted = False
         self.has_ended = False
         """Whether this incarnation of the actor has ended, which its timers then do too."""
         self.is_serial = False

@@ -309,6 +309,8 @@ def _start(
                 f"{name!r} is an actor and not a group: choose another name", name=name
             )
         return existing
+    if type(options.durable) is str and runtime.is_remote_driver:
+        cls = cls._in_cluster_directory()
     spec = GroupSpec(_member_class(cls), args, kwargs, size, name, namespace)
     # The coordinator dies with its creator's node anyway, so no other node should be able to take
     # it down. In a captured placement group it inherits that group instead, for its members.

@@ -3,6 +3,8 @@
 archives.py           Packs directories and modules into reproducible zip files.
 backup_file.py        The file format of a GCS backup.
 durable_directory.py  The permissions, file names and locks of a `durable=` directory.
+durable_placement.py  Decides which machine has the `durable=` directory of a remote driver.
+durable_site.py       The stored record of that decision.
 fsync.py              Makes directory entries durable.
 gitignore.py          Matches paths against gitignore patterns.
 journal_store.py      The journals that outlive a node, and their manifests.
@@ -14,6 +16,7 @@ node_release.py       Detects a running node of an incompatible release.
 paths.py              Names that are not UTF-8, the limit of socket paths, the place of journals.
 requirements.py       Rewrites pip requirements so that they mean the same on every node.
 resources.py          Detects the CPUs, memory and GPUs that this process may use.
+script_folder.py      Finds the running script's folder, and the source files below it.
 seed_addresses.py     Caches the addresses of a cluster's voters.
 state_directory.py    The persistent directory of a node that has no --dir.
 text_files.py         Decodes text files that were saved by Windows tools.

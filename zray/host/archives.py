@@ -46,9 +46,41 @@ class _Patterns(NamedTuple):
 
     source: str
     """".gitignore", ".rayignore" or "excludes"."""
-    relative_dir: str
-    """The patterns' directory, relative to the root: "" or a path that ends with "/"."""
+    directory: str
+    """The patterns' directory. It ends with "/"."""
     ignored: IgnorePatterns
+
+
+class IgnoreRules(NamedTuple):
+    """The patterns that apply in a directory, outermost first."""
+
+    patterns: tuple[_Patterns, ...]
+
+    @classmethod
+    def of(cls, directory: str, excludes: Iterable[str]) -> IgnoreRules:
+        """Return the default patterns and `excludes`, which are relative to `directory`."""
+        lines = (*_ALWAYS_EXCLUDED, *(re.sub(r"^(!?)\./", r"\1", each) for each in excludes))
+        return cls((_Patterns("excludes", os.path.join(directory, ""), IgnorePatterns(lines)),))
+
+    def inside(self, directory: str) -> IgnoreRules:
+        """Return these rules with those of a directory's ignore files."""
+        patterns, directory = self.patterns, os.path.join(directory, "")
+        skips_git = os.environ.get(_SKIP_GITIGNORE_VARIABLE) == "1"
+        for source in [".rayignore"] if skips_git else [".rayignore", ".gitignore"]:
+            if os.path.isfile(directory + source):
+                with open(directory + source, "rb") as file:
+                    lines = file.read().removeprefix(codecs.BOM_UTF8).split(b"\n")
+                patterns += (_Patterns(source, directory, IgnorePatterns(map(os.fsdecode, lines))),)
+        return IgnoreRules(patterns)
+
+    def ignores(self, path: str, *, is_directory: bool) -> bool:
+        """Return whether any source excludes a path. Within a source the innermost file decides."""
+        by_source: dict[str, bool] = {}
+        for each in self.patterns:
+            is_match = each.ignored.match(path[len(each.directory) :], is_directory=is_directory)
+            if is_match is not None:
+                by_source[each.source] = is_match
+        return any(by_source.values())
 
 
 def list_entries(
@@ -67,11 +99,8 @@ def list_entries(
     prefix = f"{inside}/" if inside else ""
     try:
         if os.path.isdir(path):
-            patterns = (re.sub(r"^(!?)\./", r"\1", each) for each in excludes)
-            base_patterns = _Patterns(
-                "excludes", "", IgnorePatterns((*_ALWAYS_EXCLUDED, *patterns))
-            )
-            entries = sorted(_walk(path, prefix, "", [base_patterns], (os.path.realpath(path),)))
+            rules = IgnoreRules.of(path, excludes)
+            entries = sorted(_walk(path, prefix, "", rules, (os.path.realpath(path),)))
         else:
             entries = [_file_entry(prefix + os.path.basename(path), path, os.stat(path))]
     except OSError as error:
@@ -87,7 +116,7 @@ def _walk(
     directory: str,
     prefix: str,
     relative_dir: str,
-    ignored: list[_Patterns],
+    ignored: IgnoreRules,
     ancestors: tuple[str, ...],
 ) -> Iterator[ArchiveEntry]:
     """Yield the entries below a directory.
@@ -95,16 +124,16 @@ def _walk(
     Args:
         prefix: the prefix of all entry names.
         relative_dir: the directory's path relative to the root: "" or ending with "/".
-        ignored: the patterns that apply, outermost first.
+        ignored: the rules of the parent directories.
         ancestors: the real paths of this directory and its parents, to detect symlink cycles.
     """
-    ignored = [*ignored, *_ignore_files(directory, relative_dir)]
+    ignored = ignored.inside(directory)
     is_empty = True
     with os.scandir(directory) as entries:
         for entry in entries:
             relative_path = relative_dir + entry.name
             is_directory = entry.is_dir()
-            if _is_ignored(relative_path, ignored, is_directory=is_directory):
+            if ignored.ignores(entry.path, is_directory=is_directory):
                 continue
             if is_directory:
                 real = os.path.realpath(entry.path)
@@ -119,31 +148,6 @@ def _walk(
                 yield _file_entry(prefix + relative_path, entry.path, entry.stat())
     if is_empty and prefix + relative_dir:
         yield ArchiveEntry(prefix + relative_dir, directory, 0o755, 0, 0)
-
-
-def _ignore_files(directory: str, relative_dir: str) -> Iterator[_Patterns]:
-    sources = (
-        [".rayignore"]
-        if os.environ.get(_SKIP_GITIGNORE_VARIABLE) == "1"
-        else [".rayignore", ".gitignore"]
-    )
-    for source in sources:
-        if os.path.isfile(path := os.path.join(directory, source)):
-            with open(path, "rb") as file:
-                lines = file.read().removeprefix(codecs.BOM_UTF8).split(b"\n")
-            yield _Patterns(source, relative_dir, IgnorePatterns(map(os.fsdecode, lines)))
-
-
-def _is_ignored(relative_path: str, ignored: list[_Patterns], *, is_directory: bool) -> bool:
-    """Return whether any source excludes a path. Within one source the innermost file decides."""
-    by_source: dict[str, bool] = {}
-    for patterns in ignored:
-        is_match = patterns.ignored.match(
-            relative_path[len(patterns.relative_dir) :], is_directory=is_directory
-        )
-        if is_match is not None:
-            by_source[patterns.source] = is_match
-    return any(by_source.values())
 
 
 def _file_entry(name: str, path: str, status: os.stat_result) -> ArchiveEntry:

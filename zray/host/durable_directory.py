@@ -20,6 +20,7 @@ import stat
 import time
 
 from zray import errors
+from zray.host.durable_site import read_site
 from zray.host.fsync import make_directory, sync_directory
 from zray.protocol.packing import packb
 from zray.protocol.specs import DurableSpec
@@ -52,6 +53,12 @@ def prepare(directory: str, namespace: str, name: str) -> DurableSpec:
     """
     directory = os.path.abspath(directory)
     token_path = os.path.join(directory, "zray.id")
+    if (site := read_site(directory)) is not None:
+        raise errors.DurabilityError(
+            f"durable={directory!r} cannot be used here, because a zray:// driver has kept its"
+            f" state in {site}: connect to that cluster, replace this directory with that one, or"
+            " delete this one to start over"
+        )
     try:
         make_directory(directory, 0o700)
         _check_private(directory)
@@ -92,6 +99,19 @@ def is_visible(spec: DurableSpec) -> bool:
         return False
 
 
+def token_of(directory: str) -> str:
+    """Return a directory's random id, or "" if this user has no durable directory there."""
+    try:
+        return "" if read_site(directory) else _read_token(directory)
+    except (FileNotFoundError, NotADirectoryError, PermissionError):
+        return ""
+
+
+def has_state(directory: str) -> bool:
+    """Return whether any actor has a journal in a directory."""
+    return any(name.endswith(".journal") for name in os.listdir(directory))
+
+
 def _check_private(directory: str) -> None:
     status = os.stat(directory)
     if not stat.S_ISDIR(status.st_mode):
@@ -115,8 +135,8 @@ def lock(spec: DurableSpec, holder: str) -> None:
     if not is_visible(spec):
         raise errors.DurabilityError(
             f"{spec.directory} on {socket.gethostname()} is not the directory that the creator of"
-            f" actor {spec.name!r} sees: place the actor on the creator's machine, or use a shared"
-            " file system"
+            f" actor {spec.name!r} has named: let the actor run on the machine that has it, or use"
+            " a shared file system"
         )
     _check_private(spec.directory)
     path, deadline = f"{_stem(spec)}.lock", time.monotonic() + _LOCK_WAIT_S

@@ -76,3 +76,13 @@ def import_paths() -> dict[str, Any]:
     # Like the interpreter, resolve "" and relative entries against the working directory.
     path = [to_portable(os.path.join(cwd, entry)) for entry in sys.path]
     return {"path": path, "cwd": to_portable(cwd)}
+
+
+def folder_identity(path: str) -> str:
+    """Return a text that is equal only for the same directory of the same machine, or ""."""
+    try:
+        status = os.stat(path)
+        with open("/proc/sys/kernel/random/boot_id") as file:
+            return f"{file.read().strip()}:{status.st_dev}:{status.st_ino}"
+    except OSError:
+        return ""

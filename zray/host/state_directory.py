@@ -32,15 +32,16 @@ def state_path(directory: str) -> str:
     if not os.path.isabs(base):
         base = os.path.expanduser("~/.local/state")
     # Machines may share a home directory. TMPDIR is left out, because it may vary by login.
-    scope = os.fsencode(f"{_machine_id()}\0{os.environ.get('ZRAY_TMPDIR', '')}")
+    scope = os.fsencode(f"{machine_id()}\0{os.environ.get('ZRAY_TMPDIR', '')}")
     digest = hashlib.blake2b(scope, digest_size=6).hexdigest()
     return os.path.join(os.path.abspath(base), "zray", f"{os.path.basename(directory)}-{digest}")
 
 
-def _machine_id() -> str:
+def machine_id() -> str:
+    """Return a name of this machine that survives a reboot."""
     with contextlib.suppress(OSError), open("/etc/machine-id") as file:
-        if machine_id := file.read().strip():
-            return machine_id
+        if text := file.read().strip():
+            return text
     return os.uname().nodename
 
 

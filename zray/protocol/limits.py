@@ -132,6 +132,15 @@ ENVIRONMENT_SETUP_S = 600
 ENVIRONMENT_FILES_BYTES_MAX = 500 * 1024 * 1024
 """The maximum size of one directory or module of a runtime_env."""
 
+SCRIPT_MODULES_BYTES_MAX = 8 * 1024 * 1024
+"""The total size of the source files below a script's folder that are sent to other machines."""
+
+SCRIPT_MODULES_FILES_MAX = 2_000
+"""The number of source files below a script's folder that are sent to other machines."""
+
+SCRIPT_SEARCH_ENTRIES_MAX = 20_000
+"""The search for the source files below a script's folder ends after this many entries."""
+
 ENVIRONMENT_KEEP_S = 5.0
 """A node keeps the files of a runtime_env for this long after their last use."""
 

@@ -34,6 +34,7 @@ from .task_validators import (
     is_objects,
     is_range,
     is_report,
+    is_script_modules,
     is_stolen_range,
     is_task_number,
     is_task_spec,
@@ -521,6 +522,31 @@ STEAL_REPLY = _rpc(
     "The reply to STEAL_REQUEST: unstarted ranges [client, first, low, high] that the"
     " worker gives up.",
 )
+LOAD_FAILED = _rpc(
+    108,
+    "LOAD_FAILED",
+    "worker",
+    {
+        "client": is_process,
+        "first": is_count,
+        "low": is_count,
+        "high": is_count,
+        "failed_high": is_count,
+        "is_code": is_flag,
+        "reason": is_text,
+        "error": is_bytes,
+    },
+    "The worker returns the unstarted items [low, high), because it cannot load the code or the"
+    " arguments of those before failed_high. error is their outcome if no other node can.",
+)
+ACTOR_LOAD_FAILED = _rpc(
+    109,
+    "ACTOR_LOAD_FAILED",
+    "worker",
+    {"actor": is_object, "incarnation": is_count, "error": is_bytes},
+    "The worker lacks the actor's class, arguments or directory, and has run none of its calls."
+    " error is the cause of its death if no other node has them.",
+)
 LEASE = _rpc(
     53, "LEASE", "client", {"class_no": is_count}, "Requests an idle worker to call directly."
 )
@@ -574,6 +600,7 @@ ACTOR_UPGRADED = _rpc(
         "class_id": is_bytes,
         "class_name": is_text,
         "methods": dict_of(is_text, anything),
+        "script_modules": is_script_modules,
     },
     "The actor runs another class from now on.",
 )

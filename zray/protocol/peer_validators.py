@@ -123,9 +123,9 @@ _is_labels = dict_of(is_text, is_text)
 
 def is_load(value: Any) -> bool:
     """Check a load report, as NodeLoad.fields() writes it (brokers/resources/load_table.py)."""
-    if type(value) is not list or len(value) != 11:
+    if type(value) is not list or len(value) not in (11, 12):
         return False
-    node, incarnation, revision, total, available, labels, *numbers, state = value
+    node, incarnation, revision, total, available, labels, *numbers, state = value[:11]
     for number in (incarnation, revision, *numbers):
         if type(number) is not int or not 0 <= number < COUNT_MAX:
             return False
@@ -136,6 +136,7 @@ def is_load(value: Any) -> bool:
         and _is_labels(labels)
         and len(labels) <= _LABELS_MAX
         and state in ("ALIVE", "DRAINING", "DEAD")
+        and all(type(python) is str and len(python) <= 16 for python in value[11:])
     )
 
 

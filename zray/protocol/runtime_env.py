@@ -31,6 +31,21 @@ PRELOAD_OPTIONAL_VARIABLE = "ZRAY_WAITS_BRIEFLY"
 """The variable that marks workers for tasks that do not seem to need those modules."""
 
 
+class ScriptModules(NamedTuple):
+    """The source files below a script's folder. Jobs' details have it as "script_modules"."""
+
+    folder: str
+    identity: str
+    """The result of folder_identity(). A worker that has this very folder needs no copy."""
+    digest: str
+    """The hash of the archive in hex."""
+
+    @property
+    def code_id(self) -> bytes:
+        """The archive's key in the function table."""
+        return bytes.fromhex(self.digest)
+
+
 class LocalFiles(NamedTuple):
     """A local path that pip requirements refer to, as the submitter sees it."""
 

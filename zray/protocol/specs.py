@@ -86,6 +86,8 @@ class UpgradeSpec(NamedTuple):
     main_classes: dict[str, str]
     modules: list[str]
     """The user's importable modules that the class needs."""
+    script_modules: Sequence[str] | None = None
+    """A row of ScriptModules with the caller's current source files."""
 
 
 class RestartSpec(NamedTuple):
@@ -124,12 +126,14 @@ ActorSpec = TypedDict(
         "survives": NotRequired[str | None],
         "durable": NotRequired[Sequence[str] | None],  # A row of DurableSpec.
         "main_classes": NotRequired[dict[str, str]],  # See serialization/stored_code.py.
+        "script_modules": NotRequired[Sequence[str]],  # As UpgradeSpec has it, after an upgrade.
         "learns": NotRequired[Sequence[str]],  # As TaskSpec.auto_resources.
         "data_only": NotRequired[bool],
         "keeps_references": NotRequired[bool],  # Across a restart, as if it had a journal.
         "pins": NotRequired[list[bytes]],  # The objects that the node holds for the constructor.
         "creator": NotRequired[bytes],  # The actor that creates this one; the node removes it.
         "gpus": NotRequired[list[str]],  # Added by the node that starts the actor.
+        "load_failures": NotRequired[int],  # The incarnations that a node could not load.
         "is_revived": NotRequired[bool],  # The node has created it again, from its journal.
         "generation": NotRequired[int],  # Set by the owner node if it is in the journal catalog.
         "has_journal": NotRequired[bool],  # Set by the owner node: a restart needs the journal.

@@ -195,6 +195,7 @@ def _is_auto_resources(value: Any) -> bool:
     return type(value) is list and len(value) <= 2 and all(each in (CPU, MEMORY) for each in value)
 
 
+is_script_modules = or_none(row_of(is_text, is_text, is_text))
 _is_objects = list_of(is_object)
 _is_durable = or_none(row_of(is_text, is_text, is_text, is_text))
 _is_restart_spec = or_none(
@@ -224,6 +225,7 @@ def is_actor_spec(details: Any) -> bool:
         and is_placement(details.get("where"))
         and _is_auto_resources(details.get("learns", []))
         and _is_objects(details.get("pins", []))
+        and is_count(details.get("load_failures", 0))
         and _is_durable(details.get("durable"))
         and _is_restart_spec(details.get("restart_policy"))
         and ("creator" not in details or is_object(details["creator"]))

@@ -3,7 +3,12 @@
 PROTOCOL_VERSION in limits.py decides whether two releases can talk to each other.
 """
 
+import sys
+
 from . import limits
+
+PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
+"""Pickled code loads only in the same minor version of Python."""
 
 VERSION = "0.3.0"
 _EARLIER = {1: "zray 0.1.0", 2: "zray 0.1.0", 3: "zray 0.2.0"}

@@ -1,0 +1,303 @@
+"""A program needs no change for machines that lack its modules, its Python or its directories.
+
+The tests share a head, a worker and a laptop. Only the worker has the package `rare`, and only the
+head has `common`.
+"""
+
+import shutil
+import textwrap
+
+import pytest
+
+from tests.netns.conftest import temporary_hosts
+from tests.netns.hosts import HOME, NODE_DIRECTORY, PROJECT
+from tests.waiting import wait_until
+
+PRELUDE = """
+import os, sys, pytest, zray
+def on(name, code, **options):
+    return zray.remote(resources={name: 1}, **options)(code)
+def get(refs):
+    return zray.get(refs, timeout=40)
+def host():
+    return os.uname().nodename
+"""
+LIBRARY = """
+import os
+class Thing:
+    def host(self, *_):
+        return os.uname().nodename
+def host(*_):
+    return os.uname().nodename
+"""
+COUNTER = """
+class Counter:
+    def __init__(self, key=None):
+        self.count = 0
+    def add(self):
+        self.count += 1
+        return self.count
+def counter(name, directory, **options):
+    options |= {"name": name, "recovery": "state", "durable": directory, "num_cpus": 0}
+    return zray.remote(**options)(Counter).remote()
+zray.init(namespace="runs")
+"""
+
+
+def script(*parts):
+    return PRELUDE + "".join(map(textwrap.dedent, parts))
+
+
+@pytest.fixture(scope="module")
+def network(namespaces, run_folder):
+    with temporary_hosts(run_folder) as hosts:
+        head, worker = hosts.add("head"), hosts.add("worker")
+        laptop = hosts.add("laptop", behind_nat=True)
+        for host, names in ((head, ["common"]), (worker, ["rare"]), (laptop, ["common", "rare"])):
+            host.env["PYTHONPATH"] = f"{HOME}/library"
+            for name in names:
+                host.write(f"{HOME}/library/{name}.py", LIBRARY)
+        head.start_head()
+        worker.join(head)
+        laptop.connect(head)
+        yield hosts
+
+
+@pytest.fixture
+def machines(network):
+    for host in network.all:
+        for path in host.path(PROJECT).iterdir():
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
+    return network.all[:3]
+
+
+# -- modules ---------------------------------------------------------------------------------------
+
+
+def test_other_machines_import_the_current_modules_of_a_script(machines):
+    head, worker, _laptop = machines
+    for name in ("lazy.py", "tools/deep/leaf.py", "src/added.py", "secret.py", "app/__init__.py"):
+        head.write(name, "VALUE = 1")
+    head.write(".gitignore", "secret.py")
+    for host in (head, worker):
+        host.write("synced.py", "DATA = open(__file__ + '.txt').read()")
+        host.write("synced.py.txt", host.name)
+    worker.write("app/__init__.py", "VALUE = 1")
+    worker.write("app/model.py", "VALUE = 'stale'")
+    worker.write("app/built.py", "VALUE = 1")
+    program = """
+        from app import model
+        zray.init()
+        sys.path.insert(0, "src")
+        def look():
+            import added, app.built, lazy, pkgutil, synced, tools.deep.leaf
+            found = [each.name for each in pkgutil.iter_modules(app.__path__)]
+            assert found == ["built", "main", "model"], found
+            return model.VALUE, synced.DATA, os.getcwd()
+        with pytest.raises(ModuleNotFoundError, match="failed on node .*worker"):
+            get(on("worker", lambda: __import__("secret")).remote())
+        assert get(on("head", lambda: model.__file__).remote()) == model.__file__
+        print(*get(on("worker", look).remote()))
+    """
+    head.write("app/main.py", script(program))
+    for value in ("first", "edited"):
+        head.write("app/model.py", f"VALUE = {value!r}")
+        assert head.run("python", "-m", "app.main") == f"{value} worker {PROJECT}"
+
+
+def test_modules_work_beside_preload_and_a_working_dir_and_can_be_switched_off(machines):
+    head, worker, _laptop = machines
+    head.write("model.py", "import os\nPID = os.getpid()")
+    head.write("assets/text", "asset")
+    worker.write("model.py", "raise SystemExit('stale')")
+    program = """
+        import model
+        with zray.init(preload=["model"]):
+            is_forked = on("worker", lambda: model.PID != os.getpid(), max_calls=1)
+            assert any(get(is_forked.remote()) for _ in range(5))
+            read = lambda: model.PID and open("text").read()
+            own = {"working_dir": "assets"}
+            assert get(on("worker", read, runtime_env=own).remote()) == "asset"
+        open("other.py", "w").close()
+        with zray.init(send_modules=False), pytest.raises(ModuleNotFoundError):
+            get(on("worker", lambda: __import__("other")).remote())
+    """
+    head.python(script(program)).wait()
+
+
+def test_a_detached_actor_keeps_its_modules_and_an_upgrade_replaces_them(machines):
+    _head, _worker, laptop = machines
+    service = "class Service:\n    def version(self):\n        return {!r}"
+    laptop.write("shop/__init__.py", "")
+    laptop.write("shop/service.py", service.format("old"))
+    start = """
+        from shop.service import Service
+        zray.init(namespace="shop")
+    """
+    create = """
+        options = {"lifetime": "detached", "recovery": "state", "durable": True}
+        actor = zray.remote(name="service", max_restarts=5, **options)(Service).remote()
+        get(actor.version.remote())
+    """
+    upgrade = """
+        actor = zray.get_actor("service")
+        for step in ("restart", "upgrade", "restart"):
+            if step == "upgrade":
+                zray.upgrade(actor, Service)
+            else:
+                zray.kill(actor, no_restart=False)
+            print(get(actor.version.remote()))
+        zray.kill(actor, delete_state=True)
+    """
+    laptop.python(script(start, create)).wait()
+    laptop.write("shop/service.py", service.format("newer"))
+    assert laptop.python(script(start, upgrade)).wait().split() == ["old", "newer", "newer"]
+
+
+def test_a_detached_job_in_a_subfolder_has_its_modules_everywhere(machines):
+    head, _worker, _laptop = machines
+    head.write("scripts/model.py", LIBRARY)
+    head.write("scripts/job.py", script("import model\nget(on('worker', model.host).remote())"))
+    head.run("zray-node wait $(zray-node run --detach scripts/job.py)")
+
+
+# -- load failures ---------------------------------------------------------------------------------
+
+
+def test_work_that_one_node_cannot_load_runs_on_another(machines):
+    _head, _worker, laptop = machines
+    program = """
+        import common, rare
+        from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy as Affinity
+        zray.init()
+        (head,) = (row["NodeID"] for row in zray.nodes() if "head" in row["Resources"])
+        remote = lambda **options: zray.remote(scheduling_strategy=Affinity(head, True), **options)
+        task = remote(max_retries=0)(rare.host)
+        assert get([task.remote() for _ in range(200)]) == ["worker"] * 200
+        assert get(remote()(rare.host).map(range(500))) == ["worker"] * 500
+        use = remote(max_retries=0)(lambda thing: thing.host())
+        things = [rare.Thing(), common.Thing()] * 20
+        assert get([use.remote(each) for each in things]) == ["worker", "head"] * 20
+        assert get(use.map(things)) == ["worker", "head"] * 20
+        def stream():
+            yield rare.host()
+        assert get(list(remote()(stream).remote())) == ["worker"]
+
+        class User:
+            def __init__(self, thing):
+                assert not zray.get_runtime_context().was_current_actor_reconstructed
+            async def host(self):
+                return host()
+        assert get(remote()(User).remote(rare.Thing()).host.remote()) == "worker"
+        kept = {"recovery": "state", "name": "kept", "lifetime": "detached", "durable": True}
+        copied = {"recovery": "state", "survives": "node"}
+        for options in ({}, {"recovery": "replay"}, copied, kept):
+            actor = remote(**options)(rare.Thing).remote()
+            assert get([actor.host.remote() for _ in range(3)]) == ["worker"] * 3, options
+            zray.kill(actor)
+        for library, name in ((rare, "worker"), (common, "head")):
+            shared = zray.remote(isolation="shared")(library.Thing).remote()
+            assert get(shared.host.remote()) == name
+
+        advice = r"(?s)node \\w+ \\((head|worker), Python .*No module named.*py_modules"
+        for ref in (
+            on("head", rare.host).remote(),
+            zray.remote(lambda: (rare, common)).remote(),
+            use.remote(things),
+            *on("head", rare.host).map(range(3)),
+        ):
+            with pytest.raises(zray.exceptions.SerializationError, match=advice):
+                get(ref)
+        with pytest.raises(zray.exceptions.ActorDiedError, match=advice):
+            get(remote()(User).remote(things).host.remote())
+    """
+    laptop.python(script(program)).wait()
+
+
+def test_leased_tasks_leave_a_node_that_cannot_load_them(machines):
+    head, _worker, _laptop = machines
+    program = """
+        import importlib
+        class Rare:
+            def __reduce__(self):
+                return importlib.import_module, ("rare",)
+        task = zray.remote(lambda module: module and module.host())
+        for batch in ([Rare()], [None, Rare(), None]):
+            for _ in range(30):
+                get(task.remote(None))
+            hosts = get([task.remote(each) for each in batch])
+            assert hosts == [each and "worker" for each in batch]
+    """
+    head.python(script(program)).wait()
+
+
+def test_a_late_node_gets_the_modules_and_with_another_python_only_its_own_work(network, machines):
+    head, late = machines[0], network.add("late")
+    late.env["PYTHONPATH"] = f"{HOME}/library"
+    pretence = "from zray.protocol import version; version.PYTHON = '3.99'"
+    late.write(f"{HOME}/library/sitecustomize.py", pretence)
+    head.write("model.py", LIBRARY)
+    program = """
+        import model
+        zray.init()
+        input("connected")
+        assert get(on("late", model.host).remote()) == "late"
+        spread = zray.remote(scheduling_strategy="SPREAD")
+        assert "late" not in get(spread(model.host).map(range(30)))
+        assert "late" not in get([spread(model.Thing).remote().host.remote() for _ in range(3)])
+        group = zray.util.placement_group([{"CPU": 0.1}] * 3, strategy="SPREAD")
+        assert group.wait(30)
+        print(zray.util.placement_group_table(group)["bundles_to_node_id"])
+    """
+    driver = head.python(script(program))
+    driver.expect("connected")
+    late.join(head)
+    driver.send()
+    assert late.node_id() not in driver.wait()
+    assert f"node {late.node_id()} runs Python 3.99" in head.run("zray-node", "status")
+    cache = late.path(f"{NODE_DIRECTORY}/files")
+    wait_until(lambda: not any(cache.iterdir()), 30, what="the eviction of the modules")
+    late.run("zray-node", "stop")
+
+
+# -- durable directories ---------------------------------------------------------------------------
+
+
+def test_a_remote_driver_resumes_and_deletes_its_durable_state(machines):
+    _head, worker, laptop = machines
+    program = """
+        actors = [
+            counter("first", "runs/7", resources={"worker": 1}),
+            counter("spread", "runs/7", scheduling_strategy="SPREAD"),
+            counter("shared", "runs/7", isolation="shared"),
+            counter("detached", "runs/7", lifetime="detached"),
+            zray.ActorGroup(Counter, size=1, name="group", recovery="state", durable="runs/7"),
+        ]
+        keyed = zray.KeyedActors(Counter, name="keyed", shards=2, durable="runs/7")
+        print(get([each.add.remote() for each in (*actors, keyed["a"])]))
+        for each in actors:
+            zray.kill(each, delete_state="delete" in sys.argv)
+        keyed.close(delete_state="delete" in sys.argv)
+    """
+    first = laptop.python(script(COUNTER, program)).wait().splitlines()
+    assert first == [f"zray: durable='runs/7' starts empty in worker:{HOME}/runs/7", str([1] * 6)]
+    assert len([*worker.path(f"{HOME}/runs/7").glob("*.journal")]) == 7
+    assert laptop.python(script(COUNTER, program), "delete").wait() == str([2] * 6)
+    assert not [*worker.path(f"{HOME}/runs/7").glob("*.journal")]
+
+
+def test_a_remote_driver_never_starts_empty_while_its_state_is_absent(machines):
+    head, worker, laptop = machines
+    program = """
+        actor = counter("only", "absent", resources=dict.fromkeys(sys.argv[1:], 1))
+        print(get(actor.add.remote()))
+    """
+    laptop.write("count.py", script(COUNTER, program))
+    assert laptop.run("python count.py worker").endswith("\n1")
+    worker.run("zray-node", "stop")
+    place = f"worker:{HOME}/absent"
+    assert f"state in {place}" in laptop.run("ZRAY_ADDRESS=local python count.py", check=False)
+    shutil.rmtree(laptop.path("absent"))  # Another laptop has only the cluster's record.
+    assert f"its state is in {place}" in laptop.run("python count.py", check=False)
+    worker.join(head)
+    assert laptop.run("python count.py").endswith(f"resumes the state in {place}\n2")

@@ -1,0 +1,201 @@
+"""Finds, creates and deletes the `durable=` directories of a remote driver, through tasks.
+
+The place of a directory is recorded twice: in the GCS, for drivers on other machines, and in the
+driver's own directory of that name, for a cluster that has lost its tables.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+from zray import _global_state, errors
+from zray.host import durable_directory, durable_site
+from zray.host.durable_placement import ClusterDirectory, Site, Survey, choose_site
+from zray.host.state_directory import machine_id
+from zray.options.placement import group_strategy
+from zray.options.table import ActorOptions, TaskOptions
+from zray.protocol import messages
+from zray.protocol.autoscaling import EPHEMERAL_LABEL
+from zray.protocol.labels import parse_selector
+from zray.protocol.runtime_env import PRELOAD, parts_of
+from zray.protocol.specs import DurableSpec
+from zray.protocol.units import RESOURCE_UNITS
+from zray.protocol.version import PYTHON
+from zray.remote_function import RemoteFunction
+from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+_NAMESPACE = "zray.durable"
+_log = logging.getLogger("zray")
+
+
+def locate(options: ActorOptions) -> ClusterDirectory:
+    """Return the directory in the cluster that an actor's `durable` means, created if it is new.
+
+    Raises:
+        DurabilityError: the directory cannot be used, or its machine is absent.
+    """
+    name = os.path.normpath(str(options.durable))
+    path = os.path.abspath(os.path.expanduser(name))
+    marked = durable_site.read_site(path)
+    own = None if marked else _own_site(name, path)
+    registered = _registered(name)
+    recorded = marked or registered
+    nodes = _nodes_by_preference()
+    surveys, silent = _ask(nodes, _survey, name, [path, *([recorded.path] if recorded else [])])
+    has_state = own is not None and durable_directory.has_state(path)
+    site = choose_site(
+        name,
+        [*surveys.values()],
+        own=own,
+        own_has_state=has_state,
+        recorded=recorded,
+        silent=silent,
+    )
+    suitable = [node for node in surveys if _may_host(nodes[node], options)]
+    suitable.sort(key=lambda node: surveys[node].python != PYTHON)
+    if site is None:
+        node, site = _create_for(options, name, suitable)
+    else:
+        holders = [node for node in (*suitable, *surveys) if site in surveys[node].sites]
+        node = holders[0]
+    if own is None or (site.token, site.path) != (own.token, own.path):
+        if site != registered and not _register(name, site, registered):
+            return locate(options)  # Another driver has just created it.
+        if site != marked and (own or marked):
+            durable_site.write_site(path, site)
+        if site != marked:
+            _announce(name, site, recorded, has_state=surveys[node].sites.get(site, False))
+    return ClusterDirectory.of(site, bytes.fromhex(node))
+
+
+def _announce(name: str, site: Site, recorded: Site | None, *, has_state: bool) -> None:
+    """Tell the user about a directory that this driver's last run has not used."""
+    action = "resumes the state" if has_state else "starts empty"
+    loss = "" if recorded in (None, site) else f", because the earlier {recorded} is gone"
+    _log.warning("zray: durable=%r %s in %s%s", name, action, site, loss)
+
+
+def delete_state(spec: DurableSpec) -> None:
+    """Delete an ended actor's files on the machines that have its directory."""
+    seen, _silent = _ask(_nodes_by_preference(), durable_directory.is_visible, spec)
+    if not any(seen.values()):
+        raise errors.DurabilityError(
+            f"the state of actor {spec.name!r} was not deleted, because no running node has its"
+            f" directory {spec.directory}: start a node on that machine"
+        )
+    for node in filter(seen.get, seen):
+        _submit(_on(node), durable_directory.delete_state, spec).result()
+
+
+def _own_site(name: str, path: str) -> Site | None:
+    """Create the driver's own directory, by whose token a shared file system is recognized."""
+    try:
+        return _site(path, durable_directory.prepare(path, "", "").token)
+    except errors.DurabilityError:
+        if os.path.isabs(name) and not os.path.lexists(path):
+            return None  # The path names a volume that only the cluster has.
+        raise
+
+
+def _nodes_by_preference() -> dict[str, dict[str, Any]]:
+    """Return the nodes by id: the head first, and those that an autoscaler may remove last."""
+
+    def rank(row: dict[str, Any]) -> tuple[bool, bool, str]:
+        is_head = "node:__internal_head__" in row["Resources"]
+        return EPHEMERAL_LABEL in row["Labels"], not is_head, row["NodeID"]
+
+    rows = _global_state.runtime().rpc.request(messages.INSPECT, "nodes", {})
+    return {row["NodeID"]: row for row in sorted(rows, key=rank) if row["State"] == "ALIVE"}
+
+
+def _may_host(row: dict[str, Any], options: ActorOptions) -> bool:
+    _strategy, node, is_soft, selector, *_rest = options.constraints or ("", b"", False, {})
+    needs = {**options.placement_request(), **options.resource_request()}
+    return (
+        (is_soft or node.hex() in ("", row["NodeID"]))
+        and all(rule.matches(row["Labels"]) for rule in parse_selector(selector))
+        and all(row["Resources"].get(name, 0) >= needs[name] / RESOURCE_UNITS for name in needs)
+    )
+
+
+def _create_for(options: ActorOptions, name: str, suitable: list[str]) -> tuple[str, Site]:
+    strategy = options.scheduling_strategy
+    if options.placement_group not in (None, "default"):
+        index = options.placement_group_bundle_index
+        strategy = group_strategy(options.placement_group, index, False)
+    if getattr(strategy, "group", None) is None:
+        if not suitable:
+            raise errors.DurabilityError(
+                f"durable={name!r} cannot be created, because no running node has the resources"
+                " and labels that the actor asks for: add such a node first"
+            )
+        strategy = _on(suitable[0])
+    created: tuple[str, Site] = _submit(strategy, _create, name).result()
+    return created
+
+
+def _registered(name: str) -> Site | None:
+    data = _global_state.runtime().rpc.request(messages.KV, "get", [_NAMESPACE, os.fsencode(name)])
+    return None if data is None else durable_site.unpack_site(data, "the GCS")
+
+
+def _register(name: str, site: Site, before: Site | None) -> bool:
+    """Record a site in the GCS. Return False if another driver has recorded one first."""
+    entry = [_NAMESPACE, os.fsencode(name), durable_site.pack_site(site), before is not None]
+    return bool(_global_state.runtime().rpc.request(messages.KV, "put", entry)) or bool(before)
+
+
+# -- Tasks ---------------------------------------------------------------------------------------
+
+
+def _on(node: str) -> NodeAffinitySchedulingStrategy:
+    return NodeAffinitySchedulingStrategy(node, soft=False)
+
+
+def _submit(strategy: Any, function: Callable[..., Any], *args: Any) -> Any:
+    fields = {"num_cpus": 0, "scheduling_strategy": strategy, "name": "durable_directory"}
+    # A node must answer even if it lacks the modules that the job preloads.
+    options = replace(TaskOptions.parse(fields), runtime_env={PRELOAD: []})
+    return RemoteFunction(function, options).remote(*args)
+
+
+def _ask(
+    nodes: dict[str, dict[str, Any]], function: Callable[..., Any], *args: Any
+) -> tuple[dict[str, Any], list[str]]:
+    """Run a function on each node. Return the results by node, and a text for each failure."""
+    results, failures = {}, []
+    for node, ref in [(node, _submit(_on(node), function, *args)) for node in nodes]:
+        try:
+            results[node] = ref.result()
+        except errors.ZrayError as error:
+            failures.append(f"node {node} ({nodes[node]['NodeName']}), which fails with: {error}")
+    return results, failures
+
+
+def _site(path: str, token: str) -> Site:
+    return Site(os.uname().nodename, machine_id(), path, token)
+
+
+def _path_here(name: str) -> str:
+    """Resolve a path as scp does. A worker's current directory may differ in the next run."""
+    return os.path.normpath(os.path.join(os.path.expanduser("~"), os.path.expanduser(name)))
+
+
+def _survey(name: str, paths: list[str]) -> Survey:
+    # Release 0.2 resolved the directory of a detached actor in the worker's current directory.
+    has_copy = "working_dir" in parts_of(_global_state.runtime().job.env_vars)
+    sites = {
+        _site(path, token): durable_directory.has_state(path)
+        for path in (*paths, _path_here(name), *([] if has_copy else [os.path.abspath(name)]))
+        if (token := durable_directory.token_of(path))
+    }
+    return Survey(os.uname().nodename, machine_id(), PYTHON, sites)
+
+
+def _create(name: str) -> tuple[str, Site]:
+    spec = durable_directory.prepare(_path_here(name), "", "")
+    return _global_state.runtime().connection.node.hex(), _site(spec.directory, spec.token)
