@@ -21,7 +21,7 @@ from typing import Any, ClassVar, Self
 from zray import _global_state, errors
 from zray.launch import config, nodes
 from zray.launch.admin_client import AdminClient
-from zray.protocol.limits import NODE_JOIN_TIMEOUT_S, SHUTDOWN_GRACE_S
+from zray.protocol.limits import NODE_JOIN_TIMEOUT_S, NODE_LEASE_S_MIN, SHUTDOWN_GRACE_S
 
 _EXIT_TIMEOUT_S = SHUTDOWN_GRACE_S + 10.0
 _DRAIN_TIMEOUT_S = 10.0
@@ -67,7 +67,8 @@ class Cluster:
     """A cluster of nodes on this machine. It is empty until add_node() is called.
 
     Use it as a context manager to stop all nodes on exit. It cannot simulate a network partition:
-    that needs administrator rights, and a node paused with SIGSTOP is slow, not partitioned.
+    that needs administrator rights, and a node paused with SIGSTOP is slow, not partitioned. No
+    network lies between its nodes, so they have the shortest lease, 2 s.
 
     Args:
         keys: whether to generate keys, so that other users of this machine cannot join the cluster
@@ -165,6 +166,8 @@ class Cluster:
             "join": [f"tcp://{peer.address}" for peer in self.nodes[:1]],
             "voter": voter,
         }
+        if cluster["head"]:
+            cluster["leases"] = {"lease_s": NODE_LEASE_S_MIN}
         directory = nodes.new_directory()
         if self._keys is not None:
             cluster["keys"] = self._issue_keys(is_head=cluster["head"])

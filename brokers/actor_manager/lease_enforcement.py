@@ -124,7 +124,7 @@ class LeaseEnforcement:
         if now >= self.leases.own_until:
             if self._suspended_since is None:
                 self._suspended_since = now
-                print("the lease of this node has expired: its actors are paused", flush=True)
+                print("the lease of this node is not renewed: its actors are paused", flush=True)
         elif self._suspended_since is not None:
             lasted_s = now - self._suspended_since
             self._suspended_since = None

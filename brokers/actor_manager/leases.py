@@ -5,7 +5,8 @@ suspicion alone, the old incarnation might keep running and the state would spli
 only under a lease (Gray and Cheriton, SOSP 1989), and is replaced only after that lease has
 expired. Three leases nest, and each ends no later than the one before it:
 
-1. The GCS grants each node a lease, which heartbeats renew (brokers/peers/membership.py).
+1. The GCS grants each node a lease, which heartbeats renew (brokers/peers/membership.py). Only
+   its first part, the fencing time (brokers/gcs/fencing_time.py), counts as that lease here.
 2. An actor's owner node, which alone may restart the actor, grants the executing node a lease. This
    module implements both sides. The executing node asks for a renewal four times a second.
 3. The executing node writes the expiry into shared memory (lease_enforcement.py). At that time the

@@ -45,10 +45,13 @@ class RemoteActors:
         self._last_request = 0
         self._waiting: list[_Waiter] = []
 
-    def await_owner_node(self, actor: ActorId, now: float, callback: OnOwnerNode) -> None:
+    def await_owner_node(
+        self, actor: ActorId, now: float, callback: OnOwnerNode, *, extra_wait_s: float
+    ) -> None:
         """Call back once the actor's owner node is known, or with an error after a timeout."""
         if self._owner_node_of(actor) is None:
-            self._waiting.append(_Waiter(actor, now + OWNER_NODE_TIMEOUT_S, callback))
+            deadline = now + OWNER_NODE_TIMEOUT_S + extra_wait_s
+            self._waiting.append(_Waiter(actor, deadline, callback))
         else:
             callback(None)
 

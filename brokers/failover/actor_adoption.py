@@ -57,6 +57,8 @@ class WorkerFailover:
             owner_node, keeps_actors=may_fail_over
         )
         lease_until = self._cluster.lease_enforcement.leases.expires_at(owner_node)
+        # A silent link may time out just before the GCS declares its node dead.
+        lease_until = max(lease_until, now + self._membership.extra_wait_s)
         self.orphans.owner_node_lost(owner_node, workers, lease_until=lease_until, now=now)
 
     def node_joined(self, node: NodeId) -> None:

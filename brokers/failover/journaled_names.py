@@ -66,6 +66,11 @@ class JournaledNames:
         for request in waiting:
             request()
 
+    def _new_deadline(self) -> float:
+        cluster = self._node.cluster
+        extra_wait_s = 0.0 if cluster is None else cluster.membership.extra_wait_s
+        return self._node.loop.now + REVIVAL_WAIT_S + extra_wait_s
+
     @property
     def _is_loading(self) -> bool:
         catalog = self._revival.catalog
@@ -98,7 +103,7 @@ class JournaledNames:
     def find(self, name: str, namespace: str, add_ref: AddRef, done: Done) -> None:
         """Do as SharedTables.find_actor() does, but wait for a revival that is under way."""
         node, key = self._node, record_key(namespace, name)
-        deadline = node.loop.now + REVIVAL_WAIT_S
+        deadline = self._new_deadline()
 
         def on_result(result: Any, error: Exception | None) -> None:
             if result is None and node.loop.now < deadline and self._may_return_soon(key):
@@ -128,7 +133,7 @@ class JournaledNames:
         self, actor: ActorId, class_id: bytes, job: str, details: ActorSpec, done: OnRegistered
     ) -> None:
         """Register a named actor, and give it the name's journal. This may add to `details`."""
-        deadline = self._node.loop.now + REVIVAL_WAIT_S
+        deadline = self._new_deadline()
         if is_node_durable(details) and (refusal := self._why_not_durable(details)):
             done(False, errors.OptionError(refusal, option="durable"), b"")
         else:

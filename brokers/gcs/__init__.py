@@ -17,6 +17,7 @@ Files (P = pure state machine, S = does I/O):
     load_reports.py      P  publishes the nodes' load reports to subscribers
     watches.py           P  sends the changes of key ranges to their watchers
     leader.py            P  node leases, heartbeat timeouts, fencing and periodic cleanup
+    fencing_time.py      P  the part of a lease in which a node may run actors
     snapshot.py          P  sends and receives Raft snapshots in chunks
     backup.py            P  reads a consistent backup in parts
     restore.py           S  founds a new cluster from a backup or from one voter's directory

@@ -47,6 +47,7 @@ FUNCTION_CHUNKS_MAX = 100
 _READ_STEP = 64
 _DROP_STEP = 8
 _LEASE_SETTINGS = ("settings", b"leases")
+_DEFAULT_LEASES = LeaseSettings()
 """The table and the key of the cluster's LeaseSettings."""
 CONFIG_COMMANDS = frozenset(("VOTER_ADD", "VOTER_REMOVE", "VOTERS_SET"))
 """The commands that change the Raft configuration."""
@@ -106,7 +107,7 @@ def _voters_set(state: State, fields: Any, _now: float) -> Applied:
 
 
 def _stored_lease_settings(state: State) -> LeaseSettings:
-    return record_of(state, *_LEASE_SETTINGS, LeaseSettings) or LeaseSettings()
+    return record_of(state, *_LEASE_SETTINGS, LeaseSettings) or _DEFAULT_LEASES
 
 
 def _lease_settings(state: State, fields: Any, _now: float) -> Applied:

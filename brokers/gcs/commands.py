@@ -19,7 +19,7 @@ from typing import Any, Literal, NamedTuple
 from zray.errors import GcsError, RemoteProtocolError
 from zray.protocol.ids import OBJECT_ID_BYTES, PROCESS_ID_BYTES
 from zray.protocol.journal_records import ENDED, LOST, RECORD_PREFIX
-from zray.protocol.limits import NODE_LEASE_S
+from zray.protocol.limits import NODE_LEASE_S_MIN
 from zray.protocol.packing import packb
 from zray.protocol.roles import PEER_ROLES
 from zray.protocol.task_validators import is_actor_spec
@@ -324,7 +324,7 @@ _NODE: dict[str, Check] = {
 _LEASES: dict[str, Check] = {
     "settings": _some_of(
         {
-            "lease_s": lambda value: _number(value) and NODE_LEASE_S <= value < math.inf,
+            "lease_s": lambda value: _number(value) and NODE_LEASE_S_MIN <= value < math.inf,
             "grace_s": lambda value: _number(value) and 0 < value < math.inf,
         },
         frozenset(),

@@ -49,6 +49,7 @@ from ..storage.store import Change, Store
 from . import code_gc
 from .apply_deaths import CLEANUPS, NODE_PREFIX_BYTES, owned_prefixes, record_of
 from .commands import Command, check_command
+from .fencing_time import fencing_s
 from .gc import RETENTION, PruneScan
 from .load_reports import LoadPublisher
 from .records import NodeRecord
@@ -135,9 +136,10 @@ class Leader:
         self._lease_s = {node: self._stored_lease_s(node) for node in self.state_machine.alive}
         self._lease_deadlines = {node: now + lease_s for node, lease_s in self._lease_s.items()}
         self._names_free_at: dict[bytes, float] = {}
-        """By the id prefix of a dead node: the time by which its lease has certainly expired."""
+        """By the id prefix of a dead node: the time by which its actors have certainly stopped."""
         for node in self.state_machine.ended_nodes():
-            self._reserve_names(owned_prefixes(store, node), now + self._stored_lease_s(node))
+            fenced_at = now + fencing_s(self._stored_lease_s(node))
+            self._reserve_names(owned_prefixes(store, node), fenced_at)
         self._peer_seen_at: dict[bytes, float] = {}
         self._session_seen_at = dict.fromkeys(self.state_machine.sessions, now)
         self._peer_of_session: dict[bytes, bytes] = {}
@@ -471,10 +473,13 @@ class Leader:
                 node = NodeRecord.unpack(change.value)
                 if node.state == "dead":
                     expires_at = self._lease_deadlines.get(change.key, now + node.lease_s)
+                    fenced_at = expires_at - node.lease_s + fencing_s(node.lease_s)
                     self._reserve_names(
-                        (change.key[:NODE_PREFIX_BYTES], *node.inherited), expires_at
+                        (change.key[:NODE_PREFIX_BYTES], *node.inherited), fenced_at
                     )
                 elif change.key in alive:
+                    if change.key not in self._lease_s:
+                        self._end_predecessors(node)
                     self._lease_s[change.key] = node.lease_s
         for dead_node in [node for node in self._lease_deadlines if node not in alive]:
             del self._lease_deadlines[dead_node], self._lease_s[dead_node]
@@ -483,6 +488,16 @@ class Leader:
         for change in changes:
             if change.table == "nodes" and change.key in alive:
                 self._lease_deadlines[change.key] = now + self._lease_s[change.key]
+
+    def _end_predecessors(self, new: NodeRecord) -> None:
+        """Declare a node dead if a new one has its port, so that a reboot costs no lease."""
+        address = new.addresses.get("links")
+        if not address or new.role != "node":
+            return
+        for node in sorted(self._lease_s.keys() & self.state_machine.alive.keys()):
+            old = record_of(self._store, "nodes", node, NodeRecord)
+            if old is not None and (old.host, old.addresses.get("links")) == (new.host, address):
+                self._declare_dead(node, old.incarnation, "a new node has its address")
 
     # -- timeouts --------------------------------------------------------------------------------
 

@@ -13,7 +13,7 @@ from typing import Any, ClassVar, Self, cast
 import msgpack
 
 from zray.errors import GcsError
-from zray.protocol.limits import NODE_GRACE_S, NODE_LEASE_S
+from zray.protocol.limits import NODE_GRACE_S, NODE_LEASE_S, NODE_LEASE_S_MIN
 
 
 def code_hash(code: bytes) -> bytes:
@@ -150,9 +150,10 @@ class NodeRecord(Record):
     took over from it. b"" means none."""
     inherited: Sequence[bytes] = ()
     """The id prefixes of the dead nodes whose actors this node has taken over."""
-    lease_s: float = NODE_LEASE_S
+    lease_s: float = NODE_LEASE_S_MIN
     """The cluster's setting when the node joined. It is fixed for an incarnation, so the node, the
-    GCS and the node's successor count the same lease even while the setting changes."""
+    GCS and the node's successor count the same lease even while the setting changes. Rows of
+    schema 1 have the default, which was the only lease of their release."""
     grace_s: float = NODE_GRACE_S
 
 

@@ -20,6 +20,7 @@ from zray.protocol.link_packets import Lane
 from zray.protocol.roles import Role
 
 from ..gcs.commands import Command
+from ..gcs.fencing_time import fencing_s
 from ..gcs.records import NodeRecord
 from ..gcs.wire import is_soft
 from ..peers.acl_sync import KeyListSharing
@@ -280,7 +281,7 @@ class GcsConnection:
         successor = b"" if alive else record.successor
         role = Role(record.role)
         if alive and record.node_id == self._node:
-            self.session.lease_s = record.lease_s
+            self.session.lease_s = fencing_s(record.lease_s)
         return NodeRow(
             record.node_id,
             record.incarnation,

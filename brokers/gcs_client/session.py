@@ -24,7 +24,7 @@ from zray.errors import (
     LocalProtocolError,
     RemoteProtocolError,
 )
-from zray.protocol.limits import NODE_LEASE_S
+from zray.protocol.limits import NODE_LEASE_S_MIN
 from zray.protocol.packing import packb
 
 from ..gcs.apply import CHUNK_BYTES_MAX, FUNCTION_CHUNKS_MAX, function_commands
@@ -140,8 +140,9 @@ class GcsSession:
         """Start a new session, and queue the command that opens it."""
         self.session = self._new_id()
         self.incarnation = 0
-        self.lease_s = NODE_LEASE_S
-        """The length of the lease. The minimum is safe until the owner has read the node's row."""
+        self.lease_s = NODE_LEASE_S_MIN
+        """The part of the lease in which the node may run actors (gcs/fencing_time.py). The minimum
+        is safe until the owner has read the node's row."""
         self.lease_expires_at = 0.0
         self._pending.clear()
         self._queue_bytes = 0

@@ -358,9 +358,8 @@ class GcsTables:
             else:
                 self._query_remote(actor, callback)
 
-        self._owner_queries.append(
-            _OwnerQuery(actor, on_reachable, self._loop.now + _OWNER_TIMEOUT_S)
-        )
+        deadline = self._loop.now + _OWNER_TIMEOUT_S + self._membership.extra_wait_s
+        self._owner_queries.append(_OwnerQuery(actor, on_reachable, deadline))
         self.tick(self._loop.now)
 
     def _is_unreachable(self, owner_node: NodeId) -> bool:
@@ -523,7 +522,7 @@ class GcsTables:
 def _unreachable_text(owner_node: NodeId) -> str:
     return (
         f"node {owner_node.hex()}, where the actor lives, is alive and was not reached within"
-        f" {_OWNER_TIMEOUT_S} s; look at the network between the nodes, then try again"
+        " a lease; look at the network between the nodes, then try again"
     )
 
 

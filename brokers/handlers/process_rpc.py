@@ -391,7 +391,9 @@ def _kill_actor(node: NodeInterface, process: Process, actor: ActorId, no_restar
                 cluster.members.send(owner_node, messages.KILL_ACTOR, actor, no_restart)
                 cluster.remote_actors.query(actor, settled)
 
-        cluster.remote_actors.await_owner_node(actor, node.loop.now, reached)
+        cluster.remote_actors.await_owner_node(
+            actor, node.loop.now, reached, extra_wait_s=cluster.membership.extra_wait_s
+        )
         return
     if not node.actor_manager.knows(actor) and node.defer_rpc(
         process, messages.KILL_ACTOR, actor, no_restart

@@ -99,10 +99,14 @@ class OwnershipTransfer:
         if self._membership.has_live_owner(node, self.head()):
             self._ownership.undecided.add(node)
 
+    @property
+    def _failover_timeout_s(self) -> float:
+        return FAILOVER_TIMEOUT_S + self._membership.extra_wait_s
+
     def must_keep_refs(self, node: NodeId) -> bool:
         """Return whether a lost node's references must stay because a successor may need them."""
         lost = self._lost.get(node)
-        if lost is None or self._loop.now - lost.since >= FAILOVER_TIMEOUT_S:
+        if lost is None or self._loop.now - lost.since >= self._failover_timeout_s:
             return False
         return not lost.is_taken_over and self._membership.has_live_owner(node, self.head())
 
@@ -119,11 +123,11 @@ class OwnershipTransfer:
         self._lost = {
             node: lost
             for node, lost in self._lost.items()
-            if now - lost.since < FAILOVER_TIMEOUT_S or node in self._ownership.undecided
+            if now - lost.since < self._failover_timeout_s or node in self._ownership.undecided
         }
         for lost_node in sorted(self._ownership.undecided):
             lost = self._lost.get(lost_node)
-            is_late = lost is None or now - lost.since >= FAILOVER_TIMEOUT_S
+            is_late = lost is None or now - lost.since >= self._failover_timeout_s
             if is_late or not self._membership.has_live_owner(lost_node, self.head()):
                 self._ownership.abandon(lost_node)
         confirmed: dict[NodeId, list[NodeId]] = {}
@@ -241,7 +245,7 @@ class OwnershipTransfer:
         ready = [
             dead_node
             for dead_node, since in self._collecting_since.items()
-            if self._loop.now - since >= REPORT_TIMEOUT_S
+            if self._loop.now - since >= REPORT_TIMEOUT_S + self._membership.extra_wait_s
             or dead_node in self._ownership.fully_reported
         ]
         if ready:

@@ -192,7 +192,8 @@ class RemoteObjects:
         for node in [
             node
             for node, early in self._pending_messages.items()
-            if now - early.since >= _CONNECT_TIMEOUT_S or self._membership.is_dead(node)
+            if now - early.since >= _CONNECT_TIMEOUT_S + self._membership.extra_wait_s
+            or self._membership.is_dead(node)
         ]:
             print(
                 f"node {node.hex()} did not connect: the messages that waited for it are dropped",

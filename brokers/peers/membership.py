@@ -5,9 +5,9 @@ that it has no link to. A node that the table declares dead is lost even if its 
 and that incarnation is never admitted again. A lost link alone is not a death. The table also names
 each dead node's successor, which becomes the owner node of its objects and actors.
 
-If this node's own lease expires, its actors are paused (brokers/actor_manager/leases.py), because
-other nodes may be about to replace them. The node ends its incarnation when the GCS declares it
-dead, or when it has failed to renew the lease for the whole grace period.
+If this node cannot renew its lease for the fencing time (brokers/gcs/fencing_time.py), its actors
+are paused, because other nodes may be about to replace them. The node ends its incarnation when the
+GCS declares it dead, or when the whole lease and then the grace period have passed.
 """
 
 from __future__ import annotations
@@ -16,8 +16,10 @@ from collections.abc import Iterable
 
 from zray._records import frozen
 from zray.protocol.ids import NodeId, node_of
-from zray.protocol.limits import NODE_GRACE_S, NODE_LEASE_S
+from zray.protocol.limits import NODE_GRACE_S, NODE_LEASE_S_MIN
 from zray.protocol.roles import Role
+
+from ..gcs.fencing_time import fencing_s
 
 LEASE_MARGIN_S = 0.1
 """A lease ends this much earlier for its holder than for its grantor. The margin covers a clock
@@ -90,7 +92,7 @@ class NodeRow:
     alive: bool
     role: Role = Role.NODE
     successor: NodeId = b""
-    lease_s: float = NODE_LEASE_S
+    lease_s: float = NODE_LEASE_S_MIN
     grace_s: float = NODE_GRACE_S
 
 
@@ -103,11 +105,11 @@ class Membership:
 
     def __init__(self, own: NodeId) -> None:
         self.own = own
-        self.lease_s = NODE_LEASE_S
+        self.lease_s = NODE_LEASE_S_MIN
         self.grace_s = NODE_GRACE_S
         """Both come from this node's row of the table."""
         self.dead_leases_end_at = float("-inf")
-        """When the lease of every node that is known to be dead has certainly expired. A node may
+        """When the fencing time of every node that is known to be dead has passed. A node may
         be declared dead before that, and run its actors until then."""
         self.living: dict[NodeId, NodeRow] = {}
         """The live nodes in the table, including this one."""
@@ -156,7 +158,7 @@ class Membership:
             self._dial(row.node, now)
             return
         self.dead_incarnations[row.node] = row.incarnation
-        self.dead_leases_end_at = max(self.dead_leases_end_at, now + row.lease_s)
+        self.dead_leases_end_at = max(self.dead_leases_end_at, now + fencing_s(row.lease_s))
         before = self.living.pop(row.node, None)
         self._dial_at.pop(row.node, None)
         if row.node == self.own:
@@ -262,6 +264,19 @@ class Membership:
 
     # -- this node's lease -----------------------------------------------------------------------
 
+    @property
+    def _paused_s(self) -> float:
+        """The part of the lease that follows the fencing time."""
+        return self.lease_s - fencing_s(self.lease_s)
+
+    @property
+    def extra_wait_s(self) -> float:
+        """The time to add to a timeout that must outlast the detection of another node's death.
+
+        The constants of such timeouts allow for the shortest lease.
+        """
+        return self.lease_s - NODE_LEASE_S_MIN
+
     def joined(self, incarnation: int) -> None:
         """Record the incarnation that the GCS has assigned to this node."""
         self.incarnation = incarnation
@@ -276,14 +291,14 @@ class Membership:
         The two can't be told apart, and a dead node must not resume its actors. The GCS forgets
         a dead node's session only long after its lease, so a recent lease rules that case out.
         """
-        if now - self.lease_until > NODE_GRACE_S:
+        if now - self.lease_until > self._paused_s + NODE_GRACE_S:
             self._end("its lease has expired, and the GCS does not know it any more")
 
     def tick(self, now: float, lease_expires_at: float, *, is_sole_voter: bool = False) -> None:
         """Dial missing nodes and follow this node's lease. Called a few times a second.
 
         Args:
-            lease_expires_at: the expiry according to the last acknowledged heartbeat.
+            lease_expires_at: the end of the fencing time after the last acknowledged heartbeat.
             is_sole_voter: only this node's own GCS could declare it dead, so it never gives up.
         """
         gap_s, self._ticked_at = now - self._ticked_at, now
@@ -292,7 +307,7 @@ class Membership:
         if not self.incarnation:
             return
         before = self.lease_until if self._has_lease else float("-inf")
-        margin_s = LEASE_MARGIN_S * self.lease_s / NODE_LEASE_S
+        margin_s = LEASE_MARGIN_S * fencing_s(self.lease_s) / NODE_LEASE_S_MIN
         self.lease_until = max(before, lease_expires_at - margin_s)
         self._has_lease = True
         if now < self.lease_until or is_sole_voter:
@@ -301,8 +316,9 @@ class Membership:
             # A stalled node has not tried to renew. Its zygote has paused the actors meanwhile,
             # and the GCS answers the next heartbeat if it has declared the node dead.
             self._grace_used_s += min(gap_s, now - self.lease_until)
-        if self._grace_used_s > self.grace_s:
-            self._end(f"its lease at the GCS expired {now - self.lease_until:.1f} s ago")
+        if self._grace_used_s > self._paused_s + self.grace_s:
+            expired_s = now - self.lease_until - self._paused_s
+            self._end(f"its lease at the GCS expired {expired_s:.1f} s ago")
 
     def _end(self, reason: str) -> None:
         if not self.must_end:

@@ -257,7 +257,7 @@ def _gcs(node: NodeComponents, cluster: ClusterComponents, gcs: GcsConnection) -
     left_s = gcs.session.lease_expires_at - now
     if gcs.is_joined and left_s <= 0:
         yield (
-            f"this node's lease expired {-left_s:.1f} s ago: its actors are paused until"
+            f"this node's lease is {-left_s:.1f} s overdue: its actors are paused until"
             f" the GCS renews it (grace_s={membership.grace_s:g})"
         )
     nodes = [row for row in membership.living.values() if row.role is Role.NODE]

@@ -16,7 +16,7 @@ from zray.testing import Cluster, TestNode
 
 TITLE = "Loss of a node"
 ABOUT = """If a node is killed, its connections close and its peers notice at once. A stopped node
-is only silent, so the GCS declares it dead when its lease expires, two seconds after its last
+is only silent, so the GCS declares it dead when its lease expires, here two seconds after its last
 heartbeat."""
 WAYS = {"killed (SIGKILL)": signal.SIGKILL, "stopped (SIGSTOP)": signal.SIGSTOP}
 

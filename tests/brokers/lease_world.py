@@ -16,7 +16,7 @@ from itertools import count
 from zray.brokers.actor_manager.fencing import ActorFences, FreeName, Stopped
 from zray.brokers.actor_manager.leases import ActorLeases
 from zray.brokers.peers.membership import Membership
-from zray.protocol.limits import NODE_LEASE_S
+from zray.protocol.limits import NODE_LEASE_S_MIN
 from zray.protocol.peer_messages import RENEW_ACTOR_LEASE
 
 OWNER_NODE, EXECUTING_NODE = b"owner" + bytes(4), b"executing" + bytes(4)
@@ -86,14 +86,14 @@ class World:
         self.events: list[_Event] = []
         self.numbers = count()
         self.boot = 0
-        start = self.gcs_clock.at(0) + NODE_LEASE_S
+        start = self.gcs_clock.at(0) + NODE_LEASE_S_MIN
         self.deadlines = {"owner": start, "executing": start}
         self.dead: set[str] = set()
         self.names_free_at: dict[str, float] = {}
         self.has_link = True
         self.is_replaced = self.is_name_free = False
         for node in self.nodes:
-            node.expires_at = node.clock.at(0) + NODE_LEASE_S
+            node.expires_at = node.clock.at(0) + NODE_LEASE_S_MIN
             self.every(node.name, TICK_S, partial(self.tick, node))
         self.every("gcs", TICK_S / 3, self.gcs_tick)
         self.executing_node.leases.add_worker(WORKER, OWNER_NODE, self.executing_node.clock.at(0))
@@ -160,8 +160,8 @@ class World:
     def gcs_restarts(self) -> None:
         self.boot += 1
         now = self.gcs_clock.at(self.now)
-        self.deadlines = dict.fromkeys(self.deadlines, now + NODE_LEASE_S)
-        self.names_free_at = dict.fromkeys(self.names_free_at, now + NODE_LEASE_S)
+        self.deadlines = dict.fromkeys(self.deadlines, now + NODE_LEASE_S_MIN)
+        self.names_free_at = dict.fromkeys(self.names_free_at, now + NODE_LEASE_S_MIN)
 
     def heartbeat(self, node: Node) -> None:
         stamp, boot = node.clock.at(self.now), self.boot
@@ -169,11 +169,11 @@ class World:
         def heard() -> None:
             if self.boot != boot or node.name in self.dead:
                 return  # A GCS restart loses the messages in flight.
-            self.deadlines[node.name] = self.gcs_clock.at(self.now) + NODE_LEASE_S
+            self.deadlines[node.name] = self.gcs_clock.at(self.now) + NODE_LEASE_S_MIN
             self.send("gcs", node.name, acknowledged)
 
         def acknowledged() -> None:
-            node.expires_at = max(node.expires_at, stamp + NODE_LEASE_S)
+            node.expires_at = max(node.expires_at, stamp + NODE_LEASE_S_MIN)
 
         self.send(node.name, "gcs", heard)
 

@@ -43,7 +43,9 @@ class Place:
     def run(
         self, *arguments: str, timeout_s: float = 30.0, env: dict[str, str] | None = None
     ) -> subprocess.CompletedProcess[str]:
-        """Run zray-node and wait for it to exit."""
+        """Run zray-node and wait for it to exit. A head gets the shortest lease by default."""
+        if arguments[:1] == ("start",) and "--head" in arguments:
+            arguments = ("start", "--lease-s", "2", *arguments[1:])  # The last value counts.
         return subprocess.run(
             [*COMMAND, *arguments],
             env=self.env | (env or {}),

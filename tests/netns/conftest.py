@@ -159,7 +159,7 @@ def _made(run_folder: Path, *options: str) -> Iterator[Fleet]:
     network = Network()
     made = Fleet(place, network)
     try:
-        made.start("--head", "--num-cpus", "1")
+        made.start("--head", "--lease-s", "2", "--num-cpus", "1")
         for _ in range(2):
             made.start("--num-cpus", "2", "--resources", '{"far": 2}', *options)
         made.await_all()

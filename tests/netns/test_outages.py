@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import time
+
 from tests.netns.hosts import Hosts
 from tests.waiting import wait_until
 
+OUTAGE_S = 5.0
 PRELUDE = """
     import socket, zray
     from concurrent.futures import ThreadPoolExecutor, wait
@@ -54,3 +57,37 @@ def test_a_node_that_restarts_during_a_partition_waits_for_the_clusters_tables(h
         program.expect("waiting")
     head.firewall()
     assert {key: each.wait().splitlines()[-1] for key, each in programs.items()} == REQUESTS
+
+
+def test_an_outage_of_five_seconds_ends_no_actor_with_the_default_lease(hosts: Hosts):
+    head, worker = hosts.add("head"), hosts.add("worker", rtt_ms=20)
+    head.start_head()
+    worker.join(head)
+    source = """
+        import zray
+        zray.init("auto")
+
+        @zray.remote(num_cpus=0)
+        class Counter:
+            count = 0
+
+            def add(self):
+                self.count += 1
+                return self.count
+
+        counters = [Counter.options(resources={host: 1}).remote() for host in ("head", "worker")]
+        for _ in range(3):
+            input(zray.get([each.add.remote() for each in counters]))
+    """
+    programs = [head.python(source), worker.python(source)]
+    for program in programs:
+        program.expect("[1, 1]")
+    for host in head, worker:
+        host.firewall("drop")
+    for program in programs:
+        program.send("\n")
+    time.sleep(OUTAGE_S)
+    for host in head, worker:
+        host.firewall()
+    for program in programs:
+        program.expect("[3, 3]")

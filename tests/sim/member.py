@@ -125,7 +125,7 @@ class SimMember(SimNode):
             capacity_bytes=capacity_bytes,
             process=process,
             name=name,
-            settings={"labels": labels, "cluster": {}},
+            settings={"labels": labels, "cluster": {"head": True, "leases": {"lease_s": 2.0}}},
         )
         self.cluster: SimCluster
         leases: Any = SimLeaseTable()

@@ -29,7 +29,7 @@ from tests.sim.registers import Registers
 from zray.brokers.gcs import apply_deaths
 from zray.brokers.gcs.commands import Command
 from zray.brokers.gcs.raft_node import RaftNode
-from zray.brokers.gcs.records import NodeRecord
+from zray.brokers.gcs.records import LeaseSettings, NodeRecord
 from zray.brokers.gcs_client.session import GcsSession
 from zray.brokers.raft.log import ENTRY_CONF_CHANGE
 from zray.brokers.storage import wal_store
@@ -629,6 +629,7 @@ def run_world(world: VotersWorld, seed: int) -> VotersWorld:
     try:
         with (
             mock.patch.object(apply_deaths, "SLICE_ROWS", SLICE_ROWS),
+            mock.patch("zray.brokers.gcs.apply._DEFAULT_LEASES", LeaseSettings(lease_s=2.0)),
             mock.patch.object(wal_store, "REPLAYED_ENTRIES", _REPLAYED_ENTRIES),
             mock.patch("zray.brokers.gcs.raft_node.UNREACHABLE_S", _UNREACHABLE_S),
             mock.patch("zray.brokers.gcs_client.session.HEARTBEAT_INTERVAL_S", _HEARTBEAT_S),

@@ -65,7 +65,7 @@ LeaseS = Annotated[
     float | None,
     typer.Option(
         metavar="SECONDS",
-        help="With --head: declare a node dead after this long without a heartbeat. Default: 2.",
+        help="With --head: declare a node dead after this long without a heartbeat. Default: 12.",
     ),
 ]
 GraceS = Annotated[

@@ -32,7 +32,7 @@ from zray.options.validators import (
 )
 from zray.protocol.detached_jobs import CONTEXT_VARIABLE
 from zray.protocol.ids import JOB_VARIABLE, OWNER_VARIABLE, WORKER_VARIABLE
-from zray.protocol.limits import NODE_LEASE_S
+from zray.protocol.limits import NODE_LEASE_S_MIN
 from zray.protocol.units import RESOURCE_UNITS, RESOURCE_UNITS_MAX
 
 _BYTES_MAX = RESOURCE_UNITS_MAX // RESOURCE_UNITS
@@ -256,7 +256,7 @@ SETTINGS: dict[str, Setting] = {
     "bulk_advertise": Setting(_advertised, "cluster", "like advertise, for bulk_port"),
     "keys": Setting(text, "cluster", "directory of the cluster's keys, or none"),
     "lease_s": Setting(
-        seconds_between(NODE_LEASE_S, 600),
+        seconds_between(NODE_LEASE_S_MIN, 600),
         "cluster",
         "seconds without a heartbeat after which a node is declared dead",
     ),

@@ -157,10 +157,14 @@ from a slow disk or a network file system."""
 NODE_JOIN_TIMEOUT_S = 10.0
 """A joining node gives up if no member of the cluster has replied within this time."""
 
-NODE_LEASE_S = 2.0
-"""The default and the minimum of the setting `lease_s`, the heartbeat timeout: the GCS declares a
-node dead that has not renewed its lease for this long. A leader election or a GCS restart must fit
-into it."""
+NODE_LEASE_S = 12.0
+"""The default of the setting `lease_s`, the heartbeat timeout: the GCS declares a node dead that
+has not renewed its lease for this long. It covers an outage of 5 s, which TCP's exponential backoff
+can turn into a silence of twice that length."""
+
+NODE_LEASE_S_MIN = 2.0
+"""The minimum of `lease_s`, and of the time for which a node runs actors without a renewal. A
+leader election or a GCS restart must fit into it."""
 
 NODE_GRACE_S = 10.0
 """The default of the setting `grace_s`: a node whose lease has expired keeps its paused actors for

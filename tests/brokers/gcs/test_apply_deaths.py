@@ -6,7 +6,7 @@ import pytest
 
 from zray.brokers.gcs import apply_deaths
 from zray.brokers.gcs.records import ActorRecord, JobRecord, NodeRecord
-from zray.protocol.limits import NODE_LEASE_S
+from zray.protocol.limits import NODE_LEASE_S_MIN
 
 NODE = b"node" + bytes(4)
 HEIR = b"heir" + bytes(4)
@@ -137,7 +137,7 @@ def test_names_are_freed_only_after_all_actors_are_marked_dead(world, commits):
     """The GCS must retry, or the names would stay reserved forever."""
     node = populated(world, NODE)
     node.is_connected = False
-    world.now += NODE_LEASE_S + 0.5  # The lease expires long before the last slice.
+    world.now += NODE_LEASE_S_MIN + 0.5  # The lease expires long before the last slice.
     while world.replica.has_requests or world.replica.state_machine.alive:
         world.now += 0.001
         world.run()
@@ -158,7 +158,7 @@ def test_old_names_are_freed_if_the_node_rejoins_before_its_lease_expires(world,
     assert len(world.store.scan("names").entries) == MANY + 1
     if not leads_on:
         world.open()
-    world.passes(NODE_LEASE_S + 1)
+    world.passes(NODE_LEASE_S_MIN + 1)
     left = [entry.value for _key, entry in world.store.scan("names").entries]
     assert left == [kept], "the new incarnation releases the names of its own actors"
 
@@ -169,12 +169,12 @@ def test_names_of_adopted_actors_are_freed_if_the_successor_dies_and_rejoins(wor
     node = populated(world, NODE, outlives_home=True, restarts_left=1)
     assert node.ask("SUCCESSOR", NODE, 1, HEIR)
     dies(world, node)
-    world.passes(NODE_LEASE_S + 1)
+    world.passes(NODE_LEASE_S_MIN + 1)
     assert set(states(world)) == {"restarting"}
     dies(world, heir)
     assert world.client(b"back").join(HEIR) == 2
     assert set(states(world)) == {"dead"}
-    world.passes(NODE_LEASE_S + 1)
+    world.passes(NODE_LEASE_S_MIN + 1)
     assert not world.store.scan("names").entries
 
 
@@ -194,7 +194,7 @@ def test_the_deaths_of_a_rejoined_owner_node_and_its_successor_end_only_their_ow
     node = populated(world, NODE, **lives)
     assert node.ask("SUCCESSOR", NODE, 1, HEIR)
     dies(world, node)
-    world.passes(NODE_LEASE_S + 1)
+    world.passes(NODE_LEASE_S_MIN + 1)
     for number in range(MANY):
         heir.ask("ACTOR_UPDATE", actor(number), {"state": "alive", "node_id": HEIR})
     own = NODE[:4] + b"next" + bytes(8)
@@ -206,7 +206,7 @@ def test_the_deaths_of_a_rejoined_owner_node_and_its_successor_end_only_their_ow
         if life == 3:
             break
         dies(world, back)
-        world.passes(NODE_LEASE_S + 1)
+        world.passes(NODE_LEASE_S_MIN + 1)
         found = records(world)
         assert found.pop(own) == ("dead", b"")
         assert set(found.values()) == {("alive", HEIR)}, (
@@ -214,7 +214,7 @@ def test_the_deaths_of_a_rejoined_owner_node_and_its_successor_end_only_their_ow
         )
         own = NODE[:4] + b"last" + bytes(8)
     dies(world, heir)
-    world.passes(NODE_LEASE_S + 1)
+    world.passes(NODE_LEASE_S_MIN + 1)
     found = records(world)
     assert found.pop(own) == ("pending", b""), "the owner node has restarted"
     assert {state for state, _keeper in found.values()} == {"dead"}

@@ -10,7 +10,7 @@ from zray.brokers.gcs.apply_deaths import job_key
 from zray.brokers.gcs.records import code_hash
 from zray.brokers.lineage import local_tables as catalog_module
 from zray.brokers.lineage.local_tables import LocalTables
-from zray.protocol.limits import NODE_LEASE_S
+from zray.protocol.limits import NODE_LEASE_S_MIN
 
 HEAD, HEIR = b"head" + bytes(4), b"heir" + bytes(4)
 KEPT = 20
@@ -74,7 +74,7 @@ def test_remote_drivers_are_pruned_without_evicting_successor_records(world, sma
         driver.is_connected = False
     world.passes(leader.DEAD_SESSION_S - 1.0, step=0.5)
     assert len(world.replica.state_machine.sessions) == 3 * KEPT + 2
-    world.passes(NODE_LEASE_S + 3.0, step=0.5)
+    world.passes(NODE_LEASE_S_MIN + 3.0, step=0.5)
     assert world.store.get("nodes", HEAD) is not None
     assert rows(world, "nodes") == rows(world, "epochs") <= KEPT + 2 + KEPT // 2
     assert len(world.replica.state_machine.sessions) == 1

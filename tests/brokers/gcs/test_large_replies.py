@@ -15,7 +15,7 @@ from zray.brokers.gcs.state_machine import READ_BYTES_MAX, Request
 from zray.brokers.gcs.wire import RENEWED, unpack
 from zray.brokers.storage.store import Entry
 from zray.net.gcs_stream import FRAME_BYTES_MAX, GcsEndpoint, GcsPeer
-from zray.protocol.limits import NODE_LEASE_S
+from zray.protocol.limits import NODE_LEASE_S_MIN
 
 NODE = b"node" + bytes(4)
 MIB = 1 << 20
@@ -104,7 +104,7 @@ def test_the_requests_deferred_for_a_peer_are_bounded_and_dropped_with_the_peer(
 def test_a_heartbeat_is_answered_during_a_commit_and_renews_the_lease(world):
     client = world.client()
     client.join(NODE)
-    world.now += NODE_LEASE_S - 0.1
+    world.now += NODE_LEASE_S_MIN - 0.1
     client.session.last_received_at = world.now
     client.session.tick(world.now)
     (beat,) = client.sent
@@ -114,7 +114,7 @@ def test_a_heartbeat_is_answered_during_a_commit_and_renews_the_lease(world):
         "the session belongs to another client"
     )
     client.sent.clear()
-    world.now += NODE_LEASE_S - 0.1
+    world.now += NODE_LEASE_S_MIN - 0.1
     world.run()
     assert NODE in world.replica.state_machine.alive
 

@@ -17,7 +17,7 @@ from zray.brokers.gcs.wire import (
 )
 from zray.brokers.gcs_client.session import HEARTBEAT_INTERVAL_S
 from zray.errors import GcsFencedError, GcsUnavailableError, RemoteProtocolError
-from zray.protocol.limits import NODE_LEASE_S
+from zray.protocol.limits import NODE_LEASE_S_MIN
 from zray.protocol.packing import packb
 
 NODE = b"node" + bytes(4)
@@ -34,13 +34,13 @@ def test_a_node_that_stops_renewing_dies_when_its_lease_expires(world):
     world.passes(3.0)
     assert world.replica.state_machine.alive == {NODE: 1, OTHER: 1}
     quiet.is_connected = False
-    renewed_at = quiet.session.lease_expires_at - NODE_LEASE_S
-    world.passes(NODE_LEASE_S - 0.3)
+    renewed_at = quiet.session.lease_expires_at - NODE_LEASE_S_MIN
+    world.passes(NODE_LEASE_S_MIN - 0.3)
     assert NODE in world.replica.state_machine.alive
     world.passes(0.6)
     assert world.replica.state_machine.alive == {OTHER: 1}
     # The node's own lease expires first: it counts from sending the last answered heartbeat.
-    assert world.now > renewed_at + NODE_LEASE_S
+    assert world.now > renewed_at + NODE_LEASE_S_MIN
     assert quiet.session.lease_expires_at <= world.now
 
 
@@ -57,7 +57,7 @@ def test_a_node_that_was_silent_while_the_disk_was_full_survives_if_it_renews_in
     with monkeypatch.context() as full:
         full.setattr(world.store, "commit", is_full)
         client.is_connected = False
-        world.passes(NODE_LEASE_S + 0.5)
+        world.passes(NODE_LEASE_S_MIN + 0.5)
         client.is_connected = True
         world.passes(0.5)
         assert client.session.lease_expires_at > world.now
@@ -72,7 +72,7 @@ def test_a_dead_incarnation_is_fenced_and_the_node_can_rejoin(world):
     node.is_connected = False
     asked = node.start("KV_PUT", "n", b"k", b"old life", True)
     read = node.start("KV_GET", "n", b"k")
-    world.passes(NODE_LEASE_S + 0.3)
+    world.passes(NODE_LEASE_S_MIN + 0.3)
     node.is_connected = True
     world.settle()
     assert isinstance(asked[0][1], GcsFencedError)
@@ -111,9 +111,9 @@ def test_a_gcs_restart_gives_every_node_a_full_lease(world):
     node = world.client(b"node")
     node.join(NODE)
     node.is_connected = False
-    world.passes(NODE_LEASE_S - 0.2)
+    world.passes(NODE_LEASE_S_MIN - 0.2)
     world.open()
-    world.passes(NODE_LEASE_S - 0.2)
+    world.passes(NODE_LEASE_S_MIN - 0.2)
     assert world.replica.state_machine.alive == {NODE: 1}
     world.passes(0.4)
     assert world.replica.state_machine.alive == {}
@@ -126,7 +126,7 @@ def test_a_gcs_stall_expires_no_lease(world):
     world.run()
     assert world.replica.state_machine.alive == {NODE: 1}
     node.is_connected = False
-    world.passes(NODE_LEASE_S + 0.3)
+    world.passes(NODE_LEASE_S_MIN + 0.3)
     assert world.replica.state_machine.alive == {}
 
 
@@ -217,7 +217,7 @@ def test_a_node_survives_short_one_way_partitions(world):
         world.passes(1.2)
         world.takes = lambda _peer: True
         world.passes(0.5)
-        assert node.session.lease_expires_at > world.now + NODE_LEASE_S - 0.6
+        assert node.session.lease_expires_at > world.now + NODE_LEASE_S_MIN - 0.6
     assert world.replica.state_machine.alive == {NODE: 1}
 
 
@@ -261,7 +261,7 @@ def test_names_pending_release_are_freed_after_a_gcs_restart(world):
     world.open()
     rival = {**named("n"), "actor_id": OTHER[:4] + bytes(12)}
     assert other.ask("ACTOR_REGISTER", rival) == b""
-    world.passes(NODE_LEASE_S + 0.2)
+    world.passes(NODE_LEASE_S_MIN + 0.2)
     assert other.ask("ACTOR_REGISTER", rival) is None
 
 
@@ -356,7 +356,7 @@ def test_a_new_watcher_does_not_receive_the_load_row_of_a_dead_node(world):
     two.session.set_load(b"2")
     world.passes(0.2)
     one.is_connected = False
-    world.passes(NODE_LEASE_S + 1)
+    world.passes(NODE_LEASE_S_MIN + 1)
     # The GCS also ignores rows that the node sends after its death.
     one.is_connected = True
     one.session.set_load(b"3")

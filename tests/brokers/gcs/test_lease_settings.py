@@ -6,7 +6,7 @@ import pytest
 
 from zray.brokers.gcs.records import NodeRecord
 from zray.errors import GcsError, LocalProtocolError
-from zray.protocol.limits import NODE_LEASE_S
+from zray.protocol.limits import NODE_LEASE_S_MIN
 
 HEAD = b"head" + bytes(4)
 OTHER = b"othr" + bytes(4)
@@ -37,7 +37,7 @@ def relay_for(world, seconds):
 def test_the_gcs_never_expires_the_lease_of_its_own_node(world):
     head, other = head_and_other(world)
     head.is_connected = other.is_connected = False
-    relay_for(world, 3 * NODE_LEASE_S)
+    relay_for(world, 3 * NODE_LEASE_S_MIN)
     assert world.replica.state_machine.alive == {HEAD: 1}
 
 
@@ -45,10 +45,10 @@ def test_no_lease_expires_before_the_first_message_from_the_local_node(world):
     head, other = head_and_other(world)
     head.is_connected = other.is_connected = False
     world.open()
-    world.passes(3 * NODE_LEASE_S)
+    world.passes(3 * NODE_LEASE_S_MIN)
     assert world.replica.state_machine.alive == {HEAD: 1, OTHER: 1}
     assert world.replica.next_deadline() > world.now, "the GCS would spin during the stall"
-    relay_for(world, NODE_LEASE_S - 0.5)
+    relay_for(world, NODE_LEASE_S_MIN - 0.5)
     assert OTHER in world.replica.state_machine.alive
     relay_for(world, 1.0)
     assert OTHER not in world.replica.state_machine.alive
@@ -89,9 +89,9 @@ def test_a_node_is_dead_after_the_configured_lease(world, restarts):
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_names_of_a_node_declared_dead_early_stay_taken_for_its_whole_lease(world, restarts):
+def test_names_of_a_node_declared_dead_early_stay_taken_for_its_fencing_time(world, restarts):
     head, node = world.client(HEAD), world.client(OTHER)
-    head.ask("LEASE_SETTINGS", {"lease_s": 8.0}, True)
+    head.ask("LEASE_SETTINGS", {"lease_s": 48.0}, True)
     node.join(OTHER)
     node.ask("ACTOR_REGISTER", {"actor_id": ACTOR, "class_id": b"c", "name": "a"})
     head.ask("LEASE_SETTINGS", {"lease_s": 2.0}, True)
@@ -104,3 +104,13 @@ def test_names_of_a_node_declared_dead_early_stay_taken_for_its_whole_lease(worl
     assert world.store.scan("names").entries
     world.passes(1.0)
     assert not world.store.scan("names").entries
+
+
+@pytest.mark.parametrize(
+    ("host", "port", "is_dead"), [("a", 1, True), ("a", 2, False), ("b", 1, False)]
+)
+def test_a_node_is_dead_at_once_if_a_new_one_joins_from_its_port(world, host, port, is_dead):
+    world.client(OTHER).ask("JOIN", OTHER, {"links": "tcp://x:1"}, {}, {}, "a", 1, "node")
+    world.client(HEAD).ask("JOIN", HEAD, {"links": f"tcp://x:{port}"}, {}, {}, host, 1, "node")
+    world.passes(0.3)
+    assert world.replica.state_machine.alive.keys() == ({HEAD} if is_dead else {HEAD, OTHER})

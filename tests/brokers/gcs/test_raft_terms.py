@@ -13,7 +13,7 @@ from zray.brokers.gcs.wire import REPLIES
 from zray.brokers.raft.log import ENTRY_NORMAL
 from zray.brokers.raft.messages import APPEND_ENTRIES_RESPONSE
 from zray.brokers.raft.raft import ELECTION_TIMEOUT_S
-from zray.protocol.limits import NODE_LEASE_S
+from zray.protocol.limits import NODE_LEASE_S_MIN
 
 
 @pytest.fixture
@@ -43,13 +43,13 @@ def test_a_new_leader_gives_every_node_a_full_lease(world: World) -> None:
     first = world.voters[0]
     first.hear(JOIN)
     world.settle()
-    world.passes(NODE_LEASE_S - 0.3)
+    world.passes(NODE_LEASE_S_MIN - 0.3)
     world.cut.add(first.address)
     while world.leader is first:
         world.passes(0.05)
     replica = world.leader.voter.leader
     assert replica is not None
-    world.passes(NODE_LEASE_S - 0.2)
+    world.passes(NODE_LEASE_S_MIN - 0.2)
     assert PEER in replica.state_machine.alive
     world.passes(0.5)
     assert PEER not in replica.state_machine.alive

@@ -19,7 +19,7 @@ from zray.errors import GcsCompactedError, GcsError, GcsUnavailableError
 from zray.host.backup_file import BackupFile, read_parts
 from zray.host.journal_store import JournalStore
 from zray.protocol.journal_records import LOST, JournalRecord, record_key
-from zray.protocol.limits import NODE_LEASE_S
+from zray.protocol.limits import NODE_LEASE_S_MIN
 from zray.protocol.packing import packb, unpackb
 from zray.store.journal import read_journal
 
@@ -112,7 +112,7 @@ def test_a_restored_cluster_keeps_its_values_and_marks_nodes_actors_and_jobs_dea
     )
     other = world.client(b"other")
     rival = {"actor_id": b"elseelse" + bytes(8), "class_id": b"c", "name": "a"}
-    world.passes(NODE_LEASE_S + 0.5)
+    world.passes(NODE_LEASE_S_MIN + 0.5)
     assert other.ask("ACTOR_REGISTER", rival) is None
     with pytest.raises(GcsError, match="has the tables of a cluster already"):
         restore.restore(tmp_path / "new" / "tables", file)

@@ -174,6 +174,7 @@ def test_a_killed_node_and_its_actors_are_marked_dead_immediately(driven):
 
 def test_a_silent_node_dies_after_its_lease_and_is_fenced_when_it_returns(driven):
     node, other = driven(NODE), driven(OTHER)
+    node.ask("LEASE_SETTINGS", {"lease_s": 2.0}, True)
     node.join(NODE)
     other.join(OTHER)
     seen = []
@@ -316,6 +317,7 @@ def test_the_gcs_opens_no_port(endpoint):
 def test_a_paused_gcs_declares_no_node_dead_when_it_resumes(gcs, driven):
     """The GCS gets SIGSTOP for longer than a lease."""
     node = driven(NODE)
+    node.ask("LEASE_SETTINGS", {"lease_s": 2.0}, True)
     node.join(NODE)
     gcs.process.send_signal(signal.SIGSTOP)
     began = time.monotonic()

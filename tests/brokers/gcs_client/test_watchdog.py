@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from zray.brokers.gcs_client.watchdog import SILENT_S, SILENT_S_MAX, STOPPED_S, WORKING_S, Watchdog
-from zray.protocol.limits import NODE_LEASE_S
+from zray.protocol.limits import NODE_LEASE_S_MIN
 
 STEP_S = 0.1
 BEAT_S = 0.25
@@ -25,7 +25,7 @@ def replaced_after(silence: Watchdog, now: float, state: str = "S") -> float:
 
 def test_a_hung_process_is_replaced_before_a_lease_expires() -> None:
     silence = Watchdog(0.0)
-    assert replaced_after(silence, 0.0) + BEAT_S + STEP_S < NODE_LEASE_S
+    assert replaced_after(silence, 0.0) + BEAT_S + STEP_S < NODE_LEASE_S_MIN
     assert SILENT_S > 4 * BEAT_S, "one late heartbeat must not trigger the timeout"
 
 
@@ -47,7 +47,7 @@ def test_the_timeout_grows_after_each_replacement() -> None:
         now += waits[-1]
     assert waits[0] < waits[1] < waits[2]
     assert SILENT_S_MAX <= waits[-1] < SILENT_S_MAX + 2 * STEP_S
-    assert replaced_after(silence, now + 60.0) < NODE_LEASE_S, (
+    assert replaced_after(silence, now + 60.0) < NODE_LEASE_S_MIN, (
         "the timeout resets after a long healthy period"
     )
 

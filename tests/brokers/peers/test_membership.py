@@ -176,6 +176,15 @@ def test_a_node_stops_only_after_its_lease_and_grace_period_have_expired() -> No
     assert [type(each) for each in taken(membership)] == [EndIncarnation]
 
 
+def test_the_grace_period_follows_the_whole_lease_and_not_the_fencing_time() -> None:
+    membership = joined_with(12.0, 1.0)
+    run(membership, 100.0, 112.8, 102.0)
+    assert membership.lease_until == 102.0 - LEASE_MARGIN_S
+    assert taken(membership) == []
+    run(membership, 112.9, 114.0, 102.0)
+    assert [type(each) for each in taken(membership)] == [EndIncarnation]
+
+
 def test_a_stall_of_the_node_does_not_use_up_its_grace_period() -> None:
     membership = joined_with(2.0, 5.0)
     membership.tick(100.0, 102.0)
@@ -219,15 +228,15 @@ def test_a_pruned_node_is_forgotten() -> None:
 
 def test_the_margin_of_a_long_lease_covers_clock_drift() -> None:
     membership = joined_with(600.0, 5.0)
-    membership.tick(0.0, 600.0)
-    assert membership.lease_until < 600.0 * 0.99 - LEASE_MARGIN_S
+    membership.tick(0.0, 100.0)
+    assert membership.lease_until < 100.0 * 0.99 - LEASE_MARGIN_S
 
 
-def test_a_successor_waits_for_the_longest_lease_of_any_dead_node() -> None:
+def test_a_successor_waits_for_the_longest_fencing_time_of_any_dead_node() -> None:
     membership = joined_with(2.0, 5.0)
     membership.table_changed(NodeRow(A, 1, "a", False, successor=B, lease_s=30.0), 100.0)
     membership.table_changed(NodeRow(B, 1, "b", False, successor=OWN, lease_s=2.0), 101.0)
-    assert membership.dead_leases_end_at == 130.0
+    assert membership.dead_leases_end_at == 105.0
 
 
 def test_a_new_session_does_not_shorten_the_lease() -> None:

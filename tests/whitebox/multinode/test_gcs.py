@@ -22,7 +22,7 @@ def test_a_node_restarts_when_its_head_stays_down_and_joins_the_next_head(
     parent = {"num_cpus": 1, "parent": os.getpid()}
 
     def start_head() -> subprocess.Popen[bytes]:
-        cluster = {"head": True, "leases": {"grace_s": 0.5}}
+        cluster = {"head": True, "leases": {"lease_s": 2.0, "grace_s": 0.5}}
         made = nodes.launch_node(str(folders[0]), {**parent, "cluster": cluster})
         place.children.append(made)  # type: ignore[arg-type]
         return made
