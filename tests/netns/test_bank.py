@@ -11,6 +11,7 @@ import pytest
 
 from tests.netns.bank.checker import Checker
 from tests.netns.bank.cluster import Cluster
+from tests.netns.failed_runs import keeping_logs
 
 
 @pytest.mark.timeout(300)
@@ -18,7 +19,8 @@ from tests.netns.bank.cluster import Cluster
 def test_no_money_is_lost_or_doubled(run_folder: Path) -> None:
     folder = Path(tempfile.mkdtemp(prefix="b", dir=run_folder))
     cluster = Cluster(folder, grace_s=4.0, has_voters=True)
-    with closing(Checker(cluster, seed=1, rate=30.0, bound_s=60.0)) as checker:
+    checker = Checker(cluster, seed=1, rate=30.0, bound_s=60.0)
+    with keeping_logs(folder, "bank"), closing(checker):
         checker.open()
         checker.round("kill_workers", "upgrade")
         checker.round("kill_node")

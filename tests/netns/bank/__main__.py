@@ -11,6 +11,7 @@ from tempfile import TemporaryDirectory
 
 from tests.netns.bank.checker import FAULTS, Checker
 from tests.netns.bank.cluster import Cluster
+from tests.netns.failed_runs import keeping_logs
 from tests.netns.network import reason_for_none
 
 
@@ -30,7 +31,8 @@ def main() -> None:
         sys.exit(reason)
     with nullcontext(given.folder) if given.folder else TemporaryDirectory(prefix="zrb") as name:
         cluster = Cluster(Path(name), grace_s=given.grace, has_voters=not given.sole_voter)
-        with closing(Checker(cluster, given.seed, rate=given.rate, bound_s=given.bound)) as checker:
+        checker = Checker(cluster, given.seed, rate=given.rate, bound_s=given.bound)
+        with keeping_logs(Path(name), f"bank-seed{given.seed}"), closing(checker):
             checker.open()
             started_at = time.monotonic()
             try:

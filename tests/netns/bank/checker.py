@@ -124,6 +124,9 @@ class Checker:
         for teller in self._tellers.values():
             teller.kill(None)
         self.cluster.close()
+        with (self.cluster.place.folder / "ledgers.jsonl").open("w") as file:
+            for ledger in self.oracle.ledgers.values():
+                file.writelines(f"{json.dumps(entry)}\n" for entry in ledger)
 
     def summary(self) -> str:
         return (
@@ -142,6 +145,8 @@ class Checker:
 
     def _note(self, text: str) -> None:
         print(time.strftime("%X"), text, flush=True)
+        with (self.cluster.place.folder / "faults.log").open("a") as file:
+            print(time.strftime("%X"), text, file=file)
 
     # -- Rounds ----------------------------------------------------------------------------------
 
