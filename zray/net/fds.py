@@ -1,7 +1,7 @@
 """File descriptor reserves, and the cleanup of descriptors after a fork.
 
 The kernel assigns the lowest free number, so the number of a new descriptor shows how full the
-table is. As it fills, a node first stops starting workers and admitting peers, and then stops
+table is. As it fills, a node first stops starting workers, then admitting peers, and then
 accepting processes, which leaves descriptors for reconnects, tables and files.
 """
 
@@ -19,9 +19,6 @@ WORKER_DESCRIPTORS = 10
 
 PEER_DESCRIPTORS = 13
 """The descriptors that the node needs for each peer."""
-
-PEER_RESERVE = 128
-"""The node admits no peer if fewer descriptors than this would stay free."""
 
 ACCEPT_RESERVE = 64
 """The node accepts no process if fewer descriptors than this are free."""
@@ -55,12 +52,12 @@ def is_scarce(descriptor: int, reserve: int) -> bool:
 
 
 def has_room_for_peer() -> bool:
-    """Return whether enough descriptors are free for the connections of one more peer."""
+    """Return whether enough descriptors are free for one more peer, and then for a driver."""
     opened: list[int] = []
     try:
         while len(opened) < PEER_DESCRIPTORS:
             opened.append(os.open(os.devnull, os.O_RDONLY))
-        return not is_scarce(opened[-1] + 2 * WORKER_DESCRIPTORS, PEER_RESERVE)
+        return not is_scarce(opened[-1] + WORKER_DESCRIPTORS, ACCEPT_RESERVE)
     except OSError:
         return False
     finally:
