@@ -69,6 +69,8 @@ _BATCH_BYTES = 4 << 20
 _MESSAGE_BYTES = 4096
 """The fixed share of a batch that each message is charged, for the cost of handling it."""
 _ALL_LINKS_S = 3.0
+_LAST_MESSAGES_S = 1.0
+"""The stream of a dead node stays open this long, because the GCS may overtake its STOPPING."""
 _GOODBYE_MS = 250
 """The time that a stopping node gives its peers to read its last messages."""
 _NO_DESCRIPTORS = (
@@ -115,6 +117,7 @@ class Cluster:
         self.lost_nodes: deque[LostNode] = deque(maxlen=_LOST_NODES_MAX)
         """The most recently lost nodes, for diagnostics."""
         self._io = io
+        self._last_streams: dict[bytes, float] = {}
         self._unjoined_at = node.loop.now
         """The last tick at which the GCS had not admitted this node."""
         self.context = io.context
@@ -393,6 +396,9 @@ class Cluster:
         self.links.timeout_s = max(LINK_TIMEOUT_S_MIN, self.membership.lease_s)
         self.key_list_sharing.tick()
         self._tend_dialling()
+        for stream in [each for each, at in self._last_streams.items() if at < self.node.loop.now]:
+            del self._last_streams[stream]
+            self.inbox.end(stream)
         if self.gcs_proxy is not None:
             self.gcs_proxy.raft_transport.tick()
         self.gcs_service.tick()
@@ -652,9 +658,12 @@ class Cluster:
         member = self.members.pop(peer)
         self._drop_second_links(member)
         self.links.drop(member.link)
-        for stream in member.streams:
-            self.inbox.end(stream)
         node = self.node
+        for stream in member.streams:
+            if self.membership.is_dead(peer):
+                self._last_streams[stream] = node.loop.now + _LAST_MESSAGES_S
+            else:
+                self.inbox.end(stream)
         self.losses[peer] += 1
         if member.role is Role.NODE:  # The loss of a remote driver is routine.
             row = LostNode(node.clock(), peer, reason, member.address, member.details)
