@@ -45,7 +45,8 @@ def test_why_names_the_missing_voters_while_a_gcs_write_is_pending(
 def test_why_reports_a_fetch_for_every_purpose(purpose):
     """Regression: Purpose.GET is 0, which was mistaken for no request."""
     node = SimpleNamespace(
-        objects=SimpleNamespace(ownership=SimpleNamespace(owner_node=lambda _id: b"node"))
+        cluster=None,
+        objects=SimpleNamespace(ownership=SimpleNamespace(owner_node=lambda _id: b"node")),
     )
     pulled, requested = ObjectEntry(), ObjectEntry()
     pulled.pulling = requested.locating = purpose
