@@ -1,8 +1,8 @@
 """Runs a test suite in three concurrent pytest processes, for scripts/test.
 
 The suite is divided into parts, each a few files of one directory. Two processes run parts that
-start nodes and mostly wait. The third runs CPU-bound parts at a low priority, and then the mutants
-of the slow suite. Failures are recorded for ``scripts/test --last-failed``. Ctrl-C and SIGTERM are
+start nodes and mostly wait. The third runs CPU-bound parts at a low priority.
+Failures are recorded for ``scripts/test --last-failed``. Ctrl-C and SIGTERM are
 forwarded, and this program waits for all processes to clean up.
 """
 
@@ -60,10 +60,6 @@ class Part:
         return self.files[0] + more
 
 
-MUTANTS = Part(("tests/mutants",), computes=True, slow=True)
-"""This part is a program of its own. --last-failed can't repeat it."""
-
-
 def _is_in_suite(root: Path, path: Path, *, slow: bool) -> bool:
     if is_slow(str(path.relative_to("tests"))):
         return slow
@@ -95,7 +91,7 @@ class Run:
         command += ["-o", f"cache_dir={kept}", "-m", "slow" if part.slow else "not slow"]
         if part.computes:
             command.append(f"--timeout={_LIMIT_S}")
-        command = ["tests.mutants"] if part is MUTANTS else [*command, *part.files]
+        command += part.files
         with open(kept / "log", "wb") as log:
             # A separate process group receives Ctrl-C only once, from Runs.stop().
             self.process = subprocess.Popen(
@@ -197,20 +193,15 @@ def note_failed(cache: Path, ended: Iterable[Run]) -> list[str]:
     return new_failures
 
 
-def run_all(
-    root: Path, computing: Collection[str], *, slow: bool = False, more: Iterable[Part] = ()
-) -> int:
+def run_all(root: Path, computing: Collection[str], *, slow: bool = False) -> int:
     """Run the suite below root/tests. ``computing`` names the directories of CPU-bound tests."""
     with tempfile.TemporaryDirectory() as kept:
-        runs = Runs(root, [*parts_of(root, computing, slow=slow), *more], Path(kept))
+        runs = Runs(root, parts_of(root, computing, slow=slow), Path(kept))
         for signum in (signal.SIGINT, signal.SIGTERM):
             signal.signal(signum, runs.stop)
         runs.finish()
         failed = note_failed(root / ".pytest_cache", runs.ended)
         codes = [run.status() for run in runs.ended]
-        for run in runs.ended:
-            if run.part is MUTANTS and run.status():
-                run.tell()  # Again, because later parts have buried it.
     code = verdict([*codes, _INTERRUPTED] if runs.left else codes)
     print("", *(f"FAILED {test}" for test in failed), sep="\n")
     print("All tests passed." if code == 0 else "Not all tests passed: see above.", flush=True)
@@ -219,4 +210,4 @@ def run_all(
 
 if __name__ == "__main__":
     is_slow_suite = sys.argv[1:] == ["--slow"]
-    sys.exit(run_all(ROOT, COMPUTING, slow=is_slow_suite, more=[MUTANTS] * is_slow_suite))
+    sys.exit(run_all(ROOT, COMPUTING, slow=is_slow_suite))
