@@ -12,7 +12,9 @@ from tests.netns.nemesis.runner import Settings, running
 @pytest.mark.timeout(300)
 @pytest.mark.usefixtures("namespaces")
 def test_names_kv_and_calls_stay_correct_through_each_kind_of_fault(seed):
-    with running(Settings(seed=1 if seed is None else seed, overtime_s=0)) as nemesis:
+    with running(
+        Settings(seed=1 if seed is None else seed, nodes=3, voters=1, overtime_s=0)
+    ) as nemesis:
         nemesis.round("resets", "saturation")
         nemesis.round("long_partition", "partial_partition", "reboot", "one_way_partition")
         assert all(

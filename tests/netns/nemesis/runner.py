@@ -35,8 +35,9 @@ class Settings:
     """The cluster of a run. ``bound_s`` is the time that a recovery may take."""
 
     seed: int = 1
-    nodes: int = 3
+    nodes: int = 4
     voters: int = 3
+    """Fewer than the nodes, because only a node without a GCS process can lose sight of the GCS."""
     lease_s: float = 4.0
     grace_s: float = 1.0
     bound_s: float = 60.0
