@@ -130,7 +130,7 @@ class Node:
         self.directory = directory
         self.journal_directory = io.journal_store.directory if io.journal_store else directory
         labels = {**(settings.get("labels") or {}), NODE_ID_LABEL: io.node_id.hex()}
-        self.settings = {**settings, "labels": labels}
+        self.settings: dict[str, Any] = {**settings, "labels": labels}
         self._may_spin: bool = self.settings.get("spin", True) and has_spare_cpus()
         self.embedded = bool(settings.get("embedded"))
         self.node_id, self.secret = io.node_id, io.secret
