@@ -136,7 +136,7 @@ def start_learner(directory: Path) -> zray.actor.ActorHandle:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--iterations", type=int, default=12)
+    parser.add_argument("--iterations", type=int, default=16)
     parser.add_argument("--workers", type=int, default=4)
     parser.add_argument("--directory", type=Path, default=Path("runs/ppo"))
     parser.add_argument("--target", type=float, default=400, help="the mean return to reach")
