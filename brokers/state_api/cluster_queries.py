@@ -467,8 +467,7 @@ class _WhyQuery:
                 step, f"node {owner_node.hex()}, which would know, is not in the cluster"
             )
             return
-        is_remote = owner_node != node.process
-        if is_remote and cluster is not None and cluster.membership.is_partitioned(owner_node):
+        if not _is_reachable(node, owner_node):
             text = (
                 f"node {owner_node.hex()} is alive, but node {node.process.hex()} has no link to it"
             )
@@ -488,6 +487,13 @@ class _WhyQuery:
             node.queries.query([owner_node], "explain", arguments, on_gathered, rows_max=1)
         except errors.ClusterError as error:
             self._walk.failed(step, str(error))
+
+
+def _is_reachable(node: NodeComponents, other: NodeId) -> bool:
+    if node.cluster is None or other == node.process:
+        return True
+    members = node.cluster.members
+    return other in members and members.links.is_connected(members[other].link)
 
 
 def _parse_explanation(row: Any) -> tuple[dict[str, Any], list[WaitTarget]]:

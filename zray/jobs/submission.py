@@ -17,6 +17,9 @@ from zray.protocol.detached_jobs import NAMESPACE, JobSpec
 from zray.protocol.runtime_env import files_name, parse_files_name
 from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+_RESTART_TIMEOUT_S = 300.0
+"""The time for a new supervisor to fetch the job's files, which a power cut may have lost."""
+
 
 def submit(directory: str, entrypoint: str, arguments: list[str], retries: int) -> str:
     """Start a job through the node in `directory`. Return its id once the GCS has its record.
@@ -60,7 +63,7 @@ def restart(directory: str, job_id: str) -> None:
             return
         retries = spec.retries - 1
         try:
-            _create_supervisor(spec._replace(retries=retries))
+            _create_supervisor(spec._replace(retries=retries), _RESTART_TIMEOUT_S)
         except errors.NameTakenError:
             return
         except (errors.ActorDiedError, errors.RuntimeEnvSetupError) as error:
@@ -100,7 +103,7 @@ def _start_job(spec: JobSpec) -> None:
             raise
 
 
-def _create_supervisor(spec: JobSpec) -> None:
+def _create_supervisor(spec: JobSpec, timeout_s: float | None = None) -> None:
     """Create a job's supervisor, preferably on this node, and wait until it has started."""
     runtime = _global_state.runtime()
     supervisor: Any = zray.remote(JobSupervisor)
@@ -115,4 +118,9 @@ def _create_supervisor(spec: JobSpec) -> None:
             runtime.connection.node.hex(), soft=True
         ),
     ).remote(spec)
-    zray.get(actor.__ray_ready__.remote())
+    try:
+        zray.get(actor.__ray_ready__.remote(), timeout=timeout_s)
+    except errors.GetTimeoutError:
+        zray.kill(actor)
+        text = f"its supervisor has not got a worker and the job's files in {timeout_s:g} s"
+        raise errors.ActorDiedError(text) from None

@@ -47,9 +47,10 @@ class JobSupervisor:
             table = JobTable(self._runtime.rpc.request)
             table.set_retries(spec, spec.retries)
             table.put(self._job)
-        else:
-            self._table.set_retries(spec, self._retries_left())
-        me = zray.get_runtime_context().current_actor
+        self._is_retry = stored is not None
+        context = zray.get_runtime_context()
+        self._actor_id, me = context.get_actor_id(), context.current_actor
+        self._was_restarted = context.was_current_actor_reconstructed
         threading.Thread(target=self._supervise, args=(me,), daemon=True).start()
 
     def exit(self) -> None:
@@ -57,10 +58,9 @@ class JobSupervisor:
 
     def _retries_left(self) -> int:
         """Return the restarts that this actor has left. Only its owner node can count them."""
-        context = zray.get_runtime_context()
-        if not context.was_current_actor_reconstructed:
+        if not self._was_restarted:
             return self._spec.retries
-        me = [("actor_id", "=", context.get_actor_id())]
+        me = [("actor_id", "=", self._actor_id)]
         for row in state.list_actors(filters=me, detail=True, raise_on_missing_output=False):
             return int(row["restarts_left"])
         stored = self._table.find_retry(self._spec.job_id)
@@ -90,6 +90,8 @@ class JobSupervisor:
         if self._table.is_cancelled(job_id):
             self._save(state="stopped", message="it was cancelled")
             return
+        if self._is_retry:
+            self._table.set_retries(self._spec, self._retries_left())
         attempt = self._job.attempts + 1
         note = f"zray: attempt {attempt} starts on node {node}\n" if attempt > 1 else ""
         uploaded = _modification_times()
