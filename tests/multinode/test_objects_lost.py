@@ -19,7 +19,7 @@ def test_an_object_whose_only_copy_was_on_a_killed_node_is_lost(cluster: Cluster
     cluster.add_node(num_cpus=1)
     victim = cluster.add_node(num_cpus=1, resources={"second": 1})
     with zray.init(cluster.address):
-        ref = at(ones, "second").remote(10 * MB)
+        ref = at(ones, "second").options(max_retries=0).remote(10 * MB)
         assert zray.get(at(total, "second").remote(ref), timeout=20) == 10 * MB
         cluster.kill_node(victim)
         with pytest.raises(errors.ObjectLostError):

@@ -70,6 +70,8 @@ def test_a_missing_link_is_named_at_the_join_to_the_driver_and_in_a_remote_statu
     program.send()
     program.expect("end of why")
     assert missing in program.output.partition("why:")[2]
+    owned_by_right = right.node_id()[:8] + "1" * 24
+    assert f"{left.node_id()} has no link" in left.run(f"zray-node why {owned_by_right}")
     problems = str(json.loads(laptop.run("zray-node status --json"))["problems"])
     assert missing in problems
     assert "add a node" not in program.output + problems
