@@ -6,7 +6,7 @@ messages to other nodes wait for the round that includes that reference. A proce
 nothing never waits.
 
 If the replica node stalls, the messages wait until its lease has expired and another node has the
-replica, which takes about three seconds.
+replica.
 """
 
 from __future__ import annotations

@@ -42,7 +42,9 @@ APPLICATIONS = (
         "",
         "--generations 1 --pairs 10 --target 0",
     ),
-    Application("PPO", "ppo.py", "--iterations 12 --target 300", "--iterations 1 --workers 1 --target 0"),
+    Application(
+        "PPO", "ppo.py", "--iterations 12 --target 300", "--iterations 1 --workers 1 --target 0"
+    ),
     Application(
         "data-parallel SGD", "data_parallel_sgd.py", "", "--steps 5 --workers 2 --target 0"
     ),
