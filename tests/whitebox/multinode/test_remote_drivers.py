@@ -47,6 +47,6 @@ def test_init_fails_with_a_different_protocol_version(place: Place, cluster: Clu
     _out, err = child.communicate(timeout=40)
     assert "NodeStartError" in err
     release = f"zray {zray.__version__}"
-    assert f"it runs another release of zray (protocol {PROTOCOL_VERSION})" in err
-    assert f"this is {release} (protocol 99)" in err
+    assert f"it runs {release} (protocol {PROTOCOL_VERSION})" in err
+    assert "this is another release of zray (protocol 99)" in err
     assert "same release" in err
