@@ -208,6 +208,8 @@ class _Runtime(AllParts):
 class SimExecutionContext(ExecutionContext):
     """The execution context that a simulated worker gives to the real actor code."""
 
+    load_error = None
+
     def __init__(self, worker: SimWorker) -> None:
         # Skip the real constructor, which sets up shared memory, events and the main thread.
         self.worker = worker
