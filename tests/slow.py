@@ -13,6 +13,8 @@ SLOW = (
     # These train a policy, or start a browser or many interpreters.
     *("demo/*", "smoke/*", "deploy/*", "compat/test_runtime_env.py", "brokers/gcs/test_server.py"),
     "house/test_packaging.py",
+    # The mutants match source text, so any refactoring would fail the fast suite.
+    "house/test_mutants.py",
     *(
         f"*cluster/test_{name}.py"
         for name in (

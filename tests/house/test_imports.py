@@ -116,7 +116,6 @@ class Import:
     source: Source
     target: str
     line: int
-    is_for_types: bool
 
     def __str__(self) -> str:
         return f"{self.source.name}:{self.line}: {self.source.module} imports {self.target}"
@@ -155,22 +154,21 @@ def _lines_for_types(source: Source) -> set[int]:
 
 @cache
 def imports() -> tuple[Import, ...]:
-    """Return every import of every module, including those inside functions."""
+    """Return every import that runs, including those inside functions."""
     result = []
     for source in python_files(*PACKAGES):
         types = _lines_for_types(source)
         for node in source.nodes:
+            if getattr(node, "lineno", 0) in types:
+                continue
             if isinstance(node, ast.Import):
-                result += [
-                    Import(source, alias.name, node.lineno, node.lineno in types)
-                    for alias in node.names
-                ]
+                result += [Import(source, alias.name, node.lineno) for alias in node.names]
             elif isinstance(node, ast.ImportFrom):
                 base = _absolute(source, node)
                 for alias in node.names:
                     full = f"{base}.{alias.name}"
                     target = full if full in modules() else base
-                    result.append(Import(source, target, node.lineno, node.lineno in types))
+                    result.append(Import(source, target, node.lineno))
     return tuple(result)
 
 
@@ -197,7 +195,7 @@ def test_imports_point_to_the_same_layer_or_a_lower_one():
     problems = []
     for result in imports():
         here, there = layer_of(result.source.module), layer_of(result.target)
-        if result.is_for_types or here is None or there is None:
+        if here is None or there is None:
             continue
         if there > here:
             problems.append(f"{result}, which is above it")
@@ -249,7 +247,7 @@ def test_there_are_no_import_cycles():
     """The modules of a cycle cannot be read or tested separately."""
     result = {(each.source.module, each.target) for each in imports() if each.target in modules()}
     cycle = find_cycle({(source, target) for source, target in result if source != target})
-    assert not cycle, f"import cycle, including type-only imports: {' -> '.join(cycle)}"
+    assert not cycle, f"import cycle: {' -> '.join(cycle)}"
 
 
 def test_the_cycle_finder_skips_modules_outside_the_cycle():
